@@ -1,7 +1,5 @@
 """Compute and format the recommendation for one manifest, for ``colocate recommend`` and the demo."""
 
-from collections.abc import Iterator
-from dataclasses import dataclass
 from datetime import datetime
 from uuid import uuid4
 
@@ -90,7 +88,8 @@ def format_recommendation(recommendation: Recommendation) -> str:
 
 def _describe_outcome(recommendation: Recommendation) -> str:
     outcomes = {"patched": "would be patched", "unchanged": "would not be changed", "left_alone": "is skipped"}
-    text = f"Pod {recommendation.namespace}/{recommendation.pod} {outcomes[recommendation.outcome]} (mode {recommendation.mode})."
+    pod = f"{recommendation.namespace}/{recommendation.pod}"
+    text = f"Pod {pod} {outcomes[recommendation.outcome]} (mode {recommendation.mode})."
     if not recommendation.satisfiable:
         return f"{text} No node meets its requirements."
     return f"{text} Best node: {recommendation.nodes[0].name}." if recommendation.nodes else text

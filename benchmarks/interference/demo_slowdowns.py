@@ -17,18 +17,18 @@ from featurestore.store.database import Store
 from jobs import config
 from jobs.demo import recording as demo_recording
 from jobs.demo.environment import CLUSTER, replay
-from jobs.demo.output import Finding, covered
-from jobs.demo.run import run as run_demo
+from jobs.demo.results import PairComparison, count_consistent
+from jobs.demo.run import run_pipeline
 
 
 def run(scale: float = 1.0) -> list[Figure]:
     """Return the coverage of the learned intervals and the mean error of the learned slowdowns."""
-    recording = demo_recording.load(None)
+    recording = demo_recording.load_recording(None)
     with tempfile.TemporaryDirectory() as home, replay(recording, Path(home)) as path:
         settings = config.load_settings(path)
-        findings = [finding for finding in run_demo(recording, settings).findings if finding.measured is not None]
+        findings = [finding for finding in run_pipeline(recording, settings).pairs if finding.measured is not None]
         naive_slowdowns = _naive_slowdowns(Store(settings.store.path))
-    inside, compared = covered(findings)
+    inside, compared = count_consistent(findings)
     required = int(stats.binom.ppf(0.01, compared, 0.9))
     truth = np.log1p([_measured(finding, "slowdown") for finding in findings])
     ours = np.log1p([finding.evidence.slowdown for finding in findings])
@@ -62,7 +62,7 @@ def run(scale: float = 1.0) -> list[Figure]:
     ]
 
 
-def _measured(finding: Finding, name: str) -> float:
+def _measured(finding: PairComparison, name: str) -> float:
     """Return a measured value, counting a speed-up as no slowdown."""
     assert finding.measured is not None
     return max(0.0, float(finding.measured[name]))

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobs.cli.common import Clusters, Output, progress_bar, report, read_settings, utc_now
+from jobs.cli.common import Clusters, Output, progress_bar, read_settings, report, utc_now
 from jobs.cli.output import Format, render_document, render_rows
 
 if TYPE_CHECKING:

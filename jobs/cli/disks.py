@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from jobs.cli.common import EXIT_OK, EXIT_NEGATIVE, Cluster, Output, select_cluster, read_settings, read_snapshot
+from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, Cluster, Output, read_settings, read_snapshot, select_cluster
 from jobs.cli.output import Format, render_document, render_rows
 from pipeline.errors import BadInput
 from pipeline.files import read_stdin

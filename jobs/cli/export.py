@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from jobs.cli.common import Clusters, Output, parse_time, progress_bar, report, read_settings, utc_now
+from jobs.cli.common import Clusters, Output, parse_time, progress_bar, read_settings, report, utc_now
 from jobs.cli.output import Format, render_rows
 from pipeline.errors import BadInput
 

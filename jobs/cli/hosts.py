@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobs.cli.common import EXIT_OK, EXIT_NEGATIVE, EXIT_PARTIAL, Cluster, Output, read_settings, utc_now, warn
+from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, EXIT_PARTIAL, Cluster, Output, read_settings, utc_now, warn
 from jobs.cli.output import Format, render_document, render_rows
 from pipeline.errors import BadInput
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 from typer.core import TyperCommand
 
-from jobs.cli.common import EXIT_OK, EXIT_NEGATIVE, validate_cluster_option, read_settings, warn
+from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, read_settings, validate_cluster_option, warn
 from jobs.cli.output import Format, render_document
 from jobs.runtime.json import escape_unprintable
 from pipeline.errors import BadInput
@@ -175,9 +175,7 @@ def _load_fleet(context: typer.Context, files: list[Path], names: list[str]) -> 
     if not files:
         settings = read_settings(context)
         if not settings.store.snapshot.exists():
-            warn(
-                f"{settings.store.snapshot}: no snapshot, so there is no node data; run colocate collect or pass --nodes"
-            )
+            warn(f"{settings.store.snapshot}: no snapshot, so no node data; run colocate collect or use --nodes")
             return fleet.fleet_from_records(dict.fromkeys(names, ((), ())))
         full_fleet = fleet.fleet_from_snapshot(snapshot_file.load_snapshot(settings.store.snapshot), names)
         if not names:

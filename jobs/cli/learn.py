@@ -9,17 +9,17 @@ from urllib.parse import urlsplit
 import typer
 
 from jobs.cli.common import (
-    EXIT_OK,
     EXIT_NEGATIVE,
+    EXIT_OK,
     EXIT_PARTIAL,
     Clusters,
     Output,
-    track_progress,
-    validate_cluster_option,
     progress_bar,
-    report,
     read_settings,
+    report,
+    track_progress,
     utc_now,
+    validate_cluster_option,
     warn,
 )
 from jobs.cli.output import Format, render_document, render_rows

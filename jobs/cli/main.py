@@ -78,7 +78,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _reopen_closed_streams()
         command = add_examples(typer.main.get_command(app))
         args = list(sys.argv[1:] if arguments is None else arguments)
-        code = EXIT_OK if _print_help(command, args) else command(args=args, prog_name=_PROGRAM, standalone_mode=False)
+        code = (
+            EXIT_OK if _print_help(command, args) else command(args=args, prog_name=_PROGRAM, standalone_mode=False)
+        )
         sys.stdout.flush()
     except typer.Exit as stop:
         return stop.exit_code

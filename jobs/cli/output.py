@@ -89,7 +89,7 @@ def render_table(
 ) -> str:
     """Render records as a table that fits `width`, by default the width of the terminal.
 
-    Empty columns are omitted. If the table is too wide, columns with the same value in every row are printed below it.
+    Empty columns are omitted. If the table is too wide, columns with one value in every row are printed below it.
     If it is still too wide, each row is printed as a block of lines.
     """
     from rich.console import Console

@@ -32,7 +32,9 @@ def register(app: typer.Typer) -> None:
 
 def recommend(
     context: typer.Context,
-    file: Annotated[Path, typer.Option("--file", "-f", help="Pod or workload, YAML or JSON; use - for standard input")],
+    file: Annotated[
+        Path, typer.Option("--file", "-f", help="Pod or workload, YAML or JSON; use - for standard input")
+    ],
     mode: Annotated[
         Mode | None, typer.Option("--mode", help="recommendation mode; default: the pod's annotation, or prefer")
     ] = None,

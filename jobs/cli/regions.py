@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from jobs.cli.common import EXIT_OK, EXIT_NEGATIVE, EXIT_PARTIAL, Cluster, Output, read_settings, warn
+from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, EXIT_PARTIAL, Cluster, Output, read_settings, warn
 from jobs.cli.output import Format, render_document, render_rows
 from pipeline.errors import BadInput
 
@@ -292,7 +292,7 @@ def _connect(context: typer.Context, cluster: str | None, timeout: float | None 
     configured = {entry.name: entry.kubernetes for entry in settings.clusters if entry.kubernetes is not None}
     if cluster is not None and cluster not in configured:
         raise BadInput(
-            f"cluster {cluster!r}: has no kubernetes settings; available clusters: {', '.join(configured) or 'none'}"
+            f"cluster {cluster!r}: no kubernetes settings; available clusters: {', '.join(configured) or 'none'}"
         )
     if cluster is None and len(configured) > 1:
         raise BadInput(f"--cluster: specify one of {', '.join(configured)}")

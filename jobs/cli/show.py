@@ -60,7 +60,9 @@ def interference(
         return
     filters = {"victim": victim, "aggressor": aggressor, **thresholds, "node_type": node_type, "cluster": cluster}
     pairs, _ = _query(context, "interference", filters, limit, required_names=(victim, aggressor))
-    _print_table(pairs.drop_columns(_WIDE_COLUMNS) if output is Format.table and not wide else pairs, output, "interference")
+    _print_table(
+        pairs.drop_columns(_WIDE_COLUMNS) if output is Format.table and not wide else pairs, output, "interference"
+    )
     if output is Format.table and len(pairs):
         typer.echo(_PAIRS_LEGEND)
 

@@ -202,7 +202,7 @@ class FakeOpenWhisk:
         self._server = _Server(("127.0.0.1", 0), _handler(self))
         self.url = f"http://127.0.0.1:{self._server.server_port}"
 
-    def __enter__(self) -> "StandIn":
+    def __enter__(self) -> "FakeOpenWhisk":
         self._started = time.monotonic()
         threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.02}, daemon=True).start()
         return self

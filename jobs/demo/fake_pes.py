@@ -134,7 +134,7 @@ class Simulator:
 class _RunningPe(asyncio.DatagramProtocol):
     """The socket and the tasks of a running PE."""
 
-    def __init__(self, simulator: Simulator, pe: Pe, http: "_Http") -> None:
+    def __init__(self, simulator: Simulator, pe: Pe, http: "_HttpConnection") -> None:
         self._simulator, self._pe, self.http = simulator, pe, http
         self._tasks: set[asyncio.Task[None]] = set()
         self._datagram_arrived = asyncio.Event()

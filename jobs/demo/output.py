@@ -138,7 +138,11 @@ def _print_profiles(result: DemoResult) -> None:
         "Function profiles:",
         ("function", "designed to use", "main resource", *RESOURCES),
         [
-            (row["function"], workloads.get(row["function"], "-"), *(row[key] or "-" for key in ("dominant", *RESOURCES)))
+            (
+                row["function"],
+                workloads.get(row["function"], "-"),
+                *(row[key] or "-" for key in ("dominant", *RESOURCES)),
+            )
             for row in result.snapshot["functions"].to_pylist()
             if row["cluster"] == CLUSTER and not row["node_type"]
         ],

@@ -8,8 +8,8 @@ from typing import Any
 from featurestore.snapshot import Snapshot
 from jobs.collect import CollectionResult
 from jobs.demo.recording import Recording
-from rules.view.functions import Evidence
 from rules.recommend import Recommendation
+from rules.view.functions import Evidence
 from rules.view.policy import Policy
 
 

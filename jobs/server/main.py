@@ -196,7 +196,7 @@ class Worker:
     def _core_routers(self, advisor: Advisor) -> list[Router]:
         settings = self._settings
         clusters = wiring.configured_clusters(settings)
-        explain_pair = partial(explain, settings, patience=STORE_TIMEOUT)
+        explain_pair = partial(explain, settings, timeout=STORE_TIMEOUT)
         starting_until = 0.0 if settings.replica.writer is None else time.monotonic() + _FIRST_SNAPSHOT_TIMEOUT_S
         return [
             recommendations.create_router(advisor.recommend),

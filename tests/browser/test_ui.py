@@ -13,7 +13,7 @@ import httpx
 import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
-from jobs.demo.run import pod
+from jobs.demo.run import new_pod
 from tests.support.browser import TIME_ZONE, BrowserTab, needs_chromium, open_tab
 from tests.support.served_demo import DEMO_TIMEOUT_S, Demo
 from tests.support.service import wait_until
@@ -275,7 +275,7 @@ def test_expanded_decision_survives_refresh(demo: Demo, page: Page) -> None:
 
 def test_pasted_pod_gets_recommendation(demo: Demo, page: Page) -> None:
     victim = page.locator("#map tbody th").first.inner_text()
-    manifest = pod(victim)
+    manifest = new_pod(victim)
     expected = httpx.post(f"{demo.url}/v1/recommendations", json={"pod": manifest, "mode": "require"}).json()
     page.fill("#pod", json.dumps(manifest))
     page.select_option("#mode", "require")

@@ -13,7 +13,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from tests.cluster.conftest import Running
 from tests.support import installed
 from tests.support.cluster import Cluster, wait_for
-from tests.support.installed import KEEPER, NAME, PATHS, WEBHOOK, Installed
+from tests.support.installed import BOOTSTRAP, NAME, PATHS, WEBHOOK, Installation
 from tests.support.serving import TIMEOUT_S, SupervisorProcess
 
 pytestmark = pytest.mark.cluster
@@ -39,7 +39,7 @@ NEVER = [
 ]
 
 
-def _write(made: Installed, account: str, method: str, path: str, body: object = None) -> int:
+def _write(made: Installation, account: str, method: str, path: str, body: object = None) -> int:
     """The status of a dry request with the rights of *account*."""
     config = Cluster(made.kubeconfig(account), "none")
     kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
@@ -54,22 +54,22 @@ def _decided(client: httpx.Client, served: SupervisorProcess) -> list[str]:
 
 
 def test_writer_and_replica_do_all_they_do_with_their_own_rights_and_nothing_is_refused(
-    installation: Installed, running: Running
+    installation: Installation, running: Running
 ) -> None:
     if running.audit is None:
         pytest.skip("this API server's audit log cannot be read")
-    made, before = installation, installed.length(running.audit)
+    made, before = installation, installed.audit_length(running.audit)
     node = made.cluster.node("a")
-    assert made.keep() == 3, "the webhook is not there to be told of the CA"
+    assert made.run_bootstrap() == 3, "the webhook is not there to be told of the CA"
     tokens = made.secret("colocation-advisor-tokens")
-    made.webhook("https://localhost:1", deployed=made.cluster.prefix)
-    assert made.keep() == 0
+    made.register_webhook("https://localhost:1", deployed=made.cluster.prefix)
+    assert made.run_bootstrap() == 0
     assert made.secret("colocation-advisor-tokens") == tokens
 
-    with made.served("StatefulSet", NAME) as writer:
-        url = made.reached(writer)
-        with made.client() as client, made.served("Deployment", WEBHOOK, COLOCATE_REPLICA__WRITER=url) as replica:
-            made.reached(replica)
+    with made.serve("StatefulSet", NAME) as writer:
+        url = made.wait_for_url(writer)
+        with made.client() as client, made.serve("Deployment", WEBHOOK, COLOCATE_REPLICA__WRITER=url) as replica:
+            made.wait_for_url(replica)
             for served in (writer, replica):
                 wait_for(lambda served=served: _ready(client, served).get("live", False), TIMEOUT_S)
             for task in ("nodes", "workflows", "placements", "learn"):
@@ -97,21 +97,21 @@ def test_writer_and_replica_do_all_they_do_with_their_own_rights_and_nothing_is_
             for served in (writer, replica):
                 watched = served.metric("colocation_watch_staleness_seconds", client=client, resource="services")
                 assert watched is not None
-    assert installed.refused(running.audit, before) == []
-    did = installed.asked(running.audit)
+    assert installed.denied_requests(running.audit, before) == []
+    did = installed.allowed_requests(running.audit)
     for account in (NAME, WEBHOOK):
         for resource in ("nodes", "pods", "services"):
             assert {(account, "list", resource), (account, "watch", resource)} <= did
     assert (NAME, "list", "workflows") in did
-    assert {(KEEPER, "create", "secrets"), (KEEPER, "patch", "mutatingwebhookconfigurations")} <= did
+    assert {(BOOTSTRAP, "create", "secrets"), (BOOTSTRAP, "patch", "mutatingwebhookconfigurations")} <= did
 
 
-def test_certificates_are_renewed_in_time_and_what_is_trusted_is_told_first(installation: Installed) -> None:
+def test_certificates_are_renewed_in_time_and_what_is_trusted_is_told_first(installation: Installation) -> None:
     """Looks at a later and later clock, with the keeper's own rights; written by hand against 90 and 1,825 days."""
     made = installation
-    arguments = made.container("Deployment", KEEPER)["args"]
+    arguments = made.container("Deployment", BOOTSTRAP)["args"]
     hosts = [value for option, value in pairwise(arguments) if option == "--host"]
-    client = KubernetesClient(kubeconfig=made.kubeconfig(KEEPER))
+    client = KubernetesClient(kubeconfig=made.kubeconfig(BOOTSTRAP))
 
     def look(days: float) -> dict[str, bytes]:
         at = datetime.now(UTC) + timedelta(days=days)
@@ -149,7 +149,7 @@ def _version(client: httpx.Client, served: SupervisorProcess) -> str:
 
 @pytest.mark.parametrize("feature", list(WRITES))
 def test_what_a_feature_does_is_refused_before_it_is_switched_on_and_not_afterwards(
-    installation: Installed, feature: str
+    installation: Installation, feature: str
 ) -> None:
     made = installation
     method, path, body = WRITES[feature]
@@ -163,16 +163,16 @@ def test_what_a_feature_does_is_refused_before_it_is_switched_on_and_not_afterwa
         assert _write(made, WEBHOOK, method, path, body) == 403
 
 
-def test_with_all_features_there_are_things_that_stay_refused(installation: Installed) -> None:
+def test_with_all_features_there_are_things_that_stay_refused(installation: Installation) -> None:
     for account in (NAME, WEBHOOK):
         for method, path in NEVER:
             assert _write(installation, account, method, path, {}) == 403, (account, path)
-    assert _write(installation, KEEPER, "GET", "/api/v1/namespaces/colocation-system/secrets") == 403
-    assert _write(installation, KEEPER, "GET", "/api/v1/namespaces/default/secrets/any") == 403
+    assert _write(installation, BOOTSTRAP, "GET", "/api/v1/namespaces/colocation-system/secrets") == 403
+    assert _write(installation, BOOTSTRAP, "GET", "/api/v1/namespaces/default/secrets/any") == 403
 
 
 def test_every_object_of_every_feature_is_taken_by_the_server(
-    installation: Installed, documents: list[dict[str, Any]]
+    installation: Installation, documents: list[dict[str, Any]]
 ) -> None:
     made = installation
     for each in documents:

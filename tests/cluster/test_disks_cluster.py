@@ -102,7 +102,7 @@ def disks(running: Running, cluster: Cluster, tmp_path: Path, request: pytest.Fi
     small, large = cluster.node("small"), cluster.node("large")
     for node, gib in ((small, 10), (large, 100)):
         _create("AvailableCapacity", capacity(f"ac-d-{node}", "HDDLVG", gib, node=_uid(cluster, node)), cluster)
-    port = ports.free()
+    port = ports.free_port()
     config = tmp_path / "colocate.toml"
     config.write_text(
         f"[store]\npath = '{tmp_path / 'db'}'\nsnapshot = '{tmp_path / 'snapshot'}'\nspool = '{tmp_path / 'spool'}'\n"
@@ -125,7 +125,7 @@ def disks(running: Running, cluster: Cluster, tmp_path: Path, request: pytest.Fi
     chosen = {node: f"d-{node}" for node in (small, large)}
     with (
         terminating(process),
-        scheduler(running.home, cluster.kubeconfig, name, f"{url}/extender", ports.free(), ignorable=ignorable),
+        scheduler(running.home, cluster.kubeconfig, name, f"{url}/extender", ports.free_port(), ignorable=ignorable),
         Provisioner(cluster, chosen) as provisioner,
     ):
         env = Disks(cluster, name, start, process, (small, large), url, provisioner)

@@ -16,7 +16,7 @@ import httpx
 import pytest
 import yaml
 
-from jobs.demo.fake_pes import Manner
+from jobs.demo.fake_pes import Behaviour
 from jobs.regions import manager, resources
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
@@ -25,7 +25,7 @@ from tests.support import installed
 from tests.support.cluster import MERGE, NODES, PODS, wait_for
 from tests.support.disk_cluster import CAPACITIES, CLAIMS, CRDS, RESERVATIONS, enable_affinity_rules, install_crds
 from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
-from tests.support.installed import NAME, WEBHOOK, Installed
+from tests.support.installed import NAME, WEBHOOK, Installation
 from tests.support.intents import label, meta
 from tests.support.region_jobs import JobFixture, free_ports, free_udp_port
 from tests.support.region_operators import ProcessOperator, simulated_pes
@@ -42,7 +42,7 @@ KINDS = {"hostpools": POOLS, "streamscrs": resources.regions_path("default"), "s
 
 
 @pytest.fixture(scope="module")
-def featured(installation: Installed) -> Installed:
+def featured(installation: Installation) -> Installation:
     """All features, and the kinds that they are about; the kinds stay."""
     made = installation
     install_crds(made.cluster)
@@ -55,11 +55,11 @@ def featured(installation: Installed) -> Installed:
         wait_for(lambda path=path: made.cluster.call("GET", path)[0] == 200)
     names = {f"{NAME}-{each}" for each in (*FEATURES, "stream-jobs")}
     made.apply([each for key, each in made.objects.items() if key[1] in names])
-    assert made.keep() == 3, "the webhook is not there to be told of the CA"
+    assert made.run_bootstrap() == 3, "the webhook is not there to be told of the CA"
     return made
 
 
-def writes(made: Installed, account: str, *roles: tuple[str, str]) -> set[tuple[str, str, str]]:
+def writes(made: Installation, account: str, *roles: tuple[str, str]) -> set[tuple[str, str, str]]:
     """Account, verb and resource of every right to write that *roles* (kind and name) give, as committed."""
     return {
         (account, verb, resource)
@@ -74,8 +74,8 @@ def writes(made: Installed, account: str, *roles: tuple[str, str]) -> set[tuple[
 def did(running: Running, since: int) -> set[tuple[str, str, str]]:
     """What service accounts wrote after the first *since* requests; nothing may have been refused."""
     assert running.audit is not None
-    assert installed.refused(running.audit, since) == []
-    found = installed.asked(running.audit, since)
+    assert installed.denied_requests(running.audit, since) == []
+    found = installed.allowed_requests(running.audit, since)
     reviews = ("selfsubjectaccessreviews", "tokenreviews")
     return {each for each in found if each[1] not in ("get", "list", "watch") and each[2] not in reviews}
 
@@ -84,7 +84,7 @@ def did(running: Running, since: int) -> set[tuple[str, str, str]]:
 def since(running: Running) -> int:
     if running.audit is None:
         pytest.skip("this API server's audit log cannot be read")
-    return installed.length(running.audit)
+    return installed.audit_length(running.audit)
 
 
 def alive(client: httpx.Client, served: SupervisorProcess) -> bool:
@@ -96,16 +96,16 @@ def alive(client: httpx.Client, served: SupervisorProcess) -> bool:
 
 
 @contextlib.contextmanager
-def writing(made: Installed, **more: str) -> Iterator[tuple[httpx.Client, SupervisorProcess]]:
+def writing(made: Installation, **more: str) -> Iterator[tuple[httpx.Client, SupervisorProcess]]:
     """The writer, with its own rights, and a client that has the installation's token."""
-    with made.served("StatefulSet", NAME, **more) as writer, made.client() as client:
-        made.reached(writer)
+    with made.serve("StatefulSet", NAME, **more) as writer, made.client() as client:
+        made.wait_for_url(writer)
         wait_for(lambda: alive(client, writer), TIMEOUT_S)
         yield client, writer
 
 
 def test_hosts_disks_and_operators_are_written_with_the_rights_of_their_features(
-    featured: Installed, running: Running, since: int, tmp_path: Path
+    featured: Installation, running: Running, since: int, tmp_path: Path
 ) -> None:
     with writing(featured) as (client, writer):
         stream_job(featured, lambda *asked, **body: client.request(asked[0], f"{writer.url}{asked[1]}", **body))
@@ -115,7 +115,7 @@ def test_hosts_disks_and_operators_are_written_with_the_rights_of_their_features
     assert did(running, since) == writes(featured, NAME, *roles, ("Role", f"{NAME}-disk-reservations"))
 
 
-def stream_job(made: Installed, ask: Callable[..., httpx.Response]) -> None:
+def stream_job(made: Installation, ask: Callable[..., httpx.Response]) -> None:
     """A job whose pool takes one node, then another size of the same pool, and its release."""
     job = made.cluster.prefix
     nodes = [made.cluster.node_with(f"pool-{each}", {"streams.ibm.com/hostpool": job}) for each in "ab"]
@@ -137,7 +137,7 @@ def stream_job(made: Installed, ask: Callable[..., httpx.Response]) -> None:
     assert made.cluster.call("GET", f"{POOLS}/{job}-0")[0] == 404
 
 
-def reservation(made: Installed, filtered: Callable[[Mapping[str, Any]], httpx.Response]) -> None:
+def reservation(made: Installation, filtered: Callable[[Mapping[str, Any]], httpx.Response]) -> None:
     """A pod that wants a disk of its own: asked for by the extender, settled, and the disk marked."""
     cluster, prefix = made.cluster, made.cluster.prefix
     for each in storage_classes():
@@ -173,7 +173,7 @@ def reservation(made: Installed, filtered: Callable[[Mapping[str, Any]], httpx.R
     cluster.call("DELETE", f"{RESERVATIONS}/{name}")
 
 
-def operator(made: Installed, directory: Path) -> None:
+def operator(made: Installation, directory: Path) -> None:
     """A job's operator is made, changed (its Service as by another version of ours), and removed."""
     admin = KubernetesClient(kubeconfig=made.cluster.kubeconfig)
     regions = [{"regionIndex": 0, "pesInRegion": [0], "trigger": "periodic", "period": 5}]
@@ -207,7 +207,7 @@ def operator(made: Installed, directory: Path) -> None:
 
 
 def test_hardware_intents_reach_pods_without_a_right_to_write(
-    featured: Installed, running: Running, since: int
+    featured: Installation, running: Running, since: int
 ) -> None:
     """They are stored by the writer and answered by a replica: the API server changes the pod."""
     made = featured
@@ -224,9 +224,9 @@ def test_hardware_intents_reach_pods_without_a_right_to_write(
     made.cluster.node_with("fast", {"speed": "high"})
     with writing(made) as (client, writer):
         prefer = {"COLOCATE_REPLICA__WRITER": writer.url, "COLOCATE_ADVICE__MODE": "prefer"}
-        with made.served("Deployment", WEBHOOK, **prefer) as replica:
-            made.webhook(made.reached(replica), advised=made.cluster.prefix)
-            assert made.keep() == 0
+        with made.serve("Deployment", WEBHOOK, **prefer) as replica:
+            made.register_webhook(made.wait_for_url(replica), advised=made.cluster.prefix)
+            assert made.run_bootstrap() == 0
             for path, body in bodies.items():
                 assert client.post(f"{writer.url}{path}", json=body).status_code == 201
             owner = {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "controller": True}
@@ -243,7 +243,7 @@ def test_hardware_intents_reach_pods_without_a_right_to_write(
 
 
 def test_an_operator_of_regions_needs_no_more_than_its_role_in_the_namespace_of_its_job(
-    featured: Installed, running: Running, since: int, tmp_path: Path
+    featured: Installation, running: Running, since: int, tmp_path: Path
 ) -> None:
     cluster = featured.cluster
     collections = {"ServiceAccount": "/api/v1/namespaces/default/serviceaccounts",
@@ -263,7 +263,7 @@ def test_an_operator_of_regions_needs_no_more_than_its_role_in_the_namespace_of_
     )
     try:
         job.apply()
-        with simulated_pes(job, served, port, Manner(poll=0.5)):
+        with simulated_pes(job, served, port, Behaviour(poll=0.5)):
             job.wait(0, seconds=TIMEOUT_S, state="STARTED")
             wait_for(served.is_listening, TIMEOUT_S)
             job.run_pes()
@@ -295,7 +295,7 @@ def test_an_operator_of_regions_needs_no_more_than_its_role_in_the_namespace_of_
 
 
 def test_who_submits_stream_jobs_needs_no_more_than_the_roles_that_are_named_for_it(
-    featured: Installed, running: Running, since: int, tmp_path: Path
+    featured: Installation, running: Running, since: int, tmp_path: Path
 ) -> None:
     """`colocate hosts apply --create` and `release`: by one role, and with pools by that of the feature too."""
     cluster, account = featured.cluster, f"{featured.cluster.prefix}-submitter"

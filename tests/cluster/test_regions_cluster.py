@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from jobs.config import KubernetesSettings, RegionsSettings
-from jobs.demo.fake_pes import Manner
+from jobs.demo.fake_pes import Behaviour
 from jobs.regions import resources
 from jobs.regions.client import list_regions
 from jobs.regions.manager import OperatorManager
@@ -173,14 +173,14 @@ def test_region_lifecycle(kubeconfig: Path, job: JobFixture, tmp_path: Path) -> 
     assert [item["outcome"] for item in json.loads(again.stdout)] == ["unchanged"] * 3
     port = free_udp_port()
     refusing, allowed = False, {0: 0, 1: 0}
-    manner = Manner(
+    behaviour = Behaviour(
         poll=1.0,
-        refuses=lambda pe, message: refusing and pe == 3 and message.type == "triggerReset",
-        holds=lambda region, seq: seq > allowed[region],
+        ignores=lambda pe, message: refusing and pe == 3 and message.type == "triggerReset",
+        pauses=lambda region, seq: seq > allowed[region],
     )
     operator = ProcessOperator(kubeconfig, job, port, free_ports(), tmp_path / "operator.log")
     try:
-        with simulated_pes(job, operator, port, manner) as (simulator, loop):
+        with simulated_pes(job, operator, port, behaviour) as (simulator, loop):
             # the operator starts before the PEs
             for index in (0, 1):
                 job.wait(index, seconds=60, state="STARTED")
@@ -221,7 +221,7 @@ def test_region_lifecycle(kubeconfig: Path, job: JobFixture, tmp_path: Path) -> 
                 status = job.status(index)
                 assert status["lastCompletedReset"] == 10
                 assert status["cleanStart"] is False
-            notified = {message.type for _, message in simulator.pes[2].told}
+            notified = {message.type for _, message in simulator.pes[2].notifications}
             assert {"triggerReset", "resumeSubmission"} <= notified
             assert_consistent(job, operator)
             # PE 3 ignores resets until no attempts remain
@@ -232,7 +232,7 @@ def test_region_lifecycle(kubeconfig: Path, job: JobFixture, tmp_path: Path) -> 
             exhausted = job.wait(1, state=MAX, currentResetAttempt=2)
             assert exhausted["currentMaxResetAttempts"] == 2
             failed = Notification("resetFailed", f"seqId={exhausted['lastCompletedSeqID']}")
-            wait_for(lambda: simulator.pes[3].seen.get(1) == failed, what="resetFailed at the PE")
+            wait_for(lambda: simulator.pes[3].latest.get(1) == failed, what="resetFailed at the PE")
             assert operator.request("GET", "pe/3/region/1") == (200, failed._asdict())
             assert_consistent(job, operator)
             # a forced reset

@@ -11,20 +11,20 @@ import pytest
 from featurestore.store.database import Store
 from jobs.demo.fake_openwhisk import Fault
 from pipeline.clients import openwhisk
+from tests.support.fake_cluster import KEY, FakeCluster, fake_cluster
+from tests.support.http_server import Reply
 from tests.support.kube_server import HTML, status
-from tests.support.town import KEY, Town, town
-from tests.support.web import Reply
 
 SOURCES = ("nodes", "workflows", "placements", "disks", "regions", "usage", "activations")
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Town]:
-    with town(tmp_path) as made:
+def place(tmp_path: Path) -> Iterator[FakeCluster]:
+    with fake_cluster(tmp_path) as made:
         yield made
 
 
-def counted(place: Town) -> dict[str, int]:
+def counted(place: FakeCluster) -> dict[str, int]:
     """Return the rows of each table of the history, and how many activations are distinct."""
 
     def count(con: object) -> dict[str, int]:
@@ -40,7 +40,7 @@ def outcomes(text: str) -> dict[str, dict[str, object]]:
     return {f"{each['source']}{'/' if each['scope'] else ''}{each['scope']}": each for each in json.loads(text)}
 
 
-def test_the_second_collection_adds_nothing(place: Town) -> None:
+def test_the_second_collection_adds_nothing(place: FakeCluster) -> None:
     first = place.colocate("collect", "-o", "json")
     assert first.returncode == 0, first.stderr
     held = counted(place)
@@ -57,7 +57,7 @@ def test_the_second_collection_adds_nothing(place: Town) -> None:
     assert counted(place) == held
 
 
-def test_four_at_once_lose_nothing_and_add_nothing_twice(place: Town) -> None:
+def test_four_at_once_lose_nothing_and_add_nothing_twice(place: FakeCluster) -> None:
     given = place.home / "colocate.toml"
     given.write_text(given.read_text().replace('"3s"', '"60s"'))  # four processes that start together take a while
     running = [place.start("collect") for _ in range(4)]
@@ -68,10 +68,10 @@ def test_four_at_once_lose_nothing_and_add_nothing_twice(place: Town) -> None:
     assert (held["node_specs"], held["placements"], held["activations"], held["distinct"]) == (2, 6, 500, 500)
 
 
-def test_records_that_arrive_late_are_found_by_the_next_collection(place: Town) -> None:
+def test_records_that_arrive_late_are_found_by_the_next_collection(place: FakeCluster) -> None:
     assert place.colocate("collect", "activations").returncode == 0
     late = {**place.records[-3], "activationId": "f" * 32}
-    place.whisk.add([late])
+    place.openwhisk.add([late])
     assert place.colocate("collect", "activations").returncode == 0
     assert counted(place)["activations"] == 501
 
@@ -87,8 +87,8 @@ def test_records_that_arrive_late_are_found_by_the_next_collection(place: Town) 
     ],
     ids=["html", "500", "half", "timeout", "empty"],
 )
-def test_a_broken_prometheus_costs_only_its_usage(place: Town, fault: Reply, reason: str) -> None:
-    place.usage.append(fault)
+def test_a_broken_prometheus_costs_only_its_usage(place: FakeCluster, fault: Reply, reason: str) -> None:
+    place.prometheus_faults.append(fault)
     done = place.colocate("collect", "-o", "json")
     assert done.returncode == 3
     found = outcomes(done.stdout)
@@ -103,7 +103,7 @@ def test_a_broken_prometheus_costs_only_its_usage(place: Town, fault: Reply, rea
     [(HTML, "not_json"), (status(500, "etcd"), "status_500"), ("half", "half_page"), ("hang", "timeout")],
     ids=["html", "500", "half", "hang"],
 )
-def test_a_broken_api_server_costs_only_its_objects(place: Town, fault: object, reason: str) -> None:
+def test_a_broken_api_server_costs_only_its_objects(place: FakeCluster, fault: object, reason: str) -> None:
     place.kube.script.extend([fault] * 40)
     done = place.colocate("collect", "nodes", "placements", "activations", "-o", "json")
     assert done.returncode == 3
@@ -121,7 +121,7 @@ def test_a_broken_openwhisk_costs_only_its_activations(
     tmp_path: Path, fault: Fault, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(openwhisk, "INITIAL_BACKOFF_S", 0.05)
-    with town(tmp_path, faults=[fault] * 200, patience="0.5s" if fault == "hang" else "3s") as place:
+    with fake_cluster(tmp_path, faults=[fault] * 200, openwhisk_timeout="0.5s" if fault == "hang" else "3s") as place:
         done = place.colocate("collect", "-o", "json")
         assert done.returncode == 3
         found = outcomes(done.stdout)
@@ -139,7 +139,7 @@ def test_a_broken_openwhisk_costs_only_its_activations(
 
 def test_another_namespaces_key_is_said_without_the_key(tmp_path: Path) -> None:
     extra = '[[clusters.openwhisk.namespaces]]\nname = "other"\nkey = "user-of-guest:wordOfGuest"\n'
-    with town(tmp_path, extra=extra) as place:
+    with fake_cluster(tmp_path, extra=extra) as place:
         done = place.colocate("-v", "collect", "activations", "-o", "json")
         found = outcomes(done.stdout)
         assert done.returncode == 3
@@ -150,10 +150,10 @@ def test_another_namespaces_key_is_said_without_the_key(tmp_path: Path) -> None:
         assert counted(place)["activations"] == 500
 
 
-def test_a_failed_source_does_not_move_its_watermark(place: Town) -> None:
-    place.usage.append(Reply("out of order", status=500))
+def test_a_failed_source_does_not_move_its_watermark(place: FakeCluster) -> None:
+    place.prometheus_faults.append(Reply("out of order", status=500))
     assert place.colocate("collect", "usage").returncode == 3
-    place.usage.clear()
+    place.prometheus_faults.clear()
     assert place.colocate("collect", "usage").returncode == 0
     steps = Store(place.database).read(
         lambda con: con.execute("SELECT count(DISTINCT \"at\") FROM usage WHERE scope = 'node'").fetchone()
@@ -163,7 +163,7 @@ def test_a_failed_source_does_not_move_its_watermark(place: Town) -> None:
 
 
 def test_kill_9_in_the_middle_twenty_times(tmp_path: Path) -> None:
-    with town(tmp_path, records=4000) as place:
+    with fake_cluster(tmp_path, records=4000) as place:
         killed = 0
         for number in range(20):
             child = place.start("collect", "activations", "placements", "nodes")
@@ -183,7 +183,7 @@ def test_kill_9_in_the_middle_twenty_times(tmp_path: Path) -> None:
         assert (held["activations"], held["distinct"], held["placements"], held["node_specs"]) == (4000, 4000, 6, 2)
 
 
-def test_wrong_words_are_one_line_and_exit_2(place: Town) -> None:
+def test_wrong_words_are_one_line_and_exit_2(place: FakeCluster) -> None:
     for arguments, said in (
         (("collect", "nodse"), "nodse"),
         (("collect", "--cluster", "nowhere"), "nowhere"),
@@ -198,7 +198,7 @@ def test_wrong_words_are_one_line_and_exit_2(place: Town) -> None:
 
 @pytest.mark.parametrize("zone", ["Asia/Kathmandu", "America/New_York"])
 def test_times_are_utc_whatever_the_zone(tmp_path: Path, zone: str) -> None:
-    with town(tmp_path, records=10) as place:
+    with fake_cluster(tmp_path, records=10) as place:
         child = place.start("collect", "activations", TZ=zone)
         _, said = child.communicate(timeout=120)
         assert child.returncode == 0, said

@@ -11,19 +11,19 @@ from jobs import config
 from jobs.config import DiskSettings, HostsSettings, RegionsSettings
 from jobs.doctor import checks, kubernetes
 from jobs.doctor.finding import Finding
+from tests.support.fake_cluster import FakeCluster, fake_cluster, node
+from tests.support.http_server import Reply
 from tests.support.kube_server import status
 from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.town import Town, node, town
-from tests.support.web import Reply
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Town]:
-    with town(tmp_path) as made:
+def place(tmp_path: Path) -> Iterator[FakeCluster]:
+    with fake_cluster(tmp_path) as made:
         yield made
 
 
-def examined(place: Town, off: timedelta = timedelta(0), **groups: object) -> dict[tuple[str, str], Finding]:
+def examined(place: FakeCluster, off: timedelta = timedelta(0), **groups: object) -> dict[tuple[str, str], Finding]:
     """Examine with *groups* of settings replaced, by a clock that is *off* so much."""
     settings = config.load_settings(place.home / "colocate.toml").model_copy(update=groups)
     store = settings.store.model_copy(
@@ -35,7 +35,7 @@ def examined(place: Town, off: timedelta = timedelta(0), **groups: object) -> di
     return {(each.source, each.check): each for each in found}
 
 
-def test_a_healthy_cluster_has_no_failure_and_says_what_it_has(place: Town) -> None:
+def test_a_healthy_cluster_has_no_failure_and_says_what_it_has(place: FakeCluster) -> None:
     found = examined(place)
     assert {each.verdict for each in found.values()} == {"ok", "warning"}
     assert found["kubernetes", "list nodes"].said == "2 found"
@@ -50,7 +50,7 @@ def test_a_healthy_cluster_has_no_failure_and_says_what_it_has(place: Town) -> N
 
 
 @pytest.mark.parametrize(("minutes", "way"), [(-5, "ahead of"), (5, "behind")])
-def test_a_clock_that_is_off_is_told_for_every_source(place: Town, minutes: int, way: str) -> None:
+def test_a_clock_that_is_off_is_told_for_every_source(place: FakeCluster, minutes: int, way: str) -> None:
     found = examined(place, timedelta(minutes=minutes))
     for source in ("kubernetes", "prometheus", "openwhisk"):
         clock = found[source, "clock"]
@@ -59,12 +59,12 @@ def test_a_clock_that_is_off_is_told_for_every_source(place: Town, minutes: int,
         assert "NTP" in clock.fix
 
 
-def test_clocks_that_agree_are_well(place: Town) -> None:
+def test_clocks_that_agree_are_well(place: FakeCluster) -> None:
     found = examined(place)
     assert {found[each, "clock"].verdict for each in ("kubernetes", "prometheus", "openwhisk")} == {"ok"}
 
 
-def test_each_right_that_is_missing_is_named_with_its_remedy(place: Town) -> None:
+def test_each_right_that_is_missing_is_named_with_its_remedy(place: FakeCluster) -> None:
     place.kube.denied = {("", "pods", "watch"), ("streams.ibm.com", "streamscrs", "list")}
     found = examined(place)
     pods, regions = (found["kubernetes", f"permissions: {each}"] for each in ("answering", "regions"))
@@ -74,7 +74,7 @@ def test_each_right_that_is_missing_is_named_with_its_remedy(place: Town) -> Non
     assert "regions.follow" in regions.fix
 
 
-def test_rights_are_asked_for_what_is_switched_on_alone(place: Town) -> None:
+def test_rights_are_asked_for_what_is_switched_on_alone(place: FakeCluster) -> None:
     on = examined(
         place,
         disks=DiskSettings(live=True, reserve=True, namespace="storage"),
@@ -88,7 +88,7 @@ def test_rights_are_asked_for_what_is_switched_on_alone(place: Town) -> None:
     assert on["kubernetes", "permissions: lease of disk reservations"].said == "3 of 3 granted in namespace storage"
 
 
-def test_a_node_autoscaler_is_told(place: Town) -> None:
+def test_a_node_autoscaler_is_told(place: FakeCluster) -> None:
     assert ("kubernetes", "node autoscaler") not in examined(place)
     scaled = node("n5")
     scaled["metadata"]["labels"] = {"karpenter.sh/nodepool": "default"}
@@ -99,7 +99,7 @@ def test_a_node_autoscaler_is_told(place: Town) -> None:
     assert found.fix
 
 
-def test_pods_without_the_labels_of_functions_are_told(place: Town) -> None:
+def test_pods_without_the_labels_of_functions_are_told(place: FakeCluster) -> None:
     pods = [json.loads(each) for each in place.kube.collections["/api/v1/pods"]]
     for pod in pods:
         pod["metadata"]["labels"] = {"app": "web"}
@@ -109,7 +109,7 @@ def test_pods_without_the_labels_of_functions_are_told(place: Town) -> None:
     assert "kubernetes.function_labels" in finding.fix
 
 
-def test_an_account_that_may_not_list_pods_is_told_which_right_is_missing(place: Town) -> None:
+def test_an_account_that_may_not_list_pods_is_told_which_right_is_missing(place: FakeCluster) -> None:
     place.kube.script.extend([None, *[status(403, "pods is forbidden")] * 3])
     finding = examined(place)["kubernetes", "list pods"]
     assert finding.verdict == "failed"
@@ -118,7 +118,7 @@ def test_an_account_that_may_not_list_pods_is_told_which_right_is_missing(place:
 
 def test_another_namespaces_key_is_told_and_not_shown(tmp_path: Path) -> None:
     extra = '[[clusters.openwhisk.namespaces]]\nname = "other"\nkey = "user-of-guest:wordOfGuest"\n'
-    with town(tmp_path, extra=extra) as place:
+    with fake_cluster(tmp_path, extra=extra) as place:
         found = examined(place)
     assert found["openwhisk", "namespace guest"].verdict == "ok"
     finding = found["openwhisk", "namespace other"]
@@ -126,8 +126,8 @@ def test_another_namespaces_key_is_told_and_not_shown(tmp_path: Path) -> None:
     assert "wordOfGuest" not in finding.said
 
 
-def test_a_base_metric_without_series_is_a_failure_and_an_optional_one_a_hint(place: Town) -> None:
-    place.usage.append(Reply('{"status":"success","data":{"resultType":"matrix","result":[]}}'))
+def test_a_base_metric_without_series_is_a_failure_and_an_optional_one_a_hint(place: FakeCluster) -> None:
+    place.prometheus_faults.append(Reply('{"status":"success","data":{"resultType":"matrix","result":[]}}'))
     found = examined(place)
     assert ("prometheus", "node usage") not in found, "said once, of the metric itself"
     for metric in ("node.cpu_cores", "node.memory_bytes", "pod.cpu_cores", "pod.memory_bytes"):
@@ -140,7 +140,7 @@ def test_a_base_metric_without_series_is_a_failure_and_an_optional_one_a_hint(pl
     assert found["kubernetes", "list nodes"].verdict == "ok", "one dead source costs only itself"
 
 
-def test_a_namespace_that_carries_a_mode_is_told_where_modes_of_namespaces_stand(place: Town) -> None:
+def test_a_namespace_that_carries_a_mode_is_told_where_modes_of_namespaces_stand(place: FakeCluster) -> None:
     key = "colocation.internal/mode"
     place.kube.put("/api/v1/namespaces", [
         {"metadata": {"name": "guest", "annotations": {key: "prefer"}}},
@@ -154,7 +154,7 @@ def test_a_namespace_that_carries_a_mode_is_told_where_modes_of_namespaces_stand
     assert "advice.namespaces" in told.fix
 
 
-def test_workflows_that_cannot_be_read_are_named(place: Town) -> None:
+def test_workflows_that_cannot_be_read_are_named(place: FakeCluster) -> None:
     spec = {"actions": [{"name": "f", "performanceProfile": {"cpu": "huge"}}]}
     odd = [{"metadata": {"namespace": "ow", "name": f"w{number}"}, "spec": spec} for number in range(5)]
     place.kube.put("/apis/wp5.physics-faas.eu/v1alpha1/workflows", odd)
@@ -164,7 +164,7 @@ def test_workflows_that_cannot_be_read_are_named(place: Town) -> None:
     assert told.said.endswith("; and 2 more")
 
 
-def test_an_odd_node_is_told_and_the_others_count(place: Town) -> None:
+def test_an_odd_node_is_told_and_the_others_count(place: FakeCluster) -> None:
     odd = {**node("n7"), "status": {"allocatable": {"cpu": "16g"}}}
     place.kube.put("/api/v1/nodes", [node("n0"), odd])
     finding = examined(place)["kubernetes", "list nodes"]

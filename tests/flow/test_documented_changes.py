@@ -10,11 +10,11 @@ import yaml
 from jobs.cli.main import main
 from jobs.regions import resources
 from pipeline.clients.kubernetes import KubernetesClient
-from tests.support.documented import DOCUMENTED, ROOT, command
+from tests.support.documented_commands import DOCUMENTED, ROOT, split_command
+from tests.support.fake_cluster import node
 from tests.support.kube_api import KubeApi, serving
 from tests.support.region_jobs import JobFixture, free_udp_port
 from tests.support.region_operators import ThreadOperator
-from tests.support.town import node
 
 NODES, PODS = "/api/v1/nodes", "/api/v1/namespaces/default/pods"
 CONFIG = """
@@ -44,7 +44,8 @@ def example(page: str, begins: str) -> str:
 def documented(name: str) -> list[list[str]]:
     """Return what is documented of a command, each once, in the order of the pages."""
     return [
-        list(each) for each in dict.fromkeys(tuple(words) for _, words in DOCUMENTED if command(words)[0] == name)
+        list(each)
+        for each in dict.fromkeys(tuple(words) for _, words in DOCUMENTED if split_command(words)[0] == name)
     ]
 
 

@@ -18,11 +18,11 @@ from pathlib import Path
 import pytest
 import typer
 
-from jobs.cli.help import FIELDS
 from jobs.cli.main import app
 from tests.support.disks import capacity, storage_classes
-from tests.support.documented import COMMANDS, DOCUMENTED, ROOT, command
-from tests.support.town import Town, node, town
+from tests.support.documented_commands import COMMANDS, DOCUMENTED, ROOT, split_command
+from tests.support.fake_cluster import FakeCluster, fake_cluster, node
+from tools.docgen.commands import OUTPUT_FIELDS
 
 #: What a stand-in of a cluster can answer.
 RUN = {
@@ -57,7 +57,7 @@ INTENTS = re.compile(r"```yaml\n(path: projects/.*?)```", re.DOTALL)
 
 @pytest.mark.parametrize(("page", "words"), DOCUMENTED, ids=[" ".join(words) for _, words in DOCUMENTED])
 def test_a_documented_command_is_one_that_its_parser_takes(page: str, words: list[str]) -> None:
-    name, arguments = command(words)
+    name, arguments = split_command(words)
     if not name:
         known = {option for each in typer.main.get_command(app).params for option in each.opts}
         assert words[0] in known, f"{page}: no such command"
@@ -66,10 +66,10 @@ def test_a_documented_command_is_one_that_its_parser_takes(page: str, words: lis
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Town]:
+def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
     """A cluster of stand-ins, and beside its settings the files that the documentation names."""
     home = tmp_path_factory.mktemp("documented")
-    with town(home, records=300) as made:
+    with fake_cluster(home, records=300) as made:
         at = datetime.now(UTC) - timedelta(hours=2)
         times = [at + timedelta(seconds=number) for number in range(20)]
         length = timedelta(seconds=0.5)
@@ -103,12 +103,12 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Town]:
 def answerable() -> Iterator[list[str]]:
     """Yield each command that is run: once, with names for what is the reader's own."""
     for words in {tuple(words): list(words) for _, words in DOCUMENTED}.values():
-        if (command(words)[0] in RUN and "spark" not in words) or words == ["--version"]:
+        if (split_command(words)[0] in RUN and "spark" not in words) or words == ["--version"]:
             yield [OWN.get(each, each) for each in words]
 
 
 @pytest.mark.parametrize("words", list(answerable()), ids=" ".join)
-def test_a_documented_command_does_what_it_is_for(words: list[str], place: Town) -> None:
+def test_a_documented_command_does_what_it_is_for(words: list[str], place: FakeCluster) -> None:
     done = place.colocate(*words)
     assert done.returncode == 0, done.stderr
     assert done.stdout
@@ -131,12 +131,12 @@ def test_a_documented_command_does_what_it_is_for(words: list[str], place: Town)
         ("export parquet tables", "export parquet"),
     ],
 )
-def test_json_holds_the_fields_that_are_documented(words: str, of: str, place: Town) -> None:
+def test_json_holds_the_fields_that_are_documented(words: str, of: str, place: FakeCluster) -> None:
     done = place.colocate(*words.split(), "-o", "json")
     assert done.returncode == 0, done.stderr
     answer = json.loads(done.stdout)
     rows = answer if isinstance(answer, list) else [answer]
-    fields = FIELDS[of]["--list" if "--list" in words else ""]
+    fields = OUTPUT_FIELDS[of]["--list" if "--list" in words else ""]
     assert rows
     assert {tuple(row) for row in rows} == {tuple(fields)}
 

@@ -14,12 +14,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.flow.test_collect import counted
 from tests.support import ports
-from tests.support.town import Town, town
-from tests.support.web import Reply
+from tests.support.fake_cluster import FakeCluster, fake_cluster
+from tests.support.http_server import Reply
 
 
 @contextmanager
-def served(place: Town, port: int) -> Iterator["subprocess.Popen[str]"]:
+def served(place: FakeCluster, port: int) -> Iterator["subprocess.Popen[str]"]:
     """Serve *place* until the block is left; then everything must end by itself, in order."""
     child = place.serve()
     try:
@@ -60,13 +60,13 @@ def metric(port: int, name: str, **labels: str) -> float | None:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[tuple[Town, int]]:
-    port = ports.free()
-    with town(tmp_path, extra=f"[serve]\nport = {port}\n") as made:
+def place(tmp_path: Path) -> Iterator[tuple[FakeCluster, int]]:
+    port = ports.free_port()
+    with fake_cluster(tmp_path, extra=f"[serve]\nport = {port}\n") as made:
         yield made, port
 
 
-def test_collecting_by_hand_while_serving_and_answering(place: tuple[Town, int]) -> None:
+def test_collecting_by_hand_while_serving_and_answering(place: tuple[FakeCluster, int]) -> None:
     made, port = place
     with served(made, port):
         until(lambda: up(port), "the server")
@@ -87,10 +87,10 @@ def test_collecting_by_hand_while_serving_and_answering(place: tuple[Town, int])
         assert [row["node"] for row in nodes["items"]] == ["n0", "n1"]
 
 
-def test_a_source_that_breaks_shows_in_the_metrics_and_the_doctor(place: tuple[Town, int]) -> None:
+def test_a_source_that_breaks_shows_in_the_metrics_and_the_doctor(place: tuple[FakeCluster, int]) -> None:
     made, port = place
     assert made.colocate("collect").returncode == 0
-    made.usage.append(Reply("out of order", status=500))
+    made.prometheus_faults.append(Reply("out of order", status=500))
     assert made.colocate("collect", "usage").returncode == 3
     with served(made, port):
         until(lambda: up(port), "the server")

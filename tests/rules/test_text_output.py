@@ -16,21 +16,21 @@ SCENARIO = Scenario(
 
 
 def test_output_has_a_headline_a_table_and_reasons():
-    lines = recommend.text(SCENARIO.advise(workflow_pod("hello"))).splitlines()
-    assert lines[0] == "pod ow/new gets rules (mode prefer, snapshot s1)"
-    assert lines[1].split() == ["node", "score", "because"]
-    assert [line.split()[:2] for line in lines[2:4]] == [["1", "B"], ["2", "A"]]
-    assert "co-runners would slow it by +50 %" in lines[3]
-    assert any(line.startswith("- interference: batch slows hello by +50 %") for line in lines)
+    lines = recommend.format_recommendation(SCENARIO.advise(workflow_pod("hello"))).splitlines()
+    assert lines[0] == "Pod ow/new would be patched (mode prefer). Best node: B."
+    assert lines[2].startswith("Nodes, best first")
+    assert [line.split()[0] for line in lines[3:5]] == ["B", "A"]
+    assert "co-runners would slow it by +50 %" in lines[4]
+    assert any(line.startswith("  - interference: batch slows hello by +50 %") for line in lines)
 
 
 def test_output_reports_unsatisfiable_and_skipped_pods():
     unsatisfiable = Scenario([node("A")], workflows=[make_workflow({"name": "f", "extraResources": {"fpga": True}})])
-    lines = recommend.text(unsatisfiable.advise(workflow_pod("f"))).splitlines()
-    assert lines[0].endswith("no node can take it now")
+    lines = recommend.format_recommendation(unsatisfiable.advise(workflow_pod("f"))).splitlines()
+    assert lines[0].endswith("No node meets its requirements.")
     assert any("fpga" in line for line in lines)
-    skipped = recommend.text(SCENARIO.advise(pod(spec={"nodeName": "A"})))
-    assert skipped.startswith("pod ow/new is left alone")
+    skipped = recommend.format_recommendation(SCENARIO.advise(pod(spec={"nodeName": "A"})))
+    assert skipped.startswith("Pod ow/new is skipped")
 
 
 @pytest.mark.parametrize(

@@ -124,7 +124,7 @@ def spark_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def cluster(spark_directory: Path) -> Iterator[Cluster]:
-    port, ui_port = ports.free(), ports.free()
+    port, ui_port = ports.free_port(), ports.free_port()
     started: list[subprocess.Popen[bytes]] = []
 
     def start(name: str, *arguments: str) -> subprocess.Popen[bytes]:

@@ -8,7 +8,7 @@ import msgspec
 
 
 def activation(number: int, start: int, *, namespace: str = "guest", name: str = "hello") -> dict[str, Any]:
-    """A successful warm run of 5 ms, its id made of *number*."""
+    """Build a successful warm activation of 5 ms, with an ID derived from `number`."""
     return {
         "namespace": namespace,
         "name": name,
@@ -26,7 +26,7 @@ def activation(number: int, start: int, *, namespace: str = "guest", name: str =
 
 
 def read_back(files: Iterable[Path]) -> list[dict[str, Any]]:
-    """All records of spooled pages, in order, doubles kept."""
+    """Read all records from spooled pages, in order and including duplicates."""
     records: list[dict[str, Any]] = []
     for file in files:
         page = msgspec.json.decode(file.read_bytes())

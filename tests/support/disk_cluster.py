@@ -116,7 +116,7 @@ def scheduler(
     home: Path, kubeconfig: Path, name: str, extender: str, port: int, *, ignorable: bool
 ) -> Iterator[None]:
     """Run a second scheduler that calls the extender at the given URL for every pod."""
-    insecure = f"127.0.0.1:{ports.free()}"
+    insecure = f"127.0.0.1:{ports.free_port()}"
     config = {
         "apiVersion": "kubescheduler.config.k8s.io/v1beta1",
         "kind": "KubeSchedulerConfiguration",

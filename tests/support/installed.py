@@ -1,6 +1,6 @@
-"""An installation in a real cluster: its objects applied, and its pods' processes run here, with their own rights.
+"""Install the manifests in a real API server, and run the pods' processes locally with their service accounts.
 
-There is no kubelet: what it would do (tokens, mounted files, environment) is done here from the very manifests.
+There is no kubelet, so this module derives the tokens, mounted files and environment from the manifests.
 """
 
 import base64
@@ -22,9 +22,9 @@ from tests.support.cluster import Cluster, wait_for
 from tests.support.processes import terminate_process
 from tests.support.serving import TIMEOUT_S, SupervisorProcess
 
-NAME, WEBHOOK, KEEPER = "colocation-advisor", "colocation-advisor-webhook", "colocation-advisor-bootstrap"
+NAME, WEBHOOK, BOOTSTRAP = "colocation-advisor", "colocation-advisor-webhook", "colocation-advisor-bootstrap"
 SYSTEM = "/api/v1/namespaces/colocation-system"
-#: Where the objects of each kind are.
+#: API path by kind.
 PATHS = {
     "Namespace": "/api/v1/namespaces",
     "ConfigMap": f"{SYSTEM}/configmaps",
@@ -45,30 +45,32 @@ PATHS = {
 }
 
 
-class Installed:
-    """The objects of an installation by kind and name, and the files of its pods below *directory*."""
+class Installation:
+    """The objects of an installation, by kind and name. The files of its pods are stored in `directory`."""
 
     def __init__(self, cluster: Cluster, documents: Sequence[dict[str, Any]], directory: Path) -> None:
         self.cluster, self.directory = cluster, directory
-        self.objects = {(each["kind"], each["metadata"]["name"]): each for each in documents}
+        self.objects = {(document["kind"], document["metadata"]["name"]): document for document in documents}
 
     def apply(self, documents: Sequence[dict[str, Any]]) -> None:
-        """Create objects; kinds and the namespace may be there already. The namespace stays, as nobody empties it."""
-        for each in documents:
-            path, name = PATHS[each["kind"]], each["metadata"]["name"]
-            if each["kind"] == "Namespace":
-                status, answer = self.cluster.call("POST", path, each)
-                assert status in (201, 409), (name, answer)
-            elif each["kind"] != "CustomResourceDefinition" or self.cluster.call("GET", f"{path}/{name}")[0] == 404:
-                self.cluster.create(path, each)
+        """Create the objects. The namespace and the CRDs may exist already and are not deleted afterwards."""
+        for document in documents:
+            path, name = PATHS[document["kind"]], document["metadata"]["name"]
+            if document["kind"] == "Namespace":
+                status, body = self.cluster.call("POST", path, document)
+                assert status in (201, 409), (name, body)
+            elif (
+                document["kind"] != "CustomResourceDefinition" or self.cluster.call("GET", f"{path}/{name}")[0] == 404
+            ):
+                self.cluster.create(path, document)
 
     def container(self, kind: str, name: str) -> dict[str, Any]:
         """Return the container of a workload's pods."""
-        found: dict[str, Any] = self.objects[kind, name]["spec"]["template"]["spec"]["containers"][0]
-        return found
+        container: dict[str, Any] = self.objects[kind, name]["spec"]["template"]["spec"]["containers"][0]
+        return container
 
     def token(self, account: str, namespace: str = "colocation-system") -> str:
-        """Return a token of a service account, as the kubelet asks for one."""
+        """Request a token for a service account."""
         accounts = f"/api/v1/namespaces/{namespace}/serviceaccounts"
         body = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": 3600}}
         status, answer = self.cluster.call("POST", f"{accounts}/{account}/token", body)
@@ -76,23 +78,23 @@ class Installed:
         return str(answer["status"]["token"])
 
     def kubeconfig(self, account: str, namespace: str = "colocation-system") -> Path:
-        """Write a kubeconfig that has the rights of a service account, and no others."""
-        given = yaml.safe_load(self.cluster.kubeconfig.read_text())
-        given["users"] = [{"name": account, "user": {"token": self.token(account, namespace)}}]
-        for each in given["contexts"]:
-            each["context"]["user"] = account
+        """Write a kubeconfig that authenticates as a service account."""
+        config = yaml.safe_load(self.cluster.kubeconfig.read_text())
+        config["users"] = [{"name": account, "user": {"token": self.token(account, namespace)}}]
+        for context in config["contexts"]:
+            context["context"]["user"] = account
         file = self.directory / f"{account}.kubeconfig"
-        file.write_text(yaml.safe_dump(given))
+        file.write_text(yaml.safe_dump(config))
         return file
 
     def secret(self, name: str) -> dict[str, bytes]:
-        """Return what a Secret holds."""
-        status, answer = self.cluster.call("GET", f"{SYSTEM}/secrets/{name}")
-        assert status == 200, answer
-        return {key: base64.b64decode(value) for key, value in answer["data"].items()}
+        """Return the decoded data of a Secret."""
+        status, body = self.cluster.call("GET", f"{SYSTEM}/secrets/{name}")
+        assert status == 200, body
+        return {key: base64.b64decode(value) for key, value in body["data"].items()}
 
-    def mounted(self, name: str) -> Path:
-        """Write the files of a pod's volumes below a directory of its own, and return that."""
+    def mount_volumes(self, name: str) -> Path:
+        """Write the files of a pod's volumes to a new root directory, and return it."""
         root = self.directory / name
         for volume, secret in (("tls", "colocation-advisor-tls"), ("tokens", "colocation-advisor-tokens")):
             for key, value in self.secret(secret).items():
@@ -103,28 +105,30 @@ class Installed:
         return root
 
     def environment(self, kind: str, name: str, root: Path, **more: str) -> dict[str, str]:
-        """Return the environment of a container whose files lie below *root*, of features that are applied too."""
+        """Return a container's environment, with paths relocated under `root`."""
         container = self.container(kind, name)
-        found = {
+        variables = {
             key: value
             for source in container.get("envFrom", ())
-            for key, value in self._data(source["configMapRef"]["name"]).items()
+            for key, value in self._config_map_data(source["configMapRef"]["name"]).items()
         }
-        found |= {each["name"]: _below(root, each["value"]) for each in container.get("env", ())}
-        return {**os.environ, "KUBECONFIG": str(self.kubeconfig(self._account(kind, name))), **found, **more}
+        variables |= {
+            variable["name"]: _relocate_paths(root, variable["value"]) for variable in container.get("env", ())
+        }
+        return {**os.environ, "KUBECONFIG": str(self.kubeconfig(self._account(kind, name))), **variables, **more}
 
     def _account(self, kind: str, name: str) -> str:
         return str(self.objects[kind, name]["spec"]["template"]["spec"]["serviceAccountName"])
 
-    def _data(self, config_map: str) -> Mapping[str, str]:
-        status, answer = self.cluster.call("GET", f"{PATHS['ConfigMap']}/{config_map}")
-        return answer["data"] if status == 200 else {}
+    def _config_map_data(self, config_map: str) -> Mapping[str, str]:
+        status, body = self.cluster.call("GET", f"{PATHS['ConfigMap']}/{config_map}")
+        return body["data"] if status == 200 else {}
 
     @contextmanager
-    def served(self, kind: str, name: str, **more: str) -> Iterator[SupervisorProcess]:
-        """Run a serving pod's process, on a free loopback port, without the Prometheus that is not there."""
-        root = self.mounted(name)
-        text = _below(root, self._data("colocation-advisor")["colocate.toml"])
+    def serve(self, kind: str, name: str, **more: str) -> Iterator[SupervisorProcess]:
+        """Run the server of a pod on a free loopback port, without a Prometheus source."""
+        root = self.mount_volumes(name)
+        text = _relocate_paths(root, self._config_map_data("colocation-advisor")["colocate.toml"])
         text = re.sub(r"\[clusters\.prometheus\]\nurl = .*\n", "", text)
         config = root / "colocate.toml"
         config.write_text(text)
@@ -141,24 +145,24 @@ class Installed:
         finally:
             terminate_process(process)
 
-    def keep(self) -> int:
-        """Run the keeper once, as its own pod does, and for the name by which a test can reach the pods."""
-        arguments = [*self.container("Deployment", KEEPER)["args"], "--host", "localhost", "--once"]
-        environment = self.environment("Deployment", KEEPER, self.directory)
+    def run_bootstrap(self) -> int:
+        """Run ``colocate bootstrap`` once, with localhost added to the certificate."""
+        arguments = [*self.container("Deployment", BOOTSTRAP)["args"], "--host", "localhost", "--once"]
+        environment = self.environment("Deployment", BOOTSTRAP, self.directory)
         command = [sys.executable, "-m", "jobs.cli", *arguments]
         return subprocess.run(command, env=environment, check=False).returncode
 
-    def webhook(self, url: str, **labels: str) -> None:
-        """Put up the webhook as committed, but for where it is asked: there is no network of services here."""
+    def register_webhook(self, url: str, **labels: str) -> None:
+        """Create the webhook configuration with a URL, since Services are not routed here."""
         document = self.objects["MutatingWebhookConfiguration", NAME]
-        [asked] = document["webhooks"]
-        found = {**asked, "clientConfig": {"url": f"{url}/mutate"}}
+        [original] = document["webhooks"]
+        webhook = {**original, "clientConfig": {"url": f"{url}/mutate"}}
         if labels:
-            found["objectSelector"] = {**asked["objectSelector"], "matchLabels": labels}
-        self.cluster.create(PATHS["MutatingWebhookConfiguration"], {**document, "webhooks": [found]})
+            webhook["objectSelector"] = {**original["objectSelector"], "matchLabels": labels}
+        self.cluster.create(PATHS["MutatingWebhookConfiguration"], {**document, "webhooks": [webhook]})
 
-    def reached(self, served: SupervisorProcess) -> str:
-        """Wait until it listens; return its URL, with the host that the certificate is for."""
+    def wait_for_url(self, served: SupervisorProcess) -> str:
+        """Wait until the server listens, and return a URL that matches its certificate."""
         wait_for(lambda: served.address() is not None, TIMEOUT_S)
         served.url = f"https://localhost:{served.address()}"
         return served.url
@@ -174,33 +178,35 @@ class Installed:
         )
 
 
-def _below(root: Path, text: str) -> str:
-    return re.sub(r"/(etc|var/lib)/colocate\b", lambda found: f"{root}{found[0]}", text)
+def _relocate_paths(root: Path, text: str) -> str:
+    return re.sub(r"/(etc|var/lib)/colocate\b", lambda match: f"{root}{match[0]}", text)
 
 
-def length(audit: Path) -> int:
-    """Return how many requests an audit log holds now."""
+def audit_length(audit: Path) -> int:
+    """Return the number of requests in an audit log."""
     return len(audit.read_text().splitlines()) if audit.exists() else 0
 
 
-def refused(audit: Path, since: int) -> list[str]:
-    """Return what service accounts of the installation asked for in vain, after the first *since* requests."""
+def denied_requests(audit: Path, since: int) -> list[str]:
+    """List the requests that got HTTP 401 or 403, skipping the first `since` entries."""
     return [
-        f"{each['user']['username'].rpartition(':')[2]}: {each['verb']} {each['requestURI']}"
+        f"{entry['user']['username'].rpartition(':')[2]}: {entry['verb']} {entry['requestURI']}"
         for line in audit.read_text().splitlines()[since:]
-        if (each := json.loads(line)).get("responseStatus", {}).get("code") in (401, 403)
+        if (entry := json.loads(line)).get("responseStatus", {}).get("code") in (401, 403)
     ]
 
 
-def asked(audit: Path, since: int = 0) -> set[tuple[str, str, str]]:
-    """Return account, verb and resource of what was answered of service accounts, after the first *since* requests.
+def allowed_requests(audit: Path, since: int = 0) -> set[tuple[str, str, str]]:
+    """Return the account, verb and resource of the successful requests, skipping the first `since` entries.
 
-    A part of an object is written as in roles: ``streamscrs/status``.
+    Subresources are written as in roles: ``streamscrs/status``.
     """
-    found = set()
+    requests = set()
     for line in audit.read_text().splitlines()[since:]:
-        each = json.loads(line)
-        if each.get("responseStatus", {}).get("code", 200) < 300 and "objectRef" in each:
-            account, of = each["user"]["username"].rpartition(":")[2], each["objectRef"]
-            found.add((account, each["verb"], "/".join(filter(None, (of["resource"], of.get("subresource"))))))
-    return found
+        entry = json.loads(line)
+        if entry.get("responseStatus", {}).get("code", 200) < 300 and "objectRef" in entry:
+            account, target = entry["user"]["username"].rpartition(":")[2], entry["objectRef"]
+            requests.add(
+                (account, entry["verb"], "/".join(filter(None, (target["resource"], target.get("subresource")))))
+            )
+    return requests

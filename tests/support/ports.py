@@ -1,7 +1,6 @@
-"""Ports that a server started later can have.
+"""Choose ports for servers that start later.
 
-A port of the kernel's choice is one that it gives to outgoing connections too: an API server opens a hundred to its
-store before the next server starts, and one of them may get it.
+The ports lie outside the ephemeral range. Otherwise an outgoing connection could take one before the server binds it.
 """
 
 import random
@@ -9,21 +8,18 @@ import socket
 from pathlib import Path
 
 _RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
-_TRIES = 1_000
+_ATTEMPTS = 1_000
 
 
-def free(kind: socket.SocketKind = socket.SOCK_STREAM, neighbours: int = 1) -> int:
-    """The first of *neighbours* free ports in a row on 127.0.0.1 that no outgoing connection will get.
-
-    Raises OSError where there are none.
-    """
-    lowest, highest = (int(each) for each in _RANGE.read_text().split())
-    apart = [port for port in range(10_000, 65_536 - neighbours) if not lowest - neighbours < port <= highest]
-    # The generator that all share may be seeded by tests, alike in several processes.
-    for port in random.SystemRandom().choices(apart, k=_TRIES if apart else 0):
-        if all(_is_free(port + more, kind) for more in range(neighbours)):
+def free_port(kind: socket.SocketKind = socket.SOCK_STREAM, neighbours: int = 1) -> int:
+    """Return the first of `neighbours` consecutive free loopback ports, or raise OSError."""
+    lowest, highest = (int(bound) for bound in _RANGE.read_text().split())
+    candidates = [port for port in range(10_000, 65_536 - neighbours) if not lowest - neighbours < port <= highest]
+    # Tests may seed the global generator identically in several processes.
+    for port in random.SystemRandom().choices(candidates, k=_ATTEMPTS if candidates else 0):
+        if all(_is_free(port + offset, kind) for offset in range(neighbours)):
             return port
-    raise OSError(f"no {neighbours} free ports outside of {lowest} to {highest}, those of outgoing connections")
+    raise OSError(f"found no {neighbours} free ports outside the ephemeral range {lowest} to {highest}")
 
 
 def _is_free(port: int, kind: socket.SocketKind) -> bool:

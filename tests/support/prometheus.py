@@ -1,4 +1,4 @@
-"""A real Prometheus on an ephemeral loopback port, with a history given in OpenMetrics and pages to scrape."""
+"""Run a real Prometheus server on a loopback port."""
 
 import shutil
 import subprocess
@@ -19,7 +19,7 @@ from tests.support.processes import terminate_process
 PROGRAMS = ("prometheus", "promtool")
 MISSING = [program for program in PROGRAMS if shutil.which(program) is None]
 
-#: Marks a test that starts a real Prometheus; skipped, with the reason, where it is not installed.
+#: Skips a test if Prometheus is not installed.
 needs_prometheus = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)}")
 
 
@@ -27,10 +27,12 @@ needs_prometheus = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {',
 def start_prometheus(
     history: Path | None = None, scrape: Sequence[str] = (), *, interval: str = "1s"
 ) -> Iterator[str]:
-    """Run Prometheus over *history* (an OpenMetrics file that ends in ``# EOF``) and yield its URL.
+    """Run Prometheus for the duration of the context and yield its URL.
 
-    Each URL of *scrape* becomes one target, scraped every *interval*, its job named by its path. The server and its
-    directory go when the context is left.
+    Args:
+        history: An OpenMetrics file to load first.
+        scrape: URLs to scrape, each as a separate job.
+        interval: The scrape interval.
     """
     with tempfile.TemporaryDirectory(prefix="prometheus-") as name:
         home = Path(name)
@@ -39,8 +41,8 @@ def start_prometheus(
         if history is not None:
             _run("promtool", "tsdb", "create-blocks-from", "openmetrics", str(history), str(data))
         (home / "prometheus.yml").write_text(_config(scrape, interval), encoding="utf-8")
-        for attempt in range(3):  # another process may take the port between its choice and its use
-            port = ports.free()
+        for attempt in range(3):  # Another process may take the port before Prometheus binds it.
+            port = ports.free_port()
             url = f"http://127.0.0.1:{port}"
             log = (home / f"log{attempt}").open("w+b")
             server = subprocess.Popen(
@@ -66,9 +68,9 @@ def start_prometheus(
 
 
 def _run(*command: str) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise RuntimeError(f"{' '.join(command[:4])}: {done.stdout[-500:]}{done.stderr[-1500:]}")
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise RuntimeError(f"{' '.join(command[:4])}: {result.stdout[-500:]}{result.stderr[-1500:]}")
 
 
 def _config(scrape: Sequence[str], interval: str) -> str:
@@ -87,7 +89,7 @@ def _config(scrape: Sequence[str], interval: str) -> str:
 
 
 def _ready(server: "subprocess.Popen[bytes]", url: str) -> bool:
-    """Wait until the server answers; False where it ended instead."""
+    """Wait until the server is ready. Return False if it exits first."""
     for _ in range(600):
         if server.poll() is not None:
             return False

@@ -30,12 +30,12 @@ def wait_for(condition: Callable[[], bool], seconds: float = 20.0, what: str = "
 
 
 def free_udp_port() -> int:
-    return ports.free(socket.SOCK_DGRAM)
+    return ports.free_port(socket.SOCK_DGRAM)
 
 
 def free_ports() -> tuple[int, int]:
     """Return two adjacent free ports for an operator."""
-    first = ports.free(neighbours=2)
+    first = ports.free_port(neighbours=2)
     return first, first + 1
 
 

@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from jobs.demo.fake_pes import Manner, Simulator
+from jobs.demo.fake_pes import Behaviour, Simulator
 from jobs.regions.operator import Operator, OperatorOptions
 from jobs.runtime import logs
 from pipeline.clients.kubernetes import KubernetesClient
@@ -245,7 +245,7 @@ class Loop:
 
 @contextmanager
 def simulated_pes(
-    job: JobFixture, running: OperatorClient, notify_port: int, manner: Manner
+    job: JobFixture, running: OperatorClient, notify_port: int, behaviour: Behaviour
 ) -> Iterator[tuple[Simulator, Loop]]:
     """The PEs of `job` against a running operator."""
     loop = Loop()
@@ -254,7 +254,7 @@ def simulated_pes(
         operator=("127.0.0.1", running.ports[0]),
         address=lambda pe: ADDRESS.format(high=pe // 250, low=pe % 250 + 1),
         port=notify_port,
-        manner=manner,
+        behaviour=behaviour,
     )
     try:
         loop.run(simulator.start())

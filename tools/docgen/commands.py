@@ -16,9 +16,9 @@ from jobs.cli.main import app
 from jobs.cli.regions import REQUEST_COLUMNS
 from jobs.doctor.finding import Finding
 from jobs.regions import apply, client
-from jobs.tables import DECISION_SCHEMA, TABLE_SPECS
 from jobs.simulation import run
 from jobs.simulation.run import Outcome
+from jobs.tables import DECISION_SCHEMA, TABLE_SPECS
 from rules.disks.plan import Plan
 from rules.recommend import Recommendation
 
@@ -36,8 +36,9 @@ Global options go before the command name:
 Results go to standard output. Warnings and progress go to standard error.
 
 The output of `-o json` is stable. Fields may be added, but they are renamed, moved or removed only in a new major
-version. A list is an array with one object per row, and has the same fields as `-o csv`. Unknown and non-finite values
-are null, times are RFC 3339 in UTC, and ratios are fractions: a slowdown of 0.25 appears in a table as `+25 %`.
+version. A list is an array with one object per row, and has the same fields as `-o csv`. Unknown and non-finite
+values are null, times are RFC 3339 in UTC, and ratios are fractions: a slowdown of 0.25 appears in a table as
+`+25 %`.
 
 | Exit code | Meaning |
 |---|---|
@@ -95,7 +96,10 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
         "`--explain` adds `scores` and `reasons`. If an application fits nowhere, the only field is `unsatisfied`."
     },
     "hpa apply": {"": "The output is the updated manifest, or a list of manifests."},
-    "disks plan": {"": _field_names(Plan), "several pods": "For several pods, the output is a list of these objects."},
+    "disks plan": {
+        "": _field_names(Plan),
+        "several pods": "For several pods, the output is a list of these objects.",
+    },
     "hosts apply": {
         "": "Fields: `pods` (`pe`, `manifest`) and `nodes` (`name`, `labels`, `taints` and the items to remove). If "
         "the job cannot be placed: `refused` (`conflict`, `pes`, `operators`, `tokens`, `message`)."

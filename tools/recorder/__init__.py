@@ -1,5 +1,5 @@
-"""Runs real work, alone and together, and records it as a cluster would have: for anyone to run again.
+"""Record real workloads, alone and together, in the form of cluster data for the demo.
 
-``python -m tools.recorder --out DIR`` runs the sessions that are missing in DIR and then writes the recording.
-Everything that decides (plan, layout, records, series) is pure; `session` and `worker` alone touch the machine.
+``python -m tools.recorder --out DIR`` runs the sessions that are missing in DIR and then writes the recording. Only
+`session`, `worker`, `functions` and `machine` run or measure workloads. The other modules transform data.
 """

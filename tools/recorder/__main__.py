@@ -1,4 +1,4 @@
-"""``python -m tools.recorder --out DIR``: run the sessions that DIR lacks, then write the recording."""
+"""Run the sessions that are missing in a directory, then write the recording."""
 
 import argparse
 import sys
@@ -12,62 +12,66 @@ from tools.recorder.functions import FUNCTIONS
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Record; returns the exit code: 0 all recorded, 3 sessions are left for another call, 2 wrong input."""
+    """Return 0 if the recording is complete, 3 if sessions remain, or 2 for invalid input."""
     parser = argparse.ArgumentParser(prog="python -m tools.recorder", description=__doc__)
     parser.add_argument("--out", type=Path, required=True, help="directory of the recording")
-    parser.add_argument("--minutes", type=float, default=60.0, help="start no session after this long")
-    parser.add_argument("--functions", default=",".join(FUNCTIONS), help="names of functions, separated by commas")
+    parser.add_argument("--minutes", type=float, default=60.0, help="time after which no new session starts")
+    parser.add_argument("--functions", default=",".join(FUNCTIONS), help="comma-separated function names")
     parser.add_argument("--repeats", type=int, default=plan.REPEATS, help="how often each pair is recorded")
-    parser.add_argument("--scale", type=float, default=1.0, help="length of a session, relative to the plan's")
-    parser.add_argument("--seed", type=int, default=1, help="of the plan and of the sizes of invocations")
-    parser.add_argument("--foreign", type=float, default=0.02, help="share of the cores that others may use")
-    parser.add_argument("--scratch", type=Path, help="directory to write to and measure the disk of (default: DIR)")
-    given = parser.parse_args(arguments)
+    parser.add_argument("--scale", type=float, default=1.0, help="factor on the length of each session")
+    parser.add_argument("--seed", type=int, default=1, help="random seed for the plan and the invocation sizes")
+    parser.add_argument("--foreign", type=float, default=0.02, help="CPU share that other programs may use")
+    parser.add_argument("--scratch", type=Path, help="directory for the disk workloads (default: DIR)")
+    options = parser.parse_args(arguments)
     try:
-        return record(given)
+        return record(options)
     except BadInput as error:
         sys.stderr.write(f"{error}\n")
         return 2
 
 
-def record(given: argparse.Namespace) -> int:
-    """Run the sessions that *given* plans and DIR lacks, and write the recording once none is missing."""
-    names = given.functions.split(",")
+def record(options: argparse.Namespace) -> int:
+    """Run the missing sessions. When none remain, write the recording."""
+    names = options.functions.split(",")
     for name in names:
         if name not in FUNCTIONS:
-            raise BadInput(f"--functions: {name!r} is none of {', '.join(FUNCTIONS)}")
-    planned = plan.sessions(names, given.repeats)
-    kept = given.out / "sessions"
-    scratch = given.scratch or given.out / "scratch"
-    for directory in (kept, scratch):
+            raise BadInput(f"--functions: {name!r} is not one of {', '.join(FUNCTIONS)}")
+    planned = plan.plan_sessions(names, options.repeats)
+    sessions_directory = options.out / "sessions"
+    scratch = options.scratch or options.out / "scratch"
+    for directory in (sessions_directory, scratch):
         directory.mkdir(parents=True, exist_ok=True)
-    deadline = time.monotonic() + given.minutes * 60
-    missing = [each for each in planned if not (kept / f"{each.key}.json.gz").exists()]
-    for number, each in enumerate(missing, len(planned) - len(missing) + 1):
-        recorded = _quietly(each, given, scratch, deadline)
+    deadline = time.monotonic() + options.minutes * 60
+    missing = [entry for entry in planned if not (sessions_directory / f"{entry.key}.json.gz").exists()]
+    for number, entry in enumerate(missing, len(planned) - len(missing) + 1):
+        recorded = _record_undisturbed(entry, options, scratch, deadline)
         if recorded is None:
-            sys.stdout.write(f"{number - 1} of {len(planned)} sessions are recorded; run again for the others\n")
+            sys.stdout.write(
+                f"{number - 1} of {len(planned)} sessions are recorded; run the command again to record the rest\n"
+            )
             return 3
-        assemble.write_json(kept / f"{each.key}.json.gz", recorded)
-        sys.stdout.write(f"{number}/{len(planned)} {each.key}\n")
-        session.settle(0.05)
-    assemble.write(given.out, [assemble.read_json(kept / f"{each.key}.json.gz") for each in planned])
+        assemble.write_json(sessions_directory / f"{entry.key}.json.gz", recorded)
+        sys.stdout.write(f"{number}/{len(planned)} {entry.key}\n")
+        session.sync_disks(0.05)
+    assemble.write_recording(
+        options.out, [assemble.read_json(sessions_directory / f"{entry.key}.json.gz") for entry in planned]
+    )
     return 0
 
 
-def _quietly(
-    planned: plan.Session, given: argparse.Namespace, scratch: Path, deadline: float
+def _record_undisturbed(
+    planned: plan.Session, options: argparse.Namespace, scratch: Path, deadline: float
 ) -> dict[str, Any] | None:
-    """Run one session until others leave the cores to it; None when no more may be started."""
-    parts = plan.parts(planned, given.seed, given.scale)
+    """Repeat a session until other programs do not disturb it. Return None at the deadline."""
+    parts = plan.draw_schedules(planned, options.seed, options.scale)
     rejected = 0
     while time.monotonic() < deadline:
-        recorded = session.record(planned, parts, given.seed, scratch)
-        if recorded["foreign"] <= given.foreign:
-            return {**recorded, "rejected": rejected, "seed": given.seed, "scale": given.scale}
+        recorded = session.record(planned, parts, options.seed, scratch)
+        if recorded["foreign"] <= options.foreign:
+            return {**recorded, "rejected": rejected, "seed": options.seed, "scale": options.scale}
         rejected += 1
-        sys.stdout.write(f"{planned.key}: others used {recorded['foreign']:.1%} of the cores; once more\n")
-        session.settle(0.5)
+        sys.stdout.write(f"{planned.key}: other programs used {recorded['foreign']:.1%} of the CPU; retrying\n")
+        session.sync_disks(0.5)
     return None
 
 

@@ -1,4 +1,4 @@
-"""OpenWhisk's activation records of what was run. Pure."""
+"""Convert recorded invocations into OpenWhisk activation records."""
 
 import uuid
 from collections.abc import Iterator, Sequence
@@ -11,21 +11,21 @@ from tools.recorder.worker import COLUMNS
 _NAMESPACE = uuid.UUID("6f1d3f5e-5f43-4b8e-9a53-0c2f6d1f7c11")
 
 
-def identity(*parts: object) -> uuid.UUID:
+def stable_uuid(*parts: object) -> uuid.UUID:
     """Return the same UUID for the same parts."""
     return uuid.uuid5(_NAMESPACE, "/".join(map(str, parts)))
 
 
-def records(placed: Sequence[Placed]) -> Iterator[dict[str, Any]]:
-    """Yield one full record an invocation; its result holds what was measured of it.
+def build_records(placed: Sequence[Placed]) -> Iterator[dict[str, Any]]:
+    """Yield one activation record per invocation, with the measured resource usage as its result.
 
-    ``cpu_ms`` is CPU time of all threads, ``memory_bytes`` the resident memory after it, the others bytes moved.
-    The first invocation of a container is cold: it starts with the process, and ``initTime`` is inside its duration.
+    ``cpu_ms`` is the CPU time of all threads, and ``memory_bytes`` is the resident memory afterwards. The first
+    invocation of a container is a cold start, so its duration includes ``initTime``.
     """
-    for each in placed:
-        for container in each.session["containers"]:
+    for placement in placed:
+        for container in placement.session["containers"]:
             for number, row in enumerate(container["invocations"]):
-                yield _record(each, container, number, dict(zip(COLUMNS, row, strict=True)))
+                yield _record(placement, container, number, dict(zip(COLUMNS, row, strict=True)))
 
 
 def _record(placed: Placed, container: dict[str, Any], number: int, row: dict[str, int]) -> dict[str, Any]:
@@ -47,7 +47,7 @@ def _record(placed: Placed, container: dict[str, Any], number: int, row: dict[st
         "received_bytes": row["received"],
     }
     return {
-        "activationId": identity(placed.session["key"], function.name, number).hex,
+        "activationId": stable_uuid(placed.session["key"], function.name, number).hex,
         "namespace": function.namespace,
         "name": function.action,
         "version": "0.0.1",

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline.files import atomic_write
-from tools.recorder import activations, layout, machine, objects, openmetrics, truth
+from tools.recorder import activations, layout, machine, measurement, objects, openmetrics
 from tools.recorder.functions import FUNCTIONS
 
 HOW = (
@@ -20,44 +20,44 @@ HOW = (
 )
 
 
-def write(out: Path, sessions: Sequence[Mapping[str, Any]]) -> None:
-    """Write the recording of *sessions* to *out*: equal sessions give equal bytes."""
+def write_recording(out: Path, sessions: Sequence[Mapping[str, Any]]) -> None:
+    """Write the files of a recording. The same sessions always give the same bytes."""
     placed = layout.place(sessions)
     described = machine.describe() if "described" not in sessions[0] else sessions[0]["described"]
-    count = layout.nodes(sessions)
+    count = layout.node_count(sessions)
     write_json(
         out / "objects.json.gz",
         {
-            "nodes": [objects.node(number, described) for number in range(count)],
-            "pods": objects.pods(placed, described["cores"]),
+            "nodes": [objects.build_node(number, described) for number in range(count)],
+            "pods": objects.build_pods(placed, described["cores"]),
         },
     )
-    records = sorted(activations.records(placed), key=lambda record: (record["start"], record["activationId"]))
-    write_lines(out / "activations.ndjson.gz", (compact(record) + "\n" for record in records))
-    write_lines(out / "history.openmetrics.gz", openmetrics.text(placed, count))
-    (out / "measured.json").write_text(_rows(truth.measured(sessions)), encoding="utf-8")
+    records = sorted(activations.build_records(placed), key=lambda record: (record["start"], record["activationId"]))
+    write_lines(out / "activations.ndjson.gz", (compact_json(record) + "\n" for record in records))
+    write_lines(out / "history.openmetrics.gz", openmetrics.render_history(placed, count))
+    (out / "measured.json").write_text(_rows(measurement.measure_pairs(sessions)), encoding="utf-8")
     (out / "manifest.json").write_text(_manifest(placed, described, len(records), count) + "\n", encoding="utf-8")
 
 
 def _manifest(placed: Sequence[layout.Placed], described: Mapping[str, Any], records: int, nodes: int) -> str:
-    sessions = [each.session for each in placed]
-    firsts = [min(container["spawned"] for container in session["containers"]) for session in sessions]
+    sessions = [item.session for item in placed]
+    starts = [min(container["spawned"] for container in session["containers"]) for session in sessions]
     manifest = {
         "how": HOW,
         "machine": described,
-        "recorded": [_utc(min(firsts)), _utc(max(firsts))],
-        "shown": [_utc(layout.ANCHOR), _utc(layout.end(placed))],
+        "recorded": [_utc(min(starts)), _utc(max(starts))],
+        "shown": [_utc(layout.ANCHOR), _utc(layout.end_time(placed))],
         "scrape_seconds": layout.SCRAPE // 1_000_000,
         "nodes": nodes,
         "activations": records,
         "rejected_sessions": sum(session["rejected"] for session in sessions),
         "functions": {
-            name: FUNCTIONS[name].bound for name in sorted({name for each in sessions for name in each["members"]})
+            name: FUNCTIONS[name].bound for name in sorted({name for item in sessions for name in item["members"]})
         },
         "columns": ["session", "recorded", "node", "shift_us", "share_of_cores_used_by_others"],
         "sessions": [
-            [each.session["key"], _utc(first), layout.node_name(each.node), each.shift, each.session["foreign"]]
-            for each, first in zip(placed, firsts, strict=True)
+            [item.session["key"], _utc(first), layout.node_name(item.node), item.shift, item.session["foreign"]]
+            for item, first in zip(placed, starts, strict=True)
         ],
     }
     text = json.dumps({**manifest, "sessions": []}, indent=1)
@@ -72,13 +72,13 @@ def _rows(rows: Any) -> str:
     return "[\n" + ",\n".join(json.dumps(row) for row in rows) + "\n]\n"
 
 
-def compact(value: object) -> str:
+def compact_json(value: object) -> str:
     """Write JSON without spaces."""
     return json.dumps(value, separators=(",", ":"))
 
 
 def write_lines(path: Path, lines: Iterable[str]) -> None:
-    """Compress *lines* to *path*, written aside and then renamed; no time or name is put into the file."""
+    """Write lines atomically to a gzip file that contains no timestamp or file name."""
     with (
         atomic_write(path) as raw,
         gzip.GzipFile("", "wb", 9, raw, mtime=0) as packed,
@@ -88,10 +88,10 @@ def write_lines(path: Path, lines: Iterable[str]) -> None:
 
 
 def write_json(path: Path, value: object) -> None:
-    """Compress *value* as JSON to *path*."""
-    write_lines(path, [compact(value)])
+    """Write a value as gzipped JSON."""
+    write_lines(path, [compact_json(value)])
 
 
 def read_json(path: Path) -> Any:
-    """Read what `write_json` wrote."""
+    """Read a gzipped JSON file."""
     return json.loads(gzip.decompress(path.read_bytes()))

@@ -1,7 +1,7 @@
-"""The functions that are recorded: each a small real workload of one kind, 40 to 80 ms when nothing disturbs it.
+"""The recorded functions. Each is a small real workload that takes 40 to 80 ms when it runs alone.
 
-A workload is built once (what a container's initialisation does) and then run once an invocation with a *size*
-around 1 that scales its work. `run` returns the bytes it (sent, received) over the network.
+A workload is built once, like a container's initialisation. It is then called once per invocation with a size near 1
+that scales its work, and returns the number of bytes sent and received.
 """
 
 import hashlib
@@ -25,7 +25,7 @@ MIB = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Function:
-    """One recorded function: its names as OpenWhisk has them, what limits it, and how to build it."""
+    """A recorded function. `bound` describes the resource that it is designed to use."""
 
     namespace: str
     action: str
@@ -35,11 +35,12 @@ class Function:
 
     @property
     def name(self) -> str:
+        """The qualified name, ``namespace/action``."""
         return f"{self.namespace}/{self.action}"
 
 
 def _transcode(scratch: Path) -> Run:
-    """Compress eight blocks on four threads: wants every core for its whole run."""
+    """Use all cores by compressing eight blocks on four threads."""
     pool = ThreadPoolExecutor(4)
     noise = np.random.default_rng(1).integers(0, 48, MIB, dtype=np.uint8).tobytes()
 
@@ -53,7 +54,7 @@ def _transcode(scratch: Path) -> Run:
 
 
 def _thumbnail(scratch: Path) -> Run:
-    """Interpret plain Python on one thread over a few kilobytes: one core, no memory traffic."""
+    """Use one core and almost no memory bandwidth by running a pure Python loop."""
 
     def run(size: float) -> tuple[int, int]:
         state = 1
@@ -65,7 +66,7 @@ def _thumbnail(scratch: Path) -> Run:
 
 
 def _scan(scratch: Path) -> Run:
-    """Stream over arrays several times larger than a last-level cache's share: memory bandwidth."""
+    """Use memory bandwidth by streaming over arrays that exceed the last-level cache."""
     left = np.ones(24 * MIB // 2)
     right = np.ones(24 * MIB // 2)
 
@@ -80,21 +81,21 @@ def _scan(scratch: Path) -> Run:
 
 
 def _lookup(scratch: Path) -> Run:
-    """Look up random places of a table that fits the last-level cache and no nearer one."""
+    """Use the last-level cache by reading random entries of a table that just fits into it."""
     random = np.random.default_rng(2)
     table = random.integers(0, 1 << 30, 12 * MIB // 4, dtype=np.int32)
-    places = random.integers(0, table.size, 4 * MIB, dtype=np.int32)
+    indices = random.integers(0, table.size, 4 * MIB, dtype=np.int32)
 
     def run(size: float) -> tuple[int, int]:
         for _ in range(5):
-            table.take(places[: int(2 * MIB * size)]).sum()
+            table.take(indices[: int(2 * MIB * size)]).sum()
         return 0, 0
 
     return run
 
 
 def _journal(scratch: Path) -> Run:
-    """Append small records and force each to the disk: the disk's latency."""
+    """Depend on disk latency by appending small records and syncing each one."""
     descriptor = os.open(scratch / "journal", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     record = os.urandom(8192)
 
@@ -109,7 +110,7 @@ def _journal(scratch: Path) -> Run:
 
 
 def _backup(scratch: Path) -> Run:
-    """Write a megabyte at a time past the page cache: the disk's bandwidth."""
+    """Use disk bandwidth by writing blocks of 1 MiB that bypass the page cache."""
     buffer = mmap.mmap(-1, MIB)
     buffer.write(os.urandom(MIB))
     descriptor = os.open(scratch / "backup", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_DIRECT, 0o600)
@@ -124,41 +125,41 @@ def _backup(scratch: Path) -> Run:
 
 
 def _stream(scratch: Path) -> Run:
-    """Send to a peer over the loopback interface and wait for its answer: sockets and copying."""
-    here, there = _connected()
+    """Use the network stack by sending data to a peer over loopback."""
+    client, peer = _connected()
     payload = bytes(256 * 1024)
     total = 0
 
     def serve() -> None:
         view = bytearray(1 * MIB)
-        while wanted := int.from_bytes(there.recv(8, socket.MSG_WAITALL), "big"):
-            while wanted:
-                wanted -= there.recv_into(view, min(wanted, len(view)))
-            there.sendall(b"\x01" * 1024)
+        while remaining := int.from_bytes(peer.recv(8, socket.MSG_WAITALL), "big"):
+            while remaining:
+                remaining -= peer.recv_into(view, min(remaining, len(view)))
+            peer.sendall(b"\x01" * 1024)
 
     threading.Thread(target=serve, daemon=True).start()
 
     def run(size: float) -> tuple[int, int]:
         nonlocal total
         count = max(1, round(450 * size))
-        here.sendall((count * len(payload)).to_bytes(8, "big"))
+        client.sendall((count * len(payload)).to_bytes(8, "big"))
         for _ in range(count):
-            here.sendall(payload)
-        answer = here.recv(1024, socket.MSG_WAITALL)
-        return 8 + count * len(payload), len(answer)
+            client.sendall(payload)
+        response = client.recv(1024, socket.MSG_WAITALL)
+        return 8 + count * len(payload), len(response)
 
     return run
 
 
 def _connected() -> tuple[socket.socket, socket.socket]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        here = socket.create_connection(listener.getsockname())
-        there, _ = listener.accept()
-    return here, there
+        client = socket.create_connection(listener.getsockname())
+        peer, _ = listener.accept()
+    return client, peer
 
 
 def _poll(scratch: Path) -> Run:
-    """Wait for something far away: almost no resource at all."""
+    """Sleep, using almost no resources."""
 
     def run(size: float) -> tuple[int, int]:
         for _ in range(6):
@@ -169,7 +170,7 @@ def _poll(scratch: Path) -> Run:
 
 
 def _report(scratch: Path) -> Run:
-    """Compute on one core, wait, read memory, and force a file to the disk: some of everything."""
+    """Use a little of everything: compute, sleep, read memory and sync a file."""
     descriptor = os.open(scratch / "report", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     rows = np.random.default_rng(3).random(2 * MIB)
     page = os.urandom(MIB)
@@ -189,7 +190,6 @@ def _report(scratch: Path) -> Run:
     return run
 
 
-#: The recorded functions, by hand; what bounds each is what its author meant, not what was measured.
 _ALL = (
     Function("media", "transcode", "cpu, four threads", 256, _transcode),
     Function("media", "thumbnail", "cpu, one thread", 128, _thumbnail),

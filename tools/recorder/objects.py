@@ -1,10 +1,10 @@
-"""The Kubernetes objects of the recording: its nodes, and the pods whose containers the workers were. Pure."""
+"""Build the Kubernetes nodes and pods of the recording."""
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from tools.recorder.activations import identity
+from tools.recorder.activations import stable_uuid
 from tools.recorder.functions import FUNCTIONS
 from tools.recorder.layout import ANCHOR, Placed, node_name, pod_name
 
@@ -12,13 +12,13 @@ from tools.recorder.layout import ANCHOR, Placed, node_name, pod_name
 NAMESPACE = "openwhisk"
 
 
-def when(microseconds: int) -> str:
-    """Write a time as the API server does: RFC 3339 in whole seconds."""
+def format_time(microseconds: int) -> str:
+    """Format a time as the API server does: RFC 3339 with whole seconds."""
     return datetime.fromtimestamp(microseconds // 1_000_000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def node(number: int, machine: Mapping[str, Any]) -> dict[str, Any]:
-    """Return node *number*: the machine that was recorded on, under one of its names in the recording."""
+def build_node(number: int, machine: Mapping[str, Any]) -> dict[str, Any]:
+    """Build a Node with the hardware of the recording machine."""
     name = node_name(number)
     amounts = {"cpu": str(machine["cores"]), "memory": f"{machine['memory_bytes'] // 1024}Ki", "pods": "110"}
     return {
@@ -26,8 +26,8 @@ def node(number: int, machine: Mapping[str, Any]) -> dict[str, Any]:
         "kind": "Node",
         "metadata": {
             "name": name,
-            "uid": str(identity("node", number)),
-            "creationTimestamp": when(ANCHOR - 86_400_000_000),
+            "uid": str(stable_uuid("node", number)),
+            "creationTimestamp": format_time(ANCHOR - 86_400_000_000),
             "resourceVersion": str(number + 1),
             "labels": {
                 "kubernetes.io/hostname": name,
@@ -45,7 +45,7 @@ def node(number: int, machine: Mapping[str, Any]) -> dict[str, Any]:
                 {"type": "Hostname", "address": name},
             ],
             "conditions": [
-                {"type": kind, "status": status, "lastTransitionTime": when(ANCHOR)}
+                {"type": kind, "status": status, "lastTransitionTime": format_time(ANCHOR)}
                 for kind, status in (("MemoryPressure", "False"), ("DiskPressure", "False"), ("Ready", "True"))
             ],
             "nodeInfo": {
@@ -58,24 +58,28 @@ def node(number: int, machine: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def address(number: int) -> str:
-    """Return the address of node *number*."""
+    """Return the IP address of the node with this index."""
     return f"10.0.0.{number + 1}"
 
 
-def pods(placed: Sequence[Placed], cores: int) -> list[dict[str, Any]]:
-    """Return every pod of the recording: those of the last round run, the others have completed."""
-    return [_pod(each, position, cores) for each in placed for position in range(len(each.session["containers"]))]
+def build_pods(placed: Sequence[Placed], cores: int) -> list[dict[str, Any]]:
+    """Build all Pods. Those of the last round are running, and the others have completed."""
+    return [
+        _pod(placement, position, cores)
+        for placement in placed
+        for position in range(len(placement.session["containers"]))
+    ]
 
 
 def _pod(placed: Placed, position: int, cores: int) -> dict[str, Any]:
     container = placed.session["containers"][position]
     function = FUNCTIONS[container["function"]]
     name = pod_name(placed, position)
-    started = when(container["spawned"] + placed.shift)
+    started = format_time(container["spawned"] + placed.shift)
     resources = {"cpu": str(cores), "memory": f"{function.memory_mb}Mi"}
     state: dict[str, Any] = {"running": {"startedAt": started}}
     if placed.until is not None:
-        ended = {"startedAt": started, "finishedAt": when(placed.until), "exitCode": 0, "reason": "Completed"}
+        ended = {"startedAt": started, "finishedAt": format_time(placed.until), "exitCode": 0, "reason": "Completed"}
         state = {"terminated": ended}
     return {
         "apiVersion": "v1",
@@ -83,7 +87,7 @@ def _pod(placed: Placed, position: int, cores: int) -> dict[str, Any]:
         "metadata": {
             "name": name,
             "namespace": NAMESPACE,
-            "uid": str(identity("pod", placed.session["key"], function.name)),
+            "uid": str(stable_uuid("pod", placed.session["key"], function.name)),
             "creationTimestamp": started,
             "resourceVersion": str(1000 + placed.session["round"]),
             "labels": {

@@ -1,7 +1,7 @@
-"""The history that cAdvisor and node_exporter would have shown, as OpenMetrics text. Pure.
+"""Render the recorded counters as the OpenMetrics series of cAdvisor and node_exporter.
 
-Counters are read from what the kernel counted: before and after every invocation for a container, four times a
-second for the machine; a scrape between two readings lies on the line through them. Between sessions a node is idle.
+Container counters were read before and after each invocation, and machine counters four times per second. Scrapes are
+interpolated linearly between readings. A node is idle between sessions.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,16 +10,16 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tools.recorder.layout import ANCHOR, SCRAPE, Placed, end, node_name, phase, pod_name
+from tools.recorder.layout import ANCHOR, SCRAPE, Placed, end_time, node_name, pod_name, scrape_offset
 from tools.recorder.machine import MODES
 from tools.recorder.objects import NAMESPACE, address
 from tools.recorder.worker import COLUMNS
 
 Array = npt.NDArray[np.float64]
 #: Name of the metric, its labels, times in epoch microseconds, values.
-Sampled = tuple[str, Mapping[str, str], npt.NDArray[np.int64], Array]
+Series = tuple[str, Mapping[str, str], npt.NDArray[np.int64], Array]
 
-#: Metric family and type of what is shown, in the order of the text.
+#: Metric types by name, in output order.
 FAMILIES: Mapping[str, str] = {
     "container_cpu_usage_seconds_total": "counter",
     "container_memory_working_set_bytes": "gauge",
@@ -40,108 +40,110 @@ FAMILIES: Mapping[str, str] = {
 }
 
 
-def text(placed: Sequence[Placed], node_count: int) -> Iterator[str]:
-    """Yield the lines of the whole history, families together, series together, times ascending."""
-    families: dict[str, list[Sampled]] = {name: [] for name in FAMILIES}
-    for each in placed:
-        for position in range(len(each.session["containers"])):
-            for series in containers(each, position, end(placed)):
+def render_history(placed: Sequence[Placed], node_count: int) -> Iterator[str]:
+    """Yield the lines of the history, grouped by metric and series, in time order."""
+    families: dict[str, list[Series]] = {name: [] for name in FAMILIES}
+    for placement in placed:
+        for position in range(len(placement.session["containers"])):
+            for series in container_series(placement, position, end_time(placed)):
                 families[series[0]].append(series)
     for number in range(node_count):
-        for series in machines([each for each in placed if each.node == number], number, end(placed)):
+        for series in node_series(
+            [placement for placement in placed if placement.node == number], number, end_time(placed)
+        ):
             families[series[0]].append(series)
-    for name, every in families.items():
+    for name, family in families.items():
         yield f"# TYPE {name.removesuffix('_total')} {FAMILIES[name]}\n"
-        for _, labels, times, values in every:
-            inside = ",".join(f'{key}="{value}"' for key, value in labels.items())
-            head = f"{name}{{{inside}}}"
+        for _, labels, times, values in family:
+            label_text = ",".join(f'{key}="{value}"' for key, value in labels.items())
+            head = f"{name}{{{label_text}}}"
             for at, value in zip(times.tolist(), values.tolist(), strict=True):
-                yield f"{head} {number_text(value)} {at / 1e6:.3f}\n"
+                yield f"{head} {format_sample(value)} {at / 1e6:.3f}\n"
     yield "# EOF\n"
 
 
-def number_text(value: float) -> str:
-    """Write a sample: whole numbers without a fraction, others to the microsecond."""
+def format_sample(value: float) -> str:
+    """Format a value as an integer if possible, or else with six decimals."""
     return str(int(value)) if value == int(value) else f"{value:.6f}"
 
 
-def scrapes(node: int, since: int, until: int) -> npt.NDArray[np.int64]:
-    """Return when *node* is scraped in [since, until]."""
-    first = ANCHOR + phase(node)
+def scrape_times(node: int, since: int, until: int) -> npt.NDArray[np.int64]:
+    """Return the times in [since, until] at which a node is scraped."""
+    first = ANCHOR + scrape_offset(node)
     number = -(-(since - first) // SCRAPE)
     return np.arange(first + number * SCRAPE, until + 1, SCRAPE, dtype=np.int64)
 
 
-def containers(placed: Placed, position: int, final: int) -> Iterator[Sampled]:
-    """Yield the series of one container, and the total of its pod beside CPU and memory as cAdvisor gives it."""
+def container_series(placed: Placed, position: int, final: int) -> Iterator[Series]:
+    """Yield a container's series. Like cAdvisor, repeat CPU and memory as totals of the pod."""
     container = placed.session["containers"][position]
     rows = dict(zip(COLUMNS, np.array(container["invocations"], dtype=np.int64).T, strict=True))
     edges = np.stack([rows["start"], rows["end"]], axis=1).ravel() + placed.shift
-    at = scrapes(placed.node, container["spawned"] + placed.shift, placed.until or final)
+    at = scrape_times(placed.node, container["spawned"] + placed.shift, placed.until or final)
     pod = pod_name(placed, position)
-    of_pod = {"namespace": NAMESPACE, "pod": pod}
+    pod_labels = {"namespace": NAMESPACE, "pod": pod}
     scraped = {"job": "kubelet", "node": node_name(placed.node), "instance": f"{address(placed.node)}:10250"}
     in_pod = f"/kubepods/{pod}"
 
-    def grown(before: npt.NDArray[np.int64], after: npt.NDArray[np.int64]) -> Array:
+    def interpolate(before: npt.NDArray[np.int64], after: npt.NDArray[np.int64]) -> Array:
         return np.interp(at, edges, np.stack([before, after], axis=1).ravel())
 
-    def moved(name: str) -> Array:
+    def cumulative_bytes(name: str) -> Array:
         after = np.cumsum(rows[name])
-        return grown(after - rows[name], after)
+        return interpolate(after - rows[name], after)
 
-    cpu = grown(rows["cpu_before"], rows["cpu_after"]) / 1e6
+    cpu = interpolate(rows["cpu_before"], rows["cpu_after"]) / 1e6
     memory = rows["rss"][np.maximum(np.searchsorted(rows["end"] + placed.shift, at, "right") - 1, 0)].astype(float)
-    user = {**of_pod, "container": "user-action", "id": f"{in_pod}/user-action", **scraped}
-    total = {**of_pod, "container": "", "id": in_pod, **scraped}
+    user = {**pod_labels, "container": "user-action", "id": f"{in_pod}/user-action", **scraped}
+    total = {**pod_labels, "container": "", "id": in_pod, **scraped}
     for labels in (user, total):
         yield "container_cpu_usage_seconds_total", {**labels, "cpu": "total"}, at, cpu
         yield "container_memory_working_set_bytes", labels, at, memory
     for metric, column in (("receive", "received"), ("transmit", "sent")):
-        yield f"container_network_{metric}_bytes_total", {**total, "interface": "eth0"}, at, moved(column)
+        yield f"container_network_{metric}_bytes_total", {**total, "interface": "eth0"}, at, cumulative_bytes(column)
     device = {**user, "device": f"/dev/{placed.session['disk'] or 'disk'}"}
     for metric, column in (("reads", "read"), ("writes", "written")):
-        values = grown(rows[f"{column}_before"], rows[f"{column}_after"])
+        values = interpolate(rows[f"{column}_before"], rows[f"{column}_after"])
         yield f"container_fs_{metric}_bytes_total", device, at, values
 
 
-def machines(placed: Sequence[Placed], node: int, final: int) -> Iterator[Sampled]:
-    """Yield the series of one node over the whole recording; *placed* are its sessions by time."""
+def node_series(placed: Sequence[Placed], node: int, final: int) -> Iterator[Series]:
+    """Yield a node's series from its sessions, which must be in time order."""
     if not placed:
         return
-    at = scrapes(node, ANCHOR, final)
+    at = scrape_times(node, ANCHOR, final)
     labels = {"job": "node-exporter", "instance": f"{address(node)}:9100", "node": node_name(node)}
-    times = np.concatenate([np.array(each.session["machine"]["at"]) + each.shift for each in placed])
+    times = np.concatenate([np.array(placement.session["machine"]["at"]) + placement.shift for placement in placed])
     first: Mapping[str, Any] = placed[0].session["machine"]
 
-    def grown(name: str, idle: float = 0.0) -> Array:
-        """Add up what *name* grew by in each session, and *idle* a second between sessions."""
-        total, known, parts = 0.0, ANCHOR, []
-        for each in placed:
-            values = np.array(each.session["machine"][name], dtype=float)
-            begun = each.session["machine"]["at"][0] + each.shift
-            total += idle * (begun - known) / 1e6
+    def accumulate(name: str, idle: float = 0.0) -> Array:
+        """Accumulate a counter over the sessions. Between sessions it grows by `idle` per second."""
+        total, last_reading, parts = 0.0, ANCHOR, []
+        for placement in placed:
+            values = np.array(placement.session["machine"][name], dtype=float)
+            begun = placement.session["machine"]["at"][0] + placement.shift
+            total += idle * (begun - last_reading) / 1e6
             parts.append(total + np.maximum.accumulate(values - values[0]))
-            total, known = float(parts[-1][-1]), each.session["machine"]["at"][-1] + each.shift
-        ahead = np.array([idle * (final - known) / 1e6 + total])
+            total, last_reading = float(parts[-1][-1]), placement.session["machine"]["at"][-1] + placement.shift
+        tail = np.array([idle * (final - last_reading) / 1e6 + total])
         edges = np.concatenate([[ANCHOR], times, [final]])
-        return np.asarray(np.interp(at, edges, np.concatenate([[0.0], *parts, ahead])))
+        return np.asarray(np.interp(at, edges, np.concatenate([[0.0], *parts, tail])))
 
     cores = sorted({name.split("_")[0] for name in first if name.startswith("cpu")})
     for core in cores:
         for mode in MODES:
-            values = grown(f"{core}_{mode}", 1.0 if mode == "idle" else 0.0)
+            values = accumulate(f"{core}_{mode}", 1.0 if mode == "idle" else 0.0)
             yield "node_cpu_seconds_total", {**labels, "cpu": core.removeprefix("cpu"), "mode": mode}, at, values
     before = np.maximum(np.searchsorted(times, at, "right") - 1, 0)
     for metric, name in (("MemTotal", "memory_total"), ("MemAvailable", "memory_available")):
-        every = np.concatenate([np.array(each.session["machine"][name], dtype=float) for each in placed])
-        yield f"node_memory_{metric}_bytes", labels, at, every[before]
+        readings = np.concatenate([np.array(placement.session["machine"][name], dtype=float) for placement in placed])
+        yield f"node_memory_{metric}_bytes", labels, at, readings[before]
     for metric, name in (("receive", "network_received"), ("transmit", "network_sent")):
-        yield f"node_network_{metric}_bytes_total", {**labels, "device": "eth0"}, at, grown(name)
+        yield f"node_network_{metric}_bytes_total", {**labels, "device": "eth0"}, at, accumulate(name)
     for metric, name in (("read", "disk_read"), ("written", "disk_written")):
         if name in first:
             disk = placed[0].session["disk"]
-            yield f"node_disk_{metric}_bytes_total", {**labels, "device": disk}, at, grown(name)
+            yield f"node_disk_{metric}_bytes_total", {**labels, "device": disk}, at, accumulate(name)
     for kind in ("cpu", "memory", "io"):
         if f"pressure_{kind}" in first:
-            yield f"node_pressure_{kind}_waiting_seconds_total", labels, at, grown(f"pressure_{kind}")
+            yield f"node_pressure_{kind}_waiting_seconds_total", labels, at, accumulate(f"pressure_{kind}")

@@ -1,22 +1,25 @@
-"""What is recorded and in which order: a pure, seeded plan of sessions.
+"""Plan the sessions of a recording.
 
-Each function alone and every two together, twice, by a round-robin tournament (in a round every function plays
-once, so that the sessions of a round can stand on different nodes at the same time without sharing a function);
-then three at a time by the affine plane of order 3, which has every two of nine together exactly once.
+A round-robin tournament records each function alone and each pair together. A function appears once per round, so the
+sessions of a round can be shown at the same time on different nodes. Groups of three follow the affine plane of order
+3, in which each pair of nine functions meets exactly once.
 """
 
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-#: Seconds: how long functions run together and alone in a block, between blocks, and in a session of three.
+#: Lengths in seconds of a block together, a block alone, the gap between blocks, and a session of three.
 TOGETHER, ALONE, GAP, THREE = 1.3, 0.55, 0.1, 6.0
 REPEATS = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """One run on all cores: its functions, and the table of its round; *kind* is alone, pair or three."""
+    """One experiment on the whole machine.
+
+    `kind` is "alone", "pair" or "three"; `table` is its index in the round.
+    """
 
     key: str
     kind: str
@@ -26,15 +29,15 @@ class Session:
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
-    """When one member invokes: blocks of (offset, length) seconds, and its mean thinking time (0: closed loop)."""
+class Schedule:
+    """When a function runs: blocks of (offset, length), and the mean pause between invocations, in seconds."""
 
     blocks: tuple[tuple[float, float], ...]
     think: float
 
 
-def sessions(functions: Sequence[str], repeats: int = REPEATS) -> tuple[Session, ...]:
-    """Plan all sessions of *functions*; with nine of them 2 x 36 pairs, 2 x 9 alone and 12 of three."""
+def plan_sessions(functions: Sequence[str], repeats: int = REPEATS) -> tuple[Session, ...]:
+    """Plan all sessions. Nine functions give 2 x 36 pairs, 2 x 9 alone and 12 groups of three."""
     planned: list[Session] = []
     number = 0
     for repeat in range(repeats):
@@ -53,21 +56,21 @@ def sessions(functions: Sequence[str], repeats: int = REPEATS) -> tuple[Session,
 
 
 def tournament(functions: Sequence[str]) -> list[list[tuple[str, ...]]]:
-    """Return rounds in which every two meet once (the circle method); with an odd number one is alone each time."""
+    """Pair all functions once by the circle method. With an odd count, one function runs alone in each round."""
     seats: list[str | None] = [*functions]
     if len(seats) % 2:
         seats.append(None)
     rounds = []
     for _ in range(len(seats) - 1):
         half = len(seats) // 2
-        met = [(seats[i], seats[-1 - i]) for i in range(half)]
-        rounds.append([tuple(name for name in two if name is not None) for two in met])
+        pairs = [(seats[i], seats[-1 - i]) for i in range(half)]
+        rounds.append([tuple(name for name in pair if name is not None) for pair in pairs])
         seats = [seats[0], seats[-1], *seats[1:-1]]
     return rounds
 
 
 def triples(functions: Sequence[str]) -> list[list[tuple[str, ...]]]:
-    """Return the lines of the affine plane of order 3 by their parallel class; [] unless there are nine points."""
+    """Return the lines of the affine plane of order 3 by parallel class, or [] unless there are nine functions."""
     if len(functions) != 9:
         return []
     classes = []
@@ -78,17 +81,17 @@ def triples(functions: Sequence[str]) -> list[list[tuple[str, ...]]]:
     return [[tuple(functions[3 * x + y] for x, y in line) for line in lines] for lines in classes]
 
 
-def parts(session: Session, seed: int, scale: float = 1.0) -> tuple[Part, ...]:
-    """Draw when each member of *session* invokes: blocks alone and together in random order, or at random times."""
-    draw = random.Random(f"{seed}/{session.key}")
+def draw_schedules(session: Session, seed: int, scale: float = 1.0) -> tuple[Schedule, ...]:
+    """Draw each member's schedule: shuffled blocks alone and together, or random pauses in a group of three."""
+    rng = random.Random(f"{seed}/{session.key}")
     if session.kind == "three":
-        return tuple(Part(((0.0, THREE * scale),), draw.uniform(0.02, 0.12)) for _ in session.members)
+        return tuple(Schedule(((0.0, THREE * scale),), rng.uniform(0.02, 0.12)) for _ in session.members)
     phases: list[tuple[int, ...]]
     if session.kind == "alone":
         phases = [(0,)] * 4
     else:
         phases = [(0,), (0,), (1,), (1,), (0, 1), (0, 1), (0, 1)]
-        draw.shuffle(phases)
+        rng.shuffle(phases)
     blocks: list[list[tuple[float, float]]] = [[] for _ in session.members]
     offset = 0.0
     for running in phases:
@@ -96,4 +99,4 @@ def parts(session: Session, seed: int, scale: float = 1.0) -> tuple[Part, ...]:
         for member in running:
             blocks[member].append((offset, length))
         offset += length + GAP
-    return tuple(Part(tuple(own), 0.0) for own in blocks)
+    return tuple(Schedule(tuple(member_blocks), 0.0) for member_blocks in blocks)

@@ -19,7 +19,7 @@ from jobs.certificates.rotate import (
     CertificateSet,
     rotate_certificates,
 )
-from tests.support.web import Reply, answering
+from tests.support.http_server import Reply, serve_http
 
 NOW = datetime(2026, 11, 1, 12, tzinfo=UTC)
 HOSTS = ("colocation-advisor.colocation-system.svc", "localhost")
@@ -63,7 +63,7 @@ def test_client_with_trust_bundle_connects(tmp_path: Path) -> None:
     bundle.write_bytes(
         issue.issue_ca("another", datetime.now(UTC), SERVER_LIFETIME).certificate + certificates.trust_bundle
     )
-    with answering(lambda _: Reply("yes"), _write_pair(tmp_path, certificates.server, "server")) as url:
+    with serve_http(lambda _: Reply("yes"), _write_pair(tmp_path, certificates.server, "server")) as url:
         name = url.replace("127.0.0.1", "localhost")
         context = ssl.create_default_context(cafile=str(bundle))
         assert httpx.get(name, verify=context, trust_env=False).text == "yes"

@@ -10,10 +10,10 @@ import pytest
 import typer
 
 from jobs.cli import main
-from jobs.cli.help import EXAMPLES, commands
+from jobs.cli.help import EXAMPLES, walk_commands
 from jobs.cli.main import app
 
-COMMANDS = dict(commands(typer.main.get_command(app)))
+COMMANDS = dict(walk_commands(typer.main.get_command(app)))
 
 #: What takes long to import, and no help needs.
 HEAVY = {

@@ -7,7 +7,7 @@ import pytest
 from rich.console import Console
 from rich.progress import Progress
 
-from jobs.cli.common import advance
+from jobs.cli.common import track_progress
 
 
 def _bar(*, terminal: bool) -> tuple[Progress, io.StringIO]:
@@ -18,7 +18,7 @@ def _bar(*, terminal: bool) -> tuple[Progress, io.StringIO]:
 def _moved(bar: Progress, at: Sequence[float]) -> None:
     """Finish one of as many functions as there are times at each of these seconds."""
     now = [0.0]
-    moved = advance(bar, "learning c1", "functions", lambda: now[0])
+    moved = track_progress(bar, "learning c1", "functions", lambda: now[0])
     for done, second in enumerate(at, 1):
         now[0] = second
         moved(done, len(at))

@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 
 from jobs.cli import main
-from jobs.cli.output import Format, rows, table
+from jobs.cli.output import Format, render_rows, render_table
 
 
 @pytest.mark.parametrize("name", ["[red]web[/red]", "a[/b]", "http(s)://HOST[:PORT][/PATH]", "[link=x]y", r"\[bold]"])
 def test_a_name_in_brackets_is_shown_and_not_obeyed(name: str) -> None:
-    assert name in rows(("pod",), [{"pod": name}], Format.table)
+    assert name in render_rows(("pod",), [{"pod": name}], Format.table)
 
 
 def test_a_line_end_or_an_escape_sequence_in_a_name_stays_in_its_cell() -> None:
-    shown = rows(("pod",), [{"pod": "a\nb\x1b[31mc\rd"}], Format.table)
+    shown = render_rows(("pod",), [{"pod": "a\nb\x1b[31mc\rd"}], Format.table)
     assert r"a\nb\x1b[31mc\rd" in shown
     assert "\x1b" not in shown
 
@@ -45,7 +45,7 @@ def test_a_refused_manifest_is_one_line_also_before_the_first_snapshot(
 
 def test_a_time_is_shown_in_utc_to_the_second() -> None:
     at = datetime(2026, 1, 5, 13, 45, 7, 123456, timezone(timedelta(hours=5, minutes=45)))
-    assert "2026-01-05 08:00:07Z" in rows(("at",), [{"at": at}], Format.table)
+    assert "2026-01-05 08:00:07Z" in render_rows(("at",), [{"at": at}], Format.table)
 
 
 @pytest.mark.parametrize(
@@ -60,12 +60,12 @@ def test_a_time_is_shown_in_utc_to_the_second() -> None:
     ],
 )
 def test_a_cell_says_what_it_holds(value: object, shown: str) -> None:
-    assert shown in rows(("wide heading",), [{"wide heading": value}], Format.table)
+    assert shown in render_rows(("wide heading",), [{"wide heading": value}], Format.table)
 
 
 def test_what_is_the_same_in_every_row_stands_under_a_table_that_would_be_too_wide() -> None:
     records = [{"pod": letter * 100, "node": "n" * 100, "cluster": "edge"} for letter in "ab"]
-    shown = table(("pod", "node", "cluster"), records, width=200)
+    shown = render_table(("pod", "node", "cluster"), records, width=200)
     assert shown.endswith(f"node: {'n' * 100}\ncluster: edge\n")
     assert "a" * 100 in shown
     assert "b" * 100 in shown
@@ -86,7 +86,7 @@ PAIRS = [
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_table_fits_the_terminal_and_says_everything(width: int, count: int) -> None:
     records = PAIRS[:count]
-    shown = table(tuple(PAIRS[0]), records, "pairs", width=width)
+    shown = render_table(tuple(PAIRS[0]), records, "pairs", width=width)
     assert max(map(len, shown.splitlines())) <= width
     read = re.sub(r"[\s│]", "", shown)
     for record in records:
@@ -100,18 +100,20 @@ def test_a_table_fits_the_terminal_and_says_everything(width: int, count: int) -
 
 def test_what_goes_to_another_program_is_not_wrapped() -> None:
     records = [{"message": letter * 5000, "also": letter * 5000} for letter in "ab"]
-    shown = rows(("message", "also"), records, Format.table)
+    shown = render_rows(("message", "also"), records, Format.table)
     assert "a" * 5000 in shown
     assert max(map(len, shown.splitlines())) > 10_000
 
 
 def test_a_table_that_is_narrow_enough_keeps_every_column() -> None:
-    shown = rows(("pod", "cluster"), [{"pod": "a", "cluster": "edge"}, {"pod": "b", "cluster": "edge"}], Format.table)
+    shown = render_rows(
+        ("pod", "cluster"), [{"pod": "a", "cluster": "edge"}, {"pod": "b", "cluster": "edge"}], Format.table
+    )
     assert shown.count("edge") == 2
 
 
 def test_truth_is_written_alike_in_csv_and_json() -> None:
-    assert rows(("ready",), [{"ready": True}, {"ready": False}], Format.csv) == "ready\ntrue\nfalse\n"
+    assert render_rows(("ready",), [{"ready": True}, {"ready": False}], Format.csv) == "ready\ntrue\nfalse\n"
 
 
 @pytest.mark.parametrize("arguments", [["decisions"], ["learn"]])

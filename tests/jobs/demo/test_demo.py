@@ -9,14 +9,14 @@ from scipy import stats
 from jobs import config
 from jobs.demo import environment, output, run
 from jobs.demo import recording as demo_recording
-from jobs.demo.output import covered, strongest, undisturbed
+from jobs.demo.results import count_consistent, most_harmless_pair, strongest_pair
 from pipeline.errors import BadInput
 
 _SWAP = ("shop/journal", "shop/poll")
 
 
 def _run(directory: Path, swap: tuple[str, str] | None = None) -> run.Result:
-    recording = demo_recording.load(swap)
+    recording = demo_recording.load_recording(swap)
     with environment.replay(recording, directory) as settings:
         return run.run(recording, config.load_settings(settings))
 
@@ -44,7 +44,7 @@ def test_what_takes_long_is_told_before_it_begins(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(run.collect, "run", lambda *_, **__: heard.append("it collects"))
     monkeypatch.setattr(run.learn, "run", learns)
     with pytest.raises(Enough):
-        run.run(demo_recording.load(None), config.Settings(), told=heard.append)
+        run.run(demo_recording.load_recording(None), config.Settings(), told=heard.append)
     assert [said.split()[0] for said in heard] == ["Collecting", "it", "Learning", "it"]
     assert [said for said in heard if said.startswith("it")] == ["it collects", "it learns"]
 
@@ -69,7 +69,7 @@ def test_every_source_is_collected(result: run.Result) -> None:
 
 
 def test_the_strongest_pair_is_the_one_measured_to_be_the_strongest(result: run.Result) -> None:
-    found = strongest(result.findings)
+    found = strongest_pair(result.pairs)
     assert found is not None
     most = max(result.recording.measured, key=lambda row: row["slowdown"])
     assert (found.evidence.victim, found.evidence.aggressor) == (most["victim"], most["aggressor"])
@@ -78,7 +78,7 @@ def test_the_strongest_pair_is_the_one_measured_to_be_the_strongest(result: run.
 
 
 def test_a_pair_measured_not_to_interfere_is_not_flagged(result: run.Result) -> None:
-    quiet = undisturbed(result.findings, 0.05)
+    quiet = most_harmless_pair(result.pairs, 0.05)
     assert quiet is not None
     assert quiet.measured is not None
     assert -0.05 < quiet.measured["low"] < quiet.measured["high"] < 0.05
@@ -90,13 +90,13 @@ def test_a_pair_measured_not_to_interfere_is_not_flagged(result: run.Result) -> 
 
 def test_slowdowns_are_as_measured_at_the_promised_rate(result: run.Result) -> None:
     """Each is promised with 90 %: fewer than the 1 % quantile of that many trials would break the promise."""
-    inside, compared = covered(result.findings)
+    inside, compared = count_consistent(result.pairs)
     assert compared == len(result.recording.measured)
     assert inside >= stats.binom.ppf(0.01, compared, 0.9)
 
 
 def test_the_affinity_keeps_the_victim_from_its_strongest_disturber(result: run.Result) -> None:
-    found = strongest(result.findings)
+    found = strongest_pair(result.pairs)
     assert found is not None
     recommendation = result.answer.recommendation
     assert recommendation.function == found.evidence.victim
@@ -124,7 +124,7 @@ def test_the_affinity_keeps_the_victim_from_its_strongest_disturber(result: run.
 
 
 def test_nodes_with_a_strong_disturber_come_after_those_without(result: run.Result) -> None:
-    found = strongest(result.findings)
+    found = strongest_pair(result.pairs)
     assert found is not None
     with_it = {
         pod["spec"]["nodeName"]
@@ -158,16 +158,16 @@ def test_with_two_names_swapped_the_answer_follows(result: run.Result, swapped: 
             other.get(each.evidence.victim, each.evidence.victim),
             other.get(each.evidence.aggressor, each.evidence.aggressor),
         ): each
-        for each in result.findings
+        for each in result.pairs
     }
-    after = {(each.evidence.victim, each.evidence.aggressor): each for each in swapped.findings}
+    after = {(each.evidence.victim, each.evidence.aggressor): each for each in swapped.pairs}
     assert set(before) == set(after)
     for pair, each in after.items():
         assert each.interferes == before[pair].interferes, pair
         assert each.evidence.effective_overlaps == pytest.approx(before[pair].evidence.effective_overlaps, rel=1e-9)
         if each.interferes:
             assert each.evidence.slowdown == pytest.approx(before[pair].evidence.slowdown, rel=0.02, abs=0.01), pair
-    first, second = strongest(result.findings), strongest(swapped.findings)
+    first, second = strongest_pair(result.pairs), strongest_pair(swapped.pairs)
     assert first is not None
     assert second is not None
     assert (second.evidence.victim, second.evidence.aggressor) == (

@@ -20,11 +20,11 @@ from jobs.metrics import model
 from jobs.metrics.counters import ServerCounters
 from jobs.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from tests.support.dashboards import panels
+from tests.support.http_server import Reply, serve_http
 from tests.support.panels import PanelChecker
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.served_demo import DEMO_TIMEOUT_S, Demo, enrich, send_sample_requests, serve_demo
 from tests.support.service import wait_until
-from tests.support.web import Reply, answering
 from tools.docgen import metrics
 
 BOARDS = {name.removesuffix(".json"): json.loads(text) for name, text in documents().items()}
@@ -58,7 +58,7 @@ def scraped(demo: Demo) -> Iterator[PanelChecker]:
         asking = PanelChecker(url)
 
         def filled() -> bool:
-            """Asked again and again, so that what counts is seen to count; outcomes come last."""
+            """ReceivedRequest again and again, so that what counts is seen to count; outcomes come last."""
             time.sleep(0.5)
             send_sample_requests(client)
             return bool(asking.series('colocation_decided_latency_ratio{followed="no"}')) and bool(
@@ -170,7 +170,7 @@ def test_a_metric_that_the_code_renames_leaves_just_its_panels_empty(
     told = MetricsExporter(ServerCounters(), None, 100)
     told.update_snapshot(snapshot_file.load_snapshot(demo.directory / "colocation.snapshot"))
     reply = Reply(told.render(), headers={"Content-Type": CONTENT_TYPE})
-    with answering(lambda _: reply) as page, start_prometheus(scrape=[f"{page}/metrics"], interval="1s") as url:
+    with serve_http(lambda _: reply) as page, start_prometheus(scrape=[f"{page}/metrics"], interval="1s") as url:
         asking = PanelChecker(url)
         wait_until(lambda: asking.series(f"{metric}_renamed"), DEMO_TIMEOUT_S)
         empty = set(asking.empty(board))

@@ -6,7 +6,7 @@ from datetime import timedelta
 import httpx
 import pytest
 
-from jobs.demo.fake_openwhisk import Late, StandIn, serve
+from jobs.demo.fake_openwhisk import FakeOpenWhisk, LateRecords, serve
 from pipeline.errors import BadInput
 from tests.support.activations import activation
 
@@ -18,11 +18,13 @@ PATH = "/api/v1/namespaces/_/activations"
 def server():
     """Records 0 to 249, one a millisecond from 1000 on; 250 to 254 in millisecond 1249 too; one of another's."""
     records = [activation(number, 1000 + min(number, 249)) for number in range(255)]
-    with StandIn([*records, activation(900, 1100, namespace="other")], KEYS) as running:
+    with FakeOpenWhisk([*records, activation(900, 1100, namespace="other")], KEYS) as running:
         yield running
 
 
-def get(server: StandIn, path: str = PATH, key: str | None = KEYS["guest"], **parameters: object) -> httpx.Response:
+def get(
+    server: FakeOpenWhisk, path: str = PATH, key: str | None = KEYS["guest"], **parameters: object
+) -> httpx.Response:
     auth = None if key is None else httpx.BasicAuth(*key.split(":"))
     return httpx.get(server.url + path, params={name: str(value) for name, value in parameters.items()}, auth=auth)
 
@@ -85,14 +87,14 @@ def test_short_listings_have_a_status_code_at_the_top_and_neither_response_nor_l
 
 def test_a_short_listing_of_a_trigger_has_no_end_duration_or_status(real):
     trigger = json.loads((real / "ow_activation_trigger_end_zero.json").read_text())
-    with StandIn([trigger], KEYS) as running:
+    with FakeOpenWhisk([trigger], KEYS) as running:
         [short] = get(running).json()
     assert short["start"] == 1545724800000
     assert not {"end", "duration", "statusCode"} & set(short)
 
 
 def test_names_filter():
-    with StandIn([activation(n, n, name="ab"[n % 2]) for n in range(6)], KEYS) as running:
+    with FakeOpenWhisk([activation(n, n, name="ab"[n % 2]) for n in range(6)], KEYS) as running:
         assert numbers(get(running, name="a")) == [4, 2, 0]
         assert get(running, name="b", since=2, count="true").json() == {"activations": 2}
 
@@ -109,13 +111,13 @@ def test_one_key_a_namespace(server):
 
 
 def test_a_namespace_with_odd_letters_is_read_encoded():
-    with StandIn([activation(1, 5, namespace="a b@c/d.e")], {"a b@c/d.e": "k:v"}) as running:
+    with FakeOpenWhisk([activation(1, 5, namespace="a b@c/d.e")], {"a b@c/d.e": "k:v"}) as running:
         assert numbers(get(running, "/api/v1/namespaces/a%20b%40c%2Fd.e/activations", "k:v")) == [1]
 
 
 def test_records_arrive_late_by_requests_by_time_and_by_hand():
-    late = [Late([activation(2, 1001)], requests=2), Late([activation(3, 1000)], seconds=3600)]
-    with StandIn([activation(1, 1000), activation(9, 1002)], KEYS, late=late) as running:
+    late = [LateRecords([activation(2, 1001)], requests=2), LateRecords([activation(3, 1000)], seconds=3600)]
+    with FakeOpenWhisk([activation(1, 1000), activation(9, 1002)], KEYS, late=late) as running:
         assert [numbers(get(running)) for _ in range(3)] == [[9, 1], [9, 1], [9, 2, 1]]
         running.add([activation(0, 1000), activation(5, 1002), activation(4, 1000)])
         assert numbers(get(running)) == [9, 5, 2, 4, 1, 0], "among those of one millisecond by id, not by arrival"
@@ -123,7 +125,7 @@ def test_records_arrive_late_by_requests_by_time_and_by_hand():
 
 def test_faults_come_in_their_order_and_end():
     faults = ["error", None, "html", "forbidden", "busy", "half"]
-    with StandIn([activation(1, 1000)], KEYS, faults=faults) as running:
+    with FakeOpenWhisk([activation(1, 1000)], KEYS, faults=faults) as running:
         assert get(running).status_code == 500
         assert numbers(get(running)) == [1]
         assert get(running).headers["content-type"] == "text/html"
@@ -134,7 +136,7 @@ def test_faults_come_in_their_order_and_end():
 
 
 def test_a_server_that_hangs_can_be_left():
-    with StandIn([], KEYS, faults=["hang"]) as running, pytest.raises(httpx.ReadTimeout):
+    with FakeOpenWhisk([], KEYS, faults=["hang"]) as running, pytest.raises(httpx.ReadTimeout):
         httpx.get(running.url + PATH, timeout=timedelta(milliseconds=100).total_seconds())
 
 
@@ -142,7 +144,7 @@ def test_a_file_with_a_record_a_line_is_served_like_a_list(tmp_path):
     records = [activation(number, 1000 + number % 7) for number in range(50)]
     file = tmp_path / "activations.jsonl"
     file.write_text("\n".join(json.dumps(record) for record in records) + "\n\n")
-    with StandIn(file, KEYS) as running, StandIn(records, KEYS) as same:
+    with FakeOpenWhisk(file, KEYS) as running, FakeOpenWhisk(records, KEYS) as same:
         answers = [get(one, docs="true", since=1002, upto=1005, limit=40) for one in (running, same)]
         assert answers[0].json() == answers[1].json()
         assert len(answers[0].json()) == 28, "starts 1002 to 1005, seven each"
@@ -152,7 +154,7 @@ def test_what_is_no_record_is_named_by_its_line(tmp_path):
     file = tmp_path / "activations.jsonl"
     file.write_text(json.dumps(activation(1, 2)) + '\n{"start": 3}\n')
     with pytest.raises(BadInput, match="line 2"):
-        StandIn(file, KEYS)
+        FakeOpenWhisk(file, KEYS)
 
 
 def test_serve_gives_the_url():

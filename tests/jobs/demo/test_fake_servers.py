@@ -9,7 +9,7 @@ import pytest
 
 from jobs.demo import fake_servers
 from jobs.demo import recording as demo_recording
-from jobs.demo.fake_servers import serving
+from jobs.demo.fake_servers import serve_json
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.errors import SourceError
@@ -22,7 +22,7 @@ def _at(steps: int) -> datetime:
     return BEGIN + steps * STEP
 
 
-def _answers() -> dict[demo_recording.Request, str]:
+def _answers() -> dict[demo_recording.RangeQuery, str]:
     """Two series over six steps: a at all of them, with the number of the step; b at the first two."""
     epoch = BEGIN.timestamp()
     result = [
@@ -34,7 +34,7 @@ def _answers() -> dict[demo_recording.Request, str]:
 
 
 def test_a_recorded_query_is_answered_for_its_window_and_for_parts_of_it() -> None:
-    with serving(fake_servers.prometheus(_answers())) as url:
+    with serve_json(fake_servers.prometheus_handler(_answers())) as url:
         client = PrometheusClient(url)
         whole = client("up", _at(0), _at(5), STEP)
         assert [(one.labels["pod"], one.values.tolist()) for one in whole] == [
@@ -49,7 +49,7 @@ def test_a_recorded_query_is_answered_for_its_window_and_for_parts_of_it() -> No
 
 @pytest.mark.parametrize(("query", "step"), [("down", STEP), ("up", timedelta(minutes=1))])
 def test_what_was_not_recorded_is_refused(query: str, step: timedelta) -> None:
-    with serving(fake_servers.prometheus(_answers())) as url:
+    with serve_json(fake_servers.prometheus_handler(_answers())) as url:
         client = PrometheusClient(url)
         with pytest.raises(SourceError, match="was not recorded"):
             client(query, _at(0), _at(5), step)
@@ -57,9 +57,9 @@ def test_what_was_not_recorded_is_refused(query: str, step: timedelta) -> None:
 
 
 def test_lists_are_paged_and_unknown_kinds_are_not_found(tmp_path: Path) -> None:
-    recording = demo_recording.load()
+    recording = demo_recording.load_recording()
     closing = threading.Event()
-    with serving(fake_servers.kubernetes(recording, closing)) as url:
+    with serve_json(fake_servers.kubernetes_handler(recording, closing)) as url:
         kubeconfig = tmp_path / "kubeconfig"
         named = [{"name": "c", "cluster": {"server": url}}], [{"name": "u", "user": {}}]
         contexts = [{"name": "x", "context": {"cluster": "c", "user": "u"}}]

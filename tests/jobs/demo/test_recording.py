@@ -16,12 +16,12 @@ from jobs.demo import environment
 from jobs.demo import recording as demo_recording
 from pipeline.errors import BadInput
 from tests.support.prometheus import needs_prometheus, start_prometheus
-from tools.recorder import answers
+from tools.recorder import prometheus_responses
 
 
 @pytest.fixture(scope="module")
 def recording() -> demo_recording.Recording:
-    return demo_recording.load()
+    return demo_recording.load_recording()
 
 
 def test_it_is_small_and_says_where_it_was_made(recording: demo_recording.Recording) -> None:
@@ -69,7 +69,7 @@ def test_each_activation_ran_inside_one_pod_of_its_function(recording: demo_reco
 
 
 def test_the_replayed_records_are_the_recorded_ones(recording: demo_recording.Recording, tmp_path: Path) -> None:
-    moment = environment.moment(recording)
+    moment = environment.collection_time(recording)
     with environment.replay(recording, tmp_path) as settings:
         loaded = config.load_settings(settings)
         outcomes = collect.run(loaded, now=lambda: moment)
@@ -99,19 +99,19 @@ def test_the_kept_answers_are_those_of_a_real_prometheus(recording: demo_recordi
     history = tmp_path / "history.openmetrics"
     history.write_bytes(gzip.decompress((demo_recording.DIRECTORY / "history.openmetrics.gz").read_bytes()))
     with start_prometheus(history) as url:
-        now = answers.keep(recording, url)
-    assert set(now) == set(recording.answers)
+        now = prometheus_responses.record_responses(recording, url)
+    assert set(now) == set(recording.prometheus_responses)
     for request, body in now.items():
-        assert _values(body) == pytest.approx(_values(recording.answers[request]), rel=1e-6), request[0]
+        assert _values(body) == pytest.approx(_values(recording.prometheus_responses[request]), rel=1e-6), request[0]
 
 
 def test_a_name_that_is_none_cannot_be_swapped() -> None:
     with pytest.raises(BadInput, match="--swap: 'media/none' is none of "):
-        demo_recording.load(("media/none", "shop/poll"))
+        demo_recording.load_recording(("media/none", "shop/poll"))
 
 
 def test_a_swap_exchanges_the_names_everywhere(recording: demo_recording.Recording) -> None:
-    swapped = demo_recording.load(("media/transcode", "shop/poll"))
+    swapped = demo_recording.load_recording(("media/transcode", "shop/poll"))
     other = {"media/transcode": "shop/poll", "shop/poll": "media/transcode"}
     for before, after in zip(recording.activations, swapped.activations, strict=True):
         name = f"{before['namespace']}/{before['name']}"
@@ -119,10 +119,10 @@ def test_a_swap_exchanges_the_names_everywhere(recording: demo_recording.Recordi
         assert [a["value"] for a in after["annotations"] if a["key"] == "path"] == [other.get(name, name)]
         assert (before["start"], before["end"]) == (after["start"], after["end"])
     pods = {pod["metadata"]["name"] for pod in swapped.pods}
-    told = {name for body in swapped.answers.values() for name in _pods(body)}
+    told = {name for body in swapped.prometheus_responses.values() for name in _pods(body)}
     assert told <= pods
-    assert len(told) == len({name for body in recording.answers.values() for name in _pods(body)})
-    assert demo_recording.load(("shop/poll", "media/transcode")) == swapped
+    assert len(told) == len({name for body in recording.prometheus_responses.values() for name in _pods(body)})
+    assert demo_recording.load_recording(("shop/poll", "media/transcode")) == swapped
 
 
 def _ms(text: str) -> int:

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from jobs.demo.output import Finding, consistent, covered
+from jobs.demo.results import PairComparison, count_consistent, is_consistent
 from rules.view.functions import Evidence
 
 
@@ -15,7 +15,7 @@ def finding(learned, measured):
         probability=1.0, effective_overlaps=99.0, window_start=None, window_end=None,
     )  # fmt: skip
     direct = None if measured is None else dict(zip(("slowdown", "low", "high"), measured, strict=True))
-    return Finding(told, True, direct)
+    return PairComparison(told, True, direct)
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def finding(learned, measured):
     ],
 )
 def test_by_hand(learned, measured, agree):
-    assert consistent(finding(learned, measured)) is agree
+    assert is_consistent(finding(learned, measured)) is agree
 
 
 def test_right_intervals_agree_nine_times_of_ten():
@@ -43,6 +43,6 @@ def test_right_intervals_agree_nine_times_of_ten():
         middle = 0.6 + draw.normal(0, error)
         return tuple(float(np.expm1(middle + shift * z * error)) for shift in (0, -1, 1))
 
-    inside, compared = covered([finding(said(0.05), said(0.08)) for _ in range(trials)])
+    inside, compared = count_consistent([finding(said(0.05), said(0.08)) for _ in range(trials)])
     assert compared == trials
     assert stats.binom.ppf(0.001, trials, 0.9) <= inside <= stats.binom.ppf(0.999, trials, 0.9)

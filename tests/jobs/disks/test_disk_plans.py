@@ -15,7 +15,7 @@ from featurestore.store.ingest import ingest
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
 from jobs.disks.inputs import inventory_from_snapshot, read_pods, with_objects
-from jobs.recommend import answer
+from jobs.recommend import recommend_manifest
 from jobs.runtime.manifests import read_manifests
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import disks
@@ -299,7 +299,7 @@ def snapshot_with(*objects):
 
 def recommended(pod_input, snapshot, **more):
     more = {"cluster": "c1", "namespace": None, "at": WORLDS_NOW, **more}
-    return answer(pod_input, snapshot, Policy(mode="prefer"), **more).recommendation
+    return recommend_manifest(pod_input, snapshot, Policy(mode="prefer"), **more)
 
 
 def test_a_recommendation_counts_the_disks_that_were_collected(tmp_path):

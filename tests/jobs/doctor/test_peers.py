@@ -12,8 +12,8 @@ from jobs.runtime import replication
 from pipeline.errors import BadInput
 from tests.jobs.doctor.test_checks import NOW
 from tests.support.certificate import make_certificate
+from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.otlp import run_otlp_receiver
-from tests.support.web import Asked, Reply, answering
 
 
 def check_peers(settings: Settings) -> list[Finding]:
@@ -26,7 +26,7 @@ def only_finding(**options: ReplicaSettings | TraceSettings) -> tuple[str, str, 
     return finding.source, finding.verdict, finding.check
 
 
-def writer(request: Asked) -> Reply:
+def writer(request: ReceivedRequest) -> Reply:
     if request.headers.get("authorization") != "Bearer s3cret":
         return Reply(status=401)
     content = msgspec.json.encode([2, [], [], []])
@@ -53,7 +53,7 @@ def test_trace_probe_sends_headers_and_no_spans() -> None:
 
 
 def test_writer_probe_uses_replica_token() -> None:
-    with answering(writer) as url:
+    with serve_http(writer) as url:
         assert only_finding(replica=ReplicaSettings.model_validate({"writer": url, "token": "s3cret"}))[1] == "ok"
         [finding] = check_peers(Settings(replica=ReplicaSettings(writer=url)))
     assert (finding.verdict, finding.said) == ("failed", f"{url}/v1/replication/control: status 401")
@@ -63,7 +63,7 @@ def test_writer_probe_uses_replica_token() -> None:
 def test_html_server_is_not_accepted_as_a_peer(tmp_path: Path) -> None:
     options = {"replica": {"writer": ""}, "trace": {"endpoint": ""}}
     headers = {"Content-Type": "text/html; charset=utf-8"}
-    with answering(lambda request: Reply("<html></html>", headers=headers)) as url:
+    with serve_http(lambda request: Reply("<html></html>", headers=headers)) as url:
         options["replica"]["writer"] = options["trace"]["endpoint"] = url
         findings = check_peers(Settings.model_validate(options))
     assert [(item.source, item.verdict) for item in findings] == [("writer", "failed"), ("traces", "failed")]
@@ -72,7 +72,7 @@ def test_html_server_is_not_accepted_as_a_peer(tmp_path: Path) -> None:
 
 def test_untrusted_certificate_is_reported(tmp_path: Path) -> None:
     certificate, key = make_certificate(tmp_path)
-    with answering(writer, (certificate, key)) as url:
+    with serve_http(writer, (certificate, key)) as url:
         options = {"writer": url, "token": "s3cret"}
         [finding] = check_peers(Settings(replica=ReplicaSettings.model_validate(options)))
         assert (finding.said, finding.fix) == (
@@ -83,7 +83,7 @@ def test_untrusted_certificate_is_reported(tmp_path: Path) -> None:
 
 
 def test_silent_writer_times_out() -> None:
-    with answering(lambda request: Reply(pause=0.6)) as url:
+    with serve_http(lambda request: Reply(pause=0.6)) as url:
         options = ReplicaSettings.model_validate({"writer": url, "timeout": "100ms"})
         [finding] = check_peers(Settings(replica=options))
     assert finding.said.endswith("timed out")
@@ -121,7 +121,7 @@ def test_invalid_header_is_rejected_without_its_value(tmp_path: Path, group: str
 
 def test_replica_is_not_advised_to_collect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    with answering(writer) as url:
+    with serve_http(writer) as url:
         settings = Settings(replica=ReplicaSettings.model_validate({"writer": url, "token": "s3cret"}))
         finding: list[Finding] = list(checks.run_checks(settings, NOW))
     of_store = [item for item in finding if item.source == "store"]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from jobs.demo.fake_pes import Faults, Manner
+from jobs.demo.fake_pes import Behaviour, Faults
 from jobs.regions import resources
 from pipeline.clients.kubernetes import KubernetesClient
 from rules.regions.events import Notification
@@ -51,7 +51,7 @@ def test_a_job_starts_clean_and_drains(client: KubernetesClient, tmp_path: Path)
     job.run_pes()
     operator = ThreadOperator(client, job, port).wait_until_listening()
     assert operator_threads() >= {"lease", "notifier", "reconciler", "web"}
-    with simulated_pes(job, operator, port, Manner(blocking=frozenset({1}))) as (simulator, _):
+    with simulated_pes(job, operator, port, Behaviour(blocking=frozenset({1}))) as (simulator, _):
         wait_for_drain(job, 5)
         assert all(pe.checkpoints[0] >= {1, 2, 3, 4, 5} for pe in simulator.pes.values())
         assert job.status()["currentResetAttempt"] == 0
@@ -80,8 +80,8 @@ def test_drains_complete_despite_lost_duplicated_and_late_datagrams(client: Kube
     job.apply()
     job.run_pes()
     operator = ThreadOperator(client, job, port).wait_until_listening()
-    manner = Manner(poll=0.2, faults=Faults(lost=0.2, doubled=0.2, delayed=0.2))
-    with simulated_pes(job, operator, port, manner):
+    behaviour = Behaviour(poll=0.2, faults=Faults(lost=0.2, doubled=0.2, delayed=0.2))
+    with simulated_pes(job, operator, port, behaviour):
         for index in (0, 1):
             wait_for_drain(job, 15, index)
             assert job.status(index)["lastCompletedReset"] == -1
@@ -93,7 +93,7 @@ def test_polling_alone_is_enough(client: KubernetesClient, tmp_path: Path) -> No
     job.apply()
     job.run_pes()
     operator = ThreadOperator(client, job, port).wait_until_listening()
-    with simulated_pes(job, operator, port, Manner(poll=0.05, faults=Faults(lost=1.0))):
+    with simulated_pes(job, operator, port, Behaviour(poll=0.05, faults=Faults(lost=1.0))):
         wait_for_drain(job, 3)
     operator.stop()
 
@@ -106,11 +106,11 @@ def test_operator_driven_region_drains_on_request(client: KubernetesClient, tmp_
     job.run_pes()
     operator = ThreadOperator(client, job, port).wait_until_listening()
     job.wait(state="PROCESSING")
-    with simulated_pes(job, operator, port, Manner()) as (simulator, loop):
+    with simulated_pes(job, operator, port, Behaviour()) as (simulator, loop):
         assert loop.run(simulator.drain(0, "Src", 1)) == 204
         wait_for_drain(job, 1)
         wait_for(
-            lambda: simulator.pes[0].seen.get(0) == Notification("resumeSubmission", "seqId=2;retId=0;pendCkpt=0")
+            lambda: simulator.pes[0].latest.get(0) == Notification("resumeSubmission", "seqId=2;retId=0;pendCkpt=0")
         )
     operator.stop()
 
@@ -126,7 +126,7 @@ def test_two_operators_do_not_both_act(client: KubernetesClient, tmp_path: Path)
     assert not second.operator.listening.is_set()
     first.stop()
     second.wait_until_listening()
-    with simulated_pes(job, second, port, Manner()):
+    with simulated_pes(job, second, port, Behaviour()):
         wait_for_drain(job, 2)
         assert job.status()["lastCompletedReset"] == 0
     second.stop()
@@ -147,7 +147,7 @@ def test_killed_operator_resumes_without_reusing_ids(api: KubeApi, client: Kuber
     writes = StatusRecorder(api, job)
     forked = ForkedOperator(tmp_path / "kubeconfig", job, port, free_ports())
     try:
-        with simulated_pes(job, forked, port, Manner(poll=0.2)) as (simulator, _):
+        with simulated_pes(job, forked, port, Behaviour(poll=0.2)) as (simulator, _):
             for number in range(6):
                 # Kill the operator during a status write, before it can notify the PEs.
                 writes.kill_during_write(after=number, kill=forked.process.kill)
@@ -215,7 +215,7 @@ def test_api_server_outage_causes_no_reset_or_lost_checkpoint(
     job.run_pes()
     writes = StatusRecorder(api, job)
     operator = ThreadOperator(client, job, port).wait_until_listening()
-    with simulated_pes(job, operator, port, Manner(poll=0.2)) as (simulator, _):
+    with simulated_pes(job, operator, port, Behaviour(poll=0.2)) as (simulator, _):
         wait_for_drain(job, 3)
         # Exempt the lease, which could otherwise expire on a busy machine.
         api.fault = lambda method, path: None if "/leases" in path else fault

@@ -16,8 +16,8 @@ from jobs.config import Settings, StoreSettings, TraceSettings
 from jobs.runtime import tracing
 from jobs.server.state.loader import StateLoader
 from pipeline.errors import BadInput
+from tests.support.fake_cluster import fake_cluster
 from tests.support.otlp import ReceivedSpan, Receiver, run_otlp_receiver
-from tests.support.town import town
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -94,7 +94,7 @@ def test_training_and_snapshot_reload_are_traced(receiver: Receiver, tmp_path: P
 
 @pytest.mark.slow
 def test_a_command_sends_a_span_of_each_source(receiver: Receiver, tmp_path: Path) -> None:
-    with town(tmp_path, records=10) as cluster:
+    with fake_cluster(tmp_path, records=10) as cluster:
         with (cluster.home / "colocate.toml").open("a") as settings:
             settings.write(f'\n[trace]\nendpoint = "{receiver.url}"\n')
         done = cluster.colocate("collect", "nodes", "activations")

@@ -26,14 +26,14 @@ from jobs.server.main import Worker
 from jobs.server.state.loader import StateLoader
 from jobs.supervisor.replica import Replica
 from tests.featurestore.store.test_spool import decision
+from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.processes import is_alive
 from tests.support.sample_snapshot import AGGRESSOR, LABELS, make_sample_snapshot, node_row, placement_row
 from tests.support.service import AT, encode_json, review, serve_app, wait_until
 from tests.support.serving import TIMEOUT_S, SupervisorProcess, run_supervisor, write_config
 from tests.support.snapshots import snapshot
-from tests.support.web import Asked, Reply, answering
 
-Handler = Callable[[Asked], Reply]
+Handler = Callable[[ReceivedRequest], Reply]
 
 
 def _replica(directory: Path, url: str, statuses: list[WriterStatus]) -> Replica:
@@ -66,9 +66,9 @@ def _signed(content: bytes) -> Reply:
 
 
 def test_unchanged_snapshot_is_not_downloaded_after_restart(tmp_path: Path, sent: bytes) -> None:
-    requests: list[Asked] = []
+    requests: list[ReceivedRequest] = []
 
-    def reply(request: Asked) -> Reply:
+    def reply(request: ReceivedRequest) -> Reply:
         requests.append(request)
         if request.path.endswith("control"):
             return _control()
@@ -76,7 +76,7 @@ def test_unchanged_snapshot_is_not_downloaded_after_restart(tmp_path: Path, sent
         return Reply(status=304) if etag == f'"{hashlib.sha256(sent).hexdigest()}"' else _signed(sent)
 
     statuses: list[WriterStatus] = []
-    with answering(reply) as url:
+    with serve_http(reply) as url:
         _replica(tmp_path, url, statuses).fetch()
         _replica(tmp_path, url + "/", statuses).fetch()
     assert snapshot_file.load_snapshot(tmp_path / "snapshot").version == "sent"
@@ -114,7 +114,7 @@ def test_invalid_snapshot_download_is_rejected(tmp_path: Path, sent: bytes, how:
     snapshot_file.write_snapshot(snapshot(AT, {}, version="former"), tmp_path / "snapshot")
     before = _file_identity(tmp_path / "snapshot")
     statuses: list[WriterStatus] = []
-    with answering(
+    with serve_http(
         lambda request: _control() if request.path.endswith("control") else _invalid_replies(sent)[how]
     ) as url:
         _replica(tmp_path, url, statuses).fetch()
@@ -128,7 +128,7 @@ def test_incompatible_snapshot_is_reported_as_unreadable(tmp_path: Path, sent: b
     other = b"COLOSNP0 of some other version"
     offered, etags = [other], []
 
-    def reply(request: Asked) -> Reply:
+    def reply(request: ReceivedRequest) -> Reply:
         if request.path.endswith("control"):
             return _control()
         etags.append(request.headers.get("if-none-match"))
@@ -136,7 +136,7 @@ def test_incompatible_snapshot_is_reported_as_unreadable(tmp_path: Path, sent: b
         return Reply(status=304) if etags[-1] == whole.headers["ETag"] else whole
 
     statuses: list[WriterStatus] = []
-    with answering(reply) as url:
+    with serve_http(reply) as url:
         replica = _replica(tmp_path, url, statuses)
         replica.fetch()
         state = StateLoader(tmp_path / "snapshot", "c1", lambda snapshot, cluster, at: snapshot.version)
@@ -156,7 +156,7 @@ def test_incompatible_snapshot_is_reported_as_unreadable(tmp_path: Path, sent: b
 
 def test_incompatible_control_store_is_rejected(tmp_path: Path, sent: bytes) -> None:
     statuses: list[WriterStatus] = []
-    with answering(lambda request: _control(99) if request.path.endswith("control") else _signed(sent)) as url:
+    with serve_http(lambda request: _control(99) if request.path.endswith("control") else _signed(sent)) as url:
         _replica(tmp_path, url, statuses).fetch()
     assert statuses[-1].exchanges == {"snapshot": {"changed": 1}, "control": {"failed": 1}}
     assert statuses[-1].confirmed is None
@@ -164,7 +164,7 @@ def test_incompatible_control_store_is_rejected(tmp_path: Path, sent: bytes) -> 
 
 def test_a_writer_without_a_snapshot_is_no_failure(tmp_path: Path) -> None:
     statuses: list[WriterStatus] = []
-    with answering(lambda request: _control() if request.path.endswith("control") else Reply("", status=404)) as url:
+    with serve_http(lambda request: _control() if request.path.endswith("control") else Reply("", status=404)) as url:
         _replica(tmp_path, url, statuses).fetch()
     assert (statuses[-1].exchanges["snapshot"], statuses[-1].confirmed) == ({"none": 1}, 100.0)
 
@@ -175,7 +175,7 @@ def test_decisions_stay_until_the_writer_has_them(tmp_path: Path) -> None:
     spool.close()
     replies = iter([Reply("", status=503), Reply("not json"), Reply('{"accepted": 2, "refused": 0}')])
     statuses: list[WriterStatus] = []
-    with answering(lambda _: next(replies)) as url:
+    with serve_http(lambda _: next(replies)) as url:
         replica = _replica(tmp_path, url, statuses)
         for left in (1, 1, 0):
             replica.forward_decisions()

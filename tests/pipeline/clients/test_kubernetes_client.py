@@ -14,9 +14,9 @@ from kubernetes.config import incluster_config
 from pipeline.clients import kubeconfig
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
+from tests.support.http_server import Reply, serve_http
 from tests.support.kube_objects import node
 from tests.support.kube_server import HTML, KubeServer, serving, status
-from tests.support.web import Reply, answering
 
 NODES = "/api/v1/nodes"
 Connect = Callable[..., KubernetesClient]
@@ -125,7 +125,7 @@ def test_error_includes_server_message(server: KubeServer, connect: Connect) -> 
 def test_slow_error_body_is_not_awaited(tmp_path: Path, code: int) -> None:
     body = json.dumps({"kind": "Status", "message": "detail from the server"}).encode()
     for trickle, has_detail in ((0.0, True), (0.05, False)):
-        with answering(lambda _, t=trickle: Reply(body, code, trickle=t)) as url:  # type: ignore[misc]
+        with serve_http(lambda _, t=trickle: Reply(body, code, trickle=t)) as url:  # type: ignore[misc]
             cluster = {"name": "c", "cluster": {"server": url}}
             context = {"name": "c", "context": {"cluster": "c", "user": "u"}}
             (tmp_path / "config").write_text(json.dumps({

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobs.demo.fake_openwhisk import Fault, Late, StandIn
+from jobs.demo.fake_openwhisk import FakeOpenWhisk, Fault, LateRecords
 from pipeline.clients.openwhisk import MAX_ATTEMPTS, ApiKey, OpenWhiskClient, read_key
 from pipeline.collectors import activations
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Window
 from tests.support.activations import activation, read_back
 from tests.support.certificate import make_certificate
-from tests.support.web import Asked, Reply, answering
+from tests.support.http_server import ReceivedRequest, Reply, serve_http
 
 KEY = ApiKey("user:hunter2", "the settings")
 KEYS = {"guest": KEY.value}
@@ -49,11 +49,11 @@ def test_pagination_loses_no_record_while_others_arrive(starts, late, page, max_
     since, until = window
     first = [activation((number + 5) * 1000, start) for number, start in enumerate(starts)]
     arrivals = [
-        Late([activation((place + 5) * 1000 + number + 1, start)], requests=requests)
+        LateRecords([activation((place + 5) * 1000 + number + 1, start)], requests=requests)
         for number, (requests, start, place) in enumerate(late)
     ]
     with (
-        StandIn(first, KEYS, late=arrivals, max_limit=max_limit) as server,
+        FakeOpenWhisk(first, KEYS, late=arrivals, max_limit=max_limit) as server,
         connect(server.url, page=page) as client,
         tempfile.TemporaryDirectory() as spool,
     ):
@@ -67,7 +67,7 @@ def test_pagination_loses_no_record_while_others_arrive(starts, late, page, max_
 
 def test_uses_offset_within_one_millisecond(tmp_path):
     records = [activation(number, 1000) for number in range(450)] + [activation(999, 999), activation(1001, 1001)]
-    with StandIn(records, KEYS) as server, connect(server.url) as client:
+    with FakeOpenWhisk(records, KEYS) as server, connect(server.url) as client:
         downloaded = ids(tmp_path, client, 999, 1002)
     assert set(downloaded) == {*range(450), 999, 1001}
     assert downloaded[0] == 1001
@@ -75,43 +75,43 @@ def test_uses_offset_within_one_millisecond(tmp_path):
 
 def test_short_page_does_not_end_pagination():
     """The server silently returns fewer records than requested."""
-    with StandIn([activation(n, n) for n in range(40)], KEYS) as server:
+    with FakeOpenWhisk([activation(n, n) for n in range(40)], KEYS) as server:
 
-        def truncate(request: Asked) -> Reply:
+        def truncate(request: ReceivedRequest) -> Reply:
             parameters = {**request.query, "limit": str(min(int(request.query["limit"]), 7))}
             target = request.path + "?" + "&".join(f"{name}={value}" for name, value in parameters.items())
             status, body = server.answer(target, request.headers["authorization"])
             return Reply(body, status)
 
-        with answering(truncate) as url, connect(url) as client, tempfile.TemporaryDirectory() as spool:
+        with serve_http(truncate) as url, connect(url) as client, tempfile.TemporaryDirectory() as spool:
             assert set(ids(Path(spool), client, 0, 100)) == set(range(40))
 
 
 def test_the_window_is_half_open_to_the_microsecond(tmp_path):
-    with StandIn([activation(n, n) for n in range(10)], KEYS) as server, connect(server.url) as client:
+    with FakeOpenWhisk([activation(n, n) for n in range(10)], KEYS) as server, connect(server.url) as client:
         assert set(ids(tmp_path, client, 3, 6)) == {3, 4, 5}
         assert set(ids(tmp_path, client, 2.001, 6.001)) == {3, 4, 5, 6}
         assert ids(tmp_path, client, 6, 6) == []
         assert client.count(at(3), at(6)) == 3
-    assert all(request["docs"] == "true" for request in server.asked if "docs" in request)
+    assert all(request["docs"] == "true" for request in server.requests if "docs" in request)
 
 
 def test_halves_rejected_page_size(tmp_path):
-    with StandIn([activation(1, 5)], KEYS, max_limit=60) as server, connect(server.url, page=200) as client:
+    with FakeOpenWhisk([activation(1, 5)], KEYS, max_limit=60) as server, connect(server.url, page=200) as client:
         assert ids(tmp_path, client, 0, 10) == [1]
-        assert [request["limit"] for request in server.asked][:4] == ["200", "100", "50", "50"]
+        assert [request["limit"] for request in server.requests][:4] == ["200", "100", "50", "50"]
 
 
 def test_persistent_400_includes_server_message(tmp_path):
     refusal = Reply('{"error":"since is\\nodd","code":"1"}', 400)
-    with answering(lambda _: refusal) as url, connect(url) as client, pytest.raises(PermanentError) as caught:
+    with serve_http(lambda _: refusal) as url, connect(url) as client, pytest.raises(PermanentError) as caught:
         list(client(at(0), at(1), tmp_path))
     assert str(caught.value).endswith("status 400: since is odd")
 
 
 def test_encodes_namespace_and_supports_default(tmp_path):
     name = "a b@c/d.e"
-    with StandIn([activation(7, 5, namespace=name)], {name: KEY.value}) as server:
+    with FakeOpenWhisk([activation(7, 5, namespace=name)], {name: KEY.value}) as server:
         for request in (name, "_"):
             with OpenWhiskClient(server.url, request, KEY) as client:
                 assert ids(tmp_path, client, 0, 10) == [7]
@@ -131,7 +131,7 @@ FAULTS: list[tuple[list[Fault | None], type[SourceError], str]] = [
 @pytest.mark.parametrize(("faults", "kind", "reason"), FAULTS, ids=[f"{f[2]}-{len(f[0])}" for f in FAULTS])
 def test_error_names_namespace_and_url_but_not_key(faults, kind, reason, tmp_path):
     waits: list[float] = []
-    with StandIn([activation(n, n) for n in range(5)], KEYS, faults=faults) as server:
+    with FakeOpenWhisk([activation(n, n) for n in range(5)], KEYS, faults=faults) as server:
         timeout = timedelta(seconds=0.2 if reason == "timeout" else 30)
         client = OpenWhiskClient(server.url, "guest", KEY, page=2, timeout=timeout, sleep=waits.append)
         with client, pytest.raises(SourceError) as caught:
@@ -149,7 +149,7 @@ def test_error_names_namespace_and_url_but_not_key(faults, kind, reason, tmp_pat
 @pytest.mark.slow
 def test_slow_response_times_out(tmp_path):
     with (
-        answering(lambda _: Reply("[]" + " " * 100, trickle=0.1)) as url,
+        serve_http(lambda _: Reply("[]" + " " * 100, trickle=0.1)) as url,
         connect(url, timeout=timedelta(milliseconds=300)) as client,
         pytest.raises(TemporaryError) as caught,
     ):
@@ -159,7 +159,7 @@ def test_slow_response_times_out(tmp_path):
 
 @pytest.mark.parametrize("fault", ["error", "busy", "half"])
 def test_retries_temporary_faults(fault, tmp_path):
-    server = StandIn([activation(n, n) for n in range(5)], KEYS, faults=[fault, None, fault])
+    server = FakeOpenWhisk([activation(n, n) for n in range(5)], KEYS, faults=[fault, None, fault])
     with server, connect(server.url, page=2) as client:
         assert set(ids(tmp_path, client, 0, 9)) == set(range(5))
 
@@ -168,7 +168,7 @@ def test_honors_retry_after_up_to_limit(tmp_path):
     waits: list[float] = []
     delays = iter(["3", "3000"])
     with (
-        answering(lambda _: Reply("", 503, {"Retry-After": next(delays)})) as url,
+        serve_http(lambda _: Reply("", 503, {"Retry-After": next(delays)})) as url,
         OpenWhiskClient(url, "guest", KEY, sleep=waits.append) as client,
         pytest.raises(TemporaryError) as caught,
     ):
@@ -203,7 +203,7 @@ def test_does_not_retry_connect_timeout(monkeypatch):
 def test_rejected_key_error_names_its_origin(tmp_path, monkeypatch):
     monkeypatch.setenv("OTHER_KEY", "someone:s3cret")
     for keys, status in (({"other": "someone:s3cret"}, "403"), ({}, "401")):
-        with StandIn([], keys) as server:
+        with FakeOpenWhisk([], keys) as server:
             client = OpenWhiskClient(server.url, "guest", read_key(variable="OTHER_KEY"))
             with (
                 client,
@@ -226,7 +226,7 @@ def test_rejected_key_error_names_its_origin(tmp_path, monkeypatch):
     ],
 )
 def test_rejects_invalid_page(body, reason, tmp_path):
-    with answering(lambda _: Reply(body)) as url, connect(url) as client, pytest.raises(SourceError) as caught:
+    with serve_http(lambda _: Reply(body)) as url, connect(url) as client, pytest.raises(SourceError) as caught:
         list(client(at(0), at(10), tmp_path))
     assert caught.value.reason == reason
 
@@ -234,7 +234,7 @@ def test_rejects_invalid_page(body, reason, tmp_path):
 def test_malformed_start_does_not_break_pagination(tmp_path):
     malformed = {**activation(2, 3), "start": "yesterday"}
 
-    def reply(request: Asked) -> Reply:
+    def reply(request: ReceivedRequest) -> Reply:
         upto, skip = int(request.query["upto"]), int(request.query["skip"])
         page = [
             record
@@ -243,7 +243,7 @@ def test_malformed_start_does_not_break_pagination(tmp_path):
         ]
         return Reply(json.dumps(page[skip:] if upto >= 2 else []))
 
-    with answering(reply) as url, connect(url) as client:
+    with serve_http(reply) as url, connect(url) as client:
         records = read_back(client(at(0), at(10), tmp_path))
     assert {int(record["activationId"], 16) for record in records} == {1, 2, 3}
 
@@ -255,7 +255,7 @@ def test_invalid_utf8_in_a_record_does_not_reach_the_spool(tmp_path):
         .encode("utf-8", "surrogatepass")
     )
     pages = iter([body.replace("é".encode(), b"\xff"), b"[]"])
-    with answering(lambda _: Reply(next(pages))) as url, connect(url) as client:
+    with serve_http(lambda _: Reply(next(pages))) as url, connect(url) as client:
         [file] = client(at(0), at(10), tmp_path)
     assert "h\ufffdllo" in file.read_text(encoding="utf-8")
 
@@ -275,7 +275,7 @@ def test_real_records_are_downloaded_unchanged(name, real, tmp_path):
     others = [activation(n, record["start"] + n % 3, namespace=namespace) for n in range(7)]
     window = Window(at(record["start"]), at(record["start"] + 2))
     with (
-        StandIn([record, *others], {namespace: KEY.value}) as server,
+        FakeOpenWhisk([record, *others], {namespace: KEY.value}) as server,
         OpenWhiskClient(server.url, namespace, KEY, page=2) as client,
     ):
         batch = activations.collect(client, window, tmp_path, scope=namespace)
@@ -288,7 +288,7 @@ def test_real_records_are_downloaded_unchanged(name, real, tmp_path):
 
 
 def test_failed_page_fails_whole_batch(tmp_path):
-    server = StandIn([activation(n, n) for n in range(5)], KEYS, faults=[None, *["error"] * MAX_ATTEMPTS])
+    server = FakeOpenWhisk([activation(n, n) for n in range(5)], KEYS, faults=[None, *["error"] * MAX_ATTEMPTS])
     with server, connect(server.url, page=2) as client, pytest.raises(TemporaryError):
         activations.collect(client, Window(at(0), at(9)), tmp_path)
 
@@ -311,7 +311,7 @@ def test_reads_key_from_settings_file_or_environment(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_verifies_certificate_by_default(tmp_path):
     certificate = make_certificate(tmp_path)
-    with answering(lambda _: Reply('{"activations": 4}'), certificate) as url:
+    with serve_http(lambda _: Reply('{"activations": 4}'), certificate) as url:
         with connect(url) as client, pytest.raises(PermanentError) as caught:
             client.count(at(0), at(1))
         assert caught.value.reason == "tls"
@@ -324,7 +324,7 @@ def test_verifies_certificate_by_default(tmp_path):
 
 def test_redirect_error_hides_url_credentials():
     with (
-        answering(lambda _: Reply("", 302, {"Location": "https://elsewhere.invalid/"})) as url,
+        serve_http(lambda _: Reply("", 302, {"Location": "https://elsewhere.invalid/"})) as url,
         connect(url.replace("http://", "http://me:s3cret@") + "/") as client,
         pytest.raises(PermanentError) as caught,
     ):

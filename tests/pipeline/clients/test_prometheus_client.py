@@ -15,7 +15,7 @@ from pipeline.clients.prometheus import PrometheusClient, split_range
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Series
 from tests.support.certificate import make_certificate
-from tests.support.web import Asked, Reply, answering
+from tests.support.http_server import ReceivedRequest, Reply, serve_http
 
 T0 = datetime(2026, 1, 1, tzinfo=UTC)
 STEP = timedelta(minutes=5)
@@ -30,8 +30,8 @@ def matrix(*result: dict[str, Any]) -> str:
     return json.dumps({"status": "success", "data": {"resultType": "matrix", "result": list(result)}})
 
 
-def run_query(reply: Callable[[Asked], Reply], **options: Any) -> list[Series]:
-    with answering(reply) as url:
+def run_query(reply: Callable[[ReceivedRequest], Reply], **options: Any) -> list[Series]:
+    with serve_http(reply) as url:
         client = PrometheusClient(url, **options)
         try:
             return client("up", T0, T0 + STEP, STEP)
@@ -69,13 +69,13 @@ def test_rejects_non_positive_or_fractional_step(step):
 def test_long_range_is_joined_without_gaps():
     requests: list[tuple[int, int, str]] = []
 
-    def reply(request: Asked) -> Reply:
+    def reply(request: ReceivedRequest) -> Reply:
         start, end, step = int(request.query["start"]), int(request.query["end"]), request.query["step"]
         requests.append((start, end, step))
         values = [[time, str(time)] for time in range(start, end + 1, int(step))]
         return Reply(matrix({"metric": {"__name__": "t"}, "values": values}))
 
-    with answering(reply) as url:
+    with serve_http(reply) as url:
         [series] = PrometheusClient(url)("t", at(10), at(25_000), timedelta(seconds=1))
     assert [step for _, _, step in requests] == ["1", "1", "1"]
     assert series.times.tolist() == list(range(10, 25_001))
@@ -123,7 +123,7 @@ def test_skips_native_histogram(real):
     text = (real / "prom_query_native_histogram_vector.json").read_text()
     response = json.loads(text)
     response["data"]["result"].append({"metric": {"job": "y"}, "value": [1641889530.123, "2"]})
-    with answering(lambda _: Reply(json.dumps(response))) as url:
+    with serve_http(lambda _: Reply(json.dumps(response))) as url:
         client = PrometheusClient(url)
         [plain] = client.instant("request_duration_seconds", T0)
         assert (plain.labels, plain.values.tolist()) == ({"job": "y"}, [2.0])
@@ -134,7 +134,7 @@ def test_skips_native_histogram(real):
 
 def test_scalar_becomes_series_without_labels():
     body = '{"status":"success","data":{"resultType":"scalar","result":[1767225600,"3"]}}'
-    with answering(lambda _: Reply(body)) as url:
+    with serve_http(lambda _: Reply(body)) as url:
         [series] = PrometheusClient(url).instant("scalar(x)")
     assert (series.labels, series.times.tolist(), series.values.tolist()) == ({}, [1767225600.0], [3.0])
 
@@ -165,7 +165,7 @@ FAULTS = [
 
 @pytest.mark.parametrize(("fault", "kind", "reason"), FAULTS, ids=[f"{n}-{f[2]}" for n, f in enumerate(FAULTS)])
 def test_error_names_url_but_no_secret(fault, kind, reason):
-    with answering(lambda _: fault) as url:
+    with serve_http(lambda _: fault) as url:
         client = PrometheusClient(
             url.replace("http://", "http://me:hunter2@"),
             headers={"X-Key": "s3cret"},
@@ -186,7 +186,7 @@ def test_error_includes_server_message():
 
 
 def test_unreachable_server_is_temporary_error():
-    with answering(lambda _: Reply(EMPTY)) as url:
+    with serve_http(lambda _: Reply(EMPTY)) as url:
         pass
     with pytest.raises(TemporaryError) as caught:
         PrometheusClient(url).instant("up")
@@ -203,7 +203,7 @@ def test_does_not_retry():
 def test_basic_login_bearer_token_and_headers_are_sent():
     seen: list[str] = []
 
-    def reply(request: Asked) -> Reply:
+    def reply(request: ReceivedRequest) -> Reply:
         seen.append(request.headers.get("authorization", "none"))
         return Reply(EMPTY)
 
@@ -222,7 +222,7 @@ def test_netrc_does_not_replace_the_token(tmp_path, monkeypatch):
     monkeypatch.setenv("NETRC", str(netrc))
     seen: list[str] = []
 
-    def reply(request: Asked) -> Reply:
+    def reply(request: ReceivedRequest) -> Reply:
         seen.append(request.headers["authorization"])
         return Reply(EMPTY)
 
@@ -234,11 +234,11 @@ def test_a_token_file_is_read_again_for_each_request(tmp_path: Path):
     file = tmp_path / "token"
     seen: list[str] = []
 
-    def reply(request: Asked) -> Reply:
+    def reply(request: ReceivedRequest) -> Reply:
         seen.append(request.headers["authorization"])
         return Reply(EMPTY)
 
-    with answering(reply) as url:
+    with serve_http(reply) as url:
         client = PrometheusClient(url, token_file=file)
         for token in ("one\n", "two\n"):
             file.write_text(token)
@@ -253,7 +253,7 @@ def test_a_token_file_is_read_again_for_each_request(tmp_path: Path):
 def test_invalid_token_error_hides_content(tmp_path: Path, content: str):
     file = tmp_path / "token"
     file.write_text(content)
-    with answering(lambda _: Reply(EMPTY)) as url, pytest.raises(PermanentError) as caught:
+    with serve_http(lambda _: Reply(EMPTY)) as url, pytest.raises(PermanentError) as caught:
         PrometheusClient(url, token_file=file).instant("up")
     assert str(caught.value) == f"{file}: the token must be one line of printable ASCII characters"
     assert caught.value.reason == "token"
@@ -262,7 +262,7 @@ def test_invalid_token_error_hides_content(tmp_path: Path, content: str):
 @pytest.mark.slow
 def test_verifies_certificate_by_default(tmp_path: Path):
     certificate = make_certificate(tmp_path)
-    with answering(lambda _: Reply(EMPTY), certificate) as url:
+    with serve_http(lambda _: Reply(EMPTY), certificate) as url:
         with pytest.raises(PermanentError, match="ca_file") as caught:
             PrometheusClient(url).instant("up")
         assert caught.value.reason == "tls"

@@ -13,9 +13,9 @@ from pipeline.collectors import pod_usage
 from pipeline.errors import PermanentError
 from pipeline.records import Batch, Series, Window
 from pipeline.schemas import METRICS, USAGE
+from tests.support.http_server import Reply, serve_http
 from tests.support.openmetrics import MetricHistory, linear_counter
 from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.web import Reply, answering
 
 pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
 
@@ -276,7 +276,7 @@ PAGES = {"/old": OLD, "/new": NEW, "/failed": "cadvisor_scrape_error.txt"}
 def scraping(real):
     """Yield a client of a Prometheus that is scraping each page, and a window of the last two seconds."""
     with (
-        answering(lambda request: Reply((real / PAGES[request.path]).read_text())) as target,
+        serve_http(lambda request: Reply((real / PAGES[request.path]).read_text())) as target,
         start_prometheus(scrape=[target + path for path in PAGES], interval="200ms") as url,
     ):
         client = PrometheusClient(url)

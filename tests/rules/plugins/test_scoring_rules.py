@@ -9,9 +9,8 @@ import numpy as np
 import pytest
 from msgspec import structs
 
-from jobs import recommend
 from pipeline.records import Taint
-from rules.framework.scoring import CRITERIA, grades_to_scores
+from rules.framework.scoring import CRITERIA, format_score, grades_to_scores
 from rules.plugins.interference import fallback_labels
 from rules.plugins.node_speed import get_node_type_factors
 from rules.view.labels import label_value
@@ -239,7 +238,7 @@ def test_small_slowdown_is_explained_with_its_main_contributor():
     assert "co-runners would slow it by +0.3 % (mostly other)" in reasons["B"]
     assert "co-runners would slow it by +10 % (batch)" in reasons["A"]
     assert not any("co-runners" in sentence for sentence in reasons["C"])
-    assert [row[2] for row in recommend.rows(recommendation)] == [
+    assert [format_score(ranked.score) for ranked in recommendation.nodes] == [
         "100.0",
         "99.7",
         "90.9",

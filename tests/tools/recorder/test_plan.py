@@ -31,12 +31,12 @@ def test_threes_of_nine_hold_every_two_once_and_fill_their_rounds() -> None:
 
 def test_in_a_pair_each_runs_alone_twice_and_both_run_together_three_times() -> None:
     session = plan.Session("pair-0-a+b", "pair", 0, 0, (NAMES[0], NAMES[1]))
-    first, second = (set(part.blocks) for part in plan.parts(session, seed=1))
+    first, second = (set(part.blocks) for part in plan.draw_schedules(session, seed=1))
     assert len(first & second) == 3
     assert len(first - second) == len(second - first) == 2
     every = sorted(first | second)
     assert all(start + length <= later for (start, length), (later, _) in pairwise(every))
-    assert plan.parts(session, seed=1) == plan.parts(session, seed=1)
+    assert plan.draw_schedules(session, seed=1) == plan.draw_schedules(session, seed=1)
 
 
 def _session(round_: int, table: int, spawned: int) -> dict[str, object]:
@@ -57,6 +57,8 @@ def test_a_rounds_sessions_stand_side_by_side_and_start_just_before_a_scrape() -
             began = each.session["containers"][0]["spawned"] + each.shift
             slot = layout.ANCHOR + round_ * layout.SLOT
             assert slot <= began < slot + layout.SCRAPE
-            assert (began + layout.BEFORE_SCRAPE - layout.ANCHOR - layout.phase(each.node)) % layout.SCRAPE == 0
+            assert (
+                began + layout.BEFORE_SCRAPE - layout.ANCHOR - layout.scrape_offset(each.node)
+            ) % layout.SCRAPE == 0
     assert [each.until for each in placed] == [layout.ANCHOR + layout.SLOT] * 3 + [None] * 3
-    assert layout.end(placed) == layout.ANCHOR + 2 * layout.SLOT
+    assert layout.end_time(placed) == layout.ANCHOR + 2 * layout.SLOT

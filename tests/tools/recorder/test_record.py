@@ -13,7 +13,7 @@ from jobs import collect, config
 from jobs.demo import environment
 from jobs.demo import recording as demo_recording
 from tests.support.prometheus import needs_prometheus, start_prometheus
-from tools.recorder import __main__, answers, assemble
+from tools.recorder import __main__, assemble, prometheus_responses
 from tools.recorder.functions import FUNCTIONS
 
 pytestmark = pytest.mark.measures
@@ -97,11 +97,13 @@ def test_the_collectors_find_the_recorded_processor_time_in_a_real_prometheus(
     monkeypatch.setenv("COLOCATE_SCHEDULE__STEP", "5m")
     history = tmp_path / "history.openmetrics"
     history.write_bytes(gzip.decompress((recording / "history.openmetrics.gz").read_bytes()))
-    live = demo_recording.load(directory=recording, answers=False)
+    live = demo_recording.load_recording(directory=recording, with_responses=False)
     with start_prometheus(history) as url:
-        answers.write(recording / demo_recording.ANSWERS, answers.keep(live, url))
-    replayed = demo_recording.load(directory=recording)
-    moment = environment.moment(replayed)
+        prometheus_responses.write_responses(
+            recording / demo_recording.RESPONSES_FILE, prometheus_responses.record_responses(live, url)
+        )
+    replayed = demo_recording.load_recording(directory=recording)
+    moment = environment.collection_time(replayed)
     with environment.replay(replayed, tmp_path) as settings:
         outcomes = collect.run(config.load_settings(settings), now=lambda: moment)
     assert [each.message for each in outcomes if each.outcome != "ok"] == []

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from tools.recorder import truth
+from tools.recorder import measurement
 
 
 def _session(draw: np.random.Generator, factor: float, noise: float) -> dict[str, object]:
@@ -30,7 +30,7 @@ def _session(draw: np.random.Generator, factor: float, noise: float) -> dict[str
 
 
 def test_without_noise_the_slowdown_is_exact() -> None:
-    rows = truth.measured([_session(np.random.default_rng(0), 1.5, 0.0)])
+    rows = measurement.measure_pairs([_session(np.random.default_rng(0), 1.5, 0.0)])
     assert [(row["victim"], row["aggressor"]) for row in rows] == [("n/a", "n/b"), ("n/b", "n/a")]
     assert rows[0]["slowdown"] == pytest.approx(0.5, abs=1e-4)
     assert rows[1]["slowdown"] == pytest.approx(0.0, abs=1e-4)
@@ -42,7 +42,7 @@ def test_the_interval_covers_the_truth_about_nine_times_in_ten() -> None:
     covered = []
     for seed in range(300):
         draw = np.random.default_rng(seed)
-        row = truth.measured([_session(draw, 1.3, 0.1), _session(draw, 1.3, 0.1)])[0]
+        row = measurement.measure_pairs([_session(draw, 1.3, 0.1), _session(draw, 1.3, 0.1)])[0]
         covered.append(row["low"] <= 0.3 <= row["high"])
     # 300 draws of probability .9: three standard deviations are .052
     assert np.mean(covered) == pytest.approx(0.9, abs=0.052)
@@ -50,5 +50,5 @@ def test_the_interval_covers_the_truth_about_nine_times_in_ten() -> None:
 
 def test_overlap_is_the_share_of_each_run() -> None:
     start, end = np.array([0.0, 10.0, 30.0]), np.array([10.0, 20.0, 40.0])
-    shared = truth.overlap(start, end, np.array([5.0, 12.0]), np.array([11.0, 14.0]))
+    shared = measurement.overlap(start, end, np.array([5.0, 12.0]), np.array([11.0, 14.0]))
     assert shared.tolist() == [0.5, 0.3, 0.0]

@@ -1,4 +1,4 @@
-"""A small cluster of stand-ins, named by ordinary settings: what a flow test collects from by the real command."""
+"""Fake Kubernetes, Prometheus and OpenWhisk servers with a settings file, for tests of whole commands."""
 
 import io
 import json
@@ -17,10 +17,10 @@ from typing import Any
 import structlog
 
 from jobs.cli.main import main
-from jobs.demo.fake_openwhisk import Fault, StandIn
+from jobs.demo.fake_openwhisk import FakeOpenWhisk, Fault
 from tests.support.forked import ForkedCommand
+from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.kube_server import KubeServer
-from tests.support.web import Asked, Reply, answering
 
 KEY = "user-of-guest:wordOfGuest"
 NODES = "/api/v1/nodes"
@@ -48,9 +48,9 @@ def node(name: str) -> dict[str, Any]:
     }
 
 
-def pod(action: str, on: str, started: datetime) -> dict[str, Any]:
+def pod(action: str, node_name: str, started: datetime) -> dict[str, Any]:
     """Return a running, initialised action pod of namespace guest."""
-    name = f"wskx-invoker-00-1-guest-{action}-{on}"
+    name = f"wskx-invoker-00-1-guest-{action}-{node_name}"
     return {
         "metadata": {
             "name": name,
@@ -60,7 +60,7 @@ def pod(action: str, on: str, started: datetime) -> dict[str, Any]:
             "creationTimestamp": f"{started:%Y-%m-%dT%H:%M:%SZ}",
         },
         "spec": {
-            "nodeName": on,
+            "nodeName": node_name,
             "containers": [{"name": "user-action", "resources": {"requests": {"cpu": "100m", "memory": "256Mi"}}}],
         },
         "status": {"phase": "Running", "startTime": f"{started:%Y-%m-%dT%H:%M:%SZ}"},
@@ -68,7 +68,7 @@ def pod(action: str, on: str, started: datetime) -> dict[str, Any]:
 
 
 def activation(number: int, action: str, start: datetime, seconds: float) -> dict[str, Any]:
-    """Return a successful, warm activation record as the API gives it."""
+    """Return a successful warm activation record."""
     begin = int(start.timestamp() * 1000)
     return {
         "activationId": f"{number:032x}",
@@ -92,36 +92,36 @@ def activation(number: int, action: str, start: datetime, seconds: float) -> dic
 
 
 @dataclass
-class Town:
-    """The running stand-ins and the directory with the settings that name them."""
+class FakeCluster:
+    """The running fake servers, and the directory with their settings file."""
 
     home: Path
     kube: KubeServer
-    whisk: StandIn
+    openwhisk: FakeOpenWhisk
     records: Sequence[Mapping[str, Any]]
     prometheus: str
-    #: Replaces the true answer of Prometheus while set.
-    usage: list[Reply] = field(default_factory=list)
+    #: If not empty, Prometheus sends the first item instead of its normal response.
+    prometheus_faults: list[Reply] = field(default_factory=list)
 
     @property
     def database(self) -> Path:
         return self.home / "colocation.duckdb"
 
     def colocate(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
-        """Run one command to its end, in this process: what a process of its own imports takes longer than its work.
+        """Run a command in this process, which avoids the import time of a new one.
 
-        `start` is for what a process is needed for: to be killed, to run beside others, to have a time zone.
+        Use `start` if the test needs a separate process, for example to kill it.
         """
-        with within(self.home, self.environment()) as (said, warned):
+        with process_environment(self.home, self.environment()) as (stdout, stderr):
             code = main(arguments)
-        return subprocess.CompletedProcess(arguments, code, said.getvalue(), warned.getvalue())
+        return subprocess.CompletedProcess(arguments, code, stdout.getvalue(), stderr.getvalue())
 
     def start(self, *arguments: str, **environment: str) -> ForkedCommand:
-        """Start one command in a process of its own."""
+        """Start a command in a forked process."""
         return ForkedCommand(self.home, arguments, self.environment(**environment))
 
     def serve(self) -> "subprocess.Popen[str]":
-        """Start ``colocate serve`` as a person does."""
+        """Start ``colocate serve`` in a new process."""
         return subprocess.Popen(
             [sys.executable, "-m", "jobs.cli", "serve"], cwd=self.home, env=self.environment(),
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
@@ -129,30 +129,30 @@ class Town:
 
     @staticmethod
     def environment(**more: str) -> dict[str, str]:
-        kept = {name: value for name, value in os.environ.items() if not name.startswith(("COLOCATE", "KUBE"))}
-        return {**kept, "PYTHONPATH": str(Path(__file__).resolve().parents[2]), **more}
+        variables = {name: value for name, value in os.environ.items() if not name.startswith(("COLOCATE", "KUBE"))}
+        return {**variables, "PYTHONPATH": str(Path(__file__).resolve().parents[2]), **more}
 
 
 @contextmanager
-def within(home: Path, environment: Mapping[str, str]) -> Iterator[tuple[io.StringIO, io.StringIO]]:
-    """Be a process in *home* with just *environment*; yield what goes to standard output and standard error."""
-    kept, handlers, level = dict(os.environ), logging.root.handlers, logging.root.level
+def process_environment(home: Path, environment: Mapping[str, str]) -> Iterator[tuple[io.StringIO, io.StringIO]]:
+    """Set the working directory and the environment, and yield the captured stdout and stderr."""
+    variables, handlers, level = dict(os.environ), logging.root.handlers, logging.root.level
     configured = structlog.get_config()
-    with chdir(home), redirect_stdout(io.StringIO()) as said, redirect_stderr(io.StringIO()) as warned:
+    with chdir(home), redirect_stdout(io.StringIO()) as stdout, redirect_stderr(io.StringIO()) as stderr:
         os.environ.clear()
         os.environ.update(environment)
         try:
-            yield said, warned
+            yield stdout, stderr
         finally:
             os.environ.clear()
-            os.environ.update(kept)
+            os.environ.update(variables)
             logging.root.handlers = handlers
             logging.root.setLevel(level)
             structlog.configure(**configured)
 
 
 @contextmanager
-def town(
+def fake_cluster(
     home: Path,
     *,
     records: int = 500,
@@ -160,35 +160,34 @@ def town(
     nodes: int = 2,
     extra: str = "",
     faults: Sequence[Fault] = (),
-    patience: str = "3s",
-) -> Iterator[Town]:
-    """Run a cluster of *nodes* with a pod of each action on each, and *records* activations of the last half hour.
+    openwhisk_timeout: str = "3s",
+) -> Iterator[FakeCluster]:
+    """Run a cluster with one pod per action and node, and `records` activations in the last half hour.
 
-    Prometheus answers every range query with one series a node or pod, of value 1. *patience* is how long an answer
-    of OpenWhisk may take.
+    Prometheus returns the value 1 for every node or pod. `extra` is appended to the settings file.
     """
     now = datetime.now(UTC)
     begin = now - timedelta(minutes=30)
     names = [f"n{number}" for number in range(nodes)]
-    pods = [pod(action, on, begin - timedelta(hours=1)) for action in actions for on in names]
+    pods = [pod(action, node_name, begin - timedelta(hours=1)) for action in actions for node_name in names]
     step = timedelta(minutes=29) / max(records, 1)
-    made = [
+    activations = [
         activation(number, actions[number % len(actions)], begin + number * step, 0.2) for number in range(records)
     ]
-    held: list[Town] = []
+    clusters: list[FakeCluster] = []
 
-    def usage(asked: Asked) -> Reply:
-        if held and held[0].usage:
-            return held[0].usage[0]
-        return Reply(_usage(asked, names, pods), headers={"Content-Type": "application/json"})
+    def usage(request: ReceivedRequest) -> Reply:
+        if clusters and clusters[0].prometheus_faults:
+            return clusters[0].prometheus_faults[0]
+        return Reply(_usage_response(request, names, pods), headers={"Content-Type": "application/json"})
 
     with ExitStack() as stack:
         kube = KubeServer({NODES: [node(name) for name in names], PODS: pods, WORKFLOWS: []})
         stack.callback(kube.close)
         whisk = stack.enter_context(
-            StandIn(made, {"guest": KEY, "other": "user-of-other:wordOfOther"}, faults=faults)
+            FakeOpenWhisk(activations, {"guest": KEY, "other": "user-of-other:wordOfOther"}, faults=faults)
         )
-        prometheus = stack.enter_context(answering(usage))
+        prometheus = stack.enter_context(serve_http(usage))
         kubeconfig = kube.kubeconfig(home)
         (home / "colocate.toml").write_text(
             f"""
@@ -202,7 +201,7 @@ url = "{prometheus}"
 timeout = "3s"
 [clusters.openwhisk]
 url = "{whisk.url}"
-timeout = "{patience}"
+timeout = "{openwhisk_timeout}"
 [[clusters.openwhisk.namespaces]]
 name = "guest"
 key = "{KEY}"
@@ -210,25 +209,25 @@ key = "{KEY}"
 """,
             encoding="utf-8",
         )
-        held.append(Town(home, kube, whisk, made, prometheus))
-        yield held[0]
+        clusters.append(FakeCluster(home, kube, whisk, activations, prometheus))
+        yield clusters[0]
 
 
-def _usage(asked: Asked, nodes: Sequence[str], pods: Sequence[Mapping[str, Any]]) -> str:
+def _usage_response(request: ReceivedRequest, nodes: Sequence[str], pods: Sequence[Mapping[str, Any]]) -> str:
     """Answer a range query with the value 1 at each step, for each node or pod."""
-    if "start" not in asked.query:
-        said = str(time.time()) if "time()" in asked.query["query"] else "20"
-        result: list[object] = [{"metric": {}, "value": [float(asked.query.get("time", 0)), said]}]
+    if "start" not in request.query:
+        value = str(time.time()) if "time()" in request.query["query"] else "20"
+        result: list[object] = [{"metric": {}, "value": [float(request.query.get("time", 0)), value]}]
         return json.dumps({"status": "success", "data": {"resultType": "vector", "result": result}})
-    start, end = (_seconds(asked.query[name]) for name in ("start", "end"))
-    step = float(asked.query["step"].removesuffix("s"))
+    start, end = (_seconds(request.query[name]) for name in ("start", "end"))
+    step = float(request.query["step"].removesuffix("s"))
     values = [[start + step * number, "1"] for number in range(int((end - start) // step) + 1)]
-    if "node_" in asked.query["query"]:
+    if "node_" in request.query["query"]:
         labels = [{"node": name} for name in nodes]
     else:
-        labels = [{"namespace": each["metadata"]["namespace"], "pod": each["metadata"]["name"]} for each in pods]
-    found = [{"metric": each, "values": values} for each in labels]
-    return json.dumps({"status": "success", "data": {"resultType": "matrix", "result": found}})
+        labels = [{"namespace": item["metadata"]["namespace"], "pod": item["metadata"]["name"]} for item in pods]
+    series = [{"metric": item, "values": values} for item in labels]
+    return json.dumps({"status": "success", "data": {"resultType": "matrix", "result": series}})
 
 
 def _seconds(text: str) -> float:

@@ -1,4 +1,4 @@
-"""A local HTTP server that answers as a test says, rightly or wrongly."""
+"""A local HTTP server whose responses, including faulty ones, are defined by the test."""
 
 import ssl
 import time
@@ -12,8 +12,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 
 @dataclass(frozen=True)
-class Asked:
-    """One request: path without query, query parameters (the last of a name), headers by lower-case name."""
+class ReceivedRequest:
+    """A request's path, query parameters and headers. Header names are in lower case."""
 
     path: str
     query: Mapping[str, str]
@@ -22,9 +22,10 @@ class Asked:
 
 @dataclass(frozen=True)
 class Reply:
-    """One answer; *cut* sends only so many bytes of the body that was promised, *pause* waits before it.
+    """A response.
 
-    *trickle* is how many seconds to wait before each byte of the body.
+    `pause` delays it by some seconds, `cut` truncates the body after that many bytes, and `trickle` is a delay in
+    seconds before each byte.
     """
 
     body: str | bytes = ""
@@ -36,8 +37,10 @@ class Reply:
 
 
 @contextmanager
-def answering(reply: Callable[[Asked], Reply], certificate: tuple[Path, Path] | None = None) -> Iterator[str]:
-    """Serve *reply* on an ephemeral loopback port and yield the base URL; over TLS with (certificate, key) files."""
+def serve_http(
+    reply: Callable[[ReceivedRequest], Reply], certificate: tuple[Path, Path] | None = None
+) -> Iterator[str]:
+    """Serve on a free loopback port and yield the URL. A certificate and a key file enable TLS."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -46,22 +49,24 @@ def answering(reply: Callable[[Asked], Reply], certificate: tuple[Path, Path] | 
         def do_GET(self) -> None:
             parts = urlsplit(self.path)
             headers = {name.lower(): value for name, value in self.headers.items()}
-            answer = reply(Asked(parts.path, dict(parse_qsl(parts.query, keep_blank_values=True)), headers))
-            body = answer.body.encode() if isinstance(answer.body, str) else answer.body
-            time.sleep(answer.pause)
+            response = reply(
+                ReceivedRequest(parts.path, dict(parse_qsl(parts.query, keep_blank_values=True)), headers)
+            )
+            body = response.body.encode() if isinstance(response.body, str) else response.body
+            time.sleep(response.pause)
             try:
-                self.send_response(answer.status)
-                for name, value in answer.headers.items():
+                self.send_response(response.status)
+                for name, value in response.headers.items():
                     self.send_header(name, value)
                 self.send_header("Content-Length", str(len(body)))
                 self.end_headers()
-                sent = body if answer.cut is None else body[: answer.cut]
-                for piece in (sent,) if not answer.trickle else (sent[n : n + 1] for n in range(len(sent))):
-                    time.sleep(answer.trickle)
+                sent = body if response.cut is None else body[: response.cut]
+                for piece in (sent,) if not response.trickle else (sent[n : n + 1] for n in range(len(sent))):
+                    time.sleep(response.trickle)
                     self.wfile.write(piece)
-            except OSError:  # the client gave up, which may be what the test is about
+            except OSError:  # The client disconnected, which some tests intend.
                 self.close_connection = True
-            if answer.cut is not None:
+            if response.cut is not None:
                 self.close_connection = True
 
         def do_POST(self) -> None:

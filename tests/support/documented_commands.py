@@ -1,0 +1,42 @@
+"""Find the ``colocate`` commands in the code blocks of the documentation."""
+
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import typer
+
+from jobs.cli.help import walk_commands
+from jobs.cli.main import app
+from tools.docgen.__main__ import PAGES as GENERATED
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGES = [ROOT / "README.md", *sorted(page for page in (ROOT / "docs").rglob("*.md") if page.name not in GENERATED)]
+COMMANDS = dict(walk_commands(typer.main.get_command(app)))
+#: Global options, which precede the command name.
+ROOT_OPTIONS = {"-v", "--verbose"}
+
+
+def find_commands() -> Iterator[tuple[str, list[str]]]:
+    """Yield the page and the arguments of each command, without arguments in square brackets."""
+    for page in PAGES:
+        fenced = False
+        for line in page.read_text(encoding="utf-8").splitlines():
+            fenced ^= line.lstrip().startswith("```")
+            if not (fenced or line.startswith("    ")):
+                continue
+            for part in line.split(" && "):
+                if part.strip().startswith("colocate "):
+                    yield page.name, shlex.split(re.sub(r"\[[^]]*\]", "", part), comments=True)[1:]
+
+
+def split_command(words: list[str]) -> tuple[str, list[str]]:
+    """Split a command line into the command name and its arguments."""
+    words = [word for word in words if word not in ROOT_OPTIONS]
+    text = f"{' '.join(words)} "
+    name = max((word for word in COMMANDS if text.startswith(f"{word} ")), key=len, default="")
+    return name, words[len(name.split()) :]
+
+
+DOCUMENTED = list(find_commands())
