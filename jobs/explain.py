@@ -132,13 +132,13 @@ def _gather_facts(
     cluster = pair["cluster"]
     node_types = _node_types(snapshot, cluster)
     name = snapshot.models.get(cluster, "")
-    facts: dict[str, Any] = {"model": {"model": name}, "details": False}
+    facts: dict[str, Any] = {"model": {"model": name}, "has_details": False}
     if store is not None:
         facts |= store.read(partial(_read_model_details, cluster=cluster, model=name, pair=pair))
         if pair["window_start"] is not None:
             has_holdout = bool(facts["model"].get("set_aside"))
             overlaps = _overlaps_by_node(store, pair, cluster, pair["window_start"], has_holdout=has_holdout)
-            facts["seen"] = [{**row, "node_type": node_types.get(row["node"], "")} for row in overlaps]
+            facts["overlaps_by_node"] = [{**row, "node_type": node_types.get(row["node"], "")} for row in overlaps]
     return PairFacts(
         pair=pair,
         reverse=reverse,
@@ -189,7 +189,7 @@ def _read_model_details(con: DuckDBPyConnection, cluster: str, model: str, pair:
             "code_version": saved.code_version,
             "set_aside": bool(saved.metrics.get("holdout", {}).get("aside")),
         },
-        "details": True,
+        "has_details": True,
         "evidence": _first_row(read_rows("pair_evidence", pair_filter)),
         "comparison": _first_row(read_rows("comparisons", pair_filter)),
         "fit": _first_row(read_rows("fits", victim_filter)),

@@ -98,7 +98,7 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
     others = f" and {len(aggressors) - 3} more" if len(aggressors) > 3 else ""
     _write(wrap_text(f"{', '.join(aggressors[:3])}{others} (pod anti-affinity)", "  Avoid:       "))
     strongest = as_victim[0]
-    reason = f"{strongest.aggressor} slows {strongest.victim} down by {_percent(strongest.slowdown)}"
+    reason = f"{strongest.aggressor} slows {strongest.victim} by {_percent(strongest.slowdown)}"
     hosts = result.recording.nodes_running(strongest.aggressor)
     _write(wrap_text(reason + (f" and runs on {worst.name}." if worst.name in hosts else "."), "  Reason:      "))
 

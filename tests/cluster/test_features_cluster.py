@@ -37,7 +37,8 @@ POOLS = "/apis/streams.ibm.com/v1alpha1/namespaces/default/hostpools"
 CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
 REGIONS = Path(__file__).parents[2] / "deploy" / "regions"
 #: Where a served kind shows that it is there.
-KINDS = {"hostpools": POOLS, "streamscrs": resources.regions_path("default"), "streamscros": resources.operators_path("default"),
+KINDS = {"hostpools": POOLS, "streamscrs": resources.regions_path("default"),
+         "streamscros": resources.operators_path("default"),
          "streamspes": resources.pes_path("default"), "streamsjobs": resources.jobs_path("default")}  # fmt: skip
 
 

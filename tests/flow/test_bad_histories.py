@@ -1,4 +1,4 @@
-"""Histories that hold little or nothing: import, learn and interference end well and claim nothing."""
+"""``import``, ``learn`` and ``interference`` succeed on sparse histories and report no false interference."""
 
 import csv
 import io
@@ -12,6 +12,8 @@ from featurestore.store import database
 from jobs.cli import main
 from tests.support.strict_warnings import warnings_as_errors
 
+pytestmark = pytest.mark.slow
+
 BEGIN_MS = 1_714_521_600_000
 COLUMNS = (
     "activation_id", "function", "start", "end", "node", "duration_ms", "init_ms", "wait_ms", "status_code",
@@ -19,10 +21,10 @@ COLUMNS = (
 
 
 def runs(function, n, *, seed=1, nodes=2, hours=12.0, seconds=0.8):
-    """*n* undisturbed runs of one function, lognormal times, on random nodes at random times."""
-    draw = np.random.default_rng([seed, *function.encode()])
-    start = BEGIN_MS + np.sort(draw.uniform(0, hours * 3.6e6, n))
-    length = 1000 * seconds * draw.lognormal(0, 0.2, n)
+    """Build `n` activations of one function with lognormal durations, at random times on random nodes."""
+    rng = np.random.default_rng([seed, *function.encode()])
+    start = BEGIN_MS + np.sort(rng.uniform(0, hours * 3.6e6, n))
+    length = 1000 * seconds * rng.lognormal(0, 0.2, n)
     return [
         {
             "activation_id": f"{function}{i}",
@@ -35,12 +37,12 @@ def runs(function, n, *, seed=1, nodes=2, hours=12.0, seconds=0.8):
             "wait_ms": 3,
             "status_code": 0,
         }
-        for i, (s, t, k) in enumerate(zip(start, length, draw.integers(0, nodes, n), strict=True))
+        for i, (s, t, k) in enumerate(zip(start, length, rng.integers(0, nodes, n), strict=True))
     ]
 
 
 def busy(*names, n=700, hours=0.5, **more):
-    """Functions that run so often that they meet all the time."""
+    """Build activations of functions that run often enough to overlap all the time."""
     return [row for name in names for row in runs(name, n, hours=hours, **more)]
 
 
@@ -48,12 +50,12 @@ def changed(rows, **values):
     return [row | values for row in rows]
 
 
-def lasting(rows, ms):
+def with_duration(rows, ms):
     return [row | {"end": row["start"] + ms, "duration_ms": ms} for row in rows]
 
 
-def beside_always():
-    """a runs only while b runs, which takes two seconds or more, on the only node of both."""
+def always_overlapping():
+    """Build a history on one node in which a runs only while b runs."""
     a = busy("a", nodes=1)
     length = 2000 * np.random.default_rng(3).lognormal(1.0, 0.2, len(a))
     b = [
@@ -64,10 +66,10 @@ def beside_always():
 
 
 def identical():
-    """b and c do exactly the same at the same time, a runs beside both."""
+    """Build a history in which b and c always run at the same times, together with a."""
     b = busy("b")
-    twin = [row | {"activation_id": f"c{i}", "function": "guest/c"} for i, row in enumerate(b)]
-    return busy("a") + b + twin
+    copies = [row | {"activation_id": f"c{i}", "function": "guest/c"} for i, row in enumerate(b)]
+    return busy("a") + b + copies
 
 
 def mostly_once():
@@ -75,16 +77,16 @@ def mostly_once():
     return often + [row for f in range(108) for row in runs(f"once{f:03}", 1, hours=1.0)]
 
 
-#: The history, and the functions of which nothing can be known as victims.
+#: Each history, and the victims for which it supports no estimate.
 HISTORIES = {
     "one function": (busy("a"), set()),
     "two functions that never meet": (busy("a", nodes=1) + changed(busy("b", nodes=1), node="n1"), set()),
     "one node": (busy("a", "b", "c", nodes=1), set()),
-    "no run alone": (beside_always(), set()),
+    "no run alone": (always_overlapping(), set()),
     "all cold": (changed(busy("a", "b", "c"), init_ms=200), set()),
     "one always fails": (busy("a", "b") + changed(busy("c"), status_code=1), {"c"}),
-    "constant duration": (busy("a", "b") + lasting(busy("c"), 700), {"c"}),
-    "0 ms": (busy("a", "b") + lasting(busy("c"), 0), {"c"}),
+    "constant duration": (busy("a", "b") + with_duration(busy("c"), 700), {"c"}),
+    "0 ms": (busy("a", "b") + with_duration(busy("c"), 0), {"c"}),
     "negative waits": (changed(busy("a", "b"), wait_ms=-5), set()),
     "identical functions": (identical(), set()),
     "most ran once": (mostly_once(), {f"once{f:03}" for f in range(108)}),
@@ -96,22 +98,22 @@ HISTORIES = {
 def colocate(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(
         database, "MAX_LOCK_TIME", timedelta(hours=1)
-    )  # how long a busy machine takes is no matter here
+    )  # Avoid warnings about long locks on a busy machine.
     config = tmp_path / "colocate.toml"
     config.write_text(f'[store]\npath = "{tmp_path}/h.duckdb"\nsnapshot = "{tmp_path}/s"\n', encoding="utf-8")
 
-    def said(*arguments):
+    def run_command(*arguments):
         with warnings_as_errors():
             code = main(["--config", str(config), *arguments])
-        told = capsys.readouterr()
-        assert "Traceback" not in told.err
-        assert all(line.startswith("colocate: ") for line in told.err.splitlines()), told.err
-        return code, told.out, told.err
+        captured = capsys.readouterr()
+        assert "Traceback" not in captured.err
+        assert all(line.startswith("colocate: ") for line in captured.err.splitlines()), captured.err
+        return code, captured.out, captured.err
 
-    return said
+    return run_command
 
 
-def written(tmp_path, rows):
+def write_csv(tmp_path, rows):
     file = tmp_path / "history.csv"
     with file.open("w", encoding="utf-8") as out:
         writer = csv.DictWriter(out, COLUMNS)
@@ -121,9 +123,9 @@ def written(tmp_path, rows):
 
 
 @pytest.mark.parametrize("name", HISTORIES)
-def test_nothing_is_claimed_that_the_history_does_not_hold(colocate, tmp_path, name):
-    rows, hopeless = HISTORIES[name]
-    assert colocate("import", "activations", written(tmp_path, rows), "--cluster", "c1")[0] == 0
+def test_no_unsupported_estimate_is_reported(colocate, tmp_path, name):
+    rows, without_estimate = HISTORIES[name]
+    assert colocate("import", "activations", write_csv(tmp_path, rows), "--cluster", "c1")[0] == 0
     code, _, error = colocate("learn", "--cluster", "c1") if rows else colocate("learn")
     assert code == (0 if rows else 2), error
     if not rows:
@@ -140,13 +142,13 @@ def test_nothing_is_claimed_that_the_history_does_not_hold(colocate, tmp_path, n
         # Nothing interferes in any of these histories.
         assert row["slowdown"] == "" or float(row["low"]) <= 0.05, pair
         assert row["slowdown"] == "" or float(row["probability"]) < 0.9, pair
-        if row["victim"].removeprefix("guest/") in hopeless:
+        if row["victim"].removeprefix("guest/") in without_estimate:
             assert row["status"] in ("unknown", "predicted"), pair
 
 
 @pytest.mark.parametrize("value", ["nan", "inf"])
-def test_profiles_that_are_no_amounts_are_refused_and_learning_goes_on(colocate, tmp_path, value):
-    colocate("import", "activations", written(tmp_path, busy("a", "b", n=300)), "--cluster", "c1")
+def test_training_works_after_invalid_profiles_are_rejected(colocate, tmp_path, value):
+    colocate("import", "activations", write_csv(tmp_path, busy("a", "b", n=300)), "--cluster", "c1")
     profiles = tmp_path / "profiles.csv"
     profiles.write_text(f"function,node_type,cpu_cores\nguest/a,,{value}\nguest/b,,0.5\n", encoding="utf-8")
     code, _, error = colocate("import", "profiles", str(profiles), "--cluster", "c1")
@@ -157,4 +159,4 @@ def test_profiles_that_are_no_amounts_are_refused_and_learning_goes_on(colocate,
     assert code == 0
     rows = list(csv.DictReader(io.StringIO(text)))
     assert [row["function"] for row in rows] == ["guest/a", "guest/b"]
-    assert [row["cpu_cores"] for row in rows] == ["", ""]  # all of a file or nothing
+    assert [row["cpu_cores"] for row in rows] == ["", ""]  # Nothing from the rejected file was imported.

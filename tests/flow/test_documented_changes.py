@@ -1,4 +1,4 @@
-"""The documented commands that change a cluster's stream jobs, in their order, on an API that is written to."""
+"""Run the documented ``hosts`` and ``regions`` commands in order against a fake API server."""
 
 import re
 from collections.abc import Iterator
@@ -35,17 +35,17 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[KubeApi]:
 
 
 def example(page: str, begins: str) -> str:
-    """Return the block of YAML on a page that begins with *begins*."""
-    found = re.findall(r"```yaml\n(.*?)```", (ROOT / page).read_text(encoding="utf-8"), re.DOTALL)
-    [text] = [each for each in found if each.startswith(begins)]
+    """Return the YAML block on a page that starts with the given text."""
+    blocks = re.findall(r"```yaml\n(.*?)```", (ROOT / page).read_text(encoding="utf-8"), re.DOTALL)
+    [text] = [item for item in blocks if item.startswith(begins)]
     return str(text)
 
 
 def documented(name: str) -> list[list[str]]:
-    """Return what is documented of a command, each once, in the order of the pages."""
+    """Return the distinct documented invocations of a command, in page order."""
     return [
-        list(each)
-        for each in dict.fromkeys(tuple(words) for _, words in DOCUMENTED if split_command(words)[0] == name)
+        list(item)
+        for item in dict.fromkeys(tuple(words) for _, words in DOCUMENTED if split_command(words)[0] == name)
     ]
 
 
@@ -53,7 +53,7 @@ def run(words: list[str]) -> None:
     assert main(words) == 0, words
 
 
-def test_a_job_of_the_readme_is_planned_submitted_and_released(api: KubeApi) -> None:
+def test_documented_job_is_planned_submitted_and_released(api: KubeApi) -> None:
     for name in ("n0", "n1"):
         tagged = node(name)
         tagged["metadata"]["labels"]["streams.ibm.com/hostpool"] = "ib"
@@ -72,14 +72,15 @@ def test_a_job_of_the_readme_is_planned_submitted_and_released(api: KubeApi) -> 
     for words in sorted(released, key=len, reverse=True):  # the dry run first
         assert api.all(NODES) == changed
         run(words)
-    given_back = api.all(NODES)
-    for name, was in before.items():
-        assert given_back[name]["metadata"]["labels"] == was["metadata"]["labels"]
-        assert not given_back[name]["spec"].get("taints")
+    after = api.all(NODES)
+    for name, original in before.items():
+        assert after[name]["metadata"]["labels"] == original["metadata"]["labels"]
+        assert not after[name]["spec"].get("taints")
 
 
-def test_regions_of_the_documentation_are_applied_shown_reset_and_drained(api: KubeApi) -> None:
-    """Region 1 is made operator-driven, as the example says; the operator is reached by its URL."""
+@pytest.mark.slow
+def test_documented_regions_are_applied_shown_reset_and_drained(api: KubeApi) -> None:
+    """Region 1 is operator-driven, as in the guide. The operator is reached by URL."""
     document = yaml.safe_load(example("docs/how-to/consistent-regions.md", "apiVersion: streams.ibm.com/v1"))
     regions = document["spec"]["consistentRegions"]
     driven = {
@@ -94,15 +95,15 @@ def test_regions_of_the_documentation_are_applied_shown_reset_and_drained(api: K
     run(applied)
     assert set(api.all(resources.regions_path("default"))) == {"j-cr0", "j-cr1"}
     run(listed)
-    own = {"JOB": "j", "REGION": "0"}
-    run([own.get(each, each) for each in shown])
+    placeholders = {"JOB": "j", "REGION": "0"}
+    run([placeholders.get(item, item) for item in shown])
     running = ThreadOperator(job.client, job, free_udp_port()).wait_until_listening()
     try:
         for name, region in (("reset", 0), ("drain", 1)):
             [words] = documented(f"regions {name}")
             job.wait(region, state="STARTED")
-            own = {"JOB": "j", "REGION": str(region)}
-            run([*(own.get(each, each) for each in words), "--url", running.url])
+            placeholders = {"JOB": "j", "REGION": str(region)}
+            run([*(placeholders.get(item, item) for item in words), "--url", running.url])
             job.wait(region, mustReset=True)
     finally:
         running.stop()

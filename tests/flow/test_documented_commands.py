@@ -1,8 +1,6 @@
-"""Every command in the documentation is one that the command line takes; what can be answered here is run as well.
+"""Every command in the documentation parses, and most of them also run against a fake cluster.
 
-What changes a cluster's stream jobs is run in `test_documented_changes`, and what needs runs whose nodes are certain
-in `test_simulating`; completion is installed in a home of its own, and what needs a Spark cluster is held against its
-parser alone.
+``test_documented_changes.py`` runs the commands that change stream jobs. Spark commands are only parsed.
 """
 
 import json
@@ -24,13 +22,13 @@ from tests.support.documented_commands import COMMANDS, DOCUMENTED, ROOT, split_
 from tests.support.fake_cluster import FakeCluster, fake_cluster, node
 from tools.docgen.commands import OUTPUT_FIELDS
 
-#: What a stand-in of a cluster can answer.
-RUN = {
+#: Commands that work against the fake cluster.
+RUNNABLE = {
     *("collect", "learn", "import", "doctor", "recommend", "interference", "functions", "nodes", "decisions"),
     *("export openmetrics", "export parquet", "hpa place", "hpa apply", "disks plan"),
 }
-#: What stands for the reader's own names.
-OWN = {
+#: Values for the placeholders in the documentation.
+PLACEHOLDERS = {
     "JOB": "ex",
     "REGION": "0",
     "A": "guest/alpha",
@@ -56,20 +54,20 @@ INTENTS = re.compile(r"```yaml\n(path: projects/.*?)```", re.DOTALL)
 
 
 @pytest.mark.parametrize(("page", "words"), DOCUMENTED, ids=[" ".join(words) for _, words in DOCUMENTED])
-def test_a_documented_command_is_one_that_its_parser_takes(page: str, words: list[str]) -> None:
+def test_documented_command_parses(page: str, words: list[str]) -> None:
     name, arguments = split_command(words)
     if not name:
-        known = {option for each in typer.main.get_command(app).params for option in each.opts}
-        assert words[0] in known, f"{page}: no such command"
+        options = {option for item in typer.main.get_command(app).params for option in item.opts}
+        assert words[0] in options, f"{page}: no such command"
         return
-    COMMANDS[name].make_context(name, [OWN.get(each, each) for each in arguments])
+    COMMANDS[name].make_context(name, [PLACEHOLDERS.get(item, item) for item in arguments])
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
-    """A cluster of stand-ins, and beside its settings the files that the documentation names."""
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
+    """A fake cluster, with the files that the documentation mentions."""
     home = tmp_path_factory.mktemp("documented")
-    with fake_cluster(home, records=300) as made:
+    with fake_cluster(home, records=300) as running:
         at = datetime.now(UTC) - timedelta(hours=2)
         times = [at + timedelta(seconds=number) for number in range(20)]
         length = timedelta(seconds=0.5)
@@ -86,8 +84,8 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
         (home / "intents.yaml").write_text(intents.replace("kind: StatefulSet", "kind: Deployment"))
         (home / "state").mkdir()
         objects = [capacity("ac-d1", "HDD", 100), *storage_classes()]
-        where = {"name": "worker-1", "uid": "u1", "labels": {"nodes.csi-baremetal.dell.com/uuid": "n1"}}
-        objects.append({"kind": "Node", "apiVersion": "v1", "metadata": where})
+        metadata = {"name": "worker-1", "uid": "u1", "labels": {"nodes.csi-baremetal.dell.com/uuid": "n1"}}
+        objects.append({"kind": "Node", "apiVersion": "v1", "metadata": metadata})
         (home / "state" / "all.json").write_text(json.dumps({"kind": "List", "items": objects}))
         (home / "web.yaml").write_text(WEB)
         container = {"name": "main", "image": "example"}
@@ -95,29 +93,31 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
         spec = {"replicas": 1, "selector": {"matchLabels": {"app": "core"}}, "template": template}
         manifest = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "core"}, "spec": spec}
         (home / "manifests.yaml").write_text(json.dumps(manifest))
-        assert made.colocate("collect").returncode == 0
-        assert made.colocate("learn").returncode == 0
-        yield made
+        assert running.colocate("collect").returncode == 0
+        assert running.colocate("learn").returncode == 0
+        yield running
 
 
-def answerable() -> Iterator[list[str]]:
-    """Yield each command that is run: once, with names for what is the reader's own."""
+def runnable_commands() -> Iterator[list[str]]:
+    """Yield each runnable command once, with its placeholders filled in."""
     for words in {tuple(words): list(words) for _, words in DOCUMENTED}.values():
-        if (split_command(words)[0] in RUN and "spark" not in words) or words == ["--version"]:
-            yield [OWN.get(each, each) for each in words]
+        if (split_command(words)[0] in RUNNABLE and "spark" not in words) or words == ["--version"]:
+            yield [PLACEHOLDERS.get(item, item) for item in words]
 
 
-@pytest.mark.parametrize("words", list(answerable()), ids=" ".join)
-def test_a_documented_command_does_what_it_is_for(words: list[str], place: FakeCluster) -> None:
-    done = place.colocate(*words)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout
+@pytest.mark.slow
+@pytest.mark.parametrize("words", list(runnable_commands()), ids=" ".join)
+def test_documented_command_succeeds(words: list[str], cluster: FakeCluster) -> None:
+    result = cluster.colocate(*words)
+    assert result.returncode == 0, result.stderr
+    assert result.stdout
     if words[-2:] == ["-o", "json"]:
-        json.loads(done.stdout)
+        json.loads(result.stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("words", "of"),
+    ("words", "name"),
     [
         ("collect nodes", "collect"),
         ("learn", "learn"),
@@ -131,29 +131,30 @@ def test_a_documented_command_does_what_it_is_for(words: list[str], place: FakeC
         ("export parquet tables", "export parquet"),
     ],
 )
-def test_json_holds_the_fields_that_are_documented(words: str, of: str, place: FakeCluster) -> None:
-    done = place.colocate(*words.split(), "-o", "json")
-    assert done.returncode == 0, done.stderr
-    answer = json.loads(done.stdout)
-    rows = answer if isinstance(answer, list) else [answer]
-    fields = OUTPUT_FIELDS[of]["--list" if "--list" in words else ""]
+def test_json_has_the_documented_fields(words: str, name: str, cluster: FakeCluster) -> None:
+    result = cluster.colocate(*words.split(), "-o", "json")
+    assert result.returncode == 0, result.stderr
+    document = json.loads(result.stdout)
+    rows = document if isinstance(document, list) else [document]
+    fields = OUTPUT_FIELDS[name]["--list" if "--list" in words else ""]
     assert rows
     assert {tuple(row) for row in rows} == {tuple(fields)}
 
 
-def test_completion_is_installed_in_the_shell_that_asks(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_completion_can_be_installed(tmp_path: Path) -> None:
     program = Path(sys.executable).with_name("colocate")
     environment = {**os.environ, "HOME": str(tmp_path)}
-    done = subprocess.run(
+    result = subprocess.run(
         ["bash", "-c", f"{shlex.quote(str(program))} --install-completion; exit $?"],
         env=environment, capture_output=True, text=True, check=False, timeout=60,
     )  # fmt: skip
-    assert done.returncode == 0, done.stderr
-    [script] = re.findall(r"installed in (\S+)", done.stdout)
-    ask = f"source {shlex.quote(script)}; complete -p colocate"
-    asked = subprocess.run(["bash", "-c", ask], env=environment, capture_output=True, text=True, check=False)
-    assert asked.stdout.startswith("complete ")
+    assert result.returncode == 0, result.stderr
+    [script] = re.findall(r"installed in (\S+)", result.stdout)
+    script_check = f"source {shlex.quote(script)}; complete -p colocate"
+    check = subprocess.run(["bash", "-c", script_check], env=environment, capture_output=True, text=True, check=False)
+    assert check.stdout.startswith("complete ")
 
 
 def test_most_of_the_documentation_is_run() -> None:
-    assert len(list(answerable())) > 20
+    assert len(list(runnable_commands())) > 20

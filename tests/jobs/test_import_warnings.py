@@ -106,5 +106,5 @@ def test_lists_at_most_ten_ignored_columns(tmp_path, monkeypatch, capsys, many, 
     file.write_text(f"{HEAD},node,{names}\na,ns/f,{TIMES},n1,{values}\n")
     monkeypatch.setenv("COLOCATE_STORE__PATH", str(tmp_path / "s.duckdb"))
     assert main(["import", "activations", str(file), "--cluster", "c1"]) == 0
-    first = "columns not known and left out: c0, c1, c2, c3, c4, c5, c6, c7,"
+    first = "ignored unknown columns: c0, c1, c2, c3, c4, c5, c6, c7,"
     assert capsys.readouterr().err.endswith(f"{first} {message}")

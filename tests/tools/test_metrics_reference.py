@@ -1,4 +1,4 @@
-"""docs/metrics.md: what the code says, and every metric of a page."""
+"""The metrics reference lists every exposed metric, and metric names state their units."""
 
 import re
 import time

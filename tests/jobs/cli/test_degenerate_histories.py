@@ -1,7 +1,6 @@
-"""``import``, ``learn``, ``interference``, ``functions`` and a pair explained, of histories that allow no conclusion.
+"""The commands report "unknown" for histories that support no conclusion.
 
-Each is brought in by the commands, as a person would: what is not known is said to be unknown, in plain words, never
-with a library's warning, an error of arithmetic, or a confident number.
+They never print a library warning, an arithmetic error or a confident estimate.
 """
 
 import csv
@@ -26,18 +25,18 @@ Row = dict[str, Any]
 
 
 def _history(functions: int = 4, runs: int = 400, nodes: int = 3, seed: int = 4) -> list[Row]:
-    """Runs at random times on random nodes; who runs beside whom changes nothing."""
-    draw = np.random.default_rng(seed)
-    span = runs * functions * 600 // nodes  # about one and a half others run beside each
+    """Build activations at random times on random nodes, without any interference."""
+    rng = np.random.default_rng(seed)
+    span = runs * functions * 600 // nodes  # Each activation overlaps with about 1.5 others.
     rows = []
     for number in range(runs * functions):
-        start, node = BEGIN_MS + int(draw.integers(0, span)), int(draw.integers(0, nodes))
+        start, node = BEGIN_MS + int(rng.integers(0, span)), int(rng.integers(0, nodes))
         rows.append(
             {
                 "activation_id": f"a{number}",
                 "function": f"ns/f{number % functions}",
                 "start": start,
-                "end": start + int(1000 * np.exp(draw.normal(0, 0.2))),
+                "end": start + int(1000 * np.exp(rng.normal(0, 0.2))),
                 "init_ms": "",
                 "wait_ms": "",
                 "status_code": 0,
@@ -56,12 +55,12 @@ def _run_in_2099() -> Row:
     }
 
 
-def _of(rows: Sequence[Row], function: str, **changes: Any) -> list[Row]:
-    """The rows, those of *function* with *changes*."""
+def _change(rows: Sequence[Row], function: str, **changes: Any) -> list[Row]:
+    """Apply changes to the rows of one function."""
     return [row | changes if row["function"] == function else row for row in rows]
 
 
-def _lasting(rows: Sequence[Row], milliseconds: int, function: str = "") -> list[Row]:
+def _with_duration(rows: Sequence[Row], milliseconds: int, function: str = "") -> list[Row]:
     return [
         row | {"end": row["start"] + milliseconds} if not function or row["function"] == function else row
         for row in rows
@@ -69,13 +68,16 @@ def _lasting(rows: Sequence[Row], milliseconds: int, function: str = "") -> list
 
 
 @dataclass(frozen=True)
-class Kind:
-    """*rows* are the history, *unknown* says of which pairs (victim, aggressor) nothing may be stated, *said* what
-    standard error of ``learn`` says; *missing* is part of the explanation of f0 beside f1."""
+class Case:
+    """A history and the expected output.
+
+    `unknown` selects the pairs that must be unknown, `warning` is part of the warning from ``learn``, and `missing`
+    is part of the explanation for victim f0 and aggressor f1.
+    """
 
     rows: Callable[[], list[Row]]
     unknown: Callable[[str, str], bool] = lambda victim, aggressor: True
-    said: str = ""
+    warning: str = ""
     missing: str = ""
 
 
@@ -83,12 +85,12 @@ def _victim(name: str) -> Callable[[str, str], bool]:
     return lambda victim, aggressor: victim == name
 
 
-def _nothing(victim: str, aggressor: str) -> bool:
+def _no_pair(victim: str, aggressor: str) -> bool:
     return False
 
 
 def _identical() -> list[Row]:
-    """f1 and f2 always run at the very same moments on the same nodes, and f0 beside both or neither."""
+    """Build a history in which f1 and f2 always run at the same times on the same nodes."""
     rows = []
     for row in _history():
         if row["function"] == "ns/f1":
@@ -99,16 +101,16 @@ def _identical() -> list[Row]:
 
 
 def _inside() -> list[Row]:
-    """Each run of f0 is within one of f1, on one of two nodes; both differ in length from run to run."""
-    draw, rows = np.random.default_rng(5), []
+    """Build a history in which every activation of f0 lies within one of f1."""
+    rng, rows = np.random.default_rng(5), []
     for number, (inner, outer) in enumerate(
-        zip(draw.integers(300, 360, 600), draw.integers(900, 1100, 600), strict=True)
+        zip(rng.integers(300, 360, 600), rng.integers(900, 1100, 600), strict=True)
     ):
-        for name, start, lasts in (("f1", 0, outer), ("f0", 200, inner)):
+        for name, start, duration in (("f1", 0, outer), ("f0", 200, inner)):
             begin = BEGIN_MS + 2000 * number + start
             rows.append(_history(functions=1, runs=1)[0] | {
                 "activation_id": f"{name}-{number}", "function": f"ns/{name}", "start": begin,
-                "end": begin + int(lasts), "node": f"node-{number % 2}", "node_type": "small",
+                "end": begin + int(duration), "node": f"node-{number % 2}", "node_type": "small",
             })  # fmt: skip
     return rows
 
@@ -116,9 +118,9 @@ def _inside() -> list[Row]:
 def _rare() -> list[Row]:
     rows = _history(functions=100, runs=30, nodes=10)
     span = max(row["start"] for row in rows) - BEGIN_MS
-    draw = np.random.default_rng(9)
+    rng = np.random.default_rng(9)
     for number in range(900):
-        start = BEGIN_MS + int(draw.integers(0, span))
+        start = BEGIN_MS + int(rng.integers(0, span))
         rows.append(rows[0] | {"activation_id": f"r{number}", "function": f"ns/rare{number:03d}", "start": start,
                                "end": start + 1000, "node": f"node-{number % 10}"})  # fmt: skip
     return rows
@@ -130,12 +132,12 @@ def _is_rare(victim: str, aggressor: str) -> bool:
 
 _CONSTANT = "constant duration), so every pair is unknown"
 
-KINDS: Mapping[str, Kind] = {
-    "one function": Kind(lambda: _history(functions=1), _nothing, said="only one function"),
-    "one node": Kind(lambda: _history(nodes=1), _nothing, missing="the cluster has one node"),
-    "no run of f0 alone": Kind(
+CASES: Mapping[str, Case] = {
+    "one function": Case(lambda: _history(functions=1), _no_pair, warning="only one function"),
+    "one node": Case(lambda: _history(nodes=1), _no_pair, missing="the cluster has one node"),
+    "no run of f0 alone": Case(
         lambda: [
-            *_of(_history(), "ns/f0", node="node-0", node_type="small"),
+            *_change(_history(), "ns/f0", node="node-0", node_type="small"),
             {
                 "activation_id": "long",
                 "function": "ns/f1",
@@ -148,26 +150,28 @@ KINDS: Mapping[str, Kind] = {
                 "node_type": "small",
             },
         ],
-        _nothing,
+        _no_pair,
         missing="never ran without ns/f1",
     ),
-    "f0 always wholly beside f1": Kind(_inside, _victim("ns/f0"), missing="never ran without ns/f1"),
-    "all cold": Kind(lambda: [row | {"init_ms": 300, "end": row["end"] + 300} for row in _history()], _nothing),
-    "f0 always fails": Kind(lambda: _of(_history(), "ns/f0", status_code=1), _victim("ns/f0"), missing="0 runs"),
-    "all fail": Kind(lambda: [row | {"status_code": 2} for row in _history()], said="no successful activation"),
-    "f0 takes always as long": Kind(
-        lambda: _lasting(_history(), 1000, "ns/f0"), _victim("ns/f0"), missing="constant duration"
+    "f0 always wholly beside f1": Case(_inside, _victim("ns/f0"), missing="never ran without ns/f1"),
+    "all cold": Case(lambda: [row | {"init_ms": 300, "end": row["end"] + 300} for row in _history()], _no_pair),
+    "f0 always fails": Case(lambda: _change(_history(), "ns/f0", status_code=1), _victim("ns/f0"), missing="0 runs"),
+    "all fail": Case(lambda: [row | {"status_code": 2} for row in _history()], warning="no successful activation"),
+    "f0 takes always as long": Case(
+        lambda: _with_duration(_history(), 1000, "ns/f0"), _victim("ns/f0"), missing="constant duration"
     ),
-    "all take always as long": Kind(
-        lambda: _lasting(_history(), 1000), said="constant duration), so every pair is unknown"
+    "all take always as long": Case(
+        lambda: _with_duration(_history(), 1000), warning="constant duration), so every pair is unknown"
     ),
-    "f0 takes 0 ms": Kind(lambda: _lasting(_history(), 0, "ns/f0"), _victim("ns/f0"), missing="constant duration"),
-    "all take 0 ms": Kind(lambda: _lasting(_history(), 0), said=_CONSTANT),
-    "negative waits": Kind(lambda: [row | {"wait_ms": -40} for row in _history()], _nothing),
-    "identical pairs": Kind(_identical, _nothing),
-    "a thousand functions, nine hundred ran once": Kind(_rare, _is_rare),
-    "a clock decades ahead": Kind(lambda: [*_history(), _run_in_2099()], _nothing),
-    "a run": Kind(lambda: _history(functions=1, runs=1), said="only one function"),
+    "f0 takes 0 ms": Case(
+        lambda: _with_duration(_history(), 0, "ns/f0"), _victim("ns/f0"), missing="constant duration"
+    ),
+    "all take 0 ms": Case(lambda: _with_duration(_history(), 0), warning=_CONSTANT),
+    "negative waits": Case(lambda: [row | {"wait_ms": -40} for row in _history()], _no_pair),
+    "identical pairs": Case(_identical, _no_pair),
+    "a thousand functions, nine hundred ran once": Case(_rare, _is_rare),
+    "a clock decades ahead": Case(lambda: [*_history(), _run_in_2099()], _no_pair),
+    "a run": Case(lambda: _history(functions=1, runs=1), warning="only one function"),
 }
 
 
@@ -179,14 +183,14 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def _run(capsys: pytest.CaptureFixture[str], *arguments: str, code: int = 0) -> tuple[str, str]:
-    found = main(list(arguments))
+    exit_code = main(list(arguments))
     out, err = capsys.readouterr()
-    assert found == code, err
+    assert exit_code == code, err
     assert not re.search(r"Traceback|Warning|singular|invalid value|\bnan\b|\binf\b", out + err), out + err
     return out, err
 
 
-def _written(rows: Sequence[Row], file: Path) -> str:
+def _write_csv(rows: Sequence[Row], file: Path) -> str:
     names = list(_history(functions=1, runs=1)[0])
     with file.open("w", encoding="utf-8", newline="") as text:
         writer = csv.DictWriter(text, names)
@@ -195,72 +199,72 @@ def _written(rows: Sequence[Row], file: Path) -> str:
     return str(file)
 
 
-def _all(capsys: pytest.CaptureFixture[str], command: str) -> list[dict[str, str]]:
+def _read_csv(capsys: pytest.CaptureFixture[str], command: str) -> list[dict[str, str]]:
     return list(csv.DictReader(io.StringIO(_run(capsys, command, "-o", "csv")[0])))
 
 
-@pytest.mark.parametrize("name", KINDS)
-def test_what_cannot_be_known_is_said_to_be_unknown(
-    name: str, home: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    kind, rows = KINDS[name], KINDS[name].rows()
-    _run(capsys, "import", "activations", _written(rows, home / "runs.csv"), "--cluster", "c")
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CASES)
+def test_unsupported_estimates_are_unknown(name: str, home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    case, rows = CASES[name], CASES[name].rows()
+    _run(capsys, "import", "activations", _write_csv(rows, home / "runs.csv"), "--cluster", "c")
     _, err = _run(capsys, "learn")
-    said = [line for line in err.splitlines() if line.startswith("colocate:")]  # beside what a busy machine logs
-    assert kind.said in " ".join(said)
-    assert len(said) <= 1, err
-    functions = _all(capsys, "functions")
+    # A busy machine may add progress lines.
+    warning = [line for line in err.splitlines() if line.startswith("colocate:")]
+    assert case.warning in " ".join(warning)
+    assert len(warning) <= 1, err
+    functions = _read_csv(capsys, "functions")
     assert {row["function"] for row in functions} == {row["function"] for row in rows}
-    for pair in _all(capsys, "interference"):
-        if kind.unknown(pair["victim"], pair["aggressor"]):
+    for pair in _read_csv(capsys, "interference"):
+        if case.unknown(pair["victim"], pair["aggressor"]):
             assert (pair["status"], pair["slowdown"], pair["probability"]) == ("unknown", "", ""), pair
         else:
-            assert not pair["probability"] or float(pair["probability"]) < 0.9, pair  # in truth nothing interferes
+            # Nothing interferes in these histories.
+            assert not pair["probability"] or float(pair["probability"]) < 0.9, pair
     if len(functions) > 1:
-        [told] = json.loads(_run(capsys, "interference", "ns/f0", "ns/f1", "-o", "json")[0])
-        assert kind.missing in " ".join(told["missing"]), told["missing"]
-        if kind.unknown("ns/f0", "ns/f1"):
-            assert (told["status"], told["slowdown"], told["probability"]) == ("unknown", None, None)
-            assert told["missing"]
+        [explanation] = json.loads(_run(capsys, "interference", "ns/f0", "ns/f1", "-o", "json")[0])
+        assert case.missing in " ".join(explanation["missing"]), explanation["missing"]
+        if case.unknown("ns/f0", "ns/f1"):
+            assert (explanation["status"], explanation["slowdown"], explanation["probability"]) == (
+                "unknown",
+                None,
+                None,
+            )
+            assert explanation["missing"]
 
 
-def test_a_window_without_a_run_is_said(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_empty_window_is_reported(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (home / "profiles.csv").write_text("function,cpu_cores\nns/f0,1\nns/f1,\n", encoding="utf-8")
     _run(capsys, "import", "profiles", "profiles.csv", "--cluster", "c")
     _, err = _run(capsys, "learn")
     assert err == "colocate: c: no activations in the window; collect or import some first\n"
-    assert _all(capsys, "interference") == []
+    assert _read_csv(capsys, "interference") == []
 
 
-def test_a_clock_that_is_centuries_behind_is_of_no_history(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """What ran in the year 1 would have a window that begins before the calendar."""
+def test_activations_in_year_1_are_outside_the_window(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The window of these activations would start before the earliest representable date."""
     rows = [row | {"start": -62_135_596_800_000, "end": -62_135_596_799_000} for row in _history(runs=2)]
-    _run(capsys, "import", "activations", _written(rows, home / "runs.csv"), "--cluster", "c")
+    _run(capsys, "import", "activations", _write_csv(rows, home / "runs.csv"), "--cluster", "c")
     _, err = _run(capsys, "learn")
     assert err == "colocate: c: no activations in the window; collect or import some first\n"
-    assert _all(capsys, "interference") == []
+    assert _read_csv(capsys, "interference") == []
 
 
-def test_one_run_centuries_ago_keeps_no_increment_from_the_others(
-    home: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """The use of a run that came since the last model is told with the next one, however long ago it ran."""
+def test_ancient_activation_does_not_force_retraining(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     old = _history(functions=1, runs=1)[0] | {"start": -62_135_596_800_000, "end": -62_135_596_799_000}
     rows = [*_history(runs=2), old | {"activation_id": "old"}]
-    _run(capsys, "import", "activations", _written(rows, home / "runs.csv"), "--cluster", "c")
+    _run(capsys, "import", "activations", _write_csv(rows, home / "runs.csv"), "--cluster", "c")
     _run(capsys, "learn")
     _, err = _run(capsys, "learn")
     assert "c: nothing new since model 1 was learned" in err
 
 
 @pytest.mark.parametrize("value", ["NaN", "inf", "-1", "1e999"])
-def test_profiles_that_are_no_amounts_name_their_line(
-    value: str, home: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_invalid_profile_value_names_its_line(value: str, home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (home / "profiles.csv").write_text(f"function,cpu_cores\nns/f0,{value}\n", encoding="utf-8")
     assert main(["import", "profiles", "profiles.csv", "--cluster", "c"]) == 2
     out, err = capsys.readouterr()
-    [said] = [line for line in err.splitlines() if line.startswith("colocate:")]
+    [warning] = [line for line in err.splitlines() if line.startswith("colocate:")]
     assert out == ""
-    assert said.startswith(f"colocate: profiles.csv, line 2: cpu_cores '{value}'")
+    assert warning.startswith(f"colocate: profiles.csv, line 2: cpu_cores '{value}'")
     assert not (home / "colocation.duckdb").exists()

@@ -143,7 +143,7 @@ def test_emco_example_is_accepted(capsys: pytest.CaptureFixture[str], real: Path
     clusters = ["--cluster", "a", "--nodes", "a.yaml", "--cluster", "b", "--nodes", "b.yaml"]
     code, out, err = run_hpa(capsys, "place", "-f", "emco.yaml", *clusters)
     assert (code, yaml.safe_load(out)) == (0, {"http-client": {"replication-count": 1, "allow": ["a"]}})
-    assert "generic-placement-intents: 1 document of no hardware intent" in err
+    assert "generic-placement-intents: 1 document skipped: not a hardware intent" in err
 
 
 def test_application_that_fits_nowhere_is_explained(capsys: pytest.CaptureFixture[str]) -> None:
@@ -253,7 +253,7 @@ INTENT = {"path": f"{PATH}/hpa-intents", **meta("i1", appName="web")}
         (intents(allocatable("cpu", 1), **{"container-name": None}), "container-name"),
         (["- just\n- a list\n"], "expected an object"),
         (["a: b: c"], "not YAML or JSON"),
-        ([{"path": "projects/p/nothing", "metadata": {"name": "x"}}], "no hardware intent in it"),
+        ([{"path": "projects/p/nothing", "metadata": {"name": "x"}}], "contains no hardware intent"),
     ],
 )
 def test_invalid_intents_give_one_line_naming_the_file(
@@ -289,7 +289,7 @@ def test_each_nodes_file_needs_a_cluster_and_only_nodes_or_pods(capsys: pytest.C
     write_yaml("intents.yaml", INTENT)
     write_yaml("a.yaml", node("a1", cpu="3"))
     code, _, err = run_hpa(capsys, "place", "-f", "intents.yaml", "--nodes", "a.yaml")
-    assert code == 2 and "--nodes: 1 files for 0 times --cluster" in err
+    assert code == 2 and "--nodes: got 1 files for 0 clusters" in err
     write_yaml("b.yaml", {"kind": "Service", "metadata": {"name": "s"}})
     code, _, err = run_hpa(capsys, "place", "-f", "intents.yaml", "--nodes", "b.yaml", "--cluster", "A")
     assert code == 2 and "b.yaml: kind 'Service': neither a Node nor a Pod" in err

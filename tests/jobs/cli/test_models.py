@@ -1,4 +1,4 @@
-"""``colocate learn --list`` and ``--use``: which models there are, and which of them answers."""
+"""``colocate learn --list`` and ``--use`` list and activate models."""
 
 import csv
 import datetime as dt
@@ -21,7 +21,7 @@ from pipeline.schemas import TABLES
 
 NOW = dt.datetime(2024, 5, 1, tzinfo=dt.UTC)
 
-#: A cluster is known by what happened there.
+#: A cluster exists only if it has data.
 ACTIVATION = pa.Table.from_pylist(
     [
         {
@@ -46,8 +46,8 @@ def store(home):
     return Store(home / "history.duckdb")
 
 
-def saved(store, number, *, cluster="c1", slowdown=0.5):
-    """Save the model that was learned in hour *number*, of one pair."""
+def save_model(store, number, *, cluster="c1", slowdown=0.5):
+    """Save a model with one pair, trained in hour `number`."""
     pair = {
         "victim": "a", "aggressor": "b", "node_type": "", "status": "observed", "slowdown": slowdown, "low": 0.1,
         "high": 0.9, "probability": 1.0, "effective_overlaps": 50.0, "activations": 90, "window_start": NOW,
@@ -55,7 +55,7 @@ def saved(store, number, *, cluster="c1", slowdown=0.5):
     }  # fmt: skip
     created = NOW + dt.timedelta(hours=number)
     metrics = {"activations": 100 * number, "evidence": 90 * number, "functions": 2, "pairs": {"observed": 1}}
-    if number > 1:  # the first found no pair to compare
+    if number > 1:  # The first model has no predecessor to compare with.
         metrics["distance"] = {"typical": 0.3, "largest": 1.25, "before": 2.0}
     model = Model(f"m{number}", cluster, created, NOW, created, "1.2", "newer history", True, metrics)
     tables = {"pairs": pa.Table.from_pylist([pair], schema=table_schema("pairs"))}
@@ -67,14 +67,14 @@ def run(home, *arguments):
     return main(["--config", str(home / "colocate.toml"), "learn", *arguments])
 
 
-def answering(home):
+def active_model(home):
     snapshot = snapshot_file.load_snapshot(home / "snapshot")
     return snapshot.models, [row["slowdown"] for row in snapshot["pairs"].to_pylist()]
 
 
-def test_a_list_tells_what_each_model_was_made_of_the_newest_first(home, store, capsys):
-    saved(store, 1)
-    saved(store, 2)
+def test_list_shows_models_newest_first(home, store, capsys):
+    save_model(store, 1)
+    save_model(store, 2)
     assert run(home, "--list", "-o", "csv") == 0
     newest, older = csv.DictReader(io.StringIO(capsys.readouterr().out))
     assert (newest["number"], newest["model"], newest["answers"]) == ("2", "m2", "yes")
@@ -88,87 +88,87 @@ def test_a_list_tells_what_each_model_was_made_of_the_newest_first(home, store, 
     assert list(newest)[-1] == "cluster"
     assert run(home, "--list") == 0
     table = capsys.readouterr().out
-    [heads] = [line for line in table.splitlines() if "number" in line]
-    wanted = ["number", "answers", "created", "activations", "observed", "reason", "cluster"]  # no holdout here
-    assert [each.strip() for each in heads.strip("┃ ").split("┃")] == wanted
+    [header] = [line for line in table.splitlines() if "number" in line]
+    expected = ["number", "active", "created", "activations", "observed", "reason", "cluster"]  # no holdout here
+    assert [cell.strip() for cell in header.strip("┃ ").split("┃")] == expected
     assert "newer history" in table
     assert max(map(len, table.splitlines())) <= 110
 
 
 @pytest.mark.parametrize("which", ["1", "m1"])
-def test_a_chosen_model_answers_by_number_and_by_name(home, store, capsys, which):
-    saved(store, 1, slowdown=0.25)
-    saved(store, 2, slowdown=0.75)
+def test_use_selects_model_by_number_or_name(home, store, capsys, which):
+    save_model(store, 1, slowdown=0.25)
+    save_model(store, 2, slowdown=0.75)
     assert run(home, "--use", which) == 0
     assert "model 1 (m1) of cluster c1 is now active" in capsys.readouterr().out
-    assert answering(home) == ({"c1": "m1"}, [0.25])
+    assert active_model(home) == ({"c1": "m1"}, [0.25])
     assert run(home, "--list", "-o", "json") == 0
     assert [row["answers"] for row in json.loads(capsys.readouterr().out)] == ["", "chosen"]
 
 
-def test_newest_ends_the_choice(home, store, capsys):
+def test_use_newest_clears_the_selection(home, store, capsys):
     for number in (1, 2, 3):
-        saved(store, number, slowdown=number / 10)
+        save_model(store, number, slowdown=number / 10)
     assert run(home, "--use", "1") == 0
     assert run(home, "--use", "newest", "-o", "json") == 0
-    told = capsys.readouterr().out
-    assert json.loads(told[told.index("{") :])["model"] == "m3"
-    assert answering(home) == ({"c1": "m3"}, [0.3])
+    output = capsys.readouterr().out
+    assert json.loads(output[output.index("{") :])["model"] == "m3"
+    assert active_model(home) == ({"c1": "m3"}, [0.3])
     assert not any(model.chosen for model in store.read(lambda con: models.list_models(con, "c1")))
 
 
-def test_numbers_are_never_used_again(store):
+def test_model_numbers_are_not_reused(store):
     for number in range(1, 9):
-        saved(store, number)
+        save_model(store, number)
     assert [model.number for model in store.read(lambda con: models.list_models(con, "c1"))] == [8, 7, 6, 5, 4]
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (["--use", "9"], "model '9': not found in cluster c1; available models: 2, 1"),
         (["--use", "m9"], "model 'm9': not found in cluster c1"),
-        (["--use", "1", "--list"], "--use: not together with"),
-        (["--full", "--list"], "--list: not together with"),
-        (["--engine", "spark"], "--engine spark: name the tables with --from"),
-        (["--from", "tables"], "--from: only with --engine spark"),
-        (["--master", "local[*]"], "--master: only with --engine spark"),
-        (["--engine", "spark", "--from", "tables", "--list"], "--list: not with --engine spark"),
-        (["--engine", "spark", "--from", "s3a://key:secret@b/t"], "--from: a URL with a password in it"),
+        (["--use", "1", "--list"], "--use: use only one of"),
+        (["--full", "--list"], "--list: use only one of"),
+        (["--engine", "spark"], "--engine spark: requires --from"),
+        (["--from", "tables"], "--from: requires --engine spark"),
+        (["--master", "local[*]"], "--master: requires --engine spark"),
+        (["--engine", "spark", "--from", "tables", "--list"], "--list: cannot be combined with --engine spark"),
+        (["--engine", "spark", "--from", "s3a://key:secret@b/t"], "--from: the URL contains a password"),
         (["--list", "--cluster", "c9"], "cluster 'c9': neither configured nor imported"),
     ],
 )
-def test_wrong_words_are_one_line(home, store, capsys, arguments, said):
-    saved(store, 1)
-    saved(store, 2)
+def test_invalid_options_print_one_line(home, store, capsys, arguments, message):
+    save_model(store, 1)
+    save_model(store, 2)
     assert run(home, *arguments) == 2
     error = capsys.readouterr().err
-    assert said in error
+    assert message in error
     assert error.count("\n") == 1
     assert not (home / "snapshot").exists()
 
 
-def test_without_pyspark_the_extra_is_named(home, store, capsys, monkeypatch):
-    saved(store, 1)
+def test_missing_pyspark_is_reported(home, store, capsys, monkeypatch):
+    save_model(store, 1)
     monkeypatch.setitem(sys.modules, "pyspark", None)
     monkeypatch.delitem(sys.modules, "pyspark.errors", raising=False)
     assert run(home, "--engine", "spark", "--from", "tables") == 2
-    said = "--engine spark: pyspark is not installed; see docs/how-to/spark.md\n"
-    assert capsys.readouterr().err.endswith(said)
+    message = "--engine spark: pyspark is not installed; see docs/how-to/spark.md\n"
+    assert capsys.readouterr().err.endswith(message)
 
 
-def test_a_choice_among_several_clusters_asks_which(home, store, capsys):
-    saved(store, 1)
-    saved(store, 1, cluster="c2")
+def test_use_requires_cluster_if_there_are_several(home, store, capsys):
+    save_model(store, 1)
+    save_model(store, 1, cluster="c2")
     assert run(home, "--use", "1") == 2
-    assert "--use: of which cluster? name it with --cluster; there are c1, c2" in capsys.readouterr().err
+    assert "--use: select a cluster with --cluster; available clusters: c1, c2" in capsys.readouterr().err
     assert run(home, "--use", "1", "--cluster", "c2") == 0
-    one, two = (store.read(partial(models.list_models, cluster=name))[0] for name in ("c1", "c2"))
-    assert (one.chosen, two.chosen) == (False, True)
+    first, second = (store.read(partial(models.list_models, cluster=name))[0] for name in ("c1", "c2"))
+    assert (first.chosen, second.chosen) == (False, True)
 
 
-def test_nothing_learned_yet_is_said(home, store, capsys):
-    saved(store, 1)
+def test_missing_model_is_reported(home, store, capsys):
+    save_model(store, 1)
     store.write(lambda con: con.execute("DELETE FROM models"))
     assert run(home, "--use", "newest") == 2
     assert "cluster c1 has no model yet" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""What long work shows of its progress: a bar on a terminal, plain lines elsewhere, nothing where it is short."""
+"""Progress appears as a bar on a terminal and as lines elsewhere. Short tasks print nothing."""
 
 import io
 from collections.abc import Sequence
@@ -11,24 +11,26 @@ from jobs.cli.common import track_progress
 
 
 def _bar(*, terminal: bool) -> tuple[Progress, io.StringIO]:
-    shown = io.StringIO()
-    return Progress(console=Console(file=shown, force_terminal=terminal), disable=not terminal), shown
+    terminal_output = io.StringIO()
+    return Progress(
+        console=Console(file=terminal_output, force_terminal=terminal), disable=not terminal
+    ), terminal_output
 
 
-def _moved(bar: Progress, at: Sequence[float]) -> None:
-    """Finish one of as many functions as there are times at each of these seconds."""
+def _complete_at(bar: Progress, at: Sequence[float]) -> None:
+    """Complete one item at each of these times, in seconds."""
     now = [0.0]
-    moved = track_progress(bar, "learning c1", "functions", lambda: now[0])
+    update = track_progress(bar, "learning c1", "functions", lambda: now[0])
     for done, second in enumerate(at, 1):
         now[0] = second
-        moved(done, len(at))
+        update(done, len(at))
 
 
-def test_without_a_terminal_long_work_says_every_half_minute_how_far_it_is(
+def test_prints_a_line_every_30_seconds_without_terminal(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     bar, _ = _bar(terminal=False)
-    _moved(bar, [1, 29, 31, 45, 60.9, 61, 100])
+    _complete_at(bar, [1, 29, 31, 45, 60.9, 61, 100])
     assert capsys.readouterr().err.splitlines() == [
         "learning c1: 3 of 7 functions",
         "learning c1: 6 of 7 functions",
@@ -36,22 +38,22 @@ def test_without_a_terminal_long_work_says_every_half_minute_how_far_it_is(
     ]
 
 
-def test_work_that_was_told_of_tells_of_its_end_however_soon(capsys: pytest.CaptureFixture[str]) -> None:
+def test_prints_last_line_after_earlier_lines(capsys: pytest.CaptureFixture[str]) -> None:
     bar, _ = _bar(terminal=False)
-    _moved(bar, [31, 32, 33])
+    _complete_at(bar, [31, 32, 33])
     assert capsys.readouterr().err.splitlines() == ["learning c1: 1 of 3 functions", "learning c1: 3 of 3 functions"]
 
 
-def test_short_work_says_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_short_task_prints_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     bar, _ = _bar(terminal=False)
-    _moved(bar, [1, 2, 3])
+    _complete_at(bar, [1, 2, 3])
     assert capsys.readouterr() == ("", "")
 
 
-def test_a_terminal_has_a_bar_and_no_lines(capsys: pytest.CaptureFixture[str]) -> None:
-    bar, shown = _bar(terminal=True)
+def test_terminal_shows_bar_and_no_lines(capsys: pytest.CaptureFixture[str]) -> None:
+    bar, terminal_output = _bar(terminal=True)
     with bar:
-        _moved(bar, [40, 80])
+        _complete_at(bar, [40, 80])
     assert capsys.readouterr().err == ""
-    assert "learning c1" in shown.getvalue()
-    assert "100%" in shown.getvalue()
+    assert "learning c1" in terminal_output.getvalue()
+    assert "100%" in terminal_output.getvalue()

@@ -1,4 +1,4 @@
-"""``colocate recommend -f`` on every real pod and workload: a merged result, or a reason for leaving it alone."""
+"""``colocate recommend`` merges its rules into real manifests, or says why it skips them."""
 
 import json
 from dataclasses import replace
@@ -16,7 +16,7 @@ from tests.support.pod_validation import assert_valid_pod
 from tests.support.scenarios import Scenario, node
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
-#: By file, what becomes of each pod in it: why it is left alone, or "".
+#: For each pod in a file, the cause for skipping it, or "".
 FILES = {
     "admission_v1_pod_named.json": [""],
     "cronjob_no_template_metadata.yaml": [""],
@@ -37,16 +37,18 @@ NODES = [
 
 @pytest.fixture
 def config(tmp_path: Path) -> Path:
-    """Settings whose snapshot knows three nodes, on two of which the action of the real OpenWhisk pod is faster."""
-    world = Scenario(NODES, medians={("guest/video-processing", "t1"): 100.0, ("guest/video-processing", "t2"): 50.0})
-    snapshot_file.write_snapshot(replace(world.snapshot(), created=datetime.now(UTC)), tmp_path / "s.snapshot")
+    """Settings with a snapshot of three nodes. The real OpenWhisk action is faster on two of them."""
+    scenario = Scenario(
+        NODES, medians={("guest/video-processing", "t1"): 100.0, ("guest/video-processing", "t2"): 50.0}
+    )
+    snapshot_file.write_snapshot(replace(scenario.snapshot(), created=datetime.now(UTC)), tmp_path / "s.snapshot")
     file = tmp_path / "colocate.toml"
     file.write_text(f'[store]\nsnapshot = "{tmp_path}/s.snapshot"\n[[clusters]]\nname = "c1"\n', encoding="utf-8")
     return file
 
 
-def given(real: Path, name: str, directory: Path) -> Path:
-    """The file itself; a bare affinity in a pod around it."""
+def manifest_path(real: Path, name: str, directory: Path) -> Path:
+    """Return the path of a manifest. A bare affinity is first wrapped in a pod."""
     text = (real / name).read_text(encoding="utf-8")
     if not name.startswith("affinity"):
         return real / name
@@ -60,7 +62,7 @@ def given(real: Path, name: str, directory: Path) -> Path:
 
 
 def template(document: Any) -> Any:
-    """The pod in a document, as it stands there."""
+    """Extract the pod or the pod template from a document."""
     if document.get("kind") == "AdmissionReview":
         return document["request"]["object"]
     if document.get("kind") == "CronJob":
@@ -69,46 +71,49 @@ def template(document: Any) -> Any:
 
 
 def terms(affinity: Any, kind: str, strength: str) -> list[Any]:
-    found: list[Any] = ((affinity or {}).get(kind) or {}).get(strength) or []
-    return found
+    matching: list[Any] = ((affinity or {}).get(kind) or {}).get(strength) or []
+    return matching
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_a_real_file_gets_a_merged_result_or_a_reason(
+def test_real_manifest_is_patched_or_skipped_with_reason(
     name: str, real: Path, config: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    file = given(real, name, tmp_path)
+    file = manifest_path(real, name, tmp_path)
     assert main(["--config", str(config), "recommend", "-f", str(file), "-o", "json"]) in (0, 1)
     printed = json.loads(capsys.readouterr().out)
-    answers = printed if isinstance(printed, list) else [printed]
+    recommendations = printed if isinstance(printed, list) else [printed]
     documents = list(yaml.safe_load_all(file.read_text(encoding="utf-8")))
-    assert [answer["cause"] if answer["outcome"] == "left_alone" else "" for answer in answers] == FILES[name]
-    for answer, document in zip(answers, documents, strict=True):
+    assert [
+        recommendation["cause"] if recommendation["outcome"] == "left_alone" else ""
+        for recommendation in recommendations
+    ] == FILES[name]
+    for recommendation, document in zip(recommendations, documents, strict=True):
         pod = template(document)
-        assert answer["reasons"]
-        if answer["outcome"] == "left_alone":
-            assert answer["patch"] == []
-            assert any(reason["rule"] == "left_alone" and reason["sentence"] for reason in answer["reasons"])
+        assert recommendation["reasons"]
+        if recommendation["outcome"] == "left_alone":
+            assert recommendation["patch"] == []
+            assert any(reason["rule"] == "left_alone" and reason["sentence"] for reason in recommendation["reasons"])
             continue
         before = pod["spec"].get("affinity") or {}
-        result = jsonpatch.apply_patch({"metadata": {}, **pod}, answer["patch"])
+        result = jsonpatch.apply_patch({"metadata": {}, **pod}, recommendation["patch"])
         assert_valid_pod(result)
         after = result["spec"].get("affinity") or {}
-        assert after == answer["affinity"]
+        assert after == recommendation["affinity"]
         for kind in ("nodeAffinity", "podAffinity", "podAntiAffinity"):
             assert terms(after, kind, PREFERRED)[: len(terms(before, kind, PREFERRED))] == terms(
                 before, kind, PREFERRED
             )
         required = (before.get("nodeAffinity") or {}).get(REQUIRED)
-        assert ((after.get("nodeAffinity") or {}).get(REQUIRED)) == required, "no stated need: theirs alone"
-        assert answer["nodes"] or not answer["satisfiable"]
+        assert ((after.get("nodeAffinity") or {}).get(REQUIRED)) == required, (
+            "the user's required terms are unchanged"
+        )
+        assert recommendation["nodes"] or not recommendation["satisfiable"]
 
 
-def test_the_real_action_is_sent_where_it_is_faster(
-    real: Path, config: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_real_action_prefers_faster_node(real: Path, config: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = real / "ow_action_pod_reconstructed.yaml"
     main(["--config", str(config), "recommend", "-f", str(file), "-o", "json"])
     first, *_ = json.loads(capsys.readouterr().out)
     assert first["function"] == "guest/video-processing"
-    assert [each["name"] for each in first["nodes"]] == ["B", "A"]
+    assert [ranked["name"] for ranked in first["nodes"]] == ["B", "A"]

@@ -139,11 +139,14 @@ def test_drain_and_reset_reach_the_operator(job: JobFixture, capsys: pytest.Capt
     finally:
         running.stop()
     code, out, err = run(capsys, "drain", "j", "0", "--url", running.url, "-o", "json")
-    assert (code, "drains by itself every 5 s" in err) == (1, True)
+    assert (code, "drains automatically every 5 s" in err) == (1, True)
     [result] = json.loads(out)
-    assert (result["accepted"], result["why"]) == (False, "region 0 of j is periodic: it drains by itself every 5 s")
+    assert (result["accepted"], result["why"]) == (
+        False,
+        "region 0 of j is periodic: it drains automatically every 5 s",
+    )
     code, _, err = run(capsys, "drain", "j", "1", "--operator", "Mid", "--url", running.url)
-    assert (code, err) == (2, "colocate: --operator: name one of Src\n")
+    assert (code, err) == (2, "colocate: --operator: specify one of Src\n")
     code, _, err = run(capsys, "reset", "j", "0", "--url", running.url)
     assert (code, err.count("\n")) == (3, 1)
 
@@ -215,7 +218,7 @@ def test_drain_in_wrong_state_is_rejected(job: JobFixture, capsys: pytest.Captur
     path = f"{resources.regions_path('default')}/j-cr1/status"
     job.send("PATCH", path, {"status": {"state": "RESETTING"}}, "application/merge-patch+json")
     code, _, err = run(capsys, "drain", "j", "1")
-    assert (code, err) == (1, "colocate: region 1 of j is RESETTING: it drains only from PROCESSING\n")
+    assert (code, err) == (1, "colocate: region 1 of j is RESETTING: it can only drain in state PROCESSING\n")
 
 
 def test_apply_retries_after_conflicts(api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:

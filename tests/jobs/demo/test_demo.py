@@ -1,107 +1,140 @@
-"""The demo: what it says is what was measured directly, and follows the names."""
+"""The demo's results match the direct measurements, and its output fits one screen."""
 
+import io
+import re
 import socket
+from contextlib import redirect_stdout
 from pathlib import Path
+from typing import Any
 
 import pytest
 from scipy import stats
 
 from jobs import config
-from jobs.demo import environment, output, run
+from jobs.cli import main
+from jobs.demo import environment, output, regions, run
 from jobs.demo import recording as demo_recording
-from jobs.demo.results import count_consistent, most_harmless_pair, strongest_pair
+from jobs.demo.results import DemoResult, count_consistent, most_harmless_pair, strongest_pair
 from pipeline.errors import BadInput
 
 _SWAP = ("shop/journal", "shop/poll")
 
 
-def _run(directory: Path, swap: tuple[str, str] | None = None) -> run.Result:
+def _run(directory: Path, swap: tuple[str, str] | None = None) -> DemoResult:
     recording = demo_recording.load_recording(swap)
     with environment.replay(recording, directory) as settings:
-        return run.run(recording, config.load_settings(settings))
+        return run.run_pipeline(recording, config.load_settings(settings))
 
 
 @pytest.fixture(scope="module")
-def result(tmp_path_factory: pytest.TempPathFactory) -> run.Result:
-    return _run(tmp_path_factory.mktemp("demo"))
+def demo_run() -> tuple[DemoResult, str]:
+    """Run ``colocate demo`` once, and return its result and its output."""
+    results = []
+    run_pipeline = run.run_pipeline
+
+    def run_and_remember(*args: Any) -> DemoResult:
+        results.append(run_pipeline(*args))
+        return results[0]
+
+    with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as stdout:
+        patch.setenv("COLUMNS", "100")
+        patch.setattr(run, "run_pipeline", run_and_remember)
+        assert main(["demo"]) == 0
+    return results[0], stdout.getvalue()
 
 
 @pytest.fixture(scope="module")
-def swapped(tmp_path_factory: pytest.TempPathFactory) -> run.Result:
+def result(demo_run: tuple[DemoResult, str]) -> DemoResult:
+    return demo_run[0]
+
+
+@pytest.fixture(scope="module")
+def swapped(tmp_path_factory: pytest.TempPathFactory) -> DemoResult:
     return _run(tmp_path_factory.mktemp("swapped"), _SWAP)
 
 
-def test_what_takes_long_is_told_before_it_begins(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    class Enough(Exception):
-        pass
-
-    heard: list[str] = []
-
-    def learns(*_: object, **__: object) -> None:
-        heard.append("it learns")
-        raise Enough
-
-    monkeypatch.setattr(run.collect, "run", lambda *_, **__: heard.append("it collects"))
-    monkeypatch.setattr(run.learn, "run", learns)
-    with pytest.raises(Enough):
-        run.run(demo_recording.load_recording(None), config.Settings(), told=heard.append)
-    assert [said.split()[0] for said in heard] == ["Collecting", "it", "Learning", "it"]
-    assert [said for said in heard if said.startswith("it")] == ["it collects", "it learns"]
+def test_output_fits_one_screen_and_ends_with_the_recommendation(demo_run: tuple[DemoResult, str]) -> None:
+    result, text = demo_run
+    lines = text.splitlines()
+    assert len(lines) <= 30
+    assert max(map(len, lines)) <= 100
+    assert lines[-4] == "Recommendation for a new pod of shop/journal:"
+    assert lines[-3].split()[2] == result.recommendation.nodes[0].name
+    assert re.search(r"Reason: +media/transcode slows shop/journal by \+\d+ % and runs on worker-2\.", lines[-1])
 
 
-def test_it_ends_with_a_command_that_a_shell_finds(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_verbose_output_adds_the_details(
+    result: DemoResult, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(run, "run_pipeline", lambda *_: result)
+    monkeypatch.setattr(regions, "describe_simulation", lambda: "Simulated a region.")
+    assert main(["demo", "--verbose"]) == 0
+    text = capsys.readouterr().out
+    sections = (
+        "Recorded on",
+        "Collected data",
+        "Function profiles",
+        "Simulated a region",
+        "podAntiAffinity",
+        "Reasons:",
+    )
+    positions = [text.index(section) for section in (*sections, "Recommendation for")]
+    assert positions == sorted(positions)
+
+
+def test_suggested_command_can_be_found_by_the_shell(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     home = tmp_path / "clone"
     (home / ".venv" / "bin").mkdir(parents=True)
     monkeypatch.chdir(home)
     monkeypatch.setattr("sys.executable", str(home / ".venv/bin/python"))
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert output.command() == ".venv/bin/colocate"
-    there = tmp_path / "colocate"
-    there.touch(0o755)
-    assert output.command() == "colocate"
+    assert output.colocate_command() == ".venv/bin/colocate"
+    executable = tmp_path / "colocate"
+    executable.touch(0o755)
+    assert output.colocate_command() == "colocate"
 
 
-def test_every_source_is_collected(result: run.Result) -> None:
-    assert {each.outcome for each in result.outcomes} == {"ok"}
-    assert sum(each.rows for each in result.outcomes if each.source == "activations") == len(
+def test_every_source_is_collected(result: DemoResult) -> None:
+    assert {item.outcome for item in result.collection} == {"ok"}
+    assert sum(item.rows for item in result.collection if item.source == "activations") == len(
         result.recording.activations
     )
 
 
-def test_the_strongest_pair_is_the_one_measured_to_be_the_strongest(result: run.Result) -> None:
-    found = strongest_pair(result.pairs)
-    assert found is not None
+def test_strongest_pair_matches_the_measurement(result: DemoResult) -> None:
+    strongest = strongest_pair(result.pairs)
+    assert strongest is not None
     most = max(result.recording.measured, key=lambda row: row["slowdown"])
-    assert (found.evidence.victim, found.evidence.aggressor) == (most["victim"], most["aggressor"])
-    assert found.evidence.low < most["high"]
-    assert most["low"] < found.evidence.high
+    assert (strongest.evidence.victim, strongest.evidence.aggressor) == (most["victim"], most["aggressor"])
+    assert strongest.evidence.low < most["high"]
+    assert most["low"] < strongest.evidence.high
 
 
-def test_a_pair_measured_not_to_interfere_is_not_flagged(result: run.Result) -> None:
-    quiet = most_harmless_pair(result.pairs, 0.05)
-    assert quiet is not None
-    assert quiet.measured is not None
-    assert -0.05 < quiet.measured["low"] < quiet.measured["high"] < 0.05
-    assert not quiet.interferes
-    assert quiet.evidence.aggressor not in str(result.answer.recommendation.affinity) or quiet.evidence.victim != (
-        result.answer.recommendation.function
+def test_harmless_pair_is_not_flagged(result: DemoResult) -> None:
+    harmless = most_harmless_pair(result.pairs, 0.05)
+    assert harmless is not None
+    assert harmless.measured is not None
+    assert -0.05 < harmless.measured["low"] < harmless.measured["high"] < 0.05
+    assert not harmless.interferes
+    assert harmless.evidence.aggressor not in str(result.recommendation.affinity) or harmless.evidence.victim != (
+        result.recommendation.function
     )
 
 
-def test_slowdowns_are_as_measured_at_the_promised_rate(result: run.Result) -> None:
-    """Each is promised with 90 %: fewer than the 1 % quantile of that many trials would break the promise."""
+def test_intervals_have_90_percent_coverage(result: DemoResult) -> None:
+    """The number of consistent pairs must reach the 1 % quantile of a binomial with p = 0.9."""
     inside, compared = count_consistent(result.pairs)
     assert compared == len(result.recording.measured)
     assert inside >= stats.binom.ppf(0.01, compared, 0.9)
 
 
-def test_the_affinity_keeps_the_victim_from_its_strongest_disturber(result: run.Result) -> None:
-    found = strongest_pair(result.pairs)
-    assert found is not None
-    recommendation = result.answer.recommendation
-    assert recommendation.function == found.evidence.victim
+def test_anti_affinity_names_the_strongest_aggressor(result: DemoResult) -> None:
+    strongest = strongest_pair(result.pairs)
+    assert strongest is not None
+    recommendation = result.recommendation
+    assert recommendation.function == strongest.evidence.victim
     terms = recommendation.affinity["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
-    namespace, action = found.evidence.aggressor.split("/")
+    namespace, action = strongest.evidence.aggressor.split("/")
     matched = [
         {e["key"]: e.get("values") for e in term["podAffinityTerm"]["labelSelector"]["matchExpressions"]}
         for term in terms
@@ -114,36 +147,37 @@ def test_the_affinity_keeps_the_victim_from_its_strongest_disturber(result: run.
         reason.sentence
         for reason in recommendation.reasons
         if reason.evidence is not None
-        and (reason.evidence.victim, reason.evidence.aggressor) == (found.evidence.victim, found.evidence.aggressor)
+        and (reason.evidence.victim, reason.evidence.aggressor)
+        == (strongest.evidence.victim, strongest.evidence.aggressor)
     ]
-    assert found.evidence.victim in sentence
-    assert found.evidence.aggressor in sentence
-    assert f"{found.evidence.slowdown:.0%} longer" in sentence
-    assert f"interval {found.evidence.low:.0%} to {found.evidence.high:.0%}" in sentence
-    assert f"{found.evidence.effective_overlaps:.0f} effective overlaps" in sentence
+    assert strongest.evidence.victim in sentence
+    assert strongest.evidence.aggressor in sentence
+    assert f"by {100 * strongest.evidence.slowdown:+.0f} %" in sentence
+    assert f"interval {100 * strongest.evidence.low:+.0f} % to {100 * strongest.evidence.high:+.0f} %" in sentence
+    assert f"{strongest.evidence.effective_overlaps:.0f} effective overlaps" in sentence
 
 
-def test_nodes_with_a_strong_disturber_come_after_those_without(result: run.Result) -> None:
-    found = strongest_pair(result.pairs)
-    assert found is not None
-    with_it = {
+def test_nodes_with_the_strongest_aggressor_rank_lower(result: DemoResult) -> None:
+    strongest = strongest_pair(result.pairs)
+    assert strongest is not None
+    aggressor_nodes = {
         pod["spec"]["nodeName"]
         for pod in result.recording.pods
         if pod["status"]["phase"] == "Running"
-        and pod["metadata"]["labels"]["openwhisk/action"] == found.evidence.aggressor.split("/")[1]
+        and pod["metadata"]["labels"]["openwhisk/action"] == strongest.evidence.aggressor.split("/")[1]
     }
-    scores = {node.name: node.score for node in result.answer.recommendation.nodes}
-    assert with_it
-    assert max(scores[name] for name in with_it) < max(scores.values())
-    assert result.answer.recommendation.nodes[0].name not in with_it
+    scores = {node.name: node.score for node in result.recommendation.nodes}
+    assert aggressor_nodes
+    assert max(scores[name] for name in aggressor_nodes) < max(scores.values())
+    assert result.recommendation.nodes[0].name not in aggressor_nodes
 
 
-def test_what_functions_use_most_is_what_they_were_written_to_use(result: run.Result) -> None:
+def test_dominant_resources_match_the_workloads(result: DemoResult) -> None:
     measured = {row["function"]: row for row in result.snapshot["functions"].to_pylist() if not row["node_type"]}
-    written = {"disk bandwidth": "disk", "network over loopback": "network", "cpu": "cpu"}
+    expected_by_workload = {"disk bandwidth": "disk", "network over loopback": "network", "cpu": "cpu"}
     checked = 0
     for function, purpose in result.recording.manifest["functions"].items():
-        expected = written.get(purpose, written.get(purpose.split(",")[0]))
+        expected = expected_by_workload.get(purpose, expected_by_workload.get(purpose.split(",")[0]))
         if expected is not None:
             checked += 1
             assert measured[function]["dominant"] == expected, function
@@ -151,22 +185,23 @@ def test_what_functions_use_most_is_what_they_were_written_to_use(result: run.Re
     assert all(row[name] for row in measured.values() for name in ("cpu", "memory", "network", "disk"))
 
 
-def test_with_two_names_swapped_the_answer_follows(result: run.Result, swapped: run.Result) -> None:
+@pytest.mark.slow
+def test_results_follow_swapped_names(result: DemoResult, swapped: DemoResult) -> None:
     other = {_SWAP[0]: _SWAP[1], _SWAP[1]: _SWAP[0]}
     before = {
         (
-            other.get(each.evidence.victim, each.evidence.victim),
-            other.get(each.evidence.aggressor, each.evidence.aggressor),
-        ): each
-        for each in result.pairs
+            other.get(item.evidence.victim, item.evidence.victim),
+            other.get(item.evidence.aggressor, item.evidence.aggressor),
+        ): item
+        for item in result.pairs
     }
-    after = {(each.evidence.victim, each.evidence.aggressor): each for each in swapped.pairs}
+    after = {(item.evidence.victim, item.evidence.aggressor): item for item in swapped.pairs}
     assert set(before) == set(after)
-    for pair, each in after.items():
-        assert each.interferes == before[pair].interferes, pair
-        assert each.evidence.effective_overlaps == pytest.approx(before[pair].evidence.effective_overlaps, rel=1e-9)
-        if each.interferes:
-            assert each.evidence.slowdown == pytest.approx(before[pair].evidence.slowdown, rel=0.02, abs=0.01), pair
+    for pair, item in after.items():
+        assert item.interferes == before[pair].interferes, pair
+        assert item.evidence.effective_overlaps == pytest.approx(before[pair].evidence.effective_overlaps, rel=1e-9)
+        if item.interferes:
+            assert item.evidence.slowdown == pytest.approx(before[pair].evidence.slowdown, rel=0.02, abs=0.01), pair
     first, second = strongest_pair(result.pairs), strongest_pair(swapped.pairs)
     assert first is not None
     assert second is not None
@@ -175,12 +210,12 @@ def test_with_two_names_swapped_the_answer_follows(result: run.Result, swapped: 
         other.get(first.evidence.aggressor, first.evidence.aggressor),
     )
     assert second.evidence.victim != first.evidence.victim
-    assert swapped.answer.recommendation.function == second.evidence.victim
+    assert swapped.recommendation.function == second.evidence.victim
 
 
-def test_a_port_that_is_taken_is_told_before_anything_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+def test_port_in_use_fails_before_any_output(capsys: pytest.CaptureFixture[str]) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
         with pytest.raises(BadInput, match=f"serve.port: 127.0.0.1:{port} is in use by another program"):
-            run.demo(directory=None, serve=True, port=port)
+            run.run_demo(directory=None, serve=True, port=port)
     assert capsys.readouterr().out == ""

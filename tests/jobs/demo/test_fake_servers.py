@@ -1,4 +1,4 @@
-"""The stand-ins of the API server and of Prometheus, asked by the ordinary clients."""
+"""The fake Kubernetes and Prometheus servers work with the real clients."""
 
 import json
 import threading
@@ -22,8 +22,8 @@ def _at(steps: int) -> datetime:
     return BEGIN + steps * STEP
 
 
-def _answers() -> dict[demo_recording.RangeQuery, str]:
-    """Two series over six steps: a at all of them, with the number of the step; b at the first two."""
+def _responses() -> dict[demo_recording.RangeQuery, str]:
+    """Build a response with series a at six steps and series b at the first two. Values are step numbers."""
     epoch = BEGIN.timestamp()
     result = [
         {"metric": {"pod": pod}, "values": [[epoch + 300 * n, str(n)] for n in range(count)]}
@@ -33,23 +33,23 @@ def _answers() -> dict[demo_recording.RangeQuery, str]:
     return {("up", epoch, epoch + 1500, 300.0): body}
 
 
-def test_a_recorded_query_is_answered_for_its_window_and_for_parts_of_it() -> None:
-    with serve_json(fake_servers.prometheus_handler(_answers())) as url:
+def test_replays_whole_and_partial_windows() -> None:
+    with serve_json(fake_servers.prometheus_handler(_responses())) as url:
         client = PrometheusClient(url)
         whole = client("up", _at(0), _at(5), STEP)
-        assert [(one.labels["pod"], one.values.tolist()) for one in whole] == [
+        assert [(series.labels["pod"], series.values.tolist()) for series in whole] == [
             ("a", [0, 1, 2, 3, 4, 5]),
             ("b", [0, 1]),
         ]
         part = client("up", _at(3), _at(9), STEP)
-        assert [(one.labels["pod"], one.values.tolist()) for one in part] == [("a", [3, 4, 5])]
+        assert [(series.labels["pod"], series.values.tolist()) for series in part] == [("a", [3, 4, 5])]
         assert part[0].times.tolist() == [(_at(n)).timestamp() for n in (3, 4, 5)]
         client.close()
 
 
 @pytest.mark.parametrize(("query", "step"), [("down", STEP), ("up", timedelta(minutes=1))])
-def test_what_was_not_recorded_is_refused(query: str, step: timedelta) -> None:
-    with serve_json(fake_servers.prometheus_handler(_answers())) as url:
+def test_rejects_queries_that_were_not_recorded(query: str, step: timedelta) -> None:
+    with serve_json(fake_servers.prometheus_handler(_responses())) as url:
         client = PrometheusClient(url)
         with pytest.raises(SourceError, match="was not recorded"):
             client(query, _at(0), _at(5), step)

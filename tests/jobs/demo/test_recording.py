@@ -1,4 +1,4 @@
-"""The recording that is shipped: whole, consistent, and what a real Prometheus and a real client make of it."""
+"""The shipped recording is complete and consistent, and it matches a real Prometheus server."""
 
 import gzip
 import json
@@ -24,7 +24,7 @@ def recording() -> demo_recording.Recording:
     return demo_recording.load_recording()
 
 
-def test_it_is_small_and_says_where_it_was_made(recording: demo_recording.Recording) -> None:
+def test_is_small_and_describes_its_origin(recording: demo_recording.Recording) -> None:
     assert sum(path.stat().st_size for path in demo_recording.DIRECTORY.iterdir()) < 3_000_000
     assert recording.manifest["machine"]["cores"] >= 2
     assert "shifted by a constant" in recording.manifest["how"]
@@ -32,7 +32,7 @@ def test_it_is_small_and_says_where_it_was_made(recording: demo_recording.Record
     assert begun < ended
 
 
-def test_the_manifest_counts_what_is_there(recording: demo_recording.Recording) -> None:
+def test_manifest_counts_match_the_data(recording: demo_recording.Recording) -> None:
     sessions = recording.manifest["sessions"]
     kinds = Counter(key.split("-")[0] for key, *_ in sessions)
     assert kinds == {"alone": 18, "pair": 72, "three": 12}
@@ -54,33 +54,38 @@ def test_every_ordered_pair_was_measured_often_enough(recording: demo_recording.
 
 
 def test_each_activation_ran_inside_one_pod_of_its_function(recording: demo_recording.Recording) -> None:
-    lives: dict[str, list[tuple[int, int]]] = {}
+    lifetimes: dict[str, list[tuple[int, int]]] = {}
     end = int(recording.end.timestamp() * 1000)
     for pod in recording.pods:
         labels, status = pod["metadata"]["labels"], pod["status"]
         state = status["containerStatuses"][0]["state"]
         finished = _ms(state["terminated"]["finishedAt"]) if "terminated" in state else end
         function = f"{labels['openwhisk/namespace']}/{labels['openwhisk/action']}"
-        lives.setdefault(function, []).append((_ms(status["startTime"]), finished))
+        lifetimes.setdefault(function, []).append((_ms(status["startTime"]), finished))
     for record in recording.activations:
         function = f"{record['namespace']}/{record['name']}"
-        around = [life for life in lives[function] if life[0] <= record["start"] and record["end"] <= life[1]]
-        assert len(around) == 1, record
+        enclosing = [
+            lifetime
+            for lifetime in lifetimes[function]
+            if lifetime[0] <= record["start"] and record["end"] <= lifetime[1]
+        ]
+        assert len(enclosing) == 1, record
 
 
-def test_the_replayed_records_are_the_recorded_ones(recording: demo_recording.Recording, tmp_path: Path) -> None:
-    moment = environment.collection_time(recording)
+@pytest.mark.slow
+def test_collection_stores_exactly_the_recorded_data(recording: demo_recording.Recording, tmp_path: Path) -> None:
+    now = environment.collection_time(recording)
     with environment.replay(recording, tmp_path) as settings:
         loaded = config.load_settings(settings)
-        outcomes = collect.run(loaded, now=lambda: moment)
-        again = collect.run(loaded, now=lambda: moment)
-    # The recorded cluster has no disk that is known, so nobody is asked how busy its drives are; all else is.
-    assert {(each.source, each.outcome, each.message) for each in outcomes} == {
+        outcomes = collect.run(loaded, now=lambda: now)
+        again = collect.run(loaded, now=lambda: now)
+    # The recording has no drives, so drive usage is skipped.
+    assert {(outcome.source, outcome.outcome, outcome.message) for outcome in outcomes} == {
         (source, "ok", "")
         for source in ("nodes", "workflows", "placements", "disks", "regions", "usage", "activations")
     } | {("usage", "ok", "skipped: no drives have been collected for this cluster")}
-    assert {each.outcome for each in again} == {"ok"}
-    assert sum(each.rows for each in again) == 0
+    assert {outcome.outcome for outcome in again} == {"ok"}
+    assert sum(outcome.rows for outcome in again) == 0
     with duckdb.connect(str(tmp_path / "colocation.duckdb"), read_only=True) as con:
         stored = con.execute(
             'SELECT activation_id, function, epoch_ms("start"), epoch_ms("end"), duration_ms FROM activations'
@@ -95,7 +100,7 @@ def test_the_replayed_records_are_the_recorded_ones(recording: demo_recording.Re
 
 @needs_prometheus
 @pytest.mark.prometheus
-def test_the_kept_answers_are_those_of_a_real_prometheus(recording: demo_recording.Recording, tmp_path: Path) -> None:
+def test_recorded_responses_match_real_prometheus(recording: demo_recording.Recording, tmp_path: Path) -> None:
     history = tmp_path / "history.openmetrics"
     history.write_bytes(gzip.decompress((demo_recording.DIRECTORY / "history.openmetrics.gz").read_bytes()))
     with start_prometheus(history) as url:
@@ -105,12 +110,13 @@ def test_the_kept_answers_are_those_of_a_real_prometheus(recording: demo_recordi
         assert _values(body) == pytest.approx(_values(recording.prometheus_responses[request]), rel=1e-6), request[0]
 
 
-def test_a_name_that_is_none_cannot_be_swapped() -> None:
-    with pytest.raises(BadInput, match="--swap: 'media/none' is none of "):
+def test_swap_rejects_unknown_function() -> None:
+    with pytest.raises(BadInput, match="--swap: 'media/none' is not one of "):
         demo_recording.load_recording(("media/none", "shop/poll"))
 
 
-def test_a_swap_exchanges_the_names_everywhere(recording: demo_recording.Recording) -> None:
+@pytest.mark.slow
+def test_swap_exchanges_names_everywhere(recording: demo_recording.Recording) -> None:
     swapped = demo_recording.load_recording(("media/transcode", "shop/poll"))
     other = {"media/transcode": "shop/poll", "shop/poll": "media/transcode"}
     for before, after in zip(recording.activations, swapped.activations, strict=True):
@@ -119,9 +125,11 @@ def test_a_swap_exchanges_the_names_everywhere(recording: demo_recording.Recordi
         assert [a["value"] for a in after["annotations"] if a["key"] == "path"] == [other.get(name, name)]
         assert (before["start"], before["end"]) == (after["start"], after["end"])
     pods = {pod["metadata"]["name"] for pod in swapped.pods}
-    told = {name for body in swapped.prometheus_responses.values() for name in _pods(body)}
-    assert told <= pods
-    assert len(told) == len({name for body in recording.prometheus_responses.values() for name in _pods(body)})
+    queried_pods = {name for body in swapped.prometheus_responses.values() for name in _pods(body)}
+    assert queried_pods <= pods
+    assert len(queried_pods) == len(
+        {name for body in recording.prometheus_responses.values() for name in _pods(body)}
+    )
     assert demo_recording.load_recording(("shop/poll", "media/transcode")) == swapped
 
 

@@ -1,23 +1,23 @@
-"""The region that the demo plays: drains, a crash, its reset, and a drain more."""
+"""The demo's simulated consistent region drains, resets after a crash, and drains again."""
 
 import re
 
-from jobs.demo.regions import DRAINS, play, told
+from jobs.demo.regions import DRAINS, describe_simulation, simulate_region
 
 
-def test_it_drains_and_goes_back_to_the_last_completed_checkpoint() -> None:
-    drained, reset, again = play()
+def test_region_resets_to_last_completed_checkpoint() -> None:
+    drained, reset, again = simulate_region()
     assert drained.last_completed_seq_id >= DRAINS
     assert drained.last_completed_seq_id <= reset.last_completed_reset <= reset.last_completed_seq_id
     assert [span.seq_id for span in reset.recent_resets] == [reset.last_completed_reset]
     assert reset.last_completed_seq_id < reset.current_seq_id
     assert again.last_completed_seq_id > reset.last_completed_reset
-    assert again.current_reset_attempt == 0  # a completed drain takes the attempt back
+    assert again.current_reset_attempt == 0  # A completed drain clears the attempt count.
 
 
-def test_it_is_told_in_one_line() -> None:
+def test_summary_reports_drains_and_reset() -> None:
     assert re.fullmatch(
-        r"A consistent region of 4 simulated PEs, 20% of whose datagrams are lost: \d+ drains of \d+ ms on average;"
-        r" a PE crashed, and all went back to checkpoint \d+ in \d+ ms; checkpoint \d+ is completed since\.",
-        told(),
+        r"Simulated a consistent region of 4 .* 20 % packet loss\. It completed \d+ drains, in \d+ ms on average\."
+        r" After a PE crashed, it reset to checkpoint \d+ in \d+ ms and then completed checkpoint \d+\.",
+        describe_simulation(),
     )

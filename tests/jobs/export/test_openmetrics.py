@@ -176,7 +176,11 @@ def test_empty_range_processes_no_days(store: Store, tmp_path: Path, since: int 
     [
         ("2026-03-02", "2026-03-01T23:00:00Z", "--since: 2026-03-02 is later than --until 2026-03-01T23:00:00Z"),
         ("2026-03-01T12:00:00Z", "2026-03-01T11:00:00Z", "is later than --until 2026-03-01T11:00:00Z"),
-        ("2026-03-01T12:00:00", "2026-03-02", "--since: '2026-03-01T12:00:00' is no RFC 3339 time with a time zone"),
+        (
+            "2026-03-01T12:00:00",
+            "2026-03-02",
+            "--since: '2026-03-01T12:00:00' is not an RFC 3339 time with a time zone",
+        ),
     ],
 )
 @pytest.mark.slow

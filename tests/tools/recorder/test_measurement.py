@@ -1,4 +1,4 @@
-"""The direct measurement: against numbers worked by hand and against effects put in."""
+"""The direct measurement of slowdowns, on worked cases and simulated effects."""
 
 import numpy as np
 import pytest
@@ -6,26 +6,29 @@ import pytest
 from tools.recorder import measurement
 
 
-def _session(draw: np.random.Generator, factor: float, noise: float) -> dict[str, object]:
-    """Two functions in turns, as the recorder plans: a takes 50 ms alone and *factor* of it beside b, b always 40."""
-    turns = [(0,), (0, 1), (1,), (0, 1), (0,), (1,), (0, 1)]
+def _session(rng: np.random.Generator, factor: float, noise: float) -> dict[str, object]:
+    """Simulate a pair session.
+
+    Function a takes 50 ms alone and `factor` times that with b. Function b takes 40 ms.
+    """
+    phases = [(0,), (0, 1), (1,), (0, 1), (0,), (1,), (0, 1)]
     rows: list[list[list[int]]] = [[[0, 1_000]], [[0, 1_000]]]
     blocks: list[list[tuple[float, float]]] = [[], []]
-    for number, running in enumerate(turns):
+    for number, running in enumerate(phases):
         for member in running:
             at = number * 2_000_000 + 10_000
             blocks[member].append((number * 2.0, 1.0))
             while at < number * 2_000_000 + 1_000_000:
                 took = 50_000.0 * (factor if len(running) == 2 else 1.0) if member == 0 else 40_000.0
-                end = at + round(took * float(np.exp(draw.normal(0, noise))))
+                end = at + round(took * float(np.exp(rng.normal(0, noise))))
                 rows[member].append([at, end])
                 at = end
-    padded = [[[*row, *[0] * 9] for row in own] for own in rows]
+    padded = [[[*row, *[0] * 9] for row in member_rows] for member_rows in rows]
     return {
         "kind": "pair",
         "members": ("n/a", "n/b"),
-        "parts": [{"blocks": own} for own in blocks],
-        "containers": [{"invocations": own} for own in padded],
+        "parts": [{"blocks": member_rows} for member_rows in blocks],
+        "containers": [{"invocations": member_rows} for member_rows in padded],
     }
 
 
@@ -35,14 +38,14 @@ def test_without_noise_the_slowdown_is_exact() -> None:
     assert rows[0]["slowdown"] == pytest.approx(0.5, abs=1e-4)
     assert rows[1]["slowdown"] == pytest.approx(0.0, abs=1e-4)
     assert rows[0]["alone_ms"] == pytest.approx(50.0)
-    assert rows[0]["alone"] == 40  # 20 of 50 ms begin in each of two seconds
+    assert rows[0]["alone"] == 40  # Two blocks of one second, each with 20 invocations.
 
 
 def test_the_interval_covers_the_truth_about_nine_times_in_ten() -> None:
     covered = []
     for seed in range(300):
-        draw = np.random.default_rng(seed)
-        row = measurement.measure_pairs([_session(draw, 1.3, 0.1), _session(draw, 1.3, 0.1)])[0]
+        rng = np.random.default_rng(seed)
+        row = measurement.measure_pairs([_session(rng, 1.3, 0.1), _session(rng, 1.3, 0.1)])[0]
         covered.append(row["low"] <= 0.3 <= row["high"])
     # 300 draws of probability .9: three standard deviations are .052
     assert np.mean(covered) == pytest.approx(0.9, abs=0.052)
