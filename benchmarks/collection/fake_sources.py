@@ -16,7 +16,7 @@ import numpy as np
 from pipeline.collectors import nodes as node_collector
 from pipeline.collectors import placements
 from tests.support import kube_objects, kube_server
-from tests.support.web import Asked, Reply, answering
+from tests.support.http_server import ReceivedRequest, Reply, serve_http
 
 #: The number of distinct time series values.
 _VALUES = 97
@@ -46,7 +46,7 @@ def serve_openwhisk(rate: int) -> AbstractContextManager[str]:
     record_tails = [text.replace("@F", str(number)).encode() for number in range(FUNCTIONS)]
     function_numbers = np.random.default_rng(5).integers(0, FUNCTIONS, 8192).tolist()
 
-    def reply(request: Asked) -> Reply:
+    def reply(request: ReceivedRequest) -> Reply:
         since, upto = int(request.query["since"]), int(request.query["upto"])
         limit, skip = int(request.query.get("limit", 30)), int(request.query.get("skip", 0))
         # Activation n starts at 1000 * n / rate milliseconds.
@@ -61,7 +61,7 @@ def serve_openwhisk(rate: int) -> AbstractContextManager[str]:
         return Reply(b"[" + b"".join(parts)[:-1] + b"]")
 
     os.nice(5)
-    return answering(reply)
+    return serve_http(reply)
 
 
 def serve_prometheus(nodes: int, pods: int) -> AbstractContextManager[str]:
@@ -73,7 +73,7 @@ def serve_prometheus(nodes: int, pods: int) -> AbstractContextManager[str]:
     ]
     node_series = [b'{"metric":{"node":"node-%d"},"values":[' % number for number in range(nodes)]
 
-    def reply(request: Asked) -> Reply:
+    def reply(request: ReceivedRequest) -> Reply:
         query = request.query.get("query", "")
         series = pod_series if "container_" in query else node_series if "node_" in query else []
         start, end, step = (float(request.query[name]) for name in ("start", "end", "step"))
@@ -88,7 +88,7 @@ def serve_prometheus(nodes: int, pods: int) -> AbstractContextManager[str]:
         return Reply(b'{"status":"success","data":{"resultType":"matrix","result":[%s]}}' % body)
 
     os.nice(5)
-    return answering(reply)
+    return serve_http(reply)
 
 
 @contextmanager

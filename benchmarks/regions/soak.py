@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.reporting import Figure
-from jobs.demo.fake_pes import Faults, Manner, Simulator
+from jobs.demo.fake_pes import Behaviour, Faults, Simulator
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.kube_api import KubeApi, serving
 from tests.support.region_jobs import JobFixture, StatusRecorder, free_ports, free_udp_port, wait_for
@@ -32,7 +32,9 @@ DRAINS, KILLS = 10_000, 200
 
 #: The PEs of each region. PE 2 belongs to two regions.
 _REGIONS = ((0, 1, 2), (2, 3, 4), (5, 6), (7, 8, 9))
-_FAULTS = Manner(poll=0.1, blocking=frozenset({1, 6}), faults=Faults(lost=0.2, doubled=0.2, delayed=0.2, delay=0.02))
+_FAULTS = Behaviour(
+    poll=0.1, blocking=frozenset({1, 6}), faults=Faults(lost=0.2, doubled=0.2, delayed=0.2, delay=0.02)
+)
 _EXHAUSTED = "MAXIMUM_RESET_ATTEMPTS_REACHED"
 _HEALTHY_STATES = ("PROCESSING", "DRAINING", "CHECKPOINT_PENDING")
 
@@ -75,7 +77,7 @@ def _print_diagnostics(
     for index in _indices():
         lines.append(f"--- region {index}: {json.dumps(job.status(index))}")
         lines += [f"  written {json.dumps(status)}" for status in writes.statuses[index][-6:]]
-        lines += [f"  PE {pe}: saw {simulator.pes[pe].seen.get(index)}" for pe in _REGIONS[index]]
+        lines += [f"  PE {pe}: saw {simulator.pes[pe].latest.get(index)}" for pe in _REGIONS[index]]
     lines += [f"--- failures of PEs: {simulator.failures}", "===="]
     print("\n".join(lines), file=sys.stderr, flush=True)
 

@@ -261,7 +261,7 @@ def serve(
         pe_address.format(job=job, pe=0, namespace=namespace, high=0, low=1)
     except (KeyError, IndexError, ValueError):
         raise BadInput(
-            f"--pe-address: {pe_address!r}: the valid placeholders are {{job}}, {{pe}}, {{namespace}}, {{high}}, {{low}}"
+            f"--pe-address: {pe_address!r}: valid placeholders are {{job}}, {{pe}}, {{namespace}}, {{high}}, {{low}}"
         ) from None
     client = _connect(context, cluster, timeout=min(4.0, lease / 4))
     levels = {**logs.LEVELS, "warn": logs.LEVELS["warning"]}

@@ -295,7 +295,9 @@ def test_example_pod_can_be_submitted_by_keyboard(page: Page) -> None:
     page.get_by_role("button", name="Fill in an example").press("Enter")
     expect(page.locator("#pod")).to_be_focused()
     page.keyboard.press("Control+Enter")
-    expect(page.locator("#recommendation .reasons")).to_contain_text(f"function {victim}, identified by the pod's labels")
+    expect(page.locator("#recommendation .reasons")).to_contain_text(
+        f"function {victim}, identified by the pod's labels"
+    )
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ import pytest
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support import ports
 from tests.support.cluster import Cluster, wait_scheduler
-from tests.support.installed import NAME, SYSTEM, Installed
+from tests.support.installed import NAME, SYSTEM, Installation
 from tests.support.renderers import render_kustomize
 from tests.support.webhook_cluster import WebhookCluster, serving
 
@@ -71,7 +71,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
     if not (TOOL / "up.sh").is_file():
         pytest.skip(f"no local cluster tool at {TOOL} and no disposable cluster (COLOCATION_DISPOSABLE_CLUSTER=1)")
     home = tmp_path_factory.mktemp("cluster")
-    etcd, port = ports.free(neighbours=2), ports.free(neighbours=2)
+    etcd, port = ports.free_port(neighbours=2), ports.free_port(neighbours=2)
     policy, audit = home / "audit-policy.json", home / "audit.log"
     policy.write_text(json.dumps(AUDIT))
     arguments = f"--audit-policy-file={policy} --audit-log-path={audit}"
@@ -135,10 +135,10 @@ def documents() -> list[dict[str, Any]]:
 @pytest.fixture(scope="module")
 def installation(
     running: Running, documents: list[dict[str, Any]], tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Installed]:
+) -> Iterator[Installation]:
     """The default overlay's objects; the webhook's own are left to the test that has somebody to ask."""
     cluster = Cluster(running.kubeconfig, f"t{uuid.uuid4().hex[:8]}")
-    made = Installed(cluster, documents, tmp_path_factory.mktemp("installed"))
+    made = Installation(cluster, documents, tmp_path_factory.mktemp("installed"))
     base = {(each["kind"], each["metadata"]["name"]) for each in render_kustomize("overlays/default")}
     made.apply(
         [each for key, each in made.objects.items() if key in base and key[0] != "MutatingWebhookConfiguration"]

@@ -147,7 +147,7 @@ def test_explanation_lists_covariates_and_missing_data(config, capsys):
     assert explanation["estimate"]["beyond_chance"] is True
     assert explanation["model"]["number"] == 1
     wide = np.log((1 + explanation["high"]) / (1 + explanation["low"])) / (2 * 1.645) > 2 * 0.016
-    assert any(("would halve" if wide else "cannot be halved") in item for item in explanation["missing"])
+    assert any(("would halve" if wide else "cannot halve") in item for item in explanation["missing"])
     assert any("within one day" in item for item in explanation["missing"])
 
 

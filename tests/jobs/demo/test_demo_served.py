@@ -193,13 +193,13 @@ def test_every_rule_expression_is_valid(scraped: PanelChecker, repository: Path)
 
 #: Panels that exported history can fill. The others show live data of the process.
 FROM_HISTORY = {
-    "overview": {"Ready nodes", "CPU utilisation", "CPU by node", "Memory by node", "Hot spots", "Concurrent activations",
-                 "Nodes by type and state", "Active models", "Time since last success", "Collected rows", "Failing now",
-                 "Failed or partial collections", "Attribution methods"},
+    "overview": {"Ready nodes", "CPU utilisation", "CPU by node", "Memory by node", "Hot spots",
+                 "Concurrent activations", "Nodes by type and state", "Active models", "Time since last success",
+                 "Collected rows", "Failing now", "Failed or partial collections", "Attribution methods"},
     "interference": {panel["title"] for panel in panels(DOCUMENTS["interference"])},
     "functions": {panel["title"] for panel in panels(DOCUMENTS["functions"])},
-    "recommendations": {"Decisions", "Followed", "Relative duration", "Pods by compliance", "By mode", "By mode and outcome",
-                        "Duration by compliance"},
+    "recommendations": {"Decisions", "Followed", "Relative duration", "Pods by compliance", "By mode",
+                        "By mode and outcome", "Duration by compliance"},
     "regions": {"Drain time", "Time since last drain", "Last completed drain"},
 }  # fmt: skip
 
