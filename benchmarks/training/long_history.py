@@ -40,7 +40,7 @@ def soak(scale: float = 1.0) -> list[Figure]:
     The size of a day shrinks with the square of the scale, so a scale of 0.1 gives ten days of 10,000 activations.
     """
     days, size = max(3, round(SOAK_DAYS * scale)), scale * scale
-    return [_measure(days, size, max(50, round(histories.FUNCTIONS * size)), daily=True)]
+    return [_measure(days, size, max(20, round(histories.FUNCTIONS * size)), daily=True)]
 
 
 def _measure(days: int, scale: float, functions: int, *, daily: bool) -> Figure:
