@@ -1,7 +1,7 @@
-"""A real API server for the cluster suite: started for the session, or one that says it may be used up.
+"""Fixtures for the tests that run against a real Kubernetes API server.
 
-``COLOCATION_CLUSTER_TESTS=1`` turns the suite on. With ``COLOCATION_DISPOSABLE_CLUSTER=1`` it uses the cluster of
-KUBECONFIG, whose nodes and pods it creates and deletes; otherwise it starts one with the shared tool.
+Set ``COLOCATION_CLUSTER_TESTS=1`` to enable them. With ``COLOCATION_DISPOSABLE_CLUSTER=1`` they use the cluster in
+``KUBECONFIG``, where they create and delete nodes and pods. Otherwise they start a local cluster for the session.
 """
 
 import json
@@ -28,8 +28,8 @@ OVERLAY = str(Path(__file__).parent / "kubernetes-1.20")
 TOOL = Path(os.environ.get("COLOCATION_SHARED", REPOSITORY.parent / "shared")) / "tools" / "local-cluster"
 
 
-#: What is written down: requests of service accounts of an installation and of jobs, once each is answered.
-AUDIT = {
+#: Logs the completed requests of the service accounts of the installation and of stream jobs.
+AUDIT_POLICY = {
     "apiVersion": "audit.k8s.io/v1",
     "kind": "Policy",
     "omitStages": ["RequestReceived", "ResponseStarted"],
@@ -44,11 +44,14 @@ AUDIT = {
 
 
 @dataclass(frozen=True)
-class Running:
-    """A cluster that may be used up.
+class ControlPlane:
+    """A disposable cluster. Only the kubeconfig is known unless the tests started the cluster.
 
-    *etcd* is the port of its store, *home* its directory, *audit* the log of what service accounts of
-    colocation-system and default asked for, where those are known.
+    Attributes:
+        kubeconfig: The path of the administrator's kubeconfig.
+        etcd: The port of etcd.
+        home: The directory with the cluster's files.
+        audit: The path of the audit log.
     """
 
     kubeconfig: Path
@@ -58,22 +61,22 @@ class Running:
 
 
 @pytest.fixture(scope="session")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    """The cluster of this session."""
+def control_plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    """The cluster for this test session."""
     if os.environ.get("COLOCATION_CLUSTER_TESTS") != "1":
         pytest.skip("cluster tests run only with COLOCATION_CLUSTER_TESTS=1")
     if os.environ.get("COLOCATION_DISPOSABLE_CLUSTER") == "1":
-        given = os.environ.get("KUBECONFIG")
-        if not given:
-            pytest.skip("COLOCATION_DISPOSABLE_CLUSTER=1, but KUBECONFIG names no cluster")
-        yield Running(Path(given))
+        path = os.environ.get("KUBECONFIG")
+        if not path:
+            pytest.skip("COLOCATION_DISPOSABLE_CLUSTER=1, but KUBECONFIG is not set")
+        yield ControlPlane(Path(path))
         return
     if not (TOOL / "up.sh").is_file():
         pytest.skip(f"no local cluster tool at {TOOL} and no disposable cluster (COLOCATION_DISPOSABLE_CLUSTER=1)")
     home = tmp_path_factory.mktemp("cluster")
     etcd, port = ports.free_port(neighbours=2), ports.free_port(neighbours=2)
     policy, audit = home / "audit-policy.json", home / "audit.log"
-    policy.write_text(json.dumps(AUDIT))
+    policy.write_text(json.dumps(AUDIT_POLICY))
     arguments = f"--audit-policy-file={policy} --audit-log-path={audit}"
     environment = {
         **os.environ, "CLUSTER_HOME": str(home), "PORT": str(port), "ETCD_PORT": str(etcd),
@@ -85,72 +88,78 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
     )
     try:
         if started.returncode != 0:
-            said = (started.stderr or started.stdout).strip().splitlines() or ["it said nothing"]
-            pytest.fail(f"the local cluster did not start: {said[-1]}")  # skipped, it would look like passed
+            output = (started.stderr or started.stdout).strip().splitlines() or ["no output"]
+            pytest.fail(f"the local cluster did not start: {output[-1]}")  # A skip could be mistaken for a pass.
         wait_scheduler(port + 1, home / "log" / "kube-scheduler.log")
-        yield Running(home / "kubeconfig", etcd, home, audit)
+        yield ControlPlane(home / "kubeconfig", etcd, home, audit)
     finally:
         subprocess.run([str(TOOL / "down.sh"), "--purge"], env=environment, timeout=120, check=False)
 
 
 @pytest.fixture(scope="session")
-def kubeconfig(running: Running) -> Path:
-    """The kubeconfig of it."""
-    return running.kubeconfig
+def kubeconfig(control_plane: ControlPlane) -> Path:
+    """The path of the administrator's kubeconfig."""
+    return control_plane.kubeconfig
 
 
 @pytest.fixture
-def forget(running: Running, client: KubernetesClient) -> Callable[[], None]:
-    """Make the server forget all versions but the latest, as any server does in time."""
+def compact_history(control_plane: ControlPlane, client: KubernetesClient) -> Callable[[], None]:
+    """A function that compacts etcd, so that all but the latest resource version expire."""
 
     def compact() -> None:
-        if running.etcd is not None:
+        if control_plane.etcd is not None:
             latest = client.list("/api/v1/namespaces").resource_version
             body = json.dumps({"revision": latest, "physical": True}).encode()
-            urllib.request.urlopen(f"http://127.0.0.1:{running.etcd}/v3/kv/compaction", body, timeout=10).close()
+            urllib.request.urlopen(
+                f"http://127.0.0.1:{control_plane.etcd}/v3/kv/compaction", body, timeout=10
+            ).close()
 
     return compact
 
 
 @pytest.fixture(scope="session")
 def client(kubeconfig: Path) -> KubernetesClient:
-    """Our own client of it, with small pages."""
+    """The product's Kubernetes client, with a small page size."""
     return KubernetesClient(kubeconfig=kubeconfig, page=7)
 
 
 @pytest.fixture
 def cluster(kubeconfig: Path) -> Iterator[Cluster]:
-    """Makes nodes and pods under names of its own, and deletes them afterwards."""
-    made = Cluster(kubeconfig, prefix=f"t{uuid.uuid4().hex[:8]}")
-    yield made
-    made.clean()
+    """A helper that creates nodes and pods with unique names, and deletes them after the test."""
+    helper = Cluster(kubeconfig, prefix=f"t{uuid.uuid4().hex[:8]}")
+    yield helper
+    helper.clean()
 
 
 @pytest.fixture(scope="module")
 def documents() -> list[dict[str, Any]]:
-    """Every object of an installation with all features."""
+    """All objects of an installation with every feature enabled."""
     return render_kustomize(OVERLAY)
 
 
 @pytest.fixture(scope="module")
 def installation(
-    running: Running, documents: list[dict[str, Any]], tmp_path_factory: pytest.TempPathFactory
+    control_plane: ControlPlane, documents: list[dict[str, Any]], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Installation]:
-    """The default overlay's objects; the webhook's own are left to the test that has somebody to ask."""
-    cluster = Cluster(running.kubeconfig, f"t{uuid.uuid4().hex[:8]}")
-    made = Installation(cluster, documents, tmp_path_factory.mktemp("installed"))
-    base = {(each["kind"], each["metadata"]["name"]) for each in render_kustomize("overlays/default")}
-    made.apply(
-        [each for key, each in made.objects.items() if key in base and key[0] != "MutatingWebhookConfiguration"]
+    """An installation of the default overlay. Tests register the webhook themselves once a server is running."""
+    cluster = Cluster(control_plane.kubeconfig, f"t{uuid.uuid4().hex[:8]}")
+    deployed = Installation(cluster, documents, tmp_path_factory.mktemp("installed"))
+    base = {(document["kind"], document["metadata"]["name"]) for document in render_kustomize("overlays/default")}
+    deployed.apply(
+        [
+            document
+            for key, document in deployed.objects.items()
+            if key in base and key[0] != "MutatingWebhookConfiguration"
+        ]
     )
-    yield made
-    for each in ("ca", "tls", "tokens"):  # the keeper made them
-        cluster.call("DELETE", f"{SYSTEM}/secrets/{NAME}-{each}")
+    yield deployed
+    for suffix in ("ca", "tls", "tokens"):  # Created by the certificate controller.
+        cluster.call("DELETE", f"{SYSTEM}/secrets/{NAME}-{suffix}")
     cluster.clean()
 
 
 @pytest.fixture
 def advised(cluster: Cluster, tmp_path: Path) -> Iterator[WebhookCluster]:
-    """A service that is asked about the pods of this test."""
-    with serving(cluster, tmp_path) as made:
-        yield made
+    """A running service that receives the admission reviews of this test's pods."""
+    with serving(cluster, tmp_path) as service:
+        yield service

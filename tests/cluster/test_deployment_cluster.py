@@ -1,4 +1,4 @@
-"""The committed manifests on a real API server, and the product run with its own service accounts' rights."""
+"""Apply the committed manifests to a real API server, and run the product with its service accounts' permissions."""
 
 import base64
 from datetime import UTC, datetime, timedelta
@@ -10,7 +10,7 @@ import pytest
 
 from jobs.certificates.secrets import CertificateConfig, CertificateController
 from pipeline.clients.kubernetes import KubernetesClient
-from tests.cluster.conftest import Running
+from tests.cluster.conftest import ControlPlane
 from tests.support import installed
 from tests.support.cluster import Cluster, wait_for
 from tests.support.installed import BOOTSTRAP, NAME, PATHS, WEBHOOK, Installation
@@ -18,8 +18,9 @@ from tests.support.serving import TIMEOUT_S, SupervisorProcess
 
 pytestmark = pytest.mark.cluster
 PODS = "/api/v1/namespaces/default/pods"
-#: What each feature alone may do: method, path, body. Dry; rights are looked at before anything else.
-WRITES: dict[str, tuple[str, str, dict[str, Any]]] = {
+#: For each feature, a request (method, path, body) that only that feature permits. A dry run is enough, because
+#: authorisation comes first.
+FEATURE_REQUESTS: dict[str, tuple[str, str, dict[str, Any]]] = {
     "regions": ("GET", "/apis/streams.ibm.com/v1/streamscrs", {}),
     "hosts": ("PATCH", "/api/v1/nodes/no-such-node", {"metadata": {"labels": {"a": "b"}}}),
     "disk-reservations": ("PATCH", "/apis/csi-baremetal.dell.com/v1/availablecapacities/none", {"metadata": {}}),
@@ -28,8 +29,8 @@ WRITES: dict[str, tuple[str, str, dict[str, Any]]] = {
     ),
     "disks": ("GET", "/apis/csi-baremetal.dell.com/v1/drives", {}),
 }  # fmt: skip
-#: What no feature may do: secrets, pods, roles, and a look into other namespaces' settings.
-NEVER = [
+#: Requests that no feature permits.
+FORBIDDEN_REQUESTS = [
     ("GET", "/api/v1/namespaces/colocation-system/secrets"),
     ("GET", "/api/v1/secrets"),
     ("GET", "/api/v1/configmaps"),
@@ -39,39 +40,42 @@ NEVER = [
 ]
 
 
-def _write(made: Installation, account: str, method: str, path: str, body: object = None) -> int:
-    """The status of a dry request with the rights of *account*."""
-    config = Cluster(made.kubeconfig(account), "none")
-    kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
-    status, _ = config.call(method, f"{path}?dryRun=All" if method != "GET" else path, body, kind)
+def _dry_run_status(installation: Installation, account: str, method: str, path: str, body: object = None) -> int:
+    """Return the HTTP status of a dry-run request by a service account."""
+    as_account = Cluster(installation.kubeconfig(account), "none")
+    content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
+    status, _ = as_account.call(method, f"{path}?dryRun=All" if method != "GET" else path, body, content_type)
     return status
 
 
-def _decided(client: httpx.Client, served: SupervisorProcess) -> list[str]:
-    answer = client.get(f"{served.url}/v1/decisions")
-    assert answer.status_code == 200, answer.text
-    return [row["pod"] for row in answer.json()["items"]]
+def _decided_pods(client: httpx.Client, server: SupervisorProcess) -> list[str]:
+    response = client.get(f"{server.url}/v1/decisions")
+    assert response.status_code == 200, response.text
+    return [row["pod"] for row in response.json()["items"]]
 
 
-def test_writer_and_replica_do_all_they_do_with_their_own_rights_and_nothing_is_refused(
-    installation: Installation, running: Running
+def test_writer_and_replica_work_with_only_their_service_account_permissions(
+    installation: Installation, control_plane: ControlPlane
 ) -> None:
-    if running.audit is None:
+    if control_plane.audit is None:
         pytest.skip("this API server's audit log cannot be read")
-    made, before = installation, installed.audit_length(running.audit)
-    node = made.cluster.node("a")
-    assert made.run_bootstrap() == 3, "the webhook is not there to be told of the CA"
-    tokens = made.secret("colocation-advisor-tokens")
-    made.register_webhook("https://localhost:1", deployed=made.cluster.prefix)
-    assert made.run_bootstrap() == 0
-    assert made.secret("colocation-advisor-tokens") == tokens
+    before = installed.audit_length(control_plane.audit)
+    node = installation.cluster.node("a")
+    assert installation.run_bootstrap() == 3, "the CA bundle cannot be injected before the webhook is registered"
+    tokens = installation.secret("colocation-advisor-tokens")
+    installation.register_webhook("https://localhost:1", deployed=installation.cluster.prefix)
+    assert installation.run_bootstrap() == 0
+    assert installation.secret("colocation-advisor-tokens") == tokens
 
-    with made.serve("StatefulSet", NAME) as writer:
-        url = made.wait_for_url(writer)
-        with made.client() as client, made.serve("Deployment", WEBHOOK, COLOCATE_REPLICA__WRITER=url) as replica:
-            made.wait_for_url(replica)
-            for served in (writer, replica):
-                wait_for(lambda served=served: _ready(client, served).get("live", False), TIMEOUT_S)
+    with installation.serve("StatefulSet", NAME) as writer:
+        url = installation.wait_for_url(writer)
+        with (
+            installation.client() as client,
+            installation.serve("Deployment", WEBHOOK, COLOCATE_REPLICA__WRITER=url) as replica,
+        ):
+            installation.wait_for_url(replica)
+            for server in (writer, replica):
+                wait_for(lambda server=server: _readiness(client, server).get("live", False), TIMEOUT_S)
             for task in ("nodes", "workflows", "placements", "learn"):
                 wait_for(
                     lambda task=task: writer.metric(
@@ -79,103 +83,98 @@ def test_writer_and_replica_do_all_they_do_with_their_own_rights_and_nothing_is_
                     ) is not None, TIMEOUT_S,
                 )  # fmt: skip
             wait_for(
-                lambda: _ready(client, replica)["snapshot"] == _ready(client, writer)["snapshot"] != "", TIMEOUT_S
+                lambda: _readiness(client, replica)["snapshot"] == _readiness(client, writer)["snapshot"] != "",
+                TIMEOUT_S,
             )
             assert node in {row["node"] for row in client.get(f"{replica.url}/v1/nodes").json()["items"]}
 
-            # The API server asks the replica, trusting the CA that it was told of; the decision reaches the writer.
+            # The API server calls the replica using the injected CA bundle, and the decision reaches the writer.
             path = f"{PATHS['MutatingWebhookConfiguration']}/{NAME}"
             change = [{"op": "replace", "path": "/webhooks/0/clientConfig/url", "value": f"{replica.url}/mutate"}]
-            status, answer = made.cluster.call("PATCH", path, change, "application/json-patch+json")
-            assert status == 200 and answer["webhooks"][0]["clientConfig"]["caBundle"], answer
+            status, response = installation.cluster.call("PATCH", path, change, "application/json-patch+json")
+            assert status == 200 and response["webhooks"][0]["clientConfig"]["caBundle"], response
             pods = [
-                made.cluster.pod(f"asked-{number}", labels={"deployed": made.cluster.prefix}) for number in range(3)
+                installation.cluster.pod(f"reviewed-{number}", labels={"deployed": installation.cluster.prefix})
+                for number in range(3)
             ]
-            wait_for(lambda: set(pods) & set(_decided(client, replica)) != set(), TIMEOUT_S)
-            seen = set(_decided(client, replica))
-            wait_for(lambda: seen <= set(_decided(client, writer)), TIMEOUT_S)
-            for served in (writer, replica):
-                watched = served.metric("colocation_watch_staleness_seconds", client=client, resource="services")
+            wait_for(lambda: set(pods) & set(_decided_pods(client, replica)) != set(), TIMEOUT_S)
+            seen = set(_decided_pods(client, replica))
+            wait_for(lambda: seen <= set(_decided_pods(client, writer)), TIMEOUT_S)
+            for server in (writer, replica):
+                watched = server.metric("colocation_watch_staleness_seconds", client=client, resource="services")
                 assert watched is not None
-    assert installed.denied_requests(running.audit, before) == []
-    did = installed.allowed_requests(running.audit)
+    assert installed.denied_requests(control_plane.audit, before) == []
+    allowed = installed.allowed_requests(control_plane.audit)
     for account in (NAME, WEBHOOK):
         for resource in ("nodes", "pods", "services"):
-            assert {(account, "list", resource), (account, "watch", resource)} <= did
-    assert (NAME, "list", "workflows") in did
-    assert {(BOOTSTRAP, "create", "secrets"), (BOOTSTRAP, "patch", "mutatingwebhookconfigurations")} <= did
+            assert {(account, "list", resource), (account, "watch", resource)} <= allowed
+    assert (NAME, "list", "workflows") in allowed
+    assert {(BOOTSTRAP, "create", "secrets"), (BOOTSTRAP, "patch", "mutatingwebhookconfigurations")} <= allowed
 
 
-def test_certificates_are_renewed_in_time_and_what_is_trusted_is_told_first(installation: Installation) -> None:
-    """Looks at a later and later clock, with the keeper's own rights; written by hand against 90 and 1,825 days."""
-    made = installation
-    arguments = made.container("Deployment", BOOTSTRAP)["args"]
+def test_certificates_are_rotated_and_the_ca_bundle_stays_consistent(installation: Installation) -> None:
+    """Advance the clock past the renewal times of the 90-day certificate and the 1,825-day CA."""
+    arguments = installation.container("Deployment", BOOTSTRAP)["args"]
     hosts = [value for option, value in pairwise(arguments) if option == "--host"]
-    client = KubernetesClient(kubeconfig=made.kubeconfig(BOOTSTRAP))
+    client = KubernetesClient(kubeconfig=installation.kubeconfig(BOOTSTRAP))
 
-    def look(days: float) -> dict[str, bytes]:
-        at = datetime.now(UTC) + timedelta(days=days)
+    def reconcile_after(days: float) -> dict[str, bytes]:
+        now = datetime.now(UTC) + timedelta(days=days)
         CertificateController(
-            client, CertificateConfig("colocation-system", [*hosts, "localhost"], NAME), lambda: at
+            client, CertificateConfig("colocation-system", [*hosts, "localhost"], NAME), lambda: now
         ).reconcile()
-        tls = made.secret("colocation-advisor-tls")
-        _, webhook = made.cluster.call("GET", f"{PATHS['MutatingWebhookConfiguration']}/{NAME}")
+        tls = installation.secret("colocation-advisor-tls")
+        _, webhook = installation.cluster.call("GET", f"{PATHS['MutatingWebhookConfiguration']}/{NAME}")
         if webhook.get("webhooks"):
             assert base64.b64decode(webhook["webhooks"][0]["clientConfig"]["caBundle"]) == tls["ca.crt"]
         return tls
 
-    first = look(0)
-    assert look(59) == first
-    renewed = look(61)
+    first = reconcile_after(0)
+    assert reconcile_after(59) == first
+    renewed = reconcile_after(61)
     assert (renewed["ca.crt"], renewed["tls.crt"] == first["tls.crt"]) == (first["ca.crt"], False)
-    followed = look(1218)
-    assert followed["ca.crt"].startswith(first["ca.crt"]) and followed["ca.crt"].count(b"BEGIN") == 2
-    promoted = look(1219.5)
+    with_next_ca = reconcile_after(1218)
+    assert with_next_ca["ca.crt"].startswith(first["ca.crt"]) and with_next_ca["ca.crt"].count(b"BEGIN") == 2
+    promoted = reconcile_after(1219.5)
     assert promoted["ca.crt"].count(b"BEGIN") == 2 and not promoted["ca.crt"].startswith(first["ca.crt"])
     assert {"ca.crt", "tls.crt", "tls.key"} == set(promoted)
 
 
-def _ready(client: httpx.Client, served: SupervisorProcess) -> dict[str, Any]:
+def _readiness(client: httpx.Client, server: SupervisorProcess) -> dict[str, Any]:
     try:
-        answer = client.get(f"{served.url}/readyz")
+        response = client.get(f"{server.url}/readyz")
     except httpx.TransportError:
         return {}
-    return answer.json() if answer.status_code == 200 else {}
+    return response.json() if response.status_code == 200 else {}
 
 
-def _version(client: httpx.Client, served: SupervisorProcess) -> str:
-    return str(_ready(client, served).get("snapshot", ""))
-
-
-@pytest.mark.parametrize("feature", list(WRITES))
-def test_what_a_feature_does_is_refused_before_it_is_switched_on_and_not_afterwards(
+@pytest.mark.parametrize("feature", list(FEATURE_REQUESTS))
+def test_a_features_request_is_forbidden_until_the_feature_is_enabled(
     installation: Installation, feature: str
 ) -> None:
-    made = installation
-    method, path, body = WRITES[feature]
-    assert _write(made, NAME, method, path, body) == 403
-    added = [each for key, each in made.objects.items() if key[1] == f"{NAME}-{feature}"]
-    assert {each["kind"] for each in added} >= {"ConfigMap", "ClusterRole", "ClusterRoleBinding"}
-    made.apply(added)
-    wait_for(lambda: _write(made, NAME, method, path, body) != 403)
-    assert _write(made, NAME, method, path, body) in (200, 201, 404, 422)
+    method, path, body = FEATURE_REQUESTS[feature]
+    assert _dry_run_status(installation, NAME, method, path, body) == 403
+    added = [document for key, document in installation.objects.items() if key[1] == f"{NAME}-{feature}"]
+    assert {document["kind"] for document in added} >= {"ConfigMap", "ClusterRole", "ClusterRoleBinding"}
+    installation.apply(added)
+    wait_for(lambda: _dry_run_status(installation, NAME, method, path, body) != 403)
+    assert _dry_run_status(installation, NAME, method, path, body) in (200, 201, 404, 422)
     if feature != "disks":
-        assert _write(made, WEBHOOK, method, path, body) == 403
+        assert _dry_run_status(installation, WEBHOOK, method, path, body) == 403
 
 
-def test_with_all_features_there_are_things_that_stay_refused(installation: Installation) -> None:
+def test_dangerous_requests_stay_forbidden_with_all_features(installation: Installation) -> None:
     for account in (NAME, WEBHOOK):
-        for method, path in NEVER:
-            assert _write(installation, account, method, path, {}) == 403, (account, path)
-    assert _write(installation, BOOTSTRAP, "GET", "/api/v1/namespaces/colocation-system/secrets") == 403
-    assert _write(installation, BOOTSTRAP, "GET", "/api/v1/namespaces/default/secrets/any") == 403
+        for method, path in FORBIDDEN_REQUESTS:
+            assert _dry_run_status(installation, account, method, path, {}) == 403, (account, path)
+    assert _dry_run_status(installation, BOOTSTRAP, "GET", "/api/v1/namespaces/colocation-system/secrets") == 403
+    assert _dry_run_status(installation, BOOTSTRAP, "GET", "/api/v1/namespaces/default/secrets/any") == 403
 
 
-def test_every_object_of_every_feature_is_taken_by_the_server(
+def test_the_api_server_accepts_every_object_of_every_feature(
     installation: Installation, documents: list[dict[str, Any]]
 ) -> None:
-    made = installation
-    for each in documents:
-        path = PATHS[each["kind"]]
-        status, answer = made.cluster.call("POST", f"{path}?dryRun=All", each)
-        assert status in (201, 409), (each["kind"], each["metadata"]["name"], answer)
+    for document in documents:
+        path = PATHS[document["kind"]]
+        status, response = installation.cluster.call("POST", f"{path}?dryRun=All", document)
+        assert status in (201, 409), (document["kind"], document["metadata"]["name"], response)

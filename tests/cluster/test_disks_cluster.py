@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.cluster.conftest import Running
+from tests.cluster.conftest import ControlPlane
 from tests.support import ports
 from tests.support.cluster import Cluster, wait_for
 from tests.support.disk_cluster import (
@@ -85,8 +85,10 @@ def _create(kind: str, manifest: dict[str, Any], cluster: Cluster) -> None:
 
 
 @pytest.fixture
-def disks(running: Running, cluster: Cluster, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Disks]:
-    if running.home is None:
+def disks(
+    control_plane: ControlPlane, cluster: Cluster, tmp_path: Path, request: pytest.FixtureRequest
+) -> Iterator[Disks]:
+    if control_plane.home is None:
         pytest.skip("only the local cluster tool brings a scheduler that can be started again")
     options = getattr(request, "param", {})
     ignorable = bool(options.get("ignorable"))
@@ -125,7 +127,9 @@ def disks(running: Running, cluster: Cluster, tmp_path: Path, request: pytest.Fi
     chosen = {node: f"d-{node}" for node in (small, large)}
     with (
         terminating(process),
-        scheduler(running.home, cluster.kubeconfig, name, f"{url}/extender", ports.free_port(), ignorable=ignorable),
+        scheduler(
+            control_plane.home, cluster.kubeconfig, name, f"{url}/extender", ports.free_port(), ignorable=ignorable
+        ),
         Provisioner(cluster, chosen) as provisioner,
     ):
         env = Disks(cluster, name, start, process, (small, large), url, provisioner)

@@ -1,6 +1,6 @@
-"""What is switched on acts with its own role: each right to write is used on a real API server, and none beside.
+"""Check on a real API server that each feature uses all of its write permissions and needs no others.
 
-The writer runs with the rights of its service account and all features; what it did stands in the audit log.
+The writer runs under its service account with all features enabled. The audit log shows which requests it made.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from jobs.demo.fake_pes import Behaviour
 from jobs.regions import manager, resources
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
-from tests.cluster.conftest import Running
+from tests.cluster.conftest import ControlPlane
 from tests.support import installed
 from tests.support.cluster import MERGE, NODES, PODS, wait_for
 from tests.support.disk_cluster import CAPACITIES, CLAIMS, CRDS, RESERVATIONS, enable_affinity_rules, install_crds
@@ -36,170 +36,183 @@ FEATURES = ("hosts", "disks", "disk-reservations", "regions", "region-operators"
 POOLS = "/apis/streams.ibm.com/v1alpha1/namespaces/default/hostpools"
 CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
 REGIONS = Path(__file__).parents[2] / "deploy" / "regions"
-#: Where a served kind shows that it is there.
-KINDS = {"hostpools": POOLS, "streamscrs": resources.regions_path("default"),
+#: A collection path for each CRD, used to wait until the API server serves it.
+CRD_COLLECTIONS = {"hostpools": POOLS, "streamscrs": resources.regions_path("default"),
          "streamscros": resources.operators_path("default"),
          "streamspes": resources.pes_path("default"), "streamsjobs": resources.jobs_path("default")}  # fmt: skip
 
 
 @pytest.fixture(scope="module")
-def featured(installation: Installation) -> Installation:
-    """All features, and the kinds that they are about; the kinds stay."""
-    made = installation
-    install_crds(made.cluster)
-    enable_affinity_rules(made.cluster)
-    for (kind, name), each in made.objects.items():
+def full_installation(installation: Installation) -> Installation:
+    """An installation with all features and their CRDs. The CRDs are not removed afterwards."""
+    deployed = installation
+    install_crds(deployed.cluster)
+    enable_affinity_rules(deployed.cluster)
+    for (kind, name), item in deployed.objects.items():
         if kind == "CustomResourceDefinition":
-            status, answer = made.cluster.call("POST", CRDS, each)
-            assert status in (201, 409), (name, answer)
-    for path in KINDS.values():
-        wait_for(lambda path=path: made.cluster.call("GET", path)[0] == 200)
-    names = {f"{NAME}-{each}" for each in (*FEATURES, "stream-jobs")}
-    made.apply([each for key, each in made.objects.items() if key[1] in names])
-    assert made.run_bootstrap() == 3, "the webhook is not there to be told of the CA"
-    return made
+            status, response = deployed.cluster.call("POST", CRDS, item)
+            assert status in (201, 409), (name, response)
+    for path in CRD_COLLECTIONS.values():
+        wait_for(lambda path=path: deployed.cluster.call("GET", path)[0] == 200)
+    names = {f"{NAME}-{item}" for item in (*FEATURES, "stream-jobs")}
+    deployed.apply([item for key, item in deployed.objects.items() if key[1] in names])
+    assert deployed.run_bootstrap() == 3, "the CA bundle cannot be injected before the webhook is registered"
+    return deployed
 
 
-def writes(made: Installation, account: str, *roles: tuple[str, str]) -> set[tuple[str, str, str]]:
-    """Account, verb and resource of every right to write that *roles* (kind and name) give, as committed."""
+def granted_writes(installation: Installation, account: str, *roles: tuple[str, str]) -> set[tuple[str, str, str]]:
+    """Return (account, verb, resource) for each write permission in the roles, which are (kind, name) pairs."""
     return {
         (account, verb, resource)
         for role in roles
-        for rule in made.objects[role]["rules"]
+        for rule in installation.objects[role]["rules"]
         for resource in rule["resources"]
         for verb in rule["verbs"]
         if verb not in ("get", "list", "watch")
     }
 
 
-def did(running: Running, since: int) -> set[tuple[str, str, str]]:
-    """What service accounts wrote after the first *since* requests; nothing may have been refused."""
-    assert running.audit is not None
-    assert installed.denied_requests(running.audit, since) == []
-    found = installed.allowed_requests(running.audit, since)
+def audited_writes(control_plane: ControlPlane, audit_offset: int) -> set[tuple[str, str, str]]:
+    """Return the writes that service accounts made after an offset in the audit log. None may have been denied."""
+    assert control_plane.audit is not None
+    assert installed.denied_requests(control_plane.audit, audit_offset) == []
+    requests = installed.allowed_requests(control_plane.audit, audit_offset)
     reviews = ("selfsubjectaccessreviews", "tokenreviews")
-    return {each for each in found if each[1] not in ("get", "list", "watch") and each[2] not in reviews}
+    return {
+        request for request in requests if request[1] not in ("get", "list", "watch") and request[2] not in reviews
+    }
 
 
 @pytest.fixture
-def since(running: Running) -> int:
-    if running.audit is None:
+def audit_offset(control_plane: ControlPlane) -> int:
+    if control_plane.audit is None:
         pytest.skip("this API server's audit log cannot be read")
-    return installed.audit_length(running.audit)
+    return installed.audit_length(control_plane.audit)
 
 
-def alive(client: httpx.Client, served: SupervisorProcess) -> bool:
+def is_live(client: httpx.Client, server: SupervisorProcess) -> bool:
     try:
-        answer = client.get(f"{served.url}/readyz")
+        response = client.get(f"{server.url}/readyz")
     except httpx.TransportError:
         return False
-    return answer.status_code == 200 and bool(answer.json().get("live"))
+    return response.status_code == 200 and bool(response.json().get("live"))
 
 
 @contextlib.contextmanager
-def writing(made: Installation, **more: str) -> Iterator[tuple[httpx.Client, SupervisorProcess]]:
-    """The writer, with its own rights, and a client that has the installation's token."""
-    with made.serve("StatefulSet", NAME, **more) as writer, made.client() as client:
-        made.wait_for_url(writer)
-        wait_for(lambda: alive(client, writer), TIMEOUT_S)
+def run_writer(installation: Installation, **extra: str) -> Iterator[tuple[httpx.Client, SupervisorProcess]]:
+    """Run the writer under its service account, and yield an authenticated client and the process."""
+    with installation.serve("StatefulSet", NAME, **extra) as writer, installation.client() as client:
+        installation.wait_for_url(writer)
+        wait_for(lambda: is_live(client, writer), TIMEOUT_S)
         yield client, writer
 
 
-def test_hosts_disks_and_operators_are_written_with_the_rights_of_their_features(
-    featured: Installation, running: Running, since: int, tmp_path: Path
+def test_hosts_disks_and_operators_use_exactly_their_write_permissions(
+    full_installation: Installation, control_plane: ControlPlane, audit_offset: int, tmp_path: Path
 ) -> None:
-    with writing(featured) as (client, writer):
-        stream_job(featured, lambda *asked, **body: client.request(asked[0], f"{writer.url}{asked[1]}", **body))
-        reservation(featured, lambda body: client.post(f"{writer.url}/extender/filter", json=body))
-        operator(featured, tmp_path)
-    roles = [("ClusterRole", f"{NAME}-{each}") for each in ("hosts", "disk-reservations", "region-operators")]
-    assert did(running, since) == writes(featured, NAME, *roles, ("Role", f"{NAME}-disk-reservations"))
+    with run_writer(full_installation) as (client, writer):
+        exercise_host_pools(
+            full_installation,
+            lambda *request, **body: client.request(request[0], f"{writer.url}{request[1]}", **body),
+        )
+        exercise_disk_reservation(
+            full_installation, lambda body: client.post(f"{writer.url}/extender/filter", json=body)
+        )
+        exercise_region_operator(full_installation, tmp_path)
+    roles = [("ClusterRole", f"{NAME}-{feature}") for feature in ("hosts", "disk-reservations", "region-operators")]
+    assert audited_writes(control_plane, audit_offset) == granted_writes(
+        full_installation, NAME, *roles, ("Role", f"{NAME}-disk-reservations")
+    )
 
 
-def stream_job(made: Installation, ask: Callable[..., httpx.Response]) -> None:
-    """A job whose pool takes one node, then another size of the same pool, and its release."""
-    job = made.cluster.prefix
-    nodes = [made.cluster.node_with(f"pool-{each}", {"streams.ibm.com/hostpool": job}) for each in "ab"]
+def exercise_host_pools(installation: Installation, send: Callable[..., httpx.Response]) -> None:
+    """Submit a job with a pool of one node, grow the pool to two, and release it."""
+    job = installation.cluster.prefix
+    nodes = [installation.cluster.node_with(f"pool-{node}", {"streams.ibm.com/hostpool": job}) for node in "ab"]
 
     def tainted() -> list[bool]:
-        found = [made.cluster.call("GET", f"{NODES}/{each}")[1] for each in nodes]
-        return [bool(each["spec"].get("taints")) for each in found]
+        objects = [installation.cluster.call("GET", f"{NODES}/{node}")[1] for node in nodes]
+        return [bool(node["spec"].get("taints")) for node in objects]
 
     pe = {"id": 0, "operators": [{"name": "Op", "placement": "host(Own)"}]}
     for size in (1, 2):
         pools = {"Own": f'createPool({{size={size}u, tags=["{job}"]}}, Sys.Exclusive)'}
-        answer = ask("POST", "/v1/host-constraints", json={"job": {"job": job, "pes": [pe], "hostPools": pools}})
-        assert (answer.status_code, answer.json()["nodesChanged"]) == (200, 1), answer.text
-        assert made.cluster.call("GET", f"{POOLS}/{job}-0")[1]["spec"]["hostpool"]["size"] == size
+        response = send("POST", "/v1/host-constraints", json={"job": {"job": job, "pes": [pe], "hostPools": pools}})
+        assert (response.status_code, response.json()["nodesChanged"]) == (200, 1), response.text
+        assert installation.cluster.call("GET", f"{POOLS}/{job}-0")[1]["spec"]["hostpool"]["size"] == size
         assert sum(tainted()) == size
-    answer = ask("DELETE", f"/v1/host-constraints/{job}")
-    assert answer.status_code in (200, 204), answer.text
+    response = send("DELETE", f"/v1/host-constraints/{job}")
+    assert response.status_code in (200, 204), response.text
     assert tainted() == [False, False]
-    assert made.cluster.call("GET", f"{POOLS}/{job}-0")[0] == 404
+    assert installation.cluster.call("GET", f"{POOLS}/{job}-0")[0] == 404
 
 
-def reservation(made: Installation, filtered: Callable[[Mapping[str, Any]], httpx.Response]) -> None:
-    """A pod that wants a disk of its own: asked for by the extender, settled, and the disk marked."""
-    cluster, prefix = made.cluster, made.cluster.prefix
-    for each in storage_classes():
-        if each["metadata"]["name"] == "hddlvg":
+def exercise_disk_reservation(
+    installation: Installation, post_filter: Callable[[Mapping[str, Any]], httpx.Response]
+) -> None:
+    """Filter a pod that needs a dedicated disk, and check that the disk is reserved and labelled."""
+    cluster, prefix = installation.cluster, installation.cluster.prefix
+    for storage_class in storage_classes():
+        if storage_class["metadata"]["name"] == "hddlvg":
             metadata = {"name": f"{prefix}-hddlvg"}
-            cluster.create(CLASSES, {**each, "metadata": metadata, "volumeBindingMode": "WaitForFirstConsumer"})
+            cluster.create(
+                CLASSES, {**storage_class, "metadata": metadata, "volumeBindingMode": "WaitForFirstConsumer"}
+            )
     node = cluster.node("disk")
     uid = cluster.call("GET", f"{NODES}/{node}")[1]["metadata"]["uid"]
     cluster.create(CAPACITIES, capacity(f"ac-d-{node}", "HDDLVG", 100, node=uid))
-    wanted = claim(f"{prefix}-own", f"{prefix}-hddlvg", 4)
-    wanted["spec"]["accessModes"] = ["ReadWriteOnce"]
-    del wanted["status"]
-    cluster.create(CLAIMS, wanted)
+    volume_claim = claim(f"{prefix}-own", f"{prefix}-hddlvg", 4)
+    volume_claim["spec"]["accessModes"] = ["ReadWriteOnce"]
+    del volume_claim["status"]
+    cluster.create(CLAIMS, volume_claim)
     volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": f"{prefix}-own"}}]
     pod = cluster.pod("own", {"volumes": volumes, "schedulerName": "nobody"}, labels={"app": "shop"},
                       annotations={ANNOTATIONS["DED"]: "true"})  # fmt: skip
-    asked = {"pod": cluster.call("GET", f"{PODS}/{pod}")[1], "nodenames": [node]}
-    last = ""
+    extender_args = {"pod": cluster.call("GET", f"{PODS}/{pod}")[1], "nodenames": [node]}
+    last_response = ""
 
     def passes() -> bool:
-        nonlocal last
-        answer = filtered(asked)
-        last = answer.text
-        return answer.status_code == 200 and bool(answer.json().get("nodenames"))
+        nonlocal last_response
+        response = post_filter(extender_args)
+        last_response = response.text
+        return response.status_code == 200 and bool(response.json().get("nodenames"))
 
     try:
         wait_for(passes, 120)
     except AssertionError:
-        raise AssertionError(last) from None
+        raise AssertionError(last_response) from None
     name = f"default-{pod}"
     assert cluster.call("GET", f"{RESERVATIONS}/{name}")[1]["spec"]["NodeRequests"]["Reserved"] == [uid]
     assert cluster.call("GET", f"{CAPACITIES}/ac-d-{node}")[1]["metadata"]["labels"]
     cluster.call("DELETE", f"{RESERVATIONS}/{name}")
 
 
-def operator(made: Installation, directory: Path) -> None:
-    """A job's operator is made, changed (its Service as by another version of ours), and removed."""
-    admin = KubernetesClient(kubeconfig=made.cluster.kubeconfig)
+def exercise_region_operator(installation: Installation, directory: Path) -> None:
+    """Create a job's operator, update it from an outdated state, and delete it."""
+    admin = KubernetesClient(kubeconfig=installation.cluster.kubeconfig)
     regions = [{"regionIndex": 0, "pesInRegion": [0], "trigger": "periodic", "period": 5}]
     job = JobFixture(admin, f"job{uuid.uuid4().hex[:6]}", regions, directory)
     deployment = f"{resources.deployments_path('default')}/{resources.operator_name(job.name)}"
     service = f"{resources.services_path('default')}/{resources.service_name(job.name)}"
-    asked = f"{resources.operators_path('default')}/{resources.operator_name(job.name)}"
+    operator_path = f"{resources.operators_path('default')}/{resources.operator_name(job.name)}"
 
-    def found(path: str) -> dict[str, Any]:
-        status, answer = made.cluster.call("GET", path)
-        return dict(answer) if status == 200 else {}
+    def fetch(path: str) -> dict[str, Any]:
+        status, response = installation.cluster.call("GET", path)
+        return dict(response) if status == 200 else {}
 
     job.apply()
-    wait_for(lambda: bool(found(deployment)) and bool(found(service)), TIMEOUT_S)
+    wait_for(lambda: bool(fetch(deployment)) and bool(fetch(service)), TIMEOUT_S)
     for path in (deployment, service):
-        old = {"metadata": {"annotations": {manager.HASH_ANNOTATION: "of another version"}}}
-        assert made.cluster.call("PATCH", path, old, MERGE)[0] == 200
-    assert made.cluster.call("PATCH", asked, {"spec": {"logLevel": "debug"}}, MERGE)[0] == 200
+        old = {"metadata": {"annotations": {manager.HASH_ANNOTATION: "another-version"}}}
+        assert installation.cluster.call("PATCH", path, old, MERGE)[0] == 200
+    assert installation.cluster.call("PATCH", operator_path, {"spec": {"logLevel": "debug"}}, MERGE)[0] == 200
     for path in (deployment, service):
         wait_for(
-            lambda path=path: "another" not in found(path)["metadata"]["annotations"][manager.HASH_ANNOTATION],
+            lambda path=path: "another" not in fetch(path)["metadata"]["annotations"][manager.HASH_ANNOTATION],
             TIMEOUT_S,
         )
-    job.send("DELETE", asked)
-    wait_for(lambda: not found(deployment) and not found(service), TIMEOUT_S)
+    job.send("DELETE", operator_path)
+    wait_for(lambda: not fetch(deployment) and not fetch(service), TIMEOUT_S)
     for path in (
         f"{resources.regions_path('default')}/{job.name}-cr0",
         f"{resources.jobs_path('default')}/{job.name}",
@@ -207,11 +220,11 @@ def operator(made: Installation, directory: Path) -> None:
         job.send("DELETE", path)
 
 
-def test_hardware_intents_reach_pods_without_a_right_to_write(
-    featured: Installation, running: Running, since: int
+def test_hardware_intents_reach_pods_without_write_permissions(
+    full_installation: Installation, control_plane: ControlPlane, audit_offset: int
 ) -> None:
-    """They are stored by the writer and answered by a replica: the API server changes the pod."""
-    made = featured
+    """The writer stores the intents, a replica returns the patch, and the API server applies it."""
+    installation = full_installation
     group = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups"
     consumers = f"{group}/dig1/hpa-intents/i1/hpa-resource-consumers"
     bodies = {
@@ -222,58 +235,60 @@ def test_hardware_intents_reach_pods_without_a_right_to_write(
         consumers: meta("c1", consumer={"kind": "StatefulSet", "name": "web", "container-name": "c"}),
         f"{consumers}/c1/resource-requirements": meta("r1", **label("speed", "high")),
     }
-    made.cluster.node_with("fast", {"speed": "high"})
-    with writing(made) as (client, writer):
+    installation.cluster.node_with("fast", {"speed": "high"})
+    with run_writer(installation) as (client, writer):
         prefer = {"COLOCATE_REPLICA__WRITER": writer.url, "COLOCATE_ADVICE__MODE": "prefer"}
-        with made.serve("Deployment", WEBHOOK, **prefer) as replica:
-            made.register_webhook(made.wait_for_url(replica), advised=made.cluster.prefix)
-            assert made.run_bootstrap() == 0
+        with installation.serve("Deployment", WEBHOOK, **prefer) as replica:
+            installation.register_webhook(installation.wait_for_url(replica), advised=installation.cluster.prefix)
+            assert installation.run_bootstrap() == 0
             for path, body in bodies.items():
                 assert client.post(f"{writer.url}{path}", json=body).status_code == 201
             owner = {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "controller": True}
             references: Any = [{**owner, "uid": str(uuid.uuid4())}]
 
-            def wanted() -> bool:
-                name = made.cluster.pod(
-                    f"web-{uuid.uuid4().hex[:6]}", labels={"advised": made.cluster.prefix}, ownerReferences=references
+            def new_pod_is_patched() -> bool:
+                name = installation.cluster.pod(
+                    f"web-{uuid.uuid4().hex[:6]}",
+                    labels={"advised": installation.cluster.prefix},
+                    ownerReferences=references,
                 )
-                return bool(made.cluster.call("GET", f"{PODS}/{name}")[1]["spec"].get("nodeSelector"))
+                return bool(installation.cluster.call("GET", f"{PODS}/{name}")[1]["spec"].get("nodeSelector"))
 
-            wait_for(wanted, TIMEOUT_S)
-    assert [each for each in did(running, since) if each[0] == WEBHOOK] == []
+            wait_for(new_pod_is_patched, TIMEOUT_S)
+    assert [write for write in audited_writes(control_plane, audit_offset) if write[0] == WEBHOOK] == []
 
 
-def test_an_operator_of_regions_needs_no_more_than_its_role_in_the_namespace_of_its_job(
-    featured: Installation, running: Running, since: int, tmp_path: Path
+def test_a_region_operator_uses_exactly_its_namespaced_role(
+    full_installation: Installation, control_plane: ControlPlane, audit_offset: int, tmp_path: Path
 ) -> None:
-    cluster = featured.cluster
+    cluster = full_installation.cluster
     collections = {"ServiceAccount": "/api/v1/namespaces/default/serviceaccounts",
                    "Role": "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles",
                    "RoleBinding": "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings"}  # fmt: skip
-    given = [each for each in yaml.safe_load_all((REGIONS / "rbac.yaml").read_text()) if each]
-    for each in given:
-        if each["kind"] == "RoleBinding":
-            each["subjects"][0]["namespace"] = "default"  # as the file's head says
-        cluster.create(collections[each["kind"]], each)
+    documents = [document for document in yaml.safe_load_all((REGIONS / "rbac.yaml").read_text()) if document]
+    for document in documents:
+        if document["kind"] == "RoleBinding":
+            document["subjects"][0]["namespace"] = "default"  # As the comment in rbac.yaml instructs.
+        cluster.create(collections[document["kind"]], document)
     admin = KubernetesClient(kubeconfig=cluster.kubeconfig)
     regions = [{"regionIndex": 0, "pesInRegion": [0, 1], "trigger": "periodic", "period": 0.4, "drainTimeout": 60}]
     job, port = JobFixture(admin, f"job{uuid.uuid4().hex[:6]}", regions, tmp_path), free_udp_port()
     account = "colocation-regions"
-    served = ProcessOperator(
-        featured.kubeconfig(account, "default"), job, port, free_ports(), tmp_path / "operator.log"
+    server = ProcessOperator(
+        full_installation.kubeconfig(account, "default"), job, port, free_ports(), tmp_path / "operator.log"
     )
     try:
         job.apply()
-        with simulated_pes(job, served, port, Behaviour(poll=0.5)):
+        with simulated_pes(job, server, port, Behaviour(poll=0.5)):
             job.wait(0, seconds=TIMEOUT_S, state="STARTED")
-            wait_for(served.is_listening, TIMEOUT_S)
+            wait_for(server.is_listening, TIMEOUT_S)
             job.run_pes()
             wait_for(lambda: job.status(0).get("lastCompletedSeqID", 0) >= 2, TIMEOUT_S)
             assert job.has_started()
-        assert served.stop() == 0
+        assert server.stop() == 0
     finally:
-        if served.process.poll() is None:
-            served.kill()
+        if server.process.poll() is None:
+            server.kill()
         for pe in job.pes:
             for path in (f"{job.pod_path(pe)}?gracePeriodSeconds=0", job.element_path(pe)):
                 with contextlib.suppress(SourceError):
@@ -284,22 +299,22 @@ def test_an_operator_of_regions_needs_no_more_than_its_role_in_the_namespace_of_
             f"{resources.jobs_path('default')}/{job.name}",
         ):
             admin.send("DELETE", path)
-    [role] = [each for each in given if each["kind"] == "Role"]
-    rights = {
+    [role] = [document for document in documents if document["kind"] == "Role"]
+    granted = {
         (account, verb, resource)
         for rule in role["rules"]
         for resource in rule["resources"]
         for verb in rule["verbs"]
         if verb not in ("get", "list", "watch")
     }
-    assert did(running, since) == rights
+    assert audited_writes(control_plane, audit_offset) == granted
 
 
-def test_who_submits_stream_jobs_needs_no_more_than_the_roles_that_are_named_for_it(
-    featured: Installation, running: Running, since: int, tmp_path: Path
+def test_submitting_stream_jobs_needs_only_the_documented_roles(
+    full_installation: Installation, control_plane: ControlPlane, audit_offset: int, tmp_path: Path
 ) -> None:
-    """`colocate hosts apply --create` and `release`: by one role, and with pools by that of the feature too."""
-    cluster, account = featured.cluster, f"{featured.cluster.prefix}-submitter"
+    """Run ``colocate hosts apply --create`` and ``release``. Host pools also need the hosts role."""
+    cluster, account = full_installation.cluster, f"{full_installation.cluster.prefix}-submitter"
     bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings"
     cluster.create(
         "/api/v1/namespaces/default/serviceaccounts",
@@ -314,48 +329,50 @@ def test_who_submits_stream_jobs_needs_no_more_than_the_roles_that_are_named_for
             "subjects": [{"kind": "ServiceAccount", "name": account, "namespace": "default"}],
         })  # fmt: skip
 
-    def write(job: str, placement: str, **more: Any) -> str:
+    def write_job_file(job: str, placement: str, **extra: Any) -> str:
         pe = {"id": 0, "operators": [{"name": "Op", "placement": placement}]}
         template = {"spec": {"containers": [{"name": "c", "image": "x"}]}}
-        (tmp_path / f"{job}.yaml").write_text(yaml.safe_dump({"job": job, "pes": [pe], "template": template, **more}))
+        (tmp_path / f"{job}.yaml").write_text(
+            yaml.safe_dump({"job": job, "pes": [pe], "template": template, **extra})
+        )
         return f"{job}.yaml"
 
-    def run(*words: str) -> int:
-        command = [sys.executable, "-m", "jobs.cli", "hosts", *words]
-        done = subprocess.run(
+    def run_hosts_command(*arguments: str) -> int:
+        command = [sys.executable, "-m", "jobs.cli", "hosts", *arguments]
+        result = subprocess.run(
             command, env=environment, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=120
         )
-        assert done.returncode in (0, 1), done.stderr
-        return done.returncode
+        assert result.returncode in (0, 1), result.stderr
+        return result.returncode
 
-    def pods(job: str) -> list[str]:
-        found = cluster.call("GET", f"{PODS}?labelSelector=streams.ibm.com/job={job}")[1]["items"]
-        return [each["metadata"]["name"] for each in found]
+    def pod_names(job: str) -> list[str]:
+        items = cluster.call("GET", f"{PODS}?labelSelector=streams.ibm.com/job={job}")[1]["items"]
+        return [item["metadata"]["name"] for item in items]
 
     (tmp_path / "colocate.toml").write_text("[[clusters]]\nname = 'c1'\n[clusters.kubernetes]\n")
-    environment = {**os.environ, "KUBECONFIG": str(featured.kubeconfig(account, "default"))}
+    environment = {**os.environ, "KUBECONFIG": str(full_installation.kubeconfig(account, "default"))}
     job = f"{cluster.prefix}own"
     node = cluster.node_with("submitted", {"streams.ibm.com/hostpool": job})
     bind("stream-jobs")
-    assert run("apply", "-f", write(f"{job}none", 'host("nowhere")'), "--create") == 1
+    assert run_hosts_command("apply", "-f", write_job_file(f"{job}none", 'host("nowhere")'), "--create") == 1
     for name, placement, roles in (
         (f"{job}plain", 'hostExlocation("apart")', ("stream-jobs",)),
         (job, "host(Own)", ("stream-jobs", "hosts")),
     ):
-        pooled: dict[str, Any] = {}
+        pools: dict[str, Any] = {}
         if "hosts" in roles:
             bind("hosts")
-            pooled = {"hostPools": {"Own": f'createPool({{size=1u, tags=["{job}"]}}, Sys.Exclusive)'}}
-        change = ["--change-nodes"] if pooled else []
-        assert run("apply", "-f", write(name, placement, **pooled), "--create", *change) == 0
-        [pod] = pods(name)
-        assert bool(cluster.call("GET", f"{NODES}/{node}")[1]["spec"].get("taints")) == bool(pooled)
+            pools = {"hostPools": {"Own": f'createPool({{size=1u, tags=["{job}"]}}, Sys.Exclusive)'}}
+        change = ["--change-nodes"] if pools else []
+        assert run_hosts_command("apply", "-f", write_job_file(name, placement, **pools), "--create", *change) == 0
+        [pod] = pod_names(name)
+        assert bool(cluster.call("GET", f"{NODES}/{node}")[1]["spec"].get("taints")) == bool(pools)
         cluster.call("DELETE", f"{PODS}/{pod}?gracePeriodSeconds=0", {"gracePeriodSeconds": 0})
-        wait_for(lambda name=name: pods(name) == [], TIMEOUT_S)
-        assert run("release", name) == 0
+        wait_for(lambda name=name: pod_names(name) == [], TIMEOUT_S)
+        assert run_hosts_command("release", name) == 0
         assert not cluster.call("GET", f"{NODES}/{node}")[1]["spec"].get("taints")
-        made = did(running, since)
-        given = writes(featured, account, *(("ClusterRole", f"{NAME}-{role}") for role in roles))
-        # Pods are deleted where a later one of the same job is refused; a pool is changed when its job comes again.
+        actual = audited_writes(control_plane, audit_offset)
+        granted = granted_writes(full_installation, account, *(("ClusterRole", f"{NAME}-{role}") for role in roles))
+        # Pods are deleted only if a later pod of the job is rejected. Pools are patched only on resubmission.
         unused = {(account, "delete", "pods"), (account, "patch", "hostpools")}
-        assert {each for each in made if each[0] == account} == given - unused
+        assert {item for item in actual if item[0] == account} == granted - unused

@@ -84,17 +84,17 @@ def create_event(cluster: Cluster, label: str) -> str:
 
 
 def test_expired_resource_version_raises_gone(
-    client: KubernetesClient, cluster: Cluster, forget: Callable[[], None]
+    client: KubernetesClient, cluster: Cluster, compact_history: Callable[[], None]
 ) -> None:
     create_event(cluster, "any")
-    forget()
+    compact_history()
     with pytest.raises(TemporaryError) as caught:
         list(client.watch(EVENTS, "1", seconds=5))
     assert caught.value.reason == "gone"
 
 
 def test_watcher_relists_after_version_expires(
-    client: KubernetesClient, cluster: Cluster, forget: Callable[[], None]
+    client: KubernetesClient, cluster: Cluster, compact_history: Callable[[], None]
 ) -> None:
     first = create_event(cluster, "first")
     names: set[str] = set()
@@ -118,7 +118,7 @@ def test_watcher_relists_after_version_expires(
         second = create_event(cluster, "second")
         wait_for(lambda: second in names)
         assert watcher.staleness() < 60
-        forget()
+        compact_history()
         watcher._version = "1"  # simulate a long outage; takes effect when the watch restarts
         wait_for(lambda: len(lists) > 1)
         third = create_event(cluster, "third")
