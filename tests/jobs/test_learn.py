@@ -79,7 +79,7 @@ def test_new_function_has_history_after_training(settings, store):
     function = after.functions.index["guest/f0"]
     assert has_history(function, after)
     assert after.functions.activations[function] > 0
-    assert after.latencies.rows_of(function).stop > after.latencies.rows_of(function).start
+    assert after.latency.medians.rows_of(function).stop > after.latency.medians.rows_of(function).start
 
 
 @pytest.mark.slow

@@ -155,7 +155,9 @@ CASES: Mapping[str, Case] = {
     ),
     "f0 always wholly beside f1": Case(_inside, _victim("ns/f0"), missing="never ran without ns/f1"),
     "all cold": Case(lambda: [row | {"init_ms": 300, "end": row["end"] + 300} for row in _history()], _no_pair),
-    "f0 always fails": Case(lambda: _change(_history(), "ns/f0", status_code=1), _victim("ns/f0"), missing="0 runs"),
+    "f0 always fails": Case(
+        lambda: _change(_history(), "ns/f0", status_code=1), _victim("ns/f0"), missing="0 usable activations"
+    ),
     "all fail": Case(lambda: [row | {"status_code": 2} for row in _history()], warning="no successful activation"),
     "f0 takes always as long": Case(
         lambda: _with_duration(_history(), 1000, "ns/f0"), _victim("ns/f0"), missing="constant duration"
