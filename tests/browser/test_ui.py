@@ -179,7 +179,9 @@ def test_clicking_a_pair_shows_its_evidence(demo: Demo, page: Page) -> None:
     assert facts["Overlapping activations"].split(" of ")[0] == f"{runs:,}"
     short, long = evidence.locator(".meaning").all_inner_texts()
     assert short.startswith(f"Summary: {aggressor} slows down {victim} by more than ")
-    assert long.startswith(f"{victim} takes {100 * slowdown:.1f}% longer")
+    assert long.startswith(
+        f"the slowdown of {victim} is +{100 * slowdown:.0f} % while one activation of {aggressor} "
+    )
     expect(evidence).to_contain_text(f"{aggressor} with {victim}:")
     for name in (victim, aggressor):
         [[dominant, disk]] = rows(
