@@ -13,6 +13,12 @@ Explanation = Mapping[str, Any]
 
 #: Maximum number of nodes in the table of overlaps.
 _MAX_NODES = 5
+#: Labels for the covariates whose stored names are not self-explanatory.
+_COVARIATE_LABELS = {
+    "pace of the node": "recent slowness of the node",
+    "slow change": "drift over time",
+    "spell of a node": "temporary node effects",
+}
 
 
 def render_explanation(explanation: Explanation) -> str:
@@ -48,7 +54,8 @@ def _describe_evidence(explanation: Explanation) -> Iterator[str]:
         yield f"{evidence['alone']:,} activations ran alone."
     if explanation["base_ms"]:
         durations = ", ".join(
-            f"{format_number(ms)} ms on {node_type or 'any node'}" for node_type, ms in explanation["base_ms"].items()
+            f"{format_number(ms)} ms on {f'node type {node_type}' if node_type else 'any node'}"
+            for node_type, ms in explanation["base_ms"].items()
         )
         yield f"Without interference, {victim} takes {durations}."
     if estimate["slowdown"] is not None:
@@ -70,7 +77,10 @@ def _render_nodes(explanation: Explanation) -> str:
 
 def _describe_checks(explanation: Explanation) -> Iterator[str]:
     if explanation["controls"]:
-        covariates = ", ".join(f"{name} {format_percent(effect)}" for name, effect in explanation["controls"].items())
+        covariates = ", ".join(
+            f"{_COVARIATE_LABELS.get(name, name)} {format_percent(effect)}"
+            for name, effect in explanation["controls"].items()
+        )
         yield f"The estimate is adjusted for these factors (with their effect on the run time): {covariates}."
     for key, label in (("placebo", "Placebo test"), ("naive", "Naive comparison")):
         if explanation[key] is not None:

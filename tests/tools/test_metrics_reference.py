@@ -31,11 +31,11 @@ def test_every_family_of_a_page_is_documented(tmp_path: Path, monkeypatch: pytes
     metrics = MetricsExporter(ServerCounters(), tmp_path, 10)
     metrics.update_snapshot(empty_snapshot(AT))
     page = {family.name: family.type for family in text_string_to_metric_families(metrics.render().decode())}
-    told = {docgen_metrics.name(family): family.type for family in docgen_metrics.families()}
+    documented = {docgen_metrics.name(family): family.type for family in docgen_metrics.families()}
     assert page
     for name, kind in page.items():
         full = name + {"counter": "_total"}.get(kind, "")
-        assert full in told, f"{full} is on the page and not in the reference"
+        assert full in documented, f"{full} is on the page and not in the reference"
 
 
 def test_names_say_their_unit() -> None:

@@ -62,7 +62,7 @@ def record(options: argparse.Namespace) -> int:
 def _record_undisturbed(
     planned: plan.Session, options: argparse.Namespace, scratch: Path, deadline: float
 ) -> dict[str, Any] | None:
-    """Repeat a session until other programs do not disturb it. Return None at the deadline."""
+    """Repeat a session until the machine stays otherwise idle. Return None at the deadline."""
     parts = plan.draw_schedules(planned, options.seed, options.scale)
     rejected = 0
     while time.monotonic() < deadline:

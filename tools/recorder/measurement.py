@@ -31,7 +31,9 @@ def measure_pairs(sessions: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]
     alone: dict[tuple[str, str], list[list[Array]]] = defaultdict(list)
     together_blocks: dict[tuple[str, str], list[list[Array]]] = defaultdict(list)
     for session in sessions:
-        if session["kind"] == "pair":
+        # On an overloaded machine, a worker may miss all its blocks and have only its cold invocation.
+        has_warm_invocations = all(len(container["invocations"]) > 1 for container in session["containers"])
+        if session["kind"] == "pair" and has_warm_invocations:
             for member, other in ((0, 1), (1, 0)):
                 pair = (session["members"][member], session["members"][other])
                 alone_blocks, overlapped_blocks = split_blocks(session, member, other)

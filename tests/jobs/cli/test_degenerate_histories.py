@@ -153,7 +153,7 @@ CASES: Mapping[str, Case] = {
         _no_pair,
         missing="never ran without ns/f1",
     ),
-    "f0 always wholly beside f1": Case(_inside, _victim("ns/f0"), missing="never ran without ns/f1"),
+    "f0 always within f1": Case(_inside, _victim("ns/f0"), missing="never ran without ns/f1"),
     "all cold": Case(lambda: [row | {"init_ms": 300, "end": row["end"] + 300} for row in _history()], _no_pair),
     "f0 always fails": Case(
         lambda: _change(_history(), "ns/f0", status_code=1), _victim("ns/f0"), missing="0 usable activations"
