@@ -49,7 +49,7 @@ class WebhookCluster:
             with self.client() as client:
                 pod = {"metadata": metadata, "spec": {"containers": []}}
                 response = client.post(f"{self.url}/v1/recommendations", json=pod).json()
-            return not any("not known here" in entry["sentence"] for entry in response["reasons"])
+            return not any("was not found" in entry["sentence"] for entry in response["reasons"])
 
         wait_for(seen)
 
@@ -65,7 +65,7 @@ class WebhookCluster:
             with self.client() as client:
                 response = client.post(f"{self.url}/v1/recommendations", json=pod).json()
             reasons = {entry["name"]: entry["reasons"] for entry in response["nodes"]}
-            return any("longer beside" in reason for reason in reasons.get(node, ()))
+            return any("co-runners would slow it" in reason for reason in reasons.get(node, ()))
 
         wait_for(reported)
 
