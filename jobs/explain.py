@@ -11,11 +11,11 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.arrow import to_codes, to_micros, unique_strings
 from featurestore.evaluation.explain import PairFacts, count_overlaps_by_node, explain_pair
+from featurestore.holdout_split import hash_nodes, is_holdout
 from featurestore.model.types import EstimatorOptions
 from featurestore.registry import models
 from featurestore.schemas import describe_unattributed
 from featurestore.snapshot import Snapshot
-from featurestore.splits import hash_nodes, is_holdout
 from featurestore.store import activations, regions
 from featurestore.store.database import Store
 from jobs.config import Settings

@@ -10,7 +10,7 @@ from sklearn.metrics import f1_score
 from benchmarks.interference.metrics import Floats
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
-from featurestore.features import classifier, profiles
+from featurestore.features import profiles, resource_classifier
 from featurestore.model.types import VictimFit
 
 _CLASSES = np.array([*profiles.RESOURCES, "mixed"])
@@ -104,8 +104,8 @@ def cross_validate_classifier(
         log_slowdowns = np.stack([np.log1p(np.where(fit.se < 0.25, fit.slowdown, np.nan)) for fit in fitted])
         positions = np.nonzero(np.isfinite(log_slowdowns))
         matrix = sparse.coo_matrix((log_slowdowns[positions], positions), shape=log_slowdowns.shape)
-        score = classifier.fit_predict_classes(
-            classifier.interference_features(matrix, labels.tolist()), {"dominant": labels.tolist()}
+        score = resource_classifier.fit_predict_levels(
+            resource_classifier.interference_features(matrix, labels.tolist()), {"dominant": labels.tolist()}
         ).scores.get("dominant", {})
         predicted.append(score.get("macro_f1", np.nan))
         majority.append(score.get("majority", np.nan))

@@ -47,7 +47,7 @@ class TrainingData:
         workflows: Workflow documents.
         since: Activations that ended at or after this time are training rows. Earlier ones are only co-runners.
         until: End of the window.
-        settled: No late data is expected for activations that ended before this time.
+        complete_until: No late data is expected for activations that ended before this time.
     """
 
     activations: pa.Table
@@ -58,7 +58,7 @@ class TrainingData:
     workflows: pa.Table
     since: int
     until: int
-    settled: int = 0
+    complete_until: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class TrainingOptions:
         code_version: Product version, recorded in the checkpoint.
         skew_us: Tolerated difference between the clocks of different machines.
         step_us: Interval that one usage sample covers.
-        use_since_us: Resource usage is computed for activations that ended at or after this time. None means all.
+        usage_since_us: Resource usage is computed for activations that ended at or after this time. None means all.
         threads: Number of victims fitted in parallel.
         memory: Controls how quickly incremental updates forget old data; see `update_stats`.
         holdout: Whether to exclude the hold-out split from the fit.
@@ -82,7 +82,7 @@ class TrainingOptions:
     code_version: str = ""
     skew_us: int = 1_000_000
     step_us: int = DEFAULT_STEP_US
-    use_since_us: int | None = None
+    usage_since_us: int | None = None
     threads: int = min(4, os.cpu_count() or 1)
     memory: float = DEFAULT_MEMORY
     holdout: bool = False
@@ -193,21 +193,21 @@ class PreparedData:
     """Activations that were attributed to nodes and converted to arrays.
 
     Attributes:
-        runs: The activations as arrays.
+        activations: The activations as arrays.
         usage: Pod usage samples with finite values.
         resource_usage: Resources used by each activation.
         attribution: Number of activations by attribution method.
-        activations: Number of activations read.
+        n_activations: Number of activations read.
         composites: How many of them are sequences, conductors or triggers.
         placed: How many of them have a known node.
         holdout_mask: Activations that no fit may use, shape (n_activations,).
     """
 
-    runs: Activations
+    activations: Activations
     usage: pa.Table
     resource_usage: pa.Table
     attribution: Mapping[str, float]
-    activations: int
+    n_activations: int
     composites: int
     placed: int
     holdout_mask: Mask
@@ -215,7 +215,12 @@ class PreparedData:
     @property
     def without_holdout(self) -> "PreparedData":
         """The same data with the hold-out split removed from the training rows."""
-        return replace(self, runs=replace(self.runs, evidence=self.runs.evidence & ~self.holdout_mask))
+        return replace(
+            self,
+            activations=replace(
+                self.activations, is_training_row=self.activations.is_training_row & ~self.holdout_mask
+            ),
+        )
 
 
 def prepare_data(
@@ -228,28 +233,28 @@ def prepare_data(
 
     The given functions and node types get the first codes, so that codes stay compatible with a checkpoint.
     """
-    activations = sort_by_start(data.activations)
+    records = sort_by_start(data.activations)
     usage = data.usage.filter(pc.is_finite(data.usage["value"]))
     cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
     attributed = attribute_activations(
-        activations, data.placements, cpu, skew_us=options.skew_us, step_us=options.step_us, threads=options.threads
+        records, data.placements, cpu, skew_us=options.skew_us, step_us=options.step_us, threads=options.threads
     )
     with ThreadPoolExecutor(1) as pool:  # most of this work releases the GIL
-        measure = partial(resource_usage.measure_usage, step_us=options.step_us, since_us=options.use_since_us)
-        usage_future = pool.submit(measure, activations, attributed, data.placements, usage)
-        runs = build_activations(
-            activations, attributed, data.nodes, data.placements, data.until, functions, node_types
+        measure = partial(resource_usage.measure_usage, step_us=options.step_us, since_us=options.usage_since_us)
+        usage_future = pool.submit(measure, records, attributed, data.placements, usage)
+        activations = build_activations(
+            records, attributed, data.nodes, data.placements, data.until, functions, node_types
         )
-        runs = add_pressure_covariates(runs, usage, options.step_us)
-        composites = int(to_mask(activations["composite"]).sum())
-        held_out = holdout_mask(runs) if options.holdout else np.zeros(len(runs), bool)
-        placed = int((runs.node >= 0).sum())
+        activations = add_pressure_covariates(activations, usage, options.step_us)
+        composites = int(to_mask(records["composite"]).sum())
+        held_out = holdout_mask(activations) if options.holdout else np.zeros(len(activations), bool)
+        placed = int((activations.node >= 0).sum())
     return PreparedData(
-        runs,
+        activations,
         usage,
         usage_future.result(),
         summarize_attribution(attributed),
-        len(activations),
+        len(records),
         composites,
         placed,
         held_out,
@@ -273,14 +278,14 @@ def build_result(
         metrics: The other metrics.
     """
     table = model.predict()
-    runs = prepared.runs
-    pairs = output_tables.build_pair_table(runs.functions, table, *span)
+    activations = prepared.activations
+    pairs = output_tables.build_pair_table(activations.functions, table, *span)
     return TrainingResult(
         {"pairs": pairs, **tables},
         prepared.resource_usage,
         prepared.attribution,
-        {**count_metrics(prepared, pairs), **fit_metrics(runs, model.fits_), **metrics},
-        details=diagnostics.build_fit_tables(runs.functions, runs.node_types, model.fits_, table),
+        {**count_metrics(prepared, pairs), **fit_metrics(activations, model.fits_), **metrics},
+        details=diagnostics.build_fit_tables(activations.functions, activations.node_types, model.fits_, table),
     )
 
 
@@ -289,14 +294,14 @@ def count_metrics(prepared: PreparedData, pairs: pa.Table) -> dict[str, Any]:
     status = pc.value_counts(pairs["status"].cast(pa.string())).to_pylist()
     return {
         "attribution": dict(prepared.attribution),
-        "activations": prepared.activations,
+        "activations": prepared.n_activations,
         "composites": prepared.composites,
         "placed": prepared.placed,
         "pairs": {row["values"]: row["counts"] for row in status},
     }
 
 
-def fit_metrics(runs: Activations, fits: Sequence[SparseFit]) -> dict[str, Any]:
+def fit_metrics(activations: Activations, fits: Sequence[SparseFit]) -> dict[str, Any]:
     """Return the number of unfitted victims by reason, and the drift of each fitted victim."""
     unfitted: dict[str, int] = {}
     drift: dict[str, float] = {}
@@ -304,7 +309,7 @@ def fit_metrics(runs: Activations, fits: Sequence[SparseFit]) -> dict[str, Any]:
         if fit.reason:
             unfitted[fit.reason] = unfitted.get(fit.reason, 0) + 1
         elif fit.drift == fit.drift:  # not NaN
-            drift[runs.functions[fit.victim].as_py()] = round(float(fit.drift), 3)
+            drift[activations.functions[fit.victim].as_py()] = round(float(fit.drift), 3)
     return {"unfitted": unfitted, "drift": drift}
 
 

@@ -15,7 +15,7 @@ from featurestore.array_types import Blob, Floats, Ids, Ints
 from featurestore.arrow import unique_strings
 from featurestore.engines.base import TrainingOptions
 from featurestore.engines.partitions import map_ordered
-from featurestore.engines.victims import Shard, ShardedPartitions
+from featurestore.engines.victim_fitting import Shard, ShardedPartitions
 from featurestore.features.activations import Activations
 from featurestore.model.incremental import solve
 from featurestore.model.incremental.checkpoint import (
@@ -37,7 +37,7 @@ _MIN_STORED_SHARE = 0.98
 
 
 @dataclass(frozen=True, slots=True)
-class CarriedPrior:
+class CarriedOverStats:
     """The part of the previous checkpoint that a full fit keeps, using the codes of the new fit.
 
     Attributes:
@@ -53,14 +53,14 @@ class CarriedPrior:
     rows: float = 0.0
 
 
-def carry_over_prior(
-    previous: Checkpoint | None, runs: Activations, since: int, memory: float
-) -> tuple[CarriedPrior, Activations]:
+def extract_carried_over(
+    previous: Checkpoint | None, activations: Activations, since: int, memory: float
+) -> tuple[CarriedOverStats, Activations]:
     """Extract the statistics that a full fit cannot recompute from the previous checkpoint.
 
     Args:
         previous: The previous checkpoint with all its partitions, if there is one.
-        runs: The activations of the new fit.
+        activations: The activations of the new fit.
         since: Start of the new window in epoch microseconds.
         memory: Forgetting parameter of `update_stats`.
 
@@ -68,11 +68,17 @@ def carry_over_prior(
         The prior, and the activations recoded so that their codes cover the prior's functions and node types too.
     """
     if previous is None:
-        return CarriedPrior(since), runs
+        return CarriedOverStats(since), activations
     since = max(since, previous.header.carried_over_until)
     carried: list[PartitionStats] = []
     for partition in previous.partitions:
-        n_stored = int(np.sum(runs.evidence & (runs.end >= partition.since) & (runs.end < partition.until)))
+        n_stored = int(
+            np.sum(
+                activations.is_training_row
+                & (activations.end >= partition.since)
+                & (activations.end < partition.until)
+            )
+        )
         is_correction, reaches_window = partition.since == partition.until, partition.until > since
         if not is_correction and reaches_window and n_stored >= _MIN_STORED_SHARE * partition.rows:
             break  # this partition and all later ones are refitted
@@ -90,17 +96,21 @@ def carry_over_prior(
         for victim, victim_stats in old_stats.items()
         for code in (victim, *victim_stats.co_runners.tolist(), *victim_stats.columns.tolist())
     }
-    names = unique_strings(pa.chunked_array([runs.functions]), _select_names(previous.header.names, sorted(used)))
-    type_names = unique_strings(pa.chunked_array([runs.node_types]), _select_names(previous.header.node_types, None))
+    names = unique_strings(
+        pa.chunked_array([activations.functions]), _select_names(previous.header.names, sorted(used))
+    )
+    type_names = unique_strings(
+        pa.chunked_array([activations.node_types]), _select_names(previous.header.node_types, None)
+    )
     function_codes = _index_in(previous.header.names, names)
     # the code -1 (unknown type) maps to itself
     type_codes = np.append(_index_in(previous.header.node_types, type_names), -1)
-    runs = replace(
-        runs,
+    activations = replace(
+        activations,
         functions=names,
         node_types=type_names,
-        function=_recode(runs.function, runs.functions, names),
-        node_type=_recode(runs.node_type, runs.node_types, type_names),
+        function=_recode(activations.function, activations.functions, names),
+        node_type=_recode(activations.node_type, activations.node_types, type_names),
     )
     stats = {  # `pop` frees each old entry as soon as it is recoded
         int(function_codes[victim]): remap_codes(old_stats.pop(victim), function_codes, type_codes)
@@ -113,7 +123,7 @@ def carry_over_prior(
     stored_rows = sum(partition.rows for partition in previous.partitions)
     refitted_rows = stored_rows - sum(partition.rows for partition in carried)
     rows = previous.header.carried_over_rows + previous.header.rows - refitted_rows
-    return CarriedPrior(since, PackedStats.pack(stats), new_points, rows), runs
+    return CarriedOverStats(since, PackedStats.pack(stats), new_points, rows), activations
 
 
 def _select_names(names: Sequence[str], codes: Sequence[int] | None) -> pa.ChunkedArray:
@@ -171,16 +181,16 @@ class InitialState:
     distance: Mapping[str, float]
 
 
-def linearization_points(fits: Sequence[SparseFit], prior: CarriedPrior) -> dict[int, LinearizationPoint]:
+def linearization_points(fits: Sequence[SparseFit], carried_over: CarriedOverStats) -> dict[int, LinearizationPoint]:
     """Return each victim's linearization point: that of its fit, or else that of the prior."""
-    return {**prior.points, **{fit.victim: solve.linearize(fit) for fit in fits if not fit.reason}}
+    return {**carried_over.points, **{fit.victim: solve.linearize(fit) for fit in fits if not fit.reason}}
 
 
 def build_initial_state(
     fits: Sequence[SparseFit],
     sharded: ShardedPartitions,
     multi_version: Set[int],
-    prior: CarriedPrior,
+    carried_over: CarriedOverStats,
     complete_until: int,
     options: TrainingOptions,
 ) -> InitialState:
@@ -195,13 +205,13 @@ def build_initial_state(
         fits: The full fit of each function, in code order.
         sharded: Statistics of the window's partitions.
         multi_version: Victims that ran in several versions.
-        prior: Statistics carried over from the previous checkpoint.
+        carried_over: Statistics carried over from the previous checkpoint.
         complete_until: Partitions that end by this time (epoch microseconds) are committed.
         options: Training options.
     """
-    points = linearization_points(fits, prior)
+    points = linearization_points(fits, carried_over)
     n_committed = sum(partition.until <= complete_until for partition in sharded.partitions)
-    committed_until = sharded.partitions[n_committed - 1].until if n_committed else prior.since
+    committed_until = sharded.partitions[n_committed - 1].until if n_committed else carried_over.since
     accumulator = _ShardAccumulator(
         {fit.victim: fit for fit in fits},
         sharded.partitions,
@@ -212,7 +222,9 @@ def build_initial_state(
         len(fits),
         options,
     )
-    results = list(map_ordered(accumulator.accumulate, _pair_with_prior(sharded.shards, prior), options.threads))
+    results = list(
+        map_ordered(accumulator.accumulate, _pair_with_carried_over(sharded.shards, carried_over), options.threads)
+    )
     corrections = PackedStats([part for result in results for part in result.corrections])
     correcting = [PartitionStats(committed_until, committed_until, 0.0, corrections)] if corrections.parts else []
     final_fits = {victim: fit for result in results for victim, fit in result.fits.items()}
@@ -233,21 +245,27 @@ def build_initial_state(
     )
 
 
-def _pair_with_prior(
-    shards: Sequence[Shard], prior: CarriedPrior
+def _pair_with_carried_over(
+    shards: Sequence[Shard], carried_over: CarriedOverStats
 ) -> Iterator[tuple[Shard, dict[int, SufficientStats]]]:
     """Yield each shard with its victims' prior statistics, then the victims that only have a prior.
 
     Shards and prior are both roughly in victim order, so only a few prior statistics are deserialized at a time.
     """
-    prior_items, pending, has_prior = iter(prior.stats.items()), dict[int, SufficientStats](), bool(prior.stats.parts)
+    carried_items, pending, has_carried_over = (
+        iter(carried_over.stats.items()),
+        dict[int, SufficientStats](),
+        bool(carried_over.stats.parts),
+    )
     for shard in shards:
-        victims = {victim for parts in shard.values() for victim in PackedStats(parts)} if has_prior else set[int]()
+        victims = (
+            {victim for parts in shard.values() for victim in PackedStats(parts)} if has_carried_over else set[int]()
+        )
         newest = max(pending, default=-1)
-        while newest < max(victims, default=-1) and (item := next(prior_items, None)) is not None:
+        while newest < max(victims, default=-1) and (item := next(carried_items, None)) is not None:
             newest, pending[item[0]] = item
         yield shard, {victim: pending.pop(victim) for victim in sorted(victims & pending.keys())}
-    pending.update(prior_items)
+    pending.update(carried_items)
     while pending:
         yield {}, {victim: pending.pop(victim) for victim in sorted(pending)[:VICTIMS_PER_PART]}
 
@@ -278,8 +296,8 @@ class _ShardAccumulator:
 
     def accumulate(self, item: tuple[Shard, StatsByVictim]) -> _ShardResult:
         """Accumulate a shard and its prior, deserializing one partition at a time to save memory."""
-        shard, with_prior = item
-        memory, has_prior = self.options.memory, set(with_prior)
+        shard, with_carried_over = item
+        memory, has_carried_over = self.options.memory, set(with_carried_over)
         committed: StatsByVictim = {}
         open_partitions, kernel_partitions = list[PartitionStats](), list[PartitionStats]()
         for index, bounds in enumerate(self.partitions):
@@ -292,7 +310,11 @@ class _ShardAccumulator:
             kernel_partitions.append(replace(partition, stats=kernels))
             if index < self.n_committed:
                 committed = apply_partitions(committed, [partition], memory)
-                with_prior = apply_partitions(with_prior, [partition], memory) if has_prior else with_prior
+                with_carried_over = (
+                    apply_partitions(with_carried_over, [partition], memory)
+                    if has_carried_over
+                    else with_carried_over
+                )
             else:
                 open_partitions.append(partition)
 
@@ -315,14 +337,16 @@ class _ShardAccumulator:
             if victim in committed
         }
         gaps = [entry.gaps for entry in corrected.values()]
-        drift = {fit.victim: window_total[fit.victim].drift for fit in plain_fits if fit.victim not in has_prior}
+        drift = {
+            fit.victim: window_total[fit.victim].drift for fit in plain_fits if fit.victim not in has_carried_over
+        }
         del window_total, corrected
         correcting = (
             [PartitionStats(self.committed_until, self.committed_until, 0.0, corrections)] if corrections else []
         )
 
         # For a victim without a prior, the committed partitions are the whole state.
-        current = apply_partitions({**committed, **with_prior}, correcting, memory)
+        current = apply_partitions({**committed, **with_carried_over}, correcting, memory)
 
         # Victims with a prior or with discounted data get their final fit from the statistics.
         remaining = [replace(partition, stats=_without(partition.stats, drift)) for partition in open_partitions]
@@ -340,10 +364,13 @@ def _without(stats: StatsByVictim, victims: Collection[int]) -> dict[int, Suffic
     return {victim: victim_stats for victim, victim_stats in stats.items() if victim not in victims}
 
 
-def find_multi_version_functions(runs: Activations) -> set[int]:
+def find_multi_version_functions(activations: Activations) -> set[int]:
     """Return the functions whose training rows come from more than one version."""
-    function, version = runs.function[runs.evidence], runs.version[runs.evidence]
-    any_version = np.zeros(len(runs.functions), version.dtype)
+    function, version = (
+        activations.function[activations.is_training_row],
+        activations.version[activations.is_training_row],
+    )
+    any_version = np.zeros(len(activations.functions), version.dtype)
     any_version[function] = version  # one arbitrary version per function
     return set(np.flatnonzero(np.bincount(function[version != any_version[function]])).tolist())
 

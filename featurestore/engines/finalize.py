@@ -22,9 +22,9 @@ from featurestore.engines.base import (
     declarations_digest,
     hyperparameter_fingerprint,
 )
-from featurestore.engines.carry_over import CarriedPrior, InitialState, build_initial_state
-from featurestore.engines.victims import ShardedPartitions
-from featurestore.features import classifier, profiles
+from featurestore.engines.carry_over import CarriedOverStats, InitialState, build_initial_state
+from featurestore.engines.victim_fitting import ShardedPartitions
+from featurestore.features import profiles, resource_classifier
 from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental import solve
 from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader
@@ -40,7 +40,7 @@ class FullFitOutput:
         partitions: Statistics of the window's partitions at the fitted points.
         multi_version: Victims that ran in several versions.
         profiles: Measured resource profiles.
-        class_features: Features for classifying functions without a measured profile.
+        classifier_features: Features for classifying functions without a measured profile.
         function_stats: Activation counts and latency quantiles by function and node type.
         get_tables: Returns the latency, co-runner and concurrency tables, waiting for them if necessary.
         comparisons: Diagnostic tables that compare the fits with naive estimates.
@@ -54,7 +54,7 @@ class FullFitOutput:
     partitions: ShardedPartitions
     multi_version: Set[int]
     profiles: profiles.Profiles
-    class_features: Floats
+    classifier_features: Floats
     function_stats: output_tables.FunctionStats
     get_tables: Callable[[], Mapping[str, pa.Table]]
     comparisons: Mapping[str, pa.Table]
@@ -69,7 +69,7 @@ def finalize_full_fit(
     prepared: PreparedData,
     data: TrainingData,
     options: TrainingOptions,
-    carried: CarriedPrior,
+    carried: CarriedOverStats,
     previous: Checkpoint | None,
 ) -> TrainingResult:
     """Build the checkpoint, predict unseen pairs, and classify pairs and functions.
@@ -77,9 +77,9 @@ def finalize_full_fit(
     Only names and counts are read from `prepared`, and only declarations and time bounds from `data`. An engine can
     therefore leave the large tables empty.
     """
-    names, type_names = prepared.runs.functions.to_pylist(), prepared.runs.node_types.to_pylist()
+    names, type_names = prepared.activations.functions.to_pylist(), prepared.activations.node_types.to_pylist()
     initial = build_initial_state(
-        output.fits, output.partitions, output.multi_version, carried, data.settled, options
+        output.fits, output.partitions, output.multi_version, carried, data.complete_until, options
     )
     checkpoint = _build_checkpoint(initial, output, prepared, data, options, carried, previous)
     profile = _profile_matrix(names, output.profiles, data.declared)
@@ -87,7 +87,9 @@ def finalize_full_fit(
     model = InterferenceModel.from_fits(initial.fits, options.estimation)
     model.fit_prior(profile, predictable).calibrate(output.fits)
     limits = profiles.fit_level_thresholds(output.profiles.share[output.profiles.node_type < 0])
-    classification = classifier.classify_unmeasured(output.class_features, output.profiles, limits, output.fits)
+    classification = resource_classifier.classify_unmeasured(
+        output.classifier_features, output.profiles, limits, output.fits
+    )
     declared_levels = profiles.read_declared_levels(data.workflows, names)
     functions, _ = output_tables.build_function_table(
         names,
@@ -107,7 +109,7 @@ def finalize_full_fit(
         "class_limits": {name: [float(limit) for limit in limits[r]] for r, name in enumerate(profiles.RESOURCES)},
         "classes": {name: dict(score) for name, score in classification.scores.items()},
         "disagreements": profiles.find_declared_mismatches(
-            prepared.runs.functions, output.profiles, limits, declared_levels
+            prepared.activations.functions, output.profiles, limits, declared_levels
         ),
         "distance": {**initial.distance, **_distance_from_previous(previous, initial, checkpoint)},
     }
@@ -139,10 +141,10 @@ def _build_checkpoint(
     prepared: PreparedData,
     data: TrainingData,
     options: TrainingOptions,
-    carried: CarriedPrior,
+    carried: CarriedOverStats,
     previous: Checkpoint | None,
 ) -> Checkpoint:
-    runs = prepared.runs
+    activations = prepared.activations
     since = output.first_start if output.first_start is not None else carried.since
     header = CheckpointHeader(
         model=options.model,
@@ -152,13 +154,15 @@ def _build_checkpoint(
         code_version=options.code_version,
         hyperparameters=hyperparameter_fingerprint(options),
         declarations_digest=declarations_digest(data),
-        names=tuple(runs.functions.to_pylist()),
-        node_types=tuple(runs.node_types.to_pylist()),
+        names=tuple(activations.functions.to_pylist()),
+        node_types=tuple(activations.node_types.to_pylist()),
         rows=sum(partition.rows for partition in initial.partitions),
         full_fit_rows=float(initial.rows),
         carried_over_until=carried.since if carried.stats else 0,
         carried_over_rows=carried.rows if carried.stats else 0.0,
-        drift={runs.functions[fit.victim].as_py(): fit.drift for fit in initial.fits if np.isfinite(fit.drift)},
+        drift={
+            activations.functions[fit.victim].as_py(): fit.drift for fit in initial.fits if np.isfinite(fit.drift)
+        },
     )
     return Checkpoint(header, initial.points, initial.current, None, initial.partitions, carried.stats)
 

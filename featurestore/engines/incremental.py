@@ -101,8 +101,8 @@ def fit_increment(
     _check_declarations(data, checkpoint)
     with_holdout = prepare_data(data, options, header.names, header.node_types)
     prepared = with_holdout.without_holdout
-    runs = prepared.runs
-    new_ends = runs.end[partition_mask(runs, data.since, OPEN_END)]
+    activations = prepared.activations
+    new_ends = activations.end[partition_mask(activations, data.since, OPEN_END)]
     complete, incomplete = _split_partitions(new_ends, data, MAX_INCREMENT_ROWS)
 
     last_end = int(new_ends.max(initial=previous.coverage.last_end))
@@ -113,15 +113,15 @@ def fit_increment(
         _check_growth(coverage.rows, checkpoint)
 
     with single_threaded_blas():
-        model = _restore_model(checkpoint, previous, runs, options)
-        committed = _update(model, _summarize(runs, complete, data, options, checkpoint))
-        new_checkpoint = _advance(checkpoint, committed, model, runs)
-        tables = _extend_tables(with_holdout.runs, data, previous)
+        model = _restore_model(checkpoint, previous, activations, options)
+        committed = _update(model, _summarize(activations, complete, data, options, checkpoint))
+        new_checkpoint = _advance(checkpoint, committed, model, activations)
+        tables = _extend_tables(with_holdout.activations, data, previous)
         if has_new_rows:
-            uncommitted = _update(model, _summarize(runs, incomplete, data, options, checkpoint))
+            uncommitted = _update(model, _summarize(activations, incomplete, data, options, checkpoint))
             if may_refit:
                 _check_unusable_rows([*committed, *uncommitted], checkpoint)
-                _check_moved_victims(model.fits_, runs, checkpoint)
+                _check_moved_victims(model.fits_, activations, checkpoint)
             first_start = header.since if coverage.rows else None
             metrics = {
                 **{name: previous.metrics[name] for name in _INHERITED_METRICS if name in previous.metrics},
@@ -153,16 +153,18 @@ def commit_chunk(
     """
     _check_declarations(data, checkpoint)
     prepared = prepare_data(data, options, checkpoint.header.names, checkpoint.header.node_types).without_holdout
-    runs = prepared.runs
-    new_ends = runs.end[partition_mask(runs, data.since, OPEN_END)]
+    activations = prepared.activations
+    new_ends = activations.end[partition_mask(activations, data.since, OPEN_END)]
     complete, _ = _split_partitions(new_ends, data, options.max_partition_rows)
-    if not complete and data.since < data.settled:  # too few training rows for a boundary, but a chunk must advance
-        complete = [(data.since, data.settled)]
+    if (
+        not complete and data.since < data.complete_until
+    ):  # too few training rows for a boundary, but a chunk must advance
+        complete = [(data.since, data.complete_until)]
     with single_threaded_blas():
-        model = _restore_model(checkpoint, previous, runs, options)
-        committed = _update(model, _summarize(runs, complete, data, options, checkpoint))
+        model = _restore_model(checkpoint, previous, activations, options)
+        committed = _update(model, _summarize(activations, complete, data, options, checkpoint))
         _check_unusable_rows(committed, checkpoint)
-        new_checkpoint = _advance(checkpoint, committed, model, runs)
+        new_checkpoint = _advance(checkpoint, committed, model, activations)
     metrics = {**previous.metrics, **count_metrics(prepared, previous.tables["pairs"])}
     return TrainingResult(
         previous.tables, prepared.resource_usage, prepared.attribution, metrics, new_checkpoint, changed=False
@@ -174,29 +176,29 @@ def _split_partitions(
 ) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
     """Return the intervals of the complete partitions and of the incomplete ones."""
     intervals = list(pairwise(partition_edges(ends, data.since, data.until, max_rows)))
-    n_complete = sum(until <= data.settled for _, until in intervals)
+    n_complete = sum(until <= data.complete_until for _, until in intervals)
     return intervals[:n_complete], intervals[n_complete:]
 
 
 def _summarize(
-    runs: Activations,
+    activations: Activations,
     intervals: Sequence[tuple[int, int]],
     data: TrainingData,
     options: TrainingOptions,
     checkpoint: Checkpoint,
 ) -> Iterator[PartitionSummary]:
     open_ended = [(since, until if until < data.until else OPEN_END) for since, until in intervals]
-    return summarize_partitions(runs, open_ended, checkpoint.points, options)
+    return summarize_partitions(activations, open_ended, checkpoint.points, options)
 
 
 def _restore_model(
-    checkpoint: Checkpoint, previous: PreviousModel, runs: Activations, options: TrainingOptions
+    checkpoint: Checkpoint, previous: PreviousModel, activations: Activations, options: TrainingOptions
 ) -> InterferenceModel:
     return InterferenceModel.from_checkpoint(
         checkpoint,
         options.estimation,
         memory=options.memory,
-        n_functions=len(runs.functions),
+        n_functions=len(activations.functions),
         calibration=previous.metrics.get("calibration", {}),
     )
 
@@ -211,7 +213,7 @@ def _update(model: InterferenceModel, summaries: Iterable[PartitionSummary]) -> 
 
 
 def _advance(
-    checkpoint: Checkpoint, committed: Sequence[PartitionSummary], model: InterferenceModel, runs: Activations
+    checkpoint: Checkpoint, committed: Sequence[PartitionSummary], model: InterferenceModel, activations: Activations
 ) -> Checkpoint | None:
     """Return the checkpoint after committing partitions, or None if there are none.
 
@@ -220,18 +222,18 @@ def _advance(
     if not committed:
         return None
     partitions = [summary.partition for summary in committed]
-    reasons = _find_moved_victims(model.fits_, runs, checkpoint)
+    reasons = _find_moved_victims(model.fits_, activations, checkpoint)
     moved = [fit for fit in model.fits_ if fit.victim in reasons]
     old_points = {fit.victim: checkpoint.points[fit.victim] for fit in moved}
     new_points = {fit.victim: solve.move_point(fit, old_points[fit.victim]) for fit in moved}
-    new_drift = {runs.functions[fit.victim].as_py(): fit.drift for fit in moved if np.isfinite(fit.drift)}
+    new_drift = {activations.functions[fit.victim].as_py(): fit.drift for fit in moved if np.isfinite(fit.drift)}
     header = replace(
         checkpoint.header,
         drift={**checkpoint.header.drift, **new_drift},
         committed_until=partitions[-1].until,
         rows=checkpoint.header.rows + sum(partition.rows for partition in partitions),
-        names=tuple(runs.functions.to_pylist()),
-        node_types=tuple(runs.node_types.to_pylist()),
+        names=tuple(activations.functions.to_pylist()),
+        node_types=tuple(activations.node_types.to_pylist()),
     )
     return replace(
         checkpoint,
@@ -268,20 +270,22 @@ def _check_unusable_rows(summaries: Sequence[PartitionSummary], checkpoint: Chec
         raise FullFitRequired("many new activations belong to functions that the last full fit did not cover")
 
 
-def _check_moved_victims(fits: Sequence[SparseFit], runs: Activations, checkpoint: Checkpoint) -> None:
-    reasons = _find_moved_victims(fits, runs, checkpoint)
+def _check_moved_victims(fits: Sequence[SparseFit], activations: Activations, checkpoint: Checkpoint) -> None:
+    reasons = _find_moved_victims(fits, activations, checkpoint)
     moved_rows = sum(fit.rows for fit in fits if fit.victim in reasons)
     if reasons and moved_rows >= _MAX_SHIFTED_SHARE * sum(fit.rows for fit in fits):
         raise FullFitRequired(next(iter(reasons.values())))
 
 
-def _find_moved_victims(fits: Sequence[SparseFit], runs: Activations, checkpoint: Checkpoint) -> dict[int, str]:
+def _find_moved_victims(
+    fits: Sequence[SparseFit], activations: Activations, checkpoint: Checkpoint
+) -> dict[int, str]:
     """Return the victims that have moved away from their linearization point, each with a description."""
     reasons = {}
     for fit in fits:
         if fit.victim not in checkpoint.points:
             continue
-        name = runs.functions[fit.victim].as_py()
+        name = activations.functions[fit.victim].as_py()
         shift = solve.distance_from_point(fit, checkpoint.points[fit.victim])
         drift = fit.drift - checkpoint.header.drift.get(name, 0.0)
         if shift > _MAX_POINT_SHIFT:
@@ -292,14 +296,14 @@ def _find_moved_victims(fits: Sequence[SparseFit], runs: Activations, checkpoint
     return reasons
 
 
-def _extend_tables(runs: Activations, data: TrainingData, previous: PreviousModel) -> dict[str, pa.Table]:
+def _extend_tables(activations: Activations, data: TrainingData, previous: PreviousModel) -> dict[str, pa.Table]:
     """Return the previous model's descriptive tables, with rows for new functions and nodes and fresh concurrency."""
-    new_runs = select_new_placements(runs, previous.tables["latencies"])
-    latencies = output_tables.build_latency_table(new_runs)
+    new_activations = select_new_placements(activations, previous.tables["latencies"])
+    latencies = output_tables.build_latency_table(new_activations)
     functions, _ = output_tables.build_function_table(
-        runs.functions.to_pylist(),
-        runs.node_types.to_pylist(),
-        output_tables.compute_function_stats(new_runs),
+        activations.functions.to_pylist(),
+        activations.node_types.to_pylist(),
+        output_tables.compute_function_stats(new_activations),
         profiles.empty_profiles(),
         data.declared.slice(0, 0),
         {},
@@ -308,23 +312,28 @@ def _extend_tables(runs: Activations, data: TrainingData, previous: PreviousMode
         "functions": _append_new_rows(previous.tables["functions"], functions, ("function", "node_type")),
         "latencies": _append_new_rows(previous.tables["latencies"], latencies, ("function", "node_type", "node")),
         "company": previous.tables["company"],
-        "busyness": output_tables.build_concurrency_table(runs, data.until, data.placements),
+        "busyness": output_tables.build_concurrency_table(activations, data.until, data.placements),
     }
 
 
-def select_new_placements(runs: Activations, latencies: pa.Table) -> Activations:
+def select_new_placements(activations: Activations, latencies: pa.Table) -> Activations:
     """Return the activations whose (function, node type, node) has no row in a latency table."""
 
     def combine(function: Ids, node_type: Ids, node: Ids) -> Ints:
-        function_and_type = function.astype(np.int64) * (len(runs.node_types) + 1) + node_type + 1
-        keys: Ints = function_and_type * (len(runs.nodes) + 1) + node + 1
+        function_and_type = function.astype(np.int64) * (len(activations.node_types) + 1) + node_type + 1
+        keys: Ints = function_and_type * (len(activations.nodes) + 1) + node + 1
         return keys
 
-    function, node = to_codes(latencies["function"], runs.functions), to_codes(latencies["node"], runs.nodes)
-    node_type = to_codes(latencies["node_type"], runs.node_types)
+    function, node = (
+        to_codes(latencies["function"], activations.functions),
+        to_codes(latencies["node"], activations.nodes),
+    )
+    node_type = to_codes(latencies["node_type"], activations.node_types)
     untyped = pc.equal(latencies["node_type"].cast(pa.string()), "").to_numpy(zero_copy_only=False)
     existing = combine(function, node_type, node)[(function >= 0) & ((node_type >= 0) | untyped)]
-    return runs.take(np.flatnonzero(~np.isin(combine(runs.function, runs.node_type, runs.node), existing)))
+    return activations.take(
+        np.flatnonzero(~np.isin(combine(activations.function, activations.node_type, activations.node), existing))
+    )
 
 
 def _append_new_rows(old: pa.Table, new: pa.Table, key_columns: Sequence[str]) -> pa.Table:

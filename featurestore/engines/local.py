@@ -22,14 +22,14 @@ from featurestore.engines.base import (
     prepare_data,
 )
 from featurestore.engines.carry_over import (
-    CarriedPrior,
-    carry_over_prior,
+    CarriedOverStats,
+    extract_carried_over,
     find_multi_version_functions,
     linearization_points,
 )
 from featurestore.engines.finalize import FullFitOutput, finalize_full_fit
 from featurestore.engines.partitions import partition_edges, summarize_partitions
-from featurestore.engines.victims import (
+from featurestore.engines.victim_fitting import (
     Shard,
     ShardedPartitions,
     VictimResult,
@@ -41,8 +41,8 @@ from featurestore.engines.victims import (
     group_into_shards,
 )
 from featurestore.evaluation import diagnostics
-from featurestore.evaluation.naive import NaiveComparison
-from featurestore.features import classifier, profiles
+from featurestore.evaluation.naive_estimate import NaiveComparison
+from featurestore.features import profiles, resource_classifier
 from featurestore.features.activations import Activations
 from featurestore.features.design_matrix import compute_exposure
 from featurestore.features.exposure import Exposure
@@ -81,61 +81,73 @@ def fit_full(
         previous: The previous checkpoint with its history, from which older data is carried over.
     """
     prepared = prepare_data(data, options)
-    prior, runs = carry_over_prior(previous, prepared.runs, data.since, options.memory)
-    runs = replace(runs, evidence=runs.evidence & (runs.end >= prior.since))
-    prepared = replace(prepared, runs=runs).without_holdout
-    training = prepared.runs
+    carried_over, activations = extract_carried_over(previous, prepared.activations, data.since, options.memory)
+    activations = replace(
+        activations, is_training_row=activations.is_training_row & (activations.end >= carried_over.since)
+    )
+    prepared = replace(prepared, activations=activations).without_holdout
+    training = prepared.activations
 
     # The descriptive tables include the hold-out. A second thread computes them, since they do not need the fits.
     with single_threaded_blas(), ThreadPoolExecutor(1) as pool:
-        class_features = pool.submit(classifier.build_function_features, runs, data.activations)
+        classifier_features = pool.submit(resource_classifier.build_function_features, activations, data.activations)
         data = replace(data, activations=data.activations.schema.empty_table())
-        measured = profiles.measure_profiles(runs, data.placements, prepared.usage, data.nodes, options.step_us)
-        exposure = compute_exposure(runs, options.threads)
+        measured = profiles.measure_profiles(
+            activations, data.placements, prepared.usage, data.nodes, options.step_us
+        )
+        exposure = compute_exposure(activations, options.threads)
         n_exposures = len(exposure.values)
-        function_stats = pool.submit(output_tables.compute_function_stats, runs)
-        fits, comparisons, partitions = _fit_all_victims(training, exposure, prior, data.until, options, progress)
+        function_stats = pool.submit(output_tables.compute_function_stats, activations)
+        fits, comparisons, partitions = _fit_all_victims(
+            training, exposure, carried_over, data.until, options, progress
+        )
         tables = {
-            "company": pool.submit(output_tables.build_co_runner_table, runs, exposure),
-            "latencies": pool.submit(output_tables.build_latency_table, runs),
-            "busyness": pool.submit(output_tables.build_concurrency_table, runs, data.until, data.placements),
+            "company": pool.submit(output_tables.build_co_runner_table, activations, exposure),
+            "latencies": pool.submit(output_tables.build_latency_table, activations),
+            "busyness": pool.submit(output_tables.build_concurrency_table, activations, data.until, data.placements),
         }
         del exposure
 
-        has_rows = training.evidence.any()
+        has_rows = training.is_training_row.any()
         output = FullFitOutput(
             fits=fits,
             partitions=partitions,
             multi_version=find_multi_version_functions(training),
             profiles=measured,
-            class_features=class_features.result(),
+            classifier_features=classifier_features.result(),
             function_stats=function_stats.result(),
             get_tables=lambda: {name: table.result() for name, table in tables.items()},
-            comparisons=diagnostics.build_comparison_tables(runs.functions, fits, comparisons),
-            n_functions=int(np.count_nonzero(np.bincount(runs.function))),
+            comparisons=diagnostics.build_comparison_tables(activations.functions, fits, comparisons),
+            n_functions=int(np.count_nonzero(np.bincount(activations.function))),
             n_exposures=n_exposures,
-            first_start=int(runs.start.min(where=training.evidence, initial=OPEN_END)) if has_rows else None,
-            last_end=int(runs.end.max(where=training.evidence, initial=-OPEN_END)) if has_rows else None,
+            first_start=int(activations.start.min(where=training.is_training_row, initial=OPEN_END))
+            if has_rows
+            else None,
+            last_end=int(activations.end.max(where=training.is_training_row, initial=-OPEN_END))
+            if has_rows
+            else None,
         )
-        return finalize_full_fit(output, prepared, data, options, prior, previous)
+        return finalize_full_fit(output, prepared, data, options, carried_over, previous)
 
 
 def _fit_all_victims(
-    runs: Activations,
+    activations: Activations,
     exposure: Exposure,
-    prior: CarriedPrior,
+    carried_over: CarriedOverStats,
     until: int,
     options: TrainingOptions,
     progress: Progress,
 ) -> tuple[list[SparseFit], list[NaiveComparison], ShardedPartitions]:
     """Return every victim's fit and naive comparison, and the statistics of all partitions."""
-    start, end = runs.start[runs.evidence], runs.end[runs.evidence]
-    edges = np.array([*partition_edges(end, prior.since, until, options.max_partition_rows)[:-1], OPEN_END])
-    separate = find_separate_partitions(runs.start, runs.end, edges, first_starts(start, end, edges))
+    start, end = activations.start[activations.is_training_row], activations.end[activations.is_training_row]
+    edges = np.array([*partition_edges(end, carried_over.since, until, options.max_partition_rows)[:-1], OPEN_END])
+    separate = find_separate_partitions(activations.start, activations.end, edges, first_starts(start, end, edges))
 
     def fit_with_progress() -> Iterator[VictimResult]:
-        for n_done, result in enumerate(fit_victims(runs, exposure, edges, separate, prior.points, options), 1):
-            progress(n_done, len(runs.functions))
+        for n_done, result in enumerate(
+            fit_victims(activations, exposure, edges, separate, carried_over.points, options), 1
+        ):
+            progress(n_done, len(activations.functions))
             yield result
 
     fits, comparisons, shards = list[SparseFit](), list[NaiveComparison](), list[Shard]()
@@ -144,10 +156,10 @@ def _fit_all_victims(
         comparisons += shard_comparisons
         shards.append(shard)
     counts = np.bincount(assign_partitions(end, edges), minlength=len(edges) - 1)
-    partitions = ShardedPartitions(describe_partitions(counts, edges, runs.os_kernels, shards), shards)
+    partitions = ShardedPartitions(describe_partitions(counts, edges, activations.os_kernels, shards), shards)
     if len(separate):
         intervals = [(int(edges[index]), int(edges[index + 1])) for index in separate]
-        summaries = summarize_partitions(runs, intervals, linearization_points(fits, prior), options)
+        summaries = summarize_partitions(activations, intervals, linearization_points(fits, carried_over), options)
         extra = {index: summary.partition for index, summary in zip(separate.tolist(), summaries, strict=True)}
         partitions = partitions.with_partitions(extra)
     return fits, comparisons, partitions

@@ -47,24 +47,24 @@ def empty_tables() -> dict[str, pa.Table]:
     }
 
 
-def build_latency_table(runs: Activations) -> pa.Table:
+def build_latency_table(activations: Activations) -> pa.Table:
     """Return the p50 and p95 execution time of successful activations by node and by node type.
 
     Times are in milliseconds and exclude initialization. A row with an empty node covers the whole node type.
     """
-    successful = runs.evidence & np.isfinite(runs.execution)
-    function, node_type = runs.function[successful], runs.node_type[successful]
-    milliseconds = runs.execution[successful] * 1000
+    successful = activations.is_training_row & np.isfinite(activations.execution)
+    function, node_type = activations.function[successful], activations.node_type[successful]
+    milliseconds = activations.execution[successful] * 1000
     tables = []
-    for node in (np.full(len(node_type), -1, np.int8), runs.node[successful]):
+    for node in (np.full(len(node_type), -1, np.int8), activations.node[successful]):
         present, group = factorize_rows(function, node_type, node)
         percentiles = grouped_quantiles(group, milliseconds, len(present), _QUANTILES)
         tables.append(
             pa.table(
                 {
-                    "function": from_codes(present[:, 0], runs.functions),
-                    "node_type": _names_or_empty(present[:, 1], runs.node_types),
-                    "node": _names_or_empty(present[:, 2], runs.nodes),
+                    "function": from_codes(present[:, 0], activations.functions),
+                    "node_type": _names_or_empty(present[:, 1], activations.node_types),
+                    "node": _names_or_empty(present[:, 2], activations.nodes),
                     "activations": np.bincount(group, minlength=len(present)),
                     "p50_ms": percentiles[:, 0],
                     "p95_ms": percentiles[:, 1],
@@ -74,23 +74,23 @@ def build_latency_table(runs: Activations) -> pa.Table:
     return pa.concat_tables(tables).unify_dictionaries()
 
 
-def build_co_runner_table(runs: Activations, exposure: Exposure) -> pa.Table:
+def build_co_runner_table(activations: Activations, exposure: Exposure) -> pa.Table:
     """Return the median execution time in milliseconds for each set of co-runners.
 
     There are rows per node and per node type (with an empty node). Sets with fewer than `MIN_CO_RUNNER_SET_ROWS`
     activations are omitted, and only the most frequent of the others are kept.
     """
-    function_hashes = hash_functions(runs.functions.to_pylist())
+    function_hashes = hash_functions(activations.functions.to_pylist())
     set_ids = hash_co_runner_sets(
         exposure.indptr, exposure.indices, exposure.values, function_hashes, MIN_CONCURRENCY
     )
-    eligible = np.where(runs.evidence & np.isfinite(runs.execution), runs.function, -1)
+    eligible = np.where(activations.is_training_row & np.isfinite(activations.execution), activations.function, -1)
     selected = _maybe_frequent(eligible[exposure.rows], set_ids)
     set_hashes, set_ids = factorize(set_ids[selected])
     rows = exposure.rows[selected]
-    function, node_type = runs.function[rows], runs.node_type[rows]
-    parts, milliseconds = [], runs.execution[rows] * 1000
-    for node in (np.full(len(rows), -1, np.int8), runs.node[rows]):
+    function, node_type = activations.function[rows], activations.node_type[rows]
+    parts, milliseconds = [], activations.execution[rows] * 1000
+    for node in (np.full(len(rows), -1, np.int8), activations.node[rows]):
         present, group = factorize_rows(function, node_type, node, set_ids)
         count = np.bincount(group, minlength=len(present))
         median = grouped_quantiles(group, milliseconds, len(present), (0.5,))[:, 0]
@@ -99,9 +99,9 @@ def build_co_runner_table(runs: Activations, exposure: Exposure) -> pa.Table:
     present, count, median = (np.concatenate(arrays) for arrays in zip(*parts, strict=True))
     table = pa.table(
         {
-            "function": from_codes(present[:, 0], runs.functions),
-            "node_type": _names_or_empty(present[:, 1], runs.node_types),
-            "node": _names_or_empty(present[:, 2], runs.nodes),
+            "function": from_codes(present[:, 0], activations.functions),
+            "node_type": _names_or_empty(present[:, 1], activations.node_types),
+            "node": _names_or_empty(present[:, 2], activations.nodes),
             "company": set_hashes[present[:, 3]],
             "activations": count,
             "p50_ms": median,
@@ -142,36 +142,46 @@ def keep_most_frequent(table: pa.Table) -> pa.Table:
     return table.take(np.sort(np.argsort(-count, kind="stable")[:_MAX_CO_RUNNER_SETS]))
 
 
-def build_concurrency_table(runs: Activations, until: int, placements: pa.Table) -> pa.Table:
+def build_concurrency_table(activations: Activations, until: int, placements: pa.Table) -> pa.Table:
     """Return the mean concurrency and pod count of each function on each node in the last hour.
 
     The hour ends at `until` (epoch microseconds). A pod that existed for ten minutes counts as one sixth. The pod
     count is null if no placement is known.
     """
     first = until - HOUR
-    selected = np.flatnonzero((runs.end > first) & (runs.start < until) & (runs.end > runs.start) & (runs.node >= 0))
-    overlap = np.minimum(runs.end[selected], until) - np.maximum(runs.start[selected], first)
-    present, group = factorize_rows(runs.node[selected], runs.function[selected])
+    selected = np.flatnonzero(
+        (activations.end > first)
+        & (activations.start < until)
+        & (activations.end > activations.start)
+        & (activations.node >= 0)
+    )
+    overlap = np.minimum(activations.end[selected], until) - np.maximum(activations.start[selected], first)
+    present, group = factorize_rows(activations.node[selected], activations.function[selected])
     running = np.bincount(group, weights=overlap, minlength=len(present)) / HOUR
     return pa.table(
         {
-            "node": from_codes(present[:, 0], runs.nodes),
-            "function": from_codes(present[:, 1], runs.functions),
+            "node": from_codes(present[:, 0], activations.nodes),
+            "function": from_codes(present[:, 1], activations.functions),
             "running": running,
-            "pods": _mean_pod_counts(runs, placements, first, until, present),
+            "pods": _mean_pod_counts(activations, placements, first, until, present),
         }
     ).cast(table_schema("busyness"))
 
 
-def _mean_pod_counts(runs: Activations, placements: pa.Table, first: int, until: int, present: Ints) -> pa.Array:
+def _mean_pod_counts(
+    activations: Activations, placements: pa.Table, first: int, until: int, present: Ints
+) -> pa.Array:
     """Return the mean number of pods in [first, until) for each (node, function) row of `present`."""
     began = to_micros(pc.coalesce(placements["function_from"], placements["started"]))
     lifetime = np.minimum(to_micros(placements["ended"]), until) - np.maximum(began, first)
-    node, function = to_codes(placements["node"], runs.nodes), to_codes(placements["function"], runs.functions)
+    node, function = (
+        to_codes(placements["node"], activations.nodes),
+        to_codes(placements["function"], activations.functions),
+    )
     selected = np.flatnonzero((node >= 0) & (function >= 0) & (lifetime > 0))
     # ascending, because `present` is sorted
-    cell = present[:, 0].astype(np.int64) * len(runs.functions) + present[:, 1]
-    pod_cell = node[selected].astype(np.int64) * len(runs.functions) + function[selected]
+    cell = present[:, 0].astype(np.int64) * len(activations.functions) + present[:, 1]
+    pod_cell = node[selected].astype(np.int64) * len(activations.functions) + function[selected]
     index = np.minimum(np.searchsorted(cell, pod_cell), max(len(cell) - 1, 0))
     selected, index = (array[cell[index] == pod_cell] if len(cell) else array[:0] for array in (selected, index))
     pods = np.bincount(index, weights=lifetime[selected], minlength=len(cell)) / HOUR
@@ -270,22 +280,22 @@ def build_function_table(
     return pa.Table.from_pylist(ordered, schema=table_schema("functions")), limits
 
 
-def compute_function_stats(runs: Activations) -> dict[tuple[str, str], tuple[int, float | None, float | None]]:
+def compute_function_stats(activations: Activations) -> dict[tuple[str, str], tuple[int, float | None, float | None]]:
     """Return activation counts and latency quantiles by function and node type."""
-    totals = np.bincount(runs.function, minlength=len(runs.functions))
-    names = runs.functions.to_pylist()
+    totals = np.bincount(activations.function, minlength=len(activations.functions))
+    names = activations.functions.to_pylist()
     stats: dict[tuple[str, str], tuple[int, float | None, float | None]] = {
         (names[code], ""): (int(totals[code]), None, None) for code in np.flatnonzero(totals).tolist()
     }
-    success = runs.evidence & np.isfinite(runs.execution)
-    function, milliseconds = runs.function[success], runs.execution[success] * 1000
-    for type_codes in (np.zeros(len(function), np.int8), runs.node_type[success] + 1):
+    success = activations.is_training_row & np.isfinite(activations.execution)
+    function, milliseconds = activations.function[success], activations.execution[success] * 1000
+    for type_codes in (np.zeros(len(function), np.int8), activations.node_type[success] + 1):
         present, group = factorize_rows(function, type_codes)
         levels = grouped_quantiles(group, milliseconds, len(present), _QUANTILES)
         count = np.bincount(group, minlength=len(present))
         for row, (code, type_code) in enumerate(present.tolist()):
             name = names[code]
-            type_name = runs.node_types[type_code - 1].as_py() if type_code else ""
+            type_name = activations.node_types[type_code - 1].as_py() if type_code else ""
             total = int(count[row]) if type_code else int(totals[code])
             stats[name, type_name] = (total, float(levels[row, 0]), float(levels[row, 1]))
     return stats

@@ -85,14 +85,14 @@ def edges_from_hourly_counts(
     return [*boundaries, until]
 
 
-def partition_mask(runs: Activations, since: int, until: int) -> Mask:
+def partition_mask(activations: Activations, since: int, until: int) -> Mask:
     """Return a mask of the training rows that ended in the interval [since, until)."""
-    mask: Mask = runs.evidence & (runs.end >= since) & (runs.end < until)
+    mask: Mask = activations.is_training_row & (activations.end >= since) & (activations.end < until)
     return mask
 
 
 def summarize_partitions(
-    runs: Activations,
+    activations: Activations,
     intervals: Sequence[tuple[int, int]],
     points: Mapping[int, LinearizationPoint],
     options: TrainingOptions,
@@ -105,7 +105,7 @@ def summarize_partitions(
     worker_options = replace(options, threads=max(1, options.threads // n_workers))
 
     def summarize_and_pack(interval: tuple[int, int]) -> PartitionSummary:
-        summary = summarize_partition(runs, *interval, points, worker_options)
+        summary = summarize_partition(activations, *interval, points, worker_options)
         packed = PackedStats.pack(summary.partition.stats)
         return replace(summary, partition=replace(summary.partition, stats=packed))
 
@@ -113,7 +113,11 @@ def summarize_partitions(
 
 
 def summarize_partition(
-    runs: Activations, since: int, until: int, points: Mapping[int, LinearizationPoint], options: TrainingOptions
+    activations: Activations,
+    since: int,
+    until: int,
+    points: Mapping[int, LinearizationPoint],
+    options: TrainingOptions,
 ) -> PartitionSummary:
     """Compute the statistics of the activations that ended in the interval [since, until).
 
@@ -121,14 +125,20 @@ def summarize_partition(
     """
     # Training rows last at most a day, and co-runners that started more than a day earlier are ignored. Very short
     # activations are extended to MIN_DURATION_US, so they can overlap one that starts just after the partition.
-    low, high = np.searchsorted(runs.start, [since - DAY, min(until, OPEN_END - MIN_DURATION_US) + MIN_DURATION_US])
-    evidence, start, end = runs.evidence[low:high], runs.start[low:high], runs.end[low:high]
-    in_partition = evidence & (end >= since) & (end < until)
+    low, high = np.searchsorted(
+        activations.start, [since - DAY, min(until, OPEN_END - MIN_DURATION_US) + MIN_DURATION_US]
+    )
+    is_training_row, start, end = (
+        activations.is_training_row[low:high],
+        activations.start[low:high],
+        activations.end[low:high],
+    )
+    in_partition = is_training_row & (end >= since) & (end < until)
     rows = int(in_partition.sum())
     if rows == 0:
         return PartitionSummary(PartitionStats(since, until, 0.0, {}))
     overlapping = np.flatnonzero(end >= start[in_partition].min())
-    subset = replace(runs.take(low + overlapping), evidence=in_partition[overlapping])
+    subset = replace(activations.take(low + overlapping), is_training_row=in_partition[overlapping])
     unknown_type_rows = unfitted_rows = 0
     isolated_rows: dict[int, int] = {}
 
@@ -147,7 +157,7 @@ def summarize_partition(
 
     def summarize_one(item: tuple[VictimDesign, Ints]) -> tuple[int, SufficientStats]:
         design, rows = item
-        return design.victim, summarize_victim_partition(design, rows, subset, points[design.victim], options)
+        return design.victim, summarize_victim_versions(design, rows, subset, points[design.victim], options)
 
     stats_by_victim = dict(map_ordered(summarize_one, usable_designs(), options.threads))
     running = subset.os_kernels.during(since, until) if stats_by_victim and until < OPEN_END else ()
@@ -159,8 +169,8 @@ def summarize_partition(
     )
 
 
-def summarize_victim_partition(
-    design: VictimDesign, rows: Ints, runs: Activations, point: LinearizationPoint, options: TrainingOptions
+def summarize_victim_versions(
+    design: VictimDesign, rows: Ints, activations: Activations, point: LinearizationPoint, options: TrainingOptions
 ) -> SufficientStats:
     """Compute one victim's statistics for one partition.
 
@@ -168,18 +178,18 @@ def summarize_victim_partition(
     """
     model, total = InterferenceModel(options.estimation, memory=options.memory), SufficientStats()
     for version, selected, version_design in _split_by_version(
-        design, runs.version[rows[:1] if design.version is None else rows]
+        design, activations.version[rows[:1] if design.version is None else rows]
     ):
         kernel_codes = None
-        if runs.os_kernels.names:
+        if activations.os_kernels.names:
             version_rows = rows[selected]
             kernel_codes = (
-                runs.os_kernels.names,
-                runs.os_kernels.at(runs.node[version_rows], runs.start[version_rows]),
+                activations.os_kernels.names,
+                activations.os_kernels.at(activations.node[version_rows], activations.start[version_rows]),
             )
         total = update_stats(
             total,
-            model.summarize(version_design, point, runs.versions[version], kernel_codes),
+            model.summarize(version_design, point, activations.versions[version], kernel_codes),
             options.memory,
         )
     return total

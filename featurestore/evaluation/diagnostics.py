@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.arrow import from_codes, from_floats
-from featurestore.evaluation.naive import NaiveComparison
+from featurestore.evaluation.naive_estimate import NaiveComparison
 from featurestore.model.pairs.classify import PairTable
 from featurestore.model.regression.bias_correction import correct_reverse_causation
 from featurestore.model.types import SparseFit

@@ -31,8 +31,8 @@ from featurestore.arrow import (
 )
 from featurestore.features.activations import Activations
 from featurestore.features.exposure import sweep_exposure
+from featurestore.holdout_split import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
 from featurestore.numeric.quantiles import grouped_quantiles
-from featurestore.splits import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
 
 BETTER, EQUIVALENT, WORSE, CHANGED, NOT_COMPARED = "better", "level", "worse", "changed", "none"
 
@@ -79,7 +79,7 @@ class HoldoutResult:
     """The result of comparing two models. The numeric fields are stored in the model's record under these names.
 
     Attributes:
-        word: The verdict: `BETTER`, `EQUIVALENT`, `WORSE`, `CHANGED` (worse overall, but better recently) or
+        verdict: `BETTER`, `EQUIVALENT`, `WORSE`, `CHANGED` (worse overall, but better recently) or
             `NOT_COMPARED`.
         blocks: Number of node-hours.
         runs: Number of activations.
@@ -90,7 +90,7 @@ class HoldoutResult:
         error: Standard error of the difference.
     """
 
-    word: str
+    verdict: str
     blocks: int = 0
     runs: int = 0
     candidate: float = float("nan")

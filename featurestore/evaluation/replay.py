@@ -1,6 +1,7 @@
 """Discrete-event replay of activations on nodes, under the slowdown model that the estimator assumes.
 
-An activation of function a on a node of type k progresses at the rate ``1 / (speed[a, k] * (1 + sum_j S[a, f_j]))``,
+An activation of function a on a node of type k progresses at the rate
+``1 / (duration_factor[a, k] * (1 + sum_j S[a, f_j]))``,
 where j ranges over its co-runners and S is the slowdown matrix. A pod serves any number of activations at once.
 
 An activation goes to its recorded pod. If that pod has no node yet, the function's live pods take turns. If there are
@@ -38,7 +39,7 @@ __all__ = [
 def create_state(load: ReplayInput) -> ReplayState:
     """Return the initial state, in which no pod has a node."""
     n_activations, n_pods = len(load.arrival), len(load.owner)
-    n_nodes, n_functions = len(load.node_type), len(load.speed)
+    n_nodes, n_functions = len(load.node_type), len(load.duration_factor)
     n_leaves = 1 << max(n_nodes - 1, 0).bit_length()
     pods_per_function = np.bincount(load.owner[load.owner >= 0], minlength=n_functions)
     return ReplayState(
@@ -57,7 +58,7 @@ def create_state(load: ReplayInput) -> ReplayState:
         pod_node=np.full(n_pods, -1),
         ring=np.full(n_pods, -1),
         ring_first=np.concatenate([[0], np.cumsum(pods_per_function)]),
-        ring_place=np.full(n_pods, -1),
+        ring_position=np.full(n_pods, -1),
         ring_size=np.zeros(n_functions, np.int64),
         ring_turn=np.zeros(n_functions, np.int64),
         wait_head=np.full(n_functions, -1),
@@ -76,7 +77,7 @@ def add_pod(load: ReplayInput, state: ReplayState, pod: int, node: int, now: flo
     """Put a pod on a node and start its function's waiting activations. The replay must have advanced to `now`."""
     function = load.owner[pod]
     position = state.ring_first[function] + state.ring_size[function]
-    state.ring[position], state.ring_place[pod] = pod, position
+    state.ring[position], state.ring_position[pod] = pod, position
     state.ring_size[function] += 1
     state.pod_node[pod], state.busy_time[pod] = node, now
     _integrate_usage(state, slice(node, node + 1), now)
@@ -91,10 +92,10 @@ def add_pod(load: ReplayInput, state: ReplayState, pod: int, node: int, now: flo
 
 def remove_pod(load: ReplayInput, state: ReplayState, pod: int, now: float) -> None:
     """Take a pod that has a node out of the round-robin dispatch, and release its memory."""
-    function, node, position = load.owner[pod], state.pod_node[pod], state.ring_place[pod]
+    function, node, position = load.owner[pod], state.pod_node[pod], state.ring_position[pod]
     state.ring_size[function] -= 1
     last = state.ring[state.ring_first[function] + state.ring_size[function]]
-    state.ring[position], state.ring_place[last] = last, position
+    state.ring[position], state.ring_position[last] = last, position
     _integrate_usage(state, slice(node, node + 1), now)
     state.usage[node, MEMORY] -= load.memory[function]
 

@@ -21,7 +21,8 @@ class ReplayInput(NamedTuple):
         work: Duration of each activation when it runs alone on its fastest node type.
         owner: Function of each pod, or -1 for a pod that serves no activations.
         node_type: Type of each node.
-        speed: Duration factor by function and node type, shape (n_functions, n_node_types).
+        duration_factor: How many times longer a function takes on a node type than on its fastest one, shape
+            (n_functions, n_node_types).
         indptr: Row boundaries of the victim-by-aggressor slowdown matrix in CSR format.
         aggressor: Its columns, ascending within a row.
         slowdown: Its values, which are not negative.
@@ -35,7 +36,7 @@ class ReplayInput(NamedTuple):
     work: Floats
     owner: Ints
     node_type: Ints
-    speed: Floats
+    duration_factor: Floats
     indptr: Ints
     aggressor: Ints
     slowdown: Floats
@@ -62,7 +63,7 @@ class ReplayState(NamedTuple):
         pod_node: Node of each pod.
         ring: The live pods, function by function, for round-robin dispatch.
         ring_first: Start of each function's part of `ring`.
-        ring_place: Position of each pod in `ring`.
+        ring_position: Position of each pod in `ring`.
         ring_size: Number of live pods of each function.
         ring_turn: Round-robin counter of each function.
         wait_head: First waiting activation of each function.
@@ -91,7 +92,7 @@ class ReplayState(NamedTuple):
     pod_node: Ints
     ring: Ints
     ring_first: Ints
-    ring_place: Ints
+    ring_position: Ints
     ring_size: Ints
     ring_turn: Ints
     wait_head: Ints
@@ -149,19 +150,21 @@ def _start_or_finish(load: ReplayInput, state: ReplayState, activation: int, ste
     while other >= 0:
         if other != activation:
             victim = load.function[other]
-            speed = load.speed[victim, load.node_type[node]]
-            state.remaining_work[other] -= elapsed / (speed * max(state.slowdown_factor[other], 1.0))
+            duration_factor = load.duration_factor[victim, load.node_type[node]]
+            state.remaining_work[other] -= elapsed / (duration_factor * max(state.slowdown_factor[other], 1.0))
             suffered = _look_up_slowdown(load.indptr, load.aggressor, load.slowdown, victim, function)
             state.slowdown_factor[other] += step * suffered
             if step > 0:
                 caused = _look_up_slowdown(load.indptr, load.aggressor, load.slowdown, function, victim)
                 state.slowdown_factor[activation] += caused
-            remaining = max(state.remaining_work[other], 0.0) * speed * max(state.slowdown_factor[other], 1.0)
+            remaining = (
+                max(state.remaining_work[other], 0.0) * duration_factor * max(state.slowdown_factor[other], 1.0)
+            )
             next_end = min(next_end, now + remaining)
         other = state.next_in_list[other]
     if step > 0:
-        speed = load.speed[function, load.node_type[node]]
-        next_end = min(next_end, now + load.work[activation] * speed * state.slowdown_factor[activation])
+        duration_factor = load.duration_factor[function, load.node_type[node]]
+        next_end = min(next_end, now + load.work[activation] * duration_factor * state.slowdown_factor[activation])
 
     position = len(state.next_end_tree) // 2 + node
     state.next_end_tree[position] = next_end
@@ -198,8 +201,8 @@ def advance(load: ReplayInput, state: ReplayState, until: float) -> None:
             node = position - len(tree) // 2
             shortest, other = NEVER, state.head[node]
             while other >= 0:
-                speed = load.speed[load.function[other], load.node_type[node]]
-                remaining = state.remaining_work[other] * speed * max(state.slowdown_factor[other], 1.0)
+                duration_factor = load.duration_factor[load.function[other], load.node_type[node]]
+                remaining = state.remaining_work[other] * duration_factor * max(state.slowdown_factor[other], 1.0)
                 if remaining < shortest:
                     shortest, activation = remaining, other
                 other = state.next_in_list[other]

@@ -77,8 +77,8 @@ class Activations:
         execution: Duration without initialisation in seconds, NaN if unknown.
         cold: Whether the activation was a cold start.
         version: Index into `versions`.
-        evidence: Whether the activation is a training row: it succeeded, its node is certain, and its duration is
-            known and at most a day. Other activations count only as co-runners.
+        is_training_row: Whether the model may learn from the activation: it succeeded, its node is certain, and its
+            duration is known and at most a day. Other activations count only as co-runners.
         throttled: CPU throttling, NaN if unknown. None if there are no samples at all.
         pressure: Memory pressure, in the same form as `throttled`.
         os_kernels: The kernel releases of `nodes`.
@@ -98,7 +98,7 @@ class Activations:
     execution: Floats
     cold: Mask
     version: Ints
-    evidence: Mask
+    is_training_row: Mask
     throttled: Floats | None = None
     pressure: Floats | None = None
     os_kernels: OsKernels = field(default_factory=OsKernels)
@@ -153,9 +153,11 @@ def build_activations(
     init_ms = np.nan_to_num(to_floats(activations["init_ms"]), copy=False)
     execution = _execution_seconds(activations, start, end, init_ms)
 
-    evidence = (node >= 0) & np.isin(to_codes(attributed["method"], pa.array(ATTRIBUTION_METHODS)), CERTAIN_METHODS)
-    evidence &= to_ints(activations["status_code"], -1) == 0
-    evidence &= (end != OPEN_END) & (end - start <= _MAX_DURATION_US) & ~np.isnan(execution)
+    is_training_row = (node >= 0) & np.isin(
+        to_codes(attributed["method"], pa.array(ATTRIBUTION_METHODS)), CERTAIN_METHODS
+    )
+    is_training_row &= to_ints(activations["status_code"], -1) == 0
+    is_training_row &= (end != OPEN_END) & (end - start <= _MAX_DURATION_US) & ~np.isnan(execution)
     return Activations(
         functions=function_names,
         nodes=node_names,
@@ -171,7 +173,7 @@ def build_activations(
         execution=execution,
         cold=init_ms > 0,
         version=version,
-        evidence=evidence,
+        is_training_row=is_training_row,
         os_kernels=build_os_kernels(specs, node_names),
     )
 

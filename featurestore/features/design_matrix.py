@@ -74,7 +74,7 @@ def iter_designs(
     A background thread prepares the next batch of victims while the caller works on the current one.
 
     Args:
-        activations: The activations. Only those marked as `evidence` become rows.
+        activations: The activations. Only those with `is_training_row` set become rows.
         exposure: The result of `compute_exposure`.
         min_overlaps: Effective overlaps from which a co-runner gets a cluster-wide concurrency column.
         include_empty: Whether to yield functions that have no rows.
@@ -159,7 +159,7 @@ def _iter_local_designs(
     # Activations that are not training rows go into an extra group after the last function.
     n_functions = len(activations.functions)
     order, offsets = group_by_code(
-        np.where(activations.evidence & (exposure_row >= 0), activations.function, n_functions)
+        np.where(activations.is_training_row & (exposure_row >= 0), activations.function, n_functions)
     )
     for victim in range(n_functions):
         rows = order[offsets[victim] : offsets[victim + 1]] if victim + 1 < len(offsets) else order[:0]

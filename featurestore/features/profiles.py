@@ -320,9 +320,9 @@ def _capacity(specs: pa.Table, peak_usage: Floats, node_types: pa.Array) -> Floa
 
 
 def _mean_execution(activations: Activations) -> Floats:
-    function, n_functions = activations.function[activations.evidence], len(activations.functions)
+    function, n_functions = activations.function[activations.is_training_row], len(activations.functions)
     count = np.bincount(function, minlength=n_functions)
-    total = np.bincount(function, np.nan_to_num(activations.execution[activations.evidence]), n_functions)
+    total = np.bincount(function, np.nan_to_num(activations.execution[activations.is_training_row]), n_functions)
     return np.where(count > 0, total / np.maximum(count, 1), np.nan)
 
 

@@ -17,7 +17,7 @@ from featurestore.array_types import Floats, Ints, Mask
 from featurestore.model.incremental.checkpoint import Checkpoint, PartitionStats, StatsByVictim, apply_partitions
 from featurestore.model.incremental.solve import compute_correction, empty_fit, linearize, solve_stats
 from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
-from featurestore.model.incremental.summarize import summarize_partition
+from featurestore.model.incremental.summarize import summarize_victim
 from featurestore.model.incremental.update import DEFAULT_MEMORY, update_stats
 from featurestore.model.pairs.calibration import parse_calibration
 from featurestore.model.pairs.classify import OBSERVED, PairTable, classify_pairs, fit_pair_prior, measure_calibration
@@ -155,8 +155,8 @@ class InterferenceModel:
         version: str = "",
         os_kernels: tuple[Sequence[str], Ints] | None = None,
     ) -> SufficientStats:
-        """Compute a victim's sufficient statistics without changing the model. See `summarize_partition`."""
-        return summarize_partition(design, point, self.options, version, os_kernels)
+        """Compute a victim's sufficient statistics without changing the model. See `summarize_victim`."""
+        return summarize_victim(design, point, self.options, version, os_kernels)
 
     def partial_fit(self, designs: Iterable[VictimDesign] | PartitionStats, /) -> Self:
         """Update the estimates with one partition of newer data.

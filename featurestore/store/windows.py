@@ -17,7 +17,7 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.array_types import Ints
 from featurestore.arrow import encode_strings
-from featurestore.splits import HOLDOUT_BLOCK_US, HOLDOUT_ONE_IN, hash_nodes, is_holdout
+from featurestore.holdout_split import HOLDOUT_BLOCK_US, HOLDOUT_ONE_IN, hash_nodes, is_holdout
 from featurestore.store import queries, regions
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow

@@ -79,9 +79,9 @@ def decide_promotion(incumbent: Incumbent, pairs: pa.Table, *, holdout: bool) ->
     comparison, skip_reason = HoldoutResult(NOT_COMPARED), incumbent.skip_reason
     if not skip_reason:
         comparison = compare_models(incumbent.holdout_rows, pairs, incumbent.pairs)
-        if comparison.word == NOT_COMPARED:
+        if comparison.verdict == NOT_COMPARED:
             skip_reason = "the hold-out is still too small"
-    record: dict[str, Any] = {"aside": holdout, "verdict": comparison.word, **_finite_fields(comparison)}
+    record: dict[str, Any] = {"aside": holdout, "verdict": comparison.verdict, **_finite_fields(comparison)}
     if skip_reason:
         record["why"] = skip_reason
     if incumbent.active is None:
@@ -113,5 +113,5 @@ def _build_promotion(active: Model, record: Mapping[str, Any]) -> Promotion:
 
 
 def _finite_fields(comparison: HoldoutResult) -> dict[str, float]:
-    values = {name: getattr(comparison, name) for name in HoldoutResult.__slots__ if name != "word"}
+    values = {name: getattr(comparison, name) for name in HoldoutResult.__slots__ if name != "verdict"}
     return {name: value for name, value in values.items() if math.isfinite(value)}

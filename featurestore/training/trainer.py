@@ -183,7 +183,7 @@ class Trainer:
 
     def _engine_options(self, context: RunContext, name: str) -> TrainingOptions:
         usage_since = None if context.usage_since is None else to_micros(context.usage_since)
-        return replace(self.config.engine_options(holdout=context.holdout), model=name, use_since_us=usage_since)
+        return replace(self.config.engine_options(holdout=context.holdout), model=name, usage_since_us=usage_since)
 
     def _load_data(self, plan: Plan) -> TrainingData:
         until = plan.context.window.until
@@ -193,7 +193,7 @@ class Trainer:
             **tables,
             since=to_micros(plan.since),
             until=to_micros(until),
-            settled=to_micros(plan.context.complete_until),
+            complete_until=to_micros(plan.context.complete_until),
         )
 
     def _describe_window(self, context: RunContext, now: datetime) -> WindowSpec:

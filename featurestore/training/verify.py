@@ -71,11 +71,11 @@ def _recompute(
     tables = windows.read_window(store, cluster, window)
     data = TrainingData(**tables, since=partition.since, until=to_micros(window.until))
     header = checkpoint.header
-    prepared = prepare_data(data, replace(options, use_since_us=partition.until), header.names, header.node_types)
+    prepared = prepare_data(data, replace(options, usage_since_us=partition.until), header.names, header.node_types)
     points = checkpoint.points_at(partition.since)
     with single_threaded_blas():
         summary = summarize_partition(
-            prepared.without_holdout.runs, partition.since, partition.until, points, options
+            prepared.without_holdout.activations, partition.since, partition.until, points, options
         )
     return summary.partition
 

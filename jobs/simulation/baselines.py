@@ -72,7 +72,7 @@ class Oracle(LeastLoaded):
             other = int(self._victim[row])
             for node, pods in self._cluster.pods_by_function[other].items():
                 caused[node] += self._caused[row] * self._rate[other] * pods
-        speed = load.speed[function, load.node_type]
+        speed = load.duration_factor[function, load.node_type]
         cost = speed * (self._rate[function] * (1.0 + suffered) + self._busy[function] * caused)
         return self._cluster.choose_cheapest(fits, cost, *self._cluster.allocation_costs(pod))
 

@@ -20,7 +20,7 @@ from featurestore.array_types import OPEN_END, Floats, Ints
 from featurestore.arrow import to_codes, to_floats, to_micros, unique_strings
 from featurestore.engines.base import TrainingResult
 from featurestore.engines.output_tables import HOUR
-from featurestore.evaluation.naive import find_naive_pairs
+from featurestore.evaluation.naive_estimate import find_naive_pairs
 from featurestore.evaluation.replay import ReplayInput, assign_round_robin
 from featurestore.features.exposure import Exposure, sweep_exposure
 from featurestore.snapshot import TABLES, Snapshot
@@ -249,7 +249,7 @@ def build_scenario(cluster: str, earlier: Period, later: Period, truth: pa.Table
             work=baseline / speed[replayed.function, type_of[replayed.node]],
             owner=pods.function,
             node_type=type_of,
-            speed=speed,
+            duration_factor=speed,
             indptr=slowdowns[0],
             aggressor=slowdowns[1],
             slowdown=slowdowns[2],

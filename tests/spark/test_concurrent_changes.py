@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from featurestore.engines.spark import shuffle, tasks
+from featurestore.engines.spark import serialization, tasks
 from featurestore.engines.spark.driver import SparkEngine
 from featurestore.engines.spark.session import open_session
 from featurestore.registry import models
@@ -112,10 +112,10 @@ def test_each_group_gets_its_own_task(spark: Any) -> None:
     def report_task(group: pa.Table) -> pa.Table:
         from pyspark import TaskContext
 
-        return shuffle.to_batch_table(
+        return serialization.to_batch_table(
             (key, str(TaskContext.get().partitionId()), b"") for key in group["key"].to_pylist()
         )
 
-    batches = spark.createDataFrame(shuffle.to_batch_table((key % 7, "", b"") for key in range(14)))
+    batches = spark.createDataFrame(serialization.to_batch_table((key % 7, "", b"") for key in range(14)))
     result = tasks.apply_per_group(batches, 7, report_task).collect()
     assert sorted((item.key, int(item.part)) for item in result) == sorted([(key, key) for key in range(7)] * 2)

@@ -8,7 +8,7 @@ from featurestore.features.activations import Activations
 NAMES, NODES, TYPES = (pa.array([f"{prefix}{number}" for number in range(10)]) for prefix in "fnt")
 
 
-def make_activations(start, end, function, node, version=("v",), evidence=True):
+def make_activations(start, end, function, node, version=("v",), is_training_row=True):
     """Build activations from columns that are ordered by start."""
     n = len(start)
     return Activations(
@@ -26,5 +26,5 @@ def make_activations(start, end, function, node, version=("v",), evidence=True):
         execution=np.arange(n) / 7,
         cold=np.arange(n) % 2 == 0,
         version=np.arange(n) % len(version),
-        evidence=np.broadcast_to(np.asarray(evidence), n).copy(),
+        is_training_row=np.broadcast_to(np.asarray(is_training_row), n).copy(),
     )

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from featurestore.engines import output_tables
 from featurestore.engines.base import FitRequest, PreparedData, TrainingResult
-from featurestore.engines.carry_over import CarriedPrior, linearization_points
+from featurestore.engines.carry_over import CarriedOverStats, linearization_points
 from featurestore.engines.finalize import FullFitOutput, finalize_full_fit
 from featurestore.engines.spark import results, tasks, worker
 from featurestore.engines.spark.fit import (
@@ -75,8 +75,8 @@ class SparkEngine:
             request.progress(2, _N_STEPS)
 
             retries.start_step("fold")
-            prior = CarriedPrior(data.since)
-            points = linearization_points(victims.fits, prior)
+            carried_over = CarriedOverStats(data.since)
+            points = linearization_points(victims.fits, carried_over)
             partitions, partition_tasks = summarize_separate_partitions(attributed, context, victims, points)
 
             retries.start_step("rest")  # `count_retries` needs a final job to wait for
@@ -88,18 +88,18 @@ class SparkEngine:
 
         attribution = results.merge_attribution_counts(summaries)
         prepared = PreparedData(
-            runs=empty_activations(context),
+            activations=empty_activations(context),
             usage=data.usage,
             resource_usage=RESOURCE_USAGE.empty_table(),
             attribution=attribution,
-            activations=n_activations,
+            n_activations=n_activations,
             composites=n_composites,
             placed=round(sum(attribution[ATTRIBUTION_METHODS[code]] for code in CERTAIN_METHODS)),
             holdout_mask=np.zeros(0, bool),
         )
         output = _merge_output(summaries, replace(victims, partitions=partitions), context)
         with single_threaded_blas():
-            result = finalize_full_fit(output, prepared, data, request.options, prior, None)
+            result = finalize_full_fit(output, prepared, data, request.options, carried_over, None)
         task_info = [*(summary.task_info for summary in summaries), *victims.task_info, *partition_tasks]
         metrics = {**result.metrics, "engine": _engine_metrics(spark, task_info, retry_counts)}
         return replace(result, metrics=metrics, window=(data.since, data.until))
@@ -121,7 +121,7 @@ def _merge_output(
         partitions=victims.partitions,
         multi_version=set().union(*(task.multi_version for task in summaries)),
         profiles=profiles.add_node_shares(*results.merge_profiles(summaries), context.specs, context.node_types),
-        class_features=results.merge_class_features(summaries, len(context.functions)),
+        classifier_features=results.merge_classifier_features(summaries, len(context.functions)),
         function_stats={key: value for task in summaries for key, value in task.function_stats.items()},
         get_tables=lambda: tables,
         comparisons={

@@ -16,11 +16,11 @@ import pyarrow as pa
 from featurestore.array_types import OPEN_END, Ints
 from featurestore.engines import output_tables
 from featurestore.engines.partitions import HOUR, edges_from_hourly_counts
-from featurestore.engines.spark import results, shuffle, tasks, worker
-from featurestore.engines.spark.shuffle import DDL
+from featurestore.engines.spark import results, serialization, tasks, worker
+from featurestore.engines.spark.serialization import DDL
 from featurestore.engines.spark.window import count_groups
 from featurestore.engines.spark.worker import bind_task
-from featurestore.engines.victims import (
+from featurestore.engines.victim_fitting import (
     ShardedPartitions,
     assign_partitions,
     describe_partitions,
@@ -28,8 +28,7 @@ from featurestore.engines.victims import (
     first_starts,
 )
 from featurestore.evaluation import diagnostics
-from featurestore.features import activations
-from featurestore.features.activations import Activations
+from featurestore.features.activations import Activations, build_os_kernels
 from featurestore.features.concurrency import build_events
 from featurestore.features.design_matrix import build_design
 from featurestore.features.exposure import Exposure
@@ -74,7 +73,11 @@ class VictimResults:
 
 
 def fit_all_victims(
-    spark: Any, runs: Any, summaries: Sequence[worker.AttributionSummary], context: worker.TaskContext, cores: int
+    spark: Any,
+    attributed: Any,
+    summaries: Sequence[worker.AttributionSummary],
+    context: worker.TaskContext,
+    cores: int,
 ) -> VictimResults:
     """Compute exposure by node, then fit victims and summarize their partitions in balanced groups."""
     counts, start, end = results.merge_intervals(summaries, len(context.functions))
@@ -86,7 +89,7 @@ def fit_all_victims(
     separate = find_separate_partitions(start, end, edges, first)
     n_groups = min(count_groups(len(start), _ROWS_PER_VICTIM_GROUP, cores), len(counts))
     with_exposure = tasks.apply_per_group(
-        runs.filter(f"part = '{worker.ACTIVATIONS_PART}' AND key < {context.n_node_groups}"),
+        attributed.filter(f"part = '{worker.ACTIVATIONS_PART}' AND key < {context.n_node_groups}"),
         context.n_node_groups,
         worker.compute_group_exposure,
         context=context,
@@ -94,7 +97,7 @@ def fit_all_victims(
     )
     with tempfile.TemporaryDirectory(prefix="colocate-") as scratch:
         path = Path(scratch) / f"events-{uuid.uuid4().hex}"
-        load_events = partial(shuffle.load_broadcast_events, path.name)
+        load_events = partial(serialization.load_broadcast_events, path.name)
         fitting = tasks.apply_per_group(
             with_exposure,
             n_groups,
@@ -132,7 +135,7 @@ def fit_all_victims(
 def _write_cluster_events(counts: Ints, start: Ints, end: Ints, path: Path) -> None:
     """Write the events file for the workers. Start and end times are ordered by function."""
     function = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
-    shuffle.write_events(build_events(function, start, end, len(counts)), np.cumsum(counts) - counts, path)
+    serialization.write_events(build_events(function, start, end, len(counts)), np.cumsum(counts) - counts, path)
 
 
 def _collect_partitions(
@@ -146,12 +149,12 @@ def _collect_partitions(
     shards = [by_shard[shard] for shard in sorted(by_shard)]
     counts = np.bincount(assign_partitions(hours * HOUR, edges), weights=hourly_counts, minlength=len(edges) - 1)
     return ShardedPartitions(
-        describe_partitions(counts, edges, activations.build_os_kernels(context.specs, context.nodes), shards), shards
+        describe_partitions(counts, edges, build_os_kernels(context.specs, context.nodes), shards), shards
     )
 
 
 def summarize_separate_partitions(
-    runs: Any, context: worker.TaskContext, fit_output: VictimResults, points: Mapping[int, LinearizationPoint]
+    attributed: Any, context: worker.TaskContext, fit_output: VictimResults, points: Mapping[int, LinearizationPoint]
 ) -> tuple[ShardedPartitions, list[Mapping[str, Any]]]:
     """Summarize the partitions that the fit stage skipped, one task each.
 
@@ -162,7 +165,7 @@ def summarize_separate_partitions(
         return fit_output.partitions, []
     first = np.full(len(fit_output.first_starts), OPEN_END)
     first[fit_output.separate] = fit_output.first_starts[fit_output.separate]
-    routed = runs.filter(f"part = '{worker.ACTIVATIONS_PART}'").mapInArrow(
+    routed = attributed.filter(f"part = '{worker.ACTIVATIONS_PART}'").mapInArrow(
         bind_task(worker.route_to_partitions, context=context, edges=fit_output.edges, firsts=first), DDL
     )
     output = tasks.apply_per_group(
@@ -196,5 +199,5 @@ def empty_activations(context: worker.TaskContext) -> Activations:
         execution=np.zeros(0),
         cold=flag,
         version=time,
-        evidence=flag,
+        is_training_row=flag,
     )

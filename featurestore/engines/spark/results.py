@@ -31,11 +31,11 @@ def _concat_profiles(parts: Sequence[profiles.Profiles]) -> profiles.Profiles:
     return profiles.Profiles(*(np.concatenate([getattr(part, name) for part in parts]) for name in names))
 
 
-def merge_class_features(summaries: Sequence[AttributionSummary], functions: int) -> np.ndarray[Any, Any]:
+def merge_classifier_features(summaries: Sequence[AttributionSummary], functions: int) -> np.ndarray[Any, Any]:
     """Return the classifier features of all functions, in code order."""
-    features = np.full((functions, summaries[0].class_features.shape[1]), np.nan)
+    features = np.full((functions, summaries[0].classifier_features.shape[1]), np.nan)
     for summary in summaries:
-        features[summary.functions] = summary.class_features
+        features[summary.functions] = summary.classifier_features
     return features
 
 

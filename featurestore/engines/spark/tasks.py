@@ -7,7 +7,7 @@ from typing import Any
 import pyarrow as pa
 
 from featurestore.engines.spark import worker
-from featurestore.engines.spark.shuffle import DDL, iter_payloads
+from featurestore.engines.spark.serialization import DDL, iter_payloads
 from featurestore.engines.spark.worker import bind_task
 
 #: Candidate slots per task. If no candidate hashes to a task, two groups merely share a task.

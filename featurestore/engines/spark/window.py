@@ -11,7 +11,7 @@ from featurestore.engines.base import TrainingData, TrainingOptions, WindowSpec
 from featurestore.engines.partitions import DAY
 from featurestore.engines.spark import reader, tasks, worker
 from featurestore.engines.spark.reader import ExportReader
-from featurestore.engines.spark.shuffle import DDL, iter_payloads
+from featurestore.engines.spark.serialization import DDL, iter_payloads
 from featurestore.engines.spark.worker import bind_task
 from featurestore.features import profiles
 from pipeline.errors import BadInput
@@ -107,7 +107,7 @@ def load_window(
         workflows=export.collect_table("workflows"),
         since=since,
         until=until,
-        settled=_complete_until(export, spec, (low, until, export_end), count - composites),
+        complete_until=_complete_until(export, spec, (low, until, export_end), count - composites),
     )
     return context, data, activations, (count, composites)
 

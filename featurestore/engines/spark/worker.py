@@ -26,7 +26,7 @@ from featurestore.engines import output_tables
 from featurestore.engines.base import TrainingOptions
 from featurestore.engines.carry_over import find_multi_version_functions
 from featurestore.engines.partitions import DAY, HOUR, summarize_partition
-from featurestore.engines.spark.shuffle import (
+from featurestore.engines.spark.serialization import (
     iter_payloads,
     pack_activations,
     pack_records,
@@ -34,12 +34,12 @@ from featurestore.engines.spark.shuffle import (
     unpack_activations,
     unpack_records,
 )
-from featurestore.engines.victims import fit_victims, group_into_shards
+from featurestore.engines.victim_fitting import fit_victims, group_into_shards
 from featurestore.evaluation import diagnostics
 from featurestore.evaluation.holdout import holdout_mask
-from featurestore.evaluation.naive import NaiveComparison
-from featurestore.features import activations, classifier, profiles
-from featurestore.features.activations import build_activations, sort_by_start
+from featurestore.evaluation.naive_estimate import NaiveComparison
+from featurestore.features import profiles, resource_classifier
+from featurestore.features.activations import build_activations, build_os_kernels, sort_by_start
 from featurestore.features.attribution import attribute_activations
 from featurestore.features.concurrency import MIN_DURATION_US, ClusterEvents
 from featurestore.features.design_matrix import add_pressure_covariates, compute_exposure
@@ -92,7 +92,7 @@ class AttributionSummary:
         multi_version: Functions that ran in several versions.
         methods: Number of activations by attribution method.
         skew: The nonzero clock differences that attribution had to tolerate.
-        class_features: Classifier features, one row per function.
+        classifier_features: Classifier features, one row per function.
         function_stats: Activation counts and latency quantiles.
         latencies: Rows of the latency table.
         concurrency: Rows of the concurrency table.
@@ -113,7 +113,7 @@ class AttributionSummary:
     multi_version: set[int]
     methods: Mapping[str, int]
     skew: Floats
-    class_features: Floats
+    classifier_features: Floats
     function_stats: output_tables.FunctionStats
     latencies: pa.Table
     concurrency: pa.Table
@@ -161,68 +161,82 @@ def attribute_group(batches: pa.Table, context: TaskContext) -> pa.Table:
         part: unpack_records(iter_payloads(batches, part), EXPORT_TABLES[part])
         for part in ("activations", "placements", "usage")
     }
-    activations = sort_by_start(encode_strings(parts.pop("activations")))
-    if activations.num_rows == 0:
+    records = sort_by_start(encode_strings(parts.pop("activations")))
+    if records.num_rows == 0:
         return to_batch_table(())
     placements = parts["placements"].sort_by([("started", "ascending"), ("uid", "ascending")])
     usage = parts["usage"].filter(pc.is_finite(parts["usage"]["value"]))
     cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
-    attributed = attribute_activations(activations, placements, cpu, skew_us=options.skew_us, step_us=options.step_us)
+    attributed = attribute_activations(records, placements, cpu, skew_us=options.skew_us, step_us=options.step_us)
     type_names, nodes = context.node_types.to_pylist(), context.nodes.to_pylist()
-    runs = build_activations(activations, attributed, context.specs, placements, context.until, (), type_names, nodes)
-    runs = add_pressure_covariates(runs, usage, options.step_us)
-    runs = replace(runs, evidence=runs.evidence & (runs.end >= context.since))
-    fitted = runs.evidence & ~holdout_mask(runs) if options.holdout else runs.evidence
-    measured, peak_usage = profiles.measure_amounts(runs, placements, usage, options.step_us)
+    activations = build_activations(
+        records, attributed, context.specs, placements, context.until, (), type_names, nodes
+    )
+    activations = add_pressure_covariates(activations, usage, options.step_us)
+    activations = replace(
+        activations, is_training_row=activations.is_training_row & (activations.end >= context.since)
+    )
+    fitted = (
+        activations.is_training_row & ~holdout_mask(activations) if options.holdout else activations.is_training_row
+    )
+    measured, peak_usage = profiles.measure_amounts(activations, placements, usage, options.step_us)
     skew = to_floats(attributed["skew_us"])
-    function_codes = to_codes(pa.chunked_array([runs.functions]), context.functions).astype(np.int64)
-    rows, offsets = group_by_code(runs.function)
-    row = np.empty(len(runs), np.int32)
-    row[rows] = np.arange(len(runs)) - np.repeat(offsets[:-1], np.diff(offsets))
-    training = replace(runs, evidence=fitted)
-    hours, hour = factorize(runs.end[fitted] // HOUR)
+    function_codes = to_codes(pa.chunked_array([activations.functions]), context.functions).astype(np.int64)
+    rows, offsets = group_by_code(activations.function)
+    row = np.empty(len(activations), np.int32)
+    row[rows] = np.arange(len(activations)) - np.repeat(offsets[:-1], np.diff(offsets))
+    training = replace(activations, is_training_row=fitted)
+    hours, hour = factorize(activations.end[fitted] // HOUR)
     hourly_first_start = np.full(len(hours), OPEN_END)
-    np.minimum.at(hourly_first_start, hour, runs.start[fitted])
+    np.minimum.at(hourly_first_start, hour, activations.start[fitted])
     summary = AttributionSummary(
         task_info=describe_task("attribution", len(function_codes)),
         functions=function_codes,
         row_counts=np.diff(offsets),
-        start=runs.start[rows],
-        end=runs.end[rows],
+        start=activations.start[rows],
+        end=activations.end[rows],
         hours=hours,
         hourly_counts=np.bincount(hour, minlength=len(hours)),
         hourly_first_start=hourly_first_start,
-        first_start=int(runs.start[fitted].min()) if fitted.any() else None,
-        last_end=int(runs.end[fitted].max()) if fitted.any() else None,
+        first_start=int(activations.start[fitted].min()) if fitted.any() else None,
+        last_end=int(activations.end[fitted].max()) if fitted.any() else None,
         multi_version={int(function_codes[code]) for code in find_multi_version_functions(training)},
         methods=_count_methods(attributed["method"]),
         skew=skew[skew > 0],
-        class_features=classifier.build_function_features(runs, activations),
-        function_stats=output_tables.compute_function_stats(runs),
-        latencies=output_tables.build_latency_table(runs),
-        concurrency=output_tables.build_concurrency_table(runs, context.until, placements),
+        classifier_features=resource_classifier.build_function_features(activations, records),
+        function_stats=output_tables.compute_function_stats(activations),
+        latencies=output_tables.build_latency_table(activations),
+        concurrency=output_tables.build_concurrency_table(activations, context.until, placements),
         measured=replace(measured, function=function_codes[measured.function]),
         peak_usage=peak_usage,
     )
-    runs = replace(runs, function=function_codes[runs.function].astype(np.int32), functions=context.functions)
+    activations = replace(
+        activations, function=function_codes[activations.function].astype(np.int32), functions=context.functions
+    )
     # Activations without a node have no co-runners. They get their own key, because only the separate partitions need
     # them.
-    node_group = np.where(runs.node >= 0, runs.node % context.n_node_groups, context.n_node_groups).astype(np.int64)
+    node_group = np.where(
+        activations.node >= 0, activations.node % context.n_node_groups, context.n_node_groups
+    ).astype(np.int64)
     return to_batch_table(
         [
             (0, SUMMARY_PART, pickle.dumps(summary)),
-            *((key, ACTIVATIONS_PART, body) for key, body in pack_activations(node_group, runs, row, fitted)),
+            *((key, ACTIVATIONS_PART, body) for key, body in pack_activations(node_group, activations, row, fitted)),
         ]
     )
 
 
 def compute_group_exposure(batches: pa.Table, context: TaskContext, victim_groups: Ints) -> pa.Table:
     """Compute exposure on a group of nodes. Return the activations keyed by victim group."""
-    runs, row, fitted, _ = unpack_activations(
+    activations, row, fitted, _ = unpack_activations(
         iter_payloads(batches, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
     )
     packed = pack_activations(
-        np.where(runs.node >= 0, victim_groups[runs.function], -1), runs, row, fitted, compute_exposure(runs)
+        np.where(activations.node >= 0, victim_groups[activations.function], -1),
+        activations,
+        row,
+        fitted,
+        compute_exposure(activations),
     )
     return to_batch_table((key, ACTIVATIONS_PART, body) for key, body in packed)
 
@@ -247,15 +261,15 @@ def fit_group(
         A summary batch, and batches of statistics with the key ``first_victim * n_partitions + partition``.
     """
     [key] = set(batches["key"].to_pylist())
-    runs, row, training_mask, exposure = unpack_activations(
+    activations, row, training_mask, exposure = unpack_activations(
         iter_payloads(batches, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
     )
     assert exposure is not None
     fitted = replace(
-        runs, evidence=training_mask, os_kernels=activations.build_os_kernels(context.specs, context.nodes)
+        activations, is_training_row=training_mask, os_kernels=build_os_kernels(context.specs, context.nodes)
     )
     all_events, offsets = events()
-    cluster_events, options = (all_events, offsets[runs.function] + row), replace(context.options, threads=1)
+    cluster_events, options = (all_events, offsets[activations.function] + row), replace(context.options, threads=1)
     fits, all_comparisons, stats_batches = list[SparseFit](), list[NaiveComparison](), list[tuple[int, str, Blob]]()
     with single_threaded_blas():
         victim_results = fit_victims(fitted, exposure, edges, separate, {}, options, False, cluster_events)
@@ -264,7 +278,7 @@ def fit_group(
             stats_batches += [(first + index, STATS_PART, part) for index, parts in shard.items() for part in parts]
             fits += shard_fits
             all_comparisons += comparisons
-        co_runner_table = output_tables.build_co_runner_table(runs, exposure)
+        co_runner_table = output_tables.build_co_runner_table(activations, exposure)
     tables = diagnostics.build_comparison_tables(context.functions, fits, all_comparisons)
     summary = FitSummary(fits, co_runner_table, tables, len(exposure.values), describe_task("fit", len(fits)))
     return to_batch_table([(key, SUMMARY_PART, pickle.dumps(summary)), *stats_batches])
@@ -278,13 +292,15 @@ def summarize_group(
 ) -> pa.Table:
     """Summarize one separate partition. Return its bounds as a summary, and batches of statistics."""
     [key] = set(batches["key"].to_pylist())
-    runs, _, fitted, _ = unpack_activations(
+    activations, _, fitted, _ = unpack_activations(
         iter_payloads(batches, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
     )
-    runs = replace(runs, evidence=fitted, os_kernels=activations.build_os_kernels(context.specs, context.nodes))
+    activations = replace(
+        activations, is_training_row=fitted, os_kernels=build_os_kernels(context.specs, context.nodes)
+    )
     with single_threaded_blas():
         partition = summarize_partition(
-            runs, int(edges[key]), int(edges[key + 1]), points, replace(context.options, threads=1)
+            activations, int(edges[key]), int(edges[key + 1]), points, replace(context.options, threads=1)
         ).partition
     rows = sorted(partition.stats.items())
     parts = [
@@ -304,9 +320,11 @@ def route_to_partitions(
     """
     for batch in batches:
         for body in iter_payloads(batch, ACTIVATIONS_PART):
-            runs, row, fitted, _ = unpack_activations([body], context.functions, context.nodes, context.node_types)
-            selected, destination = match_partitions(runs.start, runs.end, edges, firsts)
-            packed = pack_activations(destination, runs.take(selected), row[selected], fitted[selected])
+            activations, row, fitted, _ = unpack_activations(
+                [body], context.functions, context.nodes, context.node_types
+            )
+            selected, destination = match_partitions(activations.start, activations.end, edges, firsts)
+            packed = pack_activations(destination, activations.take(selected), row[selected], fitted[selected])
             yield from to_batch_table((key, ACTIVATIONS_PART, payload) for key, payload in packed).to_batches()
 
 

@@ -161,14 +161,14 @@ class Checkpoint:
 
 
 def apply_partitions(
-    state: StatsByVictim, partitions: Iterable[PartitionStats], memory: float
+    accumulated: StatsByVictim, partitions: Iterable[PartitionStats], memory: float
 ) -> dict[int, SufficientStats]:
     """Add partitions to the victims' accumulated statistics, in order.
 
     After each partition, information from retired kernels is discounted for all victims, including those that have no
     activations in the partition.
     """
-    totals = dict(state.items())
+    totals = dict(accumulated.items())
     with single_threaded_blas():
         for partition in partitions:
             for victim, stats in partition.stats.items():

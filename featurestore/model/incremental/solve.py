@@ -44,46 +44,52 @@ class _Posterior(NamedTuple):
 
 
 def solve_stats(
-    state: SufficientStats, point: LinearizationPoint, functions: int, options: EstimatorOptions | None = None
+    accumulated: SufficientStats, point: LinearizationPoint, functions: int, options: EstimatorOptions | None = None
 ) -> SparseFit:
     """Solve a victim's accumulated statistics.
 
     Args:
-        state: The accumulated statistics.
+        accumulated: The accumulated statistics.
         point: The victim's linearisation point.
         functions: Number of functions in the cluster. The run time does not depend on it.
         options: Estimator options.
     """
-    posterior = _solve_posterior(state, point, options or EstimatorOptions())
-    has_placebo = state.gram.diagonal()[state.placebos] > 0
+    posterior = _solve_posterior(accumulated, point, options or EstimatorOptions())
+    has_placebo = accumulated.gram.diagonal()[accumulated.placebos] > 0
     fitted = np.flatnonzero(posterior.enough_overlaps)
     to_log_scale = (1.0 + posterior.slowdown[fitted]) / posterior.se_factors[fitted]
-    activations = np.round(state.activations)
-    overlapped = (state.overlaps > 0) | (activations > 0)
-    co_runners = np.union1d(state.co_runners[overlapped], state.columns[posterior.enough_overlaps | has_placebo])
+    activations = np.round(accumulated.activations)
+    overlapped = (accumulated.overlaps > 0) | (activations > 0)
+    co_runners = np.union1d(
+        accumulated.co_runners[overlapped], accumulated.columns[posterior.enough_overlaps | has_placebo]
+    )
 
     def by_co_runner(values: Floats, valid: Mask) -> Floats:
-        return lookup_by_code(state.columns, np.where(valid, values, np.nan), co_runners, np.nan)
+        return lookup_by_code(accumulated.columns, np.where(valid, values, np.nan), co_runners, np.nan)
 
     return SparseFit(
         victim=point.victim,
         functions=functions,
         co_runners=co_runners,
-        rows=int(state.rows),
-        reason="" if state.rows else "too few activations",
+        rows=int(accumulated.rows),
+        reason="" if accumulated.rows else "too few activations",
         slowdown=by_co_runner(posterior.slowdown, posterior.reported),
         se=by_co_runner(posterior.se, posterior.reported),
-        placebo=by_co_runner(posterior.mean[state.placebos], has_placebo),
-        placebo_se=by_co_runner(np.sqrt(posterior.variance[state.placebos]), has_placebo),
-        effective_overlaps=lookup_by_code(state.co_runners, state.overlaps, co_runners, 0.0),
-        activations=lookup_by_code(state.co_runners, activations, co_runners, 0.0).astype(np.int64),
-        columns=state.columns[fitted],
+        placebo=by_co_runner(posterior.mean[accumulated.placebos], has_placebo),
+        placebo_se=by_co_runner(np.sqrt(posterior.variance[accumulated.placebos]), has_placebo),
+        effective_overlaps=lookup_by_code(accumulated.co_runners, accumulated.overlaps, co_runners, 0.0),
+        activations=lookup_by_code(accumulated.co_runners, activations, co_runners, 0.0).astype(np.int64),
+        columns=accumulated.columns[fitted],
         log_slowdown=np.log1p(posterior.slowdown[fitted]),
-        precision=_slowdown_precision(state, posterior.enough_overlaps) * np.outer(to_log_scale, to_log_scale),
-        inflation=lookup_by_code(state.columns, posterior.se_factors**2, co_runners, point.default_se_factor**2),
-        baselines={int(code): float(np.exp(value)) for code, value in zip(state.types, posterior.mean, strict=False)},
+        precision=_slowdown_precision(accumulated, posterior.enough_overlaps) * np.outer(to_log_scale, to_log_scale),
+        inflation=lookup_by_code(
+            accumulated.columns, posterior.se_factors**2, co_runners, point.default_se_factor**2
+        ),
+        baselines={
+            int(code): float(np.exp(value)) for code, value in zip(accumulated.types, posterior.mean, strict=False)
+        },
         noise=point.noise,
-        drift=state.drift,
+        drift=accumulated.drift,
         cluster_load_effect=point.cluster_load_effect,
         end_corrected=point.end_corrected,
     )
@@ -155,7 +161,7 @@ def standardized_gaps(incremental: VictimFit | SparseFit, full: VictimFit | Spar
 
 
 def compute_correction(
-    state: SufficientStats,
+    accumulated: SufficientStats,
     fit: VictimFit | SparseFit,
     point: LinearizationPoint,
     options: EstimatorOptions | None = None,
@@ -166,23 +172,23 @@ def compute_correction(
     right-hand side, so it is forgotten at the same rate as the data that it corrects.
     """
     fit = to_sparse_fit(fit)
-    posterior = _solve_posterior(state, point, options or EstimatorOptions())
-    baselines = np.array([fit.baselines.get(int(code), np.nan) for code in state.types])
+    posterior = _solve_posterior(accumulated, point, options or EstimatorOptions())
+    baselines = np.array([fit.baselines.get(int(code), np.nan) for code in accumulated.types])
     slowdown, placebo, se = (
-        lookup_by_code(fit.co_runners, values, state.columns, np.nan)
+        lookup_by_code(fit.co_runners, values, accumulated.columns, np.nan)
         for values in (fit.slowdown, fit.placebo, fit.se)
     )
     target = np.concatenate([np.log(baselines), slowdown, placebo])
-    shift = np.where(np.isfinite(target) & (state.gram.diagonal() > 0), target - posterior.mean, 0.0)
+    shift = np.where(np.isfinite(target) & (accumulated.gram.diagonal() > 0), target - posterior.mean, 0.0)
     adjustment = SufficientStats(
-        types=state.types,
-        columns=state.columns,
-        gram=np.zeros_like(state.gram),
-        rhs=state.gram @ shift + state.prior_precision * shift,
+        types=accumulated.types,
+        columns=accumulated.columns,
+        gram=np.zeros_like(accumulated.gram),
+        rhs=accumulated.gram @ shift + accumulated.prior_precision * shift,
     )
 
-    incremental_se = np.sqrt(np.maximum(posterior.variance[state.slowdowns], 1e-300))
-    se_ratio = lookup_by_code(state.columns, se / incremental_se, point.columns, np.nan)
+    incremental_se = np.sqrt(np.maximum(posterior.variance[accumulated.slowdowns], 1e-300))
+    se_ratio = lookup_by_code(accumulated.columns, se / incremental_se, point.columns, np.nan)
     has_ratio = np.isfinite(se_ratio)
     default_factor = float(np.clip(np.median(se_ratio[has_ratio]), 0.5, 3.0)) if has_ratio.any() else 1.0
     se_factors = np.clip(np.where(has_ratio, se_ratio, default_factor), 0.25, 5.0)
@@ -191,37 +197,45 @@ def compute_correction(
     return Correction(adjustment, point, gaps[np.isfinite(gaps)])
 
 
-def restrict_correction(correction: SufficientStats, state: SufficientStats) -> SufficientStats:
+def restrict_correction(correction: SufficientStats, accumulated: SufficientStats) -> SufficientStats:
     """Keep only the part of a correction that concerns parameters about which the state has information.
 
     For any other parameter, the correction's right-hand side would produce an arbitrary estimate.
     """
-    informed = state.gram.diagonal() > 0
-    type_indices = np.flatnonzero(np.isin(correction.types, state.types[informed[: len(state.types)]]))
-    column_indices = np.flatnonzero(np.isin(correction.columns, state.columns[informed[state.slowdowns]]))
+    informed = accumulated.gram.diagonal() > 0
+    type_indices = np.flatnonzero(np.isin(correction.types, accumulated.types[informed[: len(accumulated.types)]]))
+    column_indices = np.flatnonzero(np.isin(correction.columns, accumulated.columns[informed[accumulated.slowdowns]]))
     types, columns = correction.types[type_indices], correction.columns[column_indices]
     rhs = correction.rhs[
         parameter_indices(type_indices, column_indices, len(correction.types), len(correction.columns))
     ]
-    rhs[len(types) + len(columns) :] *= np.isin(columns, state.columns[informed[state.placebos]])
+    rhs[len(types) + len(columns) :] *= np.isin(columns, accumulated.columns[informed[accumulated.placebos]])
     return replace(correction, types=types, columns=columns, gram=np.zeros((len(rhs), len(rhs))), rhs=rhs)
 
 
-def _solve_posterior(state: SufficientStats, point: LinearizationPoint, options: EstimatorOptions) -> _Posterior:
-    cholesky = Cholesky(state.gram, state.prior_precision)
-    mean, variance = cholesky.solve(state.rhs), cholesky.inverse_diagonal()
-    se_factors = lookup_by_code(point.columns, point.se_factors, state.columns, point.default_se_factor)
-    slowdown, se = np.maximum(mean[state.slowdowns], MIN_SLOWDOWN), np.sqrt(variance[state.slowdowns]) * se_factors
-    enough_overlaps = lookup_by_code(state.co_runners, state.overlaps, state.columns, 0.0) >= options.column_overlaps
+def _solve_posterior(
+    accumulated: SufficientStats, point: LinearizationPoint, options: EstimatorOptions
+) -> _Posterior:
+    cholesky = Cholesky(accumulated.gram, accumulated.prior_precision)
+    mean, variance = cholesky.solve(accumulated.rhs), cholesky.inverse_diagonal()
+    se_factors = lookup_by_code(point.columns, point.se_factors, accumulated.columns, point.default_se_factor)
+    slowdown, se = (
+        np.maximum(mean[accumulated.slowdowns], MIN_SLOWDOWN),
+        np.sqrt(variance[accumulated.slowdowns]) * se_factors,
+    )
+    enough_overlaps = (
+        lookup_by_code(accumulated.co_runners, accumulated.overlaps, accumulated.columns, 0.0)
+        >= options.column_overlaps
+    )
     reported = enough_overlaps & is_informative(slowdown, se, options)
     return _Posterior(mean, variance, slowdown, se, se_factors, enough_overlaps, reported)
 
 
-def _slowdown_precision(state: SufficientStats, selected: Mask) -> Floats:
+def _slowdown_precision(accumulated: SufficientStats, selected: Mask) -> Floats:
     """Return the posterior precision of the selected slowdowns, with all other parameters marginalised."""
-    is_selected = np.zeros(len(state.rhs), np.bool_)
-    is_selected[state.slowdowns] = selected
-    precision = state.gram + np.diag(state.prior_precision)
+    is_selected = np.zeros(len(accumulated.rhs), np.bool_)
+    is_selected[accumulated.slowdowns] = selected
+    precision = accumulated.gram + np.diag(accumulated.prior_precision)
     others = precision[~is_selected]
     explained = Cholesky(others[:, ~is_selected]).inverse_quadratic_form(others[:, is_selected])
     marginal: Floats = precision[np.ix_(is_selected, is_selected)] - explained

@@ -43,7 +43,7 @@ _LEVEL_SD = 0.3
 _FIXED_EFFECT_SD = 10.0
 
 
-def summarize_partition(
+def summarize_victim(
     design: VictimDesign,
     point: LinearizationPoint,
     options: EstimatorOptions | None = None,

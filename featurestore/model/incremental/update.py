@@ -27,24 +27,26 @@ STALE_WEIGHT = 0.1
 _MAX_PARAMETER = 1000.0
 
 
-def update_stats(state: SufficientStats, new: SufficientStats, memory: float = DEFAULT_MEMORY) -> SufficientStats:
+def update_stats(
+    accumulated: SufficientStats, new: SufficientStats, memory: float = DEFAULT_MEMORY
+) -> SufficientStats:
     """Add one partition to a victim's accumulated statistics.
 
     Args:
-        state: The statistics so far. They are discounted first if the victim's version has changed.
+        accumulated: The statistics so far. They are discounted first if the victim's version has changed.
         new: The statistics of the next partition.
         memory: The old information about each parameter is multiplied by ``1 / (1 + new_information / memory)``.
     """
-    if not len(state.co_runners) and not len(state.rhs):
+    if not len(accumulated.co_runners) and not len(accumulated.rhs):
         return new
-    if new.version and state.version and new.version != state.version:
-        state = discount_old_version(state)
-    types, columns = np.union1d(state.types, new.types), np.union1d(state.columns, new.columns)
-    old_index, new_index = _indices_in(state, types, columns), _indices_in(new, types, columns)
+    if new.version and accumulated.version and new.version != accumulated.version:
+        accumulated = discount_old_version(accumulated)
+    types, columns = np.union1d(accumulated.types, new.types), np.union1d(accumulated.columns, new.columns)
+    old_index, new_index = _indices_in(accumulated, types, columns), _indices_in(new, types, columns)
     size = len(types) + 2 * len(columns)
     retention = np.ones(size)
     retention[new_index] = 1.0 / (1.0 + np.maximum(new.gram.diagonal(), 0.0) / memory)
-    old = _forget(state, retention[old_index])
+    old = _forget(accumulated, retention[old_index])
 
     rhs = np.zeros(size)
     rhs[old_index] = old.rhs
@@ -62,17 +64,17 @@ def update_stats(state: SufficientStats, new: SufficientStats, memory: float = D
         activations[index] += stats.activations
         kernel_information[[os_kernels.index(name) for name in stats.os_kernels]] += stats.kernel_information
 
-    newest = new if new.residual_weight else state
+    newest = new if new.residual_weight else accumulated
     return SufficientStats(
         types=types,
         columns=columns,
         gram=_embed(old.gram, old_index, size) + _embed(new.gram, new_index, size),
         rhs=rhs,
-        rows=state.rows + new.rows,
+        rows=accumulated.rows + new.rows,
         co_runners=co_runners,
         overlaps=overlaps,
         activations=activations,
-        version=new.version or state.version,
+        version=new.version or accumulated.version,
         residual_sum=newest.residual_sum,
         residual_weight=newest.residual_weight,
         os_kernels=os_kernels,
@@ -80,22 +82,28 @@ def update_stats(state: SufficientStats, new: SufficientStats, memory: float = D
     )
 
 
-def discount_old_version(state: SufficientStats, weight: float = STALE_WEIGHT) -> SufficientStats:
+def discount_old_version(accumulated: SufficientStats, weight: float = STALE_WEIGHT) -> SufficientStats:
     """Turn the statistics into a weak prior for a new version of the victim.
 
     The baselines are marginalised, because the old ones say nothing about the new version. The remaining information
     is multiplied by the weight.
     """
-    n_types = len(state.types)
-    baselines, cross = Cholesky(state.gram[:n_types, :n_types]), state.gram[:n_types, n_types:]
-    gram, rhs = np.zeros_like(state.gram), np.zeros_like(state.rhs)
-    gram[n_types:, n_types:] = weight * (state.gram[n_types:, n_types:] - baselines.inverse_quadratic_form(cross))
-    rhs[n_types:] = weight * (state.rhs[n_types:] - baselines.solve(state.rhs[:n_types]) @ cross)
-    return replace(_with_equations(state, gram, rhs), overlaps=state.overlaps * weight, rows=state.rows * weight)
+    n_types = len(accumulated.types)
+    baselines, cross = Cholesky(accumulated.gram[:n_types, :n_types]), accumulated.gram[:n_types, n_types:]
+    gram, rhs = np.zeros_like(accumulated.gram), np.zeros_like(accumulated.rhs)
+    gram[n_types:, n_types:] = weight * (
+        accumulated.gram[n_types:, n_types:] - baselines.inverse_quadratic_form(cross)
+    )
+    rhs[n_types:] = weight * (accumulated.rhs[n_types:] - baselines.solve(accumulated.rhs[:n_types]) @ cross)
+    return replace(
+        _with_equations(accumulated, gram, rhs),
+        overlaps=accumulated.overlaps * weight,
+        rows=accumulated.rows * weight,
+    )
 
 
 def discount_retired_kernels(
-    state: SufficientStats, running: Collection[str], weight: float = STALE_WEIGHT
+    accumulated: SufficientStats, running: Collection[str], weight: float = STALE_WEIGHT
 ) -> SufficientStats:
     """Discount the information from operating system kernels that no node runs any more.
 
@@ -105,23 +113,25 @@ def discount_retired_kernels(
     information belongs to no kernel, so it is discounted only once.
 
     Args:
-        state: The accumulated statistics.
+        accumulated: The accumulated statistics.
         running: Kernels that the cluster's nodes run. If empty, they are unknown and nothing is discounted.
         weight: Weight of the information from retired kernels.
     """
-    is_running = np.array([name in running for name in state.os_kernels], bool)
+    is_running = np.array([name in running for name in accumulated.os_kernels], bool)
     if not running or is_running.all():
-        return state
-    retired = min(1.0, float(state.kernel_information[~is_running].sum()) / max(state.information, 1e-300))
-    discounted, remaining = discount_old_version(state, weight), 1.0 - retired + retired * weight
+        return accumulated
+    retired = min(
+        1.0, float(accumulated.kernel_information[~is_running].sum()) / max(accumulated.information, 1e-300)
+    )
+    discounted, remaining = discount_old_version(accumulated, weight), 1.0 - retired + retired * weight
     return replace(
-        state,
-        gram=(1.0 - retired) * state.gram + retired * discounted.gram,
-        rhs=(1.0 - retired) * state.rhs + retired * discounted.rhs,
-        overlaps=state.overlaps * remaining,
-        rows=state.rows * remaining,
-        os_kernels=tuple(name for name in state.os_kernels if name in running),
-        kernel_information=state.kernel_information[is_running],
+        accumulated,
+        gram=(1.0 - retired) * accumulated.gram + retired * discounted.gram,
+        rhs=(1.0 - retired) * accumulated.rhs + retired * discounted.rhs,
+        overlaps=accumulated.overlaps * remaining,
+        rows=accumulated.rows * remaining,
+        os_kernels=tuple(name for name in accumulated.os_kernels if name in running),
+        kernel_information=accumulated.kernel_information[is_running],
     )
 
 
@@ -140,18 +150,18 @@ def _embed(gram: Floats, index: Ints, size: int) -> Floats:
     return embedded
 
 
-def _forget(state: SufficientStats, retention: Floats) -> SufficientStats:
+def _forget(accumulated: SufficientStats, retention: Floats) -> SufficientStats:
     """Multiply the information about each parameter by its retention, without changing the estimates."""
     prior = np.zeros(len(retention))
-    estimate = Cholesky(state.gram, 1e-6).solve(state.rhs)
+    estimate = Cholesky(accumulated.gram, 1e-6).solve(accumulated.rhs)
     if np.any(np.abs(estimate) > _MAX_PARAMETER):
-        prior = state.prior_precision
-        estimate = Cholesky(state.gram, prior).solve(state.rhs)
-    gram = state.gram * np.outer(np.sqrt(retention), np.sqrt(retention))
-    return _with_equations(state, gram, gram @ estimate + retention * prior * estimate)
+        prior = accumulated.prior_precision
+        estimate = Cholesky(accumulated.gram, prior).solve(accumulated.rhs)
+    gram = accumulated.gram * np.outer(np.sqrt(retention), np.sqrt(retention))
+    return _with_equations(accumulated, gram, gram @ estimate + retention * prior * estimate)
 
 
-def _with_equations(state: SufficientStats, gram: Floats, rhs: Floats) -> SufficientStats:
+def _with_equations(accumulated: SufficientStats, gram: Floats, rhs: Floats) -> SufficientStats:
     """Replace the normal equations, keeping each kernel's fraction of the information."""
-    ratio = gram.diagonal()[state.slowdowns].sum() / max(state.information, 1e-300)
-    return replace(state, gram=gram, rhs=rhs, kernel_information=state.kernel_information * ratio)
+    ratio = gram.diagonal()[accumulated.slowdowns].sum() / max(accumulated.information, 1e-300)
+    return replace(accumulated, gram=gram, rhs=rhs, kernel_information=accumulated.kernel_information * ratio)

@@ -4,7 +4,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.engines.carry_over import carry_over_prior
+from featurestore.engines.carry_over import extract_carried_over
 from featurestore.features.activations import Activations
 from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader, PartitionStats
 from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
@@ -53,13 +53,13 @@ def test_correction_without_data_is_dropped(no_activations):
     correction = SufficientStats(
         types=np.array([0]), columns=np.array([1]), gram=np.zeros((3, 3)), rhs=np.array([9.0, 3.0, 0.0])
     )
-    prior, _ = carry_over_prior(checkpoint_with(correction), no_activations, 7, 1e9)
-    assert (prior.stats, prior.points) == ({}, {})
+    carried_over, _ = extract_carried_over(checkpoint_with(correction), no_activations, 7, 1e9)
+    assert (carried_over.stats, carried_over.points) == ({}, {})
 
 
 def test_statistics_with_data_are_carried_over(no_activations):
     observed = SufficientStats(
         types=np.array([0]), columns=np.array([1]), gram=np.eye(3), rhs=np.array([9.0, 3.0, 0.0]), rows=4.0
     )
-    prior, _ = carry_over_prior(checkpoint_with(observed), no_activations, 7, 1e9)
-    assert list(prior.stats) == [0]
+    carried_over, _ = extract_carried_over(checkpoint_with(observed), no_activations, 7, 1e9)
+    assert list(carried_over.stats) == [0]

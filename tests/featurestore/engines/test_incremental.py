@@ -31,7 +31,7 @@ def random_activations(count=600, seed=3):
         execution=rng.random(count),
         cold=np.zeros(count, bool),
         version=np.zeros(count, np.int64),
-        evidence=(node >= 0) & (rng.random(count) < 0.9),
+        is_training_row=(node >= 0) & (rng.random(count) < 0.9),
     )
 
 

@@ -172,7 +172,7 @@ def test_concurrency_table_has_mean_pod_counts(simulated):
 
     placements = pa.concat_tables([placement("guest/f0", 40, 22, 10), placement("guest/f1", 15, None, None)])
     result = matching_rows(
-        build_concurrency_table(prepare_data(training_data(simulated), OPTIONS).runs, last, placements)
+        build_concurrency_table(prepare_data(training_data(simulated), OPTIONS).activations, last, placements)
     )
     pods = {row["function"]: row["pods"] for row in result if row["pods"] is not None}
     assert pods == pytest.approx({"guest/f0": 12 / 60, "guest/f1": 15 / 60})

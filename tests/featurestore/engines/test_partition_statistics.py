@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from featurestore.array_types import OPEN_END
-from featurestore.engines import victims
+from featurestore.engines import victim_fitting
 from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data
 from featurestore.engines.partitions import DAY, partition_edges, summarize_partitions
 from featurestore.features import design_matrix
@@ -34,9 +34,9 @@ def fitted_history():
         simulated.workflows,
     )
     until = BEGIN_US + simulated.hours * HOUR
-    runs = prepare_data(TrainingData(*tables, BEGIN_US, until), TrainingOptions()).without_holdout.runs
+    runs = prepare_data(TrainingData(*tables, BEGIN_US, until), TrainingOptions()).without_holdout.activations
     points = {fit.victim: linearize(fit) for fit in fit_all(runs) if not fit.reason}
-    cuts = list(pairwise(partition_edges(runs.end[runs.evidence], BEGIN_US, until, 2_000)))
+    cuts = list(pairwise(partition_edges(runs.end[runs.is_training_row], BEGIN_US, until, 2_000)))
     assert len(cuts) > 3
     return runs, points, cuts
 
@@ -73,23 +73,25 @@ def assert_same_summaries(actual, expected):
 def test_parallel_and_serial_summaries_are_identical(fitted_history, threads):
     runs, points, cuts = fitted_history
     serial = list(summarize_partitions(runs, cuts, points, TrainingOptions(threads=1)))
-    assert sum(item.partition.rows for item in serial) == runs.evidence.sum()
+    assert sum(item.partition.rows for item in serial) == runs.is_training_row.sum()
     assert_same_summaries(serial, summarize_partitions(runs, cuts, points, TrainingOptions(threads=threads)))
 
 
 def summarize_by_victim(runs, cuts, points, threads=1):
     """Summarize victim by victim, as a full fit does. Also return the separate partitions' indices."""
     boundaries = np.array([*(since for since, _ in cuts), OPEN_END])
-    start, end = runs.start[runs.evidence], runs.end[runs.evidence]
-    separate = victims.find_separate_partitions(
-        runs.start, runs.end, boundaries, victims.first_starts(start, end, boundaries)
+    start, end = runs.start[runs.is_training_row], runs.end[runs.is_training_row]
+    separate = victim_fitting.find_separate_partitions(
+        runs.start, runs.end, boundaries, victim_fitting.first_starts(start, end, boundaries)
     )
-    counts = np.bincount(victims.assign_partitions(end, boundaries), minlength=len(cuts))
+    counts = np.bincount(victim_fitting.assign_partitions(end, boundaries), minlength=len(cuts))
     options = TrainingOptions(threads=threads)
-    results = victims.fit_victims(runs, design_matrix.compute_exposure(runs), boundaries, separate, {}, options)
-    shards = [shard for *_, shard in victims.group_into_shards(results, 3)]
-    sharded = victims.ShardedPartitions(
-        victims.describe_partitions(counts, boundaries, runs.os_kernels, shards), shards
+    results = victim_fitting.fit_victims(
+        runs, design_matrix.compute_exposure(runs), boundaries, separate, {}, options
+    )
+    shards = [shard for *_, shard in victim_fitting.group_into_shards(results, 3)]
+    sharded = victim_fitting.ShardedPartitions(
+        victim_fitting.describe_partitions(counts, boundaries, runs.os_kernels, shards), shards
     )
     others = summarize_partitions(
         runs, [(int(boundaries[index]), int(boundaries[index + 1])) for index in separate], points, options
@@ -130,9 +132,9 @@ def test_co_runner_older_than_a_day_is_ignored_by_both_methods(fitted_history):
     runs, points, cuts = fitted_history
     open_ended = [*cuts[:-1], (cuts[-1][0], OPEN_END)]
     first = np.flatnonzero(runs.node >= 0)[0]
-    end, evidence = runs.end.copy(), runs.evidence.copy()
-    end[first], evidence[first] = runs.end.max(), False
-    longer = replace(runs, end=end, evidence=evidence)
+    end, is_training_row = runs.end.copy(), runs.is_training_row.copy()
+    end[first], is_training_row[first] = runs.end.max(), False
+    longer = replace(runs, end=end, is_training_row=is_training_row)
     left, steps = summarize_by_victim(longer, cuts, points)
     late = [day for day, (since, _) in enumerate(cuts) if since - runs.start[first] > DAY]
     assert 0 < len(late) < len(cuts)
@@ -152,26 +154,26 @@ def test_finds_partitions_that_overlap_an_activation_older_than_a_day():
     for _ in range(30):
         start = rng.integers(0, 6 * DAY, 40)
         end = start + (rng.exponential(0.3, 40) * DAY).astype(np.int64)
-        evidence = (end - start <= DAY) & (rng.random(40) < 0.7)
+        is_training_row = (end - start <= DAY) & (rng.random(40) < 0.7)
         at = np.array([0, DAY, DAY + HOUR, 3 * DAY, 4 * DAY, OPEN_END])
         expected = []
         for day in range(len(at) - 1):
-            selected = evidence & (end >= at[day]) & (end < at[day + 1])
+            selected = is_training_row & (end >= at[day]) & (end < at[day + 1])
             if selected.any() and np.any((start < at[day] - DAY) & (end >= start[selected].min())):
                 expected.append(day)
-        result = victims.find_separate_partitions(
-            start, end, at, victims.first_starts(start[evidence], end[evidence], at)
+        result = victim_fitting.find_separate_partitions(
+            start, end, at, victim_fitting.first_starts(start[is_training_row], end[is_training_row], at)
         )
         assert result.tolist() == expected
 
 
 def test_shards_are_smaller_when_victims_have_many_partitions(monkeypatch):
-    monkeypatch.setattr(victims, "_MAX_STATS_PER_SHARD", 6)
+    monkeypatch.setattr(victim_fitting, "_MAX_STATS_PER_SHARD", 6)
     fits = [SimpleNamespace(victim=victim) for victim in range(5)]
     results = [(fit, None, {day: SufficientStats(rows=10.0 * fit.victim + day) for day in range(2)}) for fit in fits]
-    result = list(victims.group_into_shards(iter(results), 4))
+    result = list(victim_fitting.group_into_shards(iter(results), 4))
     assert [[fit.victim for fit in selected] for selected, *_ in result] == [[0, 1, 2], [3, 4]]
-    days = victims.ShardedPartitions(
+    days = victim_fitting.ShardedPartitions(
         [PartitionStats(0, 1, 0.0, {}), PartitionStats(1, 2, 0.0, {})], [share for *_, share in result]
     )
     assert {victim: block.rows for victim, block in days.assemble(1).stats.items()} == {
@@ -185,7 +187,7 @@ def test_shards_are_smaller_when_victims_have_many_partitions(monkeypatch):
 
 def test_separate_partitions_join_the_shard_of_their_victim():
     share = {0: pack_stats({4: SufficientStats(rows=1.0), 2: SufficientStats(rows=2.0)})}
-    days = victims.ShardedPartitions([PartitionStats(0, 1, 3.0, {}), PartitionStats(1, 2, 0.0, {})], [share])
+    days = victim_fitting.ShardedPartitions([PartitionStats(0, 1, 3.0, {}), PartitionStats(1, 2, 0.0, {})], [share])
     result = days.with_partitions(
         {1: PartitionStats(1, 2, 7.0, {2: SufficientStats(rows=5.0), 9: SufficientStats(rows=6.0)}, ("k",))}
     )

@@ -6,7 +6,7 @@ from scipy import sparse, stats
 
 from featurestore.evaluation import holdout
 from featurestore.evaluation.holdout import Holdout, compare_slowdowns, paired_test
-from featurestore.splits import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
+from featurestore.holdout_split import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
 
 HOUR = HOLDOUT_BLOCK_US
 
@@ -110,14 +110,14 @@ def test_constant_blocks_give_the_standard_error_of_their_means():
     ],
 )
 def test_verdicts(candidate, before, verdict):
-    assert compare_slowdowns(make_holdout(12, 60, TRUTH), model(*candidate), model(*before)).word == verdict
+    assert compare_slowdowns(make_holdout(12, 60, TRUTH), model(*candidate), model(*before)).verdict == verdict
 
 
 def test_candidate_that_is_better_recently_indicates_a_change():
     newest = dict.fromkeys(range(15, 20), (0.0, 0.0, 0.9))
     sample = make_holdout(20, 60, TRUTH, change=newest)
-    assert compare_slowdowns(sample, model(0.0, 0.0, 0.9), model(*TRUTH)).word == "changed"
-    assert compare_slowdowns(sample, model(0.9, 0.0, 0.0), model(*TRUTH)).word == "worse"
+    assert compare_slowdowns(sample, model(0.0, 0.0, 0.9), model(*TRUTH)).verdict == "changed"
+    assert compare_slowdowns(sample, model(0.9, 0.0, 0.0), model(*TRUTH)).verdict == "worse"
 
 
 @pytest.mark.slow
@@ -128,12 +128,12 @@ def test_equally_good_models_are_rarely_called_worse():
         sample = make_holdout(10, 40, TRUTH, seed=seed, noise=0.3)
         rng = np.random.default_rng([7, seed])
         first, second = (model(0.0, 0.6 + rng.normal(0, 0.05), rng.normal(0.02, 0.02)) for _ in range(2))
-        worse += compare_slowdowns(sample, first, second).word == "worse"
+        worse += compare_slowdowns(sample, first, second).verdict == "worse"
     assert worse <= stats.binom.ppf(0.999, trials, 0.05)
 
 
 @pytest.mark.parametrize(("blocks", "per_block"), [(5, 100), (12, 10), (0, 0)])
 def test_small_holdout_is_not_compared(blocks, per_block):
     result = compare_slowdowns(make_holdout(blocks, per_block, TRUTH), model(0.0, 0.0, 0.0), model(*TRUTH))
-    assert result.word == holdout.NOT_COMPARED
+    assert result.verdict == holdout.NOT_COMPARED
     assert np.isnan(result.difference)

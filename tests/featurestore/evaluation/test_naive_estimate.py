@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from featurestore.evaluation.naive import decompose_naive_estimate
+from featurestore.evaluation.naive_estimate import decompose_naive_estimate
 from featurestore.model.types import VictimDesign
 
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from featurestore.evaluation import replay
-from featurestore.evaluation.naive import find_naive_pairs
+from featurestore.evaluation.naive_estimate import find_naive_pairs
 from featurestore.evaluation.replay import ReplayInput, assign_round_robin
 from featurestore.features.exposure import sweep_exposure
 
@@ -13,7 +13,7 @@ def ints(*values):
     return np.array(values, np.int64)
 
 
-def make_input(function, pod, arrival, work, owner, slowdown, *, nodes=2, types=None, speed=None):
+def make_input(function, pod, arrival, work, owner, slowdown, *, nodes=2, types=None, duration_factor=None):
     functions = len(slowdown)
     slowdown = np.asarray(slowdown, float)
     victim, aggressor = np.nonzero(slowdown)
@@ -24,7 +24,7 @@ def make_input(function, pod, arrival, work, owner, slowdown, *, nodes=2, types=
         work=np.array(work, float),
         owner=ints(*owner),
         node_type=ints(*(types or [0] * nodes)),
-        speed=np.ones((functions, 1)) if speed is None else np.array(speed, float),
+        duration_factor=np.ones((functions, 1)) if duration_factor is None else np.array(duration_factor, float),
         indptr=np.searchsorted(victim, np.arange(functions + 1)).astype(np.int64),
         aggressor=aggressor.astype(np.int64),
         slowdown=slowdown[victim, aggressor],
@@ -55,7 +55,7 @@ def test_slowdowns_add_and_the_hardware_factor_multiplies():
     slowdown = [[0, 0.5, 0.25], [0, 0, 0], [0, 0, 0]]
     workload = make_input(
         [0, 1, 2], [0, 1, 2], [0, 0, 0], [4, 3.5, 3.5], [0, 1, 2], slowdown,
-        nodes=1, types=[1], speed=[[1, 2], [1, 1], [1, 1]],
+        nodes=1, types=[1], duration_factor=[[1, 2], [1, 1], [1, 1]],
     )  # fmt: skip
     # By 3.5 s a has done 1 s of its 4; the other 3 take 6 s.
     assert replay_all(workload, [0, 0, 0]).end == pytest.approx([9.5, 3.5, 3.5])
@@ -104,8 +104,8 @@ def test_usage_is_integrated_over_time():
 def simulate_in_steps(workload, places, step):
     """Return the end times from an independent simulation with fixed time steps."""
     remaining, end, now = workload.work.copy(), np.full(len(workload.work), np.nan), 0.0
-    slow = np.zeros((len(workload.speed), len(workload.speed)))
-    for victim in range(len(workload.speed)):
+    slow = np.zeros((len(workload.duration_factor), len(workload.duration_factor)))
+    for victim in range(len(workload.duration_factor)):
         rows = slice(workload.indptr[victim], workload.indptr[victim + 1])
         slow[victim, workload.aggressor[rows]] = workload.slowdown[rows]
     while np.isnan(end).any():
@@ -114,7 +114,7 @@ def simulate_in_steps(workload, places, step):
             node = places[workload.pod[i]]
             co_runners = [j for j in running if j != i and places[workload.pod[j]] == node]
             factor = 1 + sum(slow[workload.function[i], workload.function[j]] for j in co_runners)
-            remaining[i] -= step / factor / workload.speed[workload.function[i], workload.node_type[node]]
+            remaining[i] -= step / factor / workload.duration_factor[workload.function[i], workload.node_type[node]]
         now += step
         for i in running:
             if remaining[i] <= 0:
@@ -128,7 +128,7 @@ def test_random_workload_matches_the_fixed_step_simulation():
     pod = rng.integers(0, 8, 40)
     workload = make_input(
         pods[pod], pod, np.sort(rng.uniform(0, 10, 40)), rng.uniform(0.2, 2, 40), pods, rng.uniform(0, 0.8, (3, 3)),
-        nodes=3, types=[0, 0, 1], speed=[[1, 1.5], [1, 1.2], [1, 1]],
+        nodes=3, types=[0, 0, 1], duration_factor=[[1, 1.5], [1, 1.2], [1, 1]],
     )  # fmt: skip
     places = rng.integers(0, 3, 8)
     assert replay_all(workload, places).end == pytest.approx(simulate_in_steps(workload, places, 0.01), abs=0.15)

@@ -9,7 +9,7 @@ import pytest
 
 from featurestore.evaluation import holdout
 from featurestore.features import activations as features_activations
-from featurestore.splits import hash_nodes, is_holdout
+from featurestore.holdout_split import hash_nodes, is_holdout
 
 TIME = pa.timestamp("us", tz="UTC")
 SECOND = 1_000_000
@@ -90,7 +90,7 @@ def test_columns_match_the_records():
     assert arrays.end.tolist() == ends
     np.testing.assert_array_equal(arrays.execution, [8.5, 1.0, np.nan, np.nan, 0.005, 5.0, 4.0, 9e4, np.nan])
     assert arrays.cold.tolist() == [True, *[False] * 7, True]
-    assert arrays.evidence.tolist() == [True, True, False, False, False, True, False, False, False]
+    assert arrays.is_training_row.tolist() == [True, True, False, False, False, True, False, False, False]
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ def activations():
         execution=rng.random(N),
         cold=np.zeros(N, bool),
         version=np.zeros(N, np.int64),
-        evidence=(node >= 0) & (np.arange(N) % 3 > 0),
+        is_training_row=(node >= 0) & (np.arange(N) % 3 > 0),
     )
 
 
@@ -42,7 +42,8 @@ def test_rows_match_pairwise_overlaps(activations):
     for design, rows in iter_designs(activations, compute_exposure(activations), 0.0, include_empty=False):
         all_rows += rows.tolist()
         assert (
-            rows.tolist() == np.flatnonzero(activations.evidence & (activations.function == design.victim)).tolist()
+            rows.tolist()
+            == np.flatnonzero(activations.is_training_row & (activations.function == design.victim)).tolist()
         )
         for place, row in enumerate(rows):
             overlap = np.minimum(activations.end, activations.end[row]) - np.maximum(
@@ -56,18 +57,18 @@ def test_rows_match_pairwise_overlaps(activations):
             entries = slice(design.indptr[place], design.indptr[place + 1])
             assert design.indices[entries].tolist() == np.flatnonzero(expected).tolist()
             np.testing.assert_allclose(design.values[entries], expected[expected > 0], rtol=1e-12)
-    assert sorted(all_rows) == np.flatnonzero(activations.evidence).tolist()
+    assert sorted(all_rows) == np.flatnonzero(activations.is_training_row).tolist()
 
 
 def test_design_is_bit_identical_when_distant_activations_are_omitted(activations):
     low, high = 500 * MS, 700 * MS
-    selected = activations.evidence & (activations.end >= low) & (activations.end < high)
+    selected = activations.is_training_row & (activations.end >= low) & (activations.end < high)
     near = np.flatnonzero((activations.end >= activations.start[selected].min()) & (activations.start < high + MS))
     assert len(near) < N / 2
     subset = activations.take(near)
-    subset.evidence[:] = selected[near]
+    subset.is_training_row[:] = selected[near]
     full = activations.take(np.arange(N))
-    full.evidence[:] = selected
+    full.is_training_row[:] = selected
     actual = list(iter_designs(subset, compute_exposure(subset), 0.0, include_empty=False))
     expected = list(iter_designs(full, compute_exposure(full), 0.0, include_empty=False))
     assert len(actual) == len(expected) > 3

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 from featurestore.arrow import TIME, to_micros
-from featurestore.splits import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
+from featurestore.holdout_split import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
 from featurestore.store import windows
 from featurestore.store.database import Store
 from pipeline.records import Window

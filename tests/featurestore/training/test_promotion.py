@@ -7,8 +7,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from featurestore.holdout_split import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
 from featurestore.registry import models, snapshot_file
-from featurestore.splits import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
 from featurestore.store import queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import yaml
 
-from featurestore.splits import hash_nodes, is_holdout
+from featurestore.holdout_split import hash_nodes, is_holdout
 from featurestore.store import windows
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest

@@ -14,7 +14,7 @@ import pytest
 
 from featurestore.array_types import OPEN_END
 from featurestore.engines.partitions import DAY, HOUR
-from featurestore.engines.spark import reader, results, shuffle, worker
+from featurestore.engines.spark import reader, results, serialization, worker
 from featurestore.features.concurrency import ClusterEvents, build_events
 from featurestore.features.design_matrix import compute_exposure, iter_designs
 from featurestore.features.exposure import Exposure
@@ -73,12 +73,12 @@ def test_activations_and_exposure_round_trip_in_any_batch_order():
     payloads = [
         body
         for selected in (source.node == 2, source.node != 2)  # as if two workers sent them
-        for key, body in shuffle.pack_activations(np.where(selected, to, -1), source, row, fitted, exposure)
+        for key, body in serialization.pack_activations(np.where(selected, to, -1), source, row, fitted, exposure)
         if key == 4
     ]
     assert len(payloads) == 2
     for bodies in (payloads, payloads[::-1]):
-        runs, rank, seen, restored = shuffle.unpack_activations(bodies, NAMES, NODES, TYPES)
+        runs, rank, seen, restored = serialization.unpack_activations(bodies, NAMES, NODES, TYPES)
         assert runs.start.tolist() == [10, 20, 20, 30]
         assert list(zip(runs.function.tolist(), rank.tolist(), strict=True)) == [(3, 0), (1, 0), (3, 1), (3, 2)]
         assert seen.tolist() == [True, False, True, False]
@@ -102,12 +102,14 @@ def test_activations_and_exposure_round_trip_in_any_batch_order():
 
 
 def test_large_groups_are_split_into_batches(monkeypatch):
-    monkeypatch.setattr(shuffle, "MAX_BATCH_ROWS", 3)
+    monkeypatch.setattr(serialization, "MAX_BATCH_ROWS", 3)
     source = make_activations(np.arange(8), np.arange(8) + 5, [2] * 8, [0] * 8)
     row, all_rows = np.arange(8, dtype=np.int32), np.ones(8, bool)
-    packed = list(shuffle.pack_activations(np.zeros(8, np.int64), source, row, all_rows))
+    packed = list(serialization.pack_activations(np.zeros(8, np.int64), source, row, all_rows))
     assert [key for key, _ in packed] == [0, 0, 0]
-    runs, rank, _, exposure = shuffle.unpack_activations([body for _, body in reversed(packed)], NAMES, NODES, TYPES)
+    runs, rank, _, exposure = serialization.unpack_activations(
+        [body for _, body in reversed(packed)], NAMES, NODES, TYPES
+    )
     assert runs.start.tolist() == rank.tolist() == list(range(8))
     assert exposure is None
 
@@ -118,11 +120,11 @@ def test_optional_column_is_nan_where_missing_and_none_if_always_missing():
         body
         for source in (replace(early, throttled=np.array([0.25, 0.5])), late)
         for n in [len(source)]
-        for _, body in shuffle.pack_activations(
+        for _, body in serialization.pack_activations(
             np.zeros(n, np.int64), source, np.arange(n, dtype=np.int32), np.ones(n, bool)
         )
     ]
-    runs, *_ = shuffle.unpack_activations(packed, NAMES, NODES, TYPES)
+    runs, *_ = serialization.unpack_activations(packed, NAMES, NODES, TYPES)
     np.testing.assert_array_equal(runs.throttled, [0.25, 0.5, np.nan])
     assert runs.pressure is None
 
@@ -136,10 +138,12 @@ def test_records_are_packed_by_key(monkeypatch):
     packed = pa.Table.from_batches(list(worker.pack_table(iter(usage.to_batches(max_chunksize=2)), "usage")))
     for key in range(3):
         selected = packed.filter(pa.compute.equal(packed["key"], key))
-        restored = shuffle.unpack_records(shuffle.iter_payloads(selected, "usage"), EXPORT_TABLES["usage"])
+        restored = serialization.unpack_records(
+            serialization.iter_payloads(selected, "usage"), EXPORT_TABLES["usage"]
+        )
         assert restored.schema == EXPORT_TABLES["usage"]
         assert restored["name"].to_pylist() == [f"p{number}" for number in range(10) if number % 3 == key]
-    assert shuffle.unpack_records([], EXPORT_TABLES["usage"]).num_rows == 0
+    assert serialization.unpack_records([], EXPORT_TABLES["usage"]).num_rows == 0
 
 
 def test_packing_activations_reports_names_and_drops_composites():
@@ -157,12 +161,14 @@ def test_packing_activations_reports_names_and_drops_composites():
     for subset, names in ((source, ["f0", "f1"]), (source[2:3], [])):
         table = pa.Table.from_pylist(subset, schema=schema)
         packed = pa.Table.from_batches(list(worker.pack_table(iter(table.to_batches()), "activations")))
-        [summary] = [pickle.loads(body) for body in shuffle.iter_payloads(packed, worker.SUMMARY_PART)]
+        [summary] = [pickle.loads(body) for body in serialization.iter_payloads(packed, worker.SUMMARY_PART)]
         composites = sum(item["composite"] for item in subset)
         assert (summary["count"], summary["composites"]) == (len(subset), composites)
         assert summary["function"].to_pylist() == names
         assert summary["node"].to_pylist() == []
-        restored = shuffle.unpack_records(shuffle.iter_payloads(packed, "activations"), EXPORT_TABLES["activations"])
+        restored = serialization.unpack_records(
+            serialization.iter_payloads(packed, "activations"), EXPORT_TABLES["activations"]
+        )
         assert restored["activation_id"].to_pylist() == [
             item["activation_id"] for item in subset if not item["composite"]
         ]
@@ -192,12 +198,12 @@ def test_activation_files_are_filtered_by_time_and_keyed_by_function(tmp_path: P
     packed = pa.Table.from_batches(
         list(reader.pack_activation_files(iter(pa.Table.from_pylist(rows_of).to_batches()), 2_000_000, 11_000_000, 7))
     )
-    summary = [pickle.loads(body) for body in shuffle.iter_payloads(packed, worker.SUMMARY_PART)]
+    summary = [pickle.loads(body) for body in serialization.iter_payloads(packed, worker.SUMMARY_PART)]
     assert (sum(item["count"] for item in summary), sum(item["composites"] for item in summary)) == (9, 1)
     actual = set()
     for key in set(packed["key"].to_pylist()) - {-1}:
-        selected = shuffle.unpack_records(
-            shuffle.iter_payloads(packed.filter(pa.compute.equal(packed["key"], key)), "activations"),
+        selected = serialization.unpack_records(
+            serialization.iter_payloads(packed.filter(pa.compute.equal(packed["key"], key)), "activations"),
             EXPORT_TABLES["activations"],
         )
         assert selected["pod"].null_count == len(selected)
@@ -231,8 +237,8 @@ def test_victim_group_sees_the_concurrency_of_the_whole_cluster(tmp_path: Path):
     order = np.argsort(whole.function, kind="stable")  # the driver orders activations by function
     counts = np.bincount(whole.function, minlength=len(NAMES))
     cluster_events = build_events(whole.function[order], whole.start[order], whole.end[order], len(NAMES))
-    shuffle.write_events(cluster_events, np.cumsum(counts) - counts, tmp_path / "file")
-    restored, offsets = shuffle.map_events(tmp_path / "file")
+    serialization.write_events(cluster_events, np.cumsum(counts) - counts, tmp_path / "file")
+    restored, offsets = serialization.map_events(tmp_path / "file")
     assert restored.functions == cluster_events.functions
     for name in ClusterEvents._fields[1:]:
         assert np.array_equal(getattr(restored, name), getattr(cluster_events, name))

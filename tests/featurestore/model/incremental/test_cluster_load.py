@@ -10,7 +10,7 @@ from featurestore.features import concurrency
 from featurestore.model.incremental import checkpoint
 from featurestore.model.incremental.solve import linearize, solve_stats
 from featurestore.model.incremental.statistics import SufficientStats
-from featurestore.model.incremental.summarize import summarize_partition
+from featurestore.model.incremental.summarize import summarize_victim
 from featurestore.model.incremental.update import update_stats
 from featurestore.model.regression.victim import fit_victim
 from tests.support.concurrency import add_cluster_concurrency, mean_concurrency
@@ -52,7 +52,7 @@ def test_cluster_load_is_not_blamed_on_a_co_runner(seed):
     fit = fit_victim(full_design)
     point, state = linearize(fit), SufficientStats()
     for day in days:
-        state = update_stats(state, summarize_partition(day, point), memory=1e12)
+        state = update_stats(state, summarize_victim(day, point), memory=1e12)
     incremental = solve_stats(state, point, 3).to_dense()
     assert abs(incremental.slowdown[1]) < fit.se[1]
     assert abs(incremental.slowdown[1] - fit.slowdown[1]) < 0.5 * fit.se[1]

@@ -8,7 +8,7 @@ import pytest
 from featurestore.engines.carry_over import _find_victims_on_retired_kernels
 from featurestore.model.incremental.checkpoint import PartitionStats, apply_partitions, pack_stats, unpack_stats
 from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
-from featurestore.model.incremental.summarize import summarize_partition
+from featurestore.model.incremental.summarize import summarize_victim
 from featurestore.model.incremental.update import discount_old_version, discount_retired_kernels, update_stats
 from tests.support.victim_designs import make_design
 
@@ -164,8 +164,8 @@ def test_information_is_attributed_to_kernels():
     )
     day = make_design(times, exposure)
     stats, without = (
-        summarize_partition(day, point, os_kernels=(("b", "a"), kernel_index)),
-        summarize_partition(day, point),
+        summarize_victim(day, point, os_kernels=(("b", "a"), kernel_index)),
+        summarize_victim(day, point),
     )
     squares = exposure[:, 1] ** 2
     assert stats.os_kernels == ("a", "b")

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from featurestore.model.incremental.statistics import LinearizationPoint
-from featurestore.model.incremental.summarize import count_unknown_node_types, summarize_partition
+from featurestore.model.incremental.summarize import count_unknown_node_types, summarize_victim
 from featurestore.model.regression.covariates import CLUSTER_LOAD, PLACEBO, PRIOR_SD, TREND, build_covariates
 from featurestore.model.types import ClusterConcurrency
 from tests.support.victim_designs import make_design, slowdown_factor
@@ -47,7 +47,7 @@ def test_statistics_equal_a_dense_regression_with_marginalized_nuisance_paramete
         end_corrected=end_corrected,
     )
 
-    stats = summarize_partition(design, point)
+    stats = summarize_victim(design, point)
 
     # The columns are [node types, slowdowns, placebos | level, other covariates], with centred random effects.
     covariates = build_covariates(design, np.arange(N), np.arange(M), 24)
@@ -94,7 +94,7 @@ def test_rows_on_unknown_node_types_are_counted_but_not_summarized():
     design = make_design(np.linspace(1, 2, 60), np.full((60, 1), 0.5), node_type=node_type)
     point = LinearizationPoint(victim=0, types=np.array([0, 2]), log_baselines=np.zeros(2), noise=0.2)
 
-    stats = summarize_partition(design, point)
+    stats = summarize_victim(design, point)
 
     assert count_unknown_node_types(node_type, point.types) == 20
     assert (stats.rows, stats.types.tolist(), stats.activations.tolist()) == (40, [0, 2], [60])

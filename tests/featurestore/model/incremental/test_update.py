@@ -6,7 +6,7 @@ import pytest
 from featurestore.model.incremental import solve as incremental_solve
 from featurestore.model.incremental.solve import compute_correction, linearize, standardized_gaps
 from featurestore.model.incremental.statistics import SufficientStats, remap_codes
-from featurestore.model.incremental.summarize import summarize_partition
+from featurestore.model.incremental.summarize import summarize_victim
 from featurestore.model.incremental.update import discount_old_version, update_stats
 from featurestore.model.regression.victim import fit_victim
 from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
@@ -41,7 +41,7 @@ def join_days(parts):
 def accumulate(days, point, memory=1e12):
     state = SufficientStats()
     for part in days:
-        state = update_stats(state, summarize_partition(join_days([part]), point), memory)
+        state = update_stats(state, summarize_victim(join_days([part]), point), memory)
     return state
 
 
@@ -60,7 +60,7 @@ def test_accumulation_is_reproducible(week):
 def test_adding_one_day_equals_accumulating_all_days(week):
     point = linearize(fit_victim(join_days(week[:3])))
     six = accumulate(week[:6], point, memory=2500)
-    one_more = update_stats(six, summarize_partition(join_days(week[6:]), point), 2500)
+    one_more = update_stats(six, summarize_victim(join_days(week[6:]), point), 2500)
     np.testing.assert_allclose(one_more.gram, accumulate(week, point, memory=2500).gram, rtol=1e-9)
 
 
@@ -81,7 +81,7 @@ def test_separated_pair_is_not_forgotten(week):
     before = accumulate(week, point, memory=500)
     after = before
     for number in range(10, 60):
-        after = update_stats(after, summarize_partition(join_days([make_day(number, absent=[1])]), point), 500)
+        after = update_stats(after, summarize_victim(join_days([make_day(number, absent=[1])]), point), 500)
     first, last = solve_dense(before, point, 4), solve_dense(after, point, 4)
     assert last.slowdown[1] == pytest.approx(first.slowdown[1], abs=first.se[1])
     assert last.se[1] < 1.2 * first.se[1]
@@ -94,7 +94,7 @@ def test_new_data_replaces_old_data(week):
     state, unforgetting = accumulate(week, point, memory=500), accumulate(week, point)
     fixed = np.array([0.0, 0.0, 0.0, 0.15])
     for number in range(10, 24):
-        stats = summarize_partition(join_days([make_day(number, fixed)]), point)
+        stats = summarize_victim(join_days([make_day(number, fixed)]), point)
         state, unforgetting = update_stats(state, stats, 500), update_stats(unforgetting, stats, 1e12)
     assert solve_dense(state, point, 4).slowdown[1] < 0.05
     assert solve_dense(unforgetting, point, 4).slowdown[1] > 0.08
@@ -112,7 +112,7 @@ def test_new_version_keeps_old_data_as_a_weak_prior(week):
 def test_empty_day_changes_nothing(week):
     point = linearize(fit_victim(join_days(week)))
     state = accumulate(week, point)
-    same = update_stats(state, summarize_partition(make_design([], np.zeros((0, 4))), point))
+    same = update_stats(state, summarize_victim(make_design([], np.zeros((0, 4))), point))
     np.testing.assert_allclose(solve_dense(same, point, 4).slowdown, solve_dense(state, point, 4).slowdown, atol=1e-6)
 
 
@@ -141,8 +141,8 @@ def test_row_order_does_not_matter(week):
     times, exposure, start, node = week[0]
     order = np.random.default_rng(5).permutation(len(times))
     point = linearize(fit_victim(join_days(week[:3])))
-    ordered = summarize_partition(make_design(times, exposure, start=start, node=node), point)
-    shuffled = summarize_partition(
+    ordered = summarize_victim(make_design(times, exposure, start=start, node=node), point)
+    shuffled = summarize_victim(
         make_design(times[order], exposure[order], start=start[order], node=node[order]), point
     )
     np.testing.assert_allclose(ordered.gram, shuffled.gram, rtol=1e-9, atol=1e-6)
@@ -169,7 +169,7 @@ def test_statistics_cover_only_co_runners():
     exposure[:, 9] = random_exposures(rng, 300, 1)[:, 0]
     times = 2.0 * (1 + 0.5 * exposure[:, 9]) * np.exp(rng.normal(0, 0.1, 300))
     design = make_design(times, exposure)
-    stats = summarize_partition(design, linearize(fit_victim(design)))
+    stats = summarize_victim(design, linearize(fit_victim(design)))
     assert stats.gram.shape == (3, 3)
     assert stats.columns.tolist() == stats.co_runners.tolist() == [9]
 
@@ -190,8 +190,8 @@ def test_drift_is_relative_to_daily_variation(week):
     point = linearize(fit_victim(join_days(week)))
     times, exposure, start, node = make_day(8)
     quiet, slow = (
-        summarize_partition(join_days([make_day(8)]), point),
-        summarize_partition(join_days([(1.5 * times, exposure, start, node)]), point),
+        summarize_victim(join_days([make_day(8)]), point),
+        summarize_victim(join_days([(1.5 * times, exposure, start, node)]), point),
     )
     assert abs(quiet.drift) < 1
     assert slow.drift - quiet.drift == pytest.approx(

@@ -33,7 +33,7 @@ DDL = ", ".join(f"`{name}` {kind}" for name, kind in BATCH_COLUMNS.items())
 MAX_BATCH_ROWS = 100_000
 
 #: The `Activations` columns that are sent.
-_COLUMNS = ("function", "node", "node_type", "start", "end", "execution", "cold", "evidence")
+_COLUMNS = ("function", "node", "node_type", "start", "end", "execution", "cold", "is_training_row")
 _SERIES = ("throttled", "pressure")
 
 _CODEC, _LENGTH = pa.Codec("zstd", 1), struct.Struct("<q")
@@ -65,16 +65,20 @@ class ActivationBatch:
 
 
 def pack_activations(
-    key: Ints, runs: Activations, row: Ids, fitted: Mask, exposure: Exposure | None = None
+    key: Ints, activations: Activations, row: Ids, fitted: Mask, exposure: Exposure | None = None
 ) -> Iterator[Any]:
     """Yield (group, payload) batches. `key` holds each activation's group, or -1 to drop it.
 
     If `exposure` is given, it must cover all activations that are not dropped.
     """
-    series = {name: values for name in _SERIES if (values := getattr(runs, name)) is not None}
-    columns = {**{name: getattr(runs, name) for name in _COLUMNS}, **series, "version": runs.version.astype(np.int32)}
+    series = {name: values for name in _SERIES if (values := getattr(activations, name)) is not None}
+    columns = {
+        **{name: getattr(activations, name) for name in _COLUMNS},
+        **series,
+        "version": activations.version.astype(np.int32),
+    }
     rows, offsets = group_by_code((key + 1).astype(np.int32))
-    exposure_row = np.zeros(len(runs), np.int32)
+    exposure_row = np.zeros(len(activations), np.int32)
     if exposure is not None:
         exposure_row[exposure.rows] = np.arange(len(exposure.rows))
     for destination in np.flatnonzero(np.diff(offsets[1:])).tolist():
@@ -87,7 +91,7 @@ def pack_activations(
                 exposure_arrays = (np.diff(starts).astype(np.int32), *entries)
             batch = ActivationBatch(
                 {name: column[selected] for name, column in columns.items()},
-                runs.versions,
+                activations.versions,
                 row[selected],
                 fitted[selected],
                 *exposure_arrays,
@@ -123,7 +127,7 @@ def unpack_activations(
         indptr, positions = take_csr_rows(order[placed], indptr)
         exposure = Exposure(placed, indptr, *(column[positions] for column in entries))
     ordered = {name: column[order] for name, column in columns.items()}
-    runs = Activations(
+    activations = Activations(
         functions=functions,
         nodes=nodes,
         node_types=node_types,
@@ -132,7 +136,7 @@ def unpack_activations(
         pod=np.full(len(order), -1, np.int32),
         **ordered,
     )
-    return runs, row[order], fitted[order], exposure
+    return activations, row[order], fitted[order], exposure
 
 
 def to_batch_table(rows: Iterable[tuple[int, str, Any]]) -> pa.Table:

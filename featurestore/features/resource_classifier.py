@@ -36,7 +36,7 @@ _MAX_LOG_ERROR = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class PredictedClasses:
+class PredictedLevels:
     """Predictions and their quality, by target: "dominant" or a resource.
 
     Attributes:
@@ -60,7 +60,7 @@ def build_function_features(activations: Activations, records: pa.Table) -> Floa
 
 def classify_unmeasured(
     features: Floats, measured: Profiles, thresholds: Floats, fits: Sequence[SparseFit]
-) -> PredictedClasses:
+) -> PredictedLevels:
     """Predict the classes of the functions that were not measured.
 
     Args:
@@ -77,7 +77,7 @@ def classify_unmeasured(
         for resource, level in zip(RESOURCES, classify_levels(measured.share[row], thresholds), strict=True):
             targets[resource][function] = level
     interference = interference_features(_log_slowdowns(fits, n_functions), targets["dominant"])
-    return fit_predict_classes(np.concatenate([features, interference], axis=1), targets)
+    return fit_predict_levels(np.concatenate([features, interference], axis=1), targets)
 
 
 def interference_features(effect: sparse.coo_matrix, dominant: Sequence[str]) -> Floats:
@@ -101,7 +101,7 @@ def interference_features(effect: sparse.coo_matrix, dominant: Sequence[str]) ->
     return means
 
 
-def fit_predict_classes(features: Floats, targets: Mapping[str, Sequence[str]]) -> PredictedClasses:
+def fit_predict_levels(features: Floats, targets: Mapping[str, Sequence[str]]) -> PredictedLevels:
     """Predict each target for the functions whose label is "". NaN features are replaced by the median."""
     predicted: dict[str, list[str]] = {}
     scores: dict[str, Mapping[str, float]] = {}
@@ -117,7 +117,7 @@ def fit_predict_classes(features: Floats, targets: Mapping[str, Sequence[str]]) 
             model = _make_model().fit(features[train], labels[train])
             for row, label in zip(unlabelled, model.predict(features[unlabelled]), strict=True):
                 predicted[target][row] = str(label)
-    return PredictedClasses(predicted, scores)
+    return PredictedLevels(predicted, scores)
 
 
 def _make_model() -> Pipeline:
@@ -172,7 +172,7 @@ def _limit_features(functions: pa.Array, records: pa.Table) -> Floats:
 
 def _duration_features(activations: Activations) -> Floats:
     """Return each function's log median duration, and the log ratio of its 95th percentile to the median."""
-    function = np.where(activations.evidence & np.isfinite(activations.execution), activations.function, -1)
+    function = np.where(activations.is_training_row & np.isfinite(activations.execution), activations.function, -1)
     quantiles = grouped_quantiles(function, activations.execution, len(activations.functions), (0.5, 0.95))
     p50, p95 = np.log(np.maximum(quantiles, 1e-4)).T
     return np.stack([p50, p95 - p50], axis=1)

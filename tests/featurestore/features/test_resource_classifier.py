@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import sparse
 
-from featurestore.features.classifier import fit_predict_classes, interference_features
+from featurestore.features.resource_classifier import fit_predict_levels, interference_features
 
 NAN = float("nan")
 
@@ -25,7 +25,7 @@ def test_unmeasured_function_gets_the_class_of_similar_ones():
     features = rng.normal(size=(60, 3))
     names = np.where(features[:, 0] > 0, "cpu", "disk").tolist()
     hidden = [0, 10, 20, 30, 40, 50]
-    classes = fit_predict_classes(
+    classes = fit_predict_levels(
         features, {"dominant": ["" if i in hidden else name for i, name in enumerate(names)]}
     )
     clear_cases = [i for i in hidden if abs(features[i, 0]) > 0.3]
@@ -37,7 +37,7 @@ def test_unmeasured_function_gets_the_class_of_similar_ones():
 
 def test_majority_score_matches_the_closed_form():
     names = ["cpu"] * 30 + ["disk"] * 10
-    classes = fit_predict_classes(np.random.default_rng(2).normal(size=(40, 2)), {"dominant": names})
+    classes = fit_predict_levels(np.random.default_rng(2).normal(size=(40, 2)), {"dominant": names})
     # F1 of cpu 2 * 30 / (40 + 30), of disk 0
     assert classes.scores["dominant"]["majority"] == pytest.approx((60 / 70) / 2)
 
@@ -45,18 +45,18 @@ def test_majority_score_matches_the_closed_form():
 def test_no_prediction_unless_the_model_beats_the_majority():
     names = ["cpu", "disk"] * 20 + [""]
     constant = np.zeros((41, 2))
-    classes = fit_predict_classes(constant, {"dominant": names})
+    classes = fit_predict_levels(constant, {"dominant": names})
     assert classes.scores["dominant"]["macro_f1"] <= 0.5
     assert classes.predicted["dominant"] == [""] * 41
 
 
 @pytest.mark.parametrize("names", [["cpu"] * 9 + ["disk"] * 10, ["cpu"] * 40, [""] * 40])
 def test_too_few_functions_or_one_class_give_no_model(names):
-    classes = fit_predict_classes(np.ones((len(names), 2)), {"dominant": names})
+    classes = fit_predict_levels(np.ones((len(names), 2)), {"dominant": names})
     assert classes.scores == {}
     assert classes.predicted["dominant"] == [""] * len(names)
 
 
 def test_missing_features_give_no_model():
-    classes = fit_predict_classes(np.full((30, 2), NAN), {"dominant": ["cpu", "disk"] * 15})
+    classes = fit_predict_levels(np.full((30, 2), NAN), {"dominant": ["cpu", "disk"] * 15})
     assert classes.scores == {}

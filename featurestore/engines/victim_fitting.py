@@ -11,8 +11,8 @@ import numpy as np
 
 from featurestore.array_types import OPEN_END, Blob, Ints
 from featurestore.engines.base import TrainingOptions
-from featurestore.engines.partitions import DAY, map_ordered, summarize_victim_partition
-from featurestore.evaluation.naive import NaiveComparison, decompose_naive_estimate
+from featurestore.engines.partitions import DAY, map_ordered, summarize_victim_versions
+from featurestore.evaluation.naive_estimate import NaiveComparison, decompose_naive_estimate
 from featurestore.features.activations import Activations, OsKernels
 from featurestore.features.concurrency import ClusterEvents
 from featurestore.features.design_matrix import iter_designs, select_rows
@@ -121,7 +121,7 @@ def describe_partitions(
 
 
 def fit_victims(
-    runs: Activations,
+    activations: Activations,
     exposure: Exposure,
     edges: Ints,
     separate: Ints,
@@ -133,7 +133,7 @@ def fit_victims(
     """Fit every victim and summarize its partitions at the fitted linearization point.
 
     Args:
-        runs: The activations.
+        activations: The activations.
         exposure: Their exposure to co-runners.
         edges: Partition boundaries, shape (n_partitions + 1,).
         separate: Indices of partitions to skip.
@@ -157,17 +157,17 @@ def fit_victims(
         point = model.points_.get(design.victim, points.get(design.victim))
         if point is None:
             return fit, comparison, {}
-        partition_of, stats_by_partition = assign_partitions(runs.end.take(rows), edges), {}
+        partition_of, stats_by_partition = assign_partitions(activations.end.take(rows), edges), {}
         for index in np.setdiff1d(np.flatnonzero(np.bincount(partition_of)), separate).tolist():
             selected = np.flatnonzero(partition_of == index)
-            stats_by_partition[index] = summarize_victim_partition(
-                select_rows(design, selected), rows[selected], runs, point, options
+            stats_by_partition[index] = summarize_victim_versions(
+                select_rows(design, selected), rows[selected], activations, point, options
             )
         return fit, comparison, stats_by_partition
 
     return map_ordered(
         fit_one,
-        iter_designs(runs, exposure, min_overlaps, include_empty, cluster_events),
+        iter_designs(activations, exposure, min_overlaps, include_empty, cluster_events),
         options.threads,
         _PREFETCH_VICTIMS,
     )
