@@ -21,22 +21,22 @@ CHUNK_ROWS = 1 << 18
 
 
 def to_micros(column: pa.ChunkedArray, missing: int = OPEN_END) -> Ints:
-    """Convert timestamps to microseconds since the epoch. Nulls become `missing`."""
+    """Convert an Arrow timestamp column to a NumPy array of epoch microseconds. Nulls become `missing`."""
     return _to_numpy(column.cast(TIME).cast(pa.int64()), missing, np.int64)
 
 
 def to_floats(column: pa.ChunkedArray) -> Floats:
-    """Convert numbers to floats. Nulls become NaN."""
+    """Convert an Arrow column of numbers to a float64 NumPy array. Nulls become NaN."""
     return _to_numpy(column.cast(pa.float64()), float("nan"), np.float64)
 
 
 def to_ints(column: pa.ChunkedArray, missing: int) -> Ints:
-    """Convert integers to int64. Nulls become `missing`."""
+    """Convert an Arrow column of integers to an int64 NumPy array. Nulls become `missing`."""
     return _to_numpy(column.cast(pa.int64()), missing, np.int64)
 
 
 def to_mask(column: pa.ChunkedArray) -> Mask:
-    """Convert booleans. Nulls become False."""
+    """Convert an Arrow column of booleans to a boolean NumPy array. Nulls become False."""
     return _to_numpy(column, False, np.bool_)
 
 
@@ -55,7 +55,10 @@ def to_codes(column: pa.ChunkedArray, names: pa.Array) -> Ids:
 
 
 def from_codes(code: npt.NDArray[np.integer], names: pa.Array | Sequence[str]) -> pa.DictionaryArray:
-    """Build a dictionary array in which negative codes are null. It may share memory with `code`."""
+    """Build an Arrow dictionary array of strings from indices into `names`.
+
+    Negative indices become null. The result may share memory with `code`.
+    """
     values = names if isinstance(names, pa.Array) else pa.array(names, pa.string())
     return pa.DictionaryArray.from_arrays(pa.array(np.asarray(code, np.int32), mask=code < 0), values)
 
@@ -120,7 +123,10 @@ def factorize_rows(*columns: npt.NDArray[np.integer]) -> tuple[Ints, Ints]:
 
 
 def dense_rank(values: Ints, out: Ints | None = None) -> tuple[int, Ints]:
-    """Return the number of distinct values and each value's rank. The ranks may be written to `out`."""
+    """Return the number of distinct values, and each value's index among the sorted distinct values.
+
+    The indices may be written to `out`.
+    """
     if not len(values):
         return 0, values
     low, high = int(values.min()), int(values.max())
@@ -142,7 +148,10 @@ def _decode(array: pa.Array) -> pa.Array:
 
 
 def _to_numpy(column: pa.ChunkedArray | pa.Array, missing: float, dtype: type[np.generic]) -> npt.NDArray[Any]:
-    """Copy a column chunk by chunk, which avoids a temporary copy of the whole column."""
+    """Copy an Arrow column into a new NumPy array, replacing nulls with `missing`.
+
+    Copying chunk by chunk avoids a temporary copy of the whole column.
+    """
     array = np.empty(len(column), dtype)
     offset = 0
     for chunk in column.chunks if isinstance(column, pa.ChunkedArray) else [column]:

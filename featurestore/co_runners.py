@@ -29,7 +29,7 @@ def hash_functions(functions: Iterable[str]) -> Hashes:
 
 
 def hash_node_co_runners(node: Ids, function: Ids | Ints, running: Floats, functions: Hashes, nodes: int) -> Ints:
-    """Return the hash of the co-runner set on each node.
+    """Return one hash per node that identifies the set of functions running on it.
 
     Args:
         node: Node code of each row.

@@ -23,7 +23,7 @@ def hash_nodes(names: Sequence[str]) -> Hashes:
 
 
 def is_holdout(node_hash: Hashes, time: Ints) -> Mask:
-    """Return whether each pair of node and time (microseconds) lies in a held-out block."""
+    """Return whether each (node, time in microseconds) lies in a node-hour that is kept out of training."""
     mixed = node_hash + (time // HOLDOUT_BLOCK_US).astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)
     mixed = (mixed ^ (mixed >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     mixed = (mixed ^ (mixed >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)

@@ -1,4 +1,6 @@
-"""Arrow schemas of the model details, the resource usage and the Parquet export, and the attribution methods.
+"""Arrow schemas for a model's diagnostic tables, per-activation resource usage and the Parquet export.
+
+The module also names the attribution methods, which are the ways to find the node on which an activation ran.
 
 They are separate from the code that fills them, so that readers do not have to import SciPy or Numba.
 """
@@ -128,7 +130,10 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
 
 
 def describe_unattributed(counts: Mapping[str, float]) -> str:
-    """Return a warning if most activations have no certain node, given their counts by method. Otherwise ""."""
+    """Return a warning if the node of most activations could not be determined, and otherwise "".
+
+    `counts` holds the number of activations for each of `ATTRIBUTION_METHODS`.
+    """
     by_method = [round(counts.get(name, 0.0)) for name in ATTRIBUTION_METHODS]
     total, certain = sum(by_method), sum(by_method[code] for code in CERTAIN_METHODS)
     return f"{total - certain:,} of {total:,} activations have no certain node" if 2 * certain < total else ""

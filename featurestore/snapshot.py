@@ -175,7 +175,7 @@ FUNCTION_COLUMNS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The active models and the latest cluster state.
+    """Everything that is needed to recommend nodes: the trained models in use and the latest cluster state.
 
     Attributes:
         version: Identifier that is recorded with every decision.

@@ -72,7 +72,8 @@ class TrainingOptions:
         step_us: Interval that one usage sample covers.
         usage_since_us: Resource usage is computed for activations that ended at or after this time. None means all.
         threads: Number of victims fitted in parallel.
-        memory: Controls how quickly incremental updates forget old data; see `update_stats`.
+        memory: How long incremental updates remember old data (not RAM). A larger value forgets more slowly; see
+            `update_stats`. The name is stored in checkpoints.
         holdout: Whether to exclude the hold-out split from the fit.
         max_partition_rows: Row count at which a full fit or a backfill starts a new partition.
         estimation: Hyperparameters of the estimator.
@@ -117,7 +118,9 @@ class TrainingResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WindowSpec:
-    """The rules for choosing the training window in an export. Times are microseconds.
+    """The parameters from which an engine chooses the time range to train on in a Parquet export.
+
+    Times are microseconds.
 
     Attributes:
         cluster: The cluster to train.
@@ -140,7 +143,7 @@ class WindowSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FitRequest:
-    """The input of a full fit, passed from the trainer to an engine.
+    """The input for training a model from scratch (a full fit), passed from the trainer to an engine.
 
     Attributes:
         options: Training options.
@@ -158,7 +161,10 @@ class FitRequest:
 
 
 class Engine(Protocol):
-    """Computes a full fit. An engine writes nothing; the trainer validates, saves and publishes the result."""
+    """A backend that trains a model on a whole time window, in this process or on Spark.
+
+    An engine writes nothing; the trainer validates, saves and publishes the result.
+    """
 
     @property
     def export(self) -> str | None:
@@ -168,29 +174,29 @@ class Engine(Protocol):
         """
 
     def fit(self, request: FitRequest) -> TrainingResult:
-        """Fit the training window and return the model with a new checkpoint."""
+        """Train a model on the whole training window, and return it with a checkpoint for incremental training."""
 
 
 @dataclass(frozen=True, slots=True)
 class Coverage:
-    """The number of training rows that a model has seen, and when the last one ended (epoch microseconds, or 0)."""
+    """How many activations a model was trained on, and when the last one ended (epoch microseconds, or 0)."""
 
     rows: int
     last_end: int
 
     @classmethod
     def from_metrics(cls, metrics: Mapping[str, Any]) -> "Coverage":
-        """Read the coverage from a model's metrics."""
+        """Read the number of training rows and the time of the last one from a model's stored metrics."""
         return cls(*metrics.get("seen", (0, 0)))
 
     def to_metrics(self) -> dict[str, Any]:
-        """Return the entries that record the coverage in a model's metrics."""
+        """Return the number of training rows and the time of the last one as entries for a model's metrics."""
         return {"seen": [self.rows, self.last_end], "evidence": self.rows}
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedData:
-    """Activations that were attributed to nodes and converted to arrays.
+    """Training data after preprocessing: activations as NumPy arrays with their nodes, and summary counts.
 
     Attributes:
         activations: The activations as arrays.
@@ -214,7 +220,7 @@ class PreparedData:
 
     @property
     def without_holdout(self) -> "PreparedData":
-        """The same data with the hold-out split removed from the training rows."""
+        """A copy in which the activations that are held out for validation are no longer training rows."""
         return replace(
             self,
             activations=replace(
@@ -229,7 +235,7 @@ def prepare_data(
     functions: Sequence[str] = (),
     node_types: Sequence[str] = (),
 ) -> PreparedData:
-    """Attribute activations to nodes, measure their resource usage and convert them to arrays.
+    """Find the node of each activation, measure its resource usage, and convert the records to NumPy arrays.
 
     The given functions and node types get the first codes, so that codes stay compatible with a checkpoint.
     """
@@ -268,7 +274,7 @@ def build_result(
     tables: Mapping[str, pa.Table],
     metrics: Mapping[str, Any],
 ) -> TrainingResult:
-    """Predict all pairs and combine the pair table with the other tables and metrics.
+    """Assemble a `TrainingResult` from a fitted model's slowdown estimates and the other tables and metrics.
 
     Args:
         prepared: The training data.
@@ -290,7 +296,7 @@ def build_result(
 
 
 def count_metrics(prepared: PreparedData, pairs: pa.Table) -> dict[str, Any]:
-    """Return the counts of activations read and of pairs by status."""
+    """Return model metrics that count the activations read, and the function pairs with each status."""
     status = pc.value_counts(pairs["status"].cast(pa.string())).to_pylist()
     return {
         "attribution": dict(prepared.attribution),
@@ -302,7 +308,10 @@ def count_metrics(prepared: PreparedData, pairs: pa.Table) -> dict[str, Any]:
 
 
 def fit_metrics(activations: Activations, fits: Sequence[SparseFit]) -> dict[str, Any]:
-    """Return the number of unfitted victims by reason, and the drift of each fitted victim."""
+    """Return model metrics about the regressions: how many functions could not be fitted, by reason, and drift.
+
+    A function's drift measures how far its most recent durations deviate from the model.
+    """
     unfitted: dict[str, int] = {}
     drift: dict[str, float] = {}
     for fit in fits:
@@ -328,7 +337,7 @@ def uses_holdout(header: CheckpointHeader) -> bool:
 
 
 def declarations_digest(data: TrainingData) -> str:
-    """Return a hash of the declared profiles and the workflows."""
+    """Hash the user-declared resource profiles and workflows, to detect changes that require a full fit."""
     digest = hashlib.blake2b(digest_size=8)
     columns = [name for name in data.declared.column_names if name != "seen"]
     digest.update(repr(data.declared.select(columns).to_pylist()).encode())

@@ -1,8 +1,8 @@
-"""Build the initial checkpoint state of a full fit, carrying over what the previous checkpoint knew.
+"""Build a new checkpoint's statistics after a full fit, keeping what was learned from older data.
 
-Data that is older than the window, or whose activations were deleted, cannot be refitted. Its statistics are kept as
-a Gaussian prior on the slowdowns, which remains valid at the new linearization points. The window's partitions are
-then added to that prior.
+Data that is older than the window, or whose activations were deleted, cannot be refitted. Its statistics are carried
+over from the previous checkpoint. They are a Gaussian approximation that remains valid at the new linearization
+points. The statistics of the window's partitions (periods of at most a day) are then added to them.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
@@ -38,7 +38,9 @@ _MIN_STORED_SHARE = 0.98
 
 @dataclass(frozen=True, slots=True)
 class CarriedOverStats:
-    """The part of the previous checkpoint that a full fit keeps, using the codes of the new fit.
+    """Regression statistics of data that is too old to refit, taken from the previous checkpoint.
+
+    Functions and node types are numbered as in the new fit.
 
     Attributes:
         since: Activations that ended at or after this time are refitted.
@@ -56,7 +58,7 @@ class CarriedOverStats:
 def extract_carried_over(
     previous: Checkpoint | None, activations: Activations, since: int, memory: float
 ) -> tuple[CarriedOverStats, Activations]:
-    """Extract the statistics that a full fit cannot recompute from the previous checkpoint.
+    """Take from the previous checkpoint the statistics of old data that the new full fit cannot recompute.
 
     Args:
         previous: The previous checkpoint with all its partitions, if there is one.
@@ -65,7 +67,8 @@ def extract_carried_over(
         memory: Forgetting parameter of `update_stats`.
 
     Returns:
-        The prior, and the activations recoded so that their codes cover the prior's functions and node types too.
+        The statistics, and the activations renumbered so that their codes also cover the functions and node types in
+        the statistics.
     """
     if previous is None:
         return CarriedOverStats(since), activations
@@ -143,7 +146,7 @@ def _recode(code: Ids, names: pa.Array, among: pa.Array) -> Ids:
 
 
 def _recode_point(point: LinearizationPoint, functions: Ints, types: Ints) -> LinearizationPoint:
-    """Translate a linearization point to new codes, dropping functions that no longer have one."""
+    """Renumber the functions and node types in a `LinearizationPoint`, dropping functions that map to -1."""
     present = np.flatnonzero(functions[point.columns] >= 0)
     order = present[np.argsort(functions[point.columns[present]])]
     type_order = np.argsort(types[point.types])
@@ -160,13 +163,13 @@ def _recode_point(point: LinearizationPoint, functions: Ints, types: Ints) -> Li
 
 @dataclass(frozen=True, slots=True)
 class InitialState:
-    """The model state directly after a full fit.
+    """The estimates and accumulated statistics right after a full fit, from which the checkpoint is built.
 
     Attributes:
-        fits: The final fit of each function, including the carried-over prior.
+        fits: The final fit of each function, including the carried-over data.
         rows: Number of training rows in the window.
         points: Linearization point of each victim.
-        current: Total statistics of the prior and the committed partitions.
+        current: Sum of the carried-over statistics and those of the committed partitions.
         partitions: The committed partitions, followed by the correction to the full fit.
         committed_until: End of the last committed partition, in epoch microseconds.
         distance: Distance between the incremental solution and the full fit, in standard errors.
@@ -182,7 +185,10 @@ class InitialState:
 
 
 def linearization_points(fits: Sequence[SparseFit], carried_over: CarriedOverStats) -> dict[int, LinearizationPoint]:
-    """Return each victim's linearization point: that of its fit, or else that of the prior."""
+    """Return the parameters around which incremental training will linearise each function's regression.
+
+    They come from the new fit, or from the previous checkpoint for a function that could not be fitted.
+    """
     return {**carried_over.points, **{fit.victim: solve.linearize(fit) for fit in fits if not fit.reason}}
 
 
@@ -194,12 +200,12 @@ def build_initial_state(
     complete_until: int,
     options: TrainingOptions,
 ) -> InitialState:
-    """Accumulate the window's partitions and the prior into the initial state.
+    """Add the statistics of the training window to those carried over from older data, for a new checkpoint.
 
     For most victims the full fit is the final estimate, and a correction makes the accumulated statistics agree with
-    it. Victims with a prior, several versions or data from a retired OS kernel use the solution of the accumulated
-    statistics instead, because that discounts old data. A correction is stored only for victims with data in a
-    committed partition.
+    it. Victims with carried-over data, several versions or data from a retired OS kernel use the solution of the
+    accumulated statistics instead, because that discounts old data. A correction is stored only for victims with data
+    in a committed partition.
 
     Args:
         fits: The full fit of each function, in code order.
@@ -248,9 +254,11 @@ def build_initial_state(
 def _pair_with_carried_over(
     shards: Sequence[Shard], carried_over: CarriedOverStats
 ) -> Iterator[tuple[Shard, dict[int, SufficientStats]]]:
-    """Yield each shard with its victims' prior statistics, then the victims that only have a prior.
+    """Yield each shard (a group of functions' statistics) with the older statistics of the same functions.
 
-    Shards and prior are both roughly in victim order, so only a few prior statistics are deserialized at a time.
+    Functions that have only older statistics follow, with an empty shard.
+
+    Both inputs are roughly in victim order, so only a few carried-over statistics are deserialized at a time.
     """
     carried_items, pending, has_carried_over = (
         iter(carried_over.stats.items()),
@@ -272,7 +280,7 @@ def _pair_with_carried_over(
 
 @dataclass(frozen=True, slots=True)
 class _ShardResult:
-    """One shard's contribution to `InitialState`."""
+    """The accumulated statistics and final estimates of one group of functions, to merge into `InitialState`."""
 
     current: list[Blob]
     corrections: list[Blob]
@@ -283,7 +291,7 @@ class _ShardResult:
 
 @dataclass(frozen=True, slots=True)
 class _ShardAccumulator:
-    """Accumulates the partitions of one shard at a time."""
+    """Adds up regression statistics over all periods, for one group of functions (a shard) at a time."""
 
     fits: Mapping[int, SparseFit]
     partitions: Sequence[PartitionStats]
@@ -295,7 +303,10 @@ class _ShardAccumulator:
     options: TrainingOptions
 
     def accumulate(self, item: tuple[Shard, StatsByVictim]) -> _ShardResult:
-        """Accumulate a shard and its prior, deserializing one partition at a time to save memory."""
+        """Add up one group of functions' statistics over all periods, starting from the carried-over ones.
+
+        Only one period is deserialized at a time, to save memory.
+        """
         shard, with_carried_over = item
         memory, has_carried_over = self.options.memory, set(with_carried_over)
         committed: StatsByVictim = {}
@@ -345,10 +356,10 @@ class _ShardAccumulator:
             [PartitionStats(self.committed_until, self.committed_until, 0.0, corrections)] if corrections else []
         )
 
-        # For a victim without a prior, the committed partitions are the whole state.
+        # For a victim without carried-over data, the committed partitions are the whole state.
         current = apply_partitions({**committed, **with_carried_over}, correcting, memory)
 
-        # Victims with a prior or with discounted data get their final fit from the statistics.
+        # Victims with carried-over or discounted data get their final fit from the statistics.
         remaining = [replace(partition, stats=_without(partition.stats, drift)) for partition in open_partitions]
         final = apply_partitions(_without(current, drift), remaining, memory)
         final_fits = {victim: replace(self.fits[victim], drift=value) for victim, value in drift.items()}

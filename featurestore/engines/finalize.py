@@ -33,7 +33,7 @@ from featurestore.model.types import PER_AGGRESSOR_DEFAULTS, SparseFit
 
 @dataclass(frozen=True, slots=True)
 class FullFitOutput:
-    """Everything that an engine computes from the activations of a window.
+    """The regression results, resource profiles and tables that an engine computes from the training window.
 
     Attributes:
         fits: One fit per function, in code order.
@@ -72,7 +72,10 @@ def finalize_full_fit(
     carried: CarriedOverStats,
     previous: Checkpoint | None,
 ) -> TrainingResult:
-    """Build the checkpoint, predict unseen pairs, and classify pairs and functions.
+    """Turn an engine's regression results into the finished model and its checkpoint.
+
+    This predicts the function pairs that never ran together, decides which pairs interfere, and rates each function's
+    resource usage.
 
     Only names and counts are read from `prepared`, and only declarations and time bounds from `data`. An engine can
     therefore leave the large tables empty.
@@ -126,7 +129,10 @@ def _predictable_functions(
     profile: Floats,
     options: TrainingOptions,
 ) -> Mask:
-    """Return a mask of the functions that have a profile or enough activations for a prediction."""
+    """Return a mask of the functions for which interference can be predicted.
+
+    A function needs a resource profile or at least `min_rows` activations.
+    """
     n_activations = np.array(
         [function_stats[name, ""][0] if (name, "") in function_stats else 0 for name in names], np.int64
     )
@@ -170,7 +176,7 @@ def _build_checkpoint(
 def _distance_from_previous(
     previous: Checkpoint | None, initial: InitialState, checkpoint: Checkpoint
 ) -> dict[str, float]:
-    """Return the largest distance between the previous and the new estimates, in standard errors."""
+    """Return the largest change of any slowdown estimate since the previous checkpoint, in standard errors."""
     if previous is None:
         return {}
     code_of = {name: code for code, name in enumerate(checkpoint.header.names)}
@@ -193,7 +199,10 @@ def _distance_from_previous(
 
 
 def _profile_matrix(names: Sequence[str], measured: profiles.Profiles, declared: pa.Table) -> Floats:
-    """Return each function's resource amounts, shape (n_functions, 4): measured, else declared, else NaN."""
+    """Return each function's CPU, memory, network and disk usage, shape (n_functions, 4).
+
+    A value is measured if possible, otherwise user-declared, and otherwise NaN.
+    """
     matrix = np.full((len(names), len(profiles.AMOUNTS)), np.nan)
     for row, code in enumerate(to_codes(declared["function"], pa.array(names, pa.string()))):
         if code >= 0:

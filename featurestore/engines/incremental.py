@@ -69,14 +69,14 @@ class FullFitRequired(Exception):
 
 @dataclass(frozen=True, slots=True)
 class PreviousModel:
-    """The tables and metrics of the model that an increment builds on."""
+    """The tables and metrics of the newest model, which incremental training extends."""
 
     tables: Mapping[str, pa.Table]
     metrics: Mapping[str, Any]
 
     @property
     def coverage(self) -> Coverage:
-        """The training rows that the model has seen."""
+        """How many activations the model was trained on, and when the last one ended."""
         return Coverage.from_metrics(self.metrics)
 
 
@@ -144,7 +144,9 @@ def fit_increment(
 def commit_chunk(
     data: TrainingData, options: TrainingOptions, checkpoint: Checkpoint, previous: PreviousModel
 ) -> TrainingResult:
-    """Commit the complete partitions of a backfill chunk, without producing a new model.
+    """Add one chunk of a long history to the checkpoint, without producing a new model.
+
+    Only complete partitions, which are periods that expect no more late data, are added.
 
     The arguments are those of `fit_increment`.
 
@@ -174,7 +176,10 @@ def commit_chunk(
 def _split_partitions(
     ends: Ints, data: TrainingData, max_rows: int
 ) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-    """Return the intervals of the complete partitions and of the incomplete ones."""
+    """Divide the new data into periods, and return the (start, end) of the complete and the incomplete ones.
+
+    A period is complete if no more late data is expected for it.
+    """
     intervals = list(pairwise(partition_edges(ends, data.since, data.until, max_rows)))
     n_complete = sum(until <= data.complete_until for _, until in intervals)
     return intervals[:n_complete], intervals[n_complete:]
@@ -204,7 +209,7 @@ def _restore_model(
 
 
 def _update(model: InterferenceModel, summaries: Iterable[PartitionSummary]) -> list[PartitionSummary]:
-    """Add each partition to the model as soon as it is summarized, and return the summaries."""
+    """Call `partial_fit` with each period's statistics as soon as they are computed, and return them as a list."""
     applied = []
     for summary in summaries:
         model.partial_fit(summary.partition)
@@ -215,7 +220,7 @@ def _update(model: InterferenceModel, summaries: Iterable[PartitionSummary]) -> 
 def _advance(
     checkpoint: Checkpoint, committed: Sequence[PartitionSummary], model: InterferenceModel, activations: Activations
 ) -> Checkpoint | None:
-    """Return the checkpoint after committing partitions, or None if there are none.
+    """Return a new checkpoint that includes the `committed` periods, or None if there are none.
 
     Victims that have moved get a new linearization point and a new reference level for drift.
     """
@@ -280,7 +285,10 @@ def _check_moved_victims(fits: Sequence[SparseFit], activations: Activations, ch
 def _find_moved_victims(
     fits: Sequence[SparseFit], activations: Activations, checkpoint: Checkpoint
 ) -> dict[int, str]:
-    """Return the victims that have moved away from their linearization point, each with a description."""
+    """Find the functions whose estimates have changed too much for incremental updates to stay accurate.
+
+    Return a description of the change, by function code.
+    """
     reasons = {}
     for fit in fits:
         if fit.victim not in checkpoint.points:
@@ -297,7 +305,10 @@ def _find_moved_victims(
 
 
 def _extend_tables(activations: Activations, data: TrainingData, previous: PreviousModel) -> dict[str, pa.Table]:
-    """Return the previous model's descriptive tables, with rows for new functions and nodes and fresh concurrency."""
+    """Return the previous model's function, latency and co-runner tables, and a recomputed concurrency table.
+
+    The function and latency tables get rows for new functions and nodes.
+    """
     new_activations = select_new_placements(activations, previous.tables["latencies"])
     latencies = output_tables.build_latency_table(new_activations)
     functions, _ = output_tables.build_function_table(

@@ -57,11 +57,11 @@ class LocalEngine:
 
     @property
     def export(self) -> None:
-        """None, because this engine reads the store."""
+        """Always None, because this engine reads the database and not a Parquet export."""
         return None
 
     def fit(self, request: FitRequest) -> TrainingResult:
-        """Load the training window and fit it."""
+        """Load the training window from the database, and train a model on it in this process."""
         return fit_full(request.load_data(), request.options, request.progress, request.previous)
 
 
@@ -71,7 +71,7 @@ def fit_full(
     progress: Progress = no_progress,
     previous: Checkpoint | None = None,
 ) -> TrainingResult:
-    """Fit all of the data. Insufficient data gives empty tables or unknown pairs, not an error.
+    """Train a model on all of the data. Insufficient data gives empty tables or unknown pairs, not an error.
 
     Args:
         data: The history. If the caller keeps no reference to it, the activation table is freed before the victims
@@ -138,7 +138,10 @@ def _fit_all_victims(
     options: TrainingOptions,
     progress: Progress,
 ) -> tuple[list[SparseFit], list[NaiveComparison], ShardedPartitions]:
-    """Return every victim's fit and naive comparison, and the statistics of all partitions."""
+    """Run the regression of every function.
+
+    Return the results, the naive with-and-without comparisons, and the per-period statistics for the checkpoint.
+    """
     start, end = activations.start[activations.is_training_row], activations.end[activations.is_training_row]
     edges = np.array([*partition_edges(end, carried_over.since, until, options.max_partition_rows)[:-1], OPEN_END])
     separate = find_separate_partitions(activations.start, activations.end, edges, first_starts(start, end, edges))

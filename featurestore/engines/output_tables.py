@@ -111,7 +111,10 @@ def build_co_runner_table(activations: Activations, exposure: Exposure) -> pa.Ta
 
 
 def hash_co_runner_sets(indptr: Ints, indices: Ids | Counts, values: Floats, functions: Hashes, share: float) -> Ints:
-    """Hash the co-runner set of each exposure row: the functions to which its exposure is at least `share`."""
+    """Return one hash per activation that identifies the set of functions that ran alongside it.
+
+    The first three arguments are a CSR exposure matrix. A function is in the set if its entry is at least `share`.
+    """
     hashes = np.empty(len(indptr) - 1, np.uint64)
     for first in range(0, len(hashes), CHUNK_ROWS):
         bounds = indptr[first : first + CHUNK_ROWS + 1]
@@ -137,7 +140,7 @@ def _maybe_frequent(function: Ids, co_runners: Ints) -> npt.NDArray[np.bool_]:
 
 
 def keep_most_frequent(table: pa.Table) -> pa.Table:
-    """Limit a co-runner table to its most frequent rows, keeping their order."""
+    """Limit the table of latencies by co-runner set to the rows with the most activations, keeping their order."""
     count = table["activations"].to_numpy()
     return table.take(np.sort(np.argsort(-count, kind="stable")[:_MAX_CO_RUNNER_SETS]))
 
@@ -189,7 +192,9 @@ def _mean_pod_counts(
 
 
 def build_pair_table(names: pa.Array, table: PairTable, first: int | None, last: int | None) -> pa.Table:
-    """Return the pairs that overlapped or have a prediction. Unknown values are null.
+    """Build the Arrow table of slowdown estimates for the function pairs that ran together or were predicted.
+
+    Unknown values are null.
 
     `names` holds the function names. `first` and `last` bound the training data, in epoch microseconds.
     """
@@ -222,7 +227,9 @@ def build_function_table(
     levels: Mapping[str, Mapping[str, str]],
     predicted: Mapping[str, Sequence[str]] | None = None,
 ) -> tuple[pa.Table, Floats]:
-    """Return one row per function and node type, with resource profile, classes and latency.
+    """Build the table of each function's resource usage, usage levels (low, medium or high) and latency.
+
+    It has one row per function and node type.
 
     Measured values take precedence over declared ones, and declared ones over predicted ones. A row with an empty
     node type covers all types.
@@ -233,11 +240,11 @@ def build_function_table(
         function_stats: Result of `compute_function_stats`.
         measured: Measured resource profiles.
         declared: Resource amounts from imported files.
-        levels: Classes declared in workflows, by function and resource.
-        predicted: Predicted classes in code order, keyed by resource or "dominant".
+        levels: Usage levels declared in workflows, by function and resource.
+        predicted: Predicted usage levels in code order, keyed by resource or "dominant".
 
     Returns:
-        The table, and the class thresholds as shares of a node, shape (4, 2).
+        The table, and the thresholds between the usage levels as shares of a node, shape (4, 2).
     """
     all_types = measured.node_type < 0
     limits = profiles.fit_level_thresholds(measured.share[all_types])
@@ -249,8 +256,8 @@ def build_function_table(
         code = int(measured.node_type[row])
         node_type = node_types[code] if code >= 0 else ""
         entry = rows.setdefault((function, node_type), _function_row(function, node_type, "", 0, None, None))
-        classes = profiles.classify_levels(measured.share[row], limits)
-        entry |= dict(zip(RESOURCES, classes, strict=True)) | {
+        measured_levels = profiles.classify_levels(measured.share[row], limits)
+        entry |= dict(zip(RESOURCES, measured_levels, strict=True)) | {
             name: _finite_or_none(value) for name, value in zip(AMOUNTS, measured.p50[row], strict=True)
         }
         cpu, _, network, disk = measured.invocation[row]

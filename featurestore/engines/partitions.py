@@ -1,4 +1,4 @@
-"""Split a history into partitions and compute the sufficient statistics of each.
+"""Split the activation history into periods (partitions), and compute the regression statistics of each.
 
 An activation belongs to the partition in which it ended, because its record only arrives then. The statistics of a
 partition depend only on its own activations and their co-runners, so they are bit-for-bit reproducible no matter how
@@ -40,7 +40,7 @@ Item = TypeVar("Item")
 
 @dataclass(frozen=True, slots=True)
 class PartitionSummary:
-    """The statistics of one partition, with counts of the rows that could not be used.
+    """The regression statistics of one period (partition), with counts of the rows that could not be used.
 
     Attributes:
         partition: Statistics of all victims that have a linearization point.
@@ -68,7 +68,10 @@ def partition_edges(end: Ints, since: int, until: int, max_rows: int = MAX_INCRE
 def edges_from_hourly_counts(
     hours: Ints, counts: Ints, since: int, until: int, max_rows: int = MAX_INCREMENT_ROWS
 ) -> list[int]:
-    """Compute `partition_edges` from row counts per hour. Hours are ascending epoch hours."""
+    """Return the times that divide a history into partitions, given its number of activations per hour.
+
+    The rules are those of `partition_edges`. `hours` holds ascending hours since the epoch.
+    """
     boundaries, n_rows = [since], 0
     for hour, count in zip(hours.tolist(), counts.tolist(), strict=True):
         midnight = hour * HOUR // DAY * DAY
@@ -97,7 +100,7 @@ def summarize_partitions(
     points: Mapping[int, LinearizationPoint],
     options: TrainingOptions,
 ) -> Iterator[PartitionSummary]:
-    """Summarize partitions in parallel and yield them in order, with serialized statistics.
+    """Compute the regression statistics of several periods in parallel, and yield them serialized, in order.
 
     If there are fewer partitions than threads, the spare threads work on victims within a partition.
     """
@@ -119,7 +122,7 @@ def summarize_partition(
     points: Mapping[int, LinearizationPoint],
     options: TrainingOptions,
 ) -> PartitionSummary:
-    """Compute the statistics of the activations that ended in the interval [since, until).
+    """Compute every function's regression statistics from the activations that ended in [since, until).
 
     A closed partition also records the OS kernels that the cluster's nodes ran during it.
     """
@@ -172,7 +175,7 @@ def summarize_partition(
 def summarize_victim_versions(
     design: VictimDesign, rows: Ints, activations: Activations, point: LinearizationPoint, options: TrainingOptions
 ) -> SufficientStats:
-    """Compute one victim's statistics for one partition.
+    """Compute one function's regression statistics for one period, down-weighting its older versions.
 
     Each version of the function is summarized separately, and the results are combined with `update_stats`.
     """

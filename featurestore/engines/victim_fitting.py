@@ -1,4 +1,6 @@
-"""Fit each victim and summarize its partitions in one pass over its design matrix.
+"""Run each function's regression, and compute its per-period statistics for the checkpoint in the same pass.
+
+The function whose duration is modelled is the victim, and a period is a partition.
 
 The statistics are bit-for-bit identical to those of `partitions.summarize_partition`. The exception is a partition
 that overlaps an activation longer than a day (`find_separate_partitions`); callers summarize those separately.
@@ -36,7 +38,7 @@ Shard = Mapping[int, Sequence[Blob]]
 
 @dataclass(frozen=True, slots=True)
 class ShardedPartitions:
-    """The statistics of a window's partitions, grouped by victim.
+    """The regression statistics of all periods (partitions), split into shards that each hold some functions.
 
     Attributes:
         partitions: Bounds and row counts of the partitions in time order, without statistics.
@@ -47,14 +49,14 @@ class ShardedPartitions:
     shards: Sequence[Shard]
 
     def assemble(self, index: int) -> PartitionStats:
-        """Return one partition with the statistics of all victims."""
+        """Collect the statistics of all functions for the period at `index` from all shards."""
         return replace(
             self.partitions[index],
             stats=PackedStats([part for shard in self.shards for part in shard.get(index, ())]),
         )
 
     def with_partitions(self, extra: Mapping[int, PartitionStats]) -> "ShardedPartitions":
-        """Return a copy that includes separately summarized partitions, given by index."""
+        """Return a copy with the statistics of further periods, keyed by period index, added to the shards."""
         partitions, shards = list(self.partitions), [dict(shard) for shard in self.shards]
         shard_of = {
             victim: position
@@ -74,20 +76,23 @@ class ShardedPartitions:
 
 
 def assign_partitions(end: Ints, edges: Ints) -> Ints:
-    """Return the partition index of each end time. The last partition is open-ended."""
+    """Return the index of the period (partition) in which each activation ended, given the boundaries `edges`.
+
+    The last period is open-ended.
+    """
     indices: Ints = np.searchsorted(edges[1:-1], end, side="right")
     return indices
 
 
 def first_starts(start: Ints, end: Ints, edges: Ints) -> Ints:
-    """Return the earliest start in each partition, or `OPEN_END` for an empty partition."""
+    """Return the earliest start of the activations that ended in each period, or `OPEN_END` if there are none."""
     earliest = np.full(len(edges) - 1, OPEN_END)
     np.minimum.at(earliest, assign_partitions(end, edges), start)
     return earliest
 
 
 def find_separate_partitions(start: Ints, end: Ints, edges: Ints, first: Ints) -> Ints:
-    """Find the partitions that must be summarized separately.
+    """Find the periods whose statistics need a separate pass, because a very long activation overlaps them.
 
     A partition ignores co-runners that started more than a day before it, but exposure computed over the whole window
     includes them. The two disagree where such a co-runner overlaps the partition's training rows.
@@ -109,7 +114,7 @@ def find_separate_partitions(start: Ints, end: Ints, edges: Ints, first: Ints) -
 def describe_partitions(
     counts: Ints, edges: Ints, kernels: OsKernels, shards: Sequence[Shard]
 ) -> list[PartitionStats]:
-    """Return each partition's bounds, row count and OS kernels, without its statistics."""
+    """Return each period's start, end, row count and OS kernel releases, with empty regression statistics."""
     partitions = []
     for index, rows in enumerate(counts.tolist()):
         since, until = int(edges[index]), int(edges[index + 1])
@@ -130,7 +135,7 @@ def fit_victims(
     include_empty: bool = True,
     cluster_events: tuple[ClusterEvents, Ints] | None = None,
 ) -> Iterator[VictimResult]:
-    """Fit every victim and summarize its partitions at the fitted linearization point.
+    """Run each function's regression, and compute its statistics for each period (partition) for the checkpoint.
 
     Args:
         activations: The activations.
@@ -176,7 +181,7 @@ def fit_victims(
 def group_into_shards(
     results: Iterator[VictimResult], max_victims: int = VICTIMS_PER_PART
 ) -> Iterator[tuple[list[SparseFit], list[NaiveComparison], Shard]]:
-    """Yield the fits, comparisons and serialized statistics of a group of victims at a time."""
+    """Batch the per-function results, and yield each batch's fits, naive comparisons and serialized statistics."""
     fits, comparisons = list[SparseFit](), list[NaiveComparison]()
     pending: dict[int, dict[int, SufficientStats]] = {}
     n_pending = 0

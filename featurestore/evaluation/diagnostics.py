@@ -1,4 +1,4 @@
-"""Build the detail tables that are saved with a model and used to explain its pairs.
+"""Build the diagnostic tables that are saved with a model and later explain each slowdown estimate.
 
 The schemas are in `featurestore.schemas.DETAIL_TABLES`. Slowdowns are fractions, and the ``*_part`` columns are
 differences of logarithms.
@@ -21,14 +21,17 @@ FULL_FIT_TABLES = ("controls", "comparisons")
 
 
 def empty_detail_tables() -> dict[str, pa.Table]:
-    """Return all detail tables without rows."""
+    """Return an empty Arrow table for each of a model's diagnostic tables (`DETAIL_TABLES`)."""
     return {name: schema.empty_table() for name, schema in DETAIL_TABLES.items()}
 
 
 def build_fit_tables(
     functions: pa.Array, node_types: pa.Array, fits: Sequence[SparseFit], pairs: PairTable
 ) -> dict[str, pa.Table]:
-    """Build the tables pair_evidence, fits and base_times from one fit per function and their pair table."""
+    """Build the diagnostic tables that describe the regressions: raw estimates, fit quality and baselines.
+
+    They are named pair_evidence, fits and base_times. `fits` must hold one result per function.
+    """
     if not fits:
         return {name: DETAIL_TABLES[name].empty_table() for name in ("pair_evidence", "fits", "base_times")}
     fits = correct_reverse_causation(fits)
@@ -73,7 +76,10 @@ def build_fit_tables(
 def build_comparison_tables(
     functions: pa.Array, fits: Sequence[SparseFit], comparisons: Sequence[NaiveComparison]
 ) -> dict[str, pa.Table]:
-    """Build `FULL_FIT_TABLES` from the fits of some victims and the naive comparison of each."""
+    """Build the diagnostic tables of covariate effects (controls) and naive slowdown estimates (comparisons).
+
+    `comparisons` holds one entry for each of `fits`.
+    """
     if not fits:
         return {name: DETAIL_TABLES[name].empty_table() for name in FULL_FIT_TABLES}
     n_aggressors = [len(comparison.aggressor) for comparison in comparisons]

@@ -1,4 +1,6 @@
-"""Explain one pair's estimate: its supporting data, covariates, placebo test, naive estimate and missing data.
+"""Explain the estimate of how much one function slows down another, for the user.
+
+The explanation covers the supporting data, the covariates, the placebo test, the naive estimate and the missing data.
 
 This module does no input or output.
 """
@@ -37,7 +39,7 @@ _NAIVE_PARTS = {
 
 @dataclass(frozen=True, slots=True)
 class PairFacts:
-    """Everything that is known about a pair.
+    """The stored data that is needed to explain how much one function (aggressor) slows another (victim).
 
     Attributes:
         pair: The pair's row in the snapshot.
@@ -105,7 +107,10 @@ def format_verdict(pair: Row, min_effect: float) -> str:
 
 
 def explain_pair(facts: PairFacts) -> dict[str, Any]:
-    """Return the pair's columns and its explanation as one document."""
+    """Build the document that explains one slowdown estimate: its verdict, supporting data and checks.
+
+    The document also contains all columns of the pair's row in the snapshot.
+    """
     pair, inflation = facts.pair, facts.evidence.get("inflation")
     by_node_type: dict[str, int] = {}
     for node in facts.overlaps_by_node:
@@ -211,7 +216,7 @@ def _is_testable(facts: PairFacts) -> bool:
 
 
 def _victim_activations(facts: PairFacts) -> int | None:
-    """Return the victim's number of activations, or None if it is inconsistent with the overlap counts.
+    """Return how many activations the slowed function had, or None if that contradicts the overlap counts.
 
     That happens because the total discounts the activations of older versions, while the overlap counts do not.
     """

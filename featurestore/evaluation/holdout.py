@@ -101,7 +101,7 @@ class HoldoutResult:
 
 
 def holdout_mask(activations: Activations) -> Mask:
-    """Return which activations ended in a held-out block."""
+    """Return which activations ended in a node-hour that is kept out of training to compare models."""
     held_out = np.zeros(len(activations), bool)
     node_hash = np.append(hash_nodes(activations.nodes.to_pylist()), np.uint64(0))
     for first in range(0, len(activations), CHUNK_ROWS):
@@ -112,7 +112,7 @@ def holdout_mask(activations: Activations) -> Mask:
 
 
 def compare_models(activations: pa.Table, candidate: pa.Table, previous: pa.Table) -> HoldoutResult:
-    """Compare the pair tables of two models.
+    """Test whether a new model predicts the durations of held-out activations better than the previous one.
 
     Args:
         activations: All activations that touch a held-out block, as read from the store. The successful ones that lie
@@ -126,7 +126,10 @@ def compare_models(activations: pa.Table, candidate: pa.Table, previous: pa.Tabl
 
 
 def compare_slowdowns(holdout: Holdout, candidate: sparse.csr_matrix, previous: sparse.csr_matrix) -> HoldoutResult:
-    """Compare two victim-by-aggressor slowdown matrices. Missing and NaN entries count as zero."""
+    """Test which of two victim-by-aggressor slowdown matrices predicts the held-out durations better.
+
+    Missing and NaN entries count as zero.
+    """
     _, group = factorize_rows(holdout.victim, holdout.node, holdout.cold.astype(np.int64))
     usable = np.bincount(group)[group] >= _MIN_GROUP_SIZE
     block, hour = holdout.block[usable], holdout.hour[usable]
@@ -229,7 +232,10 @@ def _build_holdout(activations: pa.Table, functions: pa.Array) -> Holdout:
 
 
 def _slowdown_matrix(pairs: pa.Table, functions: pa.Array) -> sparse.csr_matrix:
-    """Convert the rows of a pair table that apply to all node types to a victim-by-aggressor matrix."""
+    """Convert a model's table of slowdowns to a sparse victim-by-aggressor matrix.
+
+    Only the rows that apply to all node types are used.
+    """
     pairs = pairs.filter(pc.equal(pairs["node_type"].cast(pa.string()), ""))
     victim, aggressor = to_codes(pairs["victim"], functions), to_codes(pairs["aggressor"], functions)
     slowdown = to_floats(pairs["slowdown"])

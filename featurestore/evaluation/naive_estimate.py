@@ -20,7 +20,9 @@ _MIN_FACTOR = 0.2
 
 @dataclass(frozen=True, slots=True)
 class NaiveComparison:
-    """The naive estimates of one victim, for each aggressor that it ran both with and without.
+    """One function's mean duration with and without each other function, and what explains the difference.
+
+    Only the aggressors that the function ran both with and without are listed.
 
     The four parts add up to log(1 + naive).
 
@@ -50,7 +52,7 @@ class NaiveComparison:
 def decompose_naive_estimate(
     design: VictimDesign, aggressors: Ints, slowdown: Floats, base: Mapping[int, float]
 ) -> NaiveComparison:
-    """Compare a victim's activations with and without each aggressor.
+    """Compare a function's durations with and without each co-runner, and split the difference by cause.
 
     Args:
         design: The victim's design matrix. Activations without a positive duration are ignored.
@@ -79,7 +81,7 @@ def decompose_naive_estimate(
     compared = np.flatnonzero((n_with > 0) & (n_with < n_rows))
 
     def means(values: Floats) -> tuple[Floats, Floats]:
-        """Return the means over the activations with and without each aggressor."""
+        """Return the mean of `values` over the activations that overlapped each aggressor, and over the rest."""
         with_it = np.bincount(function, values[row], design.functions)[compared]
         return with_it / n_with[compared], (values[usable].sum() - with_it) / (n_rows - n_with[compared])
 

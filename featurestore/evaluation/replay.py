@@ -1,8 +1,8 @@
 """Discrete-event replay of activations on nodes, under the slowdown model that the estimator assumes.
 
 An activation of function a on a node of type k progresses at the rate
-``1 / (duration_factor[a, k] * (1 + sum_j S[a, f_j]))``,
-where j ranges over its co-runners and S is the slowdown matrix. A pod serves any number of activations at once.
+``1 / (duration_factor[a, k] * (1 + sum_j S[a, f_j]))``, where j ranges over its co-runners and S is the slowdown
+matrix. A pod serves any number of activations at once.
 
 An activation goes to its recorded pod. If that pod has no node yet, the function's live pods take turns. If there are
 none, the activation waits for the first pod that gets a node. A removed pod still serves its recorded activations.
@@ -37,7 +37,7 @@ __all__ = [
 
 
 def create_state(load: ReplayInput) -> ReplayState:
-    """Return the initial state, in which no pod has a node."""
+    """Return the initial state of a workload simulation, in which no pod has been placed on a node."""
     n_activations, n_pods = len(load.arrival), len(load.owner)
     n_nodes, n_functions = len(load.node_type), len(load.duration_factor)
     n_leaves = 1 << max(n_nodes - 1, 0).bit_length()
@@ -91,7 +91,7 @@ def add_pod(load: ReplayInput, state: ReplayState, pod: int, node: int, now: flo
 
 
 def remove_pod(load: ReplayInput, state: ReplayState, pod: int, now: float) -> None:
-    """Take a pod that has a node out of the round-robin dispatch, and release its memory."""
+    """Remove a placed pod from the simulation: it leaves the round-robin dispatch and releases its memory."""
     function, node, position = load.owner[pod], state.pod_node[pod], state.ring_position[pod]
     state.ring_size[function] -= 1
     last = state.ring[state.ring_first[function] + state.ring_size[function]]
@@ -101,14 +101,14 @@ def remove_pod(load: ReplayInput, state: ReplayState, pod: int, now: float) -> N
 
 
 def update_integrals(state: ReplayState, now: float) -> None:
-    """Extend the usage integrals of all nodes and the busy time of all pods to `now`."""
+    """Bring the simulation's accumulated CPU and memory usage per node, and busy time per pod, up to `now`."""
     _integrate_usage(state, slice(None), now)
     state.busy_seconds[:] += state.running * (now - state.busy_time)
     state.busy_time[:] = now
 
 
 def assign_round_robin(group: Ints, time: Ints, pod_group: Ints, started: Ints, ended: Ints) -> Ints:
-    """Assign activations in turn to the live pods of their group.
+    """Assign each activation to a live pod with the same group code, rotating through those pods.
 
     Args:
         group: Group of each activation, or -1 for none.

@@ -1,4 +1,4 @@
-"""JIT kernels and data structures of the discrete-event replay. See `replay` for the model."""
+"""Numba kernels and data structures that simulate activations running on nodes. See `replay` for the model."""
 
 from typing import NamedTuple
 
@@ -45,7 +45,9 @@ class ReplayInput(NamedTuple):
 
 
 class ReplayState(NamedTuple):
-    """The state of a replay. The kernels change the arrays in place. -1 and NaN mean "none" or "not yet".
+    """The mutable state of the discrete-event simulation of activations on nodes.
+
+    The kernels change the arrays in place. -1 and NaN mean "none" or "not yet".
 
     Attributes:
         node: Node on which each activation ran.
@@ -186,7 +188,10 @@ def _start_or_finish(load: ReplayInput, state: ReplayState, activation: int, ste
 
 @jit
 def advance(load: ReplayInput, state: ReplayState, until: float) -> None:
-    """Process all events up to a time. At equal times, ends come before arrivals."""
+    """Run the simulation up to the time `until`, starting and finishing activations in order of time.
+
+    At equal times, ends come before arrivals.
+    """
     tree = state.next_end_tree
     while True:
         activation = state.next_arrival[0]
@@ -243,7 +248,7 @@ def dispatch_round_robin(
     turn: Ints,
     assigned: Ints,
 ) -> None:
-    """Write a live pod of each activation's group to `assigned`.
+    """Choose a live pod for each activation by rotating through its group's pods, and write it to `assigned`.
 
     Group ``g`` has the pods ``pods[offsets[g]:offsets[g + 1]]``, in order of start. `ring` is work space of the same
     layout. `ring_size`, `n_started` and `turn` are counters per group that start at zero.

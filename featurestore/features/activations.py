@@ -42,14 +42,14 @@ class OsKernels:
     kernel: Ints = field(default_factory=_empty_ints)
 
     def at(self, node: Ids, time: Ints) -> Ints:
-        """Return the release that each node ran at the corresponding time, or -1 if it is unknown."""
+        """Return the kernel release (an index into `names`) that each node ran at each time, or -1 if unknown."""
         if not self.names:
             return np.full(len(node), -1, np.int64)
         row = join_as_of(self.node, self.since, node, time)
         return np.where((row >= 0) & (self.since[row] <= time) & (time < self.until[row]), self.kernel[row], -1)
 
     def during(self, since: int, until: int) -> tuple[str, ...]:
-        """Return the sorted releases that ran in a period, or nothing if any node did not report its release."""
+        """Return the kernel releases that any node ran in a period, or () if a node did not report its release."""
         running = self.kernel[(self.since < until) & (self.until > since)]
         if not self.names or not len(running) or np.any(running < 0):
             return ()
@@ -58,7 +58,9 @@ class OsKernels:
 
 @dataclass(frozen=True, slots=True)
 class Activations:
-    """Activations that ran in a pod (no composites or triggers), in order of start time.
+    """Function executions as NumPy columns, in order of start time.
+
+    Only activations that ran in a pod are included, so there are no OpenWhisk sequences, conductors or triggers.
 
     Every NumPy array has one element per activation. A code of -1 means unknown.
 
@@ -108,7 +110,7 @@ class Activations:
         return len(self.start)
 
     def take(self, rows: npt.NDArray[np.integer]) -> "Activations":
-        """Select activations by position. Names and codes do not change."""
+        """Return the activations at the given positions. The name lists, and the indices into them, stay valid."""
         columns = (column.name for column in fields(self) if isinstance(getattr(self, column.name), np.ndarray))
         return replace(self, **{name: getattr(self, name)[rows] for name in columns})
 
@@ -123,7 +125,7 @@ def build_activations(
     node_types: Sequence[str] = (),
     nodes: Sequence[str] = (),
 ) -> Activations:
-    """Convert activation records to arrays.
+    """Convert a table of activation records to NumPy columns, adding each one's node, node type and version.
 
     Args:
         activations: Activation records in order of start time.
@@ -179,7 +181,10 @@ def build_activations(
 
 
 def build_os_kernels(specs: pa.Table, nodes: pa.Array) -> OsKernels:
-    """Read the kernel releases from node specifications. Node codes refer to `nodes`."""
+    """Read each node's operating system kernel release over time from the node specifications.
+
+    The node codes in the result are indices into `nodes`.
+    """
     if "kernel" not in specs.column_names or not len(names := unique_strings(specs["kernel"])):
         return OsKernels()
     node, since = to_codes(specs["node"], nodes).astype(np.int64), to_micros(specs["valid_from"])
@@ -221,7 +226,7 @@ def chronological_order(activations: pa.Table) -> Ids | None:
 
 
 def _extend_names(existing: Sequence[str], names: pa.Array) -> pa.Array:
-    """Append the names that are new to the existing ones."""
+    """Return `existing` followed by the `names` that it lacks, so that existing indices stay valid."""
     prefix = pa.array(existing, pa.string())
     return pa.concat_arrays([prefix, names.filter(pc.invert(pc.is_in(names, value_set=prefix)))])
 
@@ -238,7 +243,10 @@ def _execution_seconds(activations: pa.Table, start: Ints, end: Ints, init_ms: F
 
 
 def _encode_versions(activations: pa.Table, cpu_limit: Floats | None) -> tuple[tuple[str, ...], Ints]:
-    """Return a name for each combination of action version and limits, and the code of each activation."""
+    """Label each combination of action version, memory limit and CPU limit.
+
+    Return the labels, and each activation's index into them.
+    """
     action_versions = unique_strings(activations["version"])
     key = to_codes(activations["version"], action_versions).astype(np.int64)
     key += 1

@@ -49,7 +49,10 @@ DEFAULT_STEP_US = 300_000_000
 
 
 class _PodIndex(NamedTuple):
-    """The pods of functions. `function` and `name` are codes into `functions` and `names`."""
+    """Lookup arrays for the pods that run functions: their names, nodes, lifetimes and CPU samples.
+
+    `function` and `name` hold each pod's index into `functions` and `names`.
+    """
 
     functions: pa.Array
     names: pa.Array
@@ -110,7 +113,10 @@ def attribute_activations(
 
 
 def summarize_attribution(attributed: pa.Table) -> Mapping[str, float]:
-    """Count activations by method, and report the maximum and median skew of those that needed any."""
+    """Count activations by the method that found their node, and report the clock skew.
+
+    The maximum and median skew, in milliseconds, cover the activations that matched a pod only by allowing for skew.
+    """
     method = to_codes(attributed["method"], pa.array(ATTRIBUTION_METHODS))
     counts = np.bincount(method + 1, minlength=len(ATTRIBUTION_METHODS) + 1)[1:]
     skew_us = to_floats(attributed["skew_us"].drop_null())
@@ -140,7 +146,10 @@ def _index_pods(activations: pa.Table, placements: pa.Table, cpu: pa.Table | Non
 
 
 def _attribute_chunk(activations: pa.Table, pods: _PodIndex, skew_us: int) -> tuple[npt.NDArray[np.integer], ...]:
-    """Return the node, pod, method and skew of each activation, with -1 for null."""
+    """Find where a slice of activations ran.
+
+    Return each one's node code, pod code, attribution method and clock skew, with -1 for unknown.
+    """
     composite = to_mask(activations["composite"])
     recorded_node = to_codes(cast_null_to_string(activations["node"]), pods.nodes)
     recorded_pod = to_codes(cast_null_to_string(activations["pod"]), pods.names)
@@ -170,7 +179,10 @@ def _attribute_chunk(activations: pa.Table, pods: _PodIndex, skew_us: int) -> tu
 
 
 def _match_pods(group: Ids, pod_group: Ids, times: tuple[Ints, Ints, Ints], pods: _PodIndex, skew_us: int) -> Matches:
-    """Match each activation with the pods of its group. Activations of group -1 get the method ``none``."""
+    """Find the pod that ran each activation, among the pods with the same `group` code.
+
+    The group is a function or a pod name. Activations of group -1 get the attribution method ``none``.
+    """
     start, ready, end = times
     n_rows, n_pods = len(group), len(pod_group)
     matches = Matches(np.full(n_rows, NONE), np.full(n_rows, -1), np.full(n_rows, -1), np.zeros(n_rows, np.int64))
@@ -189,7 +201,10 @@ def _match_pods(group: Ids, pod_group: Ids, times: tuple[Ints, Ints, Ints], pods
 
 
 def _sort_by_group_and_time(group: Ids, time: Ints) -> tuple[Ints, Ints]:
-    """Return the sorted rows that have a group, and the boundaries of the groups."""
+    """Return the row indices sorted by group code and time, and the offset at which each group starts.
+
+    Rows with a negative group code are omitted.
+    """
     rows = np.flatnonzero(group >= 0)
     rows = rows[np.argsort(time[rows], kind="stable")]
     order, offsets = group_by_code(group[rows])

@@ -30,7 +30,7 @@ class PodLifetimes(NamedTuple):
 
 
 class Matches(NamedTuple):
-    """The attribution of each activation.
+    """The pod and node that were found for each activation, and the method that found them.
 
     Attributes:
         method: Index into `ATTRIBUTION_METHODS`.
@@ -49,9 +49,11 @@ class Matches(NamedTuple):
 def _find_busiest(
     samples: PodSamples, candidates: Ints, n_candidates: int, start: int, end: int, cost_share: Floats
 ) -> int:
-    """Return the position of the candidate with the highest mean CPU usage, or -1 if the samples are inconclusive.
+    """Find which of the pods that may have run an activation had the highest mean CPU usage at the time.
 
-    Also fill `cost_share` with each candidate's CPU time relative to the activation's minimum cost.
+    Return its position in `candidates`, or -1 if the samples are inconclusive.
+
+    The function also fills `cost_share` with each candidate's CPU time relative to the activation's minimum cost.
     """
     busiest, highest_rate = -1, -1.0
     for position in range(n_candidates):
@@ -96,7 +98,7 @@ def match_group(
     cost_share: Floats,
     matches: Matches,
 ) -> None:
-    """Match the activations of one function, or of one pod name, with the pods of the same group.
+    """Find the pod and node of each activation of one function (or pod name) from the pods' lifetimes.
 
     Args:
         activations: The group's activations, in order of `ready`.

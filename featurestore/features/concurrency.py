@@ -41,7 +41,9 @@ class ClusterEvents(NamedTuple):
 
 
 class ConcurrencyQuery(NamedTuple):
-    """The activations and functions for which `sweep_concurrency` computes means.
+    """A request for the mean number of running activations of some functions during some activations.
+
+    `sweep_concurrency` computes these means over the whole cluster.
 
     Attributes:
         activation: Activation of each row, in any order, shape (n_rows,).
@@ -106,7 +108,9 @@ def sweep_concurrency(events: ClusterEvents, query: ConcurrencyQuery) -> tuple[F
 
 @dataclass(frozen=True, slots=True)
 class ConcurrencyIntegrals:
-    """Piecewise linear integrals of the number of running activations, for looking up arbitrary intervals.
+    """The cumulative running time of each function's activations, as a piecewise linear function of time.
+
+    The difference between two times gives the running time within that interval.
 
     Attributes:
         functions: Number of functions.
@@ -122,7 +126,7 @@ class ConcurrencyIntegrals:
 
 
 def build_integrals(function: Ints, start: Floats, end: Floats, functions: int) -> ConcurrencyIntegrals:
-    """Integrate the concurrency of each function. Start and end times are in seconds."""
+    """Integrate each function's number of running activations over time. Start and end times are in seconds."""
     start_us, end_us = (np.rint(np.asarray(seconds) * 1e6).astype(np.int64) for seconds in (start, end))
     end_us = np.minimum(end_us, start_us.max(initial=0) + _YEAR_US)
     event_times = np.concatenate([start_us, np.maximum(start_us, end_us)])

@@ -1,4 +1,7 @@
-"""JIT kernel that sweeps over the events of the whole cluster. See `concurrency` for what it computes."""
+"""Numba kernel that computes how many activations ran in the whole cluster during each activation.
+
+It makes one pass over all start and end events. See `concurrency` for how the result is used.
+"""
 
 import numpy as np
 import numpy.typing as npt

@@ -1,4 +1,8 @@
-"""Build the design matrix of each victim from activations and their exposures."""
+"""Build the regression input (design matrix) of each function from its activations and their co-runners.
+
+The function whose duration is modelled is the victim. Its exposure to another function is the mean number of that
+function's activations that ran on the same node at the same time.
+"""
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -29,7 +33,7 @@ _ROW_FIELDS = ("execution", "start", "end", "cold", "node", "node_type", "thrott
 
 
 class _PendingDesign(NamedTuple):
-    """A design that still lacks the cluster-wide concurrency of the functions in `columns`."""
+    """One function's regression input before the cluster-wide concurrency of `columns` has been added."""
 
     design: VictimDesign
     rows: Ints
@@ -37,7 +41,10 @@ class _PendingDesign(NamedTuple):
 
 
 def compute_exposure(activations: Activations, threads: int = 1) -> Exposure:
-    """Compute the exposure of all activations whose node is known. `Exposure.rows` indexes `activations`."""
+    """Compute how much each activation overlapped with each function on its node.
+
+    Activations whose node is unknown are omitted. `Exposure.rows` indexes `activations`.
+    """
     sweep = partial(sweep_exposure, functions=len(activations.functions), threads=threads)
     node, start, end, function = activations.node, activations.start, activations.end, activations.function
     if node.min(initial=0) >= 0:
@@ -105,7 +112,10 @@ def iter_designs(
 
 
 def build_design(victim: int, activations: Activations, exposure: Exposure, rows: Ids) -> VictimDesign:
-    """Build one victim's design matrix from the given rows of `exposure`, without cluster-wide concurrency."""
+    """Build the regression input of one function (the victim) from the given rows of `exposure`.
+
+    The cluster-wide concurrency is not filled in.
+    """
     indptr, entries = take_csr_rows(rows, exposure.indptr)
     selected = exposure.rows[rows].astype(np.int64)
     return VictimDesign(
@@ -128,7 +138,7 @@ def build_design(victim: int, activations: Activations, exposure: Exposure, rows
 
 
 def select_rows(design: VictimDesign, rows: Ints) -> VictimDesign:
-    """Return the design restricted to the given ascending rows. A contiguous range is not copied."""
+    """Return a design matrix with only the given rows, which must ascend. A contiguous range is not copied."""
     first, last = (int(rows[0]), int(rows[-1]) + 1) if len(rows) else (0, 0)
     selected: slice | Ints
     entries: slice | Ints
@@ -153,7 +163,10 @@ def select_rows(design: VictimDesign, rows: Ints) -> VictimDesign:
 def _iter_local_designs(
     activations: Activations, exposure: Exposure, include_empty: bool
 ) -> Iterator[tuple[VictimDesign, Ints]]:
-    """Yield designs without cluster-wide concurrency, and the positions of their rows in `activations`."""
+    """Yield each function's design matrix, and the positions of its rows in `activations`.
+
+    The matrices contain only overlaps on the same node. `_add_concurrency` adds the cluster-wide concurrency.
+    """
     exposure_row = np.full(len(activations), -1, np.int32)
     exposure_row[exposure.rows] = np.arange(len(exposure.rows), dtype=np.int32)
     # Activations that are not training rows go into an extra group after the last function.
@@ -170,7 +183,10 @@ def _iter_local_designs(
 def _batch(
     designs: Iterable[tuple[VictimDesign, Ints]], min_overlaps: float, max_values: int
 ) -> Iterator[list[_PendingDesign]]:
-    """Group designs into batches that need at most `max_values` concurrency values, or contain a single design."""
+    """Group design matrices into batches, to limit the memory for their cluster-wide concurrency columns.
+
+    A batch needs at most `max_values` concurrency values, or contains a single matrix.
+    """
     batch, n_values = list[_PendingDesign](), 0
     for design, rows in designs:
         overlaps = np.bincount(design.indices, design.values)
@@ -205,7 +221,10 @@ def _add_concurrency(
 
 
 def _sample_after_start(activations: Activations, usage: pa.Table, metric: str, step: int) -> Floats | None:
-    """Return each activation's sample of a metric, NaN if it has none, or None if the metric has no samples."""
+    """Return the first sample of a metric that each activation's pod has after the activation's start.
+
+    The value is NaN without a sample within two steps. The result is None if the metric has no samples at all.
+    """
     samples = usage.filter(pc.equal(usage["metric"], metric))
     if samples.num_rows == 0 or len(activations) == 0:
         return None

@@ -32,7 +32,9 @@ _ENTRIES_PER_ROW = 32
 
 @dataclass(frozen=True, slots=True)
 class Exposure:
-    """Exposure matrix in CSR format, with one row per activation and one column per function.
+    """How much each activation (row) overlapped with each function (column) on its node, in CSR format.
+
+    An entry is the mean number of the function's other activations that ran at the same time.
 
     Attributes:
         rows: The input activation that each row describes. Rows are ordered by node, then by end time.
@@ -59,7 +61,7 @@ def sweep_exposure(
     horizon: int | None = None,
     threads: int = 1,
 ) -> Exposure:
-    """Compute the exposure of every activation to every function on its node.
+    """Compute the mean number of activations of each function that ran alongside each activation on its node.
 
     Args:
         node: Node code of each activation, shape (n_activations,). Activations may be in any order.
@@ -118,7 +120,7 @@ def _index_type(functions: int) -> type[np.uint16 | np.int32]:
 
 
 def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, functions: int) -> Exposure:
-    """Compute the rows of one node. All arrays contain only that node's activations."""
+    """Compute the overlaps between the activations of one node. All arrays contain only that node's activations."""
     start, end = start - start.min(), end - start.min()
     lasting, instant = np.flatnonzero(end > start), np.flatnonzero(end <= start)
 
@@ -169,7 +171,10 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, functions: 
 
 
 def _concatenate(parts: deque[Exposure], functions: int) -> Exposure:
-    """Stack the parts, and release each after copying it so that the matrix is never in memory twice."""
+    """Stack the exposure matrices of several nodes into one.
+
+    Each part is released after it is copied, so that the matrix is never in memory twice.
+    """
     n_rows, n_entries = sum(len(part.rows) for part in parts), sum(len(part.values) for part in parts)
     stacked = Exposure(
         rows=np.empty(n_rows, np.int32),

@@ -1,4 +1,7 @@
-"""JIT kernel that sweeps over the start and end events of one node. See `exposure` for what it computes."""
+"""Numba kernel that computes how much each activation overlapped with other functions on its node.
+
+It makes one pass over the node's start and end events. See `exposure` for the formula.
+"""
 
 import numpy as np
 
@@ -14,7 +17,10 @@ _MAX_COUNT = int(np.iinfo(np.uint16).max)
 
 @jit
 def _integral_at(breakpoints: Ints, oldest: int, newest: int, time: int) -> int:
-    """Return one function's integral at a time. The search gallops backwards, because most times are recent."""
+    """Return the total time that one function's activations had run on the node up to `time`.
+
+    The search goes backwards from the newest breakpoint in growing steps, because most times are recent.
+    """
     low, high, stride = newest, newest + 1, 1
     while breakpoints[low, TIME] > time:
         high = low
@@ -46,7 +52,9 @@ def sweep_node(
     values: Floats,
     end_counts: Counts,
 ) -> bool:
-    """Write one sparse exposure row for every event that is not a start.
+    """Compute how much each activation on one node overlapped with each function, as rows of a CSR matrix.
+
+    A row is written for every event that is not a start.
 
     The functions are kept in a circular linked list with two sentinels::
 

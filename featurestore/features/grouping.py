@@ -11,7 +11,7 @@ _AnyInts = npt.NDArray[np.integer]
 
 
 def group_by_code(code: Ids) -> tuple[Ids, Ints]:
-    """Group the rows that have the same non-negative code.
+    """Sort row indices by a non-negative integer key, so that the rows of each key form one slice.
 
     Returns:
         ``(order, offsets)``, where ``order[offsets[c]:offsets[c + 1]]`` are the rows with code ``c``, ascending.

@@ -15,7 +15,7 @@ from featurestore.features.grouping import expand_ranges
 
 
 class PodSamples(NamedTuple):
-    """One time series per pod.
+    """The usage samples of one metric for many pods, stored pod after pod in flat arrays.
 
     Attributes:
         offsets: Pod ``p`` has the samples ``offsets[p]:offsets[p + 1]``, in order of time.
@@ -47,7 +47,7 @@ def join_usage_to_pods(placements: pa.Table, usage: pa.Table) -> tuple[Ints, Int
 
 
 def build_pod_samples(placements: pa.Table, usage: pa.Table | None, step: int) -> PodSamples:
-    """Build the time series of each placement.
+    """Arrange usage samples into one time series for each pod in `placements`.
 
     Args:
         placements: Pod placements. A pod's series includes the step in which it ended.

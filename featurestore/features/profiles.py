@@ -45,7 +45,7 @@ _MAX_THRESHOLD_VALUES = 200
 
 @dataclass(frozen=True, slots=True)
 class Profiles:
-    """Measured usage, with one row per function and node type.
+    """Measured CPU, memory, network and disk usage, with one row per function and node type.
 
     The float arrays have one column for each of `AMOUNTS`, and are NaN where nothing was measured.
 
@@ -67,7 +67,7 @@ class Profiles:
 
 
 def empty_profiles() -> Profiles:
-    """Return profiles without rows."""
+    """Return a `Profiles` object without any measured function."""
     codes, amounts = np.zeros(0, np.int64), np.zeros((0, len(AMOUNTS)))
     return Profiles(codes, codes, amounts, amounts, amounts, amounts)
 
@@ -75,7 +75,10 @@ def empty_profiles() -> Profiles:
 def measure_profiles(
     activations: Activations, placements: pa.Table, usage: pa.Table, specs: pa.Table, step_us: int
 ) -> Profiles:
-    """Measure every function that has usage samples. The rows for all node types together come first."""
+    """Measure the typical CPU, memory, network and disk usage of every function that has usage samples.
+
+    The rows that cover all node types together come first.
+    """
     profiles, peak_usage = measure_amounts(activations, placements, usage, step_us)
     return add_node_shares(profiles, peak_usage, specs, activations.node_types)
 
@@ -83,7 +86,9 @@ def measure_profiles(
 def measure_amounts(
     activations: Activations, placements: pa.Table, usage: pa.Table, step_us: int
 ) -> tuple[Profiles, Floats]:
-    """Measure profiles without their shares. A function's rows depend only on its own activations and pods.
+    """Measure each function's resource usage in absolute units, leaving `Profiles.share` as NaN.
+
+    A function's rows depend only on its own activations and pods.
 
     Returns:
         The profiles, and for each amount the highest usage of one function on one node.
@@ -109,12 +114,18 @@ def measure_amounts(
 
 
 def add_node_shares(profiles: Profiles, peak_usage: Floats, specs: pa.Table, node_types: pa.Array) -> Profiles:
-    """Fill in the shares of the result of `measure_amounts`, using the capacities in the node specifications."""
+    """Fill in `Profiles.share`: each function's median resource usage divided by a node's capacity.
+
+    `profiles` and `peak_usage` come from `measure_amounts`, and the capacities from the node specifications.
+    """
     return replace(profiles, share=profiles.p50 / _capacity(specs, peak_usage, node_types)[profiles.node_type + 1])
 
 
 def find_dominant_resource(share: Sequence[float] | Floats) -> str:
-    """Return the resource whose share is at least 1.5 times any other, else "mixed", or "" if nothing was used."""
+    """Return the resource that a function uses most, given its usage as fractions of a node's capacity.
+
+    The result is "mixed" unless one fraction is at least 1.5 times every other, and "" if nothing was used.
+    """
     ranked = [(float(value), name) for value, name in zip(share, RESOURCES, strict=True) if np.isfinite(value)]
     ranked.sort(key=lambda pair: -pair[0])
     if not ranked or ranked[0][0] <= 0:
@@ -145,7 +156,10 @@ def fit_level_thresholds(share: Floats) -> Floats:
 
 
 def classify_levels(share: Floats, thresholds: Floats) -> list[str]:
-    """Return "low", "medium" or "high" for each resource of one function, or "" if its share is unknown."""
+    """Rate one function's usage of each resource as "low", "medium" or "high", or "" if it is unknown.
+
+    `share` holds the usage as fractions of a node's capacity, and `thresholds` comes from `fit_level_thresholds`.
+    """
     return [
         ("low", "medium", "high")[int(np.sum(value > limits))] if np.isfinite(value) else ""
         for value, limits in zip(share, thresholds, strict=True)
@@ -153,7 +167,10 @@ def classify_levels(share: Floats, thresholds: Floats) -> list[str]:
 
 
 def read_declared_levels(workflows: pa.Table, functions: Iterable[str]) -> dict[str, dict[str, str]]:
-    """Return the levels that workflows declare, by function and resource. Actions match the last part of a name."""
+    """Return the usage levels (low, medium or high) that workflows declare, by function and resource.
+
+    A workflow action applies to the functions whose name, after the last "/", equals the action's name.
+    """
     by_action: dict[str, list[str]] = {}
     for name in functions:
         by_action.setdefault(name.rpartition("/")[2], []).append(name)
@@ -166,7 +183,9 @@ def read_declared_levels(workflows: pa.Table, functions: Iterable[str]) -> dict[
 
 
 def describe_declared_mismatches(functions: pa.Table, workflows: pa.Table) -> pa.Array:
-    """List the declared levels that differ from the measured ones, for each row of a snapshot's functions table.
+    """Describe, for each function, the usage levels that a workflow declares but measurements contradict.
+
+    The result has one string per row of a snapshot's functions table.
 
     An example is "cpu low, disk high". The string is empty if nothing differs or nothing was measured.
     """
@@ -189,7 +208,10 @@ def describe_declared_mismatches(functions: pa.Table, workflows: pa.Table) -> pa
 def find_declared_mismatches(
     functions: pa.Array, measured: Profiles, thresholds: Floats, declared: Mapping[str, Mapping[str, str]]
 ) -> list[dict[str, str]]:
-    """Return a record for each function and resource whose declared level differs from the measured one."""
+    """Return a record for each function and resource whose declared and measured usage levels differ.
+
+    A level is "low", "medium" or "high".
+    """
     mismatches = []
     for row in np.flatnonzero(measured.node_type < 0):
         name = functions[int(measured.function[row])].as_py()
@@ -218,7 +240,7 @@ def _natural_breaks(values: Floats) -> tuple[float, float]:
 
 @dataclass(frozen=True, slots=True)
 class _StepUsage:
-    """Usage of one amount, with a row per function, node and step.
+    """The usage of one resource, with a row per function, node and sampling interval.
 
     `total` is the usage of all the function's pods on the node. `value` is per second of running, or per pod for
     memory.
@@ -305,7 +327,10 @@ class _BusyTime:
 
 
 def _capacity(specs: pa.Table, peak_usage: Floats, node_types: pa.Array) -> Floats:
-    """Return the median capacity of all nodes (row 0) and of each node type, shape (n_node_types + 1, 4)."""
+    """Return the median CPU, memory, network and disk capacity of the nodes, shape (n_node_types + 1, 4).
+
+    Row 0 covers all nodes, and the other rows one node type each.
+    """
     node_type = to_codes(specs["node_type"], node_types)
     capacity = np.full((len(node_types) + 1, len(AMOUNTS)), np.nan)
     for column, amount in enumerate(AMOUNTS):
@@ -327,7 +352,10 @@ def _mean_execution(activations: Activations) -> Floats:
 
 
 def _weighted_quantiles(group: Ints, steps: _StepUsage, n_groups: int) -> Floats:
-    """Return each group's median and 95th percentile weighted by busy time, shape (n_groups, 2), NaN if empty."""
+    """Return the median and 95th percentile of resource usage in each group, shape (n_groups, 2).
+
+    Each sample is weighted by the time that the function ran during it. An empty group gives NaN.
+    """
     order = np.lexsort((steps.value, group))
     value, cumulative = steps.value[order], np.concatenate([[0.0], np.cumsum(steps.busy_seconds[order])])
     offsets = np.searchsorted(group[order], np.arange(n_groups + 1))

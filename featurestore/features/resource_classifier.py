@@ -1,4 +1,7 @@
-"""Predict the resource levels and the dominant resource of functions that have no usage measurements.
+"""Predict the resource usage levels of functions that have no usage measurements.
+
+A level is "low", "medium" or "high", for each of CPU, memory, network and disk. The dominant resource, which the
+function uses most, is predicted too.
 
 A logistic regression learns from the measured functions. Its features are the memory limit, timeout, runtime and
 duration of a function, and its slowdowns by and of the functions of each dominant resource. A target is predicted
@@ -37,10 +40,13 @@ _MAX_LOG_ERROR = 0.25
 
 @dataclass(frozen=True, slots=True)
 class PredictedLevels:
-    """Predictions and their quality, by target: "dominant" or a resource.
+    """Predicted resource usage levels of functions, with the cross-validation scores of the classifiers.
+
+    Both mappings are keyed by target: a resource, whose labels are "low", "medium" and "high", or "dominant", whose
+    label names the resource that a function uses most.
 
     Attributes:
-        predicted: The class of each function, or "" if it is not predicted.
+        predicted: The label of each function, or "" if it is not predicted.
         scores: The cross-validated "macro_f1", that of the "majority" class, and the number of "functions".
     """
 
@@ -49,7 +55,9 @@ class PredictedLevels:
 
 
 def build_function_features(activations: Activations, records: pa.Table) -> Floats:
-    """Return the features that need no usage samples, shape (n_functions, n_features).
+    """Build the classifier's features from each function's memory limit, timeout, runtime and duration.
+
+    They need no usage samples. The shape is (n_functions, n_features).
 
     Args:
         activations: The activations as arrays.
@@ -61,7 +69,7 @@ def build_function_features(activations: Activations, records: pa.Table) -> Floa
 def classify_unmeasured(
     features: Floats, measured: Profiles, thresholds: Floats, fits: Sequence[SparseFit]
 ) -> PredictedLevels:
-    """Predict the classes of the functions that were not measured.
+    """Predict the usage levels (low, medium or high) and the most used resource of unmeasured functions.
 
     Args:
         features: The result of `build_function_features`.
@@ -81,7 +89,9 @@ def classify_unmeasured(
 
 
 def interference_features(effect: sparse.coo_matrix, dominant: Sequence[str]) -> Floats:
-    """Average the effects that each function suffers from, and has on, the functions of each dominant resource.
+    """Build classifier features from how much each function slows down others and is slowed down by them.
+
+    The effects are averaged over the other functions that have the same dominant (most used) resource.
 
     Args:
         effect: Victim-by-aggressor matrix. Stored zeros count as known, and the diagonal is ignored.
@@ -102,7 +112,10 @@ def interference_features(effect: sparse.coo_matrix, dominant: Sequence[str]) ->
 
 
 def fit_predict_levels(features: Floats, targets: Mapping[str, Sequence[str]]) -> PredictedLevels:
-    """Predict each target for the functions whose label is "". NaN features are replaced by the median."""
+    """Train one classifier per target on the labelled functions, and predict those whose label is "".
+
+    A target is a resource's usage level or the dominant resource. NaN features are replaced by the median.
+    """
     predicted: dict[str, list[str]] = {}
     scores: dict[str, Mapping[str, float]] = {}
     features = features[:, np.isfinite(features).any(axis=0)] if features.size else features

@@ -35,7 +35,10 @@ _COLUMN_SOURCES: Mapping[str, str] = {
 
 
 class _Intervals(NamedTuple):
-    """The pod, pool (-1 if unknown) and time interval of each activation."""
+    """Where and when each activation ran: its pod, its pool, its start and its end.
+
+    A pool is the set of one function's pods on one node. An unknown pod or pool is -1.
+    """
 
     pod: Ints
     pool: Ints
@@ -44,7 +47,10 @@ class _Intervals(NamedTuple):
 
 
 class _Overlaps(NamedTuple):
-    """The overlaps of activations with samples, and whether the samples cover each activation."""
+    """The time that each activation shares with each usage sample, as (activation, sample, micros) entries.
+
+    `covered` says for each activation whether samples span its whole duration.
+    """
 
     activation: Ints
     sample: Ints
@@ -108,7 +114,10 @@ def measure_usage(
 def _locate(
     activations: pa.Table, attributed: pa.Table, pods: pa.Table, start: Ints, end: Ints
 ) -> tuple[_Intervals, Ints]:
-    """Find the placement and pool of each activation, and the pool of each placement."""
+    """Find each activation's row in `pods` and its pool, which is the set of its function's pods on its node.
+
+    Also return the pool of each pod.
+    """
     nodes, names, functions = (unique_strings(pods[column]) for column in ("node", "pod", "function"))
     pod_node, node = (to_codes(table["node"], nodes).astype(np.int64) for table in (pods, attributed))
 
@@ -133,7 +142,10 @@ def _locate(
 def _measure_pods(
     intervals: _Intervals, has_ended: Mask, pool_of_pod: Ints, pods: pa.Table, usage: pa.Table, step_us: int
 ) -> dict[str, Floats | None]:
-    """Return the columns that come from pods. A column without any data is None."""
+    """Compute each activation's resource limits and usage from its pod, keyed by output column.
+
+    A column without any data is None.
+    """
     columns = {
         "vcores": _pod_limit(to_floats(pods["cpu_limit_cores"]), intervals, pool_of_pod),
         "memory_limit_bytes": _pod_limit(to_floats(pods["memory_limit_bytes"]), intervals, pool_of_pod),
@@ -150,7 +162,7 @@ def _measure_pods(
 
 
 def _mean_level(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints) -> Floats:
-    """Return the time-weighted mean of a level over each activation."""
+    """Return the time-weighted mean of a gauge metric, such as pod memory, during each activation."""
 
     def mean(series: PodSamples, owner: Ints) -> Floats:
         overlaps = _find_overlaps(series, owner, intervals)
@@ -165,7 +177,10 @@ def _mean_level(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints) -
 
 
 def _share_of_rate(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints) -> Floats:
-    """Integrate a rate over each sample, and divide the amount among the activations that ran then."""
+    """Divide a pod's usage of a rate metric, such as CPU, among its activations by how long each ran.
+
+    Return each activation's total, for example in CPU seconds.
+    """
 
     def share(series: PodSamples, owner: Ints, included: Mask) -> Floats:
         overlaps = _find_overlaps(series, owner, intervals)
@@ -186,7 +201,10 @@ def _share_of_rate(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints
 
 
 def _find_overlaps(samples: PodSamples, owner: Ints, intervals: _Intervals) -> _Overlaps:
-    """Pair each activation with the samples that it touches in the series `owner` (-1 for none)."""
+    """Find the usage samples that overlap each activation in time, and the length of each overlap.
+
+    `owner` selects each activation's time series in `samples`, or is -1 for none.
+    """
     rows = np.flatnonzero(owner >= 0)
     series, start, end = owner[rows], intervals.start[rows], intervals.end[rows]
     sample_series = np.repeat(np.arange(len(samples.offsets) - 1), np.diff(samples.offsets))
@@ -213,7 +231,10 @@ def _sum_by_activation(overlaps: _Overlaps, values: Floats) -> Floats:
 
 
 def _sum_by_pool(samples: PodSamples, pool_of_pod: Ints) -> tuple[PodSamples, Ints]:
-    """Add the samples of each pool by time. Also return the sum to which each sample contributed."""
+    """Add up the simultaneous usage samples of the pods that one function has on one node (a pool).
+
+    Also return the index of the sum to which each sample contributed.
+    """
     pool = np.repeat(pool_of_pod, np.diff(samples.offsets))
     order = np.lexsort((samples.end, pool))
     is_first = (np.diff(pool[order], prepend=-1) != 0) | (np.diff(samples.end[order], prepend=0) != 0)
@@ -230,7 +251,10 @@ def _sum_by_pool(samples: PodSamples, pool_of_pod: Ints) -> tuple[PodSamples, In
 
 
 def _pod_limit(limit: Floats, intervals: _Intervals, pool_of_pod: Ints) -> Floats | None:
-    """Return the limit of each activation's pod. If the pod is uncertain, all pods of the pool must agree."""
+    """Return the CPU or memory limit of each activation's pod.
+
+    If the pod is uncertain, all of the function's pods on the node must have the same limit, or the result is NaN.
+    """
     if not np.isfinite(limit).any():
         return None
     lowest, highest = np.full(pool_of_pod.max() + 1, np.inf), np.full(pool_of_pod.max() + 1, -np.inf)

@@ -33,20 +33,20 @@ class Estimator(Protocol[Design_contra]):
 
     @property
     def fits_(self) -> Sequence[SparseFit]:
-        """The regression result of each victim, in order of victim code."""
+        """The regression result of each workload that may be slowed down (victim), in order of its integer code."""
 
     def fit(self, designs: Iterable[Design_contra], /) -> Self:
-        """Discard everything that was learned, and fit the victims."""
+        """Fit from scratch on one design matrix per victim, which is a workload that may be slowed down."""
 
     def partial_fit(self, designs: Iterable[Design_contra], /) -> Self:
-        """Update the estimates with newer data."""
+        """Update the slowdown estimates with design matrices of newer data, keeping what was learned."""
 
     def predict(self) -> PairTable:
-        """Return the slowdown, interval, probability and status of each pair."""
+        """Return the estimated slowdown, interval, probability and status of each (victim, aggressor) pair."""
 
 
 class InterferenceModel:
-    """An `Estimator` that regresses the log duration of each victim's activations on their exposures.
+    """An `Estimator` that regresses each function's log duration on its overlap with other functions.
 
     `fit` runs a robust non-linear regression per victim. `partial_fit` linearises the model at that solution and
     accumulates normal equations, so its cost depends only on the new data. `predict` combines all victims by
@@ -55,7 +55,7 @@ class InterferenceModel:
 
     Attributes:
         options: Hyperparameters of the regression and of the classification of pairs.
-        memory: Controls how quickly `partial_fit` forgets old data; see `update_stats`.
+        memory: How long `partial_fit` remembers old data. A larger value forgets more slowly; see `update_stats`.
         n_functions_: Number of functions in the cluster.
         points_: Linearisation point of each victim that could be fitted.
         stats_: Accumulated sufficient statistics of each victim.
@@ -80,7 +80,10 @@ class InterferenceModel:
 
     @classmethod
     def from_fits(cls, fits: Sequence[SparseFit], options: EstimatorOptions) -> Self:
-        """Combine victims that were fitted separately. The result can predict, but has no statistics to update."""
+        """Build a model from per-function regression results that were computed separately.
+
+        The model can `predict`, but has no statistics for `partial_fit` to update.
+        """
         model = cls(options)
         model.n_functions_, model._fits = fits[0].functions if fits else 0, fits
         return model
@@ -98,7 +101,7 @@ class InterferenceModel:
         """Restore a model in order to continue with `partial_fit`.
 
         Args:
-            checkpoint: The stored statistics, linearisation points and prior.
+            checkpoint: The stored statistics, linearisation points and predicted probabilities of interference.
             options: The hyperparameters with which the checkpoint was built.
             memory: The forgetting parameter with which it was built.
             n_functions: Number of functions, including those that appeared after the checkpoint.
@@ -111,7 +114,7 @@ class InterferenceModel:
 
     @property
     def fits_(self) -> Sequence[SparseFit]:
-        """The regression result of each victim. After `partial_fit`, it is solved on first use."""
+        """The regression result of each function. After `partial_fit`, the results are recomputed on first use."""
         if self._fits is None:
             solved = {
                 victim: solve_stats(stats, self.points_[victim], self.n_functions_, self.options)
@@ -124,7 +127,7 @@ class InterferenceModel:
         return self._fits
 
     def fit(self, designs: Iterable[VictimDesign], /, *, keep_stats: bool = True) -> Self:
-        """Discard everything that was learned, and fit the victims.
+        """Fit from scratch, with one regression for each function that may be slowed down (victim).
 
         Args:
             designs: One design matrix per victim, in order of victim code. Each is released after it is fitted.
@@ -155,11 +158,14 @@ class InterferenceModel:
         version: str = "",
         os_kernels: tuple[Sequence[str], Ints] | None = None,
     ) -> SufficientStats:
-        """Compute a victim's sufficient statistics without changing the model. See `summarize_victim`."""
+        """Reduce one function's activations to normal equations that `partial_fit` can add to the model.
+
+        The model does not change. See `summarize_victim` for the arguments.
+        """
         return summarize_victim(design, point, self.options, version, os_kernels)
 
     def partial_fit(self, designs: Iterable[VictimDesign] | PartitionStats, /) -> Self:
-        """Update the estimates with one partition of newer data.
+        """Update the slowdown estimates with the activations of one newer period (a partition).
 
         Victims without a linearisation point are skipped; they need a new `fit`. The prior and the calibration do not
         change.
@@ -183,7 +189,9 @@ class InterferenceModel:
         return self
 
     def fit_prior(self, profiles: Floats | None = None, predictable: Mask | None = None) -> Self:
-        """Learn to predict pairs that have rarely or never run together.
+        """Learn each function pair's prior probability of interfering from resource profiles and other pairs.
+
+        This lets `predict` cover pairs that have rarely or never run together.
 
         Args:
             profiles: Resource profiles, shape (n_functions, n_resources), NaN if unknown.
@@ -195,7 +203,7 @@ class InterferenceModel:
         return self
 
     def calibrate(self, full_fits: Sequence[SparseFit] | None = None) -> Self:
-        """Measure the calibration of the probabilities, so that `predict` corrects them.
+        """Measure how well calibrated the probabilities of interference are, so that `predict` corrects them.
 
         Args:
             full_fits: Fits with split-half estimates, which only `fit` produces. Defaults to `fits_`.
@@ -205,7 +213,7 @@ class InterferenceModel:
         return self
 
     def predict(self) -> PairTable:
-        """Return the slowdown, interval, probability and status of each pair."""
+        """Return the estimated slowdown, interval, probability and status of each (victim, aggressor) pair."""
         correction = parse_calibration(self.calibration_.get(OBSERVED))
         return classify_pairs(self.fits_, self.options, self.prior_, correction, self._get_posterior())
 

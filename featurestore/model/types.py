@@ -43,7 +43,8 @@ class EstimatorOptions:
         max_columns: Maximum number of co-runners with their own column.
         huber: Residuals beyond this many standard deviations are down-weighted.
         prior_sd: Standard deviation of the weak normal prior on a slowdown.
-        stretch: Whether to apply the exposure correction; see `regression.slowdown_model`.
+        stretch: Whether to correct for the fact that a slowdown stretches the activation, and with it the interval
+            over which overlaps are averaged. See the exposure correction in `regression.slowdown_model`.
         pseudo: Weight, in coefficients, of the prior guess of a random effect's variance.
         common_sd: Standard deviation of an error that all slowdowns of one victim share.
         blocks: Number of time blocks for cluster-robust errors.
@@ -100,7 +101,9 @@ class ClusterConcurrency:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VictimDesign:
-    """The training data of one victim: its successful activations on known nodes.
+    """The regression input for one function (the victim): its durations and its overlaps with other functions.
+
+    The rows are its successful activations on known nodes.
 
     Exposures count all co-runners on the node, including failed ones. The exposure to the victim's own function
     counts its other activations.
@@ -145,7 +148,7 @@ class VictimDesign:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Fit:
-    """The regression result of one victim. Unknown values are NaN.
+    """The estimated slowdowns of one function (the victim) by other functions (aggressors). Unknown values are NaN.
 
     Arrays of shape (a,) have one entry per aggressor: all functions in a `VictimFit`, and only the co-runners in a
     `SparseFit`. Arrays of shape (m,) cover the aggressors that had their own column in the regression.
@@ -198,12 +201,17 @@ class _Fit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VictimFit(_Fit):
-    """A fit whose per-aggressor arrays are indexed by function code, shape (F,)."""
+    """One function's regression result, with an array element for every function in the cluster.
+
+    The per-aggressor arrays are indexed by function code, shape (F,).
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SparseFit(_Fit):
-    """A fit whose per-aggressor arrays cover only the victim's co-runners, which saves memory in large clusters.
+    """One function's regression result, with array elements only for the functions that it overlapped with.
+
+    Compared with `VictimFit`, this saves memory in large clusters.
 
     Attributes:
         functions: Number of functions, F.
@@ -214,7 +222,7 @@ class SparseFit(_Fit):
     co_runners: Ints
 
     def to_dense(self) -> VictimFit:
-        """Expand the per-aggressor arrays to all functions."""
+        """Convert to a `VictimFit`, whose arrays have an element for every function in the cluster."""
         values: dict[str, Any] = {name: getattr(self, name) for name in _PER_VICTIM_FIELDS}
         for name, default in PER_AGGRESSOR_DEFAULTS.items():
             sparse = getattr(self, name)
@@ -234,7 +242,7 @@ _PER_VICTIM_FIELDS = tuple(spec.name for spec in fields(VictimFit) if spec.name 
 
 
 def to_sparse_fit(fit: VictimFit | SparseFit) -> SparseFit:
-    """Drop the aggressors about which a fit has no data."""
+    """Convert a regression result to a `SparseFit` by dropping the functions about which it has no data."""
     if isinstance(fit, SparseFit):
         return fit
     has_data = (fit.effective_overlaps > 0) | (fit.activations > 0)
@@ -249,7 +257,9 @@ def to_sparse_fit(fit: VictimFit | SparseFit) -> SparseFit:
 
 @dataclass(frozen=True, slots=True)
 class PairEvidence:
-    """The evidence about the k observed pairs, sorted by victim and then by aggressor.
+    """How strongly the data indicates interference, for each of k function pairs that ran together.
+
+    The pairs are sorted by victim and then by aggressor.
 
     Attributes:
         functions: Number of functions, F.
@@ -269,7 +279,10 @@ class PairEvidence:
 
     @classmethod
     def from_matrices(cls, log_odds: Floats, weight: Floats) -> "PairEvidence":
-        """Build the evidence from victim-by-aggressor matrices of shape (F, F). NaN marks an unobserved pair."""
+        """Build a `PairEvidence` from victim-by-aggressor matrices of log likelihood ratios and weights.
+
+        Both have shape (F, F). A NaN ratio marks a pair that never ran together.
+        """
         victim, aggressor = np.nonzero(np.isfinite(log_odds))
         return cls(len(log_odds), victim, aggressor, log_odds[victim, aggressor], weight[victim, aggressor])
 
@@ -288,11 +301,11 @@ class PairPredictions:
 
     @classmethod
     def from_matrix(cls, probability: Floats) -> "PairPredictions":
-        """Build predictions from a matrix over all functions, shape (F, F)."""
+        """Wrap a victim-by-aggressor matrix of probabilities that covers all F functions, shape (F, F)."""
         return cls(np.arange(len(probability)), probability)
 
     def lookup(self, victim: Ints, aggressor: Ints) -> Floats:
-        """Return the probability of each pair, or NaN if there is no prediction."""
+        """Return the predicted probability that each aggressor slows down its victim, or NaN if there is none."""
         probability = np.full(len(victim), np.nan)
         if len(self.functions):
             row, has_victim = self._locate(victim)
@@ -302,7 +315,7 @@ class PairPredictions:
         return probability
 
     def restrict_to(self, selected: Mask) -> "PairPredictions":
-        """Keep only the pairs among the functions that a mask of shape (F,) selects."""
+        """Return only the predictions whose victim and aggressor are both selected by a mask over all functions."""
         index = np.flatnonzero(selected[self.functions])
         return PairPredictions(self.functions[index], self.probability[np.ix_(index, index)])
 

@@ -74,7 +74,11 @@ class Cholesky:
         return whitened.T @ whitened
 
     def marginal_precision(self, first: int) -> Floats:
-        """Return the precision of the coefficients from index ``first`` on, with the earlier ones marginalised."""
+        """Return the inverse covariance of the coefficients from index ``first`` on.
+
+        The factorised matrix is taken as the inverse covariance of all coefficients. The earlier ones are integrated
+        out.
+        """
         trailing = self.lower[first:, first:]
         return trailing @ trailing.T
 

@@ -49,7 +49,7 @@ class SparkEngine:
     export: str
 
     def fit(self, request: FitRequest) -> TrainingResult:
-        """Fit the training window of the export. The result has no resource usage of single activations.
+        """Train a model on Spark from the Parquet export. The result has no per-activation resource usage.
 
         Raises:
             BadInput: If the export has no activations in the window, too many, or far fewer than the store.

@@ -1,4 +1,4 @@
-"""The Spark stages that compute exposure, fit the victims and summarize the partitions."""
+"""The Spark stages that compute overlaps per node, run each function's regression and build its statistics."""
 
 import pickle
 import tempfile
@@ -47,7 +47,7 @@ _NO_EXPOSURE = Exposure(
 
 @dataclass(frozen=True, slots=True)
 class VictimResults:
-    """The output of the fit stage.
+    """The regression results of all functions, collected from the Spark tasks.
 
     Attributes:
         fits: One fit per function, in code order.
@@ -79,7 +79,11 @@ def fit_all_victims(
     context: worker.TaskContext,
     cores: int,
 ) -> VictimResults:
-    """Compute exposure by node, then fit victims and summarize their partitions in balanced groups."""
+    """Run two Spark stages: compute the overlaps between activations by node, then each function's regression.
+
+    Functions are grouped so that the tasks have similar sizes. The second stage also computes the checkpoint's
+    statistics.
+    """
     counts, start, end = results.merge_intervals(summaries, len(context.functions))
     hours, hourly_counts, hourly_first_start = results.merge_hourly_counts(summaries)
     max_rows = context.options.max_partition_rows
@@ -133,7 +137,10 @@ def fit_all_victims(
 
 
 def _write_cluster_events(counts: Ints, start: Ints, end: Ints, path: Path) -> None:
-    """Write the events file for the workers. Start and end times are ordered by function."""
+    """Write the start and end times of all activations to the file that the Spark workers memory-map.
+
+    `start` and `end` are ordered by function, and `counts` holds the number of activations of each function.
+    """
     function = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
     serialization.write_events(build_events(function, start, end, len(counts)), np.cumsum(counts) - counts, path)
 
@@ -141,7 +148,7 @@ def _write_cluster_events(counts: Ints, start: Ints, end: Ints, path: Path) -> N
 def _collect_partitions(
     output: pa.Table, context: worker.TaskContext, edges: Ints, hours: Ints, hourly_counts: Ints
 ) -> ShardedPartitions:
-    """Group the statistics in the fit stage's output into shards."""
+    """Arrange the serialized regression statistics that the Spark tasks returned by function group and period."""
     by_shard: dict[int, dict[int, list[memoryview]]] = {}
     for key, body in tasks.read_payloads(output, worker.STATS_PART):
         shard, index = divmod(key, len(edges) - 1)
@@ -156,7 +163,9 @@ def _collect_partitions(
 def summarize_separate_partitions(
     attributed: Any, context: worker.TaskContext, fit_output: VictimResults, points: Mapping[int, LinearizationPoint]
 ) -> tuple[ShardedPartitions, list[Mapping[str, Any]]]:
-    """Summarize the partitions that the fit stage skipped, one task each.
+    """Compute the regression statistics of the periods that `fit_all_victims` skipped, in one Spark task each.
+
+    A period is skipped if an activation longer than a day overlaps it.
 
     Returns:
         All partitions of the window, and the `describe_task` record of each task.
@@ -182,7 +191,7 @@ def summarize_separate_partitions(
 
 
 def empty_activations(context: worker.TaskContext) -> Activations:
-    """Return an empty `Activations` object with the cluster's names."""
+    """Return an `Activations` object without rows, but with the cluster's function, node and node type names."""
     code, time, flag = np.zeros(0, np.int32), np.zeros(0, np.int64), np.zeros(0, bool)
     return Activations(
         functions=context.functions,

@@ -28,7 +28,9 @@ FILE_COLUMNS = ("node", "path", "content")
 def pack_activation_files(
     batches: Iterator[pa.RecordBatch], since: int, until: int, groups: int
 ) -> Iterator[pa.RecordBatch]:
-    """Parse activation files and yield packed batches keyed by function group.
+    """Parse Parquet files of activations, and yield their rows as serialized batches for Spark to shuffle.
+
+    Each batch is keyed by a hash of the function name, modulo `groups`.
 
     Only activations that started in [since, until) are included. Times are epoch microseconds.
 
@@ -39,7 +41,10 @@ def pack_activation_files(
 
 
 def function_group_sql(function: str, groups: int) -> str:
-    """Return a SQL expression for a function's group. It matches the hash used by the workers."""
+    """Return a Spark SQL expression that hashes a function name to one of `groups` buckets.
+
+    It matches the hash that the Python workers use.
+    """
     return f"CAST(crc32(CAST({function} AS BINARY)) % {groups} AS INT)"
 
 

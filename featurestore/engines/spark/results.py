@@ -1,4 +1,4 @@
-"""Merge the summaries of the attribution tasks on the Spark driver."""
+"""Merge, on the Spark driver, the results of the tasks that find each activation's node and measure usage."""
 
 import heapq
 from collections.abc import Sequence
@@ -19,7 +19,10 @@ _ROWS_PER_FUNCTION_OVERHEAD = 500
 
 
 def merge_profiles(summaries: Sequence[AttributionSummary]) -> tuple[profiles.Profiles, np.ndarray[Any, Any]]:
-    """Return all profiles in the order of `measure_profiles`, and the peak usage of each resource."""
+    """Merge the functions' resource profiles from all Spark tasks, and return them with each resource's peak.
+
+    The rows are in the order that `measure_profiles` produces.
+    """
     combined = _concat_profiles([summary.measured for summary in summaries])
     order = np.lexsort((combined.node_type, combined.function, combined.node_type >= 0))
     ordered = profiles.Profiles(*(getattr(combined, field.name)[order] for field in fields(combined)))
@@ -32,7 +35,7 @@ def _concat_profiles(parts: Sequence[profiles.Profiles]) -> profiles.Profiles:
 
 
 def merge_classifier_features(summaries: Sequence[AttributionSummary], functions: int) -> np.ndarray[Any, Any]:
-    """Return the classifier features of all functions, in code order."""
+    """Merge the Spark tasks' features for the resource usage classifier into one matrix, by function code."""
     features = np.full((functions, summaries[0].classifier_features.shape[1]), np.nan)
     for summary in summaries:
         features[summary.functions] = summary.classifier_features
@@ -56,7 +59,10 @@ def merge_intervals(summaries: Sequence[AttributionSummary], functions: int) -> 
 
 
 def merge_hourly_counts(summaries: Sequence[AttributionSummary]) -> tuple[Ints, Ints, Ints]:
-    """Return the hours in which training rows ended, the count per hour, and the first start per hour."""
+    """Merge the Spark tasks' counts of training activations per hour.
+
+    Return the hours in which activations ended, the count per hour, and the earliest start per hour.
+    """
     unique_hours, hour = np.unique(np.concatenate([summary.hours for summary in summaries]), return_inverse=True)
     count, first_start = np.zeros(len(unique_hours), np.int64), np.full(len(unique_hours), OPEN_END)
     np.add.at(count, hour, np.concatenate([summary.hourly_counts for summary in summaries]))
@@ -81,7 +87,10 @@ def concat_sorted(parts: Sequence[pa.Table], by: Sequence[str]) -> pa.Table:
 
 
 def merge_attribution_counts(summaries: Sequence[AttributionSummary]) -> dict[str, float]:
-    """Return the equivalent of `summarize_attribution` for all tasks together."""
+    """Add up the Spark tasks' counts of activations by the method that found their node.
+
+    The result also reports the clock skew, like that of `summarize_attribution`.
+    """
     skew = np.concatenate([summary.skew for summary in summaries]) / 1000
     counts = {name: float(sum(summary.methods.get(name, 0) for summary in summaries)) for name in ATTRIBUTION_METHODS}
     median = float(np.median(skew)) if len(skew) else 0.0

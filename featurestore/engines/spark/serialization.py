@@ -41,7 +41,7 @@ _CODEC, _LENGTH = pa.Codec("zstd", 1), struct.Struct("<q")
 
 @dataclass(frozen=True, slots=True)
 class ActivationBatch:
-    """The payload of a batch of activations.
+    """Activations, and optionally their overlaps with other functions, as pickled into one Spark row.
 
     Attributes:
         columns: Activation columns by name, each of shape (n,).
@@ -67,7 +67,9 @@ class ActivationBatch:
 def pack_activations(
     key: Ints, activations: Activations, row: Ids, fitted: Mask, exposure: Exposure | None = None
 ) -> Iterator[Any]:
-    """Yield (group, payload) batches. `key` holds each activation's group, or -1 to drop it.
+    """Serialize activations into batches for a Spark shuffle, and yield (destination group, bytes) pairs.
+
+    `key` holds each activation's destination group, or -1 to drop it.
 
     If `exposure` is given, it must cover all activations that are not dropped.
     """
@@ -102,7 +104,7 @@ def pack_activations(
 def unpack_activations(
     payloads: Iterable[Any], functions: pa.Array, nodes: pa.Array, node_types: pa.Array
 ) -> tuple[Activations, Ids, Mask, Exposure | None]:
-    """Merge the payloads of `pack_activations`.
+    """Deserialize the batches that `pack_activations` produced, and merge them into one set of arrays.
 
     Returns:
         The activations ordered by start, each one's index within its function, the mask of training rows, and the
@@ -140,13 +142,13 @@ def unpack_activations(
 
 
 def to_batch_table(rows: Iterable[tuple[int, str, Any]]) -> pa.Table:
-    """Convert (key, part, payload) tuples to the Arrow table that Spark expects."""
+    """Build the Arrow table that a Spark task returns, from (destination key, kind of content, bytes) tuples."""
     keys, parts, payloads = zip(*rows, strict=True) if (rows := list(rows)) else ((), (), ())
     return pa.table({"key": pa.array(keys, pa.int32()), "part": list(parts), "body": list(payloads)}, schema=SCHEMA)
 
 
 def iter_payloads(batches: pa.Table | pa.RecordBatch, part: str) -> Iterator[memoryview]:
-    """Yield the payloads of one part without copying them."""
+    """Yield the serialized body of each batch whose kind (the column "part") is `part`, without copying it."""
     for batch in batches.to_batches() if isinstance(batches, pa.Table) else [batches]:
         column = batch["body"].cast(pa.large_binary())  # indexing the column would copy the value
         _, offsets, data = column.buffers()
@@ -170,7 +172,7 @@ def pack_records(rows: pa.Table) -> bytes:
 
 
 def unpack_records(payloads: Iterable[Any], schema: pa.Schema) -> pa.Table:
-    """Merge the payloads of `pack_records` into one table."""
+    """Decompress the Arrow streams that `pack_records` produced, and concatenate them into one table."""
     streams = (_CODEC.decompress(body[_LENGTH.size :], *_LENGTH.unpack_from(body)) for body in payloads)
     parts = (pa.ipc.open_stream(stream).read_all() for stream in streams)
     conformed = (part if part.schema == schema else part.select(schema.names).cast(schema) for part in parts)
@@ -195,7 +197,10 @@ _EVENT_ARRAYS = ClusterEvents._fields[1:]
 
 
 def write_events(events: ClusterEvents, offsets: Ints, path: Path) -> None:
-    """Write the cluster's events, ordered by function, and the offset at which each function starts."""
+    """Write the start and end events of all activations to a file that Spark workers can memory-map.
+
+    `offsets` holds the index of each function's first activation.
+    """
     arrays = [np.ascontiguousarray(offsets), *(np.ascontiguousarray(getattr(events, name)) for name in _EVENT_ARRAYS)]
     header = pickle.dumps((events.functions, [(array.dtype.str, len(array)) for array in arrays]))
     with path.open("wb") as file:
@@ -208,7 +213,7 @@ def write_events(events: ClusterEvents, offsets: Ints, path: Path) -> None:
 
 @lru_cache(maxsize=1)
 def map_events(path: Path) -> tuple[ClusterEvents, Ints]:
-    """Memory-map a file written by `write_events`."""
+    """Memory-map the file of activation start and end events that `write_events` wrote."""
     with path.open("rb") as file:
         mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)  # the JIT kernels require writable arrays
     [length] = _HEADER_LENGTH.unpack_from(mapped)
@@ -223,7 +228,7 @@ def map_events(path: Path) -> tuple[ClusterEvents, Ints]:
 
 
 def load_broadcast_events(name: str) -> tuple[ClusterEvents, Ints]:
-    """Load the events file that the driver distributed under the given name."""
+    """On a Spark worker, load the file of activation start and end events that the driver distributed."""
     from pyspark import SparkFiles
 
     return map_events(Path(SparkFiles.get(name)))

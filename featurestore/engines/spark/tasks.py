@@ -1,4 +1,4 @@
-"""Run one Spark task per group of packed batches, and read the results."""
+"""Helpers that run one Spark task per group of serialized batches, and read the tasks' results."""
 
 import pickle
 from collections.abc import Callable
@@ -44,11 +44,11 @@ def persist_on_disk(batches: Any) -> Any:
 
 
 def read_summaries(output: pa.Table) -> list[Any]:
-    """Return the summary that each task sent to the driver."""
+    """Unpickle the result object that each Spark task sent to the driver."""
     return [pickle.loads(body) for body in iter_payloads(output, worker.SUMMARY_PART)]
 
 
 def read_payloads(output: pa.Table, part: str) -> list[tuple[int, memoryview]]:
-    """Return the keys and payloads of one part."""
+    """Return the key and the serialized body of each row of a Spark stage's output whose kind is `part`."""
     names = zip(output["key"].to_pylist(), output["part"].to_pylist(), strict=True)
     return list(zip((key for key, name in names if name == part), iter_payloads(output, part), strict=True))

@@ -29,7 +29,7 @@ MAX_ACTIVATIONS = 2**31 - 1
 
 
 def count_groups(n_rows: int, rows_per_group: int, cores: int) -> int:
-    """Return the number of groups needed for about `rows_per_group` rows each."""
+    """Return how many Spark tasks to use for about `rows_per_group` rows each, but at least a few per core."""
     return max(_MIN_GROUPS_PER_CORE * cores, -(-n_rows // rows_per_group))
 
 
@@ -113,7 +113,7 @@ def load_window(
 
 
 def _complete_until(export: ExportReader, spec: WindowSpec, times: tuple[int, int, int], count: int) -> int:
-    """Return the time up to which partitions can be committed.
+    """Return the time up to which the Parquet export is complete, so that its data can enter the checkpoint.
 
     A period for which the store has newer data than the export stays open, so that the next increment picks it up.
     `times` holds the start and end of the loaded activations and the end of the export.

@@ -76,7 +76,9 @@ class TaskContext:
 
 @dataclass(frozen=True, slots=True)
 class AttributionSummary:
-    """The result of attributing one group of functions. Times are epoch microseconds.
+    """The result of one Spark task that finds the nodes and resource usage of a group of functions.
+
+    Times are epoch microseconds.
 
     Attributes:
         task_info: The task's `describe_task` record.
@@ -123,7 +125,10 @@ class AttributionSummary:
 
 @dataclass(frozen=True, slots=True)
 class FitSummary:
-    """The result of fitting one group of victims. `VictimResults` describes the fields for all groups together."""
+    """The result of one Spark task that runs the regressions of a group of functions.
+
+    `VictimResults` describes the fields for all tasks together.
+    """
 
     fits: list[SparseFit]
     co_runner_table: pa.Table
@@ -139,7 +144,7 @@ def describe_task(step: str, parts: int = 1) -> dict[str, Any]:
 
 
 def pack_table(batches: Iterator[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch]:
-    """Pack the records of an exported table into batches, grouped by their "key" column.
+    """Serialize the rows of an exported table into compressed batches, one per value of their "key" column.
 
     For activations, composites are dropped, and a summary reports the counts and the distinct names.
     """
@@ -155,7 +160,10 @@ def pack_table(batches: Iterator[pa.RecordBatch], part: str) -> Iterator[pa.Reco
 
 
 def attribute_group(batches: pa.Table, context: TaskContext) -> pa.Table:
-    """Attribute and profile a group of functions. Return a summary, and the activations keyed by node."""
+    """Spark task: find the node of each activation of a group of functions, and measure their resource usage.
+
+    Return a summary for the driver, and the activations keyed by node group.
+    """
     options = context.options
     parts = {
         part: unpack_records(iter_payloads(batches, part), EXPORT_TABLES[part])
@@ -227,7 +235,10 @@ def attribute_group(batches: pa.Table, context: TaskContext) -> pa.Table:
 
 
 def compute_group_exposure(batches: pa.Table, context: TaskContext, victim_groups: Ints) -> pa.Table:
-    """Compute exposure on a group of nodes. Return the activations keyed by victim group."""
+    """Spark task: compute how much the activations on a group of nodes overlapped with each other.
+
+    Return the activations with their overlaps, keyed by the task that will fit their function.
+    """
     activations, row, fitted, _ = unpack_activations(
         iter_payloads(batches, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
     )
@@ -248,7 +259,7 @@ def fit_group(
     edges: Ints,
     separate: Ints,
 ) -> pa.Table:
-    """Fit a group of victims and summarize their partitions.
+    """Spark task: run the regressions of a group of functions, and compute their statistics for each period.
 
     Args:
         batches: The victims' activations with their exposure.
@@ -290,7 +301,10 @@ def summarize_group(
     edges: Ints,
     points: Mapping[int, LinearizationPoint],
 ) -> pa.Table:
-    """Summarize one separate partition. Return its bounds as a summary, and batches of statistics."""
+    """Spark task: compute the regression statistics of one period (partition) that `fit_group` skipped.
+
+    Return the period's bounds for the driver, and batches of serialized statistics.
+    """
     [key] = set(batches["key"].to_pylist())
     activations, _, fitted, _ = unpack_activations(
         iter_payloads(batches, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
@@ -314,7 +328,9 @@ def summarize_group(
 def route_to_partitions(
     batches: Iterator[pa.RecordBatch], context: TaskContext, edges: Ints, firsts: Ints
 ) -> Iterator[pa.RecordBatch]:
-    """Send each activation to every partition that needs it as a training row or a co-runner.
+    """Send each activation to every period (partition) whose statistics depend on it.
+
+    A period needs the activations that ended in it, and those that overlapped them.
 
     `firsts` holds the earliest start of each partition's training rows, or `OPEN_END` for a partition to skip.
     """
@@ -329,7 +345,10 @@ def route_to_partitions(
 
 
 def match_partitions(start: Ints, end: Ints, edges: Ints, firsts: Ints) -> tuple[Ints, Ints]:
-    """Return the (activation index, partition index) pairs for `route_to_partitions`."""
+    """Return (activation index, period index) pairs for the activations that each period's statistics need.
+
+    See `route_to_partitions` for `firsts`.
+    """
     earliest = np.minimum.accumulate(firsts[::-1])[::-1]
     low = np.searchsorted(edges[1:], start - MIN_DURATION_US, side="right")
     width = np.maximum(0, np.searchsorted(earliest, end, side="right") - low)

@@ -1,1 +1,1 @@
-"""Incremental training: summarise each partition, accumulate the statistics, and solve them."""
+"""Incremental training: reduce each period's activations to normal equations, add them up, and solve them."""

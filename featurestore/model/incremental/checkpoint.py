@@ -103,7 +103,7 @@ class CheckpointHeader:
 
 @dataclass(frozen=True, slots=True)
 class PartitionStats:
-    """The statistics of all victims for the activations that ended in one partition.
+    """The regression statistics of all functions for the activations that ended in one period (partition).
 
     A partition of zero length holds the correction to the full fit; see `solve.compute_correction`.
 
@@ -124,7 +124,7 @@ class PartitionStats:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The incremental training state of one cluster.
+    """The accumulated regression statistics of one cluster, from which incremental training resumes.
 
     `partitions` and `previous_points` hold only the entries that are not stored yet, unless the checkpoint was loaded
     with its full history.
@@ -152,7 +152,10 @@ class Checkpoint:
         return Checkpoint(self.header, {}, {})
 
     def points_at(self, since: int) -> PointsByVictim:
-        """Return the points that were used to summarise the partition that starts at the given time."""
+        """Return the parameters around which each function's model was linearised at time `since`.
+
+        They are needed to recompute the statistics of the partition that starts at that time.
+        """
         points = dict(self.points)
         for until in sorted(self.previous_points, reverse=True):
             if since < until:
@@ -163,7 +166,7 @@ class Checkpoint:
 def apply_partitions(
     accumulated: StatsByVictim, partitions: Iterable[PartitionStats], memory: float
 ) -> dict[int, SufficientStats]:
-    """Add partitions to the victims' accumulated statistics, in order.
+    """Add the regression statistics of each period (partition) to every function's running total, in order.
 
     After each partition, information from retired kernels is discounted for all victims, including those that have no
     activations in the partition.
@@ -179,39 +182,41 @@ def apply_partitions(
 
 
 class PackedStats(Mapping[int, SufficientStats]):
-    """A read-only mapping over the output of `pack_stats`, which needs about a third of the memory.
+    """A read-only mapping from function code to regression statistics that stay serialised in memory.
+
+    It wraps the output of `pack_stats` and needs about a third of the memory of a dictionary.
 
     Every access unpacks the data again, one part at a time. Use `items` to read many victims.
     """
 
     def __init__(self, parts: Sequence[Blob]) -> None:
-        """Wrap serialised parts without unpacking them."""
+        """Wrap the Arrow streams from `pack_stats` without deserialising them."""
         self.parts = list(parts)
 
     @classmethod
     def pack(cls, stats: StatsByVictim) -> "PackedStats":
-        """Serialise statistics and wrap the result."""
+        """Serialise each function's regression statistics, and return them as a compact read-only mapping."""
         return cls(pack_stats(stats))
 
     def __getitem__(self, victim: int) -> SufficientStats:
-        """Unpack parts until the victim is found."""
+        """Return one function's statistics, deserialising the Arrow streams in order until it is found."""
         for code, stats in self.items():
             if code == victim:
                 return stats
         raise KeyError(victim)
 
     def __iter__(self) -> Iterator[int]:
-        """Yield the victim codes without unpacking the statistics."""
+        """Yield the function codes (the keys) without deserialising the statistics."""
         first_column = pa.ipc.IpcReadOptions(included_fields=[0])
         for part in self.parts:
             yield from pa.ipc.open_stream(part, options=first_column).read_all()["victim"].to_pylist()
 
     def __len__(self) -> int:
-        """Count the victims."""
+        """Return the number of functions that have statistics."""
         return sum(1 for _ in self)
 
     def items(self) -> ItemsView[int, SufficientStats]:
-        """Return a view of the victims and their statistics that unpacks each part once."""
+        """Return the (function code, statistics) pairs. Iterating deserialises each Arrow stream only once."""
         return _PackedItems(self)
 
 
@@ -226,14 +231,17 @@ class _PackedItems(ItemsView[int, SufficientStats]):
 
 
 def pack_stats(stats: StatsByVictim) -> list[Blob]:
-    """Serialise statistics as Arrow streams. Only the lower triangle of each Gram matrix is stored."""
+    """Serialise each function's regression statistics as Arrow streams.
+
+    Only the lower triangle of each Gram matrix is stored.
+    """
     if isinstance(stats, PackedStats):
         return stats.parts
     return list(_pack_records(stats, _STATS_COLUMNS))
 
 
 def unpack_stats(parts: Iterable[Blob]) -> dict[int, SufficientStats]:
-    """Deserialise the output of `pack_stats`."""
+    """Deserialise the Arrow streams from `pack_stats` into regression statistics by function code."""
     stats = {}
     for victim, fields in _unpack_records(parts, _STATS_COLUMNS):
         fields["gram"] = _from_lower_triangle(fields["gram"], len(fields["rhs"]))
@@ -243,18 +251,24 @@ def unpack_stats(parts: Iterable[Blob]) -> dict[int, SufficientStats]:
 
 
 def pack_points(points: PointsByVictim) -> list[bytes]:
-    """Serialise linearisation points as Arrow streams."""
+    """Serialise each function's `LinearizationPoint` (its fitted parameters) as Arrow streams."""
     return list(_pack_records(points, _POINT_COLUMNS))
 
 
 def unpack_points(parts: Iterable[Blob]) -> dict[int, LinearizationPoint]:
-    """Deserialise the output of `pack_points`. Fields that older versions did not store get their defaults."""
+    """Deserialise the Arrow streams from `pack_points` into a `LinearizationPoint` per function code.
+
+    Fields that older versions did not store get their defaults.
+    """
     records = _unpack_records(parts, _POINT_COLUMNS)
     return {victim: LinearizationPoint(victim=victim, **fields) for victim, fields in records}
 
 
 def pack_predictions(predictions: PairPredictions | None) -> list[bytes]:
-    """Serialise predictions as two Arrow streams: the function codes and the flattened matrix."""
+    """Serialise the predicted probabilities of interference between functions as two Arrow streams.
+
+    The first holds the function codes, and the second the flattened matrix.
+    """
     if predictions is None:
         return []
     arrays = (predictions.functions, predictions.probability.ravel())
@@ -262,7 +276,10 @@ def pack_predictions(predictions: PairPredictions | None) -> list[bytes]:
 
 
 def unpack_predictions(parts: Sequence[Blob]) -> PairPredictions | None:
-    """Deserialise the output of `pack_predictions`. Older versions stored only a matrix over all functions."""
+    """Deserialise the probabilities of interference that `pack_predictions` wrote.
+
+    Older versions stored only one stream, with a matrix over all functions.
+    """
     if not parts:
         return None
     *functions, flat = (pa.ipc.open_stream(part).read_all()["value"].to_numpy() for part in parts)
@@ -288,7 +305,7 @@ def _pack_records(records: StatsByVictim | PointsByVictim, columns: _Columns) ->
 
 
 def _unpack_records(parts: Iterable[Blob], columns: _Columns) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Yield each victim with the values of the fields that are stored."""
+    """Read Arrow streams, and yield each row's function code with a dictionary of its stored fields."""
     for part in parts:
         table = pa.ipc.open_stream(part).read_all()
         fields = {

@@ -1,4 +1,8 @@
-"""Convert between fits and sufficient statistics: solve the statistics, and align them with a full fit."""
+"""Solve the normal equations that incremental training accumulates, to obtain slowdown estimates.
+
+The module also compares these estimates with those of a full (non-incremental) fit, and computes the adjustment that
+makes both agree.
+"""
 
 from dataclasses import replace
 from typing import NamedTuple
@@ -18,7 +22,7 @@ from featurestore.numeric.linalg import Cholesky
 
 
 class Correction(NamedTuple):
-    """The adjustment that makes accumulated statistics reproduce a full fit.
+    """An adjustment that makes incremental training give the same estimates as a full fit of the same data.
 
     Attributes:
         stats: Statistics to add. They have a right-hand side but no information.
@@ -32,7 +36,10 @@ class Correction(NamedTuple):
 
 
 class _Posterior(NamedTuple):
-    """The solution of a victim's statistics. `mean` and `variance` cover all parameters, the rest the aggressors."""
+    """The solution of one function's accumulated normal equations.
+
+    `mean` and `variance` cover all parameters. The other fields have one element per aggressor.
+    """
 
     mean: Floats
     variance: Floats
@@ -46,7 +53,7 @@ class _Posterior(NamedTuple):
 def solve_stats(
     accumulated: SufficientStats, point: LinearizationPoint, functions: int, options: EstimatorOptions | None = None
 ) -> SparseFit:
-    """Solve a victim's accumulated statistics.
+    """Solve one function's accumulated normal equations to estimate how much each other function slows it.
 
     Args:
         accumulated: The accumulated statistics.
@@ -96,12 +103,15 @@ def solve_stats(
 
 
 def empty_fit(victim: int, functions: int) -> SparseFit:
-    """Return a fit without estimates, for a victim that no full fit has covered."""
+    """Return a regression result without estimates, for a function that no full fit has covered yet."""
     return solve_stats(SufficientStats(), LinearizationPoint(victim=victim, noise=float("nan")), functions)
 
 
 def linearize(fit: VictimFit | SparseFit) -> LinearizationPoint:
-    """Return the linearisation point of a fit. Unknown and negative slowdowns become zero."""
+    """Extract the fitted parameters around which incremental training linearises the model.
+
+    Unknown and negative slowdowns become zero.
+    """
     fit = to_sparse_fit(fit)
     types = sorted(fit.baselines)
     estimated = np.isfinite(fit.slowdown) & np.isfinite(fit.se)
@@ -119,7 +129,10 @@ def linearize(fit: VictimFit | SparseFit) -> LinearizationPoint:
 
 
 def move_point(fit: VictimFit | SparseFit, point: LinearizationPoint) -> LinearizationPoint:
-    """Move a point to the slowdowns that a fit estimates. All other slowdowns and the baselines stay unchanged."""
+    """Return a linearisation point whose slowdowns are replaced by the newer estimates in `fit`.
+
+    Slowdowns that the fit does not estimate, and the baseline durations, stay unchanged.
+    """
     target = linearize(fit)
     columns = np.union1d(point.columns, target.columns)
 
@@ -138,7 +151,9 @@ def move_point(fit: VictimFit | SparseFit, point: LinearizationPoint) -> Lineari
 def distance_from_point(
     fit: VictimFit | SparseFit, point: LinearizationPoint, options: EstimatorOptions | None = None
 ) -> float:
-    """Return the largest change of log(1 + slowdown) from the point, minus three standard errors and at least 0.
+    """Measure how far the estimated slowdowns have moved from those at which the model was linearised.
+
+    The result is the largest change of log(1 + slowdown) minus three standard errors, and at least 0.
 
     Only pairs with enough overlaps for a decision count. The linearisation becomes inaccurate at about 0.1.
     """
@@ -151,7 +166,10 @@ def distance_from_point(
 
 
 def standardized_gaps(incremental: VictimFit | SparseFit, full: VictimFit | SparseFit) -> Floats:
-    """Return the absolute differences between the slowdowns that both fits estimate, in the full fit's errors."""
+    """Return how far the slowdowns of an incremental fit are from those of a full fit.
+
+    The absolute differences are divided by the full fit's standard errors. Only slowdowns that both estimate count.
+    """
     incremental, full = to_sparse_fit(incremental), to_sparse_fit(full)
     gaps = (
         np.abs(lookup_by_code(incremental.co_runners, incremental.slowdown, full.co_runners, np.nan) - full.slowdown)
@@ -166,7 +184,7 @@ def compute_correction(
     point: LinearizationPoint,
     options: EstimatorOptions | None = None,
 ) -> Correction:
-    """Compute the adjustment that makes accumulated statistics reproduce the full fit of the same data.
+    """Compute an adjustment that makes the accumulated normal equations give the full fit's estimates.
 
     The two differ slightly because each partition has its own nuisance parameters. The adjustment changes only the
     right-hand side, so it is forgotten at the same rate as the data that it corrects.
@@ -198,9 +216,9 @@ def compute_correction(
 
 
 def restrict_correction(correction: SufficientStats, accumulated: SufficientStats) -> SufficientStats:
-    """Keep only the part of a correction that concerns parameters about which the state has information.
+    """Limit a result of `compute_correction` to the parameters for which `accumulated` contains data.
 
-    For any other parameter, the correction's right-hand side would produce an arbitrary estimate.
+    For any other parameter, the adjustment's right-hand side would produce an arbitrary estimate.
     """
     informed = accumulated.gram.diagonal() > 0
     type_indices = np.flatnonzero(np.isin(correction.types, accumulated.types[informed[: len(accumulated.types)]]))
@@ -232,7 +250,7 @@ def _solve_posterior(
 
 
 def _slowdown_precision(accumulated: SufficientStats, selected: Mask) -> Floats:
-    """Return the posterior precision of the selected slowdowns, with all other parameters marginalised."""
+    """Return the inverse covariance of the selected slowdown estimates, with other parameters integrated out."""
     is_selected = np.zeros(len(accumulated.rhs), np.bool_)
     is_selected[accumulated.slowdowns] = selected
     precision = accumulated.gram + np.diag(accumulated.prior_precision)

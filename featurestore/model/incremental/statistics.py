@@ -22,7 +22,9 @@ NO_CODES: Ints = np.zeros(0, np.int64)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinearizationPoint:
-    """The parameters of one victim around which the model is linearised. A full fit provides them.
+    """The fitted parameters of one function, around which incremental training linearises the regression.
+
+    A full fit provides them. The function is the victim, and the functions that slow it down are its aggressors.
 
     Attributes:
         victim: Function code of the victim.
@@ -51,7 +53,7 @@ class LinearizationPoint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SufficientStats:
-    """The normal equations of one victim, for one partition or accumulated over many.
+    """The normal equations (X'WX and X'Wy) of one function's regression, for one period or summed over many.
 
     The p = T + 2 m parameters are T log baselines, m slowdowns and m placebo effects, in that order.
 
@@ -87,28 +89,34 @@ class SufficientStats:
 
     @property
     def slowdowns(self) -> slice:
-        """Position of the slowdowns among the parameters."""
+        """The slice of the parameter vector that holds the slowdown caused by each aggressor function."""
         return slice(len(self.types), len(self.types) + len(self.columns))
 
     @property
     def placebos(self) -> slice:
-        """Position of the placebo effects among the parameters."""
+        """The slice of the parameter vector that holds the placebo effects.
+
+        A placebo effect is that of an aggressor's activity anywhere in the cluster. It reveals shared causes.
+        """
         return slice(len(self.types) + len(self.columns), None)
 
     @property
     def information(self) -> float:
-        """Total information about the slowdowns: the trace of their block of the Gram matrix."""
+        """How much data there is about the slowdowns: the trace of their block of the Gram matrix."""
         return float(self.gram.diagonal()[self.slowdowns].sum())
 
     @property
     def prior_precision(self) -> Floats:
-        """Prior precision of each parameter, shape (p,)."""
+        """The inverse variance of each parameter's normal prior, which acts as a ridge penalty, shape (p,)."""
         prior_sd = np.array([_BASELINE_SD, _SLOWDOWN_SD, PRIOR_SD[PLACEBO]])
         return np.repeat(prior_sd**-2.0, [len(self.types), len(self.columns), len(self.columns)])
 
     @property
     def drift(self) -> float:
-        """Mean residual of the newest partition, in standard deviations of an ordinary day. NaN without data."""
+        """How far the newest period's durations deviate from the model, or NaN without data.
+
+        This is the mean residual, in standard deviations of the usual day-to-day variation.
+        """
         if self.residual_weight <= 0:
             return float("nan")
         return float(
@@ -117,12 +125,18 @@ class SufficientStats:
 
 
 def parameter_indices(type_indices: Ints, column_indices: Ints, n_types: int, n_columns: int) -> Ints:
-    """Return the parameter positions of some node types and aggressors, in statistics of the given size."""
+    """Return the positions of some node types and aggressors in the parameter vector.
+
+    The vector holds `n_types` baseline durations, `n_columns` slowdowns and `n_columns` placebo effects.
+    """
     return np.concatenate([type_indices, n_types + column_indices, n_types + n_columns + column_indices])
 
 
 def remap_codes(stats: SufficientStats, functions: Ints, types: Ints) -> SufficientStats:
-    """Translate statistics to new codes: function f becomes ``functions[f]`` and node type t becomes ``types[t]``."""
+    """Renumber the functions and node types in regression statistics.
+
+    Function f becomes ``functions[f]``, and node type t becomes ``types[t]``.
+    """
     type_order, column_order = np.argsort(types[stats.types]), np.argsort(functions[stats.columns])
     co_runner_order = np.argsort(functions[stats.co_runners])
     order = parameter_indices(type_order, column_order, len(stats.types), len(stats.columns))
@@ -139,7 +153,10 @@ def remap_codes(stats: SufficientStats, functions: Ints, types: Ints) -> Suffici
 
 
 def lookup_by_code(codes: Ints, values: Floats, wanted: Ints, missing: float) -> Floats:
-    """Look up the wanted codes in a table of ascending codes and their values, with a default for missing codes."""
+    """Return the value for each key in `wanted`, given sorted keys `codes` and their `values`.
+
+    A key that is not in `codes` gets the value `missing`.
+    """
     if not len(codes):
         return np.full(len(wanted), missing)
     index = np.minimum(np.searchsorted(codes, wanted), len(codes) - 1)

@@ -1,4 +1,4 @@
-"""Summarise one victim's activations in one partition as sufficient statistics.
+"""Reduce one function's activations in one period (partition) to normal equations for incremental training.
 
 The model is linearised at the point from the last full fit. Baselines, slowdowns and placebo effects persist across
 partitions. All other coefficients, and the partition's overall level, are nuisance parameters. They are marginalised
@@ -50,7 +50,7 @@ def summarize_victim(
     version: str = "",
     os_kernels: tuple[Sequence[str], Ints] | None = None,
 ) -> SufficientStats:
-    """Compute the normal equations of one victim and partition.
+    """Compute the normal equations of one function's regression from its activations in one period.
 
     Args:
         design: The victim's activations in the partition. Rows on node types that the point does not cover are
@@ -120,7 +120,7 @@ def count_unknown_node_types(node_type: Ints, types: Ints) -> int:
 
 
 def _robust_weights(residual: Floats, cold: Mask, threshold: float) -> tuple[Floats, float]:
-    """Return Huber weights and the weight of the end-of-run correction.
+    """Return Huber weights that down-weight outliers, and the weight of the bias term from `end_correction`.
 
     Residuals are centred separately for cold and warm starts, because their levels in this partition are not fitted
     yet. They still contain more than noise, so the correction weight is the ratio E[psi(e) e] / E[psi(e)^2].
@@ -135,7 +135,10 @@ def _robust_weights(residual: Floats, cold: Mask, threshold: float) -> tuple[Flo
 
 
 def _marginalize_nuisance(gram: Floats, rhs: Floats, covariates: Covariates) -> tuple[Floats, Floats]:
-    """Reduce normal equations over [covariates, slowdowns] to equations over [baselines, slowdowns, placebos]."""
+    """Eliminate from normal equations the coefficients that apply only to one period, by a Schur complement.
+
+    The input covers [covariates, slowdowns], and the output [baselines, slowdowns, placebos].
+    """
     n_types, q, p = len(covariates.node_types), covariates.matrix.n_columns, len(rhs)
     first_placebo = covariates.groups[PLACEBO].start if PLACEBO in covariates.groups else q
     persistent = np.concatenate([np.arange(n_types), np.arange(q, p), np.arange(first_placebo, q)])
@@ -164,7 +167,10 @@ def _marginalize_nuisance(gram: Floats, rhs: Floats, covariates: Covariates) -> 
 def _attribute_to_kernels(
     stats: SufficientStats, names: Sequence[str], kernel_index: Ints, row_information: Floats
 ) -> SufficientStats:
-    """Divide the information among the operating system kernels in proportion to their rows' information."""
+    """Record how much of the data behind the statistics came from each operating system kernel release.
+
+    This lets later updates down-weight the data from a release that no node runs any more.
+    """
     present = sorted(np.unique(kernel_index[kernel_index >= 0]).tolist(), key=names.__getitem__)
     by_kernel = np.array([row_information[kernel_index == index].sum() for index in present])
     return replace(

@@ -1,4 +1,4 @@
-"""Accumulate a victim's sufficient statistics over partitions, with forgetting.
+"""Add each new period's normal equations to a function's running total, gradually forgetting old data.
 
 Old information about a parameter is discounted when new information about the same parameter arrives, when the victim
 changes, or when an operating system kernel is retired. It never expires with age, so a pair that the scheduler keeps
@@ -30,7 +30,7 @@ _MAX_PARAMETER = 1000.0
 def update_stats(
     accumulated: SufficientStats, new: SufficientStats, memory: float = DEFAULT_MEMORY
 ) -> SufficientStats:
-    """Add one partition to a victim's accumulated statistics.
+    """Add one period's normal equations to a function's running total, down-weighting the older data.
 
     Args:
         accumulated: The statistics so far. They are discounted first if the victim's version has changed.
@@ -83,7 +83,7 @@ def update_stats(
 
 
 def discount_old_version(accumulated: SufficientStats, weight: float = STALE_WEIGHT) -> SufficientStats:
-    """Turn the statistics into a weak prior for a new version of the victim.
+    """Down-weight a function's accumulated regression statistics after a new version of it was deployed.
 
     The baselines are marginalised, because the old ones say nothing about the new version. The remaining information
     is multiplied by the weight.
@@ -105,7 +105,7 @@ def discount_old_version(accumulated: SufficientStats, weight: float = STALE_WEI
 def discount_retired_kernels(
     accumulated: SufficientStats, running: Collection[str], weight: float = STALE_WEIGHT
 ) -> SufficientStats:
-    """Discount the information from operating system kernels that no node runs any more.
+    """Down-weight the training data from operating system kernel releases that no node runs any more.
 
     The statistics cannot be separated by kernel. If a fraction v of the information is from retired kernels, that
     fraction of the statistics is treated as in `discount_old_version`. The estimates stay the same. The information
@@ -136,7 +136,10 @@ def discount_retired_kernels(
 
 
 def _indices_in(stats: SufficientStats, types: Ints, columns: Ints) -> Ints:
-    """Return the positions of the parameters in statistics over a superset of their node types and aggressors."""
+    """Return where the parameters of `stats` lie in a larger parameter vector over `types` and `columns`.
+
+    These must include all node types and aggressors of `stats`.
+    """
     type_indices, column_indices = np.searchsorted(types, stats.types), np.searchsorted(columns, stats.columns)
     return parameter_indices(type_indices, column_indices, len(types), len(columns))
 
@@ -151,7 +154,10 @@ def _embed(gram: Floats, index: Ints, size: int) -> Floats:
 
 
 def _forget(accumulated: SufficientStats, retention: Floats) -> SufficientStats:
-    """Multiply the information about each parameter by its retention, without changing the estimates."""
+    """Down-weight old data in normal equations, so that variances grow but the estimates stay the same.
+
+    `retention` is the fraction of the information about each parameter that remains.
+    """
     prior = np.zeros(len(retention))
     estimate = Cholesky(accumulated.gram, 1e-6).solve(accumulated.rhs)
     if np.any(np.abs(estimate) > _MAX_PARAMETER):
@@ -162,6 +168,9 @@ def _forget(accumulated: SufficientStats, retention: Floats) -> SufficientStats:
 
 
 def _with_equations(accumulated: SufficientStats, gram: Floats, rhs: Floats) -> SufficientStats:
-    """Replace the normal equations, keeping each kernel's fraction of the information."""
+    """Return the statistics with a new Gram matrix and right-hand side.
+
+    The amount of information recorded for each operating system kernel is rescaled to match.
+    """
     ratio = gram.diagonal()[accumulated.slowdowns].sum() / max(accumulated.information, 1e-300)
     return replace(accumulated, gram=gram, rhs=rhs, kernel_information=accumulated.kernel_information * ratio)

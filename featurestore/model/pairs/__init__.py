@@ -1,1 +1,1 @@
-"""Combine the fits of all victims into the pair table, by empirical Bayes."""
+"""Combine the per-function regressions by empirical Bayes into a table of which function slows down which."""

@@ -31,7 +31,9 @@ _MAX_LOG_RATIO = 12.0
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """A reliability curve with bins of equal width, and a linear correction of the log odds.
+    """How well predicted probabilities match observed frequencies, and a Platt scaling that corrects them.
+
+    The reliability curve has bins of equal width. The correction is linear in the log odds.
 
     Attributes:
         pairs: Number of pairs in each bin.
@@ -55,12 +57,15 @@ class Calibration:
         return float(np.nansum(self.pairs * np.abs(self.predicted - self.observed)) / self.pairs.sum())
 
     def apply(self, probability: Floats) -> Floats:
-        """Return the calibrated probabilities."""
+        """Calibrate probabilities by applying the fitted intercept and slope to their log odds."""
         calibrated: Floats = special.expit(self.intercept + self.slope * clipped_logit(probability))
         return calibrated
 
     def to_document(self) -> Mapping[str, Any]:
-        """Convert to JSON values for the model's record. Empty bins are omitted."""
+        """Return the intercept, slope, error and reliability curve as JSON values to store with the model.
+
+        Empty bins are omitted.
+        """
         return {
             "intercept": self.intercept,
             "slope": self.slope,
@@ -74,7 +79,10 @@ class Calibration:
 
 
 def parse_calibration(document: Mapping[str, Any] | None) -> Calibration:
-    """Read the correction, but not the curve, from `Calibration.to_document`. None gives the identity."""
+    """Restore the intercept and slope of a probability calibration from `Calibration.to_document`.
+
+    The reliability curve is not restored. None gives a calibration that changes nothing.
+    """
     document = document or {}
     return Calibration(intercept=float(document.get("intercept", 0.0)), slope=float(document.get("slope", 1.0)))
 
@@ -99,7 +107,10 @@ def estimate_share(log_ratio: Floats) -> float:
 
 
 def calibrate(probability: Floats, log_ratio: Floats) -> Calibration:
-    """Compare probabilities with the log likelihood ratios of independent evidence. NaN values are ignored.
+    """Fit a reliability curve and a Platt scaling for predicted probabilities of interference.
+
+    There are no true labels, so `log_ratio` gives each pair's log likelihood ratio of interfering, from independent
+    data. NaN values are ignored.
 
     The correction is the identity if there are fewer than `MIN_PAIRS` pairs, or if the Bayesian information criterion
     does not favour another one.
@@ -117,7 +128,10 @@ def calibrate(probability: Floats, log_ratio: Floats) -> Calibration:
 
 
 def _fit_correction(probability: Floats, log_ratio: Floats) -> tuple[float, float]:
-    """Return the maximum a posteriori intercept and slope, by EM with one Newton step per iteration."""
+    """Fit the intercept and slope that recalibrate the log odds of the probabilities (Platt scaling).
+
+    This is a maximum a posteriori estimate, found by EM with one Newton step per iteration.
+    """
     features = np.stack([np.ones(len(probability)), clipped_logit(probability)], axis=1)
     log_ratio = np.clip(log_ratio, -_MAX_LOG_RATIO, _MAX_LOG_RATIO)
     theta, prior_precision = _PRIOR_MEAN, 1.0 / _PRIOR_SD**2

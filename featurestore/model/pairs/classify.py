@@ -1,4 +1,4 @@
-"""Turn the fits of all victims into the pair table.
+"""Decide from the per-function regressions which functions slow down which others, and by how much.
 
 Each pair is tested against the minimum effect with false discovery control, checked against its placebo, and given a
 probability and a shrunken slowdown by the mixture prior. Pairs with too little data are predicted from other pairs.
@@ -38,7 +38,9 @@ _UNSEEN_LOG_ODDS_BIAS = 0.2
 
 @dataclass(frozen=True, slots=True)
 class PairTable:
-    """One row per pair that was observed or predicted. All other pairs are unknown.
+    """The estimated slowdown of one function (victim) by another (aggressor), with one row per pair.
+
+    Only pairs that ran together or have a prediction are listed. All other pairs are unknown.
 
     Attributes:
         victim: Function code of the victim.
@@ -86,7 +88,9 @@ class PairTable:
 def estimate_pairs(
     fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None
 ) -> PairTable:
-    """Run all steps of this module: predict, calibrate and classify.
+    """Estimate the slowdown and the probability of interference of all function pairs from the regressions.
+
+    This runs `fit_pair_prior`, calibrates the probabilities, and calls `classify_pairs`.
 
     Args:
         fits: One fit per function, in order of function code.
@@ -102,7 +106,11 @@ def estimate_pairs(
 def fit_pair_prior(
     fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None
 ) -> PairPredictions | None:
-    """Return calibrated out-of-fold probabilities of interfering, or None if too few pairs have evidence."""
+    """Predict each function pair's probability of interfering from resource profiles and the other pairs.
+
+    The probabilities are calibrated and out-of-fold, so they can serve as priors. The result is None if too few pairs
+    have data.
+    """
     prior: PairPredictions | None = None
     for round_number in range(PREDICTION_ROUNDS):
         evidence, share = compute_evidence(fits, options, prior)
@@ -119,7 +127,10 @@ def measure_calibration(
     prior: PairPredictions | None,
     cached: Posterior | None = None,
 ) -> Mapping[str, Any]:
-    """Return the calibration of observed and of predicted pairs as JSON values, where it can be measured."""
+    """Measure how well calibrated the probabilities of interference are, and return the result as JSON values.
+
+    Observed and predicted pairs each get an entry if their calibration can be measured.
+    """
     posterior = fit_posterior(fits, options, prior, cached)
     observed = calibrate_split_half(fits, options, prior, posterior)
     by_status = {} if observed is None else {OBSERVED: observed.to_document()}
@@ -137,7 +148,9 @@ def classify_pairs(
     calibration: Calibration | None = None,
     cached: Posterior | None = None,
 ) -> PairTable:
-    """Classify every pair that ran together or has a prediction.
+    """Compute the slowdown, probability of interference and status of each pair of functions.
+
+    The result covers every pair that ran together or has a prediction.
 
     Args:
         fits: One fit per victim.
@@ -198,7 +211,10 @@ def classify_pairs(
 
 
 def _add_predicted_pairs(pairs: PairEstimates, prior: PairPredictions) -> tuple[PairEstimates, Ints]:
-    """Insert empty rows for pairs that have only a prediction. Also return the new positions of the old rows."""
+    """Add rows without estimates for the function pairs that never ran together but have a prediction.
+
+    Also return the new positions of the original rows.
+    """
     victim, aggressor = prior.pairs()
     width = 1 + max(int(pairs.aggressor.max(initial=0)), int(aggressor.max(initial=0)))
     estimated_keys, predicted_keys = pairs.victim * width + pairs.aggressor, victim * width + aggressor

@@ -55,7 +55,7 @@ _BATCH_PAIRS = 500
 
 @dataclass(frozen=True, slots=True)
 class Mixture:
-    """A fitted mixture prior.
+    """The prior distribution of slowdowns: a mixture of harmless and interfering pairs of functions.
 
     Attributes:
         null: Masses of the harmless component on `GRID`.
@@ -70,13 +70,19 @@ class Mixture:
     error_scale: float
 
     def rescale_prior(self, probability: Floats) -> Floats:
-        """Shift the log odds of prior probabilities from a base rate of `TYPICAL_SHARE` to `share`."""
+        """Adjust prior probabilities of interference to the share of pairs that interfere in this cluster.
+
+        The log odds are shifted from the default base rate, `TYPICAL_SHARE`, to the fitted `share`.
+        """
         log_odds = special.logit(np.clip(probability, 1e-4, 1 - 1e-4)) + special.logit(self.share)
         rescaled: Floats = special.expit(log_odds - special.logit(TYPICAL_SHARE))
         return rescaled
 
     def prior_masses(self, prior: Floats) -> Floats:
-        """Return one prior on `GRID` for each probability of interfering, shape (n_pairs, n_grid)."""
+        """Return each pair's prior distribution over the slowdowns in `GRID`, shape (n_pairs, n_grid).
+
+        `prior` holds each pair's probability of interfering, which weights the two mixture components.
+        """
         return prior[:, None] * self.interfering + (1 - prior[:, None]) * self.null
 
 
@@ -92,7 +98,10 @@ def benjamini_hochberg(p_values: Floats, level: float) -> Mask:
 
 
 def component_masses(null_sd: float, log_median: float, log_sd: float, min_effect: float) -> tuple[Floats, Floats]:
-    """Return the masses on `GRID` of a half-normal up to `min_effect` and of a lognormal above it."""
+    """Return two distributions over the slowdowns in `GRID`: one for harmless pairs, one for interfering pairs.
+
+    The first is a half-normal up to `min_effect`, and the second a lognormal above it.
+    """
     null = np.where(min_effect >= GRID, np.exp(-0.5 * (GRID / null_sd) ** 2), 0.0) * CELL_WIDTH
     positive = np.maximum(GRID, 1e-3)
     z = (np.log(positive) - log_median) / log_sd
@@ -101,7 +110,10 @@ def component_masses(null_sd: float, log_median: float, log_sd: float, min_effec
 
 
 def basis_masses(min_effect: float) -> tuple[Floats, Floats]:
-    """Return the basis distributions of the harmless and the interfering component, each (n_basis, n_grid)."""
+    """Return the fixed distributions of slowdowns whose weighted sums form the two mixture components.
+
+    These are half-normals for harmless pairs and lognormals for interfering pairs, each of shape (n_basis, n_grid).
+    """
     null = [component_masses(float(sd), 0.0, 1.0, min_effect)[0] for sd in _NULL_SDS]
     interfering = [
         component_masses(1.0, np.log(median), _INTERFERING_LOG_SD, min_effect)[1] for median in _INTERFERING_MEDIANS
@@ -110,7 +122,7 @@ def basis_masses(min_effect: float) -> tuple[Floats, Floats]:
 
 
 def default_mixture(min_effect: float) -> Mixture:
-    """Return the mixture that is assumed before any data is seen."""
+    """Return the prior distribution of slowdowns that is assumed before any data is seen."""
     null, interfering = (
         counts / counts.sum() @ basis
         for counts, basis in zip(_pseudo_counts(), basis_masses(min_effect), strict=True)
@@ -119,7 +131,10 @@ def default_mixture(min_effect: float) -> Mixture:
 
 
 def normal_log_likelihood(mean: Floats, variance: Floats) -> Floats:
-    """Evaluate normal log likelihoods on `LOG_GRID`, shape (n_pairs, n_grid), relative to each row's maximum."""
+    """Evaluate one normal log likelihood per pair at each candidate log slowdown in `LOG_GRID`.
+
+    The shape is (n_pairs, n_grid), and each row is shifted to a maximum of 0.
+    """
     # -(x - mean)^2 / (2 variance), expanded so that one matrix product computes it. The constant term cancels.
     table: Floats = np.array([mean / variance, -0.5 / variance]).T @ GRID_POWERS[1:]
     table -= table.max(axis=1, keepdims=True)
@@ -128,7 +143,9 @@ def normal_log_likelihood(mean: Floats, variance: Floats) -> Floats:
 
 
 def grid_likelihood(estimate: Floats, error: Floats) -> Floats:
-    """Return the likelihood of each grid point, including `SYSTEMATIC_ERROR`, with a maximum of 1 in each row.
+    """Return the likelihood of each candidate slowdown in `GRID`, given each pair's estimate and error.
+
+    `SYSTEMATIC_ERROR` is added to the standard error, and each row is scaled to a maximum of 1.
 
     A NaN estimate gives a flat row.
     """
@@ -138,7 +155,10 @@ def grid_likelihood(estimate: Floats, error: Floats) -> Floats:
 
 
 def marginal_likelihoods(estimate: Floats, error: Floats, masses: Floats) -> Floats:
-    """Integrate `grid_likelihood` over distributions (n_distributions, n_grid), giving (n_pairs, n_distributions)."""
+    """Return the likelihood of each pair's slowdown estimate under each of several prior distributions.
+
+    `masses` has shape (n_distributions, n_grid), and the result (n_pairs, n_distributions).
+    """
     marginals = np.empty((len(estimate), len(masses)))
     for rows in _batches(len(estimate)):
         marginals[rows] = grid_likelihood(estimate[rows], error[rows]) @ masses.T
@@ -154,7 +174,9 @@ def log_likelihood_ratio(mixture: Mixture, estimate: Floats, error: Floats) -> F
 
 
 def class_likelihoods(mixture: Mixture, estimate: Floats, error: Floats, n_classes: int) -> Floats:
-    """Return the likelihood of being harmless and of each class of slowdown, shape (n_pairs, 1 + n_classes).
+    """Return each pair's likelihood of being harmless and of lying in each of `n_classes` slowdown ranges.
+
+    The shape is (n_pairs, 1 + n_classes).
 
     The classes divide the interfering component into equally probable ranges, lowest first. Each row is scaled to a
     maximum of 1.
@@ -172,7 +194,9 @@ def class_likelihoods(mixture: Mixture, estimate: Floats, error: Floats, n_class
 def fit_mixture(
     estimate: Floats, error: Floats, min_effect: float, prior: Floats, error_scale: float | None = None
 ) -> Mixture:
-    """Fit the mixture by maximising the penalised marginal likelihood with EM.
+    """Fit the prior distribution of slowdowns (harmless and interfering pairs) to the estimates of all pairs.
+
+    The EM algorithm maximises the penalised marginal likelihood.
 
     Args:
         estimate: Estimates, shape (n_pairs,). Pairs with a NaN estimate or an error of 1 or more are ignored.
@@ -250,7 +274,10 @@ def summarize_posterior(
 
 
 def log_marginal_likelihood(mixture: Mixture, estimate: Floats, error: Floats, prior: Floats) -> float:
-    """Return the log likelihood of all estimates under the mixture, up to a constant. Errors are used as given."""
+    """Return the log likelihood of all slowdown estimates under the mixture prior, up to a constant.
+
+    The standard errors are not multiplied by `Mixture.error_scale`.
+    """
     null, interfering = marginal_likelihoods(estimate, error, np.stack([mixture.null, mixture.interfering])).T
     # Undo the scaling of each row, which divided by the density at the nearest grid point.
     variance = error**2 + SYSTEMATIC_ERROR**2
@@ -261,7 +288,10 @@ def log_marginal_likelihood(mixture: Mixture, estimate: Floats, error: Floats, p
 
 
 def _estimate_error_scale(mixture: Mixture, estimate: Floats, error: Floats, prior: Floats) -> float:
-    """Return the factor on the standard errors that has the highest penalised likelihood."""
+    """Estimate the factor by which the standard errors of the slowdowns are too small or too large.
+
+    The result is the candidate in `_ERROR_SCALES` with the highest penalised likelihood.
+    """
     sample = np.linspace(0, len(estimate) - 1, min(len(estimate), _MAX_ERROR_SCALE_PAIRS)).astype(np.int64)
     probability = mixture.rescale_prior(prior[sample])
 
@@ -274,7 +304,11 @@ def _estimate_error_scale(mixture: Mixture, estimate: Floats, error: Floats, pri
 
 
 def _pseudo_counts() -> tuple[Floats, Floats]:
-    """Return the Dirichlet priors on the basis weights of the harmless and the interfering component."""
+    """Return the Dirichlet pseudo-counts that regularise the mixing weights in `fit_mixture`.
+
+    There is one count for each distribution of `basis_masses`: first those for harmless pairs, then those for
+    interfering pairs.
+    """
 
     def spread(values: Floats, median: float, log_sd: float, total: float) -> Floats:
         weights = np.exp(-0.5 * (np.log(values / median) / log_sd) ** 2) + 1e-3

@@ -45,25 +45,35 @@ class ProbitFit:
     loo_variance: Floats
 
     def predict(self, features: sparse.csr_matrix) -> tuple[Floats, Floats]:
-        """Return the mean and variance of ``features @ theta``."""
+        """Return the mean and variance of the linear predictor ``features @ theta`` for each row."""
         return features @ self.theta, _SplitMatrix(features).quadratic_form(self.covariance)
 
 
 def harm_probability(mean: Floats, variance: Floats) -> Floats:
-    """Return the probability that the latent harm is positive, given the mean and variance of its expectation."""
+    """Return the probability that a pair of functions interferes, according to the probit model.
+
+    `mean` and `variance` describe the linear predictor. A pair interferes if that plus standard normal noise is
+    positive.
+    """
     probability: Floats = special.ndtr(mean / np.sqrt(1.0 + variance))
     return probability
 
 
 def class_edges(mean: float, sd: float, n_classes: int) -> Floats:
-    """Return the edges of the harmless class and of equally probable classes above zero, for a normal latent harm."""
+    """Return the thresholds that divide the probit model's normal latent variable into ordered classes.
+
+    Values below zero mean no interference. Those above zero are divided into `n_classes` equally probable ranges.
+    """
     harmful_share = special.ndtr(mean / sd)
     inner = mean - sd * special.ndtri(harmful_share * (1.0 - np.arange(1, n_classes) / n_classes))
     return np.concatenate([[-np.inf, 0.0], inner, [np.inf]])
 
 
 def latent_moments(mean: Floats, variance: Floats, edges: Floats, likelihoods: Floats) -> tuple[Floats, Floats]:
-    """Return the posterior mean and variance of normal variables, given the likelihood of each class."""
+    """Return the posterior mean and variance of normal latent variables whose class is uncertain.
+
+    A class is a range between two `edges`, and `likelihoods` gives each variable's likelihood of each class.
+    """
     mean, sd = mean[:, None], np.sqrt(variance)[:, None]
     z = (edges - mean) / sd
     density = np.exp(-0.5 * z**2) / np.sqrt(2 * np.pi)
@@ -80,7 +90,7 @@ def latent_moments(mean: Floats, variance: Floats, edges: Floats, likelihoods: F
 def fit_ordered_probit(
     features: sparse.csr_matrix, group: Ints, prior_sd: Floats, likelihoods: Floats, share: float
 ) -> ProbitFit:
-    """Fit the model. The result is deterministic.
+    """Fit an ordered probit regression to uncertain class labels. The result is deterministic.
 
     Args:
         features: Shape (n_pairs, n_features). The first column is the intercept.
@@ -126,7 +136,7 @@ def fit_ordered_probit(
 def _update_group_variances(
     theta: Floats, covariance: Floats, group: Ints, variance: Floats, prior_sd: Floats
 ) -> Floats:
-    """Apply one step of MacKay's fixed-point iteration."""
+    """Re-estimate the prior variance of each group of coefficients, with one step of MacKay's update."""
     n_groups = len(prior_sd)
     posterior_variance = np.bincount(group, np.diag(covariance)[1:], n_groups)
     determined = np.maximum(np.bincount(group, minlength=n_groups) - posterior_variance / variance, 0.0)

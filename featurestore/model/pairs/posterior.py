@@ -1,4 +1,4 @@
-"""Empirical Bayes step: combine the fits of all victims under one mixture prior.
+"""Empirical Bayes step: fit one prior distribution of slowdowns to the regression results of all functions.
 
 A victim's estimates are correlated, because its aggressors often run together. `marginalize` therefore integrates out
 the other aggressors under their priors before a pair is judged. `fit_posterior` alternates this with fitting the
@@ -56,7 +56,7 @@ _EP_DAMPING = 0.7
 
 @dataclass(frozen=True, slots=True)
 class PairEstimates:
-    """The regression results of all victims, with one row per pair.
+    """The regression estimates of how much one function (aggressor) slows another (victim), one row per pair.
 
     Attributes:
         victim: Function code of the victim.
@@ -81,7 +81,9 @@ class PairEstimates:
 
 @dataclass(frozen=True, slots=True)
 class Posterior:
-    """The result of the empirical Bayes step. Arrays have one element per row of `pairs`.
+    """The prior distribution of slowdowns fitted by empirical Bayes, and each pair's estimate under it.
+
+    Arrays have one element per row of `pairs`.
 
     Attributes:
         fits: The input.
@@ -108,7 +110,9 @@ def fit_posterior(
     prior: PairPredictions | None = None,
     cached: Posterior | None = None,
 ) -> Posterior:
-    """Fit the mixture to all pairs, and marginalise each pair's estimate under it.
+    """Fit the prior distribution of slowdowns to all function pairs, and refine each pair's estimate with it.
+
+    Refining integrates out the effects of the victim's other aggressors; see `marginalize`.
 
     Args:
         fits: One fit per victim.
@@ -116,7 +120,7 @@ def fit_posterior(
         prior: Predicted probabilities of interfering. Other pairs get `TYPICAL_SHARE`.
         cached: An earlier result for the same options and prior. It is reused if its fits have the same estimates.
     """
-    if cached is not None and _share_estimates(cached.fits, fits):
+    if cached is not None and _have_same_estimates(cached.fits, fits):
         return cached
     corrected = correct_reverse_causation([to_sparse_fit(fit) for fit in fits])
     pairs = _collect_estimates(corrected)
@@ -140,7 +144,9 @@ def compute_evidence(
     prior: PairPredictions | None = None,
     cached: Posterior | None = None,
 ) -> tuple[PairEvidence, float]:
-    """Return the likelihoods of every estimated pair, and the share of pairs that interfere.
+    """Return how strongly each function pair's data indicates interference, as likelihood ratios.
+
+    Also return the estimated share of pairs that interfere.
 
     The prior affects a pair's evidence only through the other pairs. The arguments are those of `fit_posterior`.
     """
@@ -164,7 +170,9 @@ def calibrate_split_half(
     prior: PairPredictions | None = None,
     cached: Posterior | None = None,
 ) -> Calibration | None:
-    """Measure how well the probabilities from each half of the time blocks predict the evidence of the other half.
+    """Calibrate the probabilities of interference by checking each half of the data against the other half.
+
+    The halves are the even and the odd time blocks.
 
     The arguments are those of `fit_posterior`. The result is None if no fit has split-half estimates.
     """
@@ -194,7 +202,9 @@ def prior_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> 
 
 
 def marginalize(estimate: Floats, precision: Floats, prior: Floats, common_sd: float) -> tuple[Floats, Floats]:
-    """Compute the likelihood of each of a victim's slowdowns with the others integrated out.
+    """Separate one function's correlated slowdown estimates into an independent likelihood per aggressor.
+
+    For each aggressor, the slowdowns by the others are integrated out under their priors.
 
     Args:
         estimate: Estimates of log(1 + slowdown), shape (n_aggressors,).
@@ -226,7 +236,10 @@ def marginalize(estimate: Floats, precision: Floats, prior: Floats, common_sd: f
 
 
 def _expectation_propagation(precision: Floats, shift: Floats, prior: Floats) -> tuple[Floats, Floats]:
-    """Return the cavity means and standard deviations. A "shift" is a precision times a mean.
+    """Approximate each slowdown's likelihood, with the others integrated out, by expectation propagation.
+
+    Return the means and standard deviations of the cavity distributions. `shift` is the precision matrix times the
+    estimates.
 
     Each prior is approximated by a normal "site". The cavity of a slowdown is its posterior without its own site.
     """
@@ -257,7 +270,7 @@ def _expectation_propagation(precision: Floats, shift: Floats, prior: Floats) ->
 
 
 def _grid_moments(masses: Floats) -> tuple[Floats, Floats]:
-    """Return the mean and variance of each row of unnormalised masses on `LOG_GRID`."""
+    """Return the mean and variance of log(1 + slowdown) for each row of unnormalised weights over `LOG_GRID`."""
     total, first, second = GRID_POWERS @ masses.T
     total = np.maximum(total, 1e-300)
     mean = first / total
@@ -267,7 +280,10 @@ def _grid_moments(masses: Floats) -> tuple[Floats, Floats]:
 def _marginalize_all(
     fits: Sequence[SparseFit], prior: Floats, mixture: Mixture, options: EstimatorOptions, half: int | None = None
 ) -> tuple[Floats, Floats]:
-    """Apply `marginalize` to every victim, using all of its data or one half of its time blocks."""
+    """Return every pair's log slowdown estimate and standard error, with other aggressors integrated out.
+
+    This applies `marginalize` to each victim. `half` selects the even (0) or odd (1) time blocks, or all data (None).
+    """
     estimate, error = np.full(len(prior), np.nan), np.full(len(prior), np.nan)
     first_row = 0
     for fit in fits:
@@ -296,8 +312,8 @@ def _collect_estimates(fits: Sequence[SparseFit]) -> PairEstimates:
     )
 
 
-def _share_estimates(fits: Sequence[VictimFit | SparseFit], others: Sequence[VictimFit | SparseFit]) -> bool:
-    """Return whether two lists of fits refer to the identical arrays of estimates."""
+def _have_same_estimates(fits: Sequence[VictimFit | SparseFit], others: Sequence[VictimFit | SparseFit]) -> bool:
+    """Return whether two lists of regression results hold the very same array objects, so a cache is valid."""
     return len(fits) == len(others) and all(
         type(fit) is type(other) and getattr(fit, name) is getattr(other, name)
         for fit, other in zip(fits, others, strict=True)

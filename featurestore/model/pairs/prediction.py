@@ -101,7 +101,10 @@ def predict_pairs(
 
 
 def _select_functions(evidence: PairEvidence, informative: Mask, profiles: Floats) -> Ints:
-    """Return the functions that have a profile or an informative pair, preferring those with the most evidence."""
+    """Choose the functions to make predictions for: those with a resource profile or a well measured pair.
+
+    If there are too many, those with the most data are preferred.
+    """
     weight = np.where(informative, evidence.weight, 0.0)
     total = np.bincount(evidence.victim, weight, evidence.functions)
     total += np.bincount(evidence.aggressor, weight, evidence.functions)
@@ -111,14 +114,22 @@ def _select_functions(evidence: PairEvidence, informative: Mask, profiles: Float
 
 @dataclass(frozen=True, slots=True)
 class _PairFeatures:
-    """Builds the probit model's features. `effect` is each function's one-hot column, or -1 if it has none."""
+    """Builds the feature matrix from which the probit model predicts whether two functions interfere.
+
+    `resources` holds the standardised resource profiles. `effect` is each function's one-hot column, or -1 if it has
+    none.
+    """
 
     resources: Floats
     effect: Ints
     n_effects: int
 
     def build(self, victim: Ints, aggressor: Ints) -> sparse.csr_matrix:
-        """Return the intercept, followed by the groups of `_GROUP_SD`."""
+        """Return one feature row per (victim, aggressor) pair.
+
+        The columns are an intercept, one-hot function indicators, resource profiles and their products, in the order
+        of `_GROUP_SD`.
+        """
         own, other = self.resources[victim], self.resources[aggressor]
         victim_effect, aggressor_effect = self._one_hot(self.effect[victim]), self._one_hot(self.effect[aggressor])
         slopes = [victim_effect.multiply(resource[:, None]).tocsr() for resource in other.T]
@@ -128,7 +139,7 @@ class _PairFeatures:
         return sparse.hstack([intercept, victim_effect, aggressor_effect, *slopes, profiles], format="csr")
 
     def groups(self) -> Ints:
-        """Return the group of every column except the intercept."""
+        """Return, for each feature column except the intercept, the index of its prior in `_GROUP_SD`."""
         effects, resources = self.n_effects, self.resources.shape[1]
         sizes = [effects, effects, effects * resources, resources, resources, resources, resources**2]
         return np.repeat(np.arange(len(sizes)), sizes)
@@ -139,7 +150,10 @@ class _PairFeatures:
 
 
 def _predict_probit(likelihoods: Floats, weight: Floats, observed: Mask, resources: Floats, share: float) -> Floats:
-    """Return the probit model's probability for every pair, leave-one-out for those that were observed."""
+    """Fit the probit model, and return every function pair's probability of interfering.
+
+    Pairs that are part of the training data get leave-one-out predictions.
+    """
     n_functions = len(observed)
     total_weight = weight.sum(axis=0) + weight.sum(axis=1)
     best = np.argsort(-total_weight, kind="stable")[:_MAX_FUNCTIONS_WITH_EFFECTS]
@@ -159,7 +173,10 @@ def _predict_probit(likelihoods: Floats, weight: Floats, observed: Mask, resourc
 
 
 def _blend_with_trees(probit: Floats, log_odds: Floats, weight: Floats, observed: Mask, resources: Floats) -> Floats:
-    """Blend the log odds of both models, with the weight that has the best Bayesian information criterion."""
+    """Average the probit model's probabilities of interference with those of an ExtraTrees model.
+
+    The average is taken over log odds, with the weight that has the best Bayesian information criterion.
+    """
     probit_score = special.logit(np.clip(probit, 1e-4, 1 - 1e-4))
     trees = _predict_trees(special.expit(probit_score + log_odds), weight, observed, resources, probit_score)
     tree_score = special.logit(np.clip(trees, 0.003, 0.997))
@@ -176,7 +193,10 @@ def _blend_with_trees(probit: Floats, log_odds: Floats, weight: Floats, observed
 
 
 def _predict_trees(label: Floats, weight: Floats, observed: Mask, resources: Floats, score: Floats) -> Floats:
-    """Return the trees' out-of-bag predictions. A pair that is in every bag keeps the probability of its score."""
+    """Fit an ExtraTrees model, and return each function pair's out-of-bag probability of interfering.
+
+    A pair that every tree was trained on keeps the probit model's probability, whose log odds are `score`.
+    """
     n_functions = len(label)
     victim, aggressor = np.divmod(np.arange(n_functions**2), n_functions)
     own, other = resources[victim], resources[aggressor]

@@ -1,1 +1,4 @@
-"""The robust regression of one victim on its co-runners. Start with `victim.fit_victim`."""
+"""The robust regression of one function's duration on the functions that shared its node.
+
+Start with `victim.fit_victim`.
+"""

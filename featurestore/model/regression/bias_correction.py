@@ -1,4 +1,6 @@
-"""The reverse-causation correction, for fits without the end-of-run correction.
+"""Remove the bias that reverse causation adds to slowdown estimates.
+
+This applies only to regressions that were fitted without `end_correction`.
 
 An activation that slows down a co-runner keeps that co-runner on the node for longer. Long activations therefore have
 a higher exposure to it than short ones, and a regression concludes that the co-runner slows down the activation.
@@ -58,7 +60,11 @@ def correct_reverse_causation(fits: Sequence[SparseFit]) -> list[SparseFit]:
 
 
 def _reverse_pairs(fits: Sequence[SparseFit]) -> tuple[Ints, Floats]:
-    """Return, for each fitted pair, the index of the reverse pair (or -1) and the slope's factor on s / (1 + s)."""
+    """For each (victim, aggressor) pair, find the pair with the roles swapped and how much bias it causes.
+
+    Return the index of that pair (or -1), and the factor that converts its s / (1 + s) into a bias, where s is its
+    slowdown.
+    """
     n_functions = max(fit.functions for fit in fits)
     victim = np.repeat([fit.victim for fit in fits], [len(fit.columns) for fit in fits])
     aggressor = np.concatenate([fit.columns for fit in fits])
@@ -76,7 +82,7 @@ def _reverse_pairs(fits: Sequence[SparseFit]) -> tuple[Ints, Floats]:
 
 
 def _shrunk_effect(log_slowdown: Floats, log_se: Floats) -> Floats:
-    """Return s / (1 + s), shrunk towards zero by the positive-part James-Stein rule."""
+    """Return s / (1 + s) for each slowdown s, shrunk towards zero if it is uncertain (James-Stein rule)."""
     shrinkage = np.maximum(0.0, 1.0 - (log_se / np.maximum(log_slowdown, 1e-9)) ** 2)
     return np.nan_to_num(np.where(log_slowdown > 0, -np.expm1(-log_slowdown) * shrinkage, 0.0))
 

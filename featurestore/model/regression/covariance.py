@@ -1,4 +1,6 @@
-"""Solve a regression problem and estimate its uncertainty: variances, cluster-robust inflation and split halves.
+"""Solve the slowdown regression, and estimate the uncertainty of its coefficients.
+
+This covers model-based variances, cluster-robust variances, and separate estimates from two halves of the data.
 
 References:
     Liang and Zeger, Biometrika 73 (1986) 13, for cluster-robust errors. Bickel, J. Am. Statist. Assoc. 70 (1975) 428,
@@ -57,7 +59,7 @@ class RegressionEstimate:
 def fit_regression(
     problem: RegressionProblem, error_cluster: Ints, half: Ints, options: EstimatorOptions
 ) -> RegressionEstimate:
-    """Compute the M-estimate and its uncertainty.
+    """Fit the robust (Huber) regression, and estimate the variances of its coefficients.
 
     A singular problem gives large variances, not a warning. If the fit with the end-of-run correction diverges or is
     rejected by the specification test, it is repeated without the correction.
@@ -82,7 +84,10 @@ def fit_regression(
 def _estimate_uncertainty(
     problem: RegressionProblem, result: SolverResult, error_cluster: Ints, half: Ints, options: EstimatorOptions
 ) -> RegressionEstimate | None:
-    """Build the estimate from the solver's result, or return None if the end-of-run correction is rejected."""
+    """Compute the variances of the fitted coefficients, and separate estimates from each half of the data.
+
+    Return None if a specification test rejects the bias correction of `end_correction`.
+    """
     q = problem.covariates.n_columns
     threshold = options.huber * result.scale
     inlier = np.abs(result.residual) <= threshold
@@ -130,7 +135,9 @@ def _estimate_uncertainty(
 
 
 def _rejects_end_correction(uncorrected: Cholesky, score: Floats, dispersion: float, q: int) -> bool:
-    """Test whether some slowdown would be significantly larger without the end-of-run correction.
+    """Test whether the bias correction of `end_correction` is unsuitable for this data.
+
+    It is rejected if some slowdown would be significantly larger without it.
 
     Uncorrected estimates are biased towards zero, so smaller values are expected. Slowdowns may not decrease in the
     test step, because otherwise a correlated aggressor could rise merely to compensate for one that falls.
@@ -141,7 +148,11 @@ def _rejects_end_correction(uncorrected: Cholesky, score: Floats, dispersion: fl
 
 
 def _variance_inflation(cluster_influence: Floats, model_variance: Floats) -> Floats:
-    """Return the ratio of sandwich variance to model variance, reduced by what chance explains and at least 1."""
+    """Return the factor by which correlated errors increase the variance of each slowdown estimate.
+
+    This is the cluster-robust (sandwich) variance over the model variance, reduced by what chance explains and at
+    least 1.
+    """
     n_clusters = len(cluster_influence)
     squares = cluster_influence**2
     sandwich = squares.sum(axis=0) * n_clusters / max(n_clusters - 1, 1)

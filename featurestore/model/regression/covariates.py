@@ -16,20 +16,21 @@ from featurestore.model.regression.normal_equations import CovariateMatrix
 from featurestore.model.regression.slowdown_model import sum_design_rows
 from featurestore.model.types import VictimDesign
 
-# Group names are stored in the table `controls` and are keys in the JSON output of `explain`.
-NODE_TYPE = "node type"
-COLD_START = "cold start"
-VERSION = "version"
-TREND = "slow change"
-NODE = "node"
-NODE_PERIOD = "spell of a node"
-CPU_THROTTLING = "CPU throttling"
-MEMORY_PRESSURE = "memory pressure"
-NODE_SLOWNESS = "pace of the node"
-NODE_LOAD = "load of the node"
-TIME_OF_DAY = "time of day"
-CLUSTER_LOAD = "load of the cluster"
-PLACEBO = "same neighbours on other nodes"
+# The names of the groups are stored in the table `controls` and are keys in the JSON output of `explain`, so they
+# must not change.
+NODE_TYPE = "node type"  # The baseline duration on each type of node.
+COLD_START = "cold start"  # Whether the activation had to initialise its container.
+VERSION = "version"  # The function's version and resource limits.
+TREND = "slow change"  # A piecewise linear trend over the training window.
+NODE = "node"  # A constant offset for each node.
+NODE_PERIOD = "spell of a node"  # An offset for each node in each period of the window.
+CPU_THROTTLING = "CPU throttling"  # How much the pod was throttled at its CPU limit.
+MEMORY_PRESSURE = "memory pressure"  # The pod's memory pressure.
+NODE_SLOWNESS = "pace of the node"  # How slow the function's earlier and later activations on the node were.
+NODE_LOAD = "load of the node"  # How many co-runners its previous and next activation on the node had.
+TIME_OF_DAY = "time of day"  # A daily cycle, as sines and cosines.
+CLUSTER_LOAD = "load of the cluster"  # The number of activations running in the whole cluster.
+PLACEBO = "same neighbours on other nodes"  # Each aggressor's number of activations in the whole cluster.
 
 #: Prior standard deviation of the coefficients of each random group, in log duration. Other groups are fixed.
 PRIOR_SD = {
@@ -62,7 +63,7 @@ _SLOWNESS_CLIP_SD = 3.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Covariates:
-    """The covariates of n activations.
+    """The regressors other than overlaps, such as node type, cold start and load, for n activations.
 
     Attributes:
         matrix: The columns, shape (n, q). Node types come first and placebos last.
@@ -97,7 +98,7 @@ def log_durations(design: VictimDesign, rows: Ints) -> Floats:
 
 
 def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_blocks: int) -> Covariates:
-    """Build the covariates for some of a victim's activations.
+    """Build the regressors other than overlaps (node type, cold start, load, time) for a function's activations.
 
     Args:
         design: The victim's training data.
@@ -163,7 +164,9 @@ def baseline_durations(covariates: Covariates, coefficients: Floats) -> dict[int
 
 
 def covariate_effects(covariates: Covariates, coefficients: Floats) -> dict[str, float]:
-    """Return the standard deviation of each group's contribution to the log duration.
+    """Return how much each group of covariates, such as cold start or time of day, varies the duration.
+
+    The measure is the standard deviation of the group's contribution to the log duration.
 
     Node types and placebos are omitted because a fit reports them separately.
     """
@@ -175,7 +178,10 @@ def covariate_effects(covariates: Covariates, coefficients: Floats) -> dict[str,
 
 
 def cluster_load_scales(cluster_load: Floats) -> Floats:
-    """Return scales for the cluster load and its square root that give both columns the same slope at the mean."""
+    """Return the factors that standardise two regressors: the cluster load and its square root.
+
+    The load is the number of running activations. After scaling, both columns have the same slope at the mean load.
+    """
     spread = max(float(cluster_load.std()), 1e-6)
     return np.array([1.0 / spread, 2 * np.sqrt(cluster_load.mean()) / spread])
 
@@ -252,7 +258,7 @@ def _pressure_columns(design: VictimDesign, rows: Ints) -> dict[str, Floats]:
 
 
 def _node_columns(design: VictimDesign, rows: Ints, node_index: Ints, category: Ints) -> dict[str, Floats]:
-    """Describe the state of the node from the victim's activations before and after each activation.
+    """Build two covariates, node slowness and node load, from the function's earlier and later activations.
 
     The node slowness is a time-weighted mean of their excess log durations, relative to the mean of their category
     (node type and cold start). The node load is the mean total exposure of the previous and the next activation.
@@ -289,7 +295,10 @@ def _node_columns(design: VictimDesign, rows: Ints, node_index: Ints, category: 
 def _scan_earlier(
     start: Floats, end: Floats, node: Ints, by_start: Ints, by_end: Ints, value: Floats
 ) -> tuple[Ints, Floats]:
-    """Allocate the outputs of `scan_earlier_activations` and run it."""
+    """For each activation, find the previous one on its node and a decaying sum of `value` over earlier ones.
+
+    This allocates the outputs of `scan_earlier_activations` and runs it.
+    """
     previous, sums = np.empty(len(start), np.int64), np.zeros((len(start), 4))
     latest_on_node = np.full(node.max() + 1, -1)
     scan_earlier_activations(

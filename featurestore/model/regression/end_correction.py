@@ -37,7 +37,10 @@ from featurestore.model.types import VictimDesign
 
 @dataclass(frozen=True, kw_only=True)
 class EndCorrection:
-    """The terms that the end-of-run correction adds to the normal equations, for a correction weight of 1.
+    """Extra terms for the normal equations that keep the regression from underestimating slowdowns.
+
+    The bias arises because overlaps are averaged over the duration that is being predicted. Callers multiply the
+    terms by the correction weight; see the module docstring.
 
     Attributes:
         exposures: Exposures of n activations to m aggressors.
@@ -56,18 +59,23 @@ class EndCorrection:
     load_change: Floats
 
     def gram(self, terms: SlowdownTerms, weight: Floats) -> Floats:
-        """Return the addition to the slowdowns' block of the Gram matrix, shape (m, m), for row weights (n,)."""
+        """Return the bias correction's addition to the slowdowns' block of the Gram matrix X'WX, shape (m, m).
+
+        `weight` holds one weight per row.
+        """
         jacobian_at_end = self.end_counts / self._end_factor(terms)[self.exposures.entry_rows]
         change = self.exposures.with_entries(jacobian_at_end - terms.jacobian.data)
         return weighted_product(change, change, weight)
 
     def score(self, terms: SlowdownTerms) -> Floats:
-        """Return the addition to the score, shape (q + m,)."""
+        """Return the bias correction's addition to the right-hand side of the normal equations, shape (q + m,)."""
         score: Floats = self.group_scores(terms, self._single_group)[0]
         return score
 
     def group_scores(self, terms: SlowdownTerms, groups: csr_array) -> Floats:
-        """Return the addition to the score of each group of rows, shape (n_groups, q + m).
+        """Return the bias correction's addition to the normal equations' right-hand side, per group of rows.
+
+        The shape is (n_groups, q + m).
 
         Args:
             terms: The slowdown model at the current estimate.
@@ -100,7 +108,9 @@ class EndCorrection:
 def build_end_correction(
     design: VictimDesign, rows: Ints, exposures: Exposures, covariates: Covariates
 ) -> EndCorrection | None:
-    """Prepare the correction for some rows of a design, or return None if the end counts are unknown.
+    """Prepare the bias correction that uses the number of co-runners at the end of each activation.
+
+    Return None if these numbers are unknown.
 
     The concurrency on other nodes is assumed to be constant during an activation.
     """

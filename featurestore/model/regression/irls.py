@@ -40,7 +40,10 @@ _MAX_CORRECTION_WEIGHT = 1.2
 
 @dataclass(frozen=True, slots=True)
 class RandomEffect:
-    """Covariate columns whose coefficients share a normal prior, and the prior guess of its standard deviation."""
+    """A group of regressors whose coefficients share a normal prior, like a ridge penalty that is learned.
+
+    `prior_sd` is the initial guess of the prior's standard deviation.
+    """
 
     columns: slice
     prior_sd: float
@@ -69,7 +72,7 @@ class RegressionProblem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SolverResult:
-    """The state of the solver after its last iteration.
+    """The coefficients, residuals and noise estimates after the last iteration of `run_irls`.
 
     Attributes:
         coefficients: Covariate coefficients followed by slowdowns, shape (q + m,).
@@ -96,7 +99,7 @@ class SolverResult:
 
 @dataclass(frozen=True, slots=True)
 class _Iterate:
-    """Coefficients, with the slowdown model and the unscaled residuals that follow from them."""
+    """One candidate solution of the solver: its coefficients, the slowdown terms and the unscaled residuals."""
 
     coefficients: Floats
     terms: SlowdownTerms
@@ -104,7 +107,10 @@ class _Iterate:
 
 
 def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverResult:
-    """Iterate from zero slowdowns until every step is small relative to its standard error."""
+    """Fit the regression by iteratively reweighted least squares, starting from zero slowdowns.
+
+    It stops when every step is small relative to its standard error, or after `options.iterations`.
+    """
     n, q = len(problem.log_duration), problem.covariates.n_columns
     is_slowdown = np.arange(q + problem.exposures.matrix.shape[1]) >= q
     prior_precision = np.where(is_slowdown, options.prior_sd**-2.0, _FIXED_PRECISION)
@@ -173,7 +179,7 @@ def huber_weights(residual: Floats, threshold: float) -> Floats:
 
 
 def shrunk_scale(sum_of_squares: float, null_scale: float, degrees_of_freedom: float) -> float:
-    """Estimate the noise from a sum of squares, shrunk towards the noise of the null model."""
+    """Estimate the residual standard deviation, shrunk towards that of a model with only fixed effects."""
     variance = (sum_of_squares + _NULL_SCALE_ROWS * null_scale**2) / (degrees_of_freedom + _NULL_SCALE_ROWS)
     return max(float(np.sqrt(variance)), _MIN_SCALE)
 
@@ -256,7 +262,10 @@ def _robust_scale(residual: Floats) -> float:
 
 
 def _relative_noise(residual: Floats, cold: Mask) -> Floats:
-    """Return each row's noise relative to the more frequent of cold and warm starts."""
+    """Return each row's residual standard deviation as a ratio, since cold and warm starts differ in noise.
+
+    The more frequent of the two kinds has the ratio 1.
+    """
     minority = ~cold if 2 * np.count_nonzero(cold) > len(cold) else cold
     reference = _robust_scale(residual[~minority])
     if np.count_nonzero(minority) < _MIN_CLASS_ROWS or reference <= _MIN_SCALE:
@@ -265,7 +274,10 @@ def _relative_noise(residual: Floats, cold: Mask) -> Floats:
 
 
 def _correction_weight(weight: Floats, residual: Floats, degrees_of_freedom: float, null_scale: float) -> float:
-    """Estimate E[psi(e) e]. It is capped because a diverging fit would otherwise reinforce its own correction."""
+    """Estimate the weight of the bias correction in `end_correction`: the Huber-weighted residual variance.
+
+    This is E[psi(e) e]. It is capped because a diverging fit would otherwise reinforce its own correction.
+    """
     mean = float(weight @ residual**2) / max(degrees_of_freedom, _MIN_DEGREES_FRACTION * len(residual))
     return min(mean, _MAX_CORRECTION_WEIGHT * null_scale**2)
 
@@ -273,7 +285,10 @@ def _correction_weight(weight: Floats, residual: Floats, degrees_of_freedom: flo
 def _update_prior_precision(
     effects: Sequence[RandomEffect], precision: Floats, coefficients: Floats, variance: Floats, prior_count: float
 ) -> Floats:
-    """Apply MacKay's fixed-point update to each random effect. The prior guess has weight `prior_count`."""
+    """Re-estimate the ridge penalty (prior precision) of each random effect with MacKay's update.
+
+    The initial guess counts as much as `prior_count` coefficients.
+    """
     updated = precision.copy()
     for effect in effects:
         columns = effect.columns

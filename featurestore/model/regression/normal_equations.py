@@ -97,19 +97,25 @@ def compute_gram(covariates: CovariateMatrix, jacobian: csr_array, weight: Float
 
 
 def compute_score(covariates: CovariateMatrix, jacobian: csr_array, values: Floats) -> Floats:
-    """Return ``[X, J].T @ values``, shape (p,)."""
+    """Return the right-hand side of the normal equations, ``[X, J].T @ values``, shape (p,).
+
+    X holds the covariates, and J is the Jacobian with respect to the slowdowns.
+    """
     return np.concatenate([covariates.transpose_dot(values), jacobian.T @ values])
 
 
 def compute_group_scores(
     covariates: CovariateMatrix, jacobian: csr_array, values: Floats, groups: csr_array
 ) -> Floats:
-    """Return the score of each group of rows, shape (n_groups, p), given an indicator matrix (n, n_groups)."""
+    """Compute the right-hand side of the normal equations separately for each group of rows.
+
+    `groups` is an indicator matrix of shape (n, n_groups), and the result has shape (n_groups, p).
+    """
     return np.hstack([covariates.cross(groups, values), weighted_product(groups, jacobian, values)])
 
 
 def _csr_arrays(matrix: csr_array) -> tuple[Indices, Indices, Floats]:
-    """Return the arrays of a CSR matrix with the types that the kernels are compiled for."""
+    """Return a CSR matrix's indptr, indices and data, with the types that the Numba kernels are compiled for."""
     indptr, indices = (
         array.astype(np.int64, copy=False).view(np.uint64) for array in (matrix.indptr, matrix.indices)
     )

@@ -28,7 +28,7 @@ MIN_FACTOR = 0.2
 
 @dataclass(frozen=True)
 class Exposures:
-    """The exposures of n activations to the m aggressors in a regression.
+    """How much each of n activations overlapped with each of the m functions (aggressors) in a regression.
 
     Attributes:
         matrix: Exposures with 64-bit indices, shape (n, m).
@@ -41,11 +41,11 @@ class Exposures:
 
     @cached_property
     def entry_rows(self) -> Ints:
-        """Row index of each stored entry."""
+        """The row index of each stored entry of the sparse matrix."""
         return np.repeat(np.arange(self.matrix.shape[0]), np.diff(self.matrix.indptr))
 
     def sum_rows(self, entries: Floats) -> Floats:
-        """Sum one value per stored entry within each row."""
+        """Return the row sums of the sparse matrix, with `entries` in place of its stored values."""
         return _sum_by_index(self.entry_rows, entries, self.matrix.shape[0])
 
     def with_entries(self, entries: Floats) -> csr_array:
@@ -57,7 +57,7 @@ class Exposures:
 
 @dataclass(frozen=True, slots=True)
 class SlowdownTerms:
-    """The slowdown model, evaluated for one vector of slowdowns.
+    """The factor by which co-runners lengthen each activation, and its derivatives, for given slowdowns.
 
     Attributes:
         factor: Duration relative to the duration without interference, shape (n,).
@@ -75,7 +75,10 @@ class SlowdownTerms:
 
 
 def evaluate_slowdowns(exposures: Exposures, slowdowns: Floats, *, correct_exposure: bool) -> SlowdownTerms:
-    """Evaluate the duration factor and its derivatives for slowdowns of shape (m,)."""
+    """Compute the factor by which co-runners lengthen each activation, and its derivatives.
+
+    `slowdowns` holds one slowdown per aggressor, shape (m,).
+    """
     exposure = exposures.matrix.data
     slowdown = slowdowns[exposures.matrix.indices]
     corrected_slowdown = slowdown * (exposure < 1.0) if correct_exposure else np.zeros(len(exposure))
@@ -86,19 +89,25 @@ def evaluate_slowdowns(exposures: Exposures, slowdowns: Floats, *, correct_expos
 
 
 def count_overlaps(design: VictimDesign) -> tuple[Floats, Ints]:
-    """Return, for each function, the sum of the victim's exposures to it and the number of exposed activations."""
+    """Measure how much one function's activations overlapped with each function in the cluster.
+
+    Return, per function, the summed exposure (mean concurrent activations) and the number of overlapped activations.
+    """
     effective_overlaps = _sum_by_index(design.indices, design.values, design.functions)
     return effective_overlaps, np.bincount(design.indices[design.values > 0], minlength=design.functions)
 
 
 def select_aggressors(effective_overlaps: Floats, min_overlaps: float, max_count: int) -> Ints:
-    """Return the sorted codes of the functions that get their own column, preferring those that overlap most."""
+    """Choose the co-running functions that get their own regression coefficient, and return their codes.
+
+    Those that overlap most are preferred. The codes are sorted.
+    """
     aggressors = np.flatnonzero(effective_overlaps >= min_overlaps)
     return np.sort(aggressors[np.argsort(-effective_overlaps[aggressors], kind="stable")[:max_count]])
 
 
 def select_exposures(design: VictimDesign, rows: Ints, aggressors: Ints, *, pool_others: bool) -> Exposures:
-    """Extract the exposures of some activations to some aggressors.
+    """Extract from a design matrix the overlaps of the selected activations with the selected functions.
 
     Args:
         design: The victim's training data.
@@ -133,7 +142,7 @@ def select_exposures(design: VictimDesign, rows: Ints, aggressors: Ints, *, pool
 
 
 def sum_design_rows(design: VictimDesign, entries: Floats) -> Floats:
-    """Sum one value per stored exposure within each row of the design."""
+    """Return the row sums of a design's sparse overlap matrix, with `entries` in place of its stored values."""
     n = len(design.execution)
     return _sum_by_index(np.repeat(np.arange(n), np.diff(design.indptr)), entries, n)
 

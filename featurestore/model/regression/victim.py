@@ -1,4 +1,6 @@
-"""Fit one victim: a joint regression of its log durations on all its co-runners.
+"""Estimate how much one function (the victim) is slowed down by each function that shared its node.
+
+One regression of the victim's log durations covers all of these co-runners.
 
 This is the entry point of the package. For activation i on a node of type k, the model is::
 
@@ -99,7 +101,10 @@ def _fit_without_estimates(design: VictimDesign, n_rows: int) -> VictimFit:
 def _with_estimates(
     fit: VictimFit, estimate: RegressionEstimate, aggressors: Ints, covariates: Covariates, options: EstimatorOptions
 ) -> VictimFit:
-    """Add the regression's results to a fit. The pooled column of rare co-runners, if any, is dropped."""
+    """Return a copy of `fit` with the slowdowns, standard errors and diagnostics from the regression.
+
+    The one coefficient that all rare co-runners share, if there is one, is dropped.
+    """
     m, q = len(aggressors), len(estimate.beta)
     slowdown, inflation = estimate.slowdown[:m], estimate.inflation[:m]
     se = np.sqrt(estimate.variance[q : q + m] * inflation)
@@ -140,7 +145,10 @@ def _with_estimates(
 
 
 def _drift(residual: Floats, time_block: Ints) -> float:
-    """Return the mean residual of the newest time block, divided by its standard error."""
+    """Measure how far the most recent durations deviate from the model.
+
+    The result is the mean residual of the newest time block, divided by its standard error.
+    """
     newest = residual[time_block == time_block.max()]
     spread = float(np.std(residual))
     return float(np.mean(newest) / spread * np.sqrt(len(newest))) if spread > 0 else 0.0
