@@ -34,9 +34,16 @@ _MAX_CONCURRENT_SOURCES = 8
 
 @dataclass(frozen=True, slots=True)
 class CollectionResult:
-    """The result of collecting one source. `outcome` is ok, partial or failed.
+    """The result of collecting one data source of one cluster, as ``colocate collect -o json`` prints it.
 
-    `message` describes the first failure or rejection, or why the source was skipped. Otherwise it is empty.
+    Attributes:
+        scope: Part of the source that is collected separately, such as one OpenWhisk namespace.
+        rows: Number of rows written to the store.
+        duplicates: Number of rows that were already stored.
+        refused: Number of records rejected as invalid. The field keeps this name because it is published.
+        outcome: ``ok``, ``partial`` or ``failed``.
+        reason: Error code of the failure, or "".
+        message: The first failure or rejected record, or why the source was skipped. Otherwise it is empty.
     """
 
     cluster: str
@@ -113,11 +120,12 @@ def exit_code(outcomes: Sequence[CollectionResult]) -> int:
 def plan_windows(
     watermark: datetime | None, now: datetime, first: timedelta, overlap: timedelta, slice_: timedelta
 ) -> Iterator[Window]:
-    """Split the time from `watermark` minus `overlap` until `now` into windows of at most `slice_`.
+    """Split the time since the last collection into windows of at most `slice_`.
 
-    Without a watermark, the windows cover the period `first` before `now`. Each window is committed with its own
-    watermark, so an interrupted collection resumes where it stopped. A watermark in the future, which occurs after
-    the clock is set back, is treated as `now`.
+    The windows start `overlap` before `watermark`, the time up to which data is already stored, and end at `now`.
+    Without a watermark, they cover the period `first` before `now`. Each window is committed with its own watermark,
+    so an interrupted collection resumes where it stopped. A watermark in the future, which occurs after the clock is
+    set back, is treated as `now`.
     """
     since = now - first if watermark is None else min(watermark, now) - overlap
     while since < now:
@@ -187,7 +195,7 @@ def _collect_source(
         source.scope,
         report.rows,
         report.duplicates,
-        report.refused,
+        report.rejected,
         report.outcome,
         report.reason,
         report.message,
@@ -196,16 +204,16 @@ def _collect_source(
 
 
 class _SourceReport:
-    """Accumulates the counts and the outcome of one source over its windows."""
+    """Accumulates the row counts and the outcome while one data source is collected, window by window."""
 
-    def __init__(self, idle: str) -> None:
-        self.rows = self.duplicates = self.refused = 0
-        self.outcome, self.reason, self.message = "ok", "", idle
+    def __init__(self, skip_reason: str) -> None:
+        self.rows = self.duplicates = self.rejected = 0
+        self.outcome, self.reason, self.message = "ok", "", skip_reason
 
     def add_batch(self, batch: Batch, *, last: bool) -> None:
         # Early windows may predate the server's data, so an empty result counts only in the last window.
         failures = [failure for failure in batch.failures if last or failure.reason != "empty"]
-        self.refused += len(batch.rejected)
+        self.rejected += len(batch.rejected)
         if failures:
             self.outcome, self.reason, self.message = "partial", failures[0].reason, str(failures[0])
         elif batch.rejected and not self.message:
@@ -214,14 +222,18 @@ class _SourceReport:
     def add_ingested(self, written: IngestResult) -> None:
         self.rows += written.rows
         self.duplicates += written.duplicates
-        self.refused += written.rejected
+        self.rejected += written.rejected
 
     def add_failure(self, reason: str, message: str) -> None:
         self.outcome, self.reason, self.message = "partial" if self.rows else "failed", reason, message
 
 
 def _record_runs(store: Store, outcomes: Sequence[CollectionResult], started: datetime, finished: datetime) -> None:
-    """Record one job run per source: failed if all its scopes failed, and partial if some did."""
+    """Add one entry per cluster and data source to the store's log of job runs.
+
+    A source can have several results, such as one per OpenWhisk namespace. The run is failed if all of them failed,
+    and partial if only some succeeded.
+    """
     by_source: dict[tuple[str, str], list[CollectionResult]] = {}
     for outcome in outcomes:
         by_source.setdefault((outcome.cluster, outcome.source), []).append(outcome)
@@ -231,9 +243,9 @@ def _record_runs(store: Store, outcomes: Sequence[CollectionResult], started: da
         status = (
             "ok" if not unsuccessful else "failed" if all(part.outcome == "failed" for part in parts) else "partial"
         )
-        rows, refused = sum(part.rows for part in parts), sum(part.refused for part in parts)
+        rows, rejected = sum(part.rows for part in parts), sum(part.refused for part in parts)
         reason, message = (unsuccessful[0].reason, unsuccessful[0].message) if unsuccessful else ("", "")
-        runs.append(queries.JobRun(cluster, source, started, finished, rows, refused, status, reason, message))
+        runs.append(queries.JobRun(cluster, source, started, finished, rows, rejected, status, reason, message))
 
     def record(con: DuckDBPyConnection) -> None:
         for job_run in runs:
@@ -264,7 +276,7 @@ _LOCK_FILE = "lock"
 
 
 def prepare_spool(spool: Path) -> None:
-    """Create the spool directory and delete page directories left by crashed processes.
+    """Create the spool directory, and delete the temporary downloads that crashed collections left in it.
 
     Raises:
         BadInput: If the directory cannot be created.
@@ -284,7 +296,9 @@ def prepare_spool(spool: Path) -> None:
 
 @contextmanager
 def page_directory(spool: Path, name: str) -> Iterator[Path]:
-    """Yield a locked temporary directory for downloaded pages. After a crash, `prepare_spool` deletes it.
+    """Yield a locked temporary directory for the API result pages that a collector downloads.
+
+    After a crash, `prepare_spool` deletes it.
 
     Raises:
         BadInput: If the directory cannot be created.

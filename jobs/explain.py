@@ -1,4 +1,4 @@
-"""Gather the data that explains a pair's estimate from the snapshot and the store."""
+"""Gather the data that explains the estimated slowdown of one function (victim) by another (aggressor)."""
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -113,7 +113,7 @@ def _clusters_with_pair(snapshot: Snapshot, victim: str, aggressor: str, cluster
 def _pair_rows(
     snapshot: Snapshot, victim: str, aggressor: str, cluster: str, node_type: str | None
 ) -> list[Mapping[str, Any]]:
-    """Return the snapshot rows of a pair, or a row with status "unknown" if there are none."""
+    """Return the snapshot's slowdown estimates for a victim and an aggressor, or one row with status "unknown"."""
     filters = {"victim": victim, "aggressor": aggressor, "cluster": cluster}
     rows: list[Mapping[str, Any]] = select_rows(TABLE_SPECS["interference"], snapshot, filters).to_pylist()
     if node_type is not None:
@@ -205,7 +205,10 @@ def _first_row(rows: list[dict[str, Any]]) -> dict[str, Any]:
 def _overlaps_by_node(
     store: Store, pair: Mapping[str, Any], cluster: str, since: datetime, *, has_holdout: bool
 ) -> list[dict[str, Any]]:
-    """Count the pair's overlaps on each node, without the hold-out activations if there are any."""
+    """Count, per node, the victim's activations that ran at the same time as the aggressor.
+
+    If the model was trained with a hold-out split, the held-out activations are not counted.
+    """
     victim, aggressor = (
         store.read(partial(activations.read_function_intervals, cluster=cluster, function=pair[role], since=since))
         for role in ("victim", "aggressor")

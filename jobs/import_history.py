@@ -112,12 +112,12 @@ def import_files(
         for batch in parsed.batches
     ]
     progress(steps, steps)
-    parse_rejections = tuple(refusal for batch in parsed.batches for refusal in batch.rejected)
+    parse_rejections = tuple(rejection for batch in parsed.batches for rejection in batch.rejected)
     store_rejections = tuple(
-        refusal
+        rejection
         for batch, result in zip(parsed.batches, results, strict=True)
         if result.rejected
-        for refusal in _find_rejected_records(batch)
+        for rejection in _find_rejected_records(batch)
     )
     return ImportResult(
         kind,

@@ -1,4 +1,7 @@
-"""The ``learn`` job: train a cluster locally or on Spark, then join decision outcomes and apply retention."""
+"""The ``learn`` job, which trains a cluster's interference model locally or on Spark.
+
+After training, it matches past placement decisions with their results and deletes expired data.
+"""
 
 from collections.abc import Callable, Mapping
 from datetime import datetime
@@ -112,7 +115,11 @@ def list_clusters(settings: Settings, store: Store) -> list[str]:
 
 
 def join_decision_outcomes(store: Store, at: datetime) -> int:
-    """Match recorded decisions with their pods' nodes and latencies. Return how many decisions have a pod."""
+    """Record where the pod of each webhook decision ran, and how long its activations took.
+
+    Returns:
+        The number of decisions whose pod was found.
+    """
     return store.write(lambda con: decisions.update_outcomes(con, at))
 
 

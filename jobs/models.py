@@ -44,7 +44,10 @@ DEFAULT_COLUMNS = ("number", "answers", "created", "activations", "observed", "h
 
 @dataclass(frozen=True, slots=True)
 class ModelSelection:
-    """The newly activated model, the version of the published snapshot, and a message (`words`) for the user."""
+    """The result of ``colocate learn --use``: the activated model and the version of the new snapshot.
+
+    `words` is the confirmation message for the user.
+    """
 
     model: str
     number: int

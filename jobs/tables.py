@@ -13,7 +13,7 @@ from jobs.runtime.parameters import check_parameters, parse_minimum
 
 @dataclass(frozen=True, slots=True)
 class TableSpec:
-    """Describes how one snapshot table is listed.
+    """The columns, filters and sort order with which the commands and the API list one snapshot table.
 
     Attributes:
         table: Name of the table in the snapshot.
@@ -36,7 +36,7 @@ class TableSpec:
     minimum_filters: Mapping[str, str] = field(default_factory=dict)
 
 
-#: Keyed by the name in the URL path and in ``colocate show``.
+#: Keyed by the table's name in the URL path.
 TABLE_SPECS: Mapping[str, TableSpec] = {
     "functions": TableSpec(
         "functions",

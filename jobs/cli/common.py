@@ -82,7 +82,10 @@ def read_snapshot(settings: "Settings") -> "Snapshot":
 
 
 def select_cluster(name: str | None, settings: "Settings", snapshot: "Snapshot") -> str:
-    """Choose the cluster for a command: the named one, ``serve.cluster``, the only one, or ``default``.
+    """Return the name of the cluster that a command should use.
+
+    This is the value of ``--cluster``, or else the setting ``serve.cluster``, or else the only known cluster. If no
+    cluster is known, it is ``default``.
 
     Raises:
         BadInput: If the named cluster is unknown.

@@ -1,4 +1,4 @@
-"""Render the explanation of one pair of functions as text."""
+"""Render the text of ``colocate interference VICTIM AGGRESSOR``, which explains one slowdown estimate."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

@@ -1,4 +1,8 @@
-"""The ``hpa`` commands, which match hardware intents to clusters and write them into manifests."""
+"""The ``hpa`` commands, which match hardware intents to clusters and write them into manifests.
+
+A hardware intent declares the hardware that an application needs. The name stands for Hardware Platform Awareness and
+is unrelated to the Horizontal Pod Autoscaler.
+"""
 
 from collections.abc import Mapping
 from enum import StrEnum
@@ -29,7 +33,7 @@ class MultiFileCommand(TyperCommand):
     _FILE_OPTIONS: Final = ("-f", "--file", "-m", "--manifests")
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Repeat the option before each of its files, then parse as usual."""
+        """Rewrite ``-f a b`` as ``-f a -f b``, then parse the arguments as usual."""
         expanded: list[str] = []
         option = ""
         for argument in args:
@@ -165,7 +169,7 @@ def _read_intents(files: list[Path]) -> Any:
 
 
 def _load_fleet(context: typer.Context, files: list[Path], names: list[str]) -> "Fleet":
-    """Load the clusters from the files, or from the snapshot if there are no files."""
+    """Load the nodes and pods of the candidate clusters from the ``--nodes`` files, or else from the snapshot."""
     import numpy as np
 
     from featurestore.registry import snapshot_file
@@ -201,7 +205,7 @@ def _granted_requirements(placement: "PlacementResult", cluster: str) -> list["C
 
 
 def _placement_warnings(placement: "PlacementResult", cluster: str) -> list[str]:
-    """Explain why applications do not fit on the cluster."""
+    """Return a warning for each reason why an application does not fit on the cluster's nodes."""
     from rules.hpa.reasons import explain_unfit_clusters
 
     if not placement.fleet.node_count or cluster not in placement.fleet.clusters:

@@ -171,7 +171,11 @@ def _select_model(settings: "Settings", store: "Store", clusters: Sequence[str],
 
 
 def _verify_checkpoints(settings: "Settings", store: "Store", clusters: Sequence[str], output: Format) -> bool:
-    """Print how far each checkpoint is from a replay of its partitions. Return whether all agree."""
+    """Recompute each cluster's training checkpoint from its stored statistics and print the difference.
+
+    Returns:
+        Whether every difference is within the tolerance.
+    """
     from featurestore.training import verify
     from jobs.learn import training_config
 

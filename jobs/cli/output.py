@@ -148,7 +148,7 @@ def _table_to_text(table: "Table", width: int) -> str:
 
 
 def _row_blocks(cells: Mapping[str, Sequence[str]], width: int) -> Iterator[str]:
-    """Yield a block for each row, with one line per non-empty cell."""
+    """Yield each table row as a block of "header value" lines, for tables that are too wide to print."""
     indent = max(map(len, cells)) + 2
     for row in zip(*cells.values(), strict=True):
         yield "".join(

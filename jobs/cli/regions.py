@@ -176,7 +176,10 @@ def drain(
 def _print_request_and_exit(
     request: str, target: tuple[str, str, int], state: str, rejection: str, output: Format
 ) -> NoReturn:
-    """Print the outcome of a request. A non-empty `rejection` explains why it has no effect."""
+    """Print whether a request to drain or reset a consistent region was accepted, and exit.
+
+    A non-empty `rejection` explains why the request has no effect, and makes the exit code 1.
+    """
     namespace, job, region = target
     row = {
         "job": job,

@@ -45,7 +45,7 @@ class ServeSettings(SettingsGroup):
 
 
 class ReplicaSettings(SettingsGroup):
-    """Connection from a replica to the writer, the instance that collects and learns."""
+    """Settings with which a read-only replica connects to the writer, the instance that collects and trains."""
 
     writer: Annotated[str, base_url_validator("set token or token_file instead")] | None = Field(
         None,

@@ -1,4 +1,4 @@
-"""Settings for storage, schedules, training, recommendations, hosts, regions and disks."""
+"""Settings for storage, schedules, training, recommendations, stream jobs and disk-aware scheduling."""
 
 import os
 from datetime import timedelta
@@ -79,7 +79,7 @@ DEFAULT_MAX_ACTIVATIONS = 1_000_000
 
 
 class LearnSettings(SettingsGroup):
-    """Training window and thresholds."""
+    """Settings for training the interference model: how much history to use, and what counts as a slowdown."""
 
     skew: Duration = Field(timedelta(seconds=1), description="tolerated clock skew between machines")
     window: Duration = Field(timedelta(days=14), description="length of the history used by a full fit")
@@ -103,7 +103,7 @@ class LearnSettings(SettingsGroup):
 
 
 class AdviceSettings(SettingsGroup):
-    """Mode and scope of recommendations."""
+    """Settings for placement recommendations: how strongly the webhook changes pods, and in which namespaces."""
 
     mode: Mode = Field(
         "observe",
@@ -139,7 +139,7 @@ class AdviceSettings(SettingsGroup):
 
 
 class HostsSettings(SettingsGroup):
-    """Placement of stream jobs on host pools."""
+    """Settings for placing stream jobs on host pools, which are groups of nodes assigned to a job."""
 
     deadline: Duration = Field(
         timedelta(seconds=5), description="time limit of the search for a stream job's placement"
@@ -154,7 +154,7 @@ class HostsSettings(SettingsGroup):
 
 
 class RegionsSettings(SettingsGroup):
-    """Monitoring and management of consistent regions."""
+    """Settings for monitoring consistent regions (the checkpointed parts of stream jobs) and their operators."""
 
     follow: bool = Field(True, description="collect consistent regions; while serving, poll them every ten seconds")
     manage: bool = Field(False, description="while serving, run an operator for each job with consistent regions")

@@ -150,7 +150,10 @@ def connect_openwhisk(
 
 
 def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> Policy:
-    """Build the rule policy for a cluster. `mode` overrides the configured mode in all namespaces."""
+    """Build the `Policy`, the thresholds and modes that the placement rules use, from the settings.
+
+    If `mode` is given, it overrides the configured mode in all namespaces.
+    """
     advice = settings.advice
     api_settings = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
     return Policy(
@@ -224,7 +227,10 @@ _UsageCollector = Callable[[PrometheusClient, PrometheusSettings, Window, timede
 
 
 def _with_node_addresses(collect: Callable[..., Batch]) -> _UsageCollector:
-    """Adapt a node_exporter collector, which needs addresses and labels to identify nodes."""
+    """Wrap a collector of node_exporter metrics so that it has the common signature of usage collectors.
+
+    The wrapper passes on the node addresses and label names that map each Prometheus series to a node.
+    """
 
     def usage(
         client: PrometheusClient,
@@ -283,7 +289,7 @@ def _usage_source(
 
 @contextmanager
 def _empty_drive_source() -> Iterator[Collector]:
-    """Yield a collector that only advances the watermark, for clusters without drives."""
+    """Yield a drive usage collector for clusters without drives. It marks the period as collected, with no rows."""
     yield lambda window, spool: Batch("usage", watermark=window.until, scope="drive")
 
 
@@ -311,17 +317,20 @@ class ServedCluster:
 
     @classmethod
     def from_settings(cls, settings: Settings) -> "ServedCluster":
-        """Determine the served cluster, or raise `BadInput` if the settings are ambiguous."""
+        """Read from the settings which cluster the webhook serves, or raise `BadInput` if that is ambiguous."""
         return cls(served_cluster_name(settings), bool(configured_clusters(settings)))
 
     def resolve(self, available: Sequence[str]) -> str | None:
-        """Choose the served cluster from the available ones. Return None if the choice is ambiguous."""
+        """Return the name of the cluster that the webhook should serve, given the clusters that have data.
+
+        A cluster named in the settings takes precedence. The result is None if there are several candidates.
+        """
         if self.explicit or not available or self.name in available:
             return self.name
         return available[0] if len(available) == 1 else None
 
     def __call__(self, snapshot: Snapshot) -> str:
-        """Return the snapshot's served cluster, or `name` if the choice is ambiguous."""
+        """Return the name of the cluster to serve from a snapshot, or `name` if there are several candidates."""
         return self.resolve(snapshot.clusters) or self.name
 
 

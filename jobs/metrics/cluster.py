@@ -186,7 +186,7 @@ _REGION_GAUGES: tuple[tuple[str, str, Callable[[_Row], float | None]], ...] = (
 
 
 def region_metrics(table: pa.Table) -> Iterator[Metric]:
-    """Yield the gauges of every region in a snapshot's ``regions`` table."""
+    """Yield gauges for the state and the drain and reset times of each consistent region in `table`."""
     rows = table.to_pylist()
     for name, description, value in _REGION_GAUGES:
         family = GaugeMetricFamily(f"colocation_region_{name}", description, labels=_REGION_LABELS)

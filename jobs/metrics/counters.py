@@ -20,7 +20,8 @@ LATENCY_BUCKETS: Final = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.
 DECISIONS_HELP: Final = "Admission decisions about pods"
 DECISION_LABELS: Final = ("mode", "outcome", "reason")
 
-#: Callback for a request that a feature rejected. It receives the feature (hpa, hosts or disks) and a short cause.
+#: Callback for a rejected request. It receives the feature, which is "hpa" (hardware intents), "hosts" or "disks",
+#: and a short cause.
 OnRefusal = Callable[[str, str], None]
 
 
@@ -84,7 +85,7 @@ class ServerCounters:
         self._latency.observe(seconds)
 
     def record_dropped(self, count: int) -> None:
-        """Count decisions that could not be recorded."""
+        """Count admission decisions that were lost before they reached the decision log."""
         self._dropped.inc(count)
 
     def record_unauthorized(self) -> None:
@@ -92,11 +93,11 @@ class ServerCounters:
         self._unauthorized.inc()
 
     def record_skipped_rule(self, rule: str, cause: str) -> None:
-        """Count one recommendation that was made without a rule."""
+        """Count one rule that was skipped because it failed or missed its deadline."""
         self._skipped_rules.labels(rule, cause).inc()
 
     def record_refusal(self, feature: str, cause: str) -> None:
-        """Count one request that a feature rejected."""
+        """Count one rejected request about hardware intents, stream job placement or disk volumes."""
         self._refusals.labels(feature, cause).inc()
 
     @property

@@ -88,7 +88,10 @@ class MetricsExporter:
 
 
 def snapshot_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield the families that depend only on the snapshot, with at most `limit` pairs, functions and drives."""
+    """Yield the Prometheus metric families that are computed from the snapshot alone.
+
+    At most `limit` function pairs, functions and drives are exported.
+    """
     yield from model.version_metrics(snapshot)
     yield from cluster.node_metrics(snapshot)
     yield from _training_families(snapshot, limit)
@@ -96,7 +99,7 @@ def snapshot_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
 
 
 def model_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield the families that depend only on the snapshot's models."""
+    """Yield the Prometheus metric families that describe the trained models in a snapshot."""
     yield model.model_info(snapshot)
     yield cluster.running_activations(snapshot)
     yield from _training_families(snapshot, limit)
@@ -110,7 +113,10 @@ def _training_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
 
 
 def render_families(families: Iterable[Metric]) -> bytes:
-    """Render families one at a time, to limit memory use. Consecutive chunks of one family share a header."""
+    """Render metric families in the Prometheus text format, one at a time to limit memory use.
+
+    Consecutive chunks of one family share their HELP and TYPE lines.
+    """
     chunks = []
     previous_name = ""
     for family in families:

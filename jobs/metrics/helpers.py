@@ -1,4 +1,4 @@
-"""Helpers that build gauge families from counts and from table rows."""
+"""Build Prometheus gauges from counts and from table rows."""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,6 +1,7 @@
-"""Metrics about the active model: pairs, function profiles, attribution, drift and calibration.
+"""Prometheus metrics about the active interference model: slowdowns, function profiles and model quality.
 
-Only the strongest pairs and the most active functions are exported, which bounds the number of series.
+Only the function pairs with the largest slowdowns and the most active functions are exported, which bounds the number
+of series.
 """
 
 import math
@@ -19,7 +20,7 @@ from jobs.metrics.helpers import gauges_from_rows
 
 
 def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:
-    """Yield the activation counts by attribution method and the largest clock skew."""
+    """Yield gauges for how activations were matched to nodes: counts by method, and the largest clock skew."""
     family = GaugeMetricFamily(
         "colocation_attributed_activations",
         "Activations in the last training run, by the method that attributed them to a node",
@@ -41,7 +42,11 @@ def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:
 
 
 def training_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield drift, the distance between incremental and full training, and calibration."""
+    """Yield gauges for the quality of the model.
+
+    They show how far recent durations drift from the predictions, how far incremental training is from a full fit,
+    and how well the probabilities of interference are calibrated.
+    """
     drift = GaugeMetricFamily(
         "colocation_function_drift",
         "Mean residual of recent activations, in standard deviations of the daily mean (largest values only)",
@@ -128,13 +133,13 @@ _PAIR_GAUGES = (
 
 
 def pair_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield the estimates of the strongest pairs and the number of pairs by status."""
+    """Yield gauges for the `limit` function pairs with the largest slowdowns, and pair counts by status."""
     yield from strongest_pair_metrics(snapshot["pairs"], limit)
     yield pair_counts(snapshot["pairs"].group_by(["cluster", "status"]).aggregate([([], "count_all")]).to_pylist())
 
 
 def strongest_pair_metrics(table: pa.Table, limit: int) -> Iterator[Metric]:
-    """Yield the estimates of the `limit` observed or predicted pairs with the largest slowdown."""
+    """Yield gauges for the slowdown, interval and probability of the `limit` most interfering function pairs."""
     estimated = pc.is_in(table["status"].cast("string"), value_set=_ESTIMATED_STATUSES)
     columns = [*_PAIR_LABELS, *(column for column, _, _ in _PAIR_GAUGES)]
     table = table.filter(pc.and_(estimated, pc.fill_null(pc.is_finite(table["slowdown"]), False)))
@@ -143,7 +148,7 @@ def strongest_pair_metrics(table: pa.Table, limit: int) -> Iterator[Metric]:
 
 
 def pair_counts(rows: Iterable[Mapping[str, Any]]) -> Metric:
-    """Return the number of pairs by status."""
+    """Return a gauge of the number of (victim, aggressor) pairs by status, such as observed or unknown."""
     family = GaugeMetricFamily("colocation_pairs", "Function pairs by status", labels=("cluster", "status"))
     for row in rows:
         family.add_metric((row["cluster"], row["status"]), row["count_all"])
@@ -168,7 +173,7 @@ _QUANTILES = (("p50_ms", "0.5"), ("p95_ms", "0.95"))
 
 
 def function_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield the profiles and latencies of the `limit` most active functions.
+    """Yield gauges for the resource usage and latency of the `limit` most active functions.
 
     The latency family is large, so it is yielded in consecutive chunks.
     """
@@ -189,7 +194,10 @@ def function_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
 
 
 def profile_metrics(rows: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
-    """Yield the resource usage and usage classes of functions."""
+    """Yield each function's CPU, memory, network and disk usage as gauges.
+
+    An info metric adds the function's dominant resource and a usage category for each resource.
+    """
     rows = list(rows)
     yield from gauges_from_rows(_USAGE_GAUGES, _FUNCTION_LABELS, rows)
     classes = InfoMetricFamily(

@@ -15,7 +15,10 @@ _NOT_PROMOTED_REASONS = ("chosen", "worse")
 
 
 def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metric]:
-    """Yield the health metrics of each cluster and source. `now` is in epoch seconds."""
+    """Yield metrics about the collection from each data source: last success, lag, rows and errors.
+
+    `now` is in epoch seconds.
+    """
     success = GaugeMetricFamily(
         "colocation_source_last_success_timestamp_seconds",
         "Time of the last successful collection",
@@ -69,7 +72,7 @@ _JOB_LABELS = ("task",)
 
 
 def scheduler_metrics(status: Status) -> Iterator[Metric]:
-    """Yield the statistics of each scheduled job, worker restarts and decision flushes."""
+    """Yield metrics about scheduled job runs, worker restarts and the writing of decisions to the store."""
     runs = CounterMetricFamily("colocation_job_runs", "Job runs by outcome", labels=("task", "outcome"))
     missed = CounterMetricFamily(
         "colocation_job_missed", "Job runs skipped because their start time was missed", labels=_JOB_LABELS
@@ -145,7 +148,10 @@ def snapshot_load_metrics(status: SnapshotLoadStatus, now: float) -> Iterator[Me
 
 
 def watch_metrics(watches: Iterable[WatchStatus], now: float) -> Iterator[Metric]:
-    """Yield the staleness, list count and backlog of each watch. `now` is in epoch seconds."""
+    """Yield metrics for each Kubernetes watch: time since it was current, list requests and unstored changes.
+
+    `now` is in epoch seconds.
+    """
     label_names = ("cluster", "resource", "use")
     age = GaugeMetricFamily(
         "colocation_watch_staleness_seconds",
@@ -169,7 +175,10 @@ def watch_metrics(watches: Iterable[WatchStatus], now: float) -> Iterator[Metric
 
 
 def replica_metrics(writer: WriterStatus, now: float) -> Iterator[Metric]:
-    """Yield the metrics of a replica's connection to its writer. `now` is in epoch seconds."""
+    """Yield metrics about a replica's synchronisation with the writer, the instance that owns the store.
+
+    `now` is in epoch seconds.
+    """
     age = GaugeMetricFamily(
         "colocation_replica_staleness_seconds",
         "Time since the writer last confirmed that this replica's data is current",

@@ -12,7 +12,7 @@ _OUTCOME_LABELS = ("cluster", "mode", "followed")
 
 
 def outcome_metrics(outcomes: Iterable[OutcomeStatus]) -> Iterator[Metric]:
-    """Yield how many pods followed their recommendation, and their latency relative to the usual one."""
+    """Yield gauges for how many pods ran on a recommended node, and how their latency compares with normal."""
     pods = GaugeMetricFamily(
         "colocation_decided_pods",
         "Scheduled pods with a stored decision, by whether they ran on a top-ranked node",
@@ -32,7 +32,7 @@ def outcome_metrics(outcomes: Iterable[OutcomeStatus]) -> Iterator[Metric]:
 
 
 def decision_counts(counts: Mapping[tuple[str, str, str], int]) -> Metric:
-    """Build the decision counter from stored counts by mode, outcome and reason, for exporting history."""
+    """Build the ``colocation_decisions`` counter from stored admission decisions, for the OpenMetrics export."""
     family = CounterMetricFamily("colocation_decisions", DECISIONS_HELP, labels=DECISION_LABELS)
     for labels, count in sorted(counts.items()):
         family.add_metric(labels, count)

@@ -1,4 +1,4 @@
-"""The region operator's two HTTP applications: the REST API for PEs, and the metrics endpoint.
+"""The region operator's HTTP applications: a REST API for processing elements (PEs), and the metrics endpoint.
 
 A PUT request only enqueues an event. Status 204 therefore does not mean that the region expected the event.
 """
@@ -163,7 +163,10 @@ def create_metrics_app(render: Callable[[], bytes]) -> Api:
 
 
 def _look_up(find: Callable[..., T | None], *indexes: str, missing: str) -> T:
-    """Look up an item by the numbers in its path. An invalid number gives 404, like an unknown one."""
+    """Call `find` with the numeric indexes from a URL path.
+
+    Respond with 404 if one is invalid or nothing is found.
+    """
     item = find(*map(int, indexes)) if all(_NUMBER.fullmatch(index) for index in indexes) else None
     if item is None:
         raise NotFoundException(missing)

@@ -102,7 +102,7 @@ def _parse_operator_options(section: object, where: str) -> Mapping[str, str]:
 
 
 def _parse_region(section: Mapping[str, Any], where: str) -> RegionSpec:
-    """Parse one region, with the defaults of the Streams compiler."""
+    """Parse one entry of a job file's ``consistentRegions``, with the defaults of the IBM Streams compiler."""
     trigger = section.get("trigger")
     starts = section.get("operatorsToStartRegionMap")
     for key in section:
@@ -129,7 +129,10 @@ def _parse_region(section: Mapping[str, Any], where: str) -> RegionSpec:
 
 
 def _merge_regions(first: RegionSpec, second: RegionSpec, where: str) -> RegionSpec:
-    """Merge two periodic regions: take the larger of each number, and the union of PEs and operators."""
+    """Merge two definitions of a periodically checkpointed region that have the same index.
+
+    The result has the larger of each period, timeout and limit, and the processing elements and operators of both.
+    """
     if not (first.periodic and second.periodic):
         raise BadInput(
             f"{where}.regionIndex: {first.region_index} is used twice; operator-driven regions cannot be merged"
@@ -165,7 +168,7 @@ class ClusterApi(KubernetesApi, Protocol):
 
 
 class ApplyResult(NamedTuple):
-    """Result for one object. `outcome` is created, changed, unchanged or deleted."""
+    """What ``regions apply`` did to one Kubernetes object. `outcome` is created, changed, unchanged or deleted."""
 
     kind: str
     name: str
@@ -267,7 +270,7 @@ def _put(cluster: ClusterApi, path: str, body: dict[str, Any]) -> str:
 
 
 def _put_once(cluster: ClusterApi, path: str, body: dict[str, Any]) -> str:
-    """Create the object, or update its labels, owners and spec. Return the outcome."""
+    """Create a Kubernetes object or update its labels, owners and spec. Return created, changed or unchanged."""
     name = body["metadata"]["name"]
     try:
         existing = msgspec.json.decode(cluster.get(f"{path}/{name}"))

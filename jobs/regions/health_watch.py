@@ -57,7 +57,10 @@ _CONNECTIVITIES = {member.value: member for member in Connectivity}
 
 
 class HealthWatch:
-    """Indexes a job's PEs and pods by PE ID. Calls `changed` with the index of each affected region."""
+    """Tracks a stream job's processing elements (PEs) and their pods from Kubernetes watch events.
+
+    After each change, it calls `changed` with the index of every consistent region whose health may be affected.
+    """
 
     def __init__(self, job: str, changed: Callable[[int], None]) -> None:
         self._job, self._on_change = job, changed
@@ -67,12 +70,12 @@ class HealthWatch:
         self._lock = threading.Lock()
 
     def health(self, pes: Iterable[int]) -> Health | None:
-        """Return the health of a region's PEs, or None if a PE or its pod is missing."""
+        """Return whether the given processing elements are healthy, or None if one of them or its pod is missing."""
         with self._lock:
             return region_health(pes, self._elements, {pe: self._pods.get(pe, {}).values() for pe in pes})
 
     def replace_elements(self, raws: Sequence[msgspec.Raw]) -> None:
-        """Replace all PEs with the result of a list request."""
+        """Replace the cached ProcessingElement resources with the result of a Kubernetes list request."""
         parsed = [element for raw in raws if (element := _parse_element(raw)) is not None]
         with self._lock:
             before = self._elements
@@ -82,7 +85,7 @@ class HealthWatch:
         self._notify_regions(version for pair in both.values() if pair[0] != pair[1] for version in pair)
 
     def on_element_event(self, kind: str, raw: msgspec.Raw) -> None:
-        """Apply a watch event for a PE."""
+        """Update the cache from a Kubernetes watch event for a ProcessingElement resource."""
         parsed = _parse_element(raw)
         if parsed is None:
             return
@@ -99,7 +102,7 @@ class HealthWatch:
             self._notify_regions((before, element))
 
     def replace_pods(self, raws: Sequence[msgspec.Raw]) -> None:
-        """Replace all pods with the result of a list request."""
+        """Replace the cached pods of the job with the result of a Kubernetes list request."""
         pods: dict[int, dict[str, PePod]] = {}
         for raw in raws:
             if (pod := _parse_pod(raw, self._job)) is not None:
@@ -111,7 +114,10 @@ class HealthWatch:
         self._notify_regions(elements)
 
     def on_pod_event(self, kind: str, raw: msgspec.Raw) -> None:
-        """Apply a watch event for a pod. Pods from other launches of the PE affect no region."""
+        """Update the cache from a Kubernetes watch event for a pod.
+
+        Only the pod of a processing element's current launch triggers a health check of its regions.
+        """
         parsed = _parse_pod(raw, self._job)
         if parsed is None:
             return
@@ -150,7 +156,7 @@ def _parse_element(raw: msgspec.Raw) -> tuple[str, ProcessingElement] | None:
 
 
 def _parse_pod(raw: msgspec.Raw, job: str) -> tuple[str, PePod] | None:
-    """Return a pod's name and state, or None if its labels do not identify a PE of the job."""
+    """Return a pod's name and state, or None if its labels do not name a processing element of the job."""
     try:
         decoded = _POD_DECODER.decode(raw)
         labels = decoded.metadata.labels or {}

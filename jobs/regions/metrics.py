@@ -71,7 +71,7 @@ COUNTERS = {
 
 
 def region_gauges(statuses: Mapping[int, RegionStatus]) -> Iterable[Metric]:
-    """Yield the gauges for the given region statuses."""
+    """Yield gauges for the state and the drain and reset times of each consistent region."""
     for name, text, value in GAUGES:
         family = GaugeMetricFamily(name, text, labels=(LABEL,))
         for index, status in sorted(statuses.items()):

@@ -1,4 +1,4 @@
-"""Store the latest notifications for each PE and send them over UDP.
+"""Store and send the UDP notifications that tell processing elements (PEs) to drain, reset or resume.
 
 Delivery is best effort: PEs also poll the REST API. A background thread resolves names and sends datagrams, so that
 slow DNS does not delay the reconciler.
@@ -19,7 +19,7 @@ _log = structlog.get_logger(__name__)
 
 
 class NotificationStore:
-    """The latest notification per PE and region. Thread-safe."""
+    """The latest notification, such as "drain" or "reset", per processing element (PE) and region. Thread-safe."""
 
     def __init__(self) -> None:
         self._by_pe: dict[int, dict[int, dict[str, str]]] = {}
@@ -27,7 +27,7 @@ class NotificationStore:
         self._lock = threading.Lock()
 
     def put(self, region: int, pes: Iterable[int], notification: Notification) -> None:
-        """Replace a region's notification for the given PEs."""
+        """Store a region's latest notification for each of the given processing elements."""
         entry = notification._asdict()
         with self._lock:
             for pe in pes:
@@ -44,7 +44,7 @@ class NotificationStore:
                     del self._by_pe[pe]
 
     def encode_all(self, pe: int) -> bytes | None:
-        """Return a PE's notifications as a JSON object keyed by region, or None if it has none."""
+        """Return a processing element's notifications as JSON, keyed by region, or None if it has none."""
         with self._lock:
             encoded = self._encoded.get(pe)
             if encoded is None and (entries := self._by_pe.get(pe)):
@@ -52,7 +52,7 @@ class NotificationStore:
             return encoded
 
     def encode_one(self, pe: int, region: int) -> bytes | None:
-        """Return a PE's notification for one region as JSON, or None if it has none."""
+        """Return a processing element's notification for one region as JSON, or None if it has none."""
         with self._lock:
             entry = self._by_pe.get(pe, {}).get(region)
         return None if entry is None else msgspec.json.encode(entry)
@@ -79,7 +79,7 @@ class AddressResolver:
         self._resolved: dict[int, tuple[float, Address]] = {}
 
     def resolve(self, pe: int, now: float) -> Address:
-        """Return the address of a PE. Raises `OSError` if its name does not resolve."""
+        """Return the UDP address of a processing element. Raises `OSError` if its host name does not resolve."""
         cached = self._resolved.get(pe)
         if cached is not None and cached[0] > now:
             return cached[1]
@@ -91,12 +91,12 @@ class AddressResolver:
         return family, address
 
     def invalidate(self, pe: int) -> None:
-        """Remove a PE's address from the cache."""
+        """Remove a processing element's address from the DNS cache."""
         self._resolved.pop(pe, None)
 
 
 class Notifier:
-    """Sends each PE all of its current notifications in one datagram."""
+    """Sends each processing element its current notifications in one UDP datagram, from a background thread."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ class Notifier:
         self._thread.start()
 
     def notify(self, pes: Iterable[int]) -> None:
-        """Schedule a datagram to each PE. Its content is read when it is sent."""
+        """Queue a UDP datagram for each processing element. It carries the notifications current at send time."""
         with self._condition:
             self._pending.update(dict.fromkeys(pes))
             self._condition.notify()

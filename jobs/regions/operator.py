@@ -76,7 +76,10 @@ _BACKOFF_RANGE_S = (0.2, 10.0)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OperatorOptions:
-    """Options of an operator. `address` is the host name template of a PE (see `AddressResolver`)."""
+    """The job, ports and lease duration of a region operator.
+
+    `address` is the host name template of a processing element (see `AddressResolver`).
+    """
 
     job: str
     namespace: str
@@ -92,7 +95,7 @@ class OperatorOptions:
 
 @dataclass(slots=True)
 class Operator:
-    """Runs the consistent regions of one job while it holds the job's lease."""
+    """The operator process that coordinates a stream job's checkpoints while it holds the job's Kubernetes Lease."""
 
     client: KubernetesClient
     options: OperatorOptions

@@ -1,4 +1,4 @@
-"""Poll the consistent regions of all clusters while serving, for the store and the workers.
+"""Poll the consistent regions of all clusters, and pass their status to the store and the server workers.
 
 There are few regions, so they are listed instead of watched. Each resource includes its recent drains, so none are
 missed between polls.

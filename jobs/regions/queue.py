@@ -1,4 +1,4 @@
-"""The operator's work queue and its deadline queue."""
+"""The region operator's queues: one for events to process, and one for pending timers."""
 
 import heapq
 import threading
@@ -14,11 +14,14 @@ MAX_QUEUE_SIZE = 100_000
 
 
 class Recheck(NamedTuple):
-    """Request to recompute a region's health after one of its PEs or pods changed."""
+    """A queued request to recompute a region's health after one of its processing elements or pods changed."""
 
 
 class RegionsListed(NamedTuple):
-    """Result of listing a job's regions. `names` includes invalid resources; all others were deleted."""
+    """The result of listing a job's ConsistentRegion resources.
+
+    `resources` holds the valid ones, and `names` names all of them. A region that is not in `names` was deleted.
+    """
 
     resources: Sequence[RegionResource]
     names: frozenset[str]
@@ -47,7 +50,7 @@ class QueueItem(NamedTuple):
 
 
 class WorkQueue:
-    """Bounded FIFO queue with many producers and one consumer. Duplicate rechecks are merged."""
+    """The reconciler's bounded FIFO event queue. Repeated health check requests for a region are merged."""
 
     def __init__(self, max_size: int = MAX_QUEUE_SIZE) -> None:
         self._max_size = max_size
@@ -60,7 +63,7 @@ class WorkQueue:
         return len(self._items)
 
     def put_event(self, index: int, event: Event) -> bool:
-        """Add an event from a PE or user. Return False if the queue is full or closed."""
+        """Queue a region event from a processing element or a user. Return False if the queue is full or closed."""
         with self._condition:
             if len(self._items) >= self._max_size or self._closed:
                 return False

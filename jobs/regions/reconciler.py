@@ -1,8 +1,9 @@
-"""Apply queued events to the regions of a job.
+"""Apply queued events to the state machines of a stream job's consistent regions.
 
 The reconciler computes a transition and writes the new status with optimistic locking. Only after the API server
-accepts it are PEs notified and timers started. Progress marks of individual PEs are written in batches, because a
-restarted controller resets the region anyway. Transitions that change nothing are not written.
+accepts it are the processing elements (PEs) notified and timers started. Progress marks, which record the PEs that
+have finished a drain or reset, are written in batches, because a restarted controller resets the region anyway.
+Transitions that change nothing are not written.
 """
 
 import time
@@ -47,7 +48,7 @@ class PeNotifier(Protocol):
     """The part of `jobs.regions.notifier.Notifier` that the reconciler uses."""
 
     def notify(self, pes: Iterable[int]) -> None:
-        """Send the current notifications to the given PEs."""
+        """Send each of the given processing elements its current notifications."""
         ...
 
 
@@ -118,7 +119,11 @@ class Reconciler:
             self.process_next(_MAX_WAIT_S)
 
     def process_next(self, timeout: float = 0.0) -> bool:
-        """Handle expired deadlines, then wait up to `timeout` seconds for an item. Return whether one came."""
+        """Fire expired timers, then process one queued event, waiting up to `timeout` seconds for it.
+
+        Returns:
+            Whether an event was processed.
+        """
         if not self._is_leader():
             return False
         for (kind, index), timer in list(self._deadlines.pop_due(self._clock())):
@@ -159,7 +164,10 @@ class Reconciler:
             self._submit(entry, None if isinstance(item.payload, Recheck) else item.payload)
 
     def _submit(self, entry: RegionEntry, event: Event | None) -> None:
-        """Apply an event (None: a health check), or defer it while a status write is pending."""
+        """Apply an event to a region, or defer it while the region's previous status is still being written.
+
+        None stands for a health check.
+        """
         if entry.pending is not None or entry.deferred:
             entry.defer(event)
         else:
@@ -188,7 +196,10 @@ class Reconciler:
             self._deadlines.set(("marks", entry.index), self._clock() + MARK_WRITE_DELAY_S, None)
 
     def _write(self, entry: RegionEntry, outcome: Outcome) -> None:
-        """Write the new status, then apply the effects. Failed writes are retried later."""
+        """Write a region's new status to the API server, then send notifications and set timers.
+
+        A failed write is retried later.
+        """
         self._deadlines.drop(("marks", entry.index))
         if outcome.region.status == entry.written:
             self._apply_effects(entry, outcome)  # the stored status is already correct
@@ -197,7 +208,10 @@ class Reconciler:
         self._flush_pending(entry)
 
     def _flush_pending(self, entry: RegionEntry) -> None:
-        """Try to write the pending transition. On success, apply its effects and the deferred events."""
+        """Try to write a region's unsaved status to the API server, and schedule a retry if that fails.
+
+        On success, send the notifications, set the timers and apply the events that were deferred in the meantime.
+        """
         # Schedule a retry first, so that an unexpected exception cannot block the region forever.
         self._deadlines.set(("write", entry.index), self._clock() + _BACKOFF_RANGE_S[1], None)
         result = self._status_writer.write(entry)
@@ -225,7 +239,7 @@ class Reconciler:
             entry.catching_up = False
 
     def _apply_new_spec(self, entry: RegionEntry) -> None:
-        """Adopt the changed spec before any deferred event is applied."""
+        """Switch a region to its edited Kubernetes spec, before any deferred event is applied."""
         previous_trigger = entry.region.spec.trigger
         entry.region, report = update_spec(entry.region, entry.desired_spec)
         if report is not None:
@@ -238,7 +252,7 @@ class Reconciler:
                 self._deadlines.set(("timer", entry.index), self._clock() + timer.seconds, timer)
 
     def _apply_effects(self, entry: RegionEntry, outcome: Outcome) -> None:
-        """Notify the PEs and update the timers after a transition has been stored."""
+        """Notify the processing elements and update the timers after a region's new status has been saved."""
         region, before, index = outcome.region, entry.written, entry.index
         entry.region, entry.written, entry.pending = region, region.status, None
         if outcome.clear_notifications:

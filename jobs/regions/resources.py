@@ -87,12 +87,12 @@ def service_name(job: str) -> str:
 
 
 def pe_selector(job: str) -> str:
-    """Return the label selector for a job's PEs that belong to a region."""
+    """Return the label selector for a job's processing elements that belong to a consistent region."""
     return f"{REGION_LABEL}=true,{JOB_LABEL}={job}"
 
 
 def pod_selector(job: str) -> str:
-    """Return the label selector for the pods of those PEs."""
+    """Return the label selector for the pods of a job's processing elements that belong to a consistent region."""
     return f"app=streams,svc=pe,{pe_selector(job)}"
 
 
@@ -181,18 +181,18 @@ class JobResources:
         return parse_region_resource(self._api.get(f"{regions_path(self._namespace)}/{name}"))
 
     def write_status(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str:
-        """Replace a region's status at `version`, and return the new version.
+        """Replace the status of a ConsistentRegion at resourceVersion `version`, and return the new version.
 
         Raises:
             Conflict: If the resource has a different version.
-            SourceError: If the request fails. After a `Temporary` error, the write may still have succeeded.
+            SourceError: If the request fails. After a `TemporaryError`, the write may still have succeeded.
         """
         path = f"{regions_path(self._namespace)}/{name}/status"
         parts = {"spec": to_wire_format(spec), "status": to_wire_format(status)}
         return _resource_version(self._replace(path, REGION_KIND, name, version, parts))
 
     def read_operator(self) -> OperatorResource:
-        """Read the job's ConsistentRegionOperator. Raises `Permanent` (``status_404``) if it is missing."""
+        """Read the job's ConsistentRegionOperator. Raises `PermanentError` (``status_404``) if it is missing."""
         path = f"{operators_path(self._namespace)}/{operator_name(self._job)}"
         try:
             body = _decode_object(self._api.get(path), path)
@@ -216,7 +216,7 @@ class JobResources:
         )
 
     def mark_started(self, resource: OperatorResource) -> None:
-        """Set `hasStarted`, so that later operators know that they are restarts.
+        """Set ``status.hasStarted`` on the operator's resource, so that a later process can detect a restart.
 
         Raises:
             Conflict: If the resource has changed since it was read.

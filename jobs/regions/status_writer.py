@@ -1,4 +1,4 @@
-"""Track each region's unwritten changes, and write its status with optimistic locking."""
+"""Write the status of consistent regions to the API server with optimistic locking, and track unsaved changes."""
 
 from collections import deque
 from dataclasses import dataclass, field
@@ -25,7 +25,7 @@ class RegionEntry:
     Attributes:
         name: Name of the resource.
         version: Resource version for the next write.
-        region: Current state, including marks that are not written yet.
+        region: Current state, including progress of processing elements that is not written yet.
         written: Last status that the API server accepted, or None before the first write.
         desired_spec: Latest spec from the watch.
         restarted: Whether the region must be reset when it first becomes healthy.
@@ -61,7 +61,10 @@ class RegionEntry:
             self.observed, self.observed_version = status, version
 
     def defer(self, event: Event | None) -> None:
-        """Queue an event until the pending write succeeds. Consecutive health checks are merged."""
+        """Queue an event until the region's status has been written to the API server.
+
+        None stands for a health check, and consecutive health checks are merged.
+        """
         if event is not None or not self.deferred or self.deferred[-1] is not None:
             self.deferred.append(event)
 
@@ -72,7 +75,10 @@ def _is_older(version: str, other: str) -> bool:
 
 
 def changes_only_marks(before: RegionStatus, outcome: Outcome) -> bool:
-    """Return whether a transition only updates the progress mark of a PE."""
+    """Return whether a state transition only records one processing element's progress in a drain or reset.
+
+    Such a transition sends no notification and sets no timer, so writing it to the API server can wait.
+    """
     after = outcome.region.status
     return (
         outcome.notification is None
@@ -94,7 +100,7 @@ class RegionApi(Protocol):
         ...
 
     def write_status(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str:
-        """Replace a region's status at `version`, and return the new version."""
+        """Replace the status of a ConsistentRegion at resourceVersion `version`, and return the new version."""
         ...
 
 
@@ -107,16 +113,16 @@ class WriteResult(Enum):
 
 
 class RegionStatusWriter:
-    """Writes pending transitions to the API server and resolves conflicts."""
+    """Writes the new status of a consistent region to the API server and resolves update conflicts."""
 
     def __init__(self, resources: RegionApi) -> None:
         self._resources = resources
 
     def write(self, entry: RegionEntry) -> WriteResult:
-        """Write the entry's pending transition, retrying immediately after conflicts.
+        """Write a region's unsaved status to the API server, retrying immediately after update conflicts.
 
-        If another client changed the status, this operator cannot know which notifications the PEs received. The
-        pending transition is then replaced by a controller restart, which leads to a reset.
+        If another client changed the status, this operator cannot know which notifications the processing elements
+        received. It then discards the unsaved status and acts as after a restart, which resets the region.
         """
         for _ in range(_MAX_CONFLICT_ATTEMPTS):
             outcome = entry.pending

@@ -30,7 +30,7 @@ _log = structlog.get_logger(__name__)
 
 
 class SequentialRunner:
-    """Runs the rules one after another, and skips optional rules once the deadline has passed."""
+    """Runs the placement rules one after another, and skips optional rules once the deadline has passed."""
 
     def __init__(
         self,

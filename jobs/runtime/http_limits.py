@@ -41,7 +41,7 @@ _TOO_MANY_HEADERS: Final = f"request has more than {_MAX_HEADER_COUNT} headers"
 
 
 class BoundedProtocol(HttpToolsProtocol):
-    """An HTTP/1.1 connection that rejects oversized and slow requests with a problem document.
+    """An HTTP/1.1 connection that rejects oversized and slow requests with a JSON error response.
 
     The timeout runs from the first byte of a request, or from the start of the connection, to the end of the body.
     It does not apply to idle keep-alive connections or to slow handlers. Each connection has a single timer, which is
@@ -60,13 +60,13 @@ class BoundedProtocol(HttpToolsProtocol):
     _timer: asyncio.TimerHandle
 
     def connection_made(self, transport: Any) -> None:
-        """Start the timeout of the first request."""
+        """Start the timer that limits how long the client may take to send its first request."""
         super().connection_made(transport)
         self._request_started = perf_counter()
         self._timer = self.loop.call_later(self.timeout_s, self._check_timeout)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel the timer."""
+        """Cancel the request timeout when the connection closes."""
         self._timer.cancel()
         super().connection_lost(exc)
 
@@ -86,7 +86,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._request_started = self.scope["state"]["arrived"] = perf_counter()
 
     def on_headers_complete(self) -> None:
-        """Start the application, unless the headers exceed a limit."""
+        """Pass the request to the ASGI application, or respond with 431 if its headers exceed a limit."""
         if len(self.headers) > _MAX_HEADER_COUNT:
             self._reject(431, _TOO_MANY_HEADERS)
         elif self._check_header_size and self._header_bytes() > MAX_HEADER_BYTES:
@@ -97,12 +97,12 @@ class BoundedProtocol(HttpToolsProtocol):
         raise BadInput("request headers rejected")  # Stops the parser.
 
     def on_message_complete(self) -> None:
-        """Stop the timeout."""
+        """Stop the request timeout, because the whole request has arrived."""
         self._request_started = None
         super().on_message_complete()
 
     def send_400_response(self, msg: str) -> None:
-        """Replace uvicorn's plain-text response to invalid HTTP."""
+        """Respond to invalid HTTP with a JSON error body instead of uvicorn's plain text."""
         self._reject(400, "invalid HTTP/1.1 request")
 
     def _header_bytes(self) -> int:
@@ -144,7 +144,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._reject(408, f"request was not received within {self.timeout_s:g} s")
 
     def _reject(self, status: int, detail: str) -> None:
-        """Send a problem document unless a response has started, discard further input, and close."""
+        """Send a JSON error response unless a response has started, discard further input, and close."""
         if self._rejected or self.transport.is_closing():
             return
         self._rejected = True

@@ -7,7 +7,10 @@ import msgspec
 
 
 def to_jsonable(value: object) -> Any:
-    """Convert structs to mappings, timestamps to RFC 3339 strings, and NaN and infinity to None."""
+    """Convert a value to JSON-compatible Python types.
+
+    Structs become dictionaries, timestamps become RFC 3339 strings, and NaN and infinity become None.
+    """
     return _replace_non_finite(msgspec.to_builtins(value))
 
 

@@ -1,4 +1,4 @@
-"""HTTP error responses as problem documents (RFC 9457), for code that speaks ASGI directly."""
+"""JSON error responses in the "problem details" format (RFC 9457), for code that uses ASGI directly."""
 
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from http import HTTPStatus
@@ -26,12 +26,12 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def encode_problem(status: int, detail: str = "") -> bytes:
-    """Encode a problem document. The detail must not contain tracebacks or secrets."""
+    """Encode an HTTP error as an RFC 9457 JSON body. The detail must not contain tracebacks or secrets."""
     return msgspec.json.encode(Problem(HTTPStatus(status).phrase, status, detail))
 
 
 def problem_response(status: int, detail: str = "", headers: Mapping[str, str] | None = None) -> ASGIApp:
-    """Return an ASGI application that responds with a problem document."""
+    """Return an ASGI application that responds with an HTTP error and an RFC 9457 JSON body."""
     return raw_response(
         status, encode_problem(status, detail), {"Content-Type": PROBLEM_MEDIA_TYPE, **(headers or {})}
     )

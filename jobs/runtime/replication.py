@@ -37,7 +37,7 @@ def sha256_path(path: Path) -> str:
 
 
 def digest_headers(digest: str) -> dict[str, str]:
-    """Return the response headers for a hexadecimal SHA-256."""
+    """Return the ETag, Repr-Digest and Cache-Control headers for a download with the given SHA-256."""
     encoded = base64.b64encode(bytes.fromhex(digest)).decode()
     return {"ETag": f'"{digest}"', "Repr-Digest": f"sha-256=:{encoded}:", "Cache-Control": "no-cache"}
 

@@ -57,7 +57,7 @@ _log = structlog.get_logger(__name__)
 
 
 class Api:
-    """An ASGI application that serves Litestar routes and reports all errors as problem documents.
+    """An ASGI application that serves Litestar routes and reports all errors as RFC 9457 JSON bodies.
 
     Unlike plain Litestar, it serves HEAD for every GET route, does not serve OPTIONS, and matches paths exactly.
     Litestar ignores repeated slashes, which would let a request bypass authentication rules that match on the path.
@@ -128,7 +128,7 @@ class Api:
 
 
 def problem(status: int, detail: str = "", headers: Mapping[str, str] | None = None) -> Response[bytes]:
-    """Return a Litestar response with a problem document."""
+    """Return a Litestar error response with an RFC 9457 JSON body."""
     body = encode_problem(status, detail)
     return Response(body, status_code=status, headers=headers, media_type=PROBLEM_MEDIA_TYPE)
 

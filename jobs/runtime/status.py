@@ -56,7 +56,7 @@ class WatchStatus(msgspec.Struct, frozen=True):
         alive: Epoch seconds at which the watch was last known to be current, or None before the first list.
         lists: Number of list requests made.
         waiting: Number of changed objects that have not been stored yet.
-        use: ``history`` for the supervisor's watches; ``answers`` or ``disks`` for those of a worker.
+        use: Purpose of the watch: ``history`` (the store), ``answers`` (recommendations) or ``disks``.
     """
 
     cluster: str
@@ -68,11 +68,11 @@ class WatchStatus(msgspec.Struct, frozen=True):
 
 
 class OutcomeStatus(msgspec.Struct, frozen=True):
-    """Outcomes of the stored decisions with one cluster, mode and compliance.
+    """Summary of how pods fared after admission, grouped by cluster, webhook mode and `followed`.
 
-    `followed` is ``yes``, ``no`` or ``unknown``, and `pods` counts the pods that were scheduled. `latency_ratio` is
-    the median over these pods of their median duration divided by their function's usual duration, or None without
-    data.
+    `followed` tells whether the pods ran on a recommended node: ``yes``, ``no`` or ``unknown``. `pods` counts the
+    pods that were scheduled. `latency_ratio` is the median over these pods of their median duration divided by their
+    function's usual duration, or None without data.
     """
 
     cluster: str
@@ -102,7 +102,10 @@ class WriterStatus(msgspec.Struct):
 
 
 class Status(msgspec.Struct):
-    """The supervisor's status at the time `written`, in epoch seconds."""
+    """The content of the supervisor's status file: scheduled jobs, data sources, watches and counters.
+
+    `written` is the time of the last update, in epoch seconds.
+    """
 
     written: float = 0.0
     jobs: dict[str, JobStatus] = msgspec.field(default_factory=dict)
@@ -135,7 +138,7 @@ def read_status(path: Path | None) -> Status | None:
 
 
 def health_from_table(table: pa.Table) -> list[SourceHealth]:
-    """Convert the ``health`` table of a snapshot or of the store."""
+    """Convert the Arrow ``health`` table of a snapshot or of the store to a list of `SourceHealth`."""
     return [
         SourceHealth(
             row["cluster"],
@@ -154,7 +157,7 @@ def health_from_table(table: pa.Table) -> list[SourceHealth]:
 
 
 def merge_health(*reports: Iterable[SourceHealth]) -> list[SourceHealth]:
-    """Return the entry with the latest attempt for each cluster and source."""
+    """Merge lists of data source health, keeping the most recent entry for each cluster and source."""
     latest: dict[tuple[str, str], SourceHealth] = {}
     for report in reports:
         for entry in report:
@@ -175,7 +178,7 @@ def latest_health(snapshot: Snapshot, status: Status | None) -> list[SourceHealt
 
 
 def read_latest_regions(directory: Path | None, fallback: pa.Table) -> pa.Table:
-    """Return the regions that the supervisor polled last, or `fallback` if it has not shared any."""
+    """Read the consistent regions that the supervisor last polled from Kubernetes, or return `fallback`."""
     if directory is None:
         return fallback
     try:
@@ -187,7 +190,7 @@ def read_latest_regions(directory: Path | None, fallback: pa.Table) -> pa.Table:
 
 
 def with_latest_regions(snapshot: Snapshot, directory: Path | None) -> Snapshot:
-    """Return the snapshot with its regions replaced by those that the supervisor polled last."""
+    """Return a copy of the snapshot with the more recent consistent region data that the supervisor polled."""
     regions = read_latest_regions(directory, snapshot["regions"])
     return replace(snapshot, tables={**snapshot.tables, "regions": regions})
 

@@ -59,7 +59,7 @@ def create_client(settings: TraceSettings) -> "httpx.Client":
 
 
 def probe_request(url: str) -> "Callable[[httpx.Client], AbstractContextManager[httpx.Response]]":
-    """Return a function that posts an empty batch of spans, to test the collector."""
+    """Return a function that posts an empty batch of spans, to check that the trace receiver is reachable."""
     headers = {"Content-Type": "application/x-protobuf"}
     return lambda client: client.stream("POST", url, content=b"", headers=headers)
 

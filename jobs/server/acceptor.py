@@ -130,7 +130,7 @@ class BalancingServer(uvicorn.Server):
                     await self._accept_one(listening)
 
     async def _accept_one(self, listening: socket.socket) -> None:
-        """Accept one connection if it is still pending, then yield to running requests."""
+        """Accept one connection unless another worker took it, then let the event loop run other tasks."""
         try:
             connection, _ = listening.accept()
         except (BlockingIOError, ConnectionError):

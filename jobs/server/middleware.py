@@ -1,4 +1,4 @@
-"""ASGI middleware for request IDs and tracing, and the path aliases of the intent API."""
+"""ASGI middleware for request IDs and tracing, and the path aliases of the hardware intent API."""
 
 import re
 import uuid
@@ -26,7 +26,7 @@ _TRACE_CONTEXT_HEADERS: Final = (b"traceparent", b"tracestate")
 
 
 def add_version_prefix(path: str) -> str:
-    """Map ``/projects/...`` and ``/clusters/...`` to ``/v2/...``. The original intent API had no version prefix."""
+    """Prefix ``/projects/...`` and ``/clusters/...`` with ``/v2``, for older clients of the hardware intent API."""
     return f"/v2{path}" if path.startswith(("/projects", "/clusters")) else path
 
 
@@ -121,7 +121,10 @@ class TracingMiddleware:
 
 
 def trace_decisions(decide: Decide) -> Decide:
-    """Wrap `decide` so that it adds each decision to the request's span. Does nothing if tracing is disabled."""
+    """Wrap the webhook's `decide` function so that it adds each decision to the request's trace span.
+
+    If tracing is disabled, `decide` is returned unchanged.
+    """
     if tracing.get_tracer() is None:
         return decide
     from opentelemetry.trace import get_current_span

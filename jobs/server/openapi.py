@@ -59,7 +59,7 @@ def _add_request_body(operation: _Json, options: _Json, schemas: "_MsgspecSchema
 
 
 def _add_responses(operation: _Json, options: _Json, schemas: "_MsgspecSchemas") -> None:
-    """Replace Litestar's error responses with problem documents, and list CSV where a route offers it."""
+    """Document an operation's errors as RFC 9457 JSON bodies, and its CSV response if it has one."""
     status, success = next(iter(operation["responses"].items()))
     success["description"] = HTTPStatus(int(status)).phrase
     if any(parameter["name"] == "format" for parameter in operation.get("parameters", ())):

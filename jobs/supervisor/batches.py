@@ -40,7 +40,7 @@ class BacklogOverflowError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class TimedBatch:
-    """A batch and the time at which it was observed. Batches must be written in order."""
+    """Rows for the store, and the time at which they were observed. Batches must be written in order."""
 
     batch: Batch
     at: datetime
@@ -54,13 +54,13 @@ class Batcher(Protocol):
     field_selector: str
 
     def replace(self, raws: Sequence[msgspec.Raw], at: datetime) -> None:
-        """Add the result of a full list."""
+        """Record the complete set of objects from a Kubernetes list request."""
 
     def event(self, kind: str, raw: msgspec.Raw, at: datetime) -> None:
         """Add a watch event. Raises `BacklogOverflowError` if too many changes are pending."""
 
     def take(self) -> list[TimedBatch]:
-        """Return the batches collected since the last call."""
+        """Remove and return the batches of rows that are waiting to be written to the store."""
 
     def pending_count(self) -> int:
         """Return the number of objects with pending changes."""
@@ -72,7 +72,7 @@ class Batcher(Protocol):
 @dataclass(frozen=True, slots=True)
 class _PodList:
     rows: list[Row]
-    refused: tuple[Rejection, ...]
+    rejected: tuple[Rejection, ...]
     at: datetime
 
 
@@ -88,7 +88,7 @@ _POD_DECODER = msgspec.json.Decoder(_PodObject)
 
 
 class PodBatcher:
-    """Turns events of scheduled pods into placement rows.
+    """Turns pod watch events into rows of the ``placements`` table, which records where each pod ran.
 
     For each pod it remembers a hash of the last row and whether the function was known. Irrelevant updates therefore
     produce no row, and a function label that is added later gets the time of its event.
@@ -112,7 +112,7 @@ class PodBatcher:
         self._rejected = 0
 
     def replace(self, raws: Sequence[msgspec.Raw], at: datetime) -> None:
-        """Add the result of a full list."""
+        """Record the complete set of scheduled pods from a Kubernetes list request."""
         pods, rejected = parse_items("pods", raws, objects.parse_pod)
         rows = [placements.placement_row(pod, at, self._labels, self.functions) for pod in pods if pod.node]
         with self._lock:
@@ -154,14 +154,17 @@ class PodBatcher:
                 raise BacklogOverflowError(f"more than {self._limit} pods have unwritten changes; listing again")
 
     def take(self) -> list[TimedBatch]:
-        """Return the changes before the latest list, the list itself, and the changes after it."""
+        """Remove and return the pod rows that are waiting to be stored.
+
+        The batches are in time order: watch events before the latest list request, its result, and later events.
+        """
         with self._lock:
             before, listed, changed = self._before_list, self._list, self._changed
             self._before_list, self._list, self._changed = {}, None, {}
         parts = [_pod_changes(before)] if before else []
         if listed is not None:
             rows = rows_to_table(PLACEMENTS, listed.rows)
-            parts.append(TimedBatch(Batch(self.table, rows, rejected=listed.refused), listed.at))
+            parts.append(TimedBatch(Batch(self.table, rows, rejected=listed.rejected), listed.at))
         return [*parts, _pod_changes(changed)] if changed else parts
 
     def pending_count(self) -> int:
@@ -190,7 +193,7 @@ class PodBatcher:
 
 
 def _summary(row: Row) -> tuple[bool, int]:
-    """Return whether the function is known, and a hash of the row without its observation times."""
+    """Return whether a pod's row names a function, and a hash of the row for detecting changes."""
     return row[_FUNCTION] is not None, hash((*row[:_POD_AT], *row[_POD_AT + 1 : _FUNCTION_FROM]))
 
 
@@ -231,16 +234,16 @@ class NodeBatcher:
         self._rejected = 0
 
     def replace(self, raws: Sequence[msgspec.Raw], at: datetime) -> None:
-        """Add the result of a full list."""
+        """Record the complete set of nodes from a Kubernetes list request."""
         parsed, rejected = parse_items(self.table, raws, self._reader)
         with self._lock:
             self._rows = {node.name: nodes.node_row(node, at) for node in parsed}
-            self._malformed = {refusal.what.rpartition("/")[2]: refusal for refusal in rejected}
+            self._malformed = {rejection.what.rpartition("/")[2]: rejection for rejection in rejected}
             self._changed, self._full_list_at = set(), at
             self._rejected += len(rejected)
 
     def event(self, kind: str, raw: msgspec.Raw, at: datetime) -> None:
-        """Add a watch event."""
+        """Record that a node was added, changed or deleted."""
         if kind == "DELETED":
             self._remove(object_name(raw), at)
             return
@@ -258,7 +261,10 @@ class NodeBatcher:
                 self._changed.add(node.name)
 
     def take(self) -> list[TimedBatch]:
-        """Return the changed nodes, or all nodes after a deletion, which only a full list can express."""
+        """Remove and return the node rows that are waiting to be stored.
+
+        After a deletion, all nodes are returned, because the store detects deleted nodes only from a complete list.
+        """
         with self._lock:
             changed, full_list_at = self._changed, self._full_list_at
             self._changed, self._full_list_at = set(), None

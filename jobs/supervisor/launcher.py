@@ -26,7 +26,7 @@ def exit_with_parent(parent: int) -> None:
 
 
 def main() -> None:
-    """Bind this process to its parent, set its priority, and run the module."""
+    """Arrange for this process to exit with its parent, set its CPU priority, and run the requested module."""
     parent, niceness, module, *arguments = sys.argv[1:]
     exit_with_parent(int(parent))
     os.nice(int(niceness))

@@ -36,7 +36,10 @@ _RECEIPT_DECODER: Final = msgspec.json.Decoder(ReceiveResult)
 
 
 class Replica:
-    """Mirrors the writer's files, and calls `report` with its status after each exchange."""
+    """Keeps a read-only instance in sync with the writer, the instance that collects data and trains.
+
+    It downloads the writer's files, uploads local decisions, and calls `report` with its status after each exchange.
+    """
 
     def __init__(
         self,
@@ -85,7 +88,10 @@ class Replica:
             self._report(deepcopy(self._status))
 
     def _snapshot_digest(self) -> str:
-        """Return the digest of the last rejected snapshot, or else of the one on disk."""
+        """Return the SHA-256 to send in If-None-Match, so that the same snapshot is not downloaded twice.
+
+        This is the digest of the last download if it was unreadable, and otherwise that of the file on disk.
+        """
         return self._rejected_snapshot[0] if self._rejected_snapshot else replication.sha256_path(self._snapshot)
 
     def _fetch(self, resource: str, install: Callable[[httpx.Response, str], None], current_digest: str) -> None:
@@ -153,7 +159,7 @@ class Replica:
                 path.unlink(missing_ok=True)
 
     def _attempt(self, resource: str, work: Callable[[], None]) -> bool:
-        """Run an exchange and return whether it succeeded. Log only the first failure and the recovery."""
+        """Run a download or upload and return whether it succeeded. Log only the first failure and the recovery."""
         try:
             work()
         except (httpx.HTTPError, ssl.SSLError, ColocationError, msgspec.MsgspecError, OSError) as error:

@@ -104,7 +104,7 @@ class Scheduler:
         self._release_dependents(job)
 
     def _release_dependents(self, job: ScheduledJob) -> None:
-        """Run the `after_first` jobs as soon as all other jobs have run once."""
+        """Start the jobs that wait for initial data (`after_first`) once all other jobs have run once."""
         with self._lock:
             waited = bool(self._first_run_pending)
             self._first_run_pending.discard(job.name)

@@ -69,7 +69,7 @@ class StatusWriter:
             self._write()
 
     def set_outcomes(self, outcomes: list[status.OutcomeStatus]) -> None:
-        """Update the summary of decision outcomes."""
+        """Update the summary of whether admitted pods ran on their recommended nodes, and how fast they were."""
         with self._lock:
             if outcomes != self._status.outcomes:
                 self._status.outcomes = outcomes

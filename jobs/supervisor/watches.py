@@ -77,7 +77,10 @@ class HistoryWatch:
         self._watermark = last_contact
 
     def due_run(self, now: datetime) -> queries.JobRun | None:
-        """Return a run record for the time since the previous one, or None if none is due."""
+        """Return an entry for the job run log that summarises this watch since its previous entry.
+
+        The result is None if it is too early for another entry.
+        """
         failing = self._persistent_error()
         if now < self._next_record_at or not (self.watcher.synced.is_set() or failing is not None):
             return None
@@ -100,13 +103,13 @@ class HistoryWatch:
         )
 
     def record(self, con: DuckDBPyConnection, run: queries.JobRun) -> None:
-        """Insert a run record and advance the watermark."""
+        """Add an entry to the job run log, and advance the time up to which this resource counts as collected."""
         queries.record_run(con, run)
         if self._watermark is not None:
             queries.advance_watermark(con, self.cluster, self.batcher.table, "", self._watermark)
 
     def mark_recorded(self, run: queries.JobRun) -> None:
-        """Start a new reporting period after `run` has been committed."""
+        """Subtract a stored log entry's row counts from the running totals, and schedule the next entry."""
         self._rows -= run.rows
         self._rejected -= run.refused
         self._last_recorded_at, self._next_record_at = run.finished, run.finished + RUN_RECORD_INTERVAL
@@ -184,7 +187,7 @@ class HistoryWatches:
         after_record: Callable[[], None] = lambda: None,
         interval: float = WRITE_INTERVAL_S,
     ) -> None:
-        """Create the watches. `after_record` is called after runs have been recorded."""
+        """Create a pod and a node watch per cluster. `after_record` is called after each job run log update."""
         self._store = Store(store.path, min(_STORE_TIMEOUT, store.deadline))
         self._status_writer, self._after_record = status_writer, after_record
         self._writer = PeriodicTask("watches", interval, self._write_changes, run_on_close=True)

@@ -1,1 +1,1 @@
-"""The docgen package."""
+"""Generate the reference pages in ``docs/reference`` from the code."""

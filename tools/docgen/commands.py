@@ -1,4 +1,4 @@
-"""Render the command reference from the definitions of the commands."""
+"""Generate the command reference from the Typer application."""
 
 import inspect
 from collections.abc import Iterator, Mapping
@@ -110,7 +110,7 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
 
 
 def markdown() -> str:
-    """Render the page."""
+    """Return the command reference as Markdown."""
     commands = sorted(walk_commands(typer.main.get_command(app)))
     return _INTRODUCTION + "".join(part for name, command in commands for part in _render_command(name, command))
 

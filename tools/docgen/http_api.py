@@ -43,7 +43,7 @@ _BASE_URL = "http://localhost:8080"
 
 
 def markdown() -> str:
-    """Return the page."""
+    """Return the HTTP API reference as Markdown."""
     parts = [_INTRODUCTION, '\n## Examples\n\nIf a token is configured, add `-H "Authorization: Bearer $TOKEN"`.\n']
     parts += [f"\n{description}:\n\n    {command.format(_BASE_URL)}\n" for description, command in EXAMPLES]
     parts.append("\n## Routes\n")

@@ -30,7 +30,7 @@ go to MAX and send resetFailed. Otherwise increment `attempt` and start a reset.
 
 
 def markdown() -> str:
-    """Render the page."""
+    """Return the reference page of consistent region state transitions as Markdown."""
     return _INTRODUCTION + "".join(f"{line}\n" for line in table_rows())
 
 
@@ -52,7 +52,7 @@ def table_rows() -> list[str]:
 
 
 def _event_name(row: Transition) -> str:
-    """Name PE and timer events as the protocol does, and other events in words."""
+    """Return the display name of a transition's event: its class name, or lower-case words for some events."""
     name = row.event.__name__
     if name.startswith(("Became", "Operator")):
         return re.sub(r"(?<!^)(?=[A-Z])", " ", name).lower()

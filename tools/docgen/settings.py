@@ -1,4 +1,4 @@
-"""Render the settings reference from the descriptions of the settings."""
+"""Generate the settings reference from the field descriptions of the pydantic settings models."""
 
 import types
 import typing
@@ -29,7 +29,7 @@ Relative paths start at the working directory, not at the settings file. Duratio
 
 
 def markdown() -> str:
-    """Render the page."""
+    """Return the settings reference as Markdown."""
     return _INTRODUCTION + "".join(f"| `{name}` | {default} | {text} |\n" for name, default, text in rows())
 
 

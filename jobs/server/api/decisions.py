@@ -28,7 +28,7 @@ class StoredDecisions(Protocol):
         """Return the newest decisions that match all filters."""
 
     def get(self, decision: str, /) -> Mapping[str, object] | None:
-        """Return one decision with its document, or None."""
+        """Return one admission decision with its full recommendation, or None if it is not stored."""
 
 
 class RecentDecisions(Protocol):
@@ -36,7 +36,7 @@ class RecentDecisions(Protocol):
 
     @property
     def recent(self) -> Sequence[AdmissionResult]:
-        """The decisions, oldest first."""
+        """The latest admission decisions in this worker's memory, oldest first."""
 
 
 def create_router(

@@ -1,6 +1,7 @@
-"""Routes through which replicas download the snapshot and the control store and upload their decisions.
+"""Routes through which replicas download the snapshot and user-submitted data, and upload their decisions.
 
-The data is Arrow or JSON. Nothing that is exchanged is code or a pickle.
+The user-submitted data is the control store, which holds hardware intents and stream jobs. Everything is sent as
+Arrow or JSON, never as code or a pickle.
 """
 
 import os
@@ -69,7 +70,7 @@ def create_router(settings: StoreSettings) -> Router:
 
 
 class _Downloads:
-    """Builds conditional responses, and caches digests until the underlying file changes."""
+    """Serves the files that replicas download, with ETags. Checksums are cached until a file changes."""
 
     def __init__(self, settings: StoreSettings) -> None:
         self._snapshot_path = settings.snapshot

@@ -69,7 +69,9 @@ _ESTIMATED_STATUSES: Final = pa.array(["observed", "predicted", "shared_cause"])
 
 
 def build_heat_map(snapshot: Snapshot, cluster: str | None, search: str, size: int) -> HeatMap:
-    """Return the heat map of at most `size` victims and aggressors, using estimates over all node types.
+    """Build the web UI's matrix of slowdowns, with at most `size` victims (rows) and aggressors (columns).
+
+    It uses the estimates that are pooled over all node types.
 
     Raises:
         BadInput: If `cluster` is None and the snapshot has several clusters.
@@ -183,7 +185,7 @@ def _node_keys(table: pa.Table) -> pa.Array:
 def _functions_by_node(
     page: pa.Table, pods: pa.Table, busy: pa.Table
 ) -> dict[tuple[str, str], tuple[int, list[Any]]]:
-    """Return the pod count and the function entries of each node on the page."""
+    """Return, for each node in `page`, its number of pods and the functions that run on it."""
     wanted = _node_keys(page)
     pod_counts: dict[tuple[str, str], int] = defaultdict(int)
     entries: dict[tuple[str, str], dict[str, dict[str, Any]]] = defaultdict(dict)
@@ -244,7 +246,7 @@ def build_sources_report(
 
 
 def _staleness(entry: SourceHealth, now: datetime) -> float | None:
-    """Return the age of a source's data. Without a watermark, use its last success."""
+    """Return the age in seconds of a data source's newest data, or else of its last successful collection."""
     updated_at = entry.watermark if entry.watermark is not None else entry.last_success
     return None if updated_at is None else max(0.0, now.timestamp() - updated_at)
 

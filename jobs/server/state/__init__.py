@@ -1,1 +1,1 @@
-"""The state that a worker serves from: the snapshot, the watched cluster and the assumed pods."""
+"""The in-memory data from which a worker answers requests: the snapshot, watched objects and admitted pods."""

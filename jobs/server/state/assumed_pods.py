@@ -10,7 +10,7 @@ from rules.view.running_pods import AssumedPod, pick_expected_node
 
 
 class AssumedPods:
-    """A bounded set of assumed pods, by decision ID. An entry lasts until its pod is bound or its TTL ends.
+    """Admitted pods that count on their expected node until they are bound or their TTL ends, by decision ID.
 
     Adding an entry takes no lock, so it is safe on the admission path.
 
@@ -37,12 +37,12 @@ class AssumedPods:
         return True
 
     def add_if_absent(self, pod: AssumedPod) -> None:
-        """Add a pod unless its decision is already in the set."""
+        """Count a pod on its expected node, unless a pod with the same decision ID is already counted."""
         if pod.decision not in self._entries:
             self.add(pod)
 
     def forget(self, decision: str) -> None:
-        """Remove the pod of a decision, if it is in the set."""
+        """Stop counting the pod with this decision ID on its expected node. An unknown ID is ignored."""
         if self._entries.pop(decision, None) is not None:
             self.changes += 1
 
@@ -58,7 +58,7 @@ class AssumedPods:
 
 
 class PendingPodTracker:
-    """Updates the assumed pods from watch events.
+    """Keeps `AssumedPods`, the admitted but not yet scheduled pods, up to date from pod watch events.
 
     A pending pod carries its decision ID and its expected nodes as annotations. From these, each replica learns of
     the decisions of the other replicas.

@@ -1,7 +1,8 @@
-"""The serving state (a snapshot and its view) and the thread that keeps it current.
+"""Load the snapshot file in a background thread, and keep the data that the placement rules read up to date.
 
-The thread builds each new state completely and then replaces the single reference `StateLoader.current`. Requests
-read that reference, so they never wait for a disk or a lock.
+That data is the view: the snapshot indexed for one cluster and combined with its current nodes and pods. The thread
+builds each new state completely and then replaces the single reference `StateLoader.current`. Requests read that
+reference, so they never wait for a disk or a lock.
 """
 
 import gc
@@ -35,7 +36,7 @@ UNREADABLE: Final = empty_snapshot(NEVER, "unreadable")
 
 
 class ViewFactory(Protocol[V_co]):
-    """Builds the view of one cluster."""
+    """A function that builds a cluster's view, the indexed data that the placement rules read."""
 
     def __call__(self, snapshot: Snapshot, cluster: str, at: datetime, /) -> V_co:
         """Build the view from the snapshot and, if the cluster is watched, from its current objects."""
@@ -43,7 +44,7 @@ class ViewFactory(Protocol[V_co]):
 
 @dataclass(frozen=True, slots=True)
 class ServingState(Generic[V]):
-    """A snapshot and the view built from it.
+    """The data that a worker answers requests from: a snapshot, and its indexed form (view) for the rules.
 
     Attributes:
         snapshot: The snapshot in use.
@@ -63,14 +64,14 @@ class ServingState(Generic[V]):
 
 
 class StateLoader(Generic[V]):
-    """Holds the serving state, and replaces it when the snapshot file or the cluster changes.
+    """Holds the worker's loaded snapshot and view, and replaces them when the file or the cluster changes.
 
     A new snapshot is loaded at once. Cluster changes are applied after `MIN_INTERVAL_S` to `MAX_INTERVAL_S`, so that
     building views and refilling the response cache use at most `CPU_SHARE` of one core. New assumed pods alone wait
     for the maximum interval, because the response cache already spreads similar pods over the best nodes.
 
     Attributes:
-        current: The current state.
+        current: The snapshot and view in use.
         loads: Number of snapshots loaded.
         failures: Number of failures to load a snapshot or to build a view.
         has_snapshot: Whether the state comes from a snapshot file.
@@ -163,11 +164,11 @@ class StateLoader(Generic[V]):
         self._thread.start()
 
     def close(self) -> None:
-        """Stop the background thread. The current state remains available."""
+        """Stop the thread that reloads the snapshot. The data that is already loaded remains available."""
         self._thread.close()
 
     def refresh(self) -> bool:
-        """Update the state if the snapshot file or the cluster changed. Return whether the state was replaced."""
+        """Reload the snapshot file or apply cluster changes, if either is due. Return whether `current` changed."""
         with self._lock:
             may_reload = time.monotonic() >= self._earliest_reload
             from_file = self._reload() if may_reload else None
@@ -190,7 +191,10 @@ class StateLoader(Generic[V]):
         return True
 
     def view_of(self, cluster: str) -> V:
-        """Return the view of any cluster, building it on first use. Do not call this on the admission path."""
+        """Return the indexed data that the rules read for any cluster in the snapshot.
+
+        It is built on first use, which is slow, so do not call this while handling an admission request.
+        """
         current = self.current
         if cluster == current.cluster:
             return current.view
@@ -200,7 +204,7 @@ class StateLoader(Generic[V]):
             return current.other_views[cluster]
 
     def _replace_state(self, new_snapshot: Snapshot | None) -> None:
-        """Build a view of the new snapshot, or else of the current one, and publish it."""
+        """Set `current` to a freshly built view of the new snapshot, or of the loaded one if there is none."""
         snapshot = new_snapshot or self.current.snapshot
         cluster = self._served(snapshot)
         self._last_cluster_changes, self._last_assumed_changes = self._cluster_changes(), self._assumed_changes()
@@ -251,11 +255,14 @@ class StateLoader(Generic[V]):
         return snapshot
 
     def _load_shared_copy(self) -> Snapshot | None:
-        """Load the copy that other workers left, unless this worker already has a snapshot."""
+        """Load the last good snapshot from the workers' shared directory, unless one is already loaded."""
         return None if self.has_snapshot or self._directory is None else load_last_copy(self._directory)
 
     def _placeholder(self) -> Snapshot | None:
-        """Return the empty or `UNREADABLE` snapshot if a worker without a snapshot must switch between the two."""
+        """Return a substitute for a worker that has no snapshot, or None if the one in use is still right.
+
+        The substitute is `UNREADABLE` if the snapshot file is corrupt, and an empty snapshot if it is missing.
+        """
         if self.has_snapshot or time.monotonic() < self._earliest_update:
             return None
         if self.unreadable == (self.current.snapshot is UNREADABLE):
@@ -307,5 +314,5 @@ def get_readiness(state: StateLoader[V], cluster_cache: ClusterCache | None, wai
 
 
 def get_load_stats(state: StateLoader[V]) -> SnapshotLoadStatus:
-    """Return the values of the snapshot metrics."""
+    """Return the snapshot's creation time and the counts of successful and failed loads, for the metrics."""
     return SnapshotLoadStatus(state.created, state.loads, state.failures, state.unreadable)

@@ -1,4 +1,7 @@
-"""Keeps the served view current: indexes each snapshot once, then applies cluster changes incrementally."""
+"""Keep the view, the indexed cluster data that the placement rules read, up to date.
+
+Each snapshot is indexed once. Later changes to pods are applied incrementally.
+"""
 
 from collections.abc import Callable, Iterable
 from datetime import datetime
@@ -19,7 +22,7 @@ _MAX_INCREMENTAL_PODS: Final = 5000
 
 
 class ViewUpdater:
-    """Builds views for the `StateLoader`, reusing the previous view of the served cluster. Not thread-safe."""
+    """Builds the `View` that the placement rules read, updating the previous one if possible. Not thread-safe."""
 
     def __init__(
         self,
@@ -51,7 +54,7 @@ class ViewUpdater:
         self._assumed: dict[str, AssumedPod] = {}
 
     def __call__(self, snapshot: Snapshot, cluster: str, at: datetime, /) -> View:
-        """Return the view of a cluster at the given time."""
+        """Return a cluster's `View`: its snapshot data combined with its current nodes and pods."""
         if cluster != self._served(snapshot):
             return build_view(self._index_snapshot(snapshot, cluster), at)
         cache = self._cluster_cache()
@@ -74,7 +77,7 @@ class ViewUpdater:
         return view
 
     def _current_index(self, snapshot: Snapshot, cluster: str, cache: ClusterCache | None) -> SnapshotIndex:
-        """Return the snapshot's index, with the watched workflows in place of the snapshot's older ones."""
+        """Return the indexed snapshot, with its Workflow resources replaced by the current ones from the watch."""
         workflow_changes = cache.workflow_changes if cache is not None else -1
         if self._snapshot_index is None or snapshot is not self._snapshot:
             self._snapshot_index, self._snapshot = self._index_snapshot(snapshot, cluster), snapshot

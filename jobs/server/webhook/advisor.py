@@ -1,4 +1,4 @@
-"""The advisor, which builds the request for a pod and runs the rules on it."""
+"""The advisor, which runs the placement rules for a pod to decide on which nodes it should run."""
 
 import uuid
 from collections.abc import Callable, Mapping
@@ -53,7 +53,7 @@ class Advisor:
         Args:
             state: Source of the current view.
             policy: Limits and modes of the rules.
-            intents: Returns the current HPA intents.
+            intents: Returns the current hardware intents.
             volumes: Looks up a pod's volumes. None disables the disk rule.
             served: Selects the cluster if an API request names none. The default is the state's cluster.
             deadline: Seconds after which an admission skips the remaining optional rules.
@@ -70,7 +70,7 @@ class Advisor:
         self._now = now
 
     def evaluate(self, pod: dict[str, Any], namespace: str, view: View, *, decision: str, at: datetime) -> Evaluation:
-        """Run the rules for a pod under admission, within the admission deadline.
+        """Run the placement rules for a pod in an admission request, within the webhook's deadline.
 
         Raises:
             BadInput: If the pod is malformed.
@@ -95,9 +95,9 @@ class Advisor:
         return recommend(request, view, self.policy, decision=decision, at=self._now(), runner=self._api_runner)
 
     def interference_scores(self, pod: dict[str, Any]) -> Mapping[str, float]:
-        """Return a score from 0 (worst) to 1 (no interference) for each node.
+        """Score each node for a pod by the expected interference there, from 0 (worst) to 1 (none).
 
-        The result is empty if the snapshot is stale or has no pairs for the pod's function.
+        The result is empty if the snapshot is stale or has no slowdown estimates for the pod's function.
 
         Raises:
             BadInput: If the pod is malformed.

@@ -67,13 +67,13 @@ class CpuTimer:
 
 
 class CachedResponse:
-    """The result for all pods with one cache key, with `DECISION_PLACEHOLDER` as the decision ID.
+    """A webhook result that is reused for all equivalent pods, with a placeholder for the decision ID.
 
-    The recommendation for the decision log is rendered on first use, outside the admission path.
+    The recommendation for the decision log is rendered on first use, after the webhook has responded.
     """
 
     def __init__(self, evaluation: Evaluation, timer: CpuTimer) -> None:
-        """Encode the patch of an evaluation. The timer is charged for rendering the recommendation later."""
+        """Encode the JSON patch that the rules produced. `timer` measures the later rendering for the log."""
         request = evaluation.request
         self.view = evaluation.view
         self.mode = request.mode
@@ -98,11 +98,15 @@ class CachedResponse:
 
     @property
     def exhausted(self) -> bool:
-        """Whether the best nodes have received their share of pods, so the ranking must be recomputed."""
+        """Whether so many pods have reused this response that its best nodes must be ranked again."""
         return bool(self._nodes) and len(self.assumed_pods) >= self._max_pods
 
     def assume_pod(self, decision: str) -> AssumedPod | None:
-        """Assume that a pod lands on the next of the best nodes. Return None if the pod is not patched."""
+        """Count a pod on the next of the best nodes, round-robin, until the scheduler binds it.
+
+        Returns:
+            The pod and its expected node, or None if this response does not patch pods.
+        """
         if not self._nodes:
             return None
         node = self._nodes[len(self.assumed_pods) % len(self._nodes)]
@@ -111,11 +115,14 @@ class CachedResponse:
         return assumed
 
     def patch_for(self, decision: str) -> bytes:
-        """Return the encoded JSON patch for one decision."""
+        """Return the cached JSON patch, with the given decision ID in place of the placeholder."""
         return self._patch.replace(_DECISION, msgspec.json.encode(decision))
 
     def document_for(self, decision: str, namespace: str, pod: str) -> msgspec.Raw:
-        """Return the encoded recommendation for one decision. Do not call this on the admission path."""
+        """Return the full recommendation for one pod as JSON, for the decision log.
+
+        The first call is slow, so do not call this while handling an admission request.
+        """
         with self._render_lock:
             if self._evaluation is not None:
                 with self._timer:
@@ -132,7 +139,7 @@ _DECISION: Final = msgspec.json.encode(DECISION_PLACEHOLDER)
 
 
 class ResponseCache:
-    """The responses computed from one view. Not thread-safe."""
+    """Webhook responses by cache key, valid for one version of the cluster data (view). Not thread-safe."""
 
     def __init__(self, view: View, *, stale: bool) -> None:
         """Create an empty cache. Responses differ once the view's snapshot is stale, which needs a new cache."""
@@ -242,7 +249,7 @@ class KeyNames:
 
     @classmethod
     def from_policy(cls, policy: Policy) -> "KeyNames":
-        """Compute the keys for a policy."""
+        """Derive the label and annotation keys that affect a webhook response from the configured prefixes."""
         advisor_labels = frozenset(map(policy.key, ("function", "workflow")))
         return cls(
             action_label=policy.function_labels[1],
@@ -314,7 +321,7 @@ def build_cache_key(pod: PodKeyFields, namespace: str, view: View, policy: Polic
 
 
 def build_intent_key(pod: PodKeyFields, namespace: str, intents: ConsumerIndex) -> CacheKey:
-    """Return the part of the cache key that depends on HPA intents. It is empty if no intent matches the pod."""
+    """Return the part of a pod's cache key that depends on hardware intents. It is empty if none matches."""
     owner = pod.owner
     containers = tuple(container.name for container in pod.spec.containers or ())
     consumers = intents.matching(
@@ -324,7 +331,10 @@ def build_intent_key(pod: PodKeyFields, namespace: str, intents: ConsumerIndex) 
 
 
 def _identity_key(pod: PodKeyFields, namespace: str, view: View, policy: Policy) -> tuple[CacheKey, bool]:
-    """Return the pod's identity as part of a key, and whether its function uses services."""
+    """Return the part of the cache key that identifies a pod's function and workflow.
+
+    The second result tells whether the workflow declares services that the function uses.
+    """
     record = Pod(
         namespace="",
         name=pod.name,
@@ -357,7 +367,9 @@ def _identity_key(pod: PodKeyFields, namespace: str, view: View, policy: Policy)
 def _selected_labels(
     affinity: bytes, spread: bytes, labels: dict[str, str], namespace: str, view: View, names: KeyNames
 ) -> CacheKey:
-    """Return the namespace and the labels that pod selectors may read, or nothing if there are no selectors.
+    """Return the part of the cache key with the pod's namespace and the labels that pod selectors could match.
+
+    It is empty if no affinity or topology spread selector applies.
 
     The pod's own selectors can only read labels whose key occurs in their JSON. JSON with escape sequences cannot be
     searched, so every label counts in that case.

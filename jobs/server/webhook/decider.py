@@ -1,4 +1,4 @@
-"""The decision for one admission request: look up the response cache, or else run the advisor."""
+"""Decide how to patch a new pod: reuse a cached response, or else run the placement rules."""
 
 from collections import OrderedDict
 from dataclasses import replace
@@ -36,7 +36,7 @@ _decode_pod = msgspec.json.Decoder(dict[str, Any]).decode
 
 
 class Decider:
-    """Decides admission requests, with one response cache per view. Only the server's thread may use it."""
+    """Decides how to patch each new pod, and caches responses until the cluster data changes. Not thread-safe."""
 
     def __init__(self, advisor: Advisor, assumed_pods: AssumedPods, timer: CpuTimer | None = None) -> None:
         """Create a decider.
@@ -112,7 +112,7 @@ class Decider:
             return CachedResponse(evaluation, self._timer)
 
     def _decide_again(self, review: AdmissionRequest, at: datetime, *, reinvoked: bool) -> AdmissionResult:
-        """Decide without the cache about a pod that already carries a decision, and so is not assumed again.
+        """Evaluate a pod that this webhook has already annotated, without the cache and without counting it twice.
 
         The API server reinvokes the webhook after other webhooks change a pod. If our terms are intact, the pod stays
         as it is, even though a burst may have changed the ranking in the meantime.

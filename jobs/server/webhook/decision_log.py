@@ -96,7 +96,7 @@ class DecisionQueue:
 
 
 class DecisionLog:
-    """Writes this process's decisions to the spool, and reads the decisions of all processes from the store."""
+    """Appends this worker's admission decisions to spool files on disk, and queries all decisions in the store."""
 
     def __init__(self, settings: StoreSettings) -> None:
         self._spool = Spool(settings.spool)
@@ -104,7 +104,7 @@ class DecisionLog:
         self._last_results: dict[tuple[object, ...], Sequence[Mapping[str, object]]] = {}
 
     def append(self, batch: Sequence[AdmissionResult]) -> None:
-        """Append a batch, which may be empty, to the spool, and rotate the spool file if it is due.
+        """Append admission decisions to this worker's spool file, and start a new file if that is due.
 
         Raises:
             BadInput: If the spool directory is not writable.
@@ -137,7 +137,7 @@ class DecisionLog:
         return decisions
 
     def get(self, decision: str, /) -> Mapping[str, object] | None:
-        """Return a stored decision with its document, or None if it is not stored.
+        """Return a stored admission decision with its full recommendation, or None if it is not stored.
 
         Raises:
             SourceError: If the store stays locked for longer than `STORE_TIMEOUT`.

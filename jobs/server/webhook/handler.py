@@ -1,4 +1,8 @@
-"""The handler of ``POST /mutate``. It fails open: after any error, the pod is admitted unchanged."""
+"""The handler of ``POST /mutate``, the admission webhook.
+
+A request that is not an AdmissionReview gets status 400, 405 (wrong method) or 413 (too large). After any other
+error, the handler fails open and admits the pod unchanged.
+"""
 
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -50,7 +54,10 @@ class AdmissionResult(msgspec.Struct, frozen=True, gc=False):
         return encode_allowed(uid, self.patch, self.warnings)
 
     def to_record(self) -> Decision:
-        """Return the decision with its document. Do not call this on the admission path."""
+        """Return the entry for the decision log, including the full recommendation.
+
+        This can be slow, so do not call it while handling an admission request.
+        """
         decision = self.decision
         if self.cached is None:
             return decision
@@ -62,14 +69,14 @@ class Decide(Protocol):
     """Decides how to patch a pod, without waiting for a disk, a lock or another process."""
 
     def __call__(self, request: AdmissionRequest, at: datetime, /, *, dry_run: bool) -> AdmissionResult:
-        """Return the decision. A dry run must not influence later decisions."""
+        """Decide how to patch the pod in an admission request. A dry run must not influence later decisions."""
 
 
 class RecordDecision(Protocol):
     """Passes a decision to the decision log without blocking."""
 
     def __call__(self, result: AdmissionResult, /) -> bool:
-        """Return False if the decision was dropped because the queue is full."""
+        """Queue an admission decision for the log. Return False if it was dropped because the queue is full."""
 
 
 class AdmissionHandler:
