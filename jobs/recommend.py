@@ -6,9 +6,9 @@ from uuid import uuid4
 from featurestore.snapshot import Snapshot
 from jobs.disks import inputs
 from jobs.disks.inputs import PodInput
-from jobs.runtime.deadlines import ThreadedRunner
 from jobs.runtime.json import escape_unprintable
 from jobs.runtime.manifests import Manifest
+from jobs.runtime.rule_runners import ThreadedRunner
 from jobs.runtime.text import format_list, wrap_text
 from pipeline import objects
 from rules.disks.requests import PodVolumes

@@ -1,6 +1,6 @@
 """The interface for running a set of rules.
 
-This package has no clock, so the runners that enforce deadlines are in `jobs.runtime.deadlines`.
+This package has no clock, so the runners that enforce deadlines are in `jobs.runtime.rule_runners`.
 """
 
 from collections.abc import Callable, Mapping

@@ -19,8 +19,8 @@ import uvicorn
 from benchmarks.serving import cpu_affinity
 from jobs.config import Settings, load_settings, wiring
 from jobs.runtime import logs
+from jobs.runtime.http_errors import Receive, Scope, Send, raw_response
 from jobs.runtime.http_limits import read_body
-from jobs.runtime.problems import Receive, Scope, Send, raw_response
 from jobs.server import main
 from jobs.server.webhook import cache, review
 from jobs.server.webhook.cache import CachedResponse

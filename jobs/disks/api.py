@@ -17,7 +17,7 @@ from jobs.disks.extender import (
 )
 from jobs.disks.output import plan_document
 from jobs.disks.planner import DiskPlanner
-from jobs.metrics.counters import OnRefusal
+from jobs.metrics.counters import OnFeatureRejection
 from jobs.runtime.routing import parse_object
 from pipeline.errors import BadInput
 from rules.disks.plan import Plan
@@ -40,7 +40,7 @@ class DiskPlanRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 def create_router(
     planner: DiskPlanner,
-    on_refusal: OnRefusal,
+    on_rejection: OnFeatureRejection,
     reserving_planner: PlanFunction | None = None,
     interference_scores: InterferenceScores | None = None,
 ) -> Router:
@@ -48,7 +48,7 @@ def create_router(
 
     Args:
         planner: Plans volumes without reserving capacity.
-        on_refusal: Counts plans that are rejected or postponed.
+        on_rejection: Counts plans that are rejected or postponed.
         reserving_planner: If set, the extender uses it instead of `planner`.
         interference_scores: If set, the extender includes interference in node priorities.
     """
@@ -56,7 +56,7 @@ def create_router(
 
     def count_refusal(plan: Plan) -> Plan:
         if plan.status != "RESERVED":
-            on_refusal("disks", _REFUSAL_CAUSES[plan.status])
+            on_rejection("disks", _REFUSAL_CAUSES[plan.status])
         return plan
 
     @post(

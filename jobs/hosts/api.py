@@ -8,8 +8,8 @@ from litestar.exceptions import NotFoundException
 from litestar.params import FromPath, RawBody
 
 from jobs.hosts.service import HostConstraints, HostConstraintsRequest, HostJobs, ReleasedJob
-from jobs.metrics.counters import OnRefusal
-from jobs.runtime.problems import PROBLEM_MEDIA_TYPE, Problem
+from jobs.metrics.counters import OnFeatureRejection
+from jobs.runtime.http_errors import PROBLEM_MEDIA_TYPE, Problem
 from jobs.runtime.routing import as_problem, parse_object
 from pipeline.errors import SourceError, TemporaryError
 from rules.hosts.model import Conflict
@@ -19,8 +19,8 @@ class _ConflictProblem(Problem, frozen=True):
     refused: tuple[Conflict, ...] = ()
 
 
-def create_router(host_jobs: HostJobs, on_refusal: OnRefusal) -> Router:
-    """Create the ``/v1/host-constraints`` routes. `on_refusal` counts each kind of conflict once per request."""
+def create_router(host_jobs: HostJobs, on_rejection: OnFeatureRejection) -> Router:
+    """Create the ``/v1/host-constraints`` routes. `on_rejection` counts each kind of conflict once per request."""
 
     @post(
         "/",
@@ -36,7 +36,7 @@ def create_router(host_jobs: HostJobs, on_refusal: OnRefusal) -> Router:
         if isinstance(result, HostConstraints):
             return Response(result)
         for kind in sorted({conflict.conflict for conflict in result.conflicts}):
-            on_refusal("hosts", kind)
+            on_rejection("hosts", kind)
         return _conflict_response(result.conflicts)
 
     @delete(

@@ -12,7 +12,7 @@ from msgspec import Struct
 from featurestore.snapshot import Snapshot
 from featurestore.store.control import ItemConflictError, ItemNotFoundError
 from jobs.hpa.store import IntentStore
-from jobs.metrics.counters import OnRefusal
+from jobs.metrics.counters import OnFeatureRejection
 from jobs.runtime.routing import HttpRequest, MalformedBody, as_problem, parse_object, read_query, with_query
 from pipeline.errors import BadInput, TemporaryError
 from rules.hpa import schema
@@ -54,13 +54,15 @@ class GroupPlacement(Struct):
     unsatisfied: list[Unsatisfied]
 
 
-def create_router(intents: IntentStore, get_snapshot: Callable[[], Snapshot], on_refusal: OnRefusal) -> Router:
+def create_router(
+    intents: IntentStore, get_snapshot: Callable[[], Snapshot], on_rejection: OnFeatureRejection
+) -> Router:
     """Create the ``/v2`` routes.
 
     Args:
         intents: The stored intent tree.
         get_snapshot: Returns the current snapshot, which describes the hardware of each cluster.
-        on_refusal: Counts rejected writes and unsatisfied intents.
+        on_rejection: Counts rejected writes and unsatisfied intents.
     """
 
     @get(
@@ -74,13 +76,13 @@ def create_router(intents: IntentStore, get_snapshot: Callable[[], Snapshot], on
         group_intents, clusters = intents.load_group(request.path_params)
         result = place_applications(group_intents, fleet_from_snapshot(get_snapshot(), clusters))
         for failure in result.unsatisfied:
-            on_refusal("hpa", "requirement" if failure.requirement else "room" if failure.consumer else "clusters")
+            on_rejection("hpa", "requirement" if failure.requirement else "room" if failure.consumer else "clusters")
         unplaced = {failure.app for failure in result.unsatisfied}
         candidates = {app: by_cluster for app, by_cluster in result.candidates().items() if app not in unplaced}
         scores = {app: by_cluster for app, by_cluster in result.scores().items() if app in candidates}
         return GroupPlacement(candidates, scores, list(result.unsatisfied))
 
-    routes = [route for name in LEVELS for route in _create_level_routes(name, intents, on_refusal)]
+    routes = [route for name in LEVELS for route in _create_level_routes(name, intents, on_rejection)]
     return Router(
         "/v2",
         route_handlers=[*routes, get_placement],
@@ -91,7 +93,9 @@ def create_router(intents: IntentStore, get_snapshot: Callable[[], Snapshot], on
     )
 
 
-def _create_level_routes(name: str, intents: IntentStore, on_refusal: OnRefusal) -> list[ControllerRouterHandler]:
+def _create_level_routes(
+    name: str, intents: IntentStore, on_rejection: OnFeatureRejection
+) -> list[ControllerRouterHandler]:
     """Create the five routes of one level, such as projects or intents."""
     level = LEVELS[name]
     collection_path, item_path = _route_path(collection_template(name)), _route_path(item_template(name))
@@ -105,7 +109,7 @@ def _create_level_routes(name: str, intents: IntentStore, on_refusal: OnRefusal)
             return save(name, request.path_params, parse_object(body))
         except Exception as error:
             if cause := next((cause for error_type, _, cause in _ERRORS if isinstance(error, error_type)), None):
-                on_refusal("hpa", cause)
+                on_rejection("hpa", cause)
             raise
 
     @post(

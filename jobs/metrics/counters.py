@@ -22,7 +22,7 @@ DECISION_LABELS: Final = ("mode", "outcome", "reason")
 
 #: Callback for a rejected request. It receives the feature, which is "hpa" (hardware intents), "hosts" or "disks",
 #: and a short cause.
-OnRefusal = Callable[[str, str], None]
+OnFeatureRejection = Callable[[str, str], None]
 
 
 def enable_multiprocess_mode(directory: Path, slot: int) -> None:
@@ -61,7 +61,7 @@ class ServerCounters:
             "rule",
             "cause",
         )
-        self._refusals = _counter(
+        self._feature_rejections = _counter(
             "refusals",
             "Rejected requests for hardware intents (hpa), stream jobs (hosts) and volumes (disks)",
             "part",
@@ -96,9 +96,9 @@ class ServerCounters:
         """Count one rule that was skipped because it failed or missed its deadline."""
         self._skipped_rules.labels(rule, cause).inc()
 
-    def record_refusal(self, feature: str, cause: str) -> None:
+    def record_feature_rejection(self, feature: str, cause: str) -> None:
         """Count one rejected request about hardware intents, stream job placement or disk volumes."""
-        self._refusals.labels(feature, cause).inc()
+        self._feature_rejections.labels(feature, cause).inc()
 
     @property
     def metrics(self) -> list[Counter | Histogram]:

@@ -16,8 +16,8 @@ import msgspec
 import uvicorn
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
+from jobs.runtime.http_errors import PROBLEM_MEDIA_TYPE, ASGIApp, Receive, Scope
 from jobs.runtime.listener import open_socket
-from jobs.runtime.problems import PROBLEM_MEDIA_TYPE, ASGIApp, Receive, Scope
 from pipeline.errors import BadInput
 
 #: Limit on the request line and headers together.

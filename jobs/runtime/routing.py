@@ -26,9 +26,7 @@ from litestar.handlers import HTTPRouteHandler
 from litestar.params import QueryParameter
 from litestar.types import ControllerRouterHandler, Guard
 
-from jobs.runtime.http_limits import MAX_BODY_BYTES, BodyTooLarge
-from jobs.runtime.parameters import ENUM_PARAMETERS, MINIMUM_PARAMETERS, check_parameters
-from jobs.runtime.problems import (
+from jobs.runtime.http_errors import (
     PROBLEM_MEDIA_TYPE,
     ASGIApp,
     Receive,
@@ -38,6 +36,8 @@ from jobs.runtime.problems import (
     problem_response,
     raw_response,
 )
+from jobs.runtime.http_limits import MAX_BODY_BYTES, BodyTooLarge
+from jobs.runtime.parameters import ENUM_PARAMETERS, MINIMUM_PARAMETERS, check_parameters
 from pipeline.errors import BadInput
 from pipeline.objects.yaml_io import StrictLoader, check_directives
 

@@ -11,7 +11,7 @@ from litestar.handlers import BaseRouteHandler, HTTPRouteHandler
 from litestar.openapi import ResponseSpec
 
 from jobs.runtime import tracing
-from jobs.runtime.problems import ASGIApp, Receive, Scope, Send
+from jobs.runtime.http_errors import ASGIApp, Receive, Scope, Send
 from jobs.runtime.routing import Api
 from jobs.server.auth import WEBHOOK_PATH, AuthMiddleware, AuthPolicy
 from jobs.server.middleware import RequestIdMiddleware, TracingMiddleware, add_version_prefix

@@ -10,8 +10,8 @@ import structlog
 from pydantic import SecretStr
 
 from jobs.config import ServeSettings
+from jobs.runtime.http_errors import ASGIApp, Receive, Scope, Send, problem_response
 from jobs.runtime.periodic import file_signature
-from jobs.runtime.problems import ASGIApp, Receive, Scope, Send, problem_response
 from jobs.runtime.replication import REPLICATION_PREFIX
 from pipeline.errors import BadInput
 

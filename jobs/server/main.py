@@ -38,10 +38,10 @@ from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status import WatchStatus
 from jobs.runtime.tls import create_tls_context
-from jobs.server.acceptor import BalancingServer, ConnectionCounts
 from jobs.server.api import decisions, monitoring, recommendations, replication, tables, ui
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy
+from jobs.server.connection_balancing import BalancingServer, ConnectionCounts
 from jobs.server.middleware import trace_decisions
 from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from jobs.server.state.cluster_cache import ClusterCache
@@ -220,11 +220,11 @@ class Worker:
         interference_scores = advisor.interference_scores if disks.interference else None
         intents = IntentStore(ControlStore(self._settings.store.control), self._intents.wake)
         return [
-            hosts_api.create_router(self._host_jobs, counters.record_refusal),
+            hosts_api.create_router(self._host_jobs, counters.record_feature_rejection),
             disks_api.create_router(
-                self._disk_planner, counters.record_refusal, reserving_planner, interference_scores
+                self._disk_planner, counters.record_feature_rejection, reserving_planner, interference_scores
             ),
-            hpa_api.create_router(intents, self._snapshot, counters.record_refusal),
+            hpa_api.create_router(intents, self._snapshot, counters.record_feature_rejection),
         ]
 
     def _snapshot(self) -> Snapshot:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from structlog.contextvars import bind_contextvars, get_contextvars
 
 from jobs.runtime import tracing
-from jobs.runtime.problems import ASGIApp, Message, Receive, Scope, Send
+from jobs.runtime.http_errors import ASGIApp, Message, Receive, Scope, Send
 from jobs.runtime.routing import ERROR_TYPE_KEY
 from jobs.server.auth import WEBHOOK_PATH, is_public
 from jobs.server.webhook.handler import AdmissionResult, Decide

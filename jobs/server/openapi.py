@@ -15,7 +15,7 @@ from litestar.routes import HTTPRoute
 from litestar.types import ControllerRouterHandler
 from litestar.typing import FieldDefinition
 
-from jobs.runtime.problems import PROBLEM_MEDIA_TYPE, Problem
+from jobs.runtime.http_errors import PROBLEM_MEDIA_TYPE, Problem
 from jobs.server.auth import is_public
 
 _Json = dict[str, Any]

@@ -20,8 +20,8 @@ from featurestore.store.ingest import ingest
 from jobs.config import ClusterSettings, KubernetesSettings, StoreSettings, wiring
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status import WatchStatus
-from jobs.supervisor.batches import Batcher, NodeBatcher, PodBatcher, TimedBatch
 from jobs.supervisor.status_writer import StatusWriter
+from jobs.supervisor.watch_batches import Batcher, NodeBatcher, PodBatcher, TimedBatch
 from pipeline import objects
 from pipeline.clients.watch import LazySource, Watcher, WatchSource
 from pipeline.errors import ColocationError, SourceError

@@ -28,13 +28,13 @@ from jobs.hosts.service import HostJobs
 from jobs.hpa import api as hpa_api
 from jobs.hpa.store import IntentStore
 from jobs.metrics.exposition import MetricsExporter
+from jobs.runtime.http_errors import ASGIApp
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
-from jobs.runtime.problems import ASGIApp
 from jobs.server.api import decisions, monitoring, recommendations, replication, tables, ui
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy, Token
-from jobs.server.bodies import Readiness, RecommendationRequest
 from jobs.server.middleware import trace_decisions
+from jobs.server.schemas import Readiness, RecommendationRequest
 from jobs.server.state.loader import ServingState
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from jobs.server.webhook.review import AdmissionRequest
@@ -156,9 +156,9 @@ class FakeBackend:
             ui.create_data_router(get_snapshot, configured, self._directory, explain, stale_after),
             replication.create_router(store or self.store),
             monitoring.create_router(self.metrics, lambda: Readiness("ready", self.snapshot.version, False)),
-            hosts_api.create_router(self.hosts, self.counters.record_refusal),
-            disks_api.create_router(disk_planner, self.counters.record_refusal),
-            hpa_api.create_router(self.intents, get_snapshot, self.counters.record_refusal),
+            hosts_api.create_router(self.hosts, self.counters.record_feature_rejection),
+            disks_api.create_router(disk_planner, self.counters.record_feature_rejection),
+            hpa_api.create_router(self.intents, get_snapshot, self.counters.record_feature_rejection),
         ]
         auth = AuthPolicy(
             token=token or Token(),

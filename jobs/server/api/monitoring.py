@@ -5,7 +5,7 @@ from collections.abc import Callable
 from litestar import MediaType, Response, Router, get
 
 from jobs.metrics.exposition import CONTENT_TYPE, MetricsExporter
-from jobs.server.bodies import Readiness
+from jobs.server.schemas import Readiness
 
 
 def create_router(exporter: MetricsExporter, get_readiness: Callable[[], Readiness]) -> Router:

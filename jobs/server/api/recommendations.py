@@ -9,7 +9,7 @@ from litestar.params import RawBody
 
 from jobs.runtime.parameters import check_parameters
 from jobs.runtime.routing import HttpRequest, parse_object, read_query, with_query
-from jobs.server.bodies import RecommendationRequest
+from jobs.server.schemas import RecommendationRequest
 from pipeline.errors import BadInput
 
 _PARAMETERS: Final = {

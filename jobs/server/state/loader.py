@@ -21,7 +21,7 @@ from featurestore.snapshot import NEVER, Snapshot, empty_snapshot
 from jobs.metrics.pipeline import SnapshotLoadStatus
 from jobs.runtime import tracing
 from jobs.runtime.periodic import FileSignature, PeriodicTask, file_signature
-from jobs.server.bodies import Readiness
+from jobs.server.schemas import Readiness
 from jobs.server.state.cluster_cache import ClusterCache
 from pipeline.errors import BadInput
 

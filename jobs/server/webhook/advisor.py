@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from jobs.config.wiring import ServedCluster
-from jobs.runtime.deadlines import ADMISSION_DEADLINE_S, OnRuleSkipped, SequentialRunner, ThreadedRunner
-from jobs.server.bodies import RecommendationRequest
+from jobs.runtime.rule_runners import ADMISSION_DEADLINE_S, OnRuleSkipped, SequentialRunner, ThreadedRunner
+from jobs.server.schemas import RecommendationRequest
 from jobs.server.state.loader import StateLoader
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping

@@ -15,8 +15,8 @@ from msgspec import structs
 
 from featurestore.store.decisions import Decision
 from jobs.metrics.counters import ServerCounters
+from jobs.runtime.http_errors import Receive, Scope, Send, problem_response
 from jobs.runtime.http_limits import BodyTooLarge, read_body
-from jobs.runtime.problems import Receive, Scope, Send, problem_response
 from jobs.server.webhook.cache import CachedResponse
 from jobs.server.webhook.review import AdmissionRequest, InvalidReview, decode_review, encode_allowed, extract_uid
 from rules.view.labels import truncate

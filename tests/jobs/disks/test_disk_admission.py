@@ -15,7 +15,7 @@ from jobs.config.wiring import ServedCluster
 from jobs.disks.cache import DiskCache
 from jobs.disks.extender import ExtenderArgs, prioritize_nodes
 from jobs.disks.planner import DiskPlanner
-from jobs.server.bodies import RecommendationRequest
+from jobs.server.schemas import RecommendationRequest
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.loader import ServingState
 from jobs.server.webhook import review

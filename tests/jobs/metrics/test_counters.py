@@ -45,7 +45,7 @@ counters.record_latency(float(sys.argv[3]))
 counters.record_dropped(5)
 counters.record_skipped_rule("fastest", "deadline")
 counters.record_rejection("not_json")
-counters.record_refusal("hpa", "taken")
+counters.record_feature_rejection("hpa", "taken")
 """
 
 

@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobs.config.wiring import ServedCluster
-from jobs.runtime.deadlines import SequentialRunner
-from jobs.server.bodies import RecommendationRequest
+from jobs.runtime.rule_runners import SequentialRunner
+from jobs.server.schemas import RecommendationRequest
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.webhook import review
 from jobs.server.webhook.advisor import Advisor

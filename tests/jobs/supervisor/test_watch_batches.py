@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobs.supervisor.batches import BacklogOverflowError, NodeBatcher, PodBatcher, TimedBatch
+from jobs.supervisor.watch_batches import BacklogOverflowError, NodeBatcher, PodBatcher, TimedBatch
 from pipeline import objects
 from pipeline.collectors.placements import FUNCTION_LABELS
 from pipeline.function_names import FunctionIndex

@@ -15,10 +15,10 @@ import pytest
 import uvicorn
 
 from jobs.config import ServeSettings
+from jobs.runtime.http_errors import raw_response
 from jobs.runtime.http_limits import ServerProtocol
 from jobs.runtime.listener import bind_socket
-from jobs.runtime.problems import raw_response
-from jobs.server.acceptor import MAX_ACCEPT_DELAY_S, BalancingServer, ConnectionCounts
+from jobs.server.connection_balancing import MAX_ACCEPT_DELAY_S, BalancingServer, ConnectionCounts
 from tests.support.service import wait_until
 
 #: Long enough that a busy machine never makes a worker accept another worker's connection.

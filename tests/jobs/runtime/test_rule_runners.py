@@ -6,7 +6,7 @@ from threading import Event
 
 import pytest
 
-from jobs.runtime.deadlines import SequentialRunner, ThreadedRunner
+from jobs.runtime.rule_runners import SequentialRunner, ThreadedRunner
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
 from rules.framework.advice import Advice
