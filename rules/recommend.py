@@ -72,7 +72,7 @@ class Recommendation:
         patch: The JSON Patch (RFC 6902) for the pod. Empty in mode observe.
         nodes: The best nodes, best first.
         reasons: Explanations of the recommendation.
-        hpa: Summary of the HPA intents that match the pod.
+        hpa: Summary of the hardware intents that match the pod.
         hosts: Node and labels of a stream job's pod.
         disks: Summary of the disk plan.
         left_out: Rules that were skipped because they missed their deadline or failed.

@@ -1,4 +1,4 @@
-"""Builds the request for a pod, including the inputs of the stream job and HPA plugins."""
+"""Builds the request for a pod, including the inputs of the stream job and hardware intent plugins."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -24,7 +24,8 @@ def build_request(
 ) -> Request:
     """Build the request for a new pod.
 
-    Stream jobs and HPA intents change the pod. The request describes the changed pod, so that the other rules see
+    Stream jobs and hardware intents change the pod.
+    The request describes the changed pod, so that the other rules see
     what the scheduler will see.
 
     Args:
@@ -34,7 +35,7 @@ def build_request(
         namespace: The namespace in which the pod is created. The manifest may omit it.
         cluster: Name of the served cluster.
         policy: Modes and label keys.
-        intents: The stored HPA intents, if any.
+        intents: The stored hardware intents, if any.
 
     Raises:
         BadInput: If the pod is malformed.

@@ -15,7 +15,7 @@ SkipCause = Literal["deadline", "error"]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RuleResults:
-    """The advice of each rule, in the order of the calls, and the cause for each rule that was skipped."""
+    """The result of each placement rule that ran, in order, and why each other rule was skipped."""
 
     advices: Mapping[str, Advice]
     skipped: Mapping[str, SkipCause] = field(default_factory=dict)

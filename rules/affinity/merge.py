@@ -1,4 +1,4 @@
-"""Merges the advisor's terms into a pod. The user's terms are preserved, and a second merge changes nothing.
+"""Merges the advisor's affinity terms into a pod. The user's terms are preserved, and a second merge changes nothing.
 
 Required node terms are ORed, and the expressions within a term are ANDed. An extra term would weaken the user's
 constraint, so our expressions are added to each of the user's terms. An empty term matches no node and stays empty.
@@ -23,7 +23,7 @@ from rules.framework.advice import (
 
 @dataclass(frozen=True, slots=True)
 class Additions:
-    """Everything to add to a pod.
+    """The affinity terms, labels, tolerations and node name that the advisor adds to a pod.
 
     Attributes:
         alternatives: Required node terms, of which a node must match one.
@@ -106,7 +106,7 @@ def merge_into_pod(
     expected: str = "",
     raw: bool = False,
 ) -> Json:
-    """Return a copy of a pod with the additions.
+    """Return a copy of a pod with the advisor's affinity terms, labels and tolerations merged in.
 
     The annotation ``{prefix}/applied`` lists the fingerprints of the added terms, so that a later merge can replace
     them. The annotations ``{prefix}/decision`` and ``{prefix}/expected`` are updated only if the pod changes.
@@ -207,7 +207,7 @@ def _merge_required(existing: Mapping[str, Any] | None, alternatives: Sequence[J
 
 
 def _conjoin(first: Mapping[str, Sequence[Json]], second: Mapping[str, Sequence[Json]]) -> Json:
-    """Return the parts of a node term that has the requirements of both terms."""
+    """Combine two node selector terms into one that has the expressions and fields of both."""
     return {
         part: [*first[part], *(item for item in wanted if item not in first[part])] for part, wanted in second.items()
     }
@@ -231,7 +231,7 @@ _VOLATILE_PATHS: Final = ("/spec/affinity", "/metadata/annotations")
 def still_has_applied_terms(
     pod: Mapping[str, Any], affinity: Mapping[str, Any], patch: Iterable[Mapping[str, Any]], prefix: str
 ) -> bool:
-    """Return whether a pod from an earlier decision can stay as it is.
+    """Return whether a pod that the webhook has already patched needs no new patch.
 
     The pod must still have every term in its ``applied`` annotation. A new patch may differ in preferred terms and in
     pod affinity, which follow the changing cluster, but not in required node affinity, labels or other fields.

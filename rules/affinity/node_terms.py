@@ -31,7 +31,10 @@ Numbers = npt.NDArray[np.intp]
 def describe_nodes(
     nodes: Nodes, wanted: Mask, relevant: Mask, limit: int | None, *, deny: bool = True
 ) -> tuple[Expression, ...] | None:
-    """Like `describe_subset`, for masks. Nodes outside `relevant` may match or not."""
+    """Return node selector expressions that match the `wanted` nodes and no other `relevant` node.
+
+    Nodes outside `relevant` may match or not. See `describe_subset` for the other arguments and the result.
+    """
     return describe_subset(
         nodes, np.flatnonzero(wanted & relevant), np.flatnonzero(relevant & ~wanted), limit, deny=deny
     )
@@ -61,7 +64,10 @@ def describe_subset(
 def describe_prefixes(
     nodes: Nodes, ordered: Numbers, sizes: Sequence[int], limit: int | None, *, deny: bool = True
 ) -> Iterator[tuple[int, tuple[Expression, ...] | None]]:
-    """For each size, yield it and `describe_subset` of that many leading nodes against the others."""
+    """For each size n, yield n and a node selector that matches only the first n of the ordered nodes.
+
+    See `describe_subset` for the form of the selector.
+    """
     keys, codes = nodes.memo.get_or_compute("kinds", lambda: _category_labels(nodes))
     for size, separates in zip(sizes, _sample_separating_labels(codes, ordered, sizes), strict=True):
         wanted, rest = ordered[:size], ordered[size:]
@@ -112,7 +118,10 @@ def _category_labels(nodes: Nodes) -> tuple[tuple[str, ...], Ids]:
 
 
 def _sample_separating_labels(codes: Ids, ordered: Numbers, sizes: Sequence[int]) -> Iterator[list[bool]]:
-    """For each size, yield which labels separate a sample of the prefix from one of the rest."""
+    """For each size n, yield which labels may distinguish the first n nodes from the others.
+
+    Only a sample of each side is compared, so the caller must check a label on all nodes.
+    """
     steps = range(_SAMPLE_SIZE)
     positions = []
     for size in sizes:
@@ -241,7 +250,7 @@ def limit_required_terms(
 def name_best_nodes(
     node_set: RequiredNodeSet, nodes: Nodes, best: NumbersNaming, admitted: Iterable[Mask], limit: int
 ) -> RequiredNodeTerm:
-    """Convert a required set to a term that names its best nodes.
+    """Build a required node affinity term that lists the best nodes of a set that is too large to list in full.
 
     If no node of the set is allowed now, the term names nodes that the pod could wait for, unless one of the set's
     alternatives matches an allowed node.

@@ -28,7 +28,7 @@ def function_label_values(functions: Iterable[str]) -> tuple[str, ...]:
 
 
 def bare_action_values(functions: Iterable[str]) -> tuple[str, ...]:
-    """Return those of `function_label_values` that are bare actions and not full names."""
+    """Return the function label values that hold only an action name, without its OpenWhisk namespace."""
     names = set(functions)
     return tuple(sorted({label_value(action_of(name)) for name in names} - {label_value(name) for name in names}))
 
@@ -99,7 +99,10 @@ def _openwhisk_selectors(
 def _merge_namespaces(
     groups: Iterable[_NamespaceActions], function_exists: Callable[[str], bool]
 ) -> list[_NamespaceActions]:
-    """Merge groups whose union selects no unwanted function. A group without a namespace stays alone."""
+    """Merge the action lists of OpenWhisk namespaces where one selector can cover them exactly.
+
+    Lists are merged only if the result selects no unwanted function. A list without a namespace stays alone.
+    """
     merged: list[_NamespaceActions] = []
     wanted: dict[str, set[str]] = {}
     for (namespace,), actions in groups:

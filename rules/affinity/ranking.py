@@ -43,7 +43,7 @@ _Tier = tuple[int, tuple[tuple[Expression, ...], ...]]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Ranking:
-    """A ranking, encoded for the scheduler.
+    """A ranking of nodes, expressed as preferred node affinity terms.
 
     Attributes:
         terms: The preferred terms, best tier first.
@@ -56,7 +56,7 @@ class Ranking:
 
 
 def encode_ranking(nodes: Nodes, combined: Combined, policy: Policy) -> Ranking:
-    """Return terms whose weights add up to more for a better node.
+    """Convert node scores to preferred node affinity terms whose weights add up to more for a better node.
 
     A tier that no label describes is selected by node names. It gets no term if that needs more than
     `Policy.max_named_nodes` names, or more than the comparison budget allows.
@@ -115,8 +115,9 @@ def count_scored_nodes(nodes: int) -> int:
 
 
 def _select_tiers(tiers: Collection[_Tier], scores: Scores, nodes: int, budget: int) -> list[_Tier]:
-    """Choose the tiers with the highest gain within the budget, and return them largest first.
+    """Choose which sets of top-ranked nodes (tiers) get an affinity term, within the scheduler's cost budget.
 
+    The tiers with the highest gain are returned, largest first.
     A tier's gain is its mean score above the overall mean, times the probability that the scheduler samples one of
     its nodes.
     """
@@ -141,7 +142,7 @@ def _select_tiers(tiers: Collection[_Tier], scores: Scores, nodes: int, budget: 
 
 
 def _cost(alternatives: tuple[tuple[Expression, ...], ...]) -> int:
-    """Return the cost of a tier's terms, in name comparisons."""
+    """Estimate the scheduler's cost of evaluating node affinity terms, in node name comparisons."""
     first = alternatives[0]
     if not first[0].field:
         return _LABEL_COST + sum(len(expression.values) for expression in first)
@@ -149,7 +150,7 @@ def _cost(alternatives: tuple[tuple[Expression, ...], ...]) -> int:
 
 
 def _tier_sizes(scores: Scores, max_names: int) -> list[int]:
-    """Return the sizes of the possible tiers, largest first, given the scores in descending order.
+    """Return where to cut descending node scores into sets of top nodes (tiers), as sizes, largest first.
 
     With few distinct scores, each one starts a tier. Otherwise the tiers end at the widest gaps, which separate nodes
     by interference or type, and at two ranks: after the best few nodes and before the worst few.

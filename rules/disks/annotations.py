@@ -76,11 +76,14 @@ class Affinities:
     avoid_heavy_users: Strength = ""
 
     def without(self, dropped: frozenset[str]) -> "Affinities":
-        """Return a copy in which the named preferences are switched off."""
+        """Return a copy in which the named preferred disk rules are switched off."""
         return replace(self, **{PREFERENCES[name]: "" for name in dropped})  # type: ignore[arg-type]
 
     def relaxations(self) -> tuple[tuple[str, ...], ...]:
-        """Return the subsets of preferences that may be dropped, smallest first."""
+        """Return every subset of the pod's preferred disk rules, smallest first.
+
+        The planner drops these subsets in turn until the volumes fit.
+        """
         preferred = [name for name, field in PREFERENCES.items() if getattr(self, field) == "preferred"]
         return tuple(subset for count in range(len(preferred) + 1) for subset in combinations(preferred, count))
 
@@ -130,7 +133,10 @@ def parse_affinities(annotations: Mapping[str, str], namespace: str) -> Affiniti
 
 
 def _parse_types(annotations: Mapping[str, str], key: str) -> dict[str, Strength]:
-    """Return the strength of each type in one annotation. Required overrides preferred."""
+    """Return whether each disk rule in a `types` annotation is required, preferred or absent ("").
+
+    Required overrides preferred.
+    """
     category, valid_types = _TYPES_BY_ANNOTATION[key]
     strengths: dict[str, Strength] = dict.fromkeys(valid_types, "")
     for token in _split_entries(annotations, key):

@@ -1,4 +1,4 @@
-"""Capacities as NumPy columns, so that a filter can process all nodes at once."""
+"""The free space on all drives (AvailableCapacity objects) as NumPy columns, for filtering all nodes at once."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -38,7 +38,10 @@ class DictionaryColumn:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CandidateList:
-    """The capacity indices that can serve a request, and their nodes, sorted by node and then preference."""
+    """The drives that could hold one volume, as rows of `CapacityColumns`, and the node of each.
+
+    They are sorted by node and then by preference.
+    """
 
     capacity: Int64s
     node: Int64s
@@ -46,7 +49,7 @@ class CandidateList:
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class CapacityColumns:
-    """One row per capacity, sorted by drive load, then size, then name.
+    """One row per AvailableCapacity (a drive's free space), sorted by drive load, then size, then name.
 
     Attributes:
         capacities: The capacity records.
@@ -79,7 +82,7 @@ class CapacityColumns:
     candidate_cache: dict[tuple[str, str], CandidateList] = field(default_factory=dict)
 
     def candidates_for(self, storage_class: str, group: str) -> CandidateList:
-        """Return the capacities that can serve a storage class and storage group."""
+        """Return the drives that can hold a volume of this storage class and storage group."""
         candidates = self.candidate_cache.get((storage_class, group))
         if candidates is None:
             ranks = {name: position for position, name in enumerate(CLASS_FALLBACKS[storage_class])}
@@ -96,7 +99,10 @@ def build_columns(
     free_space: Callable[[str], tuple[int, int]],
     holders: Mapping[str, frozenset[str]],
 ) -> CapacityColumns:
-    """Convert sorted capacities to columns. `free_space` returns (shared, whole) bytes by capacity name."""
+    """Convert sorted AvailableCapacity records, which describe free drive space, to NumPy columns.
+
+    `free_space` takes a record's name, and returns the bytes available in a volume group and as a whole drive.
+    """
     nodes: dict[str, int] = {}
     free = np.array([free_space(capacity.name) for capacity in ranked], dtype=np.int64).reshape(len(ranked), 2)
     no_holders: frozenset[str] = frozenset()

@@ -1,7 +1,8 @@
-"""Lifecycle of automatic taints: added on reservation, kept while the drive is in use, and then removed.
+"""Add, confirm and remove the automatic taints that dedicate a drive to one application.
 
-A reservation holds a drive on every node that fits, so its taints are provisional until the reservation ends.
-Manually set taints are never changed.
+A taint is added when the drive is reserved, kept while the drive is in use, and then removed. A reservation holds a
+drive on every node that fits, so its taints are provisional until the reservation ends. Manually set taints are never
+changed.
 """
 
 from collections.abc import Iterator
@@ -18,7 +19,7 @@ PROVISIONAL: Final = "affinity.csi-baremetal.dell.com/provisional"
 
 @dataclass(frozen=True, slots=True)
 class TaintChange:
-    """A change to one capacity: `drop` removes its taint, and `keep` makes a provisional taint permanent."""
+    """A change to one drive's taint: `drop` removes it, and `keep` makes a provisional taint permanent."""
 
     capacity: str
     action: Literal["drop", "keep"]
@@ -48,13 +49,16 @@ def taint_changes(inventory: Inventory) -> Iterator[TaintChange]:
 
 
 def has_automatic_taint(capacity: Capacity) -> bool:
-    """Return whether a reservation set the taint, in which case the label is the annotation's hash."""
+    """Return whether a drive's taint was set by a reservation and not by an administrator.
+
+    In that case the taint's label holds the hash of its annotation.
+    """
     text = capacity.annotations.get(TAINT, "")
     return bool(text) and capacity.labels.get(TAINT) == encode_taint(text)
 
 
 def dedication_patch(text: str, reservation: str) -> dict[str, object]:
-    """Return the merge patch that taints a capacity provisionally for a reservation."""
+    """Return the merge patch that dedicates a drive to an application while a reservation is pending."""
     return {
         "metadata": {"labels": {TAINT: encode_taint(text)}, "annotations": {TAINT: text, PROVISIONAL: reservation}}
     }

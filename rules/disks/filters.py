@@ -1,4 +1,6 @@
-"""Filters that remove the capacities a pod may not use.
+"""Filters that remove the drives on which a pod may not put its volumes.
+
+Each drive is represented by its capacity: the AvailableCapacity object that records its free space.
 
 All filters except `filter_pod_bound` look at single capacities and commute. `filter_pod_bound` runs on what they
 leave, and `rules.disks.fitting` checks sizes last.
@@ -173,7 +175,7 @@ def _reject_all(offer: Offer, reason: str) -> Offer:
 def _remove_capacities(
     offer: Offer, excluded: Mask, explain: Explain, strength: str = "required", node_reason: str = ""
 ) -> Offer:
-    """Remove the `excluded` capacities, and reject nodes on which a request has no candidate left.
+    """Remove the `excluded` drives, and reject nodes on which a volume has no candidate drive left.
 
     A rejected node's reason is `node_reason` if that is set, and otherwise the reason for its first candidate.
     """
@@ -200,7 +202,7 @@ def _first_remaining(offer: Offer, candidates: CandidateList, node: int) -> int:
 
 
 def exclusions_by_labels(pod: DiskPod, affinities: Affinities, inventory: Inventory) -> Exclusions:
-    """Return the capacities on drives used by pods that match the pod's anti-affinity labels.
+    """Map each drive used by a pod that matches this pod's anti-affinity labels to a reason for avoiding it.
 
     The pod itself is ignored but its sibling replicas are not, so listing its own label spreads the replicas.
     """
@@ -215,7 +217,7 @@ def exclusions_by_labels(pod: DiskPod, affinities: Affinities, inventory: Invent
 
 
 def exclusions_by_other_pods(pod: DiskPod, inventory: Inventory) -> Exclusions:
-    """Return the capacities on drives whose users have required anti-affinity to this pod."""
+    """Map each drive whose pods have required anti-affinity to this pod to a reason for avoiding it."""
     exclusions: dict[str, str] = {}
     for other, labels in inventory.anti_affinity_pods:
         if any(label.matches(pod.labels, pod.namespace) for label in labels):
@@ -224,7 +226,7 @@ def exclusions_by_other_pods(pod: DiskPod, inventory: Inventory) -> Exclusions:
 
 
 def exclusions_by_heavy_users(pod: DiskPod, inventory: Inventory) -> Exclusions:
-    """Return the capacities on drives used by functions with high disk usage."""
+    """Map each drive used by a function with high disk usage to a reason for avoiding it."""
     exclusions: dict[str, str] = {}
     for key in sorted(inventory.objects.heavy_pods):
         if other := inventory.pods.get(key):

@@ -1,4 +1,4 @@
-"""Assign a capacity to each volume, using the driver's first fit and a backtracking search where that fails.
+"""Assign a drive to each volume, using the driver's first fit and a backtracking search where that fails.
 
 First fit handles all nodes at once. It places volume group requests first, then smaller volumes before larger ones.
 The search handles one node at a time.
@@ -39,7 +39,7 @@ class SearchBudget:
     def search(
         self, requests: Sequence[CapacityRequest], problem: _NodeProblem, max_attempts: int
     ) -> tuple[int, ...] | None:
-        """Search one node, using at most `max_attempts` of the remaining attempts.
+        """Search for drives that hold all volumes on one node, in at most `max_attempts` attempts.
 
         Returns:
             A capacity position for each request, () if there is no solution, or None if the attempts ran out.
@@ -57,7 +57,10 @@ class SearchBudget:
 
 @lru_cache(maxsize=64)
 def allocation_order(requests: tuple[CapacityRequest, ...]) -> tuple[tuple[int, int], ...]:
-    """Return (request index, allocated bytes) in first-fit order. Ties keep the pod's order."""
+    """Return each volume's index and allocated bytes, in the order in which first fit places them.
+
+    Ties keep the pod's order.
+    """
     order = sorted(
         range(len(requests)), key=lambda i: (not is_volume_group(requests[i].storage_class), requests[i].size, i)
     )
@@ -65,7 +68,7 @@ def allocation_order(requests: tuple[CapacityRequest, ...]) -> tuple[tuple[int, 
 
 
 def fit_volumes(offer: Offer, requests: tuple[CapacityRequest, ...], budget: SearchBudget) -> tuple[Int64s, Offer]:
-    """Choose a capacity for each request on every feasible node.
+    """Choose a drive for each of a pod's volumes, on every node that has not been rejected.
 
     Returns:
         Capacity indices of shape (n_requests, n_nodes) with -1 for none, and the offer with unfit nodes rejected.
@@ -109,7 +112,7 @@ def fit_volumes(offer: Offer, requests: tuple[CapacityRequest, ...], budget: Sea
 
 
 def _remaining_bytes(offer: Offer, used: Int64s, full: Mask, indices: Int64s, shared: bool) -> Int64s:
-    """Return the free bytes of capacities after the pod's earlier choices (`used` bytes, `full` drives)."""
+    """Return the free bytes on drives after subtracting the pod's volumes that are already placed."""
     already_used = used[indices]
     remaining = (
         offer.shared_bytes[indices] - already_used
@@ -123,7 +126,10 @@ def _remaining_bytes(offer: Offer, used: Int64s, full: Mask, indices: Int64s, sh
 def _search_failed_nodes(
     offer: Offer, requests: tuple[CapacityRequest, ...], reasons: dict[int, str], chosen: Int64s, budget: SearchBudget
 ) -> dict[int, str]:
-    """Search the nodes in `reasons`, write solutions into `chosen`, and return the remaining failures."""
+    """Retry with a backtracking search the nodes on which first fit could not place the volumes.
+
+    Solutions are written into `chosen`. The result maps each node that still fails to its reason.
+    """
     possible = np.zeros(len(offer.node_names), dtype=np.bool_)
     possible[list(reasons)] = True
     for i, need in allocation_order(requests):  # Skip nodes on which some volume does not fit even alone.
@@ -155,7 +161,7 @@ def _search_failed_nodes(
 
 
 def _node_problem(offer: Offer, indices: Sequence[int], per_request: Sequence[Sequence[int]]) -> _NodeProblem:
-    """Describe one node's search problem: its capacities' free bytes, and each request's candidates."""
+    """Describe one node for the search: the free bytes of its drives, and each volume's candidate drives."""
     position_of = {index: position for position, index in enumerate(indices)}
     free_space = tuple(
         zip(offer.shared_bytes[list(indices)].tolist(), offer.whole_bytes[list(indices)].tolist(), strict=True)
@@ -164,7 +170,7 @@ def _node_problem(offer: Offer, indices: Sequence[int], per_request: Sequence[Se
 
 
 def _capacities_by_node(offer: Offer, candidates: CandidateList, selected: Mask) -> dict[int, list[int]]:
-    """Return the remaining candidates on each selected node, in order of preference."""
+    """Return the drives that can still hold a volume on each selected node, in order of preference."""
     by_node: dict[int, list[int]] = {}
     remaining = offer.remaining(candidates) & selected[candidates.node]
     for node, index in zip(candidates.node[remaining].tolist(), candidates.capacity[remaining].tolist(), strict=True):
@@ -180,7 +186,7 @@ def _capacities_by_node(offer: Offer, candidates: CandidateList, selected: Mask)
 def _depth_first_search(
     requests: Sequence[CapacityRequest], free_space: Sequence[_FreeBytes], lists: Sequence[Sequence[int]], limit: int
 ) -> tuple[tuple[int, ...], int]:
-    """Search depth first, most constrained and largest request first, memoising failed states.
+    """Assign volumes to one node's drives by backtracking, most constrained and largest volume first.
 
     Returns:
         The chosen positions (empty if none were found) and the attempts used. The search stops at `limit`.

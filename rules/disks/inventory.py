@@ -61,7 +61,7 @@ class DriveUser:
 
 @dataclass(frozen=True, slots=True)
 class Booking:
-    """The part of a capacity that one reservation holds."""
+    """The disk space that one reservation holds on a drive for one volume."""
 
     reservation: str
     storage_class: str
@@ -249,7 +249,7 @@ def _collect_bookings(
     pods: Mapping[Key, DiskPod],
     users: dict[str, list[DriveUser]],
 ) -> dict[str, tuple[Booking, ...]]:
-    """Return the bookings of RESERVED reservations by capacity, and add their pods to `users`.
+    """Return the space that RESERVED reservations hold on each drive, and add their pods to `users`.
 
     A request is booked on every capacity that it lists, because the scheduler has not chosen a node yet.
     """
@@ -272,10 +272,10 @@ def _collect_bookings(
 
 
 def free_bytes(capacity: Capacity, bookings: Iterable[Booking], *, shared: bool, ignoring: str = "") -> int:
-    """Return how many bytes of a capacity a new volume can use.
+    """Return how many bytes a new volume can use on a drive, after subtracting reserved space.
 
     Args:
-        capacity: The capacity.
+        capacity: The drive's AvailableCapacity object, which records its free space.
         bookings: Existing bookings of the capacity.
         shared: True for a volume in a volume group, False for one that takes the whole drive.
         ignoring: Name of a reservation whose bookings do not count.
@@ -290,7 +290,7 @@ def free_bytes(capacity: Capacity, bookings: Iterable[Booking], *, shared: bool,
 
 
 def reservation_holder(reservation: str) -> str:
-    """Return the entry in `Inventory.holders` for a reservation whose pod is unknown."""
+    """Return the placeholder for the application on a reserved drive, if the reserving pod is unknown."""
     return f"reservation {reservation}"
 
 

@@ -1,7 +1,7 @@
-"""The input of a disk plan, and the capacities that remain on offer while filters run.
+"""The input of a disk plan, and the drives and nodes that remain candidates while the filters run.
 
-Each request has an ordered list of candidate capacities on each node. A filter removes a capacity from all lists, so
-one mask over the capacities describes what remains.
+Drives are represented by their capacities (AvailableCapacity objects). Each volume request has an ordered list of
+candidate capacities on each node. A filter removes a capacity from all lists, so one mask describes what remains.
 """
 
 from collections.abc import Callable, Mapping
@@ -49,13 +49,13 @@ class PlanRequest:
     relaxations: tuple[tuple[str, ...], ...] = ((),)
 
     def without(self, dropped: tuple[str, ...]) -> "PlanRequest":
-        """Return a copy in which the named preferences are switched off."""
+        """Return a copy in which the named preferred disk rules are switched off."""
         return replace(self, affinities=self.affinities.without(frozenset(dropped))) if dropped else self
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Removal:
-    """The indices of the capacities that one rule removed, their explanation, and whether the rule is required."""
+    """The drives that one disk filter removed, the explanation for each, and whether its rule is required."""
 
     capacities: Int64s
     explain: Explain
@@ -64,7 +64,7 @@ class Removal:
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Offer:
-    """The capacities and nodes that are still candidates for a pod.
+    """The drives (capacities) and nodes that are still candidates for a pod's volumes.
 
     Attributes:
         node_names: The nodes under consideration.
@@ -103,16 +103,16 @@ class Offer:
         return replace(self, feasible=feasible, reasons={**self.reasons, **reasons})
 
     def remaining(self, candidates: CandidateList) -> Mask:
-        """Return the mask of candidates that are still allowed and on a feasible node."""
+        """Return a mask of the candidate drives that no filter has removed and whose node is not rejected."""
         return self.allowed[candidates.capacity] & self.feasible[candidates.node]
 
     def count_by_node(self, candidates: CandidateList) -> Int64s:
-        """Return the number of allowed candidates on each node."""
+        """Return, for each node, the number of candidate drives that no filter has removed."""
         nodes = candidates.node[self.allowed[candidates.capacity]]
         return np.bincount(nodes, minlength=len(self.node_names)).astype(np.int64, copy=False)
 
     def first_by_node(self, candidates: CandidateList, selected: Mask) -> tuple[Int64s, Int64s]:
-        """Return the nodes that have a selected candidate, and the first such capacity on each."""
+        """Return the nodes that have a selected candidate drive, and the most preferred such drive on each."""
         if self.dedicated is not None:
             is_dedicated = self.dedicated[candidates.capacity]
             nodes, chosen = _first_by_node(candidates, selected & is_dedicated)
@@ -132,7 +132,7 @@ def _first_by_node(candidates: CandidateList, selected: Mask) -> tuple[Int64s, I
 
 
 def initial_offer(names: tuple[str, ...], plan_request: PlanRequest) -> Offer:
-    """Offer all capacities of the requested classes and storage groups on the named nodes.
+    """Return the candidates before filtering: all drives of the requested storage classes on the named nodes.
 
     Nodes are rejected if they lack a requested class, or if a bound volume is on another node.
     """
@@ -183,7 +183,7 @@ def initial_offer(names: tuple[str, ...], plan_request: PlanRequest) -> Offer:
 
 
 def _free_bytes(plan_request: PlanRequest, columns: CapacityColumns) -> tuple[Int64s, Int64s]:
-    """Return the shared and whole bytes of all capacities, ignoring the pod's own reservation."""
+    """Return each drive's free bytes in a volume group and as a whole drive, ignoring the pod's reservation."""
     reserved = plan_request.inventory.capacities_by_reservation.get(plan_request.reservation, ())
     shared, whole = columns.shared_bytes, columns.whole_bytes
     if reserved:

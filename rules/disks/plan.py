@@ -1,4 +1,4 @@
-"""Plan a pod's volumes: on each node that can hold them, choose a capacity for every volume.
+"""Plan a pod's volumes: on each node that can hold them, choose a drive for every volume.
 
 Each node is first tried with all preferences, and then with as few as possible dropped. A preference therefore never
 makes a node infeasible.
@@ -31,17 +31,19 @@ Status = Literal["RESERVED", "REJECTED", "REQUEUE"]
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The disk plan for one pod.
+    """The drives chosen for one pod's volumes on each node.
+
+    The field names are published as JSON. A capacity is the AvailableCapacity object of a drive.
 
     Attributes:
         status: RESERVED if some node fits, REJECTED if none does, or REQUEUE if planning must wait.
-        plan: Capacity name by node and request name.
+        plan: For each node that fits, the name of the capacity chosen for each volume claim.
         denied: Why a required rule removed a capacity, by node and capacity name.
         violated: Dropped preferences by node.
         taint: Taints to add, by capacity name.
         scores: Score from 0 to 10 by node.
         failed: Why the volumes do not fit, by node.
-        waits: What a REQUEUE plan is waiting for.
+        waits: Descriptions of the objects that a REQUEUE plan is waiting for, such as a missing claim.
     """
 
     status: Status
@@ -63,7 +65,7 @@ def plan_volumes(
     symmetric: bool = False,
     max_attempts: int = MAX_ATTEMPTS,
 ) -> Plan:
-    """Plan a pod's volumes.
+    """Choose a drive for each of a pod's volumes, on every node where they all fit.
 
     Args:
         pod: The pod.
@@ -142,7 +144,7 @@ def _blocking_reservations(plan_request: PlanRequest) -> Iterator[str]:
 
 
 def _plan_on_nodes(plan_request: PlanRequest, names: tuple[str, ...], max_attempts: int) -> Plan:
-    """Try each relaxation of the preferences on the nodes that have no plan yet."""
+    """Fit the volumes on each node, dropping more of the pod's preferred disk rules until they fit."""
     requests = plan_request.volumes.requests
     initial, budget = initial_offer(names, plan_request), SearchBudget(max_attempts)
     assignment = np.full((len(requests), len(names)), -1, dtype=np.int64)
@@ -170,7 +172,7 @@ def _plan_on_nodes(plan_request: PlanRequest, names: tuple[str, ...], max_attemp
 
 
 def _record_denials(denied: dict[str, dict[str, str]], offer: Offer, nodes: Mask) -> None:
-    """Add the capacities that required rules removed on the selected nodes to `denied`."""
+    """Record in `denied` which drives the required disk rules removed on the selected nodes, and why."""
     for removal in offer.removed:
         if removal.required:
             node_indices = offer.node_of[removal.capacities]

@@ -1,4 +1,4 @@
-"""Steer a pod at admission towards the nodes whose disks can hold its volumes.
+"""Rule ``disks``: steer a pod at admission towards the nodes whose disks can hold its volumes.
 
 The scheduler extender enforces the same plan at scheduling time. This plugin also serves schedulers without it.
 """
@@ -63,6 +63,8 @@ def disks(request: Request, view: View, policy: Policy) -> Advice:
         Candidates.from_mask(mask),
         terms=required + preferred[1:] if enforce else preferred,
         reasons=lambda: (Reason("disks", sentence),),
+        # Without a required term, the filter only reports where the volumes fit, so it always applies. With one, it
+        # is soft: if too few nodes would remain, `fallback_terms` replaces the term, so that the pod is not blocked.
         hard=not enforce,
         fallback_terms=preferred,
         details=_plan_details(plan, policy.max_ranked_nodes),

@@ -9,7 +9,7 @@ from rules.disks.sizes import normalize_class
 
 @dataclass(frozen=True, slots=True)
 class VolumeRequests:
-    """A pod's unbound capacity requests (in volume order), its bound volumes, and missing objects."""
+    """The volumes that a pod still needs, those it already has, and the objects that do not exist yet."""
 
     requests: tuple[CapacityRequest, ...]
     bound: tuple[Volume, ...]
@@ -17,7 +17,7 @@ class VolumeRequests:
 
 
 def volume_requests(pod: DiskPod, inventory: Inventory) -> VolumeRequests:
-    """Collect a pod's capacity requests, skipping lost claims, claims without a class and other drivers.
+    """List the volumes that a pod needs, skipping lost claims, claims without a class and other CSI drivers.
 
     Claims and storage classes that do not exist yet are listed in `missing`; planning must wait for them.
     """

@@ -24,7 +24,7 @@ _ANTI_AFFINITY_FIELDS: Final[Mapping[str, str]] = {"POD_LABEL": "pod_label", "PR
 
 @dataclass(frozen=True, slots=True)
 class ExtenderStep:
-    """The extender's next write and its response: passed nodes, failed nodes with reasons, or an error.
+    """The scheduler extender's next change to a disk reservation, and its response to the scheduler.
 
     An empty response makes the scheduler retry later.
     """
@@ -41,7 +41,7 @@ def reservation_name(namespace: str, pod: str) -> str:
 
 
 def next_step(reservation: Reservation | None, names: Sequence[str], node_ids: Mapping[str, str]) -> ExtenderStep:
-    """Decide what the extender does next.
+    """Decide from a pod's disk reservation what the scheduler extender writes and which nodes it passes.
 
     Args:
         reservation: The pod's reservation, or None if it has none.
@@ -89,7 +89,7 @@ def _encode_request(request: CapacityRequest) -> Json:
 
 
 def encode_affinity_rules(affinities: Affinities) -> Json:
-    """Encode a pod's rules as `AffinityRules`. The result is empty if the pod has none."""
+    """Encode a pod's disk rules as the `AffinityRules` field of a reservation, or {} if it has none."""
     rules: Json = {}
     affinity = [
         _typed_request(kind, getattr(affinities, field))

@@ -27,7 +27,7 @@ CLASS_FALLBACKS: Final = {
 
 
 def normalize_class(media: str) -> str:
-    """Return the class for a StorageClass's `storageType`. Unknown types mean ANY."""
+    """Convert a StorageClass's `storageType` to a drive class such as HDD or SSDLVG, or ANY if unknown."""
     name = media.strip().upper()
     return name if name in CLASS_FALLBACKS else "ANY"
 
@@ -45,7 +45,7 @@ def allocated_size(size: int, storage_class: str) -> int:
 
 
 def usable_size(size: int, capacity_class: str, *, shared: bool) -> int:
-    """Return the bytes of a capacity that volumes can use, in a volume group (`shared`) or as a whole drive."""
+    """Return how many of a drive's free bytes volumes can use, in a volume group (`shared`) or as a whole."""
     size = min(max(0, size), _MAX_CAPACITY)
     if not shared:
         return size // MIB * MIB

@@ -25,12 +25,15 @@ def encode_taint(text: str) -> str:
 
 
 def taint_of(capacity: Capacity) -> str:
-    """Return a capacity's taint: the annotation's full text, or else the label value, or else ""."""
+    """Return the taint that dedicates a drive to an application, or "" if it has none.
+
+    The full text in the annotation takes precedence over the label value.
+    """
     return capacity.annotations.get(TAINT) or capacity.labels.get(TAINT, "")
 
 
 def is_suspended(capacity: Capacity) -> bool:
-    """Return whether the driver accepts no new volumes on the capacity's drive."""
+    """Return whether the csi-baremetal driver has marked a drive NoSchedule, so that it takes no new volumes."""
     return capacity.labels.get(NO_SCHEDULE) == "NoSchedule"
 
 

@@ -142,13 +142,13 @@ class EncodedTerm(msgspec.Struct, frozen=True, gc=False):
 
     @classmethod
     def encode(cls, target: str, json: Json) -> "EncodedTerm":
-        """Encode a term for a field of `rules.affinity.merge.Additions`."""
+        """Encode an affinity term as canonical JSON and hash it. `target` names the list that it belongs to."""
         encoded = _canonical_json(json)
         return cls(target, msgspec.Raw(encoded), _digest(encoded))
 
     @property
     def json(self) -> "Json":
-        """The decoded term."""
+        """The affinity term, decoded from JSON into a dictionary."""
         term: Json = msgspec.json.decode(self.raw)
         return term
 
@@ -177,7 +177,7 @@ Term = ResolvedTerm | RequiredNodeSet
 
 
 class Reason(msgspec.Struct, frozen=True, gc=False):
-    """One sentence of explanation, the rule that it comes from, and the pair's evidence if it is about a pair."""
+    """One sentence that explains a recommendation, the rule that gave it, and any slowdown estimate behind it."""
 
     rule: str
     sentence: str
@@ -186,7 +186,7 @@ class Reason(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class NodeMetric:
-    """A value that explains the scores of the ranked nodes.
+    """A per-node measurement, such as load or free memory, that is shown to explain each node's score.
 
     Attributes:
         describe: Formats one value as a phrase.
@@ -201,7 +201,7 @@ class NodeMetric:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Advice:
-    """The result of one rule for one request.
+    """The result of one placement rule for one pod: allowed nodes, scores, affinity terms and explanations.
 
     Explanations are callables, so that the webhook does not spend time on them while a pod waits.
 

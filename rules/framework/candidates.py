@@ -1,6 +1,6 @@
 """Candidate sets, and the combination of the filters and scores of several rules.
 
-A candidate is a node or, for HPA placement, a cluster. It is identified by an index from 0 to ``size - 1``.
+A candidate is a node or, for hardware intents, a cluster. It is identified by an index from 0 to ``size - 1``.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -99,11 +99,11 @@ class RuleResult(Protocol):
 
     @property
     def candidates(self) -> Candidates | None:
-        """The rule's filter. None allows all candidates."""
+        """The nodes or clusters that pass the rule's filter. None allows all of them."""
 
     @property
     def scores(self) -> "Scores | SparseScores | None":
-        """The rule's scores."""
+        """The score that the rule gives each candidate (higher is better), or None if it does not score."""
 
     @property
     def hard(self) -> bool:
@@ -155,7 +155,7 @@ class SharedResults:
 
 
 def combine_shared(results: Iterable[RuleResult], size: int) -> SharedResults:
-    """Combine the hard filters and the scores of results, for reuse in `combine`."""
+    """Precompute the combined filters and scores of rules whose result is the same for many pods."""
     shared = tuple(results)
     allowed, scores = np.ones(size, dtype=np.bool_), np.zeros(size)
     for result in shared:
@@ -224,7 +224,7 @@ _GroupScores = list[tuple[Scores, Ids]]
 
 
 def _group_scores(results: Iterable[RuleResult]) -> _GroupScores:
-    """Sum the default scores per group, for each grouping that the results use."""
+    """Sum the default scores that the rules give to whole groups of nodes, such as node types."""
     groups: dict[int, tuple[Scores, Ids]] = {}
     for result in results:
         if isinstance(result.scores, SparseScores) and (group_of := result.scores.group_of) is not None:

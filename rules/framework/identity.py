@@ -107,7 +107,10 @@ def _identify_by_owner(pod: Pod, namespace: str, functions: Functions) -> Identi
 
 
 def _from_matches(matches: tuple[int, ...], functions: Functions, named_by: str, fallback_name: str = "") -> Identity:
-    """Return the only matching function. Otherwise, return an identity with the fallback name and no index."""
+    """Build a pod's identity from the functions that match it.
+
+    Unless exactly one function matches, the identity has the fallback name and no function index.
+    """
     if len(matches) == 1:
         return Identity(function=matches[0], name=functions.names[matches[0]], named_by=named_by)
     ambiguous = tuple(functions.names[match] for match in matches)

@@ -24,7 +24,7 @@ def format_slowdown(slowdown: float) -> str:
 
 
 def describe_evidence(evidence: Evidence) -> str:
-    """Describe a pair's slowdown, and the data that supports it, in one sentence."""
+    """Describe in one sentence how much one function slows another, and the data that supports it."""
     node_types = f"node type {evidence.node_type}" if evidence.node_type else "all node types"
     source = "predicted from similar functions" if evidence.status == "predicted" else "observed"
     slowdown, low, high = (f"{100 * value:+.0f} %" for value in (evidence.slowdown, evidence.low, evidence.high))

@@ -156,7 +156,7 @@ class Request:
     inputs: PluginInputs = field(default_factory=PluginInputs)
 
     def with_input(self, value: object) -> "Request":
-        """Return a copy of the request with one more plugin input."""
+        """Return a copy of the request with extra data for one rule, such as the pod's volumes."""
         return replace(self, inputs=self.inputs.with_value(value))
 
     def advisor_labels(self, policy: Policy) -> dict[str, str | None]:
@@ -168,14 +168,16 @@ class Request:
         }
 
     def skip_message(self) -> str:
-        """Explain `skip_reason` to the user."""
+        """Return the sentence that tells the user why the webhook does not change this pod."""
         return _SKIP_MESSAGES[self.skip_reason].format(namespace=self.pod.namespace)
 
 
 def parse_request(
     manifest: Mapping[str, Any], record: Pod, view: View, *, namespace: str, cluster: str, policy: Policy
 ) -> Request:
-    """Build a request without plugin inputs. Callers normally use `rules.request_builder.build_request`.
+    """Build the rules' input for a pod, without its stream job constraints or hardware intents.
+
+    Callers normally use `rules.request_builder.build_request`, which adds those.
 
     Raises:
         BadInput: If a field that the patch may change has the wrong type.
@@ -247,7 +249,10 @@ def _parse_names(value: object) -> list[str]:
 
 
 def _parse_profile(declared: Mapping[str, str]) -> dict[str, int]:
-    """Return the level by resource. If several keys refer to one resource, the highest level wins."""
+    """Convert a declared performance profile to a usage level from 0 (low) to 2 (high) per resource.
+
+    If several keys refer to one resource, the highest level wins.
+    """
     levels: dict[str, int] = {}
     for key, level in declared.items():
         resource = _RESOURCE_ALIASES.get("".join(filter(str.isalpha, key)).lower())

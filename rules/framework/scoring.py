@@ -1,4 +1,4 @@
-"""Converts grades to scores whose sum ranks nodes by several criteria in order of priority.
+"""Scales the rules' 0-to-1 node ratings (grades) to scores whose sum ranks nodes by criteria in priority order.
 
 A rule grades each node from 0 to 1 for one criterion. Grades are rounded to 0.1 % for the first criterion and to 1 %
 for the others. One step of a criterion is worth 101 steps of the next, so a later criterion only breaks ties in the
@@ -30,7 +30,7 @@ _EPSILON: Final = 1e-9
 def grades_to_scores(
     criterion: Criterion, grades: Scores, *, step: float | None = None, share: float = 1.0
 ) -> Scores:
-    """Convert grades to scores.
+    """Scale node ratings from 0 to 1 (grades) to whole-number scores, weighted by the criterion's priority.
 
     Args:
         criterion: The criterion that the grades belong to.
@@ -50,7 +50,7 @@ def grades_to_scores(
 
 
 def to_display_score(score: S) -> S:
-    """Scale scores so that a perfect grade in the first criterion is 100."""
+    """Scale internal node scores for display, so that the best possible interference rating is 100."""
     return score / PERCENT
 
 

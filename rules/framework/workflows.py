@@ -43,7 +43,7 @@ class ActionGroup:
 
 
 def find_action_groups(workflow: Workflow, action: Action) -> tuple[ActionGroup, ...]:
-    """Return the groups that contain an action, required ones first.
+    """Return the groups of actions that an action runs together with or apart from, required ones first.
 
     Without annotations, the actions of a native sequence prefer to run together.
     """

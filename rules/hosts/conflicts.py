@@ -15,7 +15,7 @@ from rules.view.labels import is_valid_label_value
 
 
 def operator_conflicts(job: Job) -> Iterator[Conflict]:
-    """Yield the conflicts within single operators and single PEs."""
+    """Yield the contradictory placement clauses within one stream operator or one PE (pod)."""
     for pe in job.pes:
         for operator in pe.operators:
             yield from _check_operator(pe, operator)
@@ -46,7 +46,7 @@ def _check_operator(pe: Pe, operator: Operator) -> Iterator[Conflict]:
 
 
 def _check_fusion(pe: Pe) -> Iterator[Conflict]:
-    """Yield the partition constraints that forbid fusing the operators of a PE."""
+    """Yield the placement clauses that forbid running a PE's operators together in one process."""
     if len(pe.operators) < 2:
         return
     tokens = {token for operator in pe.operators for token in operator.placement.partition_colocations}
@@ -188,7 +188,7 @@ def _operators_with_exlocation(pe: Pe, token: str) -> list[str]:
 
 
 def unit_conflicts(job: Job, unit: Unit, unplaceable: Container[PeId]) -> Iterator[Conflict]:
-    """Yield the reasons why the PEs of a unit cannot share a node.
+    """Yield the reasons why a group of co-located PEs (a unit) cannot run on one node.
 
     `unplaceable` lists the PEs for which the lack of a node has already been reported.
     """
@@ -230,7 +230,7 @@ def unit_conflicts(job: Job, unit: Unit, unplaceable: Container[PeId]) -> Iterat
 def restrict_by_other_jobs(
     job: Job, cluster: Cluster, units: Sequence[Unit], pod_labels: Mapping[PeId, Mapping[str, str]]
 ) -> Iterator[Conflict]:
-    """Remove the nodes that other jobs' pods rule out, and yield a conflict if a unit has none left.
+    """Remove the nodes that other jobs' pods rule out, and yield a conflict if a group of PEs has none left.
 
     The units are modified in place. `pod_labels` holds the labels of each PE's pod.
     """
@@ -248,7 +248,7 @@ def restrict_by_other_jobs(
 
 
 def shared_host_conflicts(cluster: Cluster, units: Sequence[Unit]) -> Iterator[Conflict]:
-    """Yield conflicts between units that are bound to the same host but must be separated."""
+    """Yield conflicts between PEs that `host()` binds to the same node but that must run apart."""
     for target, sharing in _units_by_fixed_host(cluster, units).items():
         for unit in sharing:
             others = [other for other in sharing if other is not unit]
@@ -267,7 +267,7 @@ def shared_host_conflicts(cluster: Cluster, units: Sequence[Unit]) -> Iterator[C
 
 
 def _units_by_fixed_host(cluster: Cluster, units: Sequence[Unit]) -> Mapping[str, list[Unit]]:
-    """Group the units that `host()` binds to a single node or pool index by that target."""
+    """Group co-located PEs by the single node or host pool index that `host()` binds them to."""
     by_target: dict[str, list[Unit]] = {}
     for unit in units:
         if unit.hosts and unit.host_nodes.bit_count() == 1 and not unit.pools:
@@ -278,7 +278,7 @@ def _units_by_fixed_host(cluster: Cluster, units: Sequence[Unit]) -> Mapping[str
 
 
 def node_count_conflicts(job: Job, units: Sequence[Unit], reported: Sequence[Conflict]) -> Iterator[Conflict]:
-    """Yield conflicts in which exlocation or isolation needs more nodes than are available.
+    """Yield conflicts in which PEs that must run on different nodes outnumber the available nodes.
 
     Units that appear together in an already `reported` conflict count once, so that consequences of that conflict are
     not reported again.
@@ -314,7 +314,7 @@ def node_count_conflicts(job: Job, units: Sequence[Unit], reported: Sequence[Con
 
 
 def _one_unit_per_conflict(units: Sequence[Unit], reported: Sequence[Conflict]) -> Sequence[Unit]:
-    """Keep only one of the units involved in each reported conflict."""
+    """Keep one group of PEs from each reported conflict, so that it is not reported again."""
     if not reported:
         return units
     unit_of = {pe.id: unit.number for unit in units for pe in unit.pes}
@@ -326,7 +326,7 @@ def _one_unit_per_conflict(units: Sequence[Unit], reported: Sequence[Conflict]) 
 
 
 def _oversubscribed(job: Job, members: Sequence[Unit]) -> Iterator[tuple[list[Unit], int]]:
-    """Yield groups of units that need distinct nodes but have too few, with the number available."""
+    """Yield groups of PEs that need distinct nodes but have too few, with the number of nodes available."""
     _, unmatched = match_distinct_nodes([unit.nodes for unit in members])
     if unmatched:
         crowded = [members[position] for position in sorted(unmatched)]
@@ -342,7 +342,7 @@ def _oversubscribed(job: Job, members: Sequence[Unit]) -> Iterator[tuple[list[Un
 
 
 def involved_pes(units: Sequence[Unit], tokens: Sequence[str], isolated: Sequence[str]) -> list[Pe]:
-    """Return the PEs that have one of these exlocation tokens or isolated operators."""
+    """Return the PEs that use one of these `hostExlocation` tokens or contain one of these isolated operators."""
     return [
         pe
         for unit in units

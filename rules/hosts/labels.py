@@ -43,7 +43,7 @@ def isolation_key(operator: str) -> str:
 
 
 def group_key(tokens: tuple[str, ...]) -> str:
-    """Return the label key of a transitive colocation group, identified by its sorted tokens."""
+    """Return the label key shared by all pods that a chain of `hostColocation` tokens puts on one node."""
     return f"{LABEL_PREFIX}hostcolocation-group.{digest(chr(0).join(tokens))}"
 
 

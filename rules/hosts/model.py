@@ -41,7 +41,11 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The placement constraints of one operator. Tokens are unique and in source order."""
+    """The placement constraints of one stream operator.
+
+    Operators with the same colocation token run together, and those with the same exlocation token run apart. Tokens
+    are unique and in source order.
+    """
 
     hosts: tuple[Host, ...] = ()
     colocations: tuple[str, ...] = ()
@@ -54,7 +58,10 @@ class Placement:
 
 @dataclass(frozen=True, slots=True)
 class Operator:
-    """An operator. Its name is qualified by its enclosing composites except the main one (`Comp.Op`)."""
+    """One processing step of a stream job, with its placement constraints.
+
+    Its name is qualified by the enclosing SPL composites except the main one (`Comp.Op`).
+    """
 
     name: str
     placement: Placement = field(default_factory=Placement)
@@ -94,12 +101,12 @@ class Pe:
 
     @property
     def colocations(self) -> tuple[str, ...]:
-        """The `hostColocation` tokens of all operators."""
+        """The `hostColocation` tokens of the PE's operators. PEs with a common token must share a node."""
         return _unique(token for operator in self.operators for token in operator.placement.colocations)
 
     @property
     def exlocations(self) -> tuple[str, ...]:
-        """The `hostExlocation` tokens of all operators."""
+        """The `hostExlocation` tokens of the PE's operators. PEs with a common token must not share a node."""
         return _unique(token for operator in self.operators for token in operator.placement.exlocations)
 
     @property
@@ -161,7 +168,7 @@ class Conflict:
 def make_conflict(
     kind: ConflictKind, pes: Iterable[Pe], tokens: Iterable[str], message: str, operators: Iterable[str] = ()
 ) -> Conflict:
-    """Create a conflict. `operators` defaults to all operators of the PEs."""
+    """Record why a stream job cannot be placed. `operators` defaults to all operators of the PEs."""
     involved = tuple(pes)
     operator_names = tuple(dict.fromkeys(operators)) or tuple(name for pe in involved for name in pe.operator_names)
     return Conflict(kind, tuple(pe.id for pe in involved), operator_names, tuple(dict.fromkeys(tokens)), message)

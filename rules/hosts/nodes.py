@@ -54,7 +54,7 @@ def iter_nodes(nodes: NodeSet) -> Iterator[int]:
 
 
 def to_node_set(mask: Mask) -> NodeSet:
-    """Convert a boolean mask over nodes to a node set."""
+    """Convert a boolean mask over nodes to an integer in which bit n represents node n."""
     return int.from_bytes(np.packbits(mask, bitorder="little").tobytes(), "little")
 
 

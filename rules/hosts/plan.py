@@ -23,7 +23,7 @@ _TOKEN_CONFLICTS = ("illegal-token", "colocated-and-exlocated", "isolation-and-c
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A feasible job with the nodes of each sized pool (by index) and the rules of each PE's pod."""
+    """The placement of a stream job: the nodes chosen for each host pool, and the rules of each PE's pod."""
 
     job: Job
     pools: Mapping[str, tuple[str, ...]]
@@ -109,7 +109,7 @@ def _assign_pools(
 
 
 def _explain_infeasible(job: Job, units: Sequence[Unit], slots: PoolSlots, solve: Solver) -> Conflict:
-    """Drop each token and isolation that the infeasibility does not depend on, and report the rest."""
+    """Narrow an unplaceable job down to the separation constraints that cause it, and report those."""
     tokens = _exlocation_tokens(units)
     isolated = tuple(dict.fromkeys(name for unit in units for name in unit.isolated))
     for candidate in (*tokens, *isolated) if len(tokens) + len(isolated) <= _MAX_CAUSES_TO_MINIMIZE else ():

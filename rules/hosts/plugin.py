@@ -1,4 +1,4 @@
-"""Apply the stored host constraints of a stream job to one of its pods at admission."""
+"""Rule ``hosts``: apply the stored host constraints of a stream job to one of its pods at admission."""
 
 from collections.abc import Iterable
 

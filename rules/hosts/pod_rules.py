@@ -62,7 +62,7 @@ HostRules = Mapping[tuple[str, str], Mapping[str, PodRules]]
 
 @dataclass(frozen=True, slots=True)
 class StreamJobRules:
-    """The pod rules of all stored jobs, as a plugin input of the view."""
+    """The planned labels and affinity of the pods of all submitted stream jobs, for the ``hosts`` rule."""
 
     by_job: HostRules
 

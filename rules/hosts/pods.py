@@ -50,7 +50,7 @@ def build_pod_labels(job: Job, units: Sequence[Unit]) -> dict[PeId, dict[str, st
 
 
 def _uses_group_label(job: Job, unit: Unit) -> bool:
-    """Return whether the unit's members select each other by one group label instead of by tokens."""
+    """Return whether co-located pods select each other by one shared label instead of one per token."""
     return not job.prefer_colocation and unit.needs_group_label
 
 
@@ -156,12 +156,12 @@ def _single_node(target: ResolvedHost) -> int:
 
 
 def _pinned_nodes(cluster: Cluster, units: Sequence[Unit]) -> list[tuple[str, Unit]]:
-    """Return (node name, unit) for every `host()` clause that names a node."""
+    """Return the node name and the group of PEs for every `host()` clause that names a node."""
     return [(cluster.names[_single_node(target)], unit) for unit in units for target in unit.hosts if target.pinned]
 
 
 def _nodes_to_avoid(unit: Unit, pins: Sequence[tuple[str, Unit]]) -> list[str]:
-    """Return the nodes to which pods that must be separated from this unit are pinned."""
+    """Return the nodes that these PEs must avoid, because a pod that must run apart is pinned there."""
     tokens = set(unit.exlocations)
     return list(
         dict.fromkeys(

@@ -58,7 +58,7 @@ def members_from_labels(job: Job, cluster: Cluster) -> PoolMembers:
 def choose_members(
     job: Job, cluster: Cluster, candidates: Mapping[str, NodeSet], previous: PoolMembers, units: Sequence[Unit]
 ) -> dict[str, list[int]]:
-    """Return the preferred nodes of each sized pool: its previous members, then free candidates.
+    """Choose nodes for each host pool that has a size: its previous members first, then free candidates.
 
     Exclusive pools choose first, and avoid nodes that a PE is pinned to. Among pools of one kind, the one with the
     fewest spare candidates goes first. A pool may get too few nodes if exclusive pools have taken its candidates.
@@ -88,9 +88,9 @@ def choose_members(
 
 
 def normalize_order(job: Job, chosen: Mapping[str, Sequence[int]]) -> dict[str, tuple[int, ...]]:
-    """Sort the nodes at indices that no PE refers to.
+    """Sort the nodes of each host pool, except those at an index that a `host(pool[i])` clause refers to.
 
-    Node labels do not record these indices, so sorting keeps the result stable between runs.
+    Node labels do not record the other indices, so sorting keeps the result stable between runs.
     """
     used = {(host.pool, host.index) for pe in job.pes for host in pe.hosts}
     ordered = {}
@@ -101,7 +101,7 @@ def normalize_order(job: Job, chosen: Mapping[str, Sequence[int]]) -> dict[str, 
 
 
 def _pinned_nodes(units: Sequence[Unit]) -> NodeSet:
-    """Return the nodes that units outside pools are pinned to. Exclusive pools should avoid them."""
+    """Return the nodes that `host()` clauses name directly, which exclusive host pools should avoid."""
     nodes = 0
     for unit in units:
         if not unit.pools and any(host.pinned for host in unit.hosts):

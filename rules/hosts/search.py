@@ -1,4 +1,6 @@
-"""Search for a node assignment: a greedy pass, bipartite matching, and the model for an exact solver.
+"""Assign a stream job's pods to nodes: a greedy pass, bipartite matching, and the model for an exact solver.
+
+A unit is a group of processing elements (PEs) that must share a node.
 
 Units that share an exlocation token need different nodes, and a unit can have several tokens. This is list
 colouring, which is NP-hard, but the greedy pass solves ordinary jobs. Before the exact solver runs, units with more
@@ -15,7 +17,9 @@ from rules.hosts.units import Unit
 
 
 def place_greedily(units: Sequence[Unit], pools: Mapping[str, Sequence[int]], exclusive: Sequence[str]) -> bool:
-    """Try to place the units, most constrained first. False does not prove that no placement exists.
+    """Try to give each group of co-located PEs a node, most constrained first, and return whether that worked.
+
+    False does not prove that no placement exists.
 
     Args:
         units: The units to place.
@@ -59,7 +63,7 @@ def _allowed_nodes(
 
 
 def match_distinct_nodes(domains: Sequence[NodeSet]) -> tuple[dict[int, int], frozenset[int]]:
-    """Assign a distinct node to each domain, using augmenting paths (Kuhn 1955).
+    """Pick a different node from each set of allowed nodes (domain), using augmenting paths (Kuhn 1955).
 
     Returns:
         The node by domain index, and a set of domains that together contain too few nodes (Hall's theorem).
@@ -121,7 +125,7 @@ Solver = Callable[[Problem], Solution]
 
 @dataclass(frozen=True, slots=True)
 class PoolSlots:
-    """The sized pools, with the candidate nodes of each and the preferred node at each index."""
+    """The host pools whose nodes must be chosen, with their candidates and the preferred node at each index."""
 
     pools: tuple[Pool, ...]
     candidates: Mapping[str, NodeSet]
@@ -129,7 +133,10 @@ class PoolSlots:
 
 
 def solve_exactly(units: Sequence[Unit], slots: PoolSlots, solve: Solver) -> Mapping[str, tuple[int, ...]] | str:
-    """Return pool members with which all units can be placed, or "impossible" or "undecided"."""
+    """Use a constraint solver to choose host pool nodes with which all PEs can be placed.
+
+    Returns the nodes of each pool, "impossible" if there is no solution, or "undecided" after a timeout.
+    """
     hard = _hard_units(units, slots)
     first_variable: dict[str, int] = {}
     domains: list[NodeSet] = []
@@ -196,7 +203,11 @@ def _all_different_groups(
 
 
 def _hard_units(units: Sequence[Unit], slots: PoolSlots) -> list[Unit]:
-    """Repeatedly remove units that can always be placed last, and return the rest."""
+    """Return the groups of PEs that the solver must place.
+
+    A group with more available nodes than groups to avoid can always be placed last, so it is removed. This repeats
+    until no more can be removed.
+    """
     neighbours = _separation_graph(units)
     available = {unit.number: _min_available_nodes(unit, slots) for unit in units}
     degrees = {unit.number: len(neighbours[unit.number]) for unit in units}
@@ -212,7 +223,7 @@ def _hard_units(units: Sequence[Unit], slots: PoolSlots) -> list[Unit]:
 
 
 def _min_available_nodes(unit: Unit, slots: PoolSlots) -> int:
-    """Return a lower bound on a unit's available nodes that holds for any choice of pool members."""
+    """Return how many nodes a group of PEs can use at least, whichever nodes the host pools get."""
     sizes = {pool.name: pool.size or 0 for pool in slots.pools}
     if unit.slots or len(unit.pools) > 1:
         return 0
@@ -223,7 +234,7 @@ def _min_available_nodes(unit: Unit, slots: PoolSlots) -> int:
 
 
 def _separation_graph(units: Sequence[Unit]) -> dict[int, set[int]]:
-    """Return, for each unit, the units that must be on a different node."""
+    """Return, for each group of co-located PEs, the groups that must be on a different node."""
     members: dict[str, set[int]] = {}
     for unit in units:
         for token in unit.exlocations:

@@ -61,15 +61,15 @@ class Cursor:
         return token
 
     def at(self, *values: str) -> bool:
-        """Return whether the next token is one of these names or signs."""
+        """Return whether the next token is one of these keywords or punctuation marks."""
         return self.next.kind in ("name", "sign") and self.next.value in values
 
     def accept(self, value: str) -> bool:
-        """Consume the next token if it is this name or sign, and return whether it was."""
+        """Consume the next token if it is this keyword or punctuation mark, and return whether it was."""
         return self.at(value) and bool(self.take())
 
     def expect(self, value: str) -> Token:
-        """Consume the next token, which must be this name or sign."""
+        """Consume the next token, which must be this keyword or punctuation mark."""
         return self.take() if self.at(value) else self.fail(f"expected {value!r}, not {self.next}")
 
     def expect_kind(self, kind: str, description: str) -> Token:

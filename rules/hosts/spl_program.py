@@ -83,7 +83,7 @@ def parse_program(text: str, source: str) -> tuple[tuple[Operator, ...], dict[st
 
 
 def fuse_operators(operators: Sequence[Operator], template: Mapping[str, object]) -> tuple[Pe, ...]:
-    """Fuse operators that share a `partitionColocation` token, directly or transitively, into PEs."""
+    """Group operators into processing elements (PEs): those linked by `partitionColocation` share one."""
     groups = group_by_shared_token(member.placement.partition_colocations for member in operators)
     return tuple(
         Pe(pe_id, tuple(operators[member] for member in group), template) for pe_id, group in enumerate(groups)
@@ -127,7 +127,7 @@ def _expand(
     inherited: Placement,
     depth: int,
 ) -> Iterator[Operator]:
-    """Yield the operators of a composite, expanding nested composites."""
+    """Yield the operators of an SPL composite (a reusable subgraph), expanding nested composites."""
     if depth > _MAX_DEPTH:
         cursor.fail(f"composite {composite.name} invokes itself", composite.token)
     inherited = _inherit_placement(inherited, composite.config.placement)

@@ -59,7 +59,7 @@ class Unit:
 
     @property
     def needs_group_label(self) -> bool:
-        """Whether the members need one common label because a scheduled PE has several tokens.
+        """Whether the co-located pods need one common label, because one has several `hostColocation` tokens.
 
         The scheduler only counts pods that match all of a pod's affinity terms, so one term per token would not keep
         the group together.
@@ -92,7 +92,7 @@ def resolve_host(job: Job, cluster: Cluster, pools: Mapping[str, NodeSet], host:
 
 
 def build_units(job: Job, cluster: Cluster, hosts_by_pe: Sequence[tuple[ResolvedHost, ...]]) -> list[Unit]:
-    """Group a job's PEs into units. If colocation is only preferred, each PE is its own unit."""
+    """Group a job's PEs into units that must share a node. If colocation is only preferred, each PE is a unit."""
     groups = (
         [[number] for number in range(len(job.pes))]
         if job.prefer_colocation
@@ -141,7 +141,7 @@ def sized_pools(job: Job) -> list[Pool]:
 
 
 def allowed_by_other_jobs(job: Job, cluster: Cluster, unit: Unit) -> NodeSet:
-    """Return the nodes on which a unit's tokens are consistent with the pods of other jobs."""
+    """Return the nodes on which a group of PEs meets its constraints towards the pods of other jobs."""
     nodes = cluster.all_nodes
     for token in unit.exlocations:
         nodes &= ~cluster.running_pods_with(job.namespace, labels.exlocation_key(token), token)

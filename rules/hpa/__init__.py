@@ -1,5 +1,9 @@
-"""Hardware platform awareness (HPA): place applications on clusters that have the hardware they require.
+"""Hardware Platform Awareness (HPA): place applications on clusters that have the hardware they require.
 
-An intent lists the resources and node labels that an application's containers need. `placement` chooses clusters,
-`mutate` writes the requirements into manifests, and `plugin` applies them to pods at admission.
+HPA here is unrelated to the Horizontal Pod Autoscaler. A hardware intent is a user's declaration of the resources and
+node labels that an application needs. It contains consumers (a Kubernetes object or one of its containers), and each
+consumer has mandatory or optional requirements.
+
+`cluster_placement` chooses clusters, `mutate` writes the requirements into manifests, and `plugin` applies them to
+pods at admission.
 """

@@ -1,6 +1,7 @@
-"""Exact resource amounts (millicores, bytes or items), and the error types of HPA intents.
+"""Parse and format the resource amounts in hardware intents (millicores, bytes or items).
 
-Amounts use decimal arithmetic, so that 0.1 + 0.2 cores equals 0.3 cores.
+Amounts use decimal arithmetic, so that 0.1 + 0.2 cores equals 0.3 cores. The error types of hardware intents are
+defined here too.
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,8 @@
-"""The free resources of all usable nodes in a set of clusters, as flat arrays sorted by cluster.
+"""The fleet: the free resources of every usable node in the clusters that hardware intents can choose from.
 
-Free means allocatable minus the requests of non-terminal pods, in millicores, bytes or items. Nodes that are not
-Ready, cordoned, or tainted with NoSchedule or NoExecute are omitted, because consumers have no tolerations.
+The data is stored as flat arrays sorted by cluster. Free means allocatable minus the requests of non-terminal pods,
+in millicores, bytes or items. Nodes that are not Ready, cordoned, or tainted with NoSchedule or NoExecute are
+omitted, because hardware intents have no tolerations.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -81,7 +82,10 @@ class Fleet:
 
 
 def fleet_from_records(clusters: Mapping[str, tuple[Iterable[Node], Iterable[Pod]]]) -> Fleet:
-    """Build a fleet from each cluster's nodes and pods. Nodes without a Ready condition count as Ready."""
+    """Collect the free resources of each cluster's nodes from its node and pod records.
+
+    Nodes without a Ready condition count as Ready.
+    """
     names = tuple(sorted(clusters))
     usable_nodes: list[tuple[int, Node, dict[str, float]]] = []
     for cluster_index, name in enumerate(names):
@@ -126,7 +130,10 @@ def _floor_amount(resource: str, amount: float) -> int:
 
 
 def fleet_from_snapshot(snapshot: Snapshot, clusters: Iterable[str] = ()) -> Fleet:
-    """Build a fleet from a snapshot. Names in `clusters` that it lacks become empty clusters."""
+    """Collect the free resources of each cluster's nodes from a snapshot file.
+
+    Names in `clusters` that the snapshot lacks become clusters without nodes.
+    """
     table = snapshot["nodes"]
     names = tuple(
         sorted({*snapshot.clusters, *pc.unique(table["cluster"].cast(pa.string())).to_pylist(), *(clusters or ())})

@@ -1,4 +1,8 @@
-"""Immutable model of hardware platform awareness (HPA) intents, built from validated API bodies."""
+"""Immutable model of hardware intents, built from validated API request bodies.
+
+An intent belongs to a deployment intent group, which lists the target clusters. It contains consumers (a Kubernetes
+object or container), and each consumer has requirements (a resource amount or a node label).
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -34,7 +38,7 @@ class Label:
 
 @dataclass(frozen=True, slots=True)
 class Requirement:
-    """One requirement of a consumer. The weight (1 to 10) applies only to optional requirements."""
+    """A resource amount or node label that a pod needs. The weight (1 to 10) ranks optional requirements."""
 
     name: str
     mandatory: bool
@@ -93,12 +97,12 @@ class Intents:
     consumers: tuple[Consumer, ...]
 
     def group_of(self, consumer: Consumer) -> str:
-        """Return the path of the group that a consumer belongs to."""
+        """Return the API path of the deployment intent group that contains a consumer."""
         return consumer.intent_path.rsplit("/", 2)[0]
 
 
 def build_requirement(body: Mapping[str, Any]) -> Requirement:
-    """Build a requirement from a validated body."""
+    """Convert the validated API body of a resource or node label requirement to a `Requirement`."""
     spec = body["spec"]
     name, units = spec["name"], spec.get("units")
     need: Allocatable | Label
@@ -121,7 +125,7 @@ def build_requirement(body: Mapping[str, Any]) -> Requirement:
 def build_consumer(
     body: Mapping[str, Any], app: str, requirements: Iterable[Requirement] = (), intent_path: str = ""
 ) -> Consumer:
-    """Build a consumer from a validated body."""
+    """Convert the validated API body that names a Kubernetes object or container to a `Consumer`."""
     target = body["spec"]["consumer"]
     return Consumer(
         name=body["metadata"]["name"],
@@ -137,7 +141,7 @@ def build_consumer(
 
 
 def build_intents(items: Iterable[tuple[str, Mapping[str, Any]]]) -> Intents:
-    """Build the model from (item path, body) pairs.
+    """Assemble stored API items, given as (URL path, body) pairs, into a tree of hardware intents.
 
     Paths have no leading slash, and parents must come before their children.
     """

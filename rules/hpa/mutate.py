@@ -1,4 +1,4 @@
-"""Write the resources and node labels that intents require into manifests and pod specs.
+"""Write the resources and node labels that hardware intents require into manifests and pod specs.
 
 Changes are all-or-nothing and idempotent.
 """

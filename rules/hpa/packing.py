@@ -1,5 +1,7 @@
 """Decide, for each cluster, whether a set of replicated pods fits on its nodes (vector bin packing).
 
+This checks whether a cluster can meet a hardware intent. An item is a group of identical pods.
+
 The problem is NP-hard, so cheap vectorised tests run first. A cluster is rejected if one item does not fit by itself
 or if total demand exceeds total capacity. It is accepted if every replica can have a node of its own (Hall's theorem)
 or if a best-fit packing succeeds. Remaining clusters are solved exactly by dynamic programming over the number of
@@ -95,7 +97,7 @@ def pack(fleet: Fleet, items: Sequence[PackItem], included: npt.NDArray[np.bool_
 
 
 def _pack_largest_first(fleet: Fleet, items: Sequence[PackItem], included: Mask, among: Mask) -> Mask:
-    """Return the clusters in `among` on which best-fit decreasing succeeds."""
+    """Return the clusters in `among` on which best-fit packing succeeds with the largest pods first."""
     largest = {name: max(item.demand.get(name, 0) for item in items) for item in items for name in item.demand}
 
     def relative_size(index: int) -> float:
@@ -262,7 +264,7 @@ def _pack_exactly(fleet: Fleet, cluster: int, items: Sequence[PackItem]) -> int:
 
 
 def _maximal_states(fits: Mask, states: Int64s, sizes: Int64s, strides: Int64s) -> Mask:
-    """Return the states that fit on a node and would not fit with any additional replica."""
+    """Return a mask of the replica count combinations that fit on a node and leave no room for more."""
     extensible = np.zeros(len(fits), dtype=np.bool_)
     for item in range(len(sizes)):
         grown = np.flatnonzero(states[:, item] < sizes[item] - 1)

@@ -1,4 +1,7 @@
-"""The partition document: `{app: {"replication-count": n, "allow" | "deny": [clusters]}}`.
+"""Read and write the lists of candidate clusters that result from placing hardware intents.
+
+The format, called a partition document, is `{app: {"replication-count": n, "allow" | "deny": [clusters]}}`. A
+partition is one application's set of candidate clusters.
 
 An allow list admits only the listed names, and a deny list admits all others. With application names in the lists and
 no count, the same format describes which applications may share a cluster.
@@ -41,7 +44,7 @@ class SharingRule:
 
 
 def render_partition(partition: Partition, clusters: Sequence[str]) -> dict[str, Any]:
-    """Return one application's entry of the partition document.
+    """Format an application's candidate clusters as a JSON allow list or deny list.
 
     If scores differ, the result is an allow list with the best cluster first. Otherwise it is the shorter of the two
     lists, or the allow list on a tie. An empty deny list counts as one name, so a single cluster is listed

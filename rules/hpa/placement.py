@@ -1,4 +1,4 @@
-"""Place applications on clusters according to their HPA intents."""
+"""Choose the clusters on which each application can be deployed, according to its hardware intents."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -46,7 +46,10 @@ class PlacementResult:
     unsatisfied: tuple[Unsatisfied, ...]
 
     def candidates(self) -> dict[str, Any]:
-        """Return ``{app: {"replication-count": n, "allow" | "deny": [clusters]}}``."""
+        """Return each application's candidate clusters as a JSON document.
+
+        The format is ``{app: {"replication-count": n, "allow" | "deny": [clusters]}}``.
+        """
         return {partition.app: render_partition(partition, self.fleet.clusters) for partition in self.partitions}
 
     def scores(self) -> dict[str, dict[str, int]]:

@@ -1,4 +1,4 @@
-"""Apply stored HPA intents to a pod at admission, and filter nodes by what the intents require."""
+"""Rule ``hpa``: apply stored hardware intents to a pod at admission, and keep the nodes that can meet them."""
 
 import copy
 import re
@@ -33,9 +33,10 @@ _HASH_LABEL: Final = "pod-template-hash"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ConsumerIndex:
-    """The consumers that apply to one cluster, indexed by the namespace, kind and name of their object.
+    """Finds the hardware intents that apply to a pod, by the namespace, kind and name of its owner.
 
-    `version` changes whenever the stored intents change.
+    A consumer is the part of an intent that names a Kubernetes object and lists its requirements. `version` changes
+    whenever the stored intents change.
     """
 
     consumers: tuple[Consumer, ...] = ()
@@ -64,7 +65,7 @@ class ConsumerIndex:
 
 
 def build_index(intents: Intents, cluster: str, version: int) -> ConsumerIndex:
-    """Index the consumers of the groups that may be deployed to `cluster`."""
+    """Index the hardware intents that may be deployed to `cluster` by the Kubernetes object that they name."""
     consumers = [
         consumer
         for consumer in intents.consumers
@@ -132,7 +133,7 @@ class IntentInput:
 def resolve_intents(
     request: Request, consumers: Sequence[Consumer], view: View, policy: Policy
 ) -> tuple[IntentInput, Mapping[str, Any]]:
-    """Return what the consumers require of a pod, and the pod with those requirements applied.
+    """Return what the matching hardware intents require of a pod, and the pod with those requirements applied.
 
     On a conflict the pod is returned unchanged. Optional requirements are granted if an eligible node can satisfy
     them.

@@ -1,4 +1,7 @@
-"""Explain why clusters were rejected or how they were scored. Explanations are computed only on request."""
+"""Explain why a cluster does not meet an application's hardware intents, or how it was scored.
+
+Explanations are computed only on request.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

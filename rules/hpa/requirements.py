@@ -1,4 +1,4 @@
-"""Merge the requirements of all consumers that refer to the same Kubernetes object.
+"""Merge the requirements of all hardware intents that refer to the same Kubernetes object.
 
 Within a container, the largest request and the smallest limit of a resource apply. The requests of a pod's
 containers add up, and the node must have every required label.
@@ -91,7 +91,7 @@ def iter_workloads(intents: Intents, group: str, app: str) -> Iterator[Workload]
 
 
 def build_workload(app: str, kind: str, namespace: str, name: str, consumers: Iterable[Consumer]) -> Workload:
-    """Combine the consumers of one object into a workload."""
+    """Collect the mandatory and optional hardware requirements of one Kubernetes object in a `Workload`."""
     consumer_list = list(consumers)
     requirements = sorted(
         ((consumer, requirement) for consumer in consumer_list for requirement in consumer.requirements),

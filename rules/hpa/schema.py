@@ -1,4 +1,4 @@
-"""Request bodies of the intent API, used for decoding and for the OpenAPI document.
+"""Request bodies of the hardware intent API, used for decoding and for the OpenAPI document.
 
 Each field has one canonical spelling here. `rules.hpa.validation` maps the accepted aliases to it.
 """
@@ -26,7 +26,7 @@ class Metadata(Struct, omit_defaults=True, forbid_unknown_fields=True, rename="c
 
 
 class Parent(Struct, omit_defaults=True):
-    """A project, application or cluster. Only the name is used; the spec is stored unchanged."""
+    """Request body of a project, application or cluster. Only the name is used; the spec is stored unchanged."""
 
     metadata: Metadata
     spec: dict[str, Any] | None = None
@@ -39,7 +39,7 @@ class CompositeAppSpec(Struct):
 
 
 class CompositeApp(Struct):
-    """A composite application."""
+    """Request body of a composite application: a versioned set of applications that are deployed together."""
 
     metadata: Metadata
     spec: CompositeAppSpec
@@ -59,7 +59,10 @@ class GroupSpec(Struct, omit_defaults=True):
 
 
 class Group(Struct, omit_defaults=True):
-    """A deployment intent group. Unknown fields of its spec are stored unchanged."""
+    """Request body of a deployment intent group, which holds hardware intents and names their target clusters.
+
+    Unknown fields of its spec are stored unchanged.
+    """
 
     metadata: Metadata
     spec: GroupSpec | None = None

@@ -1,4 +1,4 @@
-"""Filter and score clusters for one application.
+"""Filter and score clusters by how well they meet the hardware intents of one application.
 
 A cluster passes if all mandatory requirements fit. Its score is the largest total weight of optional requirements
 that fit in addition. The score is exact for up to `MAX_EXACT_OPTIONAL` optional requirements and greedy beyond.
@@ -45,7 +45,9 @@ class ClusterScores:
 
 
 def build_pack_item(fleet: Fleet, workload: Workload, optional: Sequence[ConsumerRequirement] = ()) -> PackItem:
-    """Build the packing item for a workload's mandatory requirements plus the selected optional ones.
+    """Describe a workload for bin packing: its replicas, the requests of each, and the eligible nodes.
+
+    The result includes the mandatory requirements and those in `optional`.
 
     Raises:
         Contradiction: If the requirements are incompatible.
@@ -72,7 +74,10 @@ def score_clusters(fleet: Fleet, workloads: Sequence[Workload]) -> ClusterScores
 def _grant_optional(
     fleet: Fleet, workloads: Sequence[Workload], scored: ClusterScores, weights: Sequence[int]
 ) -> None:
-    """Fill in scores and granted requirements, batching clusters that have the same feasible ones."""
+    """Find the optional requirements of highest total weight that fit on each cluster, and update `scored`.
+
+    Clusters on which the same requirements fit individually are processed together.
+    """
     cache: dict[int, Verdicts] = {}
 
     def pack_with(bits: int) -> Verdicts:

@@ -1,4 +1,4 @@
-"""Resolve competition between applications for the same clusters.
+"""Divide clusters among applications whose hardware intents compete for them.
 
 `share_clusters` handles capacity. Each application is deployed independently, so all applications that list a
 cluster as a candidate must fit on it together. `separate_apps` handles explicit rules that forbid applications
@@ -100,7 +100,10 @@ class _SharingSearch:
         return tuple(sorted(demand.name for demand in self._order))
 
     def run(self) -> dict[int, tuple[int, ...]] | None:
-        """Return the demand indices on each cluster, or None if infeasible. May raise `_SearchExhausted`."""
+        """Return the indices of the applications assigned to each cluster, or None if no assignment fits.
+
+        Raises `_SearchExhausted` after too many attempts.
+        """
         return self._assignment if self._place(0) else None
 
     def _place(self, position: int) -> bool:
@@ -193,7 +196,10 @@ class Unplaced:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SeparationResult:
-    """The partitions, sorted by application. Those of unplaced applications are unchanged."""
+    """Each application's candidate clusters after conflicting applications have been separated.
+
+    `partitions` is sorted by application. Applications that could not be placed keep their original candidates.
+    """
 
     partitions: tuple[Partition, ...]
     unplaced: tuple[Unplaced, ...]
@@ -333,7 +339,7 @@ def _greedy_colouring(conflicts: Mapping[str, frozenset[str]], apps: Iterable[st
 
 
 def narrow_partition(partition: Partition, mask: Mask) -> Partition:
-    """Restrict a partition to the clusters in `mask`."""
+    """Restrict an application's candidate clusters to those in `mask`."""
     combined = partition.combined
     if mask is combined.allowed:
         return partition

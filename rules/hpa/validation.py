@@ -1,4 +1,4 @@
-"""Validation of intent API bodies, and the hierarchy of item types with their URL paths.
+"""Validation of hardware intent API bodies, and the hierarchy of item types with their URL paths.
 
 A value of the wrong JSON type raises `WrongType` (HTTP 422). A value of the right type that is not allowed raises
 `BadInput` (HTTP 400). The validators return the body with canonical field names and unchanged values.
@@ -357,7 +357,7 @@ LEVELS: Final[Mapping[str, Level]] = {
 
 
 def level_chain(name: str) -> Iterator[Level]:
-    """Yield the levels from the root down to the named level."""
+    """Yield the API item types from the root down to the named one, such as project, composite app, app."""
     level = LEVELS[name]
     if level.parent:
         yield from level_chain(level.parent)
@@ -411,7 +411,10 @@ def _match_segments(template: list[str], segments: list[str]) -> dict[str, str] 
 
 
 def check_consumer(requirement: Mapping[str, Any], consumer: Mapping[str, Any]) -> str:
-    """Return why the requirement cannot be added to the consumer, or "" if it can."""
+    """Return why a requirement is invalid for its Kubernetes object, or "" if it is valid.
+
+    A resource amount needs a consumer that names a container.
+    """
     if requirement["spec"]["allocatable"] and not consumer["spec"]["consumer"].get("container-name"):
         return "spec.allocatable: an allocatable resource needs a container; set container-name on the consumer"
     return ""

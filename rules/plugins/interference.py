@@ -5,6 +5,9 @@ Low 0.5). Its grade is ``1 / (h * (1 + cost))``, where h is the function's durat
 fastest type. Interference and hardware share one grade because both lengthen an activation. With separate grades,
 one percent less interference would outweigh a node of half the speed.
 
+A grade is a rating from 0 (worst) to 1 (best). `rules.framework.scoring` scales it to a score, which can be added to
+the scores of other rules. A pair is the estimated slowdown of one function (the victim) by another (the aggressor).
+
 Every activation counts equally, by its relative slowdown. One activation of the pod slows many short activations of
 a co-runner, or only part of a long one, so the cost of a victim is scaled by the ratio of their median durations.
 """
@@ -43,7 +46,11 @@ _NEGLIGIBLE: Final = 0.0005
 
 
 class ConfidentPair(NamedTuple):
-    """A pair that meets the policy's thresholds: its row, its importance-weighted cost and the other function."""
+    """A slowdown between two functions that is certain and large enough to justify anti-affinity.
+
+    `row` is its row in the pair table, `cost` is the slowdown weighted by the victim's importance, and `other` is the
+    function to avoid.
+    """
 
     row: int
     cost: float
@@ -60,7 +67,9 @@ class _Contribution(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class InterferenceProfile:
-    """The part of this rule's result that does not depend on where pods run.
+    """The slowdowns that one function suffers and causes, and the resulting anti-affinity terms.
+
+    None of this depends on where pods run, so it is cached across pod changes.
 
     Attributes:
         pairs: The function's pairs.
@@ -78,7 +87,8 @@ class InterferenceProfile:
 def score_interference(request: Request, view: View, policy: Policy) -> Advice:
     """Score nodes by interference in both directions, and add anti-affinity to the interfering functions.
 
-    For a strict function in mode ``require``, the anti-affinity is required if enough nodes remain.
+    The anti-affinity is required only in mode ``require``, for a strict function (goal Performance and importance
+    High), and if enough nodes remain.
     """
     function = request.identity.function
     if function < 0:
@@ -120,7 +130,7 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
 
 
 def get_profile(request: Request, view: View, policy: Policy) -> InterferenceProfile:
-    """Return the interference profile of the pod's function. The result is memoised with the pair table."""
+    """Return the slowdowns that the pod's function suffers and causes, and its anti-affinity terms (cached)."""
     key = (
         request.identity.function,
         request.constraints.importance,
@@ -179,7 +189,10 @@ def _build_profile(request: Request, view: View, policy: Policy) -> Interference
 
 
 def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
-    """Return a mask of the pairs that meet the policy's thresholds and apply to an existing node type."""
+    """Return a mask of the slowdown estimates that are certain and large enough to justify anti-affinity.
+
+    Estimates for a node type that the cluster no longer has are excluded.
+    """
     table, rows = view.pairs, pairs.rows
     confident: Mask = (
         (table.probability[rows] >= policy.probability)
@@ -251,7 +264,7 @@ def _preferred_terms(
 
 
 def _term_labels(term: PodTerm, bare_actions: tuple[str, ...], policy: Policy) -> frozenset[Label]:
-    """Return the fallback labels that a term selects.
+    """Return the labels by which an anti-affinity term selects pods that lack a full function name label.
 
     The result is empty if the term selects full names, or hashed bare actions, which look like full names.
     """
@@ -266,7 +279,7 @@ def _term_labels(term: PodTerm, bare_actions: tuple[str, ...], policy: Policy) -
 def _useful_terms(
     terms: Iterable[tuple[EncodedTerm, frozenset[Label]]], view: View, policy: Policy
 ) -> tuple[Term, ...]:
-    """In a large cluster, drop the terms on fallback labels that no running pod has."""
+    """In a large cluster, drop anti-affinity terms that select a `fallback_labels` label that no pod has."""
     return tuple(
         term
         for term, labels in terms

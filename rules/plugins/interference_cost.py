@@ -1,4 +1,7 @@
-"""Finds a function's interference pairs and the nodes on which the other functions of those pairs run."""
+"""Finds the functions that slow a given function or are slowed by it, and the nodes on which they run.
+
+Each such relation is a pair: one row of the model's table of slowdowns by victim and aggressor.
+"""
 
 from dataclasses import dataclass
 from typing import Final
@@ -13,7 +16,7 @@ _EMPTY: Final[Ints] = np.zeros(0, dtype=np.int64)
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class FunctionPairs:
-    """The usable pairs of one function: first those in which it is the victim, then those in which it is not.
+    """The slowdown estimates that involve one function: first those it suffers, then those it causes.
 
     Attributes:
         rows: Rows of the pair table.
@@ -32,7 +35,7 @@ class FunctionPairs:
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class CoRunners:
-    """One entry for each pair of a function and each node on which the pair's other function runs.
+    """Where the functions that interfere with one function run, with one entry per slowdown estimate and node.
 
     Attributes:
         node: The node's index.
@@ -47,11 +50,14 @@ class CoRunners:
     victim_count: int
 
     def total_cost(self, cost: Floats, n_nodes: int) -> Floats:
-        """Return each node's sum of concurrency times the pair's cost."""
+        """Return each node's interference cost: the slowdown that the function would suffer and cause there.
+
+        `cost` has one value per pair, which is multiplied by the concurrency of the other function on the node.
+        """
         return self._sum(slice(None), cost, n_nodes)
 
     def victim_cost(self, cost: Floats, n_nodes: int) -> Floats:
-        """Return the same sum for only the pairs in which the function is the victim."""
+        """Return the slowdown that the function would suffer on each node from the functions running there."""
         return self._sum(slice(self.victim_count), cost, n_nodes)
 
     def _sum(self, entries: slice, cost: Floats, n_nodes: int) -> Floats:
@@ -60,7 +66,7 @@ class CoRunners:
 
 
 def get_pairs(view: View, function: int) -> FunctionPairs:
-    """Return a function's pairs. The result is memoised with the pair table."""
+    """Return the slowdown estimates in which a function is the victim or the aggressor (cached)."""
     return view.pairs.memo.get_or_compute(("pairs", function), lambda: _collect_pairs(view, function))
 
 
@@ -80,7 +86,7 @@ def _collect_pairs(view: View, function: int) -> FunctionPairs:
 
 
 def get_co_runners(view: View, function: int) -> CoRunners:
-    """Return where the other functions of a function's pairs run.
+    """Return the nodes and concurrency of the functions that slow this function or are slowed by it.
 
     On each node, a pair for that node's type replaces the pair for all types.
     """
@@ -103,7 +109,10 @@ def _find_co_runners(view: View, pairs: FunctionPairs) -> CoRunners:
 
 
 def _matches_node_type(view: View, pairs: FunctionPairs, pair: Ints, node: Ints) -> Mask:
-    """Return a mask of the entries whose pair is the most specific one for their node's type."""
+    """Return a mask of the entries whose slowdown estimate applies to their node.
+
+    An estimate for the node's own type takes precedence over one for all node types.
+    """
     pair_type, node_type = view.pairs.type_of[pairs.rows], view.nodes.type_of[node]
     # The other function can be both victim and aggressor, so the key includes the direction.
     key = (2 * pairs.other + (np.arange(len(pair_type)) < pairs.victim_count)) * len(view.nodes.types)

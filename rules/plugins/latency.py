@@ -88,7 +88,10 @@ _NO_ESTIMATES: Final = LatencyEstimates(
 
 
 def score_latency(request: Request, view: View, policy: Policy) -> Advice:
-    """Grade each node by the lowest estimate divided by its own. A node without one uses the overall median."""
+    """Score each node by the function's estimated duration there, relative to the fastest node.
+
+    A node without an estimate uses the function's overall median.
+    """
     function = request.identity.function
     if function < 0 or (baseline := get_baseline(function, view)) is _NO_ESTIMATES:
         return empty_advice(NAME)
@@ -115,7 +118,10 @@ def get_baseline(function: int, view: View) -> LatencyEstimates:
 
 
 def _compute_baseline(function: int, view: View) -> LatencyEstimates:
-    """Prefer a median without co-runners to a general one, and then a node's median to that of its type."""
+    """Estimate a function's duration on each node when no other function runs there.
+
+    A median measured without co-runners is preferred to a general one, and then a node's median to that of its type.
+    """
     by_type = [math.nan] * max(len(view.nodes.types), 1)
     type_source = [_ON_TYPE] * len(by_type)
     by_node: dict[int, tuple[float, int]] = {}
@@ -193,7 +199,10 @@ def _predicted_slowdowns(function: int, view: View) -> tuple[Indices, Floats]:
 
 
 def _match_co_runner_sets(rows: slice, view: View) -> tuple[Ids, Floats, Sources]:
-    """Return the nodes whose current co-runners match one of the rows, with that row's median and its source."""
+    """Return the nodes that run a set of functions for which a past median duration is stored.
+
+    The result also has that median, and whether it was measured on the node or on its type.
+    """
     table = view.latency.by_co_runners
     node, node_type, co_runner_set, p50 = (
         table.node[rows],
@@ -252,7 +261,7 @@ def _describe_fastest(function: str, estimates: LatencyEstimates, view: View) ->
 
 
 def _fastest_node(estimates: LatencyEstimates) -> Iterator[tuple[float, int, int]]:
-    """Yield the lowest of the per-node estimates, its first node and its source, if there is one."""
+    """Yield the shortest per-node duration estimate, if any, with its node and how it was estimated."""
     if estimates.by_node.size and not math.isnan(lowest := float(np.fmin.reduce(estimates.by_node))):
         rows = np.flatnonzero(estimates.by_node == lowest)
         row = int(rows[estimates.nodes[rows].argmin()])
@@ -276,7 +285,10 @@ def _nodes_by_type(type_of: Ids) -> list[list[int]]:
 def _node_metrics(
     current: Sequence[tuple[float, int]], baseline: Sequence[tuple[float, int]], default: float
 ) -> Iterator[NodeMetric]:
-    """Yield one metric per source. A prediction also shows the baseline that it is based on."""
+    """Yield the estimated durations that explain the node scores, grouped by how they were estimated.
+
+    A prediction also shows the baseline that it is based on.
+    """
     for source in sorted({source for _, source in current}):
         values = [estimate if other == source else math.nan for estimate, other in current]
         notes = []

@@ -25,7 +25,7 @@ _RESOURCE_FORMATS: Final[tuple[tuple[str, Callable[[float], str], float], ...]] 
 
 
 def score_least_loaded(request: Request, view: View, policy: Policy) -> Advice:
-    """Grade each node by its load, in steps of five percent. A node without measurements gets the median load."""
+    """Score each node by its load, in steps of five percent. A node without measurements gets the median load."""
     return view.nodes.memo.get_or_compute(LEAST_LOADED, lambda: _least_loaded(view.nodes.load))
 
 
@@ -41,7 +41,7 @@ def _least_loaded(load: Floats) -> Advice:
 
 
 def score_most_free(request: Request, view: View, policy: Policy) -> Advice:
-    """Grade each node by the mean of its free CPU and free memory, each relative to the maximum of all nodes."""
+    """Score each node by the mean of its free CPU and free memory, each relative to the maximum of all nodes."""
     return view.memo.get_or_compute(MOST_FREE, lambda: _most_free(view.nodes))
 
 

@@ -20,7 +20,7 @@ _WEIGHT = 50
 
 
 def has_history(function: int, view: View) -> bool:
-    """Return whether the snapshot has activations, latencies or usable pairs for a function."""
+    """Return whether the snapshot has past activations, durations or slowdown estimates for a function."""
     if function < 0:
         return False
     medians = view.latency.medians.rows_of(function)
@@ -69,7 +69,10 @@ def _score_nodes(view: View, demand: Floats) -> tuple[Floats, Floats]:
 
 
 def _demands_of(functions: Functions) -> Floats:
-    """Return usage from 0 to 1, shape (n_functions, 4). A dominant resource without levels counts as the only one."""
+    """Return each function's CPU, memory, network and disk usage from 0 to 1, shape (n_functions, 4).
+
+    If only a function's dominant resource is known, it gets 1 for that resource and 0 for the others.
+    """
     has_level = functions.levels >= 0
     demands = np.where(has_level, functions.levels / 2.0, 0.5)
     only_dominant = np.flatnonzero(~has_level.any(axis=1) & (functions.dominant >= 0))

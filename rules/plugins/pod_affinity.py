@@ -96,7 +96,7 @@ def _existing_anti_affinity_mask(pod: PendingPod, labels: Labels, view: View) ->
 
 
 def _groups_rejecting(namespace: str, labels: Labels, index: GroupIndex) -> dict[str, Mask]:
-    """Return, for each topology key, a mask of the groups whose anti-affinity matches the pod."""
+    """Return, for each topology key, a mask of the running pod groups whose anti-affinity matches the pod."""
     matches: dict[PodSelection, bool] = {}
     masks: dict[str, Mask] = {}
     for group in index.with_anti_affinity():
@@ -132,7 +132,10 @@ def _spread_mask(request: Request, labels: Labels, view: View, policy: Policy) -
 
 
 def _spread_eligibility(spread: SpreadConstraint, request: Request, view: View, policy: Policy) -> Iterator[Mask]:
-    """Yield masks of the nodes that count for a constraint. Required hardware becomes node affinity, so it counts."""
+    """Yield masks of the nodes that a topology spread constraint takes into account.
+
+    Required hardware becomes node affinity, so it restricts these nodes too.
+    """
     if spread.honors_affinity:
         for rule in (filter_node_affinity, require_hardware):
             candidates = rule(request, view, policy).candidates

@@ -60,7 +60,10 @@ def untolerated_taints(taints: Iterable[Taint], tolerations: Tolerations) -> lis
 
 
 def _tolerates(toleration: Mapping[str, object], taint: Taint) -> bool:
-    """See https://kubernetes.io/docs/concepts/scheduling-eviction/taint-and-toleration/."""
+    """Return whether a toleration matches a taint's key, value and effect, as in kube-scheduler.
+
+    See https://kubernetes.io/docs/concepts/scheduling-eviction/taint-and-toleration/.
+    """
     key, operator = toleration.get("key") or "", toleration.get("operator") or "Equal"
     if toleration.get("effect") not in (None, "", taint.effect) or (key and key != taint.key):
         return False

@@ -27,7 +27,7 @@ _MAX_WEIGHT = 100
 
 
 def apply_workflow_groups(request: Request, view: View, policy: Policy) -> Advice:
-    """Keep the pod with, or away from, the other functions of each of its groups."""
+    """Place the pod with, or away from, the functions that its workflow's annotations name."""
     groups, function = request.constraints.groups, request.identity.name
     if not groups or not function:
         return empty_advice(NAME)

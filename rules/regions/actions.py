@@ -1,4 +1,4 @@
-"""Actions of the transition table.
+"""The effects of state transitions in a consistent region, such as starting a checkpoint or a rollback.
 
 Each action takes a region, an event and the time in epoch milliseconds, and returns an `Outcome`. In the
 descriptions, `cur`, `last`, `pending` and `retire` are the region's sequence IDs, `limit` is the current limit on
@@ -39,7 +39,7 @@ def _with_status(region: Region, **changes: Any) -> Region:
 
 
 def next_drain_timer(region: Region) -> Timer | None:
-    """Return the timer for the next periodic drain, or None if the region is operator-driven."""
+    """Return the timer for the next periodic checkpoint (drain), or None if stream operators trigger them."""
     if not region.spec.periodic or region.spec.period is None:
         return None
     return Timer(TimerKind.DRAIN_PERIOD, region.spec.period, region.status.current_timer_seq_id)
@@ -240,7 +240,10 @@ def _resume_after_blocking(region: Region, event: Any, now: int) -> Outcome:
 
 
 def _complete_reset(region: Region, event: Any, now: int) -> Outcome:
-    """Resume after a reset. Attempts stay counted until a drain completes and proves recovery."""
+    """Resume processing after all PEs have rolled back to the last checkpoint.
+
+    The reset attempts stay counted until the next checkpoint completes and proves recovery.
+    """
     status = region.status
     duration = max(0, now - status.reset_start_timestamp)
     average = _add_sample(status.avg_reset_time, duration)

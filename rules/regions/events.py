@@ -26,14 +26,17 @@ class BecameUnhealthy(NamedTuple):
 
 
 class OperatorDrain(NamedTuple):
-    """A stream operator in the region requests the drain with sequence ID `seq`."""
+    """Event: a stream operator asks the region to take the checkpoint (drain) with sequence ID `seq`."""
 
     operator: str
     seq: int
 
 
 class OperatorReset(NamedTuple):
-    """A stream operator or a user requests a reset. `healthy` is the region's health, or None if unknown."""
+    """Event: a stream operator or a user asks the region to roll back to its last checkpoint.
+
+    `healthy` is the region's health, or None if unknown.
+    """
 
     operator: str
     force: bool
@@ -63,19 +66,19 @@ class ResetDone(NamedTuple):
 
 
 class DrainPeriod(NamedTuple):
-    """The interval between two periodic drains has elapsed."""
+    """Event: the region's next periodic checkpoint (drain) is due."""
 
     timer: int
 
 
 class DrainTimeout(NamedTuple):
-    """A drain did not complete in time."""
+    """Event: the region's PEs did not finish a checkpoint (drain) in time."""
 
     timer: int
 
 
 class ResetTimeout(NamedTuple):
-    """A reset did not complete in time."""
+    """Event: the region's PEs did not finish rolling back to a checkpoint (reset) in time."""
 
     timer: int
 

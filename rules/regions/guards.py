@@ -1,4 +1,4 @@
-"""Guard conditions of the transition table.
+"""The conditions under which each state transition of a consistent region applies.
 
 Each guard is only evaluated for the states and the event type of the transitions that use it.
 """
@@ -38,7 +38,7 @@ def _is_current_timer(region: Region, event: Any) -> bool:
 
 
 def _is_new_report(region: Region, event: Any, mark: Mark, seq: int) -> bool:
-    """Return whether a member PE reports on `seq` and has progressed since its last report."""
+    """Return whether a PE of the region reports progress on checkpoint `seq` that is not recorded yet."""
     previous = region.status.pe_to_completion.get(event.pe)
     if previous is None or previous is mark or event.seq != seq:
         return False
@@ -46,7 +46,7 @@ def _is_new_report(region: Region, event: Any, mark: Mark, seq: int) -> bool:
 
 
 def _all_others_marked(region: Region, event: Any, *marks: Mark) -> bool:
-    """Return whether every PE except the reporting one has one of `marks`."""
+    """Return whether every PE except the reporting one has reached one of the progress states in `marks`."""
     all_marks = list(region.status.pe_to_completion.values())
     matching = sum(map(all_marks.count, marks)) - (region.status.pe_to_completion[event.pe] in marks)
     return matching == len(all_marks) - 1

@@ -131,6 +131,7 @@ _REQUIRED_MARKS: dict[State, tuple[Mark, ...]] = {
 def update_spec(region: Region, spec: RegionSpec) -> tuple[Region, Report | None]:
     """Replace the spec of a running region.
 
+    A mark is a PE's recorded progress in the current checkpoint or reset.
     Marks of removed PEs are dropped, and added PEs start without a mark. If all remaining PEs have already reported,
     no further report would arrive and the drain or reset would time out. One PE's mark is then cleared, and its
     report is returned so that it can be applied again.
@@ -148,7 +149,7 @@ def update_spec(region: Region, spec: RegionSpec) -> tuple[Region, Report | None
 
 
 def _report_for_mark(status: RegionStatus, pe: int, mark: Mark) -> Report:
-    """Reconstruct the report that gave a PE its mark."""
+    """Reconstruct the "checkpoint done" or "reset done" event from the progress recorded for a PE."""
     if mark is Mark.RESET_DONE:
         return ResetDone(pe, status.last_completed_seq_id, status.current_reset_attempt - 1)
     if mark is Mark.BLOCKING_CHECKPOINT_DONE:

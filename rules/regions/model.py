@@ -37,7 +37,7 @@ _ORDINALS = {state: number for number, state in enumerate(State)}
 
 
 class Mark(Enum):
-    """Progress of one PE in the current drain or reset."""
+    """Progress of one processing element (PE) in the current checkpoint (drain) or rollback (reset)."""
 
     NONE = "None"
     CHECKPOINT_DONE = "CheckpointDone"
@@ -46,7 +46,7 @@ class Mark(Enum):
 
 
 class Trigger(Enum):
-    """Cause of a drain: a timer, or a request from a stream operator in the region."""
+    """What starts a region's checkpoints (drains): a timer, or a request from a stream operator."""
 
     PERIODIC = "periodic"
     OPERATOR = "operator driven"
@@ -83,7 +83,7 @@ class RegionSpec(msgspec.Struct, frozen=True, kw_only=True, rename=_wire_name):
 
     @property
     def periodic(self) -> bool:
-        """Whether a timer triggers the drains."""
+        """Whether a timer, and not a stream operator, triggers the region's checkpoints."""
         return self.trigger is Trigger.PERIODIC
 
 
@@ -146,7 +146,7 @@ class Region(NamedTuple):
 
 
 def empty_marks(pes: Iterable[int]) -> dict[int, Mark]:
-    """Return the marks for PEs that have not reported any progress."""
+    """Return a progress table in which no PE has reported on the current checkpoint or reset yet."""
     return dict.fromkeys(pes, Mark.NONE)
 
 

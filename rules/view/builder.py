@@ -98,7 +98,7 @@ def read_node_usage(table: pa.Table) -> dict[str, tuple[float, float]]:
 def fill_placement_functions(
     table: pa.Table, function_from_labels: Callable[[Mapping[str, str], str], str | None]
 ) -> pa.Table:
-    """Fill in missing functions of placements from their labels and namespace.
+    """Fill in the missing function names in the snapshot's table of pods, from their labels and namespace.
 
     The collector identifies pods by OpenWhisk's labels and by name. A new pod may have only the advisor's label.
     """
@@ -121,7 +121,7 @@ def fill_placement_functions(
 
 
 def find_unlearned_functions(placements: pa.Table, functions: Mapping[str, int]) -> list[str]:
-    """Return the distinct functions of the placements that are not among the given functions."""
+    """Return the functions that have pods in the snapshot but are not among the given functions."""
     return [name for name in unique_strings(placements["function"]).to_pylist() if name and name not in functions]
 
 
@@ -263,7 +263,10 @@ def _read_baselines(table: pa.Table, medians: Latencies, functions: Sequence[str
 
 
 def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
-    """Index the pair table by victim and by aggressor. Call `with_node_types` before using the node types."""
+    """Index the table of slowdown estimates by victim and by aggressor function.
+
+    Call `with_node_types` before using the node types.
+    """
     victim, aggressor = _lookup(table["victim"], functions), _lookup(table["aggressor"], functions)
     order = np.lexsort((aggressor, victim))
     victim, aggressor = victim[order], aggressor[order]
@@ -298,7 +301,7 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
 
 
 def with_node_types(pairs: Pairs, types: Sequence[str]) -> Pairs:
-    """Return a copy of the pairs whose `type_of` indexes the given node types."""
+    """Return a copy of the slowdown estimates whose `type_of` refers to the cluster's current node types."""
     index = {name: code for code, name in enumerate(types)} | {"": -1}
     codes = np.array([index.get(name, -2) for name in pairs.type_names], dtype=np.int32)
     return replace(pairs, type_of=codes[pairs.type_name], memo=Memo())

@@ -79,7 +79,7 @@ def declared_importance(workflow: Workflow, action: Action) -> str:
 
 
 def parse_importance(level: str) -> int:
-    """Convert a level in any case to `HIGH`, `MEDIUM` or `LOW`. An unknown level is `MEDIUM`."""
+    """Convert an importance name, in any case, to `HIGH`, `MEDIUM` or `LOW`. An unknown one is `MEDIUM`."""
     return IMPORTANCE.get(level.lower(), MEDIUM)
 
 
@@ -167,7 +167,7 @@ def with_importance(functions: Functions, workflows: Iterable[Workflow]) -> Func
 
 
 def with_unlearned(functions: Functions, names: Iterable[str], workflows: Iterable[Workflow]) -> Functions:
-    """Append the names that are not among the functions yet, with empty profiles."""
+    """Append functions that have pods but are unknown to the model, with empty resource profiles."""
     new = tuple(dict.fromkeys(name for name in names if name and name not in functions.index))
     if not new:
         return functions
@@ -185,7 +185,7 @@ def with_unlearned(functions: Functions, names: Iterable[str], workflows: Iterab
 def _importance_columns(
     size: int, by_action: Mapping[str, tuple[int, ...]], workflows: Iterable[Workflow]
 ) -> tuple[npt.NDArray[np.int8], Mask]:
-    """Return the arrays `Functions.importance` and `Functions.strict`."""
+    """Return each function's declared importance, and whether it may get required anti-affinity."""
     importance, strict = np.full(size, MEDIUM, dtype=np.int8), np.zeros(size, dtype=np.bool_)
     for workflow in workflows:
         for action in workflow.actions:
@@ -254,7 +254,10 @@ class Baselines(_RowsByFunction):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class LatencyTables:
-    """The three tables of past durations, and a memo for results that depend on them and on the nodes."""
+    """Past durations of functions: medians, medians per set of co-runners, and baselines per node type.
+
+    `memo` caches results that depend on these tables and on the nodes.
+    """
 
     medians: Latencies
     by_co_runners: CoRunnerLatencies
@@ -265,7 +268,7 @@ class LatencyTables:
 def shrink_baselines(
     function: Ids, type_of: Ids, baseline_ms: Floats, activations: Floats, n_functions: int, n_types: int
 ) -> Baselines:
-    """Shrink each function's node type factors towards the median factors of all functions.
+    """Estimate each function's relative duration per node type, shrunk towards the median of all functions.
 
     The fitted baselines are used in place of medians, because a median also reflects the co-runners on a node type.
     The median factor has the weight of `PRIOR_ACTIVATIONS` activations.
@@ -307,7 +310,7 @@ def _median_by_type(type_of: Ids, values: Floats, selected: Mask, n_types: int) 
 
 
 class Evidence(msgspec.Struct, frozen=True, gc=False):
-    """The estimate for one victim and aggressor.
+    """The estimated slowdown of one function (the victim) by another (the aggressor), with its supporting data.
 
     A slowdown of 0.25 means 25 % longer. An empty node type means all node types.
     """
@@ -327,7 +330,9 @@ class Evidence(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Pairs:
-    """The pair table, sorted by victim. Arrays that are not described here are columns of that table.
+    """The estimated slowdown of each victim function by each aggressor function, sorted by victim.
+
+    Arrays that are not described here are columns of the snapshot's pair table.
 
     Attributes:
         names: The function names that `victim` and `aggressor` index.
@@ -402,7 +407,7 @@ class Pairs:
         return float(np.maximum(self.slowdown[probable], 0.0).mean()) if probable.any() else DEFAULT_SLOWDOWN
 
     def evidence(self, row: int) -> Evidence:
-        """Return one row as a record."""
+        """Return one row's slowdown estimate, with its interval and supporting data, for use in explanations."""
         return Evidence(
             victim=self.names[self.victim[row]],
             aggressor=self.names[self.aggressor[row]],

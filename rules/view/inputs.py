@@ -1,4 +1,4 @@
-"""Typed inputs that only one plugin reads, so that the framework need not import that plugin."""
+"""A container for data that only one placement rule reads, so that shared code need not import that rule."""
 
 from typing import TypeVar, cast
 

@@ -75,7 +75,10 @@ class GroupIndex:
         return self.select(PodSelection(requirements, "", (namespace,)))
 
     def extract_labels(self, cache_key: Hashable, extract: LabelExtractor) -> tuple[tuple[Label, int], ...]:
-        """Return the extracted label and the ID of each group for which the extractor returns a label."""
+        """Apply `extract` to the labels of each pod group, and return (picked label, group ID) pairs.
+
+        Groups for which it returns None are omitted. The result is cached under `cache_key`.
+        """
         cached = self.extracted.get(cache_key)
         if cached is None:
             cached = self.extracted[cache_key] = extract, _extract_labels(extract, self.labels, 0)
@@ -123,7 +126,7 @@ class PodGroups:
         return np.bincount(self.node[rows], self.count[rows], n_nodes).astype(np.int64)
 
     def extract_labels(self, cache_key: Hashable, extract: LabelExtractor) -> frozenset[Label]:
-        """Return the labels that the extractor picks from the current pods."""
+        """Apply `extract` to the labels of the running pods, and return the distinct labels it picks."""
         extracted = self.index.extract_labels(cache_key, extract)
         if not extracted:
             return frozenset()

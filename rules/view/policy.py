@@ -50,7 +50,7 @@ class Policy:
 
     @property
     def pair_terms_key(self) -> tuple[object, ...]:
-        """The settings that determine the anti-affinity terms for pairs, for use in a memo key."""
+        """The settings that affect anti-affinity between interfering functions, for use in a cache key."""
         limits = (self.probability, self.min_overlaps, self.min_slowdown, self.max_pairs)
         return (*limits, self.topology_key, self.label_prefix, *self.function_labels)
 

@@ -124,7 +124,7 @@ class Concurrency:
     pods: Floats
 
     def for_function(self, function: int) -> "Concurrency":
-        """Return the rows of one function, renumbered as function 0."""
+        """Return the concurrency measurements of one function, as a table in which it has index 0."""
         first = last = 0
         if function + 1 < len(self.start):
             first, last = int(self.start[function]), int(self.start[function + 1])
@@ -158,7 +158,7 @@ class RunningPods:
         return FunctionPods(entries.node[rows], entries.pods[rows], entries.new_pods[rows], entries.concurrency[rows])
 
     def for_functions(self, functions: Ints) -> tuple[list[int], Ints, Floats]:
-        """Return the number of entries of each function, and the nodes and concurrency of all their entries."""
+        """Return how many nodes run each function, then those nodes and the concurrency on each."""
         if not len(functions):
             return [], _NO_ROWS, _NO_PODS.concurrency
         parts = [self.for_function(function) for function in functions.tolist()]
@@ -166,7 +166,7 @@ class RunningPods:
         return [len(part.node) for part in parts], nodes, np.concatenate([part.concurrency for part in parts])
 
     def flatten(self) -> tuple[Ids, FunctionPods]:
-        """Return the function of each current entry, and those entries, sorted by function and node."""
+        """Return the pods of all functions as one table, and each row's function, sorted by function and node."""
         return self.memo.get_or_compute("flatten", self._flatten)
 
     def _flatten(self) -> tuple[Ids, FunctionPods]:

@@ -130,7 +130,7 @@ class View:
         return self.snapshot.workflows
 
     def with_input(self, value: object) -> "View":
-        """Return a copy of the view with one more plugin input."""
+        """Return a copy of the view with extra data for one rule, such as the plans of stream jobs."""
         return replace(self, inputs=self.inputs.with_value(value))
 
 
@@ -277,7 +277,10 @@ def build_view(
 
 
 def current_co_runner_sets(running: RunningPods, functions: Functions, latency: LatencyTables, n_nodes: int) -> Ints:
-    """Return the hash of each node's co-runner set. Return zeros if there are no medians to look up by that hash."""
+    """Return a hash of the set of functions that run on each node, for looking up past durations.
+
+    Return zeros if the snapshot has no durations by set of co-runners.
+    """
     if not len(latency.by_co_runners.co_runner_set):
         return np.zeros(n_nodes, dtype=np.int64)
     function, entries = running.flatten()
