@@ -116,7 +116,7 @@ class Evaluation:
         affinity: As in `Recommendation`, but terms may be pre-encoded JSON.
         patch: As in `Recommendation`, but terms may be pre-encoded JSON.
         satisfiable: As in `Recommendation`.
-        advices: Each rule's advice, by rule name.
+        advice_by_rule: Each rule's advice, by rule name.
         combined: The combined filters and scores, or None if no rule ran.
         stale: Whether the snapshot was too old to use.
         requirements_unmet: Whether a user-specified requirement excludes every remaining node.
@@ -132,7 +132,7 @@ class Evaluation:
     affinity: Mapping[str, Any]
     patch: tuple[Mapping[str, Any], ...] = ()
     satisfiable: bool = True
-    advices: Mapping[str, Advice] = field(default_factory=dict)
+    advice_by_rule: Mapping[str, Advice] = field(default_factory=dict)
     combined: Combined | None = None
     stale: bool = False
     requirements_unmet: bool = False
@@ -155,7 +155,7 @@ class Evaluation:
             reasons=tuple(self._reasons()),
             hpa=None if intents is None else intents.summary,
             hosts=None if stream_job is None else {"node": stream_job.node, "labels": stream_job.labels},
-            disks=self.advices["disks"].details() if "disks" in self.advices else None,
+            disks=self.advice_by_rule["disks"].details() if "disks" in self.advice_by_rule else None,
             left_out=tuple(self.skipped_rules),
             outcome=self.outcome,
             cause=self.cause,
@@ -174,8 +174,8 @@ class Evaluation:
             return
         yield from general_reasons(self.request, self.view, self.combined, self.stale)
         yield from skipped_rule_reasons(self.skipped_rules)
-        for advice in self.advices.values():
-            if not self.requirements_unmet or RULES[advice.rule][0] != "learned":
+        for advice in self.advice_by_rule.values():
+            if not self.requirements_unmet or RULES[advice.rule].category != "learned":
                 yield from advice.reasons()
 
     def _rank_nodes(self) -> tuple[RankedNode, ...]:
@@ -183,7 +183,7 @@ class Evaluation:
             return ()
         best = self.combined.ranked(self.policy.max_ranked_nodes)
         reasons: list[list[str]] = [[] for _ in range(len(best))]
-        for advice in self.advices.values():
+        for advice in self.advice_by_rule.values():
             for metric in advice.node_metrics(best):
                 notes = metric.notes or [""] * len(best)
                 for sentences, value, note in zip(reasons, metric.values.tolist(), notes, strict=True):
@@ -247,16 +247,16 @@ def evaluate(
         )
 
     stale = is_stale(view, policy, at or view.at)
-    disabled = ("learned", "load") if stale else ("learned",) if request.constraints.other_cluster else ()
+    disabled = ("learned", "preference") if stale else ("learned",) if request.constraints.other_cluster else ()
     results = runner(
         {
-            name: partial(rule, request, view, policy)
-            for name, (category, rule) in RULES.items()
-            if category not in disabled
+            name: partial(rule.function, request, view, policy)
+            for name, rule in RULES.items()
+            if rule.category not in disabled
         }
     )
-    advices = results.advices
-    combined = _combine_advice(advices, view, policy)
+    advice_by_rule = results.advice_by_rule
+    combined = _combine_advice(advice_by_rule, view, policy)
     satisfiable = bool(combined.order.size) or not len(view.nodes)
 
     labels_optional = request.add_labels and not any(group.required for group in request.constraints.groups)
@@ -268,15 +268,15 @@ def evaluate(
         if unlabelled.satisfiable:
             return unlabelled
 
-    requirements_unmet = any(RULES[name][0] == "stated" for name in combined.emptied_by)
+    requirements_unmet = any(RULES[name].category == "user_specified" for name in combined.emptied_by)
     terms = [
         term
-        for name, advice in advices.items()
-        if not requirements_unmet or RULES[name][0] == "stated"
+        for name, advice in advice_by_rule.items()
+        if not requirements_unmet or RULES[name].category == "user_specified"
         for term in (advice.fallback_terms if name in combined.relaxed else advice.terms)
         if not stale or _is_required(term)
     ]
-    resolved = list(_resolve_terms(terms, request, advices, combined, view, policy))
+    resolved = list(_resolve_terms(terms, request, advice_by_rule, combined, view, policy))
     top_nodes = _NO_NODES
     if satisfiable and not stale:
         ranking = encode_ranking(view.nodes, combined, policy)
@@ -303,7 +303,7 @@ def evaluate(
         affinity=(merged.get("spec") or {}).get("affinity") or {},
         patch=patch,
         satisfiable=satisfiable,
-        advices=advices,
+        advice_by_rule=advice_by_rule,
         combined=combined,
         stale=stale,
         requirements_unmet=requirements_unmet,
@@ -326,7 +326,7 @@ def _cause(request: Request, *, satisfiable: bool, stale: bool) -> str:
 def _resolve_terms(
     terms: Iterable[Term],
     request: Request,
-    advices: Mapping[str, Advice],
+    advice_by_rule: Mapping[str, Advice],
     combined: Combined,
     view: View,
     policy: Policy,
@@ -334,8 +334,8 @@ def _resolve_terms(
     """Replace each `RequiredNodeSet` with the names of its best nodes, and limit the number of required terms."""
     user_filters = {
         name: advice.candidates
-        for name, advice in advices.items()
-        if RULES[name][0] == "stated" and advice.candidates is not None
+        for name, advice in advice_by_rule.items()
+        if RULES[name].category == "user_specified" and advice.candidates is not None
     }
     node_affinity = request.pod.affinity.get("nodeAffinity") or {}
     required = []
@@ -351,13 +351,13 @@ def _resolve_terms(
     yield from limit_required_terms(unique, view.nodes, combined.order, policy.max_named_nodes)
 
 
-def _combine_advice(advices: Mapping[str, Advice], view: View, policy: Policy) -> Combined:
-    shared_advice = tuple(advices[name] for name in _SHARED_RULES if name in advices)
+def _combine_advice(advice_by_rule: Mapping[str, Advice], view: View, policy: Policy) -> Combined:
+    shared_advice = tuple(advice_by_rule[name] for name in _SHARED_RULES if name in advice_by_rule)
     # The result keeps the advice objects alive, so their IDs cannot be reused.
     shared = view.memo.get_or_compute(
         tuple(map(id, shared_advice)), lambda: combine_shared(shared_advice, len(view.nodes))
     )
-    others = [advice for name, advice in advices.items() if name not in _SHARED_RULES]
+    others = [advice for name, advice in advice_by_rule.items() if name not in _SHARED_RULES]
     return combine(others, len(view.nodes), policy.min_remaining_nodes, shared)
 
 

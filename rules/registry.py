@@ -1,17 +1,20 @@
-"""The list of all rules. To add a rule, add one line to `RULES`.
+"""The list of all placement rules. To add a rule, add an entry to `RULES`.
+
+A rule that reads a new pod field also needs that field in `build_cache_key` (``jobs/server/webhook/cache.py``).
+Otherwise the webhook gives the same cached response to pods that differ in it.
 
 Rules are independent, so their order does not change the result. The mandatory ones come first, because the
 webhook skips the remaining rules when its deadline passes.
 """
 
 from collections.abc import Callable, Mapping
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
-from rules.disks.plugin import disks
+from rules.disks.plugin import filter_disks
 from rules.framework.advice import Advice
 from rules.framework.request import Request
-from rules.hosts.plugin import hosts
-from rules.hpa.plugin import hpa
+from rules.hosts.plugin import apply_host_constraints
+from rules.hpa.plugin import filter_hardware_intents
 from rules.plugins.hardware import prefer_hardware, require_hardware
 from rules.plugins.interference import score_interference
 from rules.plugins.latency import score_latency
@@ -28,26 +31,54 @@ from rules.view.view import View
 
 Rule = Callable[[Request, View, Policy], Advice]
 
-#: A ``fact`` rule mirrors a check of the scheduler, and a ``stated`` rule applies user-specified constraints. A
-#: ``learned`` rule uses the model, and is disabled for a workflow of another cluster. A ``load`` rule only adds
-#: preferences. With a stale snapshot, only the first two categories run.
-RuleCategory = Literal["fact", "stated", "learned", "load"]
+#: Decides when a rule runs. With a stale snapshot, only the first two categories do.
+RuleCategory = Literal[
+    "scheduler_check",  # Mirrors a check that is made when the pod is scheduled.
+    "user_specified",  # Applies constraints that a user declared.
+    "learned",  # Uses the model. It is disabled for a workflow of another cluster.
+    "preference",  # Only adds preferences, and does not use the model.
+]
 
-RULES: Final[Mapping[str, tuple[RuleCategory, Rule]]] = {
-    "usable": ("fact", filter_schedulable),
-    "capacity": ("fact", filter_resources),
-    "pod_rules": ("fact", filter_pod_affinity),
-    "disks": ("fact", disks),
-    "own": ("stated", filter_node_affinity),
-    "hardware": ("stated", require_hardware),
-    "hpa": ("stated", hpa),
-    "hosts": ("stated", hosts),
-    "workflow": ("stated", apply_workflow_groups),
-    "preferred_hardware": ("load", prefer_hardware),
-    "service": ("load", prefer_service_locality),
-    "interference": ("learned", score_interference),
-    "unknown": ("learned", score_no_history),
-    "fastest": ("learned", score_latency),
-    "least_loaded": ("load", score_least_loaded),
-    "most_free": ("load", score_most_free),
+
+class RegisteredRule(NamedTuple):
+    """A placement rule's category, and the function that computes its advice for a pod."""
+
+    category: RuleCategory
+    function: Rule
+
+
+#: All rules by name. The names appear in recommendations, so they must not change.
+RULES: Final[Mapping[str, RegisteredRule]] = {
+    # The node is Ready, is not cordoned, and has only tolerated taints.
+    "usable": RegisteredRule("scheduler_check", filter_schedulable),
+    # The node has enough free resources for the pod's requests.
+    "capacity": RegisteredRule("scheduler_check", filter_resources),
+    # Required pod affinity, anti-affinity and topology spread hold on the node.
+    "pod_rules": RegisteredRule("scheduler_check", filter_pod_affinity),
+    # The node's drives can hold the pod's csi-baremetal volumes.
+    "disks": RegisteredRule("scheduler_check", filter_disks),
+    # The node matches the pod's own nodeSelector and required node affinity.
+    "own": RegisteredRule("user_specified", filter_node_affinity),
+    # The node has the hardware that the pod's workflow requires.
+    "hardware": RegisteredRule("user_specified", require_hardware),
+    # The node meets the pod's hardware intents (Hardware Platform Awareness).
+    "hpa": RegisteredRule("user_specified", filter_hardware_intents),
+    # The node meets the host constraints of the pod's stream job.
+    "hosts": RegisteredRule("user_specified", apply_host_constraints),
+    # The functions of a workflow run together or apart, as its annotations specify.
+    "workflow": RegisteredRule("user_specified", apply_workflow_groups),
+    # Prefer nodes with the workflow's optional hardware.
+    "preferred_hardware": RegisteredRule("preference", prefer_hardware),
+    # Prefer nodes near the Services that the function uses.
+    "service": RegisteredRule("preference", prefer_service_locality),
+    # Avoid functions that slow the pod or are slowed by it.
+    "interference": RegisteredRule("learned", score_interference),
+    # Prefer empty nodes for a function that has no history, so that it can be measured.
+    "unknown": RegisteredRule("learned", score_no_history),
+    # Prefer the nodes on which the function's estimated duration is shortest.
+    "fastest": RegisteredRule("learned", score_latency),
+    # Break ties by measured CPU and memory utilisation.
+    "least_loaded": RegisteredRule("preference", score_least_loaded),
+    # Break the remaining ties by unrequested CPU and memory.
+    "most_free": RegisteredRule("preference", score_most_free),
 }

@@ -24,9 +24,8 @@ def build_request(
 ) -> Request:
     """Build the request for a new pod.
 
-    Stream jobs and hardware intents change the pod.
-    The request describes the changed pod, so that the other rules see
-    what the scheduler will see.
+    Stream jobs and hardware intents change the pod. The request describes the changed pod, so that the other rules
+    see what the scheduler will see.
 
     Args:
         manifest: The pod as JSON.

@@ -17,7 +17,7 @@ SkipCause = Literal["deadline", "error"]
 class RuleResults:
     """The result of each placement rule that ran, in order, and why each other rule was skipped."""
 
-    advices: Mapping[str, Advice]
+    advice_by_rule: Mapping[str, Advice]
     skipped: Mapping[str, SkipCause] = field(default_factory=dict)
 
 

@@ -18,8 +18,8 @@ from jobs.runtime.json import escape_unprintable
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
+    from rules.hpa.cluster_placement import PlacementResult
     from rules.hpa.fleet import Fleet
-    from rules.hpa.placement import PlacementResult
     from rules.hpa.requirements import ConsumerRequirement, Workload
 
 hpa = typer.Typer(no_args_is_help=True, help="Place applications by their hardware intents.")
@@ -79,7 +79,7 @@ def place(
 
     If an application fits nowhere, the command prints the reasons and exits with code 1.
     """
-    from rules.hpa.placement import place_applications
+    from rules.hpa.cluster_placement import place_applications
     from rules.hpa.reasons import explain_clusters
 
     intents = _read_intents(files)
@@ -120,8 +120,8 @@ def apply(
     """
     from jobs.hpa import files as hpa_files
     from rules.hpa.amounts import Contradiction
+    from rules.hpa.cluster_placement import place_applications
     from rules.hpa.mutate import mutate_manifests
-    from rules.hpa.placement import place_applications
 
     intents = _read_intents(files)
     manifest_files = [hpa_files.read_manifests(file) for file in manifests]

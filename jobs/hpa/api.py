@@ -17,8 +17,8 @@ from jobs.runtime.routing import HttpRequest, MalformedBody, as_problem, parse_o
 from pipeline.errors import BadInput, TemporaryError
 from rules.hpa import schema
 from rules.hpa.amounts import WrongType
+from rules.hpa.cluster_placement import place_applications
 from rules.hpa.fleet import fleet_from_snapshot
-from rules.hpa.placement import place_applications
 from rules.hpa.reasons import Unsatisfied
 from rules.hpa.validation import LEVELS, collection_template, item_template
 

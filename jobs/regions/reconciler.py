@@ -28,8 +28,8 @@ from jobs.regions.status_writer import RegionApi, RegionEntry, RegionStatusWrite
 from rules.regions.actions import next_drain_timer
 from rules.regions.events import BecameHealthy, BecameUnhealthy, Event, OperatorReset, Outcome, Timer, timeout_event
 from rules.regions.health import Health
-from rules.regions.machine import step, update_spec
 from rules.regions.model import Region, RegionStatus, State, restart_region
+from rules.regions.state_machine import step, update_spec
 
 _log = structlog.get_logger(__name__)
 

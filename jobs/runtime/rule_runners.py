@@ -25,7 +25,9 @@ INTERACTIVE_DEADLINE_S: Final = 10.0
 #: Includes the threads of rules that missed their deadline and are still running.
 _MAX_THREADS: Final = 64
 #: Without these rules, a pod could be sent to a node where it cannot run.
-_MANDATORY_RULES: Final = frozenset(name for name, (category, _) in RULES.items() if category in ("fact", "stated"))
+_MANDATORY_RULES: Final = frozenset(
+    name for name, rule in RULES.items() if rule.category in ("scheduler_check", "user_specified")
+)
 _log = structlog.get_logger(__name__)
 
 
@@ -45,21 +47,21 @@ class SequentialRunner:
     def __call__(self, calls: RuleCalls) -> RuleResults:
         """Run the rules. An optional rule that fails is skipped; an error in a mandatory rule is raised."""
         deadline = self._clock() + self._seconds
-        advices: dict[str, Advice] = {}
+        advice_by_rule: dict[str, Advice] = {}
         skipped: dict[str, SkipCause] = {}
         for name, call in calls.items():
             if name in _MANDATORY_RULES:
-                advices[name] = call()
+                advice_by_rule[name] = call()
             elif self._clock() >= deadline:
                 skipped[name] = "deadline"
                 self._on_skipped(name, "deadline")
             else:
                 try:
-                    advices[name] = call()
+                    advice_by_rule[name] = call()
                 except Exception as error:
                     skipped[name] = "error"
                     _report_error(name, error, self._on_skipped)
-        return RuleResults(advices, skipped)
+        return RuleResults(advice_by_rule, skipped)
 
 
 class ThreadedRunner:
@@ -97,7 +99,7 @@ class ThreadedRunner:
             self._slots.release()
 
     def _collect(self, calls: RuleCalls, results: dict[str, Advice | Exception]) -> RuleResults:
-        advices: dict[str, Advice] = {}
+        advice_by_rule: dict[str, Advice] = {}
         skipped: dict[str, SkipCause] = {}
         for name in calls:
             result = results.get(name)
@@ -110,8 +112,8 @@ class ThreadedRunner:
                 skipped[name] = "error"
                 _report_error(name, result, self._on_skipped)
             else:
-                advices[name] = result
-        return RuleResults(advices, skipped)
+                advice_by_rule[name] = result
+        return RuleResults(advice_by_rule, skipped)
 
 
 def _report_error(name: str, error: Exception, on_skipped: OnRuleSkipped) -> None:

@@ -27,7 +27,7 @@ _MAX_ATTEMPTS: Final = 20_000
 _MAX_CLAIMS: Final = 64
 
 
-def disks(request: Request, view: View, policy: Policy) -> Advice:
+def filter_disks(request: Request, view: View, policy: Policy) -> Advice:
     """Allow the nodes whose disks can hold the pod's volumes, and add affinity terms if there are few enough.
 
     In `require` mode the term is required, provided that the pod can run on one of those nodes. Otherwise it is

@@ -16,7 +16,7 @@ from rules.view.policy import Policy
 from rules.view.view import View
 
 
-def hosts(request: Request, view: View, policy: Policy) -> Advice:
+def apply_host_constraints(request: Request, view: View, policy: Policy) -> Advice:
     """Filter nodes and add the terms that were planned when the pod's job was submitted."""
     rules = request.inputs.get(PodRules)
     if rules is None:

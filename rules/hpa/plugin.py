@@ -16,9 +16,9 @@ from rules.framework.candidates import Candidates
 from rules.framework.request import Request
 from rules.hpa import mutate
 from rules.hpa.amounts import Contradiction
+from rules.hpa.cluster_scoring import subsets_by_weight
 from rules.hpa.model import DEFAULT_NAMESPACE, Consumer, Intents
 from rules.hpa.requirements import ConsumerRequirement, PodRequirements, build_workload, merge_requirements
-from rules.hpa.scoring import subsets_by_weight
 from rules.plugins.node_affinity import filter_node_affinity
 from rules.plugins.schedulable import filter_schedulable
 from rules.view.policy import Policy
@@ -230,7 +230,7 @@ def _effective_requests(request: Request, requirements: PodRequirements) -> dict
     return total
 
 
-def hpa(request: Request, view: View, policy: Policy) -> Advice:
+def filter_hardware_intents(request: Request, view: View, policy: Policy) -> Advice:
     """Allow the nodes that have the labels and allocatable resources that the pod's intents require.
 
     Free capacity is checked by the resources plugin. No affinity terms are needed, because the requirements are

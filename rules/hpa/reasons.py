@@ -12,11 +12,11 @@ import numpy as np
 from featurestore.array_types import Mask
 from rules.framework.candidates import Combined
 from rules.hpa.amounts import Contradiction
+from rules.hpa.bin_packing import MAX_STATES, NO, UNDECIDED, YES, pack
+from rules.hpa.cluster_scoring import ClusterScores, build_pack_item
 from rules.hpa.fleet import Fleet
 from rules.hpa.model import Group, Label
-from rules.hpa.packing import MAX_STATES, NO, UNDECIDED, YES, pack
 from rules.hpa.requirements import ConsumerRequirement, Workload, merge_requirements
-from rules.hpa.scoring import ClusterScores, build_pack_item
 
 
 class Unsatisfied(msgspec.Struct, frozen=True):

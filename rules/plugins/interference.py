@@ -27,9 +27,9 @@ from rules.framework.candidates import Candidates, Indices, SparseScores
 from rules.framework.messages import describe_evidence, explain_preferred_only, format_number, format_slowdown
 from rules.framework.request import Request
 from rules.framework.scoring import grades_to_scores
-from rules.plugins.interference_cost import FunctionPairs, get_co_runners, get_pairs
+from rules.plugins.co_runners import FunctionPairs, get_co_runners, get_pairs
 from rules.plugins.node_speed import get_node_type_factors
-from rules.view.functions import MEDIUM
+from rules.view.functions import ABSENT_NODE_TYPE, ALL_NODE_TYPES, MEDIUM
 from rules.view.labels import is_hashed
 from rules.view.pod_groups import Label
 from rules.view.policy import Policy
@@ -198,7 +198,7 @@ def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
         (table.probability[rows] >= policy.probability)
         & (table.slowdown[rows] >= policy.min_slowdown)
         & (~table.observed[rows] | (table.overlaps[rows] >= policy.min_overlaps))
-        & (table.type_of[rows] >= -1)
+        & (table.type_of[rows] != ABSENT_NODE_TYPE)
     )
     return confident
 
@@ -219,7 +219,7 @@ def _functions_to_exclude(request: Request, view: View, pairs: FunctionPairs, po
     """
     if request.mode != "require" or not request.constraints.strict:
         return []
-    all_types = (view.pairs.type_of[pairs.rows] == -1) | (len(view.nodes.types) == 1)
+    all_types = (view.pairs.type_of[pairs.rows] == ALL_NODE_TYPES) | (len(view.nodes.types) == 1)
     strict_victim = (np.arange(len(pairs.rows)) < pairs.victim_count) | view.functions.strict[pairs.other]
     selected = _is_confident(view, pairs, policy) & view.pairs.observed[pairs.rows] & all_types & strict_victim
     return sorted(set(pairs.other[selected].tolist()))

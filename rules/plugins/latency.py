@@ -25,7 +25,7 @@ from rules.framework.candidates import Indices, SparseScores
 from rules.framework.messages import format_number, format_slowdown
 from rules.framework.request import Request
 from rules.framework.scoring import grades_to_scores
-from rules.plugins.interference_cost import get_co_runners, get_pairs
+from rules.plugins.co_runners import get_co_runners, get_pairs
 from rules.view.policy import Policy
 from rules.view.view import View
 

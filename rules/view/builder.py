@@ -15,6 +15,8 @@ from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Node, Taint, Workflow
 from rules.view.functions import (
+    ABSENT_NODE_TYPE,
+    ALL_NODE_TYPES,
     LEVELS,
     MISSING_TIME,
     RESOURCES,
@@ -281,7 +283,7 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
         type_names=type_names,
         victim=victim,
         aggressor=aggressor,
-        type_of=np.broadcast_to(np.int32(-2), victim.shape),
+        type_of=np.broadcast_to(np.int32(ABSENT_NODE_TYPE), victim.shape),
         type_name=type_name[order],
         status=statuses,
         status_of=status_of,
@@ -302,8 +304,8 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
 
 def with_node_types(pairs: Pairs, types: Sequence[str]) -> Pairs:
     """Return a copy of the slowdown estimates whose `type_of` refers to the cluster's current node types."""
-    index = {name: code for code, name in enumerate(types)} | {"": -1}
-    codes = np.array([index.get(name, -2) for name in pairs.type_names], dtype=np.int32)
+    index = {name: code for code, name in enumerate(types)} | {"": ALL_NODE_TYPES}
+    codes = np.array([index.get(name, ABSENT_NODE_TYPE) for name in pairs.type_names], dtype=np.int32)
     return replace(pairs, type_of=codes[pairs.type_name], memo=Memo())
 
 

@@ -28,6 +28,10 @@ PERFORMANCE: Final = "performance"
 #: The slowdown that is assumed for an interfering pair if the snapshot contains none.
 DEFAULT_SLOWDOWN: Final = 0.25
 
+#: The value of `Pairs.type_of` for an estimate that applies to every node type.
+ALL_NODE_TYPES: Final = -1
+#: The value of `Pairs.type_of` for an estimate whose node type no current node has.
+ABSENT_NODE_TYPE: Final = -2
 #: Marks a missing timestamp in an array of epoch microseconds.
 MISSING_TIME: Final = int(np.iinfo(np.int64).min)
 
@@ -337,7 +341,7 @@ class Pairs:
     Attributes:
         names: The function names that `victim` and `aggressor` index.
         type_names: The node type names that `type_name` indexes.
-        type_of: Index into the view's node types. -1 means all types, and -2 a type that no current node has.
+        type_of: Index into the view's node types, or `ALL_NODE_TYPES` or `ABSENT_NODE_TYPE`.
         status: The status names that `status_of` indexes.
         window_start: Start of the training window in epoch microseconds, or `MISSING_TIME`.
         window_end: End of the training window, likewise.

@@ -9,9 +9,9 @@ import pytest
 
 from jobs.cli import main
 from jobs.hpa.files import read_nodes
+from rules.hpa.bin_packing import YES
+from rules.hpa.cluster_placement import place_applications
 from rules.hpa.fleet import fleet_from_records
-from rules.hpa.packing import YES
-from rules.hpa.placement import place_applications
 from tests.support.cluster import NODES, PODS, Cluster
 from tests.support.fleets import intents
 from tests.support.intents import allocatable, consumer, label, meta

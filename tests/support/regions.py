@@ -18,8 +18,8 @@ from rules.regions.events import (
     TimerKind,
     timeout_event,
 )
-from rules.regions.machine import step
 from rules.regions.model import Mark, Region, RegionSpec, State, Trigger, create_region
+from rules.regions.state_machine import step
 
 __all__ = [
     "BecameHealthy",

@@ -2,8 +2,8 @@
 
 import re
 
-from rules.regions.machine import TRANSITIONS, Transition
 from rules.regions.model import State
+from rules.regions.state_machine import TRANSITIONS, Transition
 
 _INTRODUCTION = """\
 # State transitions of a consistent region

@@ -45,7 +45,7 @@ def test_threaded_rules_run_concurrently():
         return advice("other")
 
     result = ThreadedRunner()({"one": one, "other": other})
-    assert list(result.advices) == ["one", "other"]
+    assert list(result.advice_by_rule) == ["one", "other"]
     assert result.skipped == {}
 
 
@@ -58,7 +58,7 @@ def test_late_rule_is_skipped_and_reported():
         )
     finally:
         never.set()
-    assert list(result.advices) == ["quick"]
+    assert list(result.advice_by_rule) == ["quick"]
     assert result.skipped == {"slow": "deadline"}
     assert skipped == {("slow", "deadline"): 1}
 
@@ -87,7 +87,7 @@ def test_failing_rule_does_not_affect_others():
         SequentialRunner(lambda *args: skipped.update([args])),
     ):
         result = ask(calls)
-        assert list(result.advices) == ["unknown"]
+        assert list(result.advice_by_rule) == ["unknown"]
         assert result.skipped == {"fastest": "error"}
     assert skipped == {("fastest", "error"): 2}
 
@@ -109,7 +109,7 @@ def test_mandatory_rules_run_after_deadline():
 
     calls = {"hardware": hardware, "workflow": lambda: advice("workflow"), "fastest": lambda: advice("fastest")}
     result = SequentialRunner(lambda *args: skipped.append(args), seconds=0.5, clock=clock)(calls)
-    assert list(result.advices) == ["hardware", "workflow"]
+    assert list(result.advice_by_rule) == ["hardware", "workflow"]
     assert result.skipped == {"fastest": "deadline"}
     assert skipped == [("fastest", "deadline")]
 

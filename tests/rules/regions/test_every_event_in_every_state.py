@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from itertools import product
 
 from rules.regions.events import Event, Outcome
-from rules.regions.machine import TRANSITIONS, find_transition, step
 from rules.regions.model import Mark, Region, State
+from rules.regions.state_machine import TRANSITIONS, find_transition, step
 from tests.support.regions import (
     START_MS,
     BecameHealthy,

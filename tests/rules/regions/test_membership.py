@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from rules.regions.events import Event
-from rules.regions.machine import step, update_spec
 from rules.regions.model import Mark, Region, RegionStatus, State
+from rules.regions.state_machine import step, update_spec
 from tests.support.regions import (
     START_MS,
     BecameHealthy,

@@ -5,8 +5,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from rules.regions.events import Event, Notification, Outcome, Timer, parse_notification, timeout_event
-from rules.regions.machine import step
 from rules.regions.model import Mark, Region, RegionStatus, State, restart_region
+from rules.regions.state_machine import step
 from tests.support.regions import (
     START_MS,
     BecameHealthy,

@@ -4,8 +4,8 @@ import re
 from collections import defaultdict
 from pathlib import Path
 
-from rules.regions.machine import TRANSITIONS
 from rules.regions.model import State
+from rules.regions.state_machine import TRANSITIONS
 
 STATES = {state.value: state for state in State} | {"MAX": State.MAXIMUM_RESET_ATTEMPTS_REACHED}
 EVENTS = {

@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask
+from rules.view.functions import ALL_NODE_TYPES
 from rules.view.view import View
 
 _EMPTY: Final[Ints] = np.zeros(0, dtype=np.int64)
@@ -81,7 +82,7 @@ def _collect_pairs(view: View, function: int) -> FunctionPairs:
         other=np.concatenate((pairs.aggressor[as_victim], pairs.victim[as_aggressor])).astype(np.int64),
         cost=pairs.expected_slowdown(rows),
         victim_count=len(as_victim),
-        all_types=bool((pairs.type_of[rows] == -1).all()),
+        all_types=bool((pairs.type_of[rows] == ALL_NODE_TYPES).all()),
     )
 
 
@@ -118,5 +119,5 @@ def _matches_node_type(view: View, pairs: FunctionPairs, pair: Ints, node: Ints)
     key = (2 * pairs.other + (np.arange(len(pair_type)) < pairs.victim_count)) * len(view.nodes.types)
     specific = pair_type >= 0
     overridden = np.isin(key[pair] + node_type, key[specific] + pair_type[specific])
-    applies: Mask = (pair_type[pair] == node_type) | ((pair_type[pair] == -1) & ~overridden)
+    applies: Mask = (pair_type[pair] == node_type) | ((pair_type[pair] == ALL_NODE_TYPES) & ~overridden)
     return applies

@@ -7,14 +7,14 @@ from typing import Any, Final
 from featurestore.array_types import Mask
 from rules.framework.advice import Advice
 from rules.framework.candidates import Candidates, RuleResult, combine
-from rules.hpa import sharing
+from rules.hpa import cluster_sharing
+from rules.hpa.bin_packing import YES
+from rules.hpa.cluster_candidates import Partition, SharingRule, render_partition
+from rules.hpa.cluster_scoring import ClusterScores, build_pack_item, score_clusters
 from rules.hpa.fleet import Fleet
 from rules.hpa.model import Group, Intents
-from rules.hpa.packing import YES
-from rules.hpa.partitions import Partition, SharingRule, render_partition
 from rules.hpa.reasons import Unsatisfied, explain_rejection
 from rules.hpa.requirements import ConsumerRequirement, Workload, iter_workloads
-from rules.hpa.scoring import ClusterScores, build_pack_item, score_clusters
 
 RULE: Final = "hpa"
 GROUP: Final = "group"
@@ -116,7 +116,7 @@ def place_applications(
                 application.key, application.workloads, fleet, application.scored, application.group, combined
             )
     rejected = {reason.app for reason in unsatisfied}
-    separated = sharing.separate_apps(
+    separated = cluster_sharing.separate_apps(
         [partition for partition in partitions if partition.app not in rejected], sharing_rules
     )
     for conflict in separated.unplaced:
@@ -138,7 +138,7 @@ def place_applications(
             Unsatisfied(app, "", "", fleet.clusters, f"{prefix}competes with {rivals} for too little capacity")
         )
     remaining = tuple(
-        sharing.narrow_partition(partition, shared.allowed.get(partition.app, partition.combined.allowed))
+        cluster_sharing.narrow_partition(partition, shared.allowed.get(partition.app, partition.combined.allowed))
         for partition in separated.partitions
     )
     return PlacementResult(fleet, applications, remaining, tuple(unsatisfied))
@@ -154,12 +154,12 @@ def _group_advice(group: Group, fleet: Fleet) -> list[Advice]:
 
 def _resolve_capacity(
     fleet: Fleet, applications: Iterable[Application], partitions: Sequence[Partition]
-) -> sharing.SharingResult:
+) -> cluster_sharing.SharingResult:
     by_key = {application.key: application for application in applications}
-    return sharing.share_clusters(
+    return cluster_sharing.share_clusters(
         fleet,
         [
-            sharing.Demand(
+            cluster_sharing.Demand(
                 partition.app,
                 tuple(
                     build_pack_item(fleet, workload)

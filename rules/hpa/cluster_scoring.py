@@ -14,8 +14,8 @@ import numpy as np
 from featurestore.array_types import Mask
 from rules.framework.candidates import Scores
 from rules.hpa.amounts import Contradiction
+from rules.hpa.bin_packing import NO, YES, PackItem, Verdicts, pack
 from rules.hpa.fleet import Fleet
-from rules.hpa.packing import NO, YES, PackItem, Verdicts, pack
 from rules.hpa.requirements import ConsumerRequirement, Workload, merge_requirements
 
 #: Up to this many optional requirements, every combination is tried.
@@ -27,7 +27,7 @@ class ClusterScores:
     """The result of scoring every cluster for one application.
 
     Attributes:
-        verdicts: Whether the mandatory requirements fit on each cluster; see `rules.hpa.packing`.
+        verdicts: Whether the mandatory requirements fit on each cluster; see `rules.hpa.bin_packing`.
         scores: Total weight of the granted optional requirements on each cluster.
         optional: The application's optional requirements.
         granted: For each cluster, a bit mask over `optional`.

@@ -9,8 +9,14 @@ from hypothesis import strategies as st
 
 from pipeline.errors import BadInput
 from rules.framework.candidates import Candidates, Combined, combine
-from rules.hpa.partitions import Partition, SharingRule, parse_candidates, parse_sharing_rules, render_partition
-from rules.hpa.sharing import separate_apps
+from rules.hpa.cluster_candidates import (
+    Partition,
+    SharingRule,
+    parse_candidates,
+    parse_sharing_rules,
+    render_partition,
+)
+from rules.hpa.cluster_sharing import separate_apps
 from tests.support.rule_results import FakeRuleResult
 
 CLUSTERS = ("A", "B", "C", "D")
