@@ -23,7 +23,7 @@ from jobs.config import Settings, wiring
 from pipeline.collectors import nodes
 from pipeline.collectors.base import rows_to_table
 from pipeline.errors import BadInput
-from pipeline.importers import openwhisk_json, sanity_checks, tables
+from pipeline.importers import openwhisk_validation, sanity_checks, tables
 from pipeline.importers.documents import read_documents
 from pipeline.objects import node_from_mapping
 from pipeline.records import Batch, Rejection
@@ -149,8 +149,8 @@ def _parse_activations(files: Sequence[Path], at: datetime, done: Callable[[Path
     """Parse any mix of OpenWhisk JSON files and CSV or Parquet tables."""
     records, imported, notes = list[Path](), list[tuple[pa.Table, tuple[str, ...]]](), list[str]()
     for file in files:
-        if openwhisk_json.looks_like_json(file):
-            last = openwhisk_json.validate_records(file)
+        if openwhisk_validation.looks_like_json(file):
+            last = openwhisk_validation.validate_records(file)
             records.append(file)
         else:
             imported.append(tables.read_activations(file))

@@ -13,8 +13,8 @@ from featurestore.engines.local import LocalEngine
 from featurestore.registry.checkpoints import delete_orphan_files
 from featurestore.store import decisions, queries, windows
 from featurestore.store.database import Store
-from featurestore.training.allocator import configure_allocator
 from featurestore.training.config import TrainingConfig
+from featurestore.training.malloc_tuning import configure_allocator
 from featurestore.training.report import TrainingReport
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings

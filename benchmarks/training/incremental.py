@@ -16,7 +16,7 @@ from benchmarks.simulation import cluster
 from featurestore.registry import models
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import verify
+from featurestore.training import checkpoint_verification
 from jobs import learn
 from jobs.config import Settings, StoreSettings
 from jobs.learn import training_config
@@ -60,7 +60,7 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
 
 def _compare_with_full_fit(settings: Settings, store: Store) -> list[Figure]:
     """Compare incremental estimates with a full fit, in standard errors, and verify the checkpoint."""
-    replay_error = verify.verify_checkpoint(store, "bench", training_config(settings))
+    replay_error = checkpoint_verification.verify_checkpoint(store, "bench", training_config(settings))
     distance = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]
     _time_training(settings, store, END + timedelta(seconds=1), full=True)
     drift = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]["before"]
@@ -68,7 +68,12 @@ def _compare_with_full_fit(settings: Settings, store: Store) -> list[Figure]:
         _at_most("typical distance between incremental and full fit", distance["typical"], "se", 0.5),
         _at_most("largest distance between incremental and full fit", distance["largest"], "se", 2.0),
         Figure("largest distance between the committed partitions and the next full fit", drift, "se"),
-        _at_most("difference between the replayed partitions and the checkpoint", replay_error, "", verify.TOLERANCE),
+        _at_most(
+            "difference between the replayed partitions and the checkpoint",
+            replay_error,
+            "",
+            checkpoint_verification.TOLERANCE,
+        ),
     ]
 
 

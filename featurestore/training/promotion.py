@@ -19,7 +19,7 @@ from featurestore.store.windows import read_holdout
 from pipeline.records import Window
 
 #: Reasons for not promoting a model, as they appear in run records and metrics.
-PINNED, HELD_BACK = "chosen", "worse"
+PINNED, WORSE_ON_HOLDOUT = "chosen", "worse"
 _USE_NEWEST_HINT = "run `colocate learn --use newest` to activate the newest model"
 
 
@@ -29,7 +29,7 @@ class Promotion:
 
     Attributes:
         promoted: Whether the model becomes active.
-        reason: `PINNED` or `HELD_BACK` if it does not, else "".
+        reason: `PINNED` or `WORSE_ON_HOLDOUT` if it does not, else "".
         message: An explanation for the user if it does not, else "".
         holdout: The result of the hold-out comparison, stored in the model's metrics.
     """
@@ -42,7 +42,7 @@ class Promotion:
     @property
     def outcome(self) -> str:
         """The outcome of the run. A model that is worse than the active one is only a partial success."""
-        return "partial" if self.reason == HELD_BACK else "ok"
+        return "partial" if self.reason == WORSE_ON_HOLDOUT else "ok"
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +108,7 @@ def _build_promotion(active: Model, record: Mapping[str, Any]) -> Promotion:
             f" than model {active.number} (mean log density {record['candidate']:.4f} against"
             f" {record['before']:.4f}, {record['difference']:+.4f} ± {record['error']:.4f}); {_USE_NEWEST_HINT}"
         )
-        return Promotion(False, HELD_BACK, message, record)
+        return Promotion(False, WORSE_ON_HOLDOUT, message, record)
     return Promotion(holdout=record)
 
 

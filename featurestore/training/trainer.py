@@ -33,9 +33,9 @@ from featurestore.schemas import DETAIL_TABLES
 from featurestore.store import queries, windows
 from featurestore.store.activations import split_resource_usage, write_resource_usage
 from featurestore.store.database import Store
-from featurestore.training.allocator import release_memory
 from featurestore.training.backfill import compact_checkpoint, next_chunk
 from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros, to_micros
+from featurestore.training.malloc_tuning import release_memory
 from featurestore.training.plan import (
     USAGE_FINAL_METRIC,
     Chunk,
@@ -262,9 +262,8 @@ class Trainer:
         )
 
         def commit(con: DuckDBPyConnection) -> None:
-            if (
-                not self._reads_export
-            ):  # a fit from an export does not build on the checkpoint, so it just replaces it
+            # A fit from an export does not build on the stored checkpoint, so it cannot conflict with another run.
+            if not self._reads_export:
                 checkpoints.check_unchanged(con, self.cluster, plan.context.manifest)
             if result.changed:
                 models.save_model(con, model, {**result.tables, **result.details})

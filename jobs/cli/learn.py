@@ -176,20 +176,22 @@ def _verify_checkpoints(settings: "Settings", store: "Store", clusters: Sequence
     Returns:
         Whether every difference is within the tolerance.
     """
-    from featurestore.training import verify
+    from featurestore.training import checkpoint_verification
     from jobs.learn import training_config
 
-    differences = {name: verify.verify_checkpoint(store, name, training_config(settings)) for name in clusters}
+    differences = {
+        name: checkpoint_verification.verify_checkpoint(store, name, training_config(settings)) for name in clusters
+    }
     rows = [
         {
             "difference": f"{difference:.1e}",
-            "agrees": "yes" if difference <= verify.TOLERANCE else "no",
+            "agrees": "yes" if difference <= checkpoint_verification.TOLERANCE else "no",
             "cluster": name,
         }
         for name, difference in differences.items()
     ]
     typer.echo(render_rows(VERIFY_COLUMNS, rows, output, title="checkpoints"), nl=False)
-    return all(difference <= verify.TOLERANCE for difference in differences.values())
+    return all(difference <= checkpoint_verification.TOLERANCE for difference in differences.values())
 
 
 def _train_on_spark(

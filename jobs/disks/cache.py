@@ -16,7 +16,7 @@ from pipeline.clients.watch import WatchCache, WatchCacheGroup, namespaced_name
 from pipeline.collectors.disks import PATHS, parse_list_item
 from pipeline.disk_records import Claim, DiskPod
 from pipeline.errors import BadInput
-from pipeline.objects import disks as wire
+from pipeline.objects import disks as disk_parsing
 from rules.disks.inventory import Inventory
 
 _Key = tuple[str, str]
@@ -44,7 +44,7 @@ class DiskCache(WatchCacheGroup):
         self._built_from: tuple[int, object] = (-1, None)
         self._next_rebuild = 0.0
         self._lock = Lock()
-        self._caches: Mapping[str, WatchCache[_Key, wire.DiskRecord]] = {
+        self._caches: Mapping[str, WatchCache[_Key, disk_parsing.DiskRecord]] = {
             kind: WatchCache(client, path, partial(_decode_record, kind), namespaced_name, optional=True)
             for kind, path in PATHS.items()
         }
@@ -115,10 +115,10 @@ class DiskCache(WatchCacheGroup):
         super().close()
 
 
-def _decode_record(kind: str, raw: msgspec.Raw) -> tuple[_Key, wire.DiskRecord]:
+def _decode_record(kind: str, raw: msgspec.Raw) -> tuple[_Key, disk_parsing.DiskRecord]:
     record: Any = parse_list_item(kind, raw)
     if record is None:
         raise BadInput(f"{kind}: not an object")
     if isinstance(record, DiskPod) and not record.claims:
         record = msgspec.structs.replace(record, labels={}, annotations={})  # Only its existence matters.
-    return (getattr(record, "namespace", ""), wire.record_name(record)), record
+    return (getattr(record, "namespace", ""), disk_parsing.record_name(record)), record

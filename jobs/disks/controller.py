@@ -19,7 +19,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from pipeline.disk_records import Reservation
 from pipeline.errors import BadInput, SourceError
-from pipeline.objects import disks as wire
+from pipeline.objects import disks as disk_parsing
 from rules.disks import dedication
 from rules.disks.inventory import Inventory
 from rules.disks.plan import Plan, plan_volumes
@@ -28,7 +28,7 @@ from rules.disks.taints import taint_of
 
 _log = structlog.get_logger(__name__)
 
-CAPACITIES_PATH: Final = f"/apis/{wire.GROUP}/v1/availablecapacities"
+CAPACITIES_PATH: Final = f"/apis/{disk_parsing.GROUP}/v1/availablecapacities"
 _MERGE_PATCH: Final = "application/merge-patch+json"
 
 #: Retry schedule for postponed reservations, as (number of retries, seconds). 0 retries means unlimited.

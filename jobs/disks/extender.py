@@ -13,7 +13,7 @@ import structlog
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.disk_records import DiskPod, Reservation
 from pipeline.errors import BadInput, SourceError
-from pipeline.objects import disks as wire
+from pipeline.objects import disks as disk_parsing
 from rules.disks.annotations import parse_affinities
 from rules.disks.inventory import Inventory
 from rules.disks.plan import MAX_SCORE, Plan, check_satisfiable, plan_volumes, score_nodes
@@ -21,7 +21,7 @@ from rules.disks.requests import volume_requests
 from rules.disks.reservations import next_step, requested_spec, reservation_name
 
 _log = structlog.get_logger(__name__)
-RESERVATIONS_PATH: Final = f"/apis/{wire.GROUP}/v1/availablecapacityreservations"
+RESERVATIONS_PATH: Final = f"/apis/{disk_parsing.GROUP}/v1/availablecapacityreservations"
 
 
 class NodeList(msgspec.Struct):
@@ -134,7 +134,7 @@ class ReservingPlanner:
         Raises:
             BadInput: If the annotations are invalid or the reservation has an unsupported status.
         """
-        disk_pod = wire.parse_disk_object({"kind": "Pod", **pod})
+        disk_pod = disk_parsing.parse_disk_object({"kind": "Pod", **pod})
         if not isinstance(disk_pod, DiskPod):
             raise BadInput(f"kind {pod.get('kind')!r}: not a Pod")
         inventory = self._inventory_for(disk_pod)
@@ -176,7 +176,7 @@ class ReservingPlanner:
     def _write(self, reservation: Reservation | None, name: str, spec: Mapping[str, Any]) -> None:
         """Create the reservation or request it again. If it changed concurrently, the next call retries."""
         manifest: dict[str, Any] = {
-            "apiVersion": f"{wire.GROUP}/v1",
+            "apiVersion": f"{disk_parsing.GROUP}/v1",
             "kind": "AvailableCapacityReservation",
             "metadata": {"name": name},
             "spec": spec,

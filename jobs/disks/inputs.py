@@ -25,7 +25,7 @@ from pipeline.disk_records import (
 )
 from pipeline.errors import BadInput
 from pipeline.importers.documents import read_documents
-from pipeline.objects import disks as wire
+from pipeline.objects import disks as disk_parsing
 from rules.disks.inventory import DiskObjects, Inventory, Key, build_inventory
 
 #: Kinds that may accompany a pod in its file. They represent objects that the cluster does not have yet.
@@ -44,7 +44,7 @@ _FIELD_BY_TYPE: Mapping[type, str] = {
     CsiNode: "nodes",
 }
 #: The record type of each Kubernetes kind.
-_TYPE_BY_KIND: Mapping[str, type[wire.DiskRecord]] = {
+_TYPE_BY_KIND: Mapping[str, type[disk_parsing.DiskRecord]] = {
     "AvailableCapacity": Capacity,
     "AvailableCapacityReservation": Reservation,
     "Drive": Drive,
@@ -145,7 +145,7 @@ def _iter_objects(file: Path, values: list[Any]) -> Iterator[Mapping[str, Any]]:
 
 def _parse_object(file: Path, manifest: Mapping[str, Any]) -> object:
     try:
-        return wire.parse_disk_object(manifest)
+        return disk_parsing.parse_disk_object(manifest)
     except BadInput as error:
         raise BadInput(f"{file}: {error}") from None
 
@@ -183,11 +183,11 @@ def inventory_from_objects(
     Raises:
         BadInput: If an object is malformed.
     """
-    return inventory_from_records(map(wire.parse_disk_object, objects), utilization or {}, heavy_pods)
+    return inventory_from_records(map(disk_parsing.parse_disk_object, objects), utilization or {}, heavy_pods)
 
 
 def inventory_from_records(
-    records: Iterable[wire.DiskRecord | None], utilization: Mapping[str, float], heavy_pods: frozenset[Key]
+    records: Iterable[disk_parsing.DiskRecord | None], utilization: Mapping[str, float], heavy_pods: frozenset[Key]
 ) -> Inventory:
     """Build an inventory from records. `DiskObjects` describes the other arguments."""
     by_field: dict[str, dict[object, Any]] = {field: {} for field in _FIELD_BY_TYPE.values()}
@@ -207,12 +207,14 @@ def inventory_from_snapshot(snapshot: Snapshot, cluster: str, extra_objects: Ite
     """Build a cluster's inventory from a snapshot, adding those `extra_objects` that it lacks."""
     records = list(_snapshot_records(snapshot, cluster))
     utilization, heavy_pods = load_disk_usage(snapshot, cluster, records)
-    return inventory_from_records(chain(map(wire.parse_disk_object, extra_objects), records), utilization, heavy_pods)
+    return inventory_from_records(
+        chain(map(disk_parsing.parse_disk_object, extra_objects), records), utilization, heavy_pods
+    )
 
 
 def with_objects(inventory: Inventory, objects: Iterable[object]) -> Inventory:
     """Return the inventory extended with the objects that it lacks. Existing objects take precedence."""
-    records = [record for entry in objects if (record := wire.parse_disk_object(entry)) is not None]
+    records = [record for entry in objects if (record := disk_parsing.parse_disk_object(entry)) is not None]
     claims = [entry for entry in records if isinstance(entry, Claim) and not entry.volume]
     if len(claims) == len(records):
         return with_claims(inventory, claims)
@@ -229,7 +231,7 @@ def parse_pod_with_claims(pod: Mapping[str, Any], namespace: str) -> DiskPod | N
     """
     metadata = dict(pod.get("metadata") or {})
     metadata |= {"namespace": namespace, "name": metadata.get("name") or metadata.get("generateName") or "new"}
-    record = wire.parse_disk_object({"kind": "Pod", "metadata": metadata, "spec": pod.get("spec")})
+    record = disk_parsing.parse_disk_object({"kind": "Pod", "metadata": metadata, "spec": pod.get("spec")})
     return record if isinstance(record, DiskPod) and record.claims else None
 
 
@@ -240,7 +242,7 @@ def with_claims(inventory: Inventory, claims: Iterable[Claim]) -> Inventory:
 
 
 def load_disk_usage(
-    snapshot: Snapshot, cluster: str, records: Iterable[wire.DiskRecord]
+    snapshot: Snapshot, cluster: str, records: Iterable[disk_parsing.DiskRecord]
 ) -> tuple[Mapping[str, float], frozenset[Key]]:
     """Return each drive's utilization and the pods of functions with high disk usage, from a snapshot."""
     record_list = list(records)
@@ -262,7 +264,7 @@ def load_disk_usage(
     return utilization, frozenset((row["namespace"], row["pod"]) for row in pods if row["function"] in functions)
 
 
-def _snapshot_records(snapshot: Snapshot, cluster: str) -> Iterator[wire.DiskRecord]:
+def _snapshot_records(snapshot: Snapshot, cluster: str) -> Iterator[disk_parsing.DiskRecord]:
     for row in _cluster_rows(snapshot, "disks", cluster):
         yield msgspec.json.decode(row["document"], type=_TYPE_BY_KIND[row["kind"]])
 
@@ -273,7 +275,7 @@ def _cluster_rows(snapshot: Snapshot, table: str, cluster: str) -> list[dict[str
     return rows
 
 
-def _record_key(record: wire.DiskRecord) -> tuple[str, ...]:
+def _record_key(record: disk_parsing.DiskRecord) -> tuple[str, ...]:
     """Return a key that is unique within a record type. The UID separates a Node from its CSINode."""
     uid = record.uid if isinstance(record, CsiNode) else ""
-    return getattr(record, "namespace", ""), wire.record_name(record), uid
+    return getattr(record, "namespace", ""), disk_parsing.record_name(record), uid

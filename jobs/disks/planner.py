@@ -10,7 +10,7 @@ from jobs.disks import inputs
 from jobs.disks.cache import DiskCache
 from pipeline.disk_records import DiskPod
 from pipeline.errors import BadInput
-from pipeline.objects import disks as wire
+from pipeline.objects import disks as disk_parsing
 from rules.disks.inventory import Inventory
 from rules.disks.plan import Plan, plan_volumes
 from rules.disks.requests import PodVolumes
@@ -57,7 +57,7 @@ class DiskPlanner:
         Raises:
             BadInput: If the pod or its annotations are invalid.
         """
-        disk_pod = wire.parse_disk_object({"kind": "Pod", **pod})
+        disk_pod = disk_parsing.parse_disk_object({"kind": "Pod", **pod})
         if not isinstance(disk_pod, DiskPod):
             raise BadInput(f"kind {pod.get('kind')!r}: not a Pod")
         inventory = inputs.with_objects(self._inventory(cluster, disk_pod), objects)

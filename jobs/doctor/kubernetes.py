@@ -9,7 +9,7 @@ from jobs.config import Settings
 from jobs.doctor.finding import Finding
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import JSON_ERRORS, SourceError
-from pipeline.ports import ListObjects
+from pipeline.source_interfaces import ListObjects
 
 _ACCESS_REVIEW_PATH: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 _READ_VERBS: Final = ("get", "list", "watch")

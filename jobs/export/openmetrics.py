@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from featurestore.store.database import Store
 from jobs.export.lock import lock_export_directory
-from jobs.export.series import (
+from jobs.export.metric_exporters import (
     DecisionExporter,
     DriveUsageExporter,
     LatencyExporter,
@@ -23,7 +23,7 @@ from jobs.export.series import (
     RegionExporter,
     SourceHealthExporter,
 )
-from jobs.export.writer import ExportSpan, OpenMetricsWriter, SeriesExporter
+from jobs.export.openmetrics_writer import ExportSpan, OpenMetricsWriter, SeriesExporter
 from pipeline.errors import BadInput
 
 _DAY_S = 86400

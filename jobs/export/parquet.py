@@ -25,7 +25,7 @@ from featurestore.store import windows
 from featurestore.store.database import Store, staging_connection
 from jobs.export.lock import lock_export_directory
 from pipeline.errors import BadInput
-from pipeline.partitions import format_partition
+from pipeline.hive_partitions import format_partition
 from pipeline.records import Window
 
 #: Directories for the partition being written and the partition being replaced. Parquet readers ignore names that

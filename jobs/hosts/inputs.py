@@ -14,7 +14,7 @@ from pipeline import objects
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.importers.documents import read_documents
-from pipeline.objects import wire
+from pipeline.objects import api_structs
 from rules.hosts import labels, parse
 from rules.hosts.model import Job
 from rules.hosts.nodes import HostNode, StreamPod
@@ -111,10 +111,10 @@ def _parse_node(manifest: Mapping[str, Any]) -> HostNode:
     record = objects.node_from_mapping(manifest)
     if "Ready" not in record.conditions:
         record = structs.replace(record, ready=True)
-    api_node = wire.convert(wire.WireNode, "node", manifest)
-    status, meta = api_node.status or wire.NodeStatus(), api_node.metadata or wire.Meta()
+    api_node = api_structs.convert(api_structs.WireNode, "node", manifest)
+    status, meta = api_node.status or api_structs.NodeStatus(), api_node.metadata or api_structs.Meta()
     addresses = tuple(entry.address for entry in status.addresses or () if entry.address)
-    return HostNode(record, addresses, wire.to_utc(meta.creation_timestamp))
+    return HostNode(record, addresses, api_structs.to_utc(meta.creation_timestamp))
 
 
 def _is_pod(manifest: Mapping[str, Any]) -> bool:

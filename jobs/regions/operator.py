@@ -25,7 +25,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from pipeline.clients.watch import Watcher
 from pipeline.errors import BadInput, TemporaryError
-from pipeline.objects.wire import object_name
+from pipeline.objects.api_structs import object_name
 
 _log = structlog.get_logger(__name__)
 

@@ -81,7 +81,7 @@ class Oracle(LeastLoaded):
 NAIVE_THRESHOLD = 0.1
 
 
-class Predecessor(LeastLoaded):
+class NaiveAntiAffinity(LeastLoaded):
     """Applies required anti-affinity, in both directions, to every pair that the naive estimate flags."""
 
     def __init__(self, cluster: Cluster) -> None:

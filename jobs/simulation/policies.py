@@ -5,7 +5,7 @@ from functools import partial
 from typing import Final
 
 from jobs.simulation.advisor_policy import AdvisorPolicy, InformedAdvisorPolicy
-from jobs.simulation.baselines import AsRecorded, LeastLoaded, LoadVariation, Oracle, Predecessor
+from jobs.simulation.baselines import AsRecorded, LeastLoaded, LoadVariation, NaiveAntiAffinity, Oracle
 from jobs.simulation.replay import PolicyFactory
 from rules.view import policy
 
@@ -13,7 +13,7 @@ from rules.view import policy
 POLICIES: Final[Mapping[str, Callable[[policy.Policy], PolicyFactory]]] = {
     "as-happened": lambda _: AsRecorded,
     "least-loaded": lambda _: LeastLoaded,
-    "predecessor": lambda _: Predecessor,
+    "predecessor": lambda _: NaiveAntiAffinity,
     "load-variation": lambda _: LoadVariation,
     "advised": lambda settings: partial(AdvisorPolicy, policy=settings),
     "informed": lambda settings: partial(InformedAdvisorPolicy, policy=settings),

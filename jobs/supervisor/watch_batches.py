@@ -17,7 +17,7 @@ from pipeline.collectors import nodes, placements
 from pipeline.collectors.base import parse_items, rows_to_table
 from pipeline.errors import BadInput
 from pipeline.function_names import FunctionIndex
-from pipeline.objects.wire import object_name
+from pipeline.objects.api_structs import object_name
 from pipeline.records import Batch, Node, Rejection
 from pipeline.schemas import NODES, PLACEMENTS
 

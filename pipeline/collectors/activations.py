@@ -18,8 +18,8 @@ Fields of a record (OpenWhisk's ``WhiskActivation``):
 
 from pathlib import Path
 
-from pipeline.ports import ActivationPages
 from pipeline.records import Batch, Window
+from pipeline.source_interfaces import ActivationPages
 
 
 def collect(pages: ActivationPages, window: Window, spool: Path, *, scope: str = "") -> Batch:

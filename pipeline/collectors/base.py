@@ -7,7 +7,7 @@ import msgspec
 import pyarrow as pa
 
 from pipeline.errors import BadInput
-from pipeline.objects.wire import object_name
+from pipeline.objects.api_structs import object_name
 from pipeline.records import Rejection
 
 T = TypeVar("T")

@@ -10,13 +10,13 @@ import msgspec
 from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
 from pipeline.disk_records import DiskPod
 from pipeline.errors import BadInput, SourceError
-from pipeline.objects import disks as wire
-from pipeline.objects.wire import object_name
-from pipeline.ports import ListObjects
+from pipeline.objects import disks as disk_parsing
+from pipeline.objects.api_structs import object_name
 from pipeline.records import Batch, Rejection
 from pipeline.schemas import DISKS
+from pipeline.source_interfaces import ListObjects
 
-_DRIVER_API: Final = f"/apis/{wire.GROUP}/v1"
+_DRIVER_API: Final = f"/apis/{disk_parsing.GROUP}/v1"
 
 #: API paths by kind. If the first one does not exist, the driver is not installed and nothing else is listed.
 PATHS: Final[Mapping[str, str]] = {
@@ -53,17 +53,17 @@ def collect(list_objects: ListObjects, at: datetime) -> Batch:
         records, malformed = parse_items(kind, items, partial(parse_list_item, kind))
         rejected += malformed
         rows += [
-            (kind, getattr(record, "namespace", ""), wire.record_name(record), canonical_json(record))
+            (kind, getattr(record, "namespace", ""), disk_parsing.record_name(record), canonical_json(record))
             for record in records
             if record is not None and not (isinstance(record, DiskPod) and not record.claims)
         ]
     return Batch("disks", rows_to_table(DISKS, rows), rejected=tuple(rejected), watermark=at)
 
 
-def parse_list_item(kind: str, raw: msgspec.Raw | bytes) -> wire.DiskRecord | None:
+def parse_list_item(kind: str, raw: msgspec.Raw | bytes) -> disk_parsing.DiskRecord | None:
     """Parse a list item, which has no ``kind`` field of its own. Raises `BadInput` if it is malformed."""
     try:
         document = msgspec.json.decode(raw)
     except msgspec.MsgspecError:
         raise BadInput(f"{kind} {object_name(raw)}: not JSON") from None
-    return wire.parse_disk_object({**document, "kind": kind}) if isinstance(document, dict) else None
+    return disk_parsing.parse_disk_object({**document, "kind": kind}) if isinstance(document, dict) else None

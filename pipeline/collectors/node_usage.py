@@ -10,8 +10,8 @@ from datetime import timedelta
 
 from pipeline.collectors.usage import VIRTUAL_BLOCK_DEVICES, VIRTUAL_INTERFACES, MetricQuery, collect_usage
 from pipeline.errors import BadInput
-from pipeline.ports import RangeQuery
 from pipeline.records import Batch, Labels, Rejection, Window
+from pipeline.source_interfaces import RangeQuery
 
 
 def _node_rate(counter: str, labels: str, matcher: str) -> MetricQuery:

@@ -6,9 +6,9 @@ from functools import partial
 from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
 from pipeline.objects import parse_node
 from pipeline.objects.nodes import BANDWIDTH_LABEL, DISK_LABEL
-from pipeline.ports import ListObjects
 from pipeline.records import Batch, Node
 from pipeline.schemas import NODES
+from pipeline.source_interfaces import ListObjects
 
 PATH = "/api/v1/nodes"
 

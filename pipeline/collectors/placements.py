@@ -7,9 +7,9 @@ import msgspec
 from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
 from pipeline.function_names import FunctionIndex
 from pipeline.objects import parse_pod
-from pipeline.ports import ListObjects
 from pipeline.records import Batch, Pod
 from pipeline.schemas import PLACEMENTS
+from pipeline.source_interfaces import ListObjects
 
 PATH = "/api/v1/pods"
 FUNCTION_LABELS = ("openwhisk/namespace", "openwhisk/action")

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from datetime import timedelta
 
 from pipeline.collectors.usage import VIRTUAL_BLOCK_DEVICES, VIRTUAL_INTERFACES, MetricQuery, collect_usage
-from pipeline.ports import RangeQuery
 from pipeline.records import Batch, Labels, Rejection, Window
+from pipeline.source_interfaces import RangeQuery
 
 _CONTAINER = '{$match$pod!="",$container!~"|POD"}'
 

@@ -6,9 +6,9 @@ from datetime import UTC, datetime, timedelta
 from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
 from pipeline.objects.regions import Region, Span, parse_region
-from pipeline.ports import ListObjects
 from pipeline.records import Batch
 from pipeline.schemas import REGIONS
+from pipeline.source_interfaces import ListObjects
 
 PATH = "/apis/streams.ibm.com/v1/streamscrs"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -12,9 +12,9 @@ import numpy as np
 import pyarrow as pa
 
 from pipeline.errors import BadInput, PermanentError, SourceError
-from pipeline.ports import RangeQuery
 from pipeline.records import Batch, Labels, Rejection, Series, Window
 from pipeline.schemas import METRICS, USAGE
+from pipeline.source_interfaces import RangeQuery
 
 #: Network interfaces whose traffic is also counted on another interface, or never leaves the node.
 VIRTUAL_INTERFACES = (

@@ -5,9 +5,9 @@ from datetime import datetime
 from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
 from pipeline.objects import parse_workflow
-from pipeline.ports import ListObjects
 from pipeline.records import Batch
 from pipeline.schemas import WORKFLOWS
+from pipeline.source_interfaces import ListObjects
 
 PATH = "/apis/wp5.physics-faas.eu/v1alpha1/workflows"
 

@@ -13,8 +13,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipeline.errors import BadInput
-from pipeline.importers.reader import Bools, RawTable, is_string_type, read_table
-from pipeline.partitions import parse_partition
+from pipeline.hive_partitions import parse_partition
+from pipeline.importers.table_reader import Bools, RawTable, is_string_type, read_table
 from pipeline.schemas import ACTIVATIONS, PROFILES
 
 #: A validated table, and the names of the file's columns that were ignored.

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from pipeline.errors import BadInput
-from pipeline.objects import quantity, wire
+from pipeline.objects import api_structs, quantity
 from pipeline.records import Labels, Node, Taint
 
 BANDWIDTH_LABEL = "colocation.internal/network-bandwidth"
@@ -31,7 +31,7 @@ _HARDWARE_LABELS = (
     "feature.node.kubernetes.io/cpu-model.id",
     "feature.node.kubernetes.io/storage-nonrotationaldisk",
 )
-_DECODER = msgspec.json.Decoder(wire.WireNode)
+_DECODER = msgspec.json.Decoder(api_structs.WireNode)
 
 
 def parse_node(
@@ -47,28 +47,30 @@ def parse_node(
     Raises:
         BadInput: If the node is malformed.
     """
-    return _to_record(wire.decode(_DECODER, "node", raw), bandwidth_label, disk_label)
+    return _to_record(api_structs.decode(_DECODER, "node", raw), bandwidth_label, disk_label)
 
 
 def node_from_mapping(
     mapping: Mapping[str, Any], *, bandwidth_label: str = BANDWIDTH_LABEL, disk_label: str = DISK_LABEL
 ) -> Node:
     """Parse a node from a decoded mapping, such as a YAML document. See `parse_node`."""
-    return _to_record(wire.convert(wire.WireNode, "node", mapping), bandwidth_label, disk_label)
+    return _to_record(api_structs.convert(api_structs.WireNode, "node", mapping), bandwidth_label, disk_label)
 
 
-def _to_record(node: wire.WireNode, bandwidth_label: str, disk_label: str) -> Node:
-    meta = node.metadata or wire.Meta()
-    spec = node.spec or wire.NodeSpec()
-    status = node.status or wire.NodeStatus()
+def _to_record(node: api_structs.WireNode, bandwidth_label: str, disk_label: str) -> Node:
+    meta = node.metadata or api_structs.Meta()
+    spec = node.spec or api_structs.NodeSpec()
+    status = node.status or api_structs.NodeStatus()
     if not meta.name:
         raise BadInput("node without a name: metadata.name is missing")
     labels = meta.labels or {}
     try:
-        capacity = wire.parse_amounts("status.capacity", status.capacity)
+        capacity = api_structs.parse_amounts("status.capacity", status.capacity)
         # As in the Kubernetes API, allocatable defaults to capacity.
         has_allocatable = status.allocatable is not None
-        allocatable = wire.parse_amounts("status.allocatable", status.allocatable) if has_allocatable else capacity
+        allocatable = (
+            api_structs.parse_amounts("status.allocatable", status.allocatable) if has_allocatable else capacity
+        )
         bandwidth = _bandwidth(labels, bandwidth_label)
     except BadInput as error:
         raise BadInput(f"node {meta.name}: {error}") from None
@@ -79,7 +81,7 @@ def _to_record(node: wire.WireNode, bandwidth_label: str, disk_label: str) -> No
             addresses.setdefault(entry.type, entry.address)
     gpu_model = _first_label(labels, _GPU_MODEL_LABELS)
     disk_type = labels.get(disk_label, "")
-    info = status.node_info or wire.NodeInfo()
+    info = status.node_info or api_structs.NodeInfo()
     architecture = _first_label(labels, _ARCHITECTURE_LABELS) or info.architecture or ""
     return Node(
         name=meta.name,

@@ -7,30 +7,30 @@ from typing import Any
 import msgspec
 
 from pipeline.errors import BadInput
-from pipeline.objects import wire
+from pipeline.objects import api_structs
 from pipeline.records import Labels, Pod, PodSelection, Requirement, SpreadConstraint
 
 #: Value of `Pod.created` for a pod that does not exist yet, such as a manifest or a pod under admission.
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
-_DECODER = msgspec.json.Decoder(wire.WirePod)
-_NO_RESOURCES = wire.Resources()
+_DECODER = msgspec.json.Decoder(api_structs.WirePod)
+_NO_RESOURCES = api_structs.Resources()
 
 
 def parse_pod(raw: bytes | msgspec.Raw) -> Pod:
     """Parse a pod from JSON. Raises `BadInput` if it is malformed."""
-    return _to_record(wire.decode(_DECODER, "pod", raw))
+    return _to_record(api_structs.decode(_DECODER, "pod", raw))
 
 
 def pod_from_mapping(mapping: Mapping[str, Any]) -> Pod:
     """Parse a pod from a decoded mapping, such as a YAML document. Raises `BadInput` if it is malformed."""
-    return _to_record(wire.convert(wire.WirePod, "pod", mapping))
+    return _to_record(api_structs.convert(api_structs.WirePod, "pod", mapping))
 
 
-def _to_record(pod: wire.WirePod) -> Pod:
-    meta = pod.metadata or wire.Meta()
-    spec = pod.spec or wire.PodSpec()
-    status = pod.status or wire.PodStatus()
+def _to_record(pod: api_structs.WirePod) -> Pod:
+    meta = pod.metadata or api_structs.Meta()
+    spec = pod.spec or api_structs.PodSpec()
+    status = pod.status or api_structs.PodStatus()
     namespace, name = meta.namespace or "", meta.name or meta.generate_name or ""
     try:
         requests = _requests(spec)
@@ -51,8 +51,8 @@ def _to_record(pod: wire.WirePod) -> Pod:
         annotations=meta.annotations or {},
         requests=requests,
         limits=limits,
-        created=wire.to_utc(meta.creation_timestamp) or EPOCH,
-        started=wire.to_utc(status.start_time),
+        created=api_structs.to_utc(meta.creation_timestamp) or EPOCH,
+        started=api_structs.to_utc(status.start_time),
         ended=_end_time(status) if phase in ("Succeeded", "Failed") else None,
         owner_kind=owner.kind or "",
         owner_name=owner.name or "",
@@ -64,15 +64,15 @@ def _to_record(pod: wire.WirePod) -> Pod:
     )
 
 
-def _controller(owners: list[wire.Owner] | None) -> wire.Owner:
+def _controller(owners: list[api_structs.Owner] | None) -> api_structs.Owner:
     """Return the controlling owner, or else the first owner, because old pods do not mark the controller."""
     for owner in owners or ():
         if owner.controller:
             return owner
-    return owners[0] if owners else wire.Owner()
+    return owners[0] if owners else api_structs.Owner()
 
 
-def _end_time(status: wire.PodStatus) -> datetime | None:
+def _end_time(status: api_structs.PodStatus) -> datetime | None:
     """Return when the last container finished, or the last condition change if no container ran."""
     finished = [
         entry.state.terminated.finished_at
@@ -80,47 +80,47 @@ def _end_time(status: wire.PodStatus) -> datetime | None:
         if entry.state and entry.state.terminated and entry.state.terminated.finished_at
     ]
     changes = [entry.last_transition_time for entry in status.conditions or () if entry.last_transition_time]
-    return wire.to_utc(max(finished or changes, default=None))
+    return api_structs.to_utc(max(finished or changes, default=None))
 
 
-def _requests(spec: wire.PodSpec) -> dict[str, float]:
+def _requests(spec: api_structs.PodSpec) -> dict[str, float]:
     """Compute the effective requests. A container's limit is the default for its missing request."""
     pod_level = (spec.resources or _NO_RESOURCES).requests
     total = _effective_total(spec, _container_requests)
     if pod_level:
-        total.update(wire.parse_amounts("spec.resources.requests", pod_level))
-    return _add(total, wire.parse_amounts("spec.overhead", spec.overhead))
+        total.update(api_structs.parse_amounts("spec.resources.requests", pod_level))
+    return _add(total, api_structs.parse_amounts("spec.overhead", spec.overhead))
 
 
-def _limits(spec: wire.PodSpec) -> dict[str, float]:
+def _limits(spec: api_structs.PodSpec) -> dict[str, float]:
     """Compute the effective limits, omitting resources that at least one container does not limit."""
     per_container = [_container_limits("spec.containers", entry) for entry in spec.containers or ()]
     bounded = set.intersection(*(set(entry) for entry in per_container)) if per_container else set()
     total = {name: amount for name, amount in _effective_total(spec, _container_limits).items() if name in bounded}
-    total.update(wire.parse_amounts("spec.resources.limits", (spec.resources or _NO_RESOURCES).limits))
-    overhead = wire.parse_amounts("spec.overhead", spec.overhead)
+    total.update(api_structs.parse_amounts("spec.resources.limits", (spec.resources or _NO_RESOURCES).limits))
+    overhead = api_structs.parse_amounts("spec.overhead", spec.overhead)
     return _add(total, {name: amount for name, amount in overhead.items() if name in total})
 
 
-def _container_requests(where: str, container: wire.Container) -> dict[str, float]:
+def _container_requests(where: str, container: api_structs.Container) -> dict[str, float]:
     resources = container.resources
     if resources is None:
         return {}
     field = f"{where}[{container.name}].resources"
     return {
-        **wire.parse_amounts(f"{field}.limits", resources.limits),
-        **wire.parse_amounts(f"{field}.requests", resources.requests),
+        **api_structs.parse_amounts(f"{field}.limits", resources.limits),
+        **api_structs.parse_amounts(f"{field}.requests", resources.requests),
     }
 
 
-def _container_limits(where: str, container: wire.Container) -> dict[str, float]:
+def _container_limits(where: str, container: api_structs.Container) -> dict[str, float]:
     if container.resources is None:
         return {}
-    return wire.parse_amounts(f"{where}[{container.name}].resources.limits", container.resources.limits)
+    return api_structs.parse_amounts(f"{where}[{container.name}].resources.limits", container.resources.limits)
 
 
 def _effective_total(
-    spec: wire.PodSpec, amounts_of: Callable[[str, wire.Container], dict[str, float]]
+    spec: api_structs.PodSpec, amounts_of: Callable[[str, api_structs.Container], dict[str, float]]
 ) -> dict[str, float]:
     """Return, per resource, the larger of the running total and the peak during initialisation.
 
@@ -156,7 +156,7 @@ def _add(total: dict[str, float], more: Mapping[str, float]) -> dict[str, float]
 
 
 def parse_required_affinity(
-    spec: wire.Affinity | None, namespace: str, labels: Labels
+    spec: api_structs.Affinity | None, namespace: str, labels: Labels
 ) -> tuple[tuple[PodSelection, ...], tuple[PodSelection, ...]]:
     """Return the required affinity terms and anti-affinity terms of a pod."""
     if spec is None:
@@ -168,7 +168,7 @@ def parse_required_affinity(
 
 
 def parse_spread_constraints(
-    constraints: Iterable[wire.SpreadConstraint], labels: Labels
+    constraints: Iterable[api_structs.SpreadConstraint], labels: Labels
 ) -> Iterator[SpreadConstraint]:
     """Yield the topology spread constraints that are required (``DoNotSchedule``)."""
     for constraint in constraints:
@@ -183,12 +183,12 @@ def parse_spread_constraints(
             )
 
 
-def _required_terms(terms: wire.PodTerms | None, namespace: str, labels: Labels) -> tuple[PodSelection, ...]:
+def _required_terms(terms: api_structs.PodTerms | None, namespace: str, labels: Labels) -> tuple[PodSelection, ...]:
     required = terms.required_during_scheduling_ignored_during_execution if terms is not None else None
     return tuple(_selection(term, namespace, labels) for term in required or ())
 
 
-def _selection(term: wire.PodTerm, namespace: str, labels: Labels) -> PodSelection:
+def _selection(term: api_structs.PodTerm, namespace: str, labels: Labels) -> PodSelection:
     """Convert a term. Without namespaces or a namespace selector, it applies to the pod's namespace."""
     named = tuple(term.namespaces or ())
     selector = term.namespace_selector
@@ -201,7 +201,7 @@ def _selection(term: wire.PodTerm, namespace: str, labels: Labels) -> PodSelecti
 
 
 def _requirements(
-    selector: wire.Selector | None,
+    selector: api_structs.Selector | None,
     labels: Labels,
     match_keys: Iterable[str] | None = None,
     mismatch_keys: Iterable[str] | None = None,

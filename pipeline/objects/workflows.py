@@ -17,7 +17,7 @@ import msgspec
 from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.function_names import normalize_key
 from pipeline.objects import quantity, yaml_io
-from pipeline.objects.wire import describe_error, object_name
+from pipeline.objects.api_structs import describe_error, object_name
 from pipeline.records import Action, Workflow
 
 Scalar = bool | int | float | str

@@ -1,7 +1,7 @@
 """Read and verify the stored checkpoint of cluster c1."""
 
 from featurestore.registry import checkpoints
-from featurestore.training.verify import verify_checkpoint
+from featurestore.training.checkpoint_verification import verify_checkpoint
 from jobs.learn import training_config
 
 

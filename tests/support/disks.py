@@ -5,7 +5,7 @@ from typing import Any
 
 from jobs.disks.inputs import inventory_from_objects
 from pipeline.disk_records import DiskPod
-from pipeline.objects import disks as wire
+from pipeline.objects import disks as disk_parsing
 from rules.disks.annotations import ANTI_LABELS, ANTI_TYPES, DEDICATED, TOLERATIONS, TYPES
 from rules.disks.plan import Plan, plan_volumes
 from rules.disks.taints import NO_SCHEDULE, TAINT
@@ -158,7 +158,7 @@ def plan_for(
     **options: Any,
 ) -> Plan:
     """Plan a pod's volumes against the objects in `state`."""
-    disk_pod = wire.parse_disk_object(manifest)
+    disk_pod = disk_parsing.parse_disk_object(manifest)
     assert isinstance(disk_pod, DiskPod)
     return plan_volumes(
         disk_pod,

@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 from featurestore.engines.spark.worker import pack_table
 from featurestore.schemas import EXPORT_TABLES
 from pipeline.errors import BadInput
-from pipeline.partitions import format_partition
+from pipeline.hive_partitions import format_partition
 
 #: Larger files are read by Spark, which can split them.
 MAX_WHOLE_FILE_BYTES = 32 * 1024**2

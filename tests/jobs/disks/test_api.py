@@ -14,7 +14,7 @@ from jobs.disks import inputs
 from jobs.disks.inputs import inventory_from_objects, inventory_from_snapshot
 from jobs.disks.planner import DiskPlanner
 from pipeline.collectors.disks import PATHS
-from pipeline.objects import disks as wire
+from pipeline.objects import disks as disk_parsing
 from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_classes
 from tests.support.service import AT, FakeBackend, serve_app
 
@@ -33,9 +33,9 @@ STATE = [
 def snapshot(objects) -> Snapshot:
     rows = []
     for item in objects:
-        record = wire.parse_disk_object(item)
+        record = disk_parsing.parse_disk_object(item)
         if record is not None and item["kind"] in PATHS:
-            place = {"namespace": getattr(record, "namespace", ""), "name": wire.record_name(record)}
+            place = {"namespace": getattr(record, "namespace", ""), "name": disk_parsing.record_name(record)}
             document = msgspec.json.encode(record).decode()
             rows.append({"cluster": "c1", "kind": item["kind"], **place, "document": document})
     base = empty_snapshot(AT)

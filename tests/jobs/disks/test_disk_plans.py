@@ -20,7 +20,7 @@ from jobs.runtime.manifests import read_manifests
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import disks
 from pipeline.collectors.disks import PATHS
-from pipeline.objects import disks as wire
+from pipeline.objects import disks as disk_parsing
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 from rules.view.policy import Policy
@@ -285,11 +285,12 @@ def snapshot_with(*objects):
     capacities = [capacity("ac-a", "HDD", 5, node="n1"), capacity("ac-b", "HDD", 50, node="n2"), *storage_classes()]
     nodes = [{"kind": "Node", "metadata": {"name": f"worker-{i}", "uid": f"n{i}"}} for i in (1, 2)]
     records = [
-        (node_entry["kind"], wire.parse_disk_object(node_entry)) for node_entry in (*capacities, *nodes, *objects)
+        (node_entry["kind"], disk_parsing.parse_disk_object(node_entry))
+        for node_entry in (*capacities, *nodes, *objects)
     ]
     rows = [
         {"cluster": "c1", "kind": kind, "namespace": getattr(record, "namespace", ""),
-         "name": wire.record_name(record), "document": msgspec.json.encode(record).decode()}
+         "name": disk_parsing.record_name(record), "document": msgspec.json.encode(record).decode()}
         for kind, record in records
         if record is not None
     ]  # fmt: skip

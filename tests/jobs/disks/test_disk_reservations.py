@@ -15,7 +15,7 @@ from jobs.disks.extender import RESERVATIONS_PATH, ExtenderArgs, ReservingPlanne
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
 from pipeline.errors import SourceError
-from pipeline.objects import disks as wire
+from pipeline.objects import disks as disk_parsing
 from rules.disks.dedication import PROVISIONAL
 from rules.disks.inventory import build_inventory
 from rules.disks.plan import plan_volumes
@@ -427,4 +427,4 @@ def test_pods_with_colliding_reservation_names_do_not_share_it(tmp_path):
         env.wait_for_decision("default-a-0")
         assert env.filter(second).nodenames == []
         assert env.spec("default-a-0")["Namespace"] == "default"
-        assert plan_volumes(wire.parse_disk_object(second), env.cache.inventory).status == "REJECTED"
+        assert plan_volumes(disk_parsing.parse_disk_object(second), env.cache.inventory).status == "REJECTED"

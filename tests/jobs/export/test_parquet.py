@@ -19,7 +19,7 @@ from featurestore.store.database import Store
 from jobs.cli import main
 from jobs.export.parquet import export_parquet
 from pipeline.errors import BadInput
-from pipeline.partitions import NULL_PARTITION
+from pipeline.hive_partitions import NULL_PARTITION
 from pipeline.records import Window
 from tests.support.full_disk import limit_file_size
 from tests.support.history import BEGIN, ingest_history, simulate_history

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from jobs.disks.inputs import inventory_from_objects
 from pipeline.disk_records import DiskPod
-from pipeline.objects import disks as wire
+from pipeline.objects import disks as disk_parsing
 from rules.disks.requests import PodVolumes
 from rules.recommend import recommend
 from rules.view.policy import Policy
@@ -39,7 +39,7 @@ def mounting(*claims, spec=None, **annotations):
 def advise(manifest, objects, mode="prefer", world=WORLD, **limits):
     policy = replace(Policy(mode=mode), **limits)
     view = world.view()
-    read = wire.parse_disk_object(manifest)
+    read = disk_parsing.parse_disk_object(manifest)
     assert isinstance(read, DiskPod)
     request = world.request(manifest, policy, view).with_input(PodVolumes(read, inventory_from_objects(objects)))
     return recommend(request, view, policy, decision="d1")

@@ -14,7 +14,7 @@ from featurestore.registry import snapshot_builder
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import decisions
 from featurestore.store.queries import query_arrow
-from jobs.export.writer import ExportSpan, OpenMetricsWriter
+from jobs.export.openmetrics_writer import ExportSpan, OpenMetricsWriter
 from jobs.metrics import cluster as metrics_cluster
 from jobs.metrics import model, pipeline, webhook
 from jobs.metrics.exposition import model_families

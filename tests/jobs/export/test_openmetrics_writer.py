@@ -5,7 +5,7 @@ from pathlib import Path
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
-from jobs.export.writer import OpenMetricsWriter
+from jobs.export.openmetrics_writer import OpenMetricsWriter
 
 
 def test_groups_samples_by_series_and_escapes_labels(tmp_path: Path) -> None:
