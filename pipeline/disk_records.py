@@ -38,7 +38,7 @@ class CapacityRequest(msgspec.Struct, frozen=True):
 
 
 class ReservedRequest(msgspec.Struct, frozen=True):
-    """One request of a reservation and the capacities reserved for it, typically one per node."""
+    """A request for one volume, and the AvailableCapacity objects reserved for it (usually one per node)."""
 
     request: CapacityRequest
     capacities: tuple[str, ...] = ()
@@ -130,7 +130,7 @@ class DiskPod(msgspec.Struct, frozen=True):
 
 
 class CsiNode(msgspec.Struct, frozen=True):
-    """A Kubernetes node and its driver ID. The `uid` is the fallback if no driver ID is known."""
+    """A Kubernetes node's name and the ID that the storage driver uses for it. `uid` is the fallback for that ID."""
 
     name: str
     csi_node: str

@@ -18,7 +18,7 @@ _PREWARM = "prewarm"
 
 
 def mangle(name: str) -> str:
-    """Return a namespace or an action as it appears in a pod name."""
+    """Reduce a namespace or action name to lower-case letters and digits, as OpenWhisk does in pod names."""
     return _NON_ALPHANUMERIC.sub("", name.lower())
 
 

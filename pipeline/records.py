@@ -215,7 +215,10 @@ class Window:
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """An object, series or record that was skipped (`what`), and the reason (`why`)."""
+    """An invalid object, time series or record that was skipped.
+
+    `what` names the item and `why` gives the reason. Both names appear in the JSON output of ``colocate import``.
+    """
 
     what: str
     why: str

@@ -59,7 +59,7 @@ class CheckpointFile(msgspec.Struct, frozen=True):
 
 
 class StoredPartition(msgspec.Struct, frozen=True):
-    """A `PartitionStats` whose statistics are in a file."""
+    """A manifest's entry for one period of training data: its time range and the file with its statistics."""
 
     since: int
     until: int
@@ -69,7 +69,10 @@ class StoredPartition(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """The header of a checkpoint and the files that hold its other fields; see `Checkpoint`."""
+    """The index of a training checkpoint: its metadata and the names of the files that hold its data.
+
+    Each file field corresponds to the field of `Checkpoint` with the same name.
+    """
 
     header: CheckpointHeader
     points: CheckpointFile
@@ -91,7 +94,7 @@ def checkpoint_directory(store: Store) -> Path:
 
 
 def read_manifest(con: DuckDBPyConnection, cluster: str) -> Manifest | None:
-    """Return a cluster's manifest, or None if it has no checkpoint in the current format."""
+    """Return the index of a cluster's checkpoint files, or None if it has no checkpoint in the current format."""
     row = con.execute(
         "SELECT manifest FROM checkpoints WHERE cluster = ? AND format_version = ?", [cluster, FORMAT_VERSION]
     ).fetchone()
@@ -99,13 +102,16 @@ def read_manifest(con: DuckDBPyConnection, cluster: str) -> Manifest | None:
 
 
 def check_unchanged(con: DuckDBPyConnection, cluster: str, expected: Manifest | None) -> None:
-    """Raise `CheckpointConflict` unless the cluster's manifest is still the expected one."""
+    """Raise `CheckpointConflict` if another training run has replaced the checkpoint since `expected` was read."""
     if read_manifest(con, cluster) != expected:
         raise CheckpointConflict
 
 
 def commit_manifest(con: DuckDBPyConnection, cluster: str, manifest: Manifest) -> None:
-    """Replace a cluster's manifest and advance its serial number. The caller must hold `write_lock`."""
+    """Make the files that a manifest lists the cluster's current training checkpoint.
+
+    The checkpoint's serial number increases by one. The caller must hold `write_lock`.
+    """
     stored = read_manifest(con, cluster)
     header = replace(manifest.header, serial=1 if stored is None else stored.header.serial + 1)
     document = msgspec.json.encode(msgspec.structs.replace(manifest, header=header)).decode()
@@ -151,7 +157,7 @@ class CheckpointReader:
         self._store, self._cluster, self._manifest = store, cluster, manifest
 
     def read(self, file: CheckpointFile) -> list[Blob]:
-        """Return the blobs in a file after verifying its checksum."""
+        """Return the serialised arrays in one checkpoint file after verifying its checksum."""
         path = checkpoint_directory(self._store) / file.name
         try:
             content = path.read_bytes()
@@ -167,17 +173,17 @@ class CheckpointReader:
         return blobs
 
     def read_partition(self, partition: StoredPartition) -> PartitionStats:
-        """Return a partition with its statistics."""
+        """Load the regression statistics of one training period (a partition) from its file."""
         stats = PackedStats(self.read(partition.file))
         return PartitionStats(partition.since, partition.until, partition.rows, stats, partition.running_kernels)
 
 
 @contextmanager
 def write_lock(store: Store) -> Iterator[None]:
-    """Hold the exclusive right to write checkpoint files, and delete orphans before and afterwards.
+    """Hold the exclusive right to write checkpoint files, and delete unused files before and afterwards.
 
     Hold the lock from writing the first file until the manifest is committed, so that no other process mistakes the
-    new files for orphans. The operating system releases the lock if the process dies.
+    new files for unused ones. The operating system releases the lock if the process dies.
 
     Raises:
         BadInput: If the checkpoint directory cannot be written.
@@ -195,7 +201,7 @@ def write_lock(store: Store) -> Iterator[None]:
 
 
 def delete_orphan_files(store: Store) -> None:
-    """Delete the files of interrupted saves and of deleted clusters."""
+    """Delete the checkpoint files that interrupted saves and deleted clusters left behind."""
     if checkpoint_directory(store).is_dir():
         with write_lock(store):
             pass
@@ -215,10 +221,10 @@ def write_checkpoint(store: Store, checkpoint: Checkpoint) -> Manifest:
 
 
 def write_increment(store: Store, checkpoint: Checkpoint, base: Manifest) -> Manifest:
-    """Write only the files that an increment changed, and return the manifest to commit.
+    """Write only the checkpoint files that an incremental update changed, and return the manifest to commit.
 
-    The partitions and previous points of `checkpoint` are appended to those of `base`. The caller must hold
-    `write_lock`.
+    The new manifest keeps the history of `base` (its partitions and earlier linearisation points) and appends that of
+    `checkpoint`. The caller must hold `write_lock`.
     """
     points_moved = bool(checkpoint.previous_points)
     return msgspec.structs.replace(
@@ -232,9 +238,9 @@ def write_increment(store: Store, checkpoint: Checkpoint, base: Manifest) -> Man
 
 
 def write_compacted(store: Store, base: Manifest, n_merged: int, carried_over: StatsByVictim) -> Manifest:
-    """Write a prior that replaces the oldest `n_merged` partitions, and return the manifest to commit.
+    """Replace a checkpoint's oldest `n_merged` periods with one file of their combined statistics.
 
-    The caller must hold `write_lock`.
+    `carried_over` holds the combined statistics. Returns the manifest to commit. The caller must hold `write_lock`.
     """
     merged_until = max(partition.until for partition in base.partitions[:n_merged])
     return msgspec.structs.replace(

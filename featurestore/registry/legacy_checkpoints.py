@@ -68,7 +68,10 @@ def _list_clusters(con: DuckDBPyConnection) -> list[str]:
 
 
 def _convert(store: Store, cluster: str) -> Manifest:
-    """Write one cluster's files. Each file is read in its own transaction to bound memory and lock time."""
+    """Copy one cluster's checkpoint from the database to files, and return the manifest that lists them.
+
+    Each file is read in its own transaction to bound memory and lock time.
+    """
 
     def read(kind: str, number: int = 0) -> list[bytes]:
         return store.read(partial(_read_blobs, cluster=cluster, kind=kind, number=number))

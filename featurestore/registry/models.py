@@ -47,7 +47,7 @@ class Model:
         promoted: Whether this is the cluster's active model.
         metrics: JSON values such as counts, drift and hold-out results.
         number: Position among the cluster's models, starting at 1. It is 0 before the model is saved.
-        chosen: Whether a user pinned the model, so that newer models do not replace it.
+        chosen: Whether a user pinned the model, so that newer models do not replace it. Named after its column.
     """
 
     model: str
@@ -111,7 +111,7 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
 
 
 def _insert_tables(con: DuckDBPyConnection, cluster: str, model: str, tables: Mapping[str, pa.Table]) -> None:
-    """Insert the rows of a model's tables."""
+    """Insert a trained model's result tables, such as its pair estimates, into the database."""
     for name, rows in tables.items():
         columns = [column for column in rows.column_names if column != "cluster"]
         column_list = ", ".join(f'"{column}"' for column in columns)
@@ -209,7 +209,10 @@ def copy_from_previous(con: DuckDBPyConnection, cluster: str, model: str, names:
 def read_table(
     con: DuckDBPyConnection, model: Model, name: str, filters: Mapping[str, str] | None = None
 ) -> pa.Table:
-    """Read one table of a model without the cluster column, optionally filtered by column values."""
+    """Read one result table of a saved model, such as its pair estimates, optionally filtered by column values.
+
+    The cluster column is omitted.
+    """
     names = DETAIL_TABLES[name].names if name in DETAIL_TABLES else TABLES[name].names
     columns = ", ".join(f'"{column}"' for column in names if column != "cluster")
     match = "".join(f' AND "{column}" = ?' for column in filters or ())

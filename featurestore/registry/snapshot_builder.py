@@ -1,4 +1,7 @@
-"""Build a snapshot from the store in a single read transaction, and publish it."""
+"""Build and publish the snapshot: the one file from which servers read the models and the cluster state.
+
+All of its content is read from the database in a single transaction.
+"""
 
 import hashlib
 import json
@@ -142,7 +145,11 @@ def _read_model_table(
     condition: str = "promoted",
     parameters: Mapping[str, object] | None = None,
 ) -> pa.Table:
-    """Read a table of the models that match a SQL condition. Regions are kept only as victims."""
+    """Read one result table, such as the pair estimates, of the models that match a SQL condition.
+
+    Consistent regions of stream jobs are modelled like functions. They are omitted here, except as the victim of a
+    pair.
+    """
     function = "aggressor" if name == "pairs" else "function"
     columns = ", ".join(f'p."{column}"' for column in TABLES[name].names)
     return queries.query_arrow(
@@ -158,7 +165,11 @@ def _read_model_table(
 
 
 def _training_metrics(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]:
-    """Flatten a model's drift, distance and calibration metrics. Bins are keyed ``status/number``."""
+    """Flatten a model's quality metrics (drift, distance and calibration) into dictionaries of numbers.
+
+    The bins of the calibration curve are keyed ``status/number``. ``stated`` is the predicted probability of a bin,
+    and ``found`` the observed frequency.
+    """
     flat = {name: dict(metrics[name]) for name in ("drift", "distance") if metrics.get(name)}
     for status, status_metrics in metrics.get("calibration", {}).items():
         if status_metrics.get("error") is not None:

@@ -1,4 +1,4 @@
-"""Write and read the snapshot file.
+"""Write and read the snapshot file, which holds the models and the cluster state that servers need.
 
 The file starts with 8 magic bytes, the header's length and the header's CRC-32 (each 8 bytes, little-endian). The
 JSON header (`_Header`) follows, and then each table as an Arrow IPC file, aligned to 64 bytes.
@@ -150,7 +150,7 @@ def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
 
 
 def load_last_copy(directory: Path) -> Snapshot | None:
-    """Return the snapshot that was last loaded with this directory, if an intact copy remains."""
+    """Load the newest intact copy of a snapshot file that `load_snapshot` left in a directory, or return None."""
     for copy in list_copies(directory):
         with suppress(BadInput):
             return load_snapshot(copy, directory)
@@ -232,7 +232,7 @@ def _read_content(file: FileIO, size: int, directory: Path | None, name: str) ->
 
 
 def _delete_other_copies(directory: Path, name: str) -> None:
-    """Delete all copies except the named one. Existing memory maps stay valid."""
+    """Delete all shared copies of snapshot files except the named one. Existing memory maps stay valid."""
     for copy in list_copies(directory):
         if copy.name != f"{name}{_COPY_SUFFIX}":
             copy.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""Staging of activation records, and storage of each activation's resource usage.
+"""Parse and validate OpenWhisk activation records in DuckDB, and store each activation's resource usage.
 
 DuckDB's JSON reader converts OpenWhisk records to columns as follows:
 
@@ -158,7 +158,10 @@ def stage_files(con: DuckDBPyConnection, files: Sequence[Path]) -> None:
 
 
 def stage_rows(con: DuckDBPyConnection, rows: pa.Table) -> None:
-    """Load a table with the schema `pipeline.schemas.ACTIVATIONS` into ``staged``. See `stage_files`."""
+    """Validate an Arrow table of imported activations and load it into the temporary table ``staged``.
+
+    The input has the schema `pipeline.schemas.ACTIVATIONS`. `stage_files` describes the result.
+    """
     con.register("imported", rows)
     con.execute(
         f"CREATE OR REPLACE TEMP TABLE staged AS WITH extracted AS ({_SELECT_IMPORTED}) SELECT * FROM ({_VALIDATE})"
@@ -272,15 +275,18 @@ def write_resource_usage(con: DuckDBPyConnection, cluster: str, rows: pa.Table) 
 
 
 def _has_usage_in(con: DuckDBPyConnection, cluster: str, span: Mapping[str, datetime]) -> bool:
-    """Return whether any row is stored in the time range. Usually none is, and comparison can be skipped."""
+    """Return whether the resource usage of any activation that started in the time range is already stored.
+
+    Usually none is, and the comparison with stored rows can be skipped.
+    """
     query = 'SELECT 1 FROM activation_use WHERE cluster = $cluster AND "start" BETWEEN $min AND $max LIMIT 1'
     return bool(con.execute(query, {"cluster": cluster, **span}).fetchall())
 
 
 def _delete_changed_usage(con: DuckDBPyConnection, cluster: str, span: Mapping[str, datetime]) -> bool:
-    """Delete stored rows that differ from ``measured``, and return whether any identical rows remain.
+    """Delete stored resource usage rows that differ from the new ones, and return whether any are identical.
 
-    The temporary table ``stored`` lists the matching rows for the caller.
+    The new rows are in the table ``measured``. The temporary table ``stored`` lists the matches for the caller.
     """
     con.execute(
         f"""

@@ -9,9 +9,10 @@ from duckdb import DuckDBPyConnection
 
 
 def earliest_start_needed(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime:
-    """Return the earliest start of the activations that ended at or after `since`, and of their co-runners.
+    """Return how far back training must read to cover the activations that ended at or after `since`.
 
-    An activation without an end is assumed to last until its timeout. The search goes back at most one day.
+    The result is the earliest start of those activations and of any that overlap them. An activation without an
+    end is assumed to last until its timeout. The search goes back at most one day.
     """
     first = since
     for _ in range(2):  # first the activations, then their co-runners

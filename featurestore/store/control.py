@@ -1,4 +1,6 @@
-"""The control store: an SQLite database for settings, documents and a resource tree that users submit.
+"""The control store: an SQLite database for the hardware intents and stream jobs that users submit.
+
+It holds key-value settings, JSON documents (the stream jobs) and a tree of REST resources (the intents).
 
 It uses a write-ahead log, because it has many small concurrent writers. The functions that take a connection run
 inside `ControlStore.read` or `ControlStore.write`, so a check and the change that depends on it share one
@@ -226,7 +228,7 @@ class ItemConflictError(ColocationError):
 
 @dataclass(frozen=True, slots=True)
 class TreeItem:
-    """An item of the resource tree, with its path and its decoded JSON body."""
+    """A stored REST resource, such as a hardware intent, with its URL path and its decoded JSON body."""
 
     path: str
     body: Any
@@ -238,7 +240,7 @@ class TreeItem:
 
 
 def add_item(con: sqlite3.Connection, parent: str, collection: str, path: str, body: object, at: datetime) -> None:
-    """Create an item under `parent`, which is an empty string for a top-level item.
+    """Store a new REST resource under the path `parent`, which is an empty string at the top level.
 
     Raises:
         ItemNotFoundError: If the parent does not exist.
@@ -255,7 +257,7 @@ def add_item(con: sqlite3.Connection, parent: str, collection: str, path: str, b
 
 
 def update_item(con: sqlite3.Connection, path: str, body: object, at: datetime, *, childless: bool) -> None:
-    """Replace the body of an item.
+    """Replace the JSON body of the REST resource that is stored at a path.
 
     Raises:
         ItemNotFoundError: If the item does not exist.
@@ -272,7 +274,7 @@ def update_item(con: sqlite3.Connection, path: str, body: object, at: datetime, 
 
 
 def delete_item(con: sqlite3.Connection, path: str) -> None:
-    """Delete an item.
+    """Delete the REST resource that is stored at a path.
 
     Raises:
         ItemNotFoundError: If the item does not exist.
@@ -291,7 +293,7 @@ def require_item(con: sqlite3.Connection, path: str) -> None:
 
 
 def get_item(con: sqlite3.Connection, path: str) -> TreeItem:
-    """Return an item, or raise `ItemNotFoundError`."""
+    """Return the REST resource that is stored at a path, or raise `ItemNotFoundError`."""
     item = next(_select_items(con, "path = ?", path), None)
     if item is None:
         raise ItemNotFoundError(f"{path}: does not exist")
@@ -299,7 +301,7 @@ def get_item(con: sqlite3.Connection, path: str) -> TreeItem:
 
 
 def list_items(con: sqlite3.Connection, collection: str) -> list[TreeItem]:
-    """Return the items of a collection, sorted by name."""
+    """Return the stored REST resources under a collection's URL path, sorted by name."""
     return list(_select_items(con, "collection = ? ORDER BY path", collection))
 
 
@@ -312,7 +314,7 @@ def list_descendants(con: sqlite3.Connection, path: str) -> list[TreeItem]:
 
 
 def count_changes(con: sqlite3.Connection) -> int:
-    """Return a counter that increases with every change to the resource tree."""
+    """Return a counter that increases whenever a stored REST resource is created, updated or deleted."""
     return int(get_setting(con, _CHANGE_COUNTER_KEY) or 0)
 
 

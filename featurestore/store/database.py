@@ -127,7 +127,7 @@ class _StagingPool:
         os.register_at_fork(after_in_child=self._reset_after_fork)
 
     def acquire(self, spill: Path | None) -> DuckDBPyConnection | None:
-        """Remove and return an idle database with this spill directory, or return None."""
+        """Take an idle in-memory database that uses this directory for temporary files, or return None."""
         with self._lock:
             for index, (directory, database) in enumerate(self._idle):
                 if directory == spill:
@@ -136,7 +136,7 @@ class _StagingPool:
         return None
 
     def release(self, spill: Path | None, database: DuckDBPyConnection) -> None:
-        """Return a database to the pool, or close it if it has spilled, to delete the spill files."""
+        """Keep an in-memory database for reuse, or close it if it has written temporary files, to delete them."""
         if spill is not None and spill.exists():
             database.close()
             return
@@ -183,7 +183,7 @@ class FileHeaders:
             os.close(self._file)
 
     def changed(self) -> bool:
-        """Return whether the headers have changed since the block was entered."""
+        """Return whether the DuckDB file's headers changed since entry, because another process committed."""
         return self._read() != self._before
 
     def _read(self) -> bytes:
@@ -249,7 +249,7 @@ class Store:
 
     @contextmanager
     def session(self, threads: int = _DEFAULT_THREADS) -> Iterator["Store"]:
-        """Yield a copy of the store that reuses one staging connection, for many calls from one thread.
+        """Yield a `Store` for the same file that reuses one DuckDB connection, for many calls from one thread.
 
         The file is still opened and closed for each call.
         """
@@ -377,7 +377,10 @@ def _translate_error(path: Path, error: duckdb.Error) -> ColocationError:
 
 @dataclass(frozen=True, slots=True)
 class StagedBatch:
-    """Metadata of a staged batch: its cluster, its timestamp, and whether it is a complete list."""
+    """Metadata of collected rows that wait in a temporary table to be merged into the store.
+
+    `complete` is true if the rows list all objects of their kind, so that missing ones count as deleted.
+    """
 
     cluster: str
     at: datetime

@@ -1,4 +1,4 @@
-"""Decision records, and the join that finds each decision's outcome: the pod's node and its latency there.
+"""Records of the webhook's placement decisions, and their outcomes: where each pod ran, and how fast.
 
 A decision is matched to the first pod with the same name that started after it, before the next decision for that
 name, and within `MAX_SCHEDULING_DELAY`. Pods that are named after admission (generateName) or never created have no
@@ -16,7 +16,10 @@ from featurestore.store.queries import query_arrow
 
 
 class Decision(msgspec.Struct, frozen=True, gc=False):
-    """One admission decision. `document` is the recommendation, as any value that msgspec can encode."""
+    """The record of what the admission webhook decided for one pod.
+
+    `document` is the full recommendation, as any value that msgspec can encode.
+    """
 
     decision: str
     at: Annotated[datetime, msgspec.Meta(tz=True)]

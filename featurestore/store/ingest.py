@@ -1,4 +1,4 @@
-"""Idempotent ingestion of batches into the store.
+"""Write collected or imported rows to the DuckDB store, without creating duplicates.
 
 Parsing, validation and deduplication run in a staging database before the file is locked. A batch is then compared
 with the stored rows in its own time range, so late records are stored regardless of the watermark. The watermark only
@@ -155,7 +155,7 @@ def _prepare_usage(con: DuckDBPyConnection, cluster: str, totals: IngestResult) 
 
 
 def _listing_time(batch: Batch, collected: datetime) -> datetime:
-    """Return the timestamp in the rows of a list, or the collection time if there is none."""
+    """Return when a batch of nodes or pods was listed, according to its rows, or else the collection time."""
     if batch.rows is None or not batch.rows.num_rows or batch.table not in ("nodes", "placements"):
         return collected
     return cast(datetime, pc.max(batch.rows["at"]).as_py())
@@ -205,7 +205,7 @@ staged ANTI JOIN (
 
 
 def _split_by_start(con: DuckDBPyConnection, rows: int) -> list[tuple[datetime | None, datetime | None]]:
-    """Split the staged start times into disjoint closed ranges that fit in one transaction each."""
+    """Split the incoming activations by start time into inclusive ranges that fit in one transaction each."""
     [[first, last]] = con.execute('SELECT min("start"), max("start") FROM staged WHERE verdict IS NULL').fetchall()
     if rows <= ACTIVATIONS_PER_TRANSACTION:
         return [(first, last)]
@@ -222,7 +222,7 @@ def _split_by_start(con: DuckDBPyConnection, rows: int) -> list[tuple[datetime |
 
 
 def _deduplicate(con: DuckDBPyConnection) -> int:
-    """Keep only the last staged record of each ID, and return the number removed.
+    """Keep only the last incoming record of each activation ID, and return the number of records removed.
 
     Duplicates are rare, so hashes are compared first.
     """

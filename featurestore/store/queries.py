@@ -24,7 +24,7 @@ def query_arrow(
 
 
 def read_placements(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> pa.Table:
-    """Return the placements whose lifetime overlaps [since, until).
+    """Return the node, function and lifetime of each pod that existed at some time in [since, until).
 
     `ended` is null if the pod was running at `last_seen`. `function_from` is the time from which the pod served its
     function.
@@ -42,9 +42,10 @@ def read_placements(con: DuckDBPyConnection, cluster: str, since: datetime, unti
 def read_usage(
     con: DuckDBPyConnection, cluster: str, scope: str, since: datetime, until: datetime, metrics: Sequence[str] = ()
 ) -> pa.Table:
-    """Return the usage samples of a scope in [since, until), as namespace, name, metric, at and value.
+    """Return the resource usage samples of nodes, pods or drives (the `scope`) in [since, until).
 
-    If `metrics` is empty, all metrics are returned. See `pipeline.schemas.METRICS` for names and units.
+    The columns are namespace, name, metric, at and value. If `metrics` is empty, all metrics are returned.
+    See `pipeline.schemas.METRICS` for names and units.
     """
     return query_arrow(
         con,
@@ -70,7 +71,7 @@ def read_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> pa.Tab
 
 
 def count_newly_typed_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
-    """Count the nodes that were first listed after `since` and have earlier activations without a type.
+    """Count the nodes whose hardware type became known only after `since`, although they ran activations before.
 
     Those activations now inherit the node's type, so anything learned from them is out of date.
     """
@@ -95,7 +96,10 @@ def read_workflows(con: DuckDBPyConnection, cluster: str) -> pa.Table:
 
 
 def read_declared_profiles(con: DuckDBPyConnection, cluster: str) -> pa.Table:
-    """Return the declared profiles, with the columns of `pipeline.schemas.PROFILES` and `seen`."""
+    """Return the CPU, memory, network and disk usage that users declared for their functions.
+
+    The columns are those of `pipeline.schemas.PROFILES`, and `seen`.
+    """
     return query_arrow(
         con,
         "SELECT * EXCLUDE (cluster) FROM declared_profiles WHERE cluster = ? ORDER BY function, node_type",
@@ -104,7 +108,7 @@ def read_declared_profiles(con: DuckDBPyConnection, cluster: str) -> pa.Table:
 
 
 def list_functions(con: DuckDBPyConnection, cluster: str) -> list[str]:
-    """Return the sorted names of the functions that have non-composite activations in a cluster."""
+    """Return the sorted names of the functions that ran in a cluster, excluding sequences and triggers."""
     rows = con.execute(
         "SELECT DISTINCT function FROM activations WHERE cluster = ? AND NOT composite ORDER BY function", [cluster]
     ).fetchall()
@@ -120,7 +124,10 @@ def read_node_addresses(con: DuckDBPyConnection, cluster: str) -> dict[str, str]
 
 
 def read_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: str = "") -> datetime | None:
-    """Return the time up to which a scope of a source has been collected, or None if it never was."""
+    """Return the time up to which a data source has been collected, or None if it never was.
+
+    `scope` selects a part of the source that is collected separately, such as one OpenWhisk namespace.
+    """
     row = con.execute(
         'SELECT max("at") FROM watermarks WHERE cluster = ? AND source = ? AND scope = ?', [cluster, source, scope]
     ).fetchone()
@@ -128,7 +135,7 @@ def read_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: st
 
 
 def oldest_watermark(con: DuckDBPyConnection, cluster: str, source: str) -> datetime | None:
-    """Return the oldest watermark among the scopes of a source, or None if it was never collected."""
+    """Return the time up to which every part of a data source has been collected, or None if none ever was."""
     [[at]] = con.execute(
         'SELECT min("at") FROM (SELECT max("at") AS "at" FROM watermarks WHERE cluster = ? AND source = ?'
         " GROUP BY scope)",
@@ -138,7 +145,7 @@ def oldest_watermark(con: DuckDBPyConnection, cluster: str, source: str) -> date
 
 
 def advance_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: str, at: datetime) -> None:
-    """Move a watermark forward to `at`. An earlier time is ignored."""
+    """Record that a data source has been collected up to `at`, unless a later time is already recorded."""
     current = read_watermark(con, cluster, source, scope)
     if current is None:
         con.execute("INSERT INTO watermarks VALUES (?, ?, ?, ?)", [cluster, source, scope, at])

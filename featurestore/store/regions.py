@@ -1,4 +1,7 @@
-"""Storage of consistent regions: the latest state of each region, and the history of its drains and resets."""
+"""Store the status of consistent regions, and the history of their checkpoints (drains) and resets.
+
+A consistent region is a part of a stream processing job that checkpoints and recovers as a unit.
+"""
 
 from datetime import datetime
 
@@ -35,9 +38,9 @@ FROM (
 
 
 def merge_regions(con: DuckDBPyConnection, batch: StagedBatch) -> int:
-    """Replace the stored regions with the staged ones, add new spans, and return the number of changes.
+    """Store the collected status of consistent regions and their new drains and resets. Return the change count.
 
-    A list that is older than the stored data adds spans but does not change any region's state.
+    A list that is older than the stored data adds drains and resets, but does not change any region's status.
     """
     cluster = batch.cluster
     values = {"cluster": cluster, "at": batch.at}
@@ -70,19 +73,19 @@ def merge_regions(con: DuckDBPyConnection, batch: StagedBatch) -> int:
 
 
 def region_function_name(namespace: str, stream_job: str, region: int) -> str:
-    """Return the function name under which a region appears in the model."""
+    """Return the name under which the interference model treats a stream job's consistent region as a function."""
     return f"{REGION_PREFIX}{namespace}/{stream_job}/{region}"
 
 
 def read_regions(con: DuckDBPyConnection) -> pa.Table:
-    """Return the latest state of the regions in all clusters."""
+    """Return the latest stored status of the consistent regions of stream jobs, in all clusters."""
     return queries.query_arrow(
         con, f"SELECT cluster, {_REGION_COLUMNS}, seen FROM regions ORDER BY cluster, namespace, name"
     )
 
 
 def has_regions(con: DuckDBPyConnection, cluster: str) -> bool:
-    """Return whether any region is stored for a cluster."""
+    """Return whether any consistent region of a stream job is stored for a cluster."""
     return bool(con.execute("SELECT 1 FROM regions WHERE cluster = ? LIMIT 1", [cluster]).fetchall())
 
 
@@ -116,10 +119,11 @@ ORDER BY "start", activation_id
 
 
 def read_drains(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> pa.Table:
-    """Return the drains that started in [since, until), with the columns of `windows.read_activations`.
+    """Return the checkpoints (drains) of stream jobs that started in [since, until), as activations for training.
 
-    A drain has a single duration for all its PEs, so it becomes one activation on the node that hosted most of them.
-    Drains whose pods are unknown are omitted. The slowest PE is not reported and may be on another node. That adds
-    noise, which can hide interference but does not create it.
+    The columns are those of `windows.read_activations`. A drain has a single duration for all pods of its region, so
+    it becomes one activation on the node that hosted most of them. Drains whose pods are unknown are omitted. The
+    slowest pod is not reported and may be on another node. That adds noise, which can hide interference but does not
+    create it.
     """
     return queries.query_arrow(con, _DRAINS, {"cluster": cluster, "since": since, "until": until})

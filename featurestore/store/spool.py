@@ -1,4 +1,4 @@
-"""The decision spool: JSON Lines files that buffer decisions until they are flushed to the store.
+"""The spool: JSON Lines files that buffer the webhook's decisions until they are written to the database.
 
 Each process appends to its own locked ``*.part`` file and renames it to ``*.jsonl`` when it is complete. A flush
 inserts the completed files and then deletes them. Decisions are deduplicated by ID, so an interrupted flush can be
@@ -77,7 +77,10 @@ class Spool:
         self.rotate(only_due=True)
 
     def rotate(self, *, only_due: bool = False) -> None:
-        """Complete the current file so that it can be flushed. With `only_due`, only if it is old or large enough."""
+        """Close the current file and rename it to ``*.jsonl``, which marks it as ready to be stored in the database.
+
+        With `only_due`, this happens only if the file has reached its age or size limit.
+        """
         if self._file is None:
             return
         due = self._file.tell() >= self._size or time.monotonic() - self._opened >= self._seconds
@@ -87,7 +90,7 @@ class Spool:
             self._file = None
 
     def close(self) -> None:
-        """Complete the current file."""
+        """Close the current file and mark it as ready to be stored in the database."""
         self.rotate()
 
     def _open(self) -> IO[bytes]:
@@ -101,7 +104,7 @@ class Spool:
 
 @dataclass(frozen=True, slots=True)
 class FlushResult:
-    """The number of new rows, of duplicates and of invalid lines (`refused`) in a flush."""
+    """The result of moving buffered decisions to the database: new rows, duplicates and invalid lines (`refused`)."""
 
     rows: int = 0
     duplicates: int = 0
@@ -196,7 +199,7 @@ def _insert_spooled(con: DuckDBPyConnection) -> int:
 
 
 def adopt_orphaned_files(directory: Path) -> None:
-    """Complete the files of crashed processes, which are recognised by not being locked."""
+    """Mark the unfinished decision files of crashed processes as ready. No process holds a lock on them."""
     for path in directory.glob("decisions-*.part"):
         with contextlib.suppress(OSError), path.open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -220,10 +223,10 @@ def _read_spool_file(path: Path) -> tuple[list[RawDecision], int]:
 
 
 def _expand_references(decisions: Iterable[RawDecision | None]) -> Iterator[RawDecision | None]:
-    """Restore the documents in a spool file of an earlier version. Yield None for one that cannot be restored.
+    """Restore recommendations that an earlier version stored only as a reference to another decision.
 
     Earlier versions replaced a document with the ID of an earlier decision in the same file, if the two documents
-    differed only in the decision ID, the namespace and the pod.
+    differed only in the decision ID, the namespace and the pod. Yields None if a reference cannot be resolved.
     """
 
     def ending(decision: RawDecision) -> bytes:
@@ -252,7 +255,7 @@ def _expanded_lines(content: bytes) -> Iterator[bytes]:
 
 
 def is_decision(line: bytes) -> bool:
-    """Return whether a line is a valid decision."""
+    """Return whether a line of JSON is a valid record of a webhook decision."""
     return _decode_line(line) is not None
 
 
@@ -282,7 +285,7 @@ _MAX_PENDING_FILES: Final = 4096
 
 
 class ReceiveResult(msgspec.Struct, frozen=True):
-    """The number of forwarded lines that were accepted, and the number that were invalid."""
+    """The numbers of accepted and invalid (`refused`) decision records that a replica sent to this server."""
 
     accepted: int
     refused: int

@@ -1,4 +1,4 @@
-"""Idempotent merges of staged nodes, placements, workflows, profiles, disks and usage samples.
+"""Insert or update collected nodes, pods, workflows, profiles, disks and usage samples in the database.
 
 `stage_batch` creates the two temporary tables that the merges read. ``listed`` contains the batch's rows with unique
 keys. ``unparsed`` names the objects that were in the list but could not be parsed, and so must not be treated as
@@ -272,7 +272,7 @@ def merge_workflows(con: DuckDBPyConnection, batch: StagedBatch) -> int:
 
 
 def merge_profiles(con: DuckDBPyConnection, batch: StagedBatch) -> int:
-    """Replace the declared profile of each listed function and node type, and return the number of changes."""
+    """Store the resource usage that users declared per function and node type, and return the number of changes."""
     amounts = "cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s"
     con.execute(
         f"""
@@ -344,7 +344,7 @@ MERGES: Mapping[str, Merge] = {
 
 @dataclass(frozen=True, slots=True)
 class SampleRange:
-    """An inclusive range of row IDs in ``listed``, and the inclusive time range of those rows."""
+    """A part of the incoming usage samples: its first and last row ID in ``listed``, and its first and last time."""
 
     first: int
     last: int
@@ -353,7 +353,7 @@ class SampleRange:
 
 
 def split_samples(con: DuckDBPyConnection) -> Iterator[SampleRange]:
-    """Split the staged samples into ranges that fit in one transaction each."""
+    """Split the incoming resource usage samples into row ranges that fit in one transaction each."""
     ranges = con.execute(
         """
         SELECT min(rowid), max(rowid), min("at"), max("at") FROM listed
@@ -365,7 +365,7 @@ def split_samples(con: DuckDBPyConnection) -> Iterator[SampleRange]:
 
 
 def merge_samples(con: DuckDBPyConnection, cluster: str, part: SampleRange) -> int:
-    """Insert or update a range of staged samples, and return the number of changes."""
+    """Insert or update one row range of the incoming resource usage samples, and return the number of changes."""
     rows = {"first": part.first, "last": part.last}
     con.execute(
         """

@@ -1,4 +1,4 @@
-"""Reading of training windows and hold-out activations from the store.
+"""Choose the time window to train on, and read its training and hold-out data from the database.
 
 Large tables are read in slices, one transaction each, so that other processes never wait long for the file.
 """
@@ -111,7 +111,7 @@ def count_by_hour(con: DuckDBPyConnection, cluster: str, time: str, span: Window
 
 @dataclass(frozen=True, slots=True)
 class PartialWindow:
-    """The tables that `begin_window_read` has read, and the slices in which to read the large tables."""
+    """A half-finished read of training data: the tables read so far, and the time slices of the large tables."""
 
     span: Window
     tables: Mapping[str, pa.Table]
@@ -134,7 +134,10 @@ def read_window(store: Store, cluster: str, span: Window, part: int = ROWS_PER_R
 def begin_window_read(
     con: DuckDBPyConnection, cluster: str, span: Window, part: int = ROWS_PER_READ
 ) -> PartialWindow:
-    """Do the first transaction of `read_window`, for callers that need other reads in the same transaction."""
+    """Read the small training tables of a time window, and plan the time slices in which to read the large ones.
+
+    This is the first transaction of `read_window`, for callers that need other reads in the same transaction.
+    """
     cuts = {name: split_window(con, name, cluster, span, part) for name in LARGE_TABLES}
     tables = {
         "placements": queries.read_placements(con, cluster, span.since, span.until),
@@ -148,7 +151,7 @@ def begin_window_read(
 
 
 def finish_window_read(store: Store, cluster: str, partial_window: PartialWindow) -> Mapping[str, pa.Table]:
-    """Read the remaining slices and return the same tables as `read_window`."""
+    """Read the activations and usage samples that `begin_window_read` left, and return all training tables."""
     tables = dict(partial_window.tables)
     for name, read in LARGE_TABLES.items():
         if name in tables:
@@ -160,7 +163,10 @@ def finish_window_read(store: Store, cluster: str, partial_window: PartialWindow
 
 
 def _read_and_compact(store: Store, reads: Iterable[Callable[[DuckDBPyConnection], pa.Table]]) -> list[pa.Table]:
-    """Run the reads in order, compacting results in background threads. At most three are pending."""
+    """Run database reads in order, while background threads sort and dictionary-encode the resulting tables.
+
+    At most three tables are pending at a time.
+    """
     futures = list[Future[pa.Table]]()
     with ThreadPoolExecutor(2, "copies") as pool:
         for read in reads:
@@ -279,8 +285,9 @@ SELECT make_timestamptz(max(hour) * $block) FROM (
 
 
 def read_holdout(con: DuckDBPyConnection, cluster: str, span: Window, max_rows: int = MAX_HOLDOUT_ROWS) -> pa.Table:
-    """Return the newest activations in a window that start or end in a hold-out block (one node for one hour).
+    """Return the newest activations in a window that were held out of training to evaluate models.
 
+    Data is held out in blocks of one node for one hour. Activations that start or end in a block are returned.
     The columns are node, function, start, end, latency_ms, hour (since the epoch), cold and success. An activation
     that started before the block counts only as a co-runner, so its `success` is false.
     """
@@ -310,7 +317,7 @@ def read_holdout(con: DuckDBPyConnection, cluster: str, span: Window, max_rows: 
 
 
 def can_hold_out(con: DuckDBPyConnection, cluster: str, span: Window, *, already_held_out: bool) -> bool:
-    """Return whether a window has enough data to exclude the hold-out blocks from training.
+    """Return whether a window has enough data to keep a part of it out of training for evaluation.
 
     If a hold-out is already in use, half the minimum is enough. This prevents flapping near the threshold.
     """

@@ -25,7 +25,7 @@ _log = structlog.get_logger(__name__)
 def next_chunk(
     con: DuckDBPyConnection, cluster: str, now: datetime, config: TrainingConfig, stalled_at: datetime | None = None
 ) -> Chunk | None:
-    """Return the next chunk of uncommitted history, or None if the remainder fits into one run.
+    """Return the next time range of a long history to train on, or None if the remainder fits into one run.
 
     A chunk has at most `max_activations` rows if possible, but always at least one whole partition.
 
@@ -65,7 +65,7 @@ def next_chunk(
 
 
 def compact_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> None:
-    """Merge the oldest partitions of a checkpoint into its carried-over prior.
+    """Shrink a training checkpoint by merging the statistics of its oldest periods (partitions) into one prior.
 
     A full fit covers at most `max_activations` rows, so partitions beyond that can never be refitted and need not be
     kept separately.
@@ -105,7 +105,10 @@ def compact_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> No
 
 
 def _must_restart(con: DuckDBPyConnection, cluster: str, header: CheckpointHeader) -> bool:
-    """Return whether an import may have added the first training rows to a period that was committed empty."""
+    """Return whether training must start over, because data was imported for a period that had none before.
+
+    This applies only to a checkpoint that holds no training rows yet.
+    """
     if has_committed_data(header):
         return False
     newest = models.get_newest_model(con, cluster)

@@ -1,4 +1,7 @@
-"""Verify a checkpoint by recomputing its partitions from the stored activations (``colocate learn --refold``)."""
+"""Check that incremental training is correct by recomputing a checkpoint's statistics from the stored activations.
+
+This implements ``colocate learn --refold``.
+"""
 
 import math
 from dataclasses import replace

@@ -50,11 +50,14 @@ class TrainingConfig:
 
     @property
     def completion_delay(self) -> timedelta:
-        """Time after a partition ends until all its activations and their co-runners have arrived."""
+        """How long to wait after a period ends until all activations that overlap it have been collected."""
         return max(self.usage_delay, _MIN_COMPLETION_DELAY)
 
     def engine_options(self, *, holdout: bool = False) -> TrainingOptions:
-        """Return the options for an engine, with or without a hold-out split."""
+        """Convert these settings to the options of a training engine (local or Spark).
+
+        `holdout` excludes a part of the data from training, for evaluation.
+        """
         partition_rows = max(MAX_INCREMENT_ROWS, self.max_activations // 2)
         return TrainingOptions(
             code_version=self.code_version,

@@ -1,4 +1,4 @@
-"""Make the memory allocator return freed memory to the operating system, which lowers the peak of training.
+"""Make malloc return freed memory to the operating system, which lowers the peak memory use of training.
 
 Both functions do nothing where the C library is not glibc.
 """

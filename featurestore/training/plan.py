@@ -32,7 +32,7 @@ _MIN_LATE_SHARE, _MIN_LATE_ROWS = 0.01, 50
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """One step of a backfill, which is trained as if the current time were `until`.
+    """One time range of a history that is too long for one fit. It is trained as if the time were `until`.
 
     Attributes:
         until: End of the data to read.
@@ -47,7 +47,7 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunContext:
-    """The state of the store when a run was planned, for both kinds of plan.
+    """The facts from the database on which a training run is planned, whether it is full or incremental.
 
     Attributes:
         cluster: The cluster to train.
@@ -72,7 +72,7 @@ class RunContext:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FullFitPlan:
-    """Fit the whole window and start a new checkpoint.
+    """A plan to fit the model from scratch on the whole training window, and to start a new checkpoint.
 
     Attributes:
         context: The state of the store.
@@ -93,7 +93,7 @@ class FullFitPlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IncrementalPlan:
-    """Add the new activations to the checkpoint.
+    """A plan to update the model with only the new activations, continuing from the stored checkpoint.
 
     Attributes:
         context: The state of the store.
@@ -186,7 +186,10 @@ def plan_full_fit(
 
 
 def stored_usage_final_until(model: Model | None) -> datetime | None:
-    """Return the time before which resource usage was final when a model was saved."""
+    """Return the time up to which a model's training run computed the final resource usage of activations.
+
+    The next run need not recompute earlier usage. Returns None if there is no model or it recorded no such time.
+    """
     if model is None or USAGE_FINAL_METRIC not in model.metrics:
         return None
     return from_micros(model.metrics[USAGE_FINAL_METRIC])
@@ -220,14 +223,14 @@ def is_collected(con: DuckDBPyConnection, cluster: str) -> bool:
 
 
 def has_committed_data(header: CheckpointHeader) -> bool:
-    """Return whether a checkpoint holds any training rows, in partitions or in its carried-over prior."""
+    """Return whether a training checkpoint holds the statistics of any activations, recent or old."""
     return bool(header.rows or header.carried_over_until)
 
 
 def _read_context(
     con: DuckDBPyConnection, cluster: str, now: datetime, config: TrainingConfig, chunk: Chunk | None
 ) -> tuple[RunContext, datetime]:
-    """Return the context of a run and the time from which an increment would continue."""
+    """Read the facts needed to plan a training run, and the time from which an incremental update would continue."""
     manifest = checkpoints.read_manifest(con, cluster)
     newest = models.get_newest_model(con, cluster)
     until = now if chunk is None else chunk.until
@@ -281,7 +284,7 @@ def _first_unfinished_usage(
 
 
 def _resume_time(header: CheckpointHeader, unlimited: Window, window: Window) -> datetime:
-    """Return the time from which an increment continues a checkpoint."""
+    """Return the time from which incremental training must read activations to continue from a checkpoint."""
     committed_until = from_micros(header.committed_until)
     if has_committed_data(header):
         return committed_until
@@ -308,7 +311,10 @@ def _describe_incompatibility(
 def _describe_late_data(
     con: DuckDBPyConnection, cluster: str, since: datetime, header: CheckpointHeader, newest: Model
 ) -> str:
-    """Describe late data that cannot wait for the next scheduled full fit, or return "" if there is none."""
+    """Describe activations that arrived after their period was trained, if they justify an immediate full fit.
+
+    Returns "" if there are none, or if they can wait for the next scheduled full fit.
+    """
     last_read = _last_read(header, newest)
     n_late = arrivals.count_late_activations(con, cluster, since, last_read)
     if n_late >= max(_MIN_LATE_ROWS, _MIN_LATE_SHARE * header.rows):

@@ -18,14 +18,15 @@ from featurestore.registry.models import Model
 from featurestore.store.windows import read_holdout
 from pipeline.records import Window
 
-#: Reasons for not promoting a model, as they appear in run records and metrics.
+#: Reasons for not promoting a model. The values appear in run records and metrics: "chosen" means that a user pinned
+#: the active model, and "worse" that the new model scored worse on the hold-out split.
 PINNED, WORSE_ON_HOLDOUT = "chosen", "worse"
 _USE_NEWEST_HINT = "run `colocate learn --use newest` to activate the newest model"
 
 
 @dataclass(frozen=True, slots=True)
 class Promotion:
-    """The decision about a new model.
+    """The decision whether a newly trained model replaces the active one.
 
     Attributes:
         promoted: Whether the model becomes active.
@@ -41,7 +42,7 @@ class Promotion:
 
     @property
     def outcome(self) -> str:
-        """The outcome of the run. A model that is worse than the active one is only a partial success."""
+        """The status of the training run: "partial" if the new model is worse on hold-out data, else "ok"."""
         return "partial" if self.reason == WORSE_ON_HOLDOUT else "ok"
 
 
@@ -63,19 +64,23 @@ class Incumbent:
 
 
 def load_incumbent(con: DuckDBPyConnection, cluster: str, window: Window, *, holdout: bool) -> Incumbent:
-    """Read what a new model is compared with. `holdout` says whether that model excluded the hold-out split."""
+    """Load the active model and the hold-out data on which a new model is compared with it.
+
+    `holdout` says whether the new model was trained without that data. Otherwise no comparison is possible.
+    """
     active = models.get_active_model(con, cluster)
     if active is None:
         return Incumbent(None, "there is no earlier model")
     if not holdout:
         return Incumbent(active, "the history is too short for a hold-out")
+    # The stored key "aside" is true if the model was trained with the hold-out split excluded.
     if not active.metrics.get("holdout", {}).get("aside"):
         return Incumbent(active, f"model {active.number} was trained without a hold-out")
     return Incumbent(active, "", read_holdout(con, cluster, window), models.read_table(con, active, "pairs"))
 
 
 def decide_promotion(incumbent: Incumbent, pairs: pa.Table, *, holdout: bool) -> Promotion:
-    """Compare a new model's pair table with the incumbent and decide whether to promote the model."""
+    """Score a new model's slowdown estimates against the active model's on hold-out data, and decide which to use."""
     comparison, skip_reason = HoldoutResult(NOT_COMPARED), incumbent.skip_reason
     if not skip_reason:
         comparison = compare_models(incumbent.holdout_rows, pairs, incumbent.pairs)
@@ -90,7 +95,7 @@ def decide_promotion(incumbent: Incumbent, pairs: pa.Table, *, holdout: bool) ->
 
 
 def current_promotion(con: DuckDBPyConnection, cluster: str) -> Promotion:
-    """Return the decision that applies to the newest saved model, for a run that produced no new model."""
+    """Return whether the newest saved model is active, and why not, for a training run that produced no new model."""
     active, newest = models.get_active_model(con, cluster), models.get_newest_model(con, cluster)
     if active is None or newest is None or newest.promoted:
         return Promotion()
@@ -98,7 +103,7 @@ def current_promotion(con: DuckDBPyConnection, cluster: str) -> Promotion:
 
 
 def _build_promotion(active: Model, record: Mapping[str, Any]) -> Promotion:
-    if active.chosen:
+    if active.chosen:  # pinned by a user
         return Promotion(
             False, PINNED, f"model {active.number} is pinned and stays active; {_USE_NEWEST_HINT}", record
         )

@@ -49,7 +49,7 @@ class TrainingReport:
     changed: bool = True
 
     def after_backfill(self, n_chunks: int) -> "TrainingReport":
-        """Return the report with a note that backfill chunks preceded this run."""
+        """Return the report with a note that the history was too long for one fit and was trained in chunks."""
         note = (
             f"trained in {n_chunks + 1} chunks (see learn.activations); counts and time may cover only the last one"
         )

@@ -100,7 +100,7 @@ class Trainer:
         return self.engine.export is not None
 
     def _backfill(self) -> int:
-        """Train chunks until the remaining history fits into one run. Return the number of chunks."""
+        """Train a long history in chunks, oldest first, until the rest fits into one run. Return the chunk count."""
         n_chunks, stalled_at = 0, None
         while chunk := self.store.read(
             partial(next_chunk, cluster=self.cluster, now=self.now(), config=self.config, stalled_at=stalled_at)
@@ -119,7 +119,7 @@ class Trainer:
         return 0 if manifest is None else manifest.header.committed_until
 
     def _run(self, *, full: bool = False, chunk: Chunk | None = None) -> TrainingReport:
-        """Run the training sequence once."""
+        """Plan, fit, validate, save and publish one model, and return the report."""
         started = self.now()
         name = _model_name(started if chunk is None else chunk.until)
         plan = self.store.read(lambda con: self._plan(con, started, full, chunk))
@@ -213,7 +213,10 @@ class Trainer:
         )
 
     def _save_resource_usage(self, result: TrainingResult) -> None:
-        """Write usage rows in short transactions. This is idempotent, so it need not be atomic with the model."""
+        """Store the estimated resource usage of each activation, in short transactions.
+
+        This is idempotent, so it need not be atomic with saving the model.
+        """
         if result.resource_usage.num_rows:
             *parts, last = split_resource_usage(result.resource_usage)
             self.store.write_each(partial(write_resource_usage, cluster=self.cluster, rows=part) for part in parts)

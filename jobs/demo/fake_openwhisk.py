@@ -151,7 +151,7 @@ _PATH = re.compile(r"/api/v1/namespaces/([^/]+)/activations/?")
 
 @dataclass(frozen=True, slots=True)
 class LateRecords:
-    """Records that appear only after a number of requests and a number of seconds."""
+    """Activation records that the fake server hides until a number of requests and of seconds have passed."""
 
     records: Sequence[Record]
     requests: int = 0
@@ -233,7 +233,7 @@ class FakeOpenWhisk:
                 return error.status, msgspec.json.encode(body)
 
     def next_fault(self) -> Fault | None:
-        """Return the fault for the current request, if any."""
+        """Return the failure to simulate for the current HTTP request, or None to respond normally."""
         with self._lock:
             return next(self._faults, None)
 

@@ -1,4 +1,4 @@
-"""Simulated processing elements (PEs) that receive notifications, poll, checkpoint, reset and crash.
+"""Simulate the processes of a stream job (processing elements, PEs), which checkpoint, reset and crash.
 
 Datagrams can be lost, duplicated or delayed. Each PE records what it did, so that tests can compare it with the
 region's status. All PEs of a `Simulator` run in one event loop.
@@ -35,7 +35,7 @@ class Faults:
 
 @dataclass(frozen=True, slots=True)
 class Behaviour:
-    """The timing and the faults of the simulated PEs.
+    """The timing and the faults of the simulated stream job processes (PEs).
 
     Attributes:
         drain: Duration of a checkpoint in seconds.
@@ -58,7 +58,7 @@ class Behaviour:
 
 @dataclass(slots=True)
 class Pe:
-    """The state of one PE: the latest notification per region, and a record of its actions."""
+    """One simulated stream job process: the latest notification for each of its regions, and a log of its actions."""
 
     number: int
     latest: dict[int, Notification] = field(default_factory=dict)
@@ -69,7 +69,10 @@ class Pe:
 
 
 class Simulator:
-    """A set of PEs that talk to an operator. `address` maps a PE number to the host on which it listens."""
+    """Runs simulated stream job processes (PEs) that talk to the operator which coordinates their checkpoints.
+
+    `address` maps a PE number to the host on which it listens.
+    """
 
     def __init__(
         self,
@@ -90,25 +93,28 @@ class Simulator:
         self._running: dict[int, _RunningPe] = {}
 
     async def start(self, numbers: Iterable[int] | None = None) -> None:
-        """Start PEs, all by default."""
+        """Start the simulated stream job processes with these numbers, or all of them."""
         for number in self.pes if numbers is None else numbers:
             running = _RunningPe(self, self.pes[number], _HttpConnection(*self._operator))
             self._running[number] = running
             await running.start(self._address(number), self._port)
 
     async def stop(self, numbers: Iterable[int] | None = None) -> None:
-        """Stop PEs, all by default."""
+        """Stop the simulated stream job processes with these numbers, or all of them."""
         for number in list(self._running) if numbers is None else list(numbers):
             await self._running.pop(number).stop()
 
     async def crash(self, number: int) -> None:
-        """Stop a PE and clear its state, except for its checkpoints."""
+        """Simulate the crash of one stream job process, which keeps only its checkpoints and its notification log."""
         await self.stop([number])
         before = self.pes[number]
         self.pes[number] = Pe(number, checkpoints=before.checkpoints, notifications=before.notifications)
 
     async def drain(self, region: int, operator: str, seq: int) -> int:
-        """Request a drain as a stream operator, checkpoint all PEs, and return the HTTP status."""
+        """Ask for a checkpoint of a region, make every simulated process take it, and return the HTTP status.
+
+        `operator` names the stream operator on whose behalf the request is sent.
+        """
         first = next(iter(self._running.values()))
         body = {"request": {"seqId": str(seq), "operator": operator}}
         status, _ = await first.http.request("PUT", f"{BASE}/region/{region}/drain", msgspec.json.encode(body))
@@ -116,14 +122,17 @@ class Simulator:
         return status
 
     async def request_from_all(self, method: str, path: Callable[[int], str], body: bytes, times: int) -> None:
-        """Make every PE send the same request several times."""
+        """Make every simulated process send the same HTTP request to the operator several times."""
         for _ in range(times):
             await asyncio.gather(
                 *(running.http.request(method, path(number), body) for number, running in self._running.items())
             )
 
     def draw_delivery_delays(self) -> list[float]:
-        """Draw the delay in seconds of each delivered copy of a datagram."""
+        """Simulate an unreliable network for one UDP datagram, and return the delay in seconds of each delivery.
+
+        The list is empty if the datagram is lost, and has two entries if it is duplicated.
+        """
         faults, rng = self.behaviour.faults, self._rng
         if rng.random() < faults.lost:
             return []
@@ -132,7 +141,7 @@ class Simulator:
 
 
 class _RunningPe(asyncio.DatagramProtocol):
-    """The socket and the tasks of a running PE."""
+    """The UDP socket and the asyncio tasks of one simulated stream job process."""
 
     def __init__(self, simulator: Simulator, pe: Pe, http: "_HttpConnection") -> None:
         self._simulator, self._pe, self.http = simulator, pe, http
@@ -182,7 +191,7 @@ class _RunningPe(asyncio.DatagramProtocol):
                     self._datagram_arrived.clear()
 
     def _handle_notifications(self, body: bytes) -> None:
-        """Act on each notification that differs from the last one of its region."""
+        """Act on the operator's commands to checkpoint, reset or resume, ignoring repeats of the latest one."""
         for region, entry in _NOTIFICATIONS_DECODER.decode(body).items():
             notification = Notification(entry["type"], entry["message"])
             if self._pe.latest.get(region) == notification:
@@ -204,7 +213,10 @@ class _RunningPe(asyncio.DatagramProtocol):
             pe.submits[region] = max(numbers["seqId"], pe.submits.get(region, 0))
 
     async def checkpoint(self, region: int, seq: int) -> None:
-        """Take a checkpoint, in two steps where the PE blocks, and report it."""
+        """Simulate a checkpoint and report it to the operator.
+
+        A process that is configured as blocking first reports the end of the blocking phase.
+        """
         behaviour, number = self._simulator.behaviour, self._pe.number
         await self._wait_while_paused(region, seq)
         await asyncio.sleep(behaviour.drain)

@@ -1,4 +1,4 @@
-"""Simulate a consistent region on loopback: several drains, a PE crash and a reset.
+"""Demonstrate a consistent region of a stream job: several checkpoints, a process crash and the recovery.
 
 The reconciler, the REST API and the notifier are those of the real operator. Only the region's resource is kept in
 memory.
@@ -29,7 +29,7 @@ _TIMEOUT_S = 20.0
 
 
 class RegionHistory(NamedTuple):
-    """The region's status after the first drains, after the reset, and after one more drain."""
+    """The simulated region's status after its first checkpoints, after crash recovery, and one checkpoint later."""
 
     drained: RegionStatus
     reset: RegionStatus
@@ -51,7 +51,7 @@ class _InMemoryResource:
 
 
 def simulate_region() -> RegionHistory:
-    """Run the simulation, which takes a second or two.
+    """Simulate a stream job that checkpoints, crashes and recovers. This takes a second or two.
 
     Raises:
         OSError: If a loopback address is unavailable.

@@ -66,7 +66,10 @@ def strongest_pair(pairs: Sequence[PairComparison]) -> PairComparison | None:
 
 
 def most_harmless_pair(pairs: Sequence[PairComparison], limit: float) -> PairComparison | None:
-    """Return the pair whose measured interval is closest to zero, if it lies within plus or minus `limit`."""
+    """Return the pair of functions whose directly measured slowdown is most certainly near zero.
+
+    Returns None unless its confidence interval lies within plus or minus `limit`.
+    """
 
     def largest_bound(pair: PairComparison) -> float:
         return max(abs(pair.measured["low"]), abs(pair.measured["high"])) if pair.measured else float("inf")
@@ -76,7 +79,7 @@ def most_harmless_pair(pairs: Sequence[PairComparison], limit: float) -> PairCom
 
 
 def count_detections(pairs: Sequence[PairComparison], limit: float) -> tuple[int, int, int, int]:
-    """Compare the model's verdicts with the measurements.
+    """Count the model's true and false detections of interference, judged by the directly measured slowdowns.
 
     Returns:
         Of the pairs whose measured interval lies above `limit`, the number flagged and the total. Then the same two
@@ -106,7 +109,7 @@ def is_consistent(pair: PairComparison) -> bool | None:
 
 
 def count_consistent(pairs: Sequence[PairComparison]) -> tuple[int, int]:
-    """Return the number of consistent pairs and the number of pairs that could be compared."""
+    """Count the function pairs whose learned and measured slowdowns agree, and the pairs that have both values."""
     verdicts = [is_consistent(pair) for pair in pairs]
     return verdicts.count(True), len(verdicts) - verdicts.count(None)
 

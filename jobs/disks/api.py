@@ -1,4 +1,4 @@
-"""Routes for disk plans and for the scheduler extender."""
+"""HTTP routes that assign a pod's volumes to local drives, for API clients and for the Kubernetes scheduler."""
 
 from typing import Any, Final
 

@@ -1,4 +1,4 @@
-"""An informer cache of the objects that disk plans need, and the inventory built from them."""
+"""Watch the cluster's drives, volumes and claims, and keep an index of them (the inventory) for placing volumes."""
 
 import time
 from collections.abc import Mapping
@@ -52,16 +52,16 @@ class DiskCache(WatchCacheGroup):
         self._thread = PeriodicTask("disks", _REFRESH_INTERVAL_S, self.refresh)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
-        """Use a new snapshot's drive utilization and function profiles from the next rebuild on."""
+        """Take drive utilization and per-function disk usage from a newly published snapshot at the next rebuild."""
         self._snapshot = snapshot
 
     @property
     def synced(self) -> bool:
-        """Whether every kind has been listed or is not installed."""
+        """Whether the first list request has completed for every watched Kubernetes kind that is installed."""
         return all(cache.absent or cache.synced.is_set() for cache in self._caches.values())
 
     def refresh(self) -> None:
-        """Rebuild the inventory if anything changed, unless the last rebuild was too recent."""
+        """Rebuild the index of drives, volumes and claims if any changed, unless the last rebuild was too recent."""
         if not self.synced:
             return
         with self._lock:
@@ -82,7 +82,7 @@ class DiskCache(WatchCacheGroup):
         return all(cache.absent or cache.staleness() < _MAX_STALENESS_S for cache in self._caches.values())
 
     def inventory_for(self, pod: DiskPod, timeout: float = _CLAIM_TIMEOUT_S) -> Inventory | None:
-        """Return the latest inventory, including claims of the pod that arrived after it was built.
+        """Return the index of drives and volumes, plus any of the pod's volume claims that are newer than the index.
 
         Pods and their claims are often created together. Waiting up to `timeout` seconds for the claims avoids a
         scheduler retry, which can take a minute.

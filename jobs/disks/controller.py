@@ -1,4 +1,4 @@
-"""The reservation controller: decides REQUESTED reservations and maintains the taints of dedicated drives.
+"""A controller that grants or rejects pods' requests for drive space, and taints drives that are dedicated.
 
 It replaces csi-baremetal's own controller; the two must not run together. A Lease elects one active process. Each
 decision is written with optimistic concurrency, and the next one waits until the cache shows it, so that no capacity
@@ -41,7 +41,10 @@ _POLL_INTERVAL_S: Final = 0.25
 
 
 class ReservationController:
-    """Decides reservations from the cached inventory. One thread calls `reconcile` repeatedly."""
+    """Grants or rejects requests for drive space (AvailableCapacityReservation objects).
+
+    One thread calls `reconcile` repeatedly.
+    """
 
     def __init__(
         self,
@@ -67,7 +70,7 @@ class ReservationController:
         self._retries: dict[str, tuple[int, float]] = {}
 
     def reconcile(self) -> None:
-        """Decide at most one reservation, or else update taints.
+        """Grant or reject at most one pending request for drive space, or else update the taints of dedicated drives.
 
         Does nothing unless this process is the leader and the cache reflects its earlier writes.
         """
@@ -130,7 +133,7 @@ class ReservationController:
         self._retries[name] = (attempts, self._clock() + delay)
 
     def _decide(self, reservation: Reservation, inventory: Inventory) -> bool:
-        """Decide one reservation, and return whether it was written."""
+        """Grant or reject one request for drive space, and return whether the result was saved."""
         path = f"{RESERVATIONS_PATH}/{reservation.name}"
         current: dict[str, Any] = msgspec.json.decode(self._api.get(path))
         spec = current.get("spec") or {}
@@ -159,7 +162,10 @@ class ReservationController:
         return True
 
     def _plan(self, reservation: Reservation, inventory: Inventory) -> Plan | None:
-        """Plan the reservation's pod on the requested nodes, or return None if the pod is not cached."""
+        """Choose drives for the volumes of a reservation's pod on each requested node.
+
+        Returns None if the pod is not in the cache.
+        """
         pod = next(
             (
                 candidate
@@ -205,7 +211,7 @@ class ControllerRunner:
         self._thread = PeriodicTask("reservations", _POLL_INTERVAL_S, controller.reconcile)
 
     def start(self) -> None:
-        """Start both threads."""
+        """Start the leader election and the controller's reconcile loop in background threads."""
         self._lease_thread.start()
         self._thread.start()
 

@@ -56,10 +56,10 @@ class HostPriority(msgspec.Struct):
 
 
 class PlanFunction(Protocol):
-    """A function that plans a pod's volumes on the named nodes."""
+    """A function that chooses drives for a pod's volumes on each of the named nodes."""
 
     def __call__(self, pod: dict[str, Any], nodes: list[str], /) -> Plan:
-        """Return the plan. Raises `BadInput` for invalid annotations."""
+        """Choose drives for the pod's volumes on each node. Raises `BadInput` for invalid annotations."""
         ...
 
 
@@ -117,7 +117,7 @@ def _node_name(node: dict[str, Any]) -> str:
 
 
 class ReservingPlanner:
-    """A plan function that requests a reservation for each pod and passes only the reserved nodes."""
+    """Reserves drive space for each pod, and lets the scheduler use only the nodes where that succeeded."""
 
     def __init__(
         self, api: KubernetesClient, inventory_for: Callable[[DiskPod], Inventory | None], *, symmetric: bool = False
@@ -127,7 +127,7 @@ class ReservingPlanner:
         self._symmetric = symmetric
 
     def __call__(self, pod: Mapping[str, Any], nodes: list[str]) -> Plan:
-        """Return the plan that the pod's reservation holds, creating or renewing it if needed.
+        """Return the drives reserved for a pod's volumes on each node, requesting a reservation if needed.
 
         The status is REQUEUE until the controller has reserved one of the nodes.
 
@@ -196,7 +196,7 @@ class ReservingPlanner:
 
 
 def _reserved_capacities(node: str, reservation: Reservation | None, inventory: Inventory) -> Mapping[str, str]:
-    """Return the capacity reserved on a node for each request."""
+    """Map each volume request to the AvailableCapacity object (free drive space) reserved for it on a node."""
     on_node = {capacity.name for capacity in inventory.capacities_by_node.get(node, ())}
     return {
         reserved.request.name: capacity

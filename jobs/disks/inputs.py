@@ -1,4 +1,4 @@
-"""Load the inputs of a disk plan: pods from files, and inventories from objects, records or a snapshot."""
+"""Load what is needed to place volumes on drives: the pods, and an index of storage objects (the inventory)."""
 
 from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
@@ -176,7 +176,7 @@ def inventory_from_objects(
     utilization: Mapping[str, float] | None = None,
     heavy_pods: frozenset[Key] = frozenset(),
 ) -> Inventory:
-    """Build an inventory from decoded Kubernetes objects, ignoring unrelated kinds.
+    """Index the drives, volumes and claims among decoded Kubernetes objects, ignoring unrelated kinds.
 
     If two objects have the same kind, namespace and name, the last one wins.
 
@@ -189,7 +189,10 @@ def inventory_from_objects(
 def inventory_from_records(
     records: Iterable[disk_parsing.DiskRecord | None], utilization: Mapping[str, float], heavy_pods: frozenset[Key]
 ) -> Inventory:
-    """Build an inventory from records. `DiskObjects` describes the other arguments."""
+    """Index parsed drives, volumes, claims and other storage objects for placing volumes.
+
+    `DiskObjects` describes the other arguments.
+    """
     by_field: dict[str, dict[object, Any]] = {field: {} for field in _FIELD_BY_TYPE.values()}
     for record in records:
         if record is not None:
@@ -204,7 +207,7 @@ def inventory_from_records(
 
 
 def inventory_from_snapshot(snapshot: Snapshot, cluster: str, extra_objects: Iterable[object] = ()) -> Inventory:
-    """Build a cluster's inventory from a snapshot, adding those `extra_objects` that it lacks."""
+    """Index a cluster's drives, volumes and claims from a snapshot, adding those `extra_objects` that it lacks."""
     records = list(_snapshot_records(snapshot, cluster))
     utilization, heavy_pods = load_disk_usage(snapshot, cluster, records)
     return inventory_from_records(
@@ -213,7 +216,7 @@ def inventory_from_snapshot(snapshot: Snapshot, cluster: str, extra_objects: Ite
 
 
 def with_objects(inventory: Inventory, objects: Iterable[object]) -> Inventory:
-    """Return the inventory extended with the objects that it lacks. Existing objects take precedence."""
+    """Return the index of storage objects with more Kubernetes objects added. Existing objects take precedence."""
     records = [record for entry in objects if (record := disk_parsing.parse_disk_object(entry)) is not None]
     claims = [entry for entry in records if isinstance(entry, Claim) and not entry.volume]
     if len(claims) == len(records):
@@ -236,7 +239,10 @@ def parse_pod_with_claims(pod: Mapping[str, Any], namespace: str) -> DiskPod | N
 
 
 def with_claims(inventory: Inventory, claims: Iterable[Claim]) -> Inventory:
-    """Add unbound claims to an inventory without rebuilding it. Existing claims take precedence."""
+    """Add unbound PersistentVolumeClaims to the index of storage objects without rebuilding it.
+
+    Existing claims take precedence.
+    """
     added = {(claim.namespace, claim.name): claim for claim in claims}
     return replace(inventory, claims=ChainMap(inventory.claims, added)) if added else inventory  # type: ignore[arg-type]
 

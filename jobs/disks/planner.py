@@ -1,4 +1,4 @@
-"""Serve disk plans to the HTTP API, the scheduler extender and the webhook."""
+"""Choose drives for a pod's volumes on behalf of the HTTP API, the scheduler extender and the webhook."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from threading import Lock
@@ -17,7 +17,7 @@ from rules.disks.requests import PodVolumes
 
 
 class DiskPlanner:
-    """Plans volumes from the watch cache of the served cluster, or from the snapshot if that is unavailable."""
+    """Chooses drives for a pod's volumes, using watched storage objects or else those in the last snapshot."""
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class DiskPlanner:
         self._lock = Lock()
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
-        """Build the inventory of a new snapshot in advance, so that no request waits for it."""
+        """Index the drives and volumes of a new snapshot in advance, so that no request waits for that."""
         if len(snapshot["disks"]):
             self._inventory_of_snapshot(snapshot, self._served_cluster(snapshot))
 
@@ -46,7 +46,7 @@ class DiskPlanner:
         objects: Iterable[Mapping[str, Any]] = (),
         cluster: str | None = None,
     ) -> Plan:
-        """Plan a pod's volumes.
+        """Choose a drive for each of a pod's volumes on every candidate node, and score the nodes.
 
         Args:
             pod: The pod manifest.
@@ -66,9 +66,10 @@ class DiskPlanner:
         )
 
     def volumes(self, pod: Mapping[str, Any], namespace: str, timeout: float) -> PodVolumes | None:
-        """Return the input of the disks plugin, or None if the pod has no claims or the cache is stale.
+        """Return a pod's volume claims and the cluster's drives, which the disk placement rule needs.
 
-        Waits up to `timeout` seconds for claims that are not in the cache yet.
+        Returns None if the pod has no claims or the watch cache is stale. Waits up to `timeout` seconds for claims
+        that are not in the cache yet.
 
         Raises:
             BadInput: If a volume claim template is invalid.
@@ -80,7 +81,7 @@ class DiskPlanner:
         return None if inventory is None else PodVolumes(disk_pod, inventory, self._settings.symmetric)
 
     def _inventory(self, cluster: str | None, pod: DiskPod) -> Inventory:
-        """Return the most recent inventory of a cluster, including the pod's claims if they exist."""
+        """Return the latest index of a cluster's drives and volumes, including the pod's claims if they exist."""
         snapshot = self._snapshot()
         served = self._served_cluster(snapshot)
         name = cluster or served

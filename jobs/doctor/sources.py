@@ -36,7 +36,7 @@ _OPTIONAL_METRIC_FIX: Final = "optional: scrape it, or replace the query under p
 def check_scrape_interval(
     cluster: str, client: PrometheusClient, step: timedelta, now: datetime
 ) -> Iterator[Finding]:
-    """Check that each step contains enough scrapes to compute rates."""
+    """Check that Prometheus scrapes often enough to compute a rate within each sampling interval (`step`)."""
     query = f"quantile(0.5, count_over_time(up[{int(step.total_seconds())}s]))"
     for series in client.instant(query, now):
         scrapes = float(series.values[-1])
@@ -47,7 +47,7 @@ def check_scrape_interval(
 
 
 def check_metrics(cluster: str, scope: str, collect: Callable[[], Batch]) -> Iterator[Finding]:
-    """Check each metric of a scope. A missing required metric fails, and a missing optional one warns."""
+    """Check that Prometheus has each node or pod usage metric. A missing one fails if required, or else warns."""
     try:
         batch = collect()
     except SourceError as error:
@@ -171,7 +171,7 @@ _WRITER_PROBE_PATH: Final = f"{REPLICATION_PREFIX}control"
 
 
 def check_peers(replica: ReplicaSettings, trace: TraceSettings) -> Iterator[Finding]:
-    """Check the writer and the trace receiver, if they are configured."""
+    """Check that the primary server (a replica's "writer") and the trace collector respond, if configured."""
     writer = replica.writer
     if writer is not None:
         url = writer.rstrip("/") + _WRITER_PROBE_PATH
@@ -231,7 +231,7 @@ def _probe_peer(
 
 
 def _has_digest(response: httpx.Response) -> bool:
-    """Return whether a response has the digest header that a writer sends."""
+    """Return whether a response has the ``Repr-Digest`` header, which identifies the advisor's primary server."""
     return "Repr-Digest" in response.headers
 
 

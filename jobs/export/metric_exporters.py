@@ -55,11 +55,11 @@ class NodeUsageExporter:
     """Exports the CPU and memory usage of nodes at the original sample times."""
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> pa.Table:
-        """Read the node usage series."""
+        """Read the CPU and memory usage samples of all nodes in the exported time range."""
         return _read_usage_series(con, span, "node", list(_NODE_USAGE_METRICS))
 
     def add(self, data: pa.Table, span: ExportSpan, writer: OpenMetricsWriter) -> None:
-        """Add one series per node and resource."""
+        """Add a CPU and a memory usage time series for each node to the OpenMetrics file."""
         families = {family.name: family for family in metrics_cluster.node_usage_metrics(())}
         for (cluster, _, node, metric), times, values in _iterate_series(data):
             writer.add_series(families[_NODE_USAGE_METRICS[metric]], (cluster, node), times, values)
@@ -69,11 +69,11 @@ class DriveUsageExporter:
     """Exports the busy ratio of drives at the original sample times."""
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> pa.Table:
-        """Read the drive usage series."""
+        """Read the fraction of time that each drive was busy in the exported time range."""
         return _read_usage_series(con, span, "drive", ["busy_ratio"])
 
     def add(self, data: pa.Table, span: ExportSpan, writer: OpenMetricsWriter) -> None:
-        """Add one series per drive."""
+        """Add a utilization time series for each drive to the OpenMetrics file."""
         family = metrics_cluster.drive_utilization(())
         for (cluster, node, device, _), times, values in _iterate_series(data):
             writer.add_series(family, (cluster, node, device), times, values)
@@ -90,7 +90,7 @@ class NodeCapacityExporter:
         return con.execute(_NODE_SPECS, {"since": span.since, "until": span.until}).fetchall()
 
     def add(self, data: _Rows, span: ExportSpan, writer: OpenMetricsWriter) -> None:
-        """Add the capacities and node counts at each step."""
+        """Add each node's allocatable CPU and memory, and the node counts, to the file at each sample time."""
         changes: list[Counter[tuple[str, ...]]] = [Counter() for _ in range(len(span.steps) + 1)]
         for cluster, node, kind, ready, schedulable, cpu, memory, begin, until in data:
             steps = span.step_indices(begin, until)
@@ -132,13 +132,13 @@ _HOUR_S = 3600.0
 
 
 class ModelExporter:
-    """Exports each model's pairs, functions and statistics, from its creation until the next model."""
+    """Exports each trained model's slowdown estimates and function profiles for the time that it was current."""
 
     def __init__(self, max_series: int) -> None:
         self._max_series = max_series
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Sequence[float], Snapshot]]:
-        """Read each model that was active during the span, with the steps that it covers."""
+        """Read each model that was active in the exported time range, with the sample times it covers."""
         return [
             (steps, snapshot_builder.build_model_snapshot(con, cluster, model))
             for since, until, model, cluster in _model_periods(con)
@@ -146,7 +146,7 @@ class ModelExporter:
         ]
 
     def add(self, data: list[tuple[Sequence[float], Snapshot]], span: ExportSpan, writer: OpenMetricsWriter) -> None:
-        """Add each model's metrics at its steps."""
+        """Add each trained model's metrics to the file at the sample times at which it was active."""
         for steps, snapshot in data:
             writer.add(model_families(snapshot, self._max_series), steps)
 
@@ -182,7 +182,7 @@ class LatencyExporter:
         ).fetchall()
 
     def add(self, data: list[tuple[Any, ...]], span: ExportSpan, writer: OpenMetricsWriter) -> None:
-        """Add each hour's quantiles at the steps in that hour."""
+        """Add each function's hourly median and 95th percentile latency to the file at that hour's sample times."""
         for cluster, function, kind, hour, created, (median, high) in data:
             row = {"cluster": cluster, "function": function, "node_type": kind, "p50_ms": median, "p95_ms": high}
             steps = span.steps_between(max(hour, span.since), min(hour + _HOUR_S, created))
@@ -212,7 +212,7 @@ class DecisionExporter:
         self._counts: Counter[tuple[str, str, str]] = Counter()
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Any, ...]]:
-        """Read the decisions in the span."""
+        """Read the time, mode, outcome and reason of each webhook decision in the exported time range."""
         return con.execute(
             """
             SELECT epoch("at"), mode, outcome, coalesce(nullif(json_extract_string(document, '$.cause'), ''), 'none')
@@ -222,7 +222,7 @@ class DecisionExporter:
         ).fetchall()
 
     def add(self, data: list[tuple[Any, ...]], span: ExportSpan, writer: OpenMetricsWriter) -> None:
-        """Add the running totals at each step."""
+        """Add the cumulative counts of webhook decisions to the file at each sample time."""
         span.replay(data, self._count, lambda step: writer.add([webhook.decision_counts(self._counts)], [step]))
 
     def _count(self, at: float, mode: str, outcome: str, reason: str) -> None:
@@ -230,10 +230,13 @@ class DecisionExporter:
 
 
 class OutcomeExporter:
-    """Exports, for each hour, the outcomes of the decisions made before that hour."""
+    """Exports, for each hour, how many pods had landed on a recommended node so far, and their relative latency."""
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[float, list[OutcomeStatus]]]:
-        """Read one outcome summary per hour, reusing the previous one if no decisions were added."""
+        """Summarise, for each hour, whether earlier pods landed on a recommended node and how fast they ran.
+
+        The previous summary is reused if no decisions were added.
+        """
         hours_with_decisions = {
             hour for (hour,) in con.execute(_HOURS_WITH_OUTCOMES, {"until": span.until}).fetchall()
         }
@@ -250,7 +253,7 @@ class OutcomeExporter:
     def add(
         self, summaries: list[tuple[float, list[OutcomeStatus]]], span: ExportSpan, writer: OpenMetricsWriter
     ) -> None:
-        """Add each hour's summary at the steps in that hour."""
+        """Add each hour's counts of followed and ignored recommendations, and their latency ratios, to the file."""
         for hour, summary in summaries:
             writer.add(webhook.outcome_metrics(summary), span.steps_between(hour * _HOUR_S, (hour + 1) * _HOUR_S))
 
@@ -273,7 +276,7 @@ class SourceHealthExporter:
         self._states: dict[tuple[str, str], _SourceState] = {}
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Any, ...]]:
-        """Read the job runs that finished in the span."""
+        """Read the collection and training runs that finished in the exported time range."""
         return con.execute(
             """
             SELECT epoch(finished), cluster, source, "rows", refused, outcome, reason FROM runs
@@ -283,7 +286,7 @@ class SourceHealthExporter:
         ).fetchall()
 
     def add(self, data: list[tuple[Any, ...]], span: ExportSpan, writer: OpenMetricsWriter) -> None:
-        """Add the state of each source at each step."""
+        """Add each data source's last success, row count and error count to the file at each sample time."""
 
         def add(step: float) -> None:
             writer.add(pipeline.source_metrics([self._health(*key) for key in sorted(self._states)], step), [step])
@@ -332,13 +335,13 @@ class _SpanHistory:
 
 
 class RegionExporter:
-    """Exports the mean duration, latest time and sequence ID of each region's drains and resets."""
+    """Exports the mean duration, latest time and sequence ID of stream jobs' checkpoints (drains) and resets."""
 
     def __init__(self) -> None:
         self._histories: dict[tuple[str, str, str, int], dict[str, _SpanHistory]] = {}
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Any, ...]]:
-        """Read the drains and resets that ended in the span."""
+        """Read the checkpoints (drains) and resets of stream jobs that ended in the exported time range."""
         return con.execute(
             """
             SELECT epoch(ended), cluster, namespace, stream_job, region, kind, seq_id,
@@ -349,7 +352,7 @@ class RegionExporter:
         ).fetchall()
 
     def add(self, data: list[tuple[Any, ...]], span: ExportSpan, writer: OpenMetricsWriter) -> None:
-        """Add the metrics of each region at each step."""
+        """Add the checkpoint and reset metrics of each consistent region to the file at each sample time."""
         if data or self._histories:
             span.replay(
                 data, self._apply_span, lambda step: writer.add(metrics_cluster.region_metrics(self._table()), [step])

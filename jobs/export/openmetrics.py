@@ -126,7 +126,10 @@ def export_openmetrics(
 
 
 def _day_span(day: int, begin: float, end: float, step: float) -> ExportSpan:
-    """Return the span of a day (since the epoch), cut off at `end`. Days before `begin` have no steps."""
+    """Return the time range and the sample times to export for one day (counted from the epoch), cut off at `end`.
+
+    Days before `begin` have no sample times.
+    """
     since, until = float(day * _DAY_S), min(float((day + 1) * _DAY_S), end)
     if since < begin:
         return ExportSpan(since, until, ())

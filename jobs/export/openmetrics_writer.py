@@ -83,18 +83,18 @@ def _escape(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ExportSpan:
-    """The interval [since, until) of one file, and the times at which state is sampled, in epoch seconds."""
+    """The time range [since, until) of one exported file, and the sample times in it (`steps`), in epoch seconds."""
 
     since: float
     until: float
     steps: Sequence[float]
 
     def step_indices(self, since: float, until: float) -> range:
-        """Return the indices of the steps in [since, until)."""
+        """Return the indices of the sample times that lie in [since, until)."""
         return range(bisect_left(self.steps, since), bisect_left(self.steps, until))
 
     def steps_between(self, since: float, until: float) -> Sequence[float]:
-        """Return the steps in [since, until)."""
+        """Return the sample times, in epoch seconds, that lie in [since, until)."""
         indices = self.step_indices(since, until)
         return self.steps[indices.start : indices.stop]
 
@@ -121,10 +121,10 @@ F = TypeVar("F")
 
 
 class SeriesExporter(Protocol[F]):
-    """Exports one group of metrics. It receives spans in time order, so it can keep running totals."""
+    """Exports one group of metrics. It receives the days in order, so it can keep running totals."""
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> F:
-        """Read the data for a span while the store is open."""
+        """Read the stored data that this exporter needs for one time range, while the database is open."""
         ...
 
     def add(self, data: F, span: ExportSpan, writer: OpenMetricsWriter) -> None:

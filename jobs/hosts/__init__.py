@@ -1,1 +1,1 @@
-"""Submit, store, reconcile and release stream jobs with host constraints."""
+"""Submit, store, reconcile and release stream processing jobs that restrict which nodes their pods may use."""

@@ -30,7 +30,7 @@ _log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One reversible change. `apply` takes a flag that requests a server-side dry run."""
+    """One reversible write, such as patching a node. `apply` takes a flag that requests a server-side dry run."""
 
     description: str
     apply: Callable[[bool], object]
@@ -70,7 +70,7 @@ def _dry_run_params(dry_run: bool) -> dict[str, str]:
 
 
 def node_changes(client: KubernetesClient, actions: Iterable[NodeAction], state: ClusterState) -> list[Change]:
-    """Return one change for each node action.
+    """Turn planned label and taint updates into reversible patches of Kubernetes nodes.
 
     Applying a change raises `TemporaryError` with reason `changed` if the node was modified after `state` was read.
     """
@@ -114,7 +114,7 @@ def _send_patch(client: KubernetesClient, path: str, patch: Json, dry_run: bool)
 
 
 def create_pod_change(client: KubernetesClient, manifest: Json) -> Change:
-    """Return a change that creates a pod."""
+    """Return a reversible operation that creates a pod, and deletes it again on rollback."""
     metadata = manifest["metadata"]
     path = pods_path(metadata["namespace"])
     return Change(
@@ -156,7 +156,10 @@ def host_pools_path(namespace: str) -> str:
 
 
 def desired_host_pools(plan: Plan) -> list[Json]:
-    """Return a HostPool object for each pool of a plan, named after the job and the pool's position."""
+    """Build a HostPool custom resource for each group of nodes (pool) that was chosen for a stream job.
+
+    Each is named after the job and the pool's position.
+    """
     job = plan.job
     objects = []
     for index, pool in enumerate(job.pools.values()):
@@ -202,7 +205,10 @@ def list_host_pools(
 
 
 def host_pool_changes(client: KubernetesClient, plan: Plan) -> list[Change] | None:
-    """Return the changes that make the HostPools match a plan, or None if the CRD is not installed."""
+    """Return the creations, updates and deletions that make a job's HostPool resources match its chosen nodes.
+
+    Returns None if the CRD is not installed.
+    """
     namespace = plan.job.namespace
     existing = list_host_pools(client, namespace, plan.job.name)
     if existing is None:
@@ -221,7 +227,7 @@ def host_pool_changes(client: KubernetesClient, plan: Plan) -> list[Change] | No
 
 
 def delete_host_pool_change(client: KubernetesClient, namespace: str, pool: Mapping[str, Any]) -> Change:
-    """Return a change that deletes one HostPool."""
+    """Return a reversible operation that deletes a HostPool custom resource, and recreates it on rollback."""
     path = f"{host_pools_path(namespace)}/{pool['metadata']['name']}"
     metadata = {key: pool["metadata"][key] for key in ("name", "namespace", "labels")}
     recreated = {**pool, "metadata": metadata}

@@ -46,7 +46,10 @@ def read_cluster_state(file: Path) -> ClusterState:
 
 
 def parse_cluster_state(manifests: Iterable[Mapping[str, Any]], source: str) -> ClusterState:
-    """Convert decoded nodes and pods. Raises `BadInput`, prefixed with `source`, for a malformed one."""
+    """Convert Node and Pod manifests to the `ClusterState` in which stream jobs are placed.
+
+    Raises `BadInput`, prefixed with `source`, for a malformed manifest.
+    """
     nodes: list[HostNode] = []
     pods: list[StreamPod] = []
     try:
@@ -107,7 +110,7 @@ def _decode_objects(raws: Iterable[msgspec.Raw]) -> Iterator[Mapping[str, Any]]:
 
 
 def _parse_node(manifest: Mapping[str, Any]) -> HostNode:
-    """Convert a node. A node without a Ready condition counts as Ready."""
+    """Convert a Node manifest to a `HostNode` record. A node without a Ready condition counts as Ready."""
     record = objects.node_from_mapping(manifest)
     if "Ready" not in record.conditions:
         record = structs.replace(record, ready=True)

@@ -67,7 +67,7 @@ def _reconcile_job(
 
 @dataclass(frozen=True, slots=True)
 class ReleaseResult:
-    """The node actions of a release, whether the job was stored, and how many of its PEs still run."""
+    """The result of removing a stream job: the node updates, whether it was stored, and its running pod count."""
 
     actions: Sequence[NodeAction]
     was_stored: bool

@@ -1,4 +1,4 @@
-"""The server's stream jobs: submit and release them, and supply their pod rules to the webhook."""
+"""Submit and remove stream jobs for the HTTP API, and give the webhook the placement constraints of their pods."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -84,7 +84,7 @@ class HostJobs:
         self._signature: FileSignature = ()
 
     def refresh(self) -> None:
-        """Reload the pod rules if any process has changed the control store."""
+        """Reload the placement constraints of stream job pods if any process has changed the SQLite file."""
         path = self._store.path
         signature = file_signature([path, path.with_name(f"{path.name}-wal")])
         if signature == self._signature:
@@ -96,10 +96,10 @@ class HostJobs:
             self.changes += 1
 
     def wrap_view_builder(self, build_view: _BuildView, served: Callable[[Snapshot], str]) -> _BuildView:
-        """Wrap a view builder so that views of the served cluster include the jobs' pod rules.
+        """Wrap the function that builds the rules' view of a cluster, to add the constraints of stream job pods.
 
-        The served cluster is resolved from the snapshot, because its name can differ from the name under which the
-        jobs are stored when the settings name no cluster.
+        Only views of the served cluster get them. That cluster is resolved from the snapshot, because its name can
+        differ from the name under which the jobs are stored when the settings name no cluster.
         """
 
         def with_jobs(snapshot: Snapshot, cluster: str, at: datetime, /) -> View:

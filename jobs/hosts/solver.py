@@ -1,4 +1,4 @@
-"""Exact solver for `rules.hosts.search.Problem`, using OR-Tools CP-SAT with a deadline.
+"""Assign a stream job's pods to nodes under its constraints, using the OR-Tools CP-SAT solver with a deadline.
 
 It is not in `rules` because it reads the clock. A single worker and a fixed seed make it deterministic unless it
 times out.

@@ -24,7 +24,7 @@ _log = structlog.get_logger(__name__)
 
 
 class StoredJob(msgspec.Struct, frozen=True):
-    """A submitted job: its original document, the nodes of its pools, and the rules of each PE's pod."""
+    """A submitted stream job: its original document, the nodes chosen for its pools, and each pod's constraints."""
 
     cluster: str
     job: str
@@ -73,7 +73,7 @@ def save_job_change(
     *,
     only_if_unchanged: bool = False,
 ) -> Change:
-    """Return a change that stores a job and, when undone, restores `previous`.
+    """Return a reversible operation that saves a stream job in the database, and restores `previous` on rollback.
 
     With `only_if_unchanged`, the change fails unless `previous` is still the stored job.
     """
@@ -126,7 +126,7 @@ def list_jobs(store: ControlStore, cluster: str) -> list[StoredJob]:
 
 
 def load_host_rules(store: ControlStore, cluster: str) -> HostRules:
-    """Return the pod rules of all jobs in a cluster."""
+    """Return the placement constraints of the pods of all stored stream jobs, by namespace and job name."""
     return {(job.namespace, job.job): job.rules for job in list_jobs(store, cluster)}
 
 

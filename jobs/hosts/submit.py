@@ -34,7 +34,10 @@ _MAX_EVENT_MESSAGE_LENGTH: Final = 1024
 
 @dataclass(frozen=True, slots=True)
 class JobEvaluation:
-    """Either a plan with its pod manifests (in PE order) and node actions, or the job's conflicts."""
+    """The result of placing a stream job: its pod manifests and node updates, or the conflicts that prevent it.
+
+    The pods are in the order of the job's processing elements (PEs).
+    """
 
     job: Job
     plan: Plan | None
@@ -44,14 +47,14 @@ class JobEvaluation:
 
     @property
     def document(self) -> Mapping[str, Any]:
-        """The evaluation in the format of `-o json`."""
+        """The job's pod manifests and node updates, or its conflicts, as printed by `-o json`."""
         if self.plan is None:
             return {"refused": list(self.conflicts)}
         pods = [{"pe": pe.id, "manifest": pod} for pe, pod in zip(self.job.pes, self.pods, strict=True)]
         return {"pods": pods, "nodes": [action.json for action in self.actions]}
 
     def pending_actions(self, state: ClusterState) -> list[NodeAction]:
-        """Return the actions for nodes that are not yet in the desired state."""
+        """Return the label and taint updates that the job needs and that the nodes do not have yet."""
         nodes = {host.node.name: host.node for host in state.nodes}
         return [action for action in self.actions if action.would_change(nodes[action.name])]
 

@@ -1,4 +1,7 @@
-"""The hardware intent API: create, list, get, replace and delete routes for each level of the intent tree."""
+"""The REST API for hardware intents, which declare the hardware that an application needs.
+
+Each level of the resource hierarchy has routes to create, list, get, replace and delete its items.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -33,21 +36,24 @@ _ERRORS: Final[tuple[tuple[type[Exception], int, str], ...]] = (
 
 
 class IntentWithConsumersSpec(Struct, rename="camel"):
-    """The application that an intent applies to, and the intent's resource consumers."""
+    """The application that a hardware intent applies to, and its workloads that need hardware (consumers)."""
 
     app_name: schema.Name
     resource_consumers: list[schema.Consumer]
 
 
 class IntentWithConsumers(Struct):
-    """An intent as GET requests return it."""
+    """A hardware intent as GET requests return it, including the workloads that it applies to (consumers)."""
 
     metadata: schema.Metadata
     spec: IntentWithConsumersSpec
 
 
 class GroupPlacement(Struct):
-    """The candidate clusters and their scores per application. `unsatisfied` explains applications with none."""
+    """The clusters whose hardware suits each application, and their scores.
+
+    `unsatisfied` explains why an application has no suitable cluster.
+    """
 
     candidates: dict[str, dict[str, Any]]
     scores: dict[str, dict[str, int]]
@@ -57,7 +63,7 @@ class GroupPlacement(Struct):
 def create_router(
     intents: IntentStore, get_snapshot: Callable[[], Snapshot], on_rejection: OnFeatureRejection
 ) -> Router:
-    """Create the ``/v2`` routes.
+    """Create the ``/v2`` routes, which manage hardware intents and find clusters that satisfy them.
 
     Args:
         intents: The stored intent tree.

@@ -1,4 +1,4 @@
-"""Read intents, nodes and manifests from files, so that `colocate hpa` works without a server or database."""
+"""Read hardware intents, nodes and manifests from files, so that `colocate hpa` needs no server or database."""
 
 import io
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -26,14 +26,14 @@ quote_scalar = DoubleQuotedScalarString
 
 @dataclass(frozen=True, slots=True)
 class IntentFiles:
-    """The intents in a set of files, and the number of unrelated documents by their last path segment."""
+    """The hardware intents read from files, and counts of the unrelated documents by their last path segment."""
 
     intents: Intents
     ignored: Mapping[str, int]
 
 
 def read_intents(paths: Sequence[Path]) -> IntentFiles:
-    """Read intent documents, in any order, from files.
+    """Read hardware intents from JSON or YAML files, whose documents may be in any order.
 
     Each document has `path` (or `resourceContext.anchor`), `metadata` and `spec`. The parents of an intent may be
     omitted.
@@ -88,7 +88,10 @@ def _document_path(source: str, document: Mapping[str, Any]) -> str:
 
 
 def _check_parent(item: str, body: Mapping[str, Any], items: Mapping[str, Any], source: str) -> None:
-    """Reject a consumer or requirement whose parent is missing or unsuitable, as the API does."""
+    """Reject a hardware requirement or workload entry (consumer) whose parent document is missing or unsuitable.
+
+    The REST API applies the same check.
+    """
     parent, segment, _ = item.rsplit("/", 2)
     if segment in (LEVELS["consumer"].segment, LEVELS["requirement"].segment) and parent not in items:
         raise BadInput(f"{source}: path: {parent} does not exist")

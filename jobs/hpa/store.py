@@ -1,4 +1,4 @@
-"""Store HPA intents in the control store, and keep an index of them up to date for admission."""
+"""Store hardware intents in SQLite, and keep an in-memory index of them up to date for the admission webhook."""
 
 import sqlite3
 from collections.abc import Callable, Mapping
@@ -20,7 +20,7 @@ _POLL_INTERVAL_S = 1.0
 
 
 class IntentStore:
-    """Create, read, replace and delete the items of the intent API, each in one transaction.
+    """Create, read, replace and delete the resources of the hardware intent API, each in one transaction.
 
     An item is addressed by its level name (see `rules.hpa.validation.LEVELS`) and its path parameters. Methods raise
     `BadInput` for an invalid body, and the store's errors for a missing or conflicting item. `on_change` is called
@@ -38,7 +38,7 @@ class IntentStore:
         self._now = now
 
     def create(self, level_name: str, params: PathParams, document: object) -> Body:
-        """Create an item under its parent and return its validated body."""
+        """Validate and store a new resource of the hardware intent API, such as a project, and return its body."""
         level = LEVELS[level_name]
         body = level.validate(document)
         collection, parent = collection_template(level_name).format_map(params), _parent_path(level_name, params)
@@ -53,7 +53,7 @@ class IntentStore:
         return body
 
     def replace(self, level_name: str, params: PathParams, document: object) -> Body:
-        """Replace an item and return its validated body."""
+        """Validate and overwrite a resource of the hardware intent API, and return its new body."""
         level = LEVELS[level_name]
         body = level.validate(document)
         path = item_template(level_name).format_map(params)
@@ -71,7 +71,7 @@ class IntentStore:
         return body
 
     def delete(self, level_name: str, params: PathParams) -> None:
-        """Delete an item that has no children."""
+        """Delete a resource of the hardware intent API. It must have no child resources."""
         path = item_template(level_name).format_map(params)
 
         def transaction(con: sqlite3.Connection) -> None:
@@ -84,12 +84,12 @@ class IntentStore:
         self._on_change()
 
     def get(self, level_name: str, params: PathParams) -> Any:
-        """Return one item. An intent includes its consumers."""
+        """Return one resource of the hardware intent API. An intent includes the workloads that it applies to."""
         path = item_template(level_name).format_map(params)
         return self._control.read(lambda con: _response_body(con, level_name, control.get_item(con, path)))
 
     def list_items(self, level_name: str, params: PathParams) -> list[Any]:
-        """Return all items of a collection, sorted by name."""
+        """Return all resources in one collection of the hardware intent API, sorted by name."""
         collection, parent = collection_template(level_name).format_map(params), _parent_path(level_name, params)
 
         def transaction(con: sqlite3.Connection) -> list[Any]:
@@ -99,7 +99,7 @@ class IntentStore:
         return self._control.read(transaction)
 
     def load_group(self, params: PathParams) -> tuple[model.Intents, list[str]]:
-        """Return the intents of one group and the names of all registered clusters."""
+        """Return the hardware intents of one group of applications, and the names of all registered clusters."""
         path = item_template("group").format_map(params)
 
         def transaction(con: sqlite3.Connection) -> tuple[list[TreeItem], list[TreeItem]]:
@@ -139,7 +139,10 @@ def _check_app_unused(con: sqlite3.Connection, path: str, app: str) -> None:
 
 
 class IntentWatcher:
-    """Keeps `current`, the consumer index of the served cluster, up to date. Readers never block."""
+    """Polls the stored hardware intents and keeps `current`, an index of their requirements by workload, up to date.
+
+    The index covers only the served cluster. Readers never block.
+    """
 
     def __init__(self, path: Path, served_cluster: Callable[[], str]) -> None:
         self.current = ConsumerIndex()
@@ -150,7 +153,7 @@ class IntentWatcher:
         self._thread = PeriodicTask("intents", _POLL_INTERVAL_S, self.refresh)
 
     def start(self) -> None:
-        """Start polling the store."""
+        """Start a background thread that polls the database for changed hardware intents."""
         self._thread.start()
 
     def close(self) -> None:
@@ -158,11 +161,14 @@ class IntentWatcher:
         self._thread.close()
 
     def wake(self) -> None:
-        """Poll the store as soon as possible."""
+        """Check for changed hardware intents now, without waiting for the polling interval."""
         self._thread.wake()
 
     def refresh(self) -> None:
-        """Rebuild the index if the intents or the served cluster changed. A missing store is not created."""
+        """Rebuild the index of hardware intents if they or the served cluster changed.
+
+        A missing file is not created.
+        """
         if not self._path.exists():
             return
         version, cluster = self._control.read(control.count_changes), self._served_cluster()

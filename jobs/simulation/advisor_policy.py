@@ -76,13 +76,13 @@ class AdvisorPolicy(LeastLoaded):
         )
 
     def on_pod_added(self, pod: int, node: int, /) -> None:
-        """Queue the pod for the next update of the view."""
+        """Remember a newly placed pod, so that the placement rules see it at the next decision."""
         self._running[pod] = self._pod_record(pod, self._cluster.scenario.nodes.names[node])
         self._added[pod] = None
         self._placed[pod] = self._now
 
     def on_pod_removed(self, pod: int, node: int, /) -> None:
-        """Queue the deletion for the next update of the view."""
+        """Remember a pod's deletion, so that the placement rules no longer see it at the next decision."""
         record = self._running.pop(pod)
         if pod in self._added:
             del self._added[pod]
@@ -90,7 +90,7 @@ class AdvisorPolicy(LeastLoaded):
             self._removed.append(record)
 
     def on_measurement(self, measurement: Measurement, /) -> None:
-        """Rebuild the view with the measured usage and concurrency."""
+        """Update the cluster state that the placement rules see with the simulated usage and concurrency."""
         self._added, self._removed = {}, []
         self._last_hour.append(self._summarize_interval(measurement))
         while self._last_hour[0].at <= measurement.at - _HOUR_S:
@@ -135,7 +135,7 @@ class AdvisorPolicy(LeastLoaded):
         )
 
     def _current_view(self) -> View:
-        """Apply the queued pod changes and return the view."""
+        """Return the cluster state that the placement rules see, after applying the pending pod changes."""
         if self._added or self._removed:
             changes = Changes(added=tuple(self._running[pod] for pod in self._added), removed=tuple(self._removed))
             self._view = apply_changes(self._view, self._view.at, changes)
@@ -143,7 +143,7 @@ class AdvisorPolicy(LeastLoaded):
         return self._view
 
     def _rebuild_view(self, at: float, usage: Floats | None = None) -> View:
-        """Build a view of the current pods, with the measured CPU and memory usage if given."""
+        """Build the cluster state for the placement rules from the simulated pods and, if given, the nodes' usage."""
         scenario = self._cluster.scenario
         now = scenario.since + timedelta(seconds=at)
         nodes = self._indexed.tables["nodes"]
@@ -161,7 +161,10 @@ class AdvisorPolicy(LeastLoaded):
         return view
 
     def _mean_concurrency(self, at: float) -> pa.Table:
-        """Return the last hour's mean concurrency, including its part before the replay."""
+        """Return the mean numbers of running activations and pods per function and node over the last simulated hour.
+
+        During the first hour of the replay, recorded values fill the rest of the hour.
+        """
         scenario = self._cluster.scenario
         before, nodes = self._indexed.tables["busyness"], len(scenario.nodes)
         share = max(0.0, 1.0 - at / _HOUR_S)
@@ -193,7 +196,10 @@ class AdvisorPolicy(LeastLoaded):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Interval:
-    """Totals of one measurement interval. A cell is ``function * n_nodes + node``."""
+    """The busy time and lifetime of pods in one measurement interval, summed per function and node.
+
+    `cell` encodes both as ``function * n_nodes + node``.
+    """
 
     at: float
     cell: Ints
@@ -206,9 +212,9 @@ def _replace_column(table: pa.Table, column: str, values: Floats) -> pa.Table:
 
 
 class InformedAdvisorPolicy(AdvisorPolicy):
-    """Evaluates the same rules with the true slowdowns.
+    """Places pods with the advisor's rules, but gives them the true slowdowns instead of the learned ones.
 
-    Its advantage over `AdvisorPolicy` is the cost of estimation errors. Its gap to the oracle is the cost of not
+    Its advantage over `AdvisorPolicy` is the cost of estimation errors. Its gap to `Oracle` is the cost of not
     knowing the future load.
     """
 

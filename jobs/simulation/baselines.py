@@ -21,13 +21,13 @@ class LeastLoaded:
         return self._cluster.choose_cheapest(fits, *self._cluster.allocation_costs(pod))
 
     def on_pod_added(self, pod: int, node: int, /) -> None:
-        """Ignore the event."""
+        """Do nothing when a pod is placed, because this policy keeps no state of its own."""
 
     def on_pod_removed(self, pod: int, node: int, /) -> None:
-        """Ignore the event."""
+        """Do nothing when a pod is deleted, because this policy keeps no state of its own."""
 
     def on_measurement(self, measurement: Measurement, /) -> None:
-        """Ignore the measurement."""
+        """Do nothing, because this policy uses resource requests and not measured usage."""
 
 
 class AsRecorded(LeastLoaded):
@@ -60,7 +60,7 @@ class Oracle(LeastLoaded):
         self._first, self._victim, self._caused = to_csr_by_victim(load.aggressor, victim, load.slowdown, n_functions)
 
     def choose(self, pod: int, fits: Mask, at: float, /) -> int:
-        """Choose the node with the lowest cost."""
+        """Choose the node where the pod adds the least total latency, for itself and for the pods already there."""
         scenario, load = self._cluster.scenario, self._cluster.scenario.load
         function = int(scenario.pods.function[pod])
         suffered, caused = np.zeros(len(fits)), np.zeros(len(fits))
@@ -82,7 +82,10 @@ NAIVE_THRESHOLD = 0.1
 
 
 class NaiveAntiAffinity(LeastLoaded):
-    """Applies required anti-affinity, in both directions, to every pair that the naive estimate flags."""
+    """Never lets two functions share a node if one was slower on average while the other ran.
+
+    This naive comparison of means adjusts for nothing else. The policy's published name is ``predecessor``.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
@@ -128,14 +131,20 @@ def score_load_variation(usage: Floats, deviation: Floats, requests: Floats, cap
 
 
 class LoadVariation(LeastLoaded):
-    """Adds `score_load_variation` to the LeastAllocated score, as the plugin's example configuration does."""
+    """Prefers nodes with low and steady usage, like the Trimaran LoadVariationRiskBalancing scheduler plugin.
+
+    It adds `score_load_variation` to the LeastAllocated score, as the plugin's example configuration does.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
         self._measurement: Measurement | None = None
 
     def choose(self, pod: int, fits: Mask, at: float, /) -> int:
-        """Choose the node with the highest total. Before the first measurement, all risks are equal."""
+        """Choose the node with the best sum of the usage-based risk score and the LeastAllocated score.
+
+        Before the first usage measurement, all nodes have the same risk score.
+        """
         share, pods = self._cluster.allocation_costs(pod)
         least_allocated = np.floor(100.0 * (1.0 - share))
         risk_score = np.zeros(len(share))
@@ -147,5 +156,5 @@ class LoadVariation(LeastLoaded):
         return self._cluster.choose_cheapest(fits, -(risk_score + least_allocated), pods)
 
     def on_measurement(self, measurement: Measurement, /) -> None:
-        """Keep the latest measurement."""
+        """Remember the nodes' latest mean usage and its standard deviation for later placements."""
         self._measurement = measurement

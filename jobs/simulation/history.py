@@ -36,7 +36,7 @@ IDLE_US = 600_000_000
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RecordedActivations:
-    """Activations whose node is certain, in order of start time.
+    """Recorded function executions whose node is known, as parallel arrays in order of start time.
 
     Attributes:
         function: Function code.
@@ -57,7 +57,7 @@ class RecordedActivations:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RecordedPods:
-    """The recorded and synthetic pods of a period.
+    """The pods of a recorded period, plus pods invented for activations that match no recorded pod.
 
     Attributes:
         names: Unique pod names.
@@ -148,7 +148,10 @@ class _SyntheticPods:
 
 
 def _synthesize_pods(activations: RecordedActivations, rows: Ints, width: int) -> _SyntheticPods:
-    """Create one pod per function and pod name (or node), and a new one after each idle timeout."""
+    """Invent pods for activations that match no recorded pod.
+
+    There is one per function and pod name (or node), and a new one after each idle timeout.
+    """
     location = np.where(activations.name[rows] >= 0, activations.name[rows], width + activations.node[rows])
     order = np.lexsort((activations.start[rows], location, activations.function[rows]))
     rows, location = rows[order], location[order]
@@ -188,7 +191,7 @@ class Period:
 
 
 def build_scenario(cluster: str, earlier: Period, later: Period, truth: pa.Table | None = None) -> Scenario:
-    """Build the scenario.
+    """Build the input of a placement simulation from a training period and the period that follows it.
 
     Args:
         cluster: Cluster name.
@@ -329,7 +332,10 @@ _MAX_TIME: Final = int(np.iinfo(np.int64).max) // 2
 
 
 def _expected_slowdowns(pairs: pa.Table, functions: pa.Array) -> tuple[Ints, Ints, Floats]:
-    """Return victims, aggressors and slowdowns. Estimates are weighted by their probability."""
+    """Return the victim index, aggressor index and expected slowdown of each pair of functions.
+
+    An estimated slowdown is multiplied by the probability that the pair interferes.
+    """
     if "probability" in pairs.column_names:
         pairs = pairs.filter(pc.equal(pairs["node_type"].cast(pa.string()), ""))
         status = pairs["status"].cast(pa.string())

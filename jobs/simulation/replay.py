@@ -1,4 +1,4 @@
-"""Replay a scenario under one placement policy.
+"""Simulate the scheduling of recorded pods, and the execution of their activations, under one placement policy.
 
 Like the Kubernetes scheduler, the replay places pods in order of creation. A pod that fits nowhere stays pending,
 and is retried after other pods are deleted, at most once every `RETRY_INTERVAL_S` seconds.
@@ -63,7 +63,7 @@ class Cluster:
 
     @property
     def free(self) -> Floats:
-        """The capacity of each node that is not requested."""
+        """The allocatable CPU, memory and pod slots of each simulated node, minus the requests of its pods."""
         return self.scenario.nodes.allocatable - self.requested
 
     def choose_cheapest(self, allowed: Mask, *costs: Floats) -> int:
@@ -107,7 +107,7 @@ class PlacementPolicy(Protocol):
 
 @dataclass(slots=True, eq=False)
 class ReplayResult:
-    """The result of one replay.
+    """Where and when each pod was placed in one simulation, and when each activation ran.
 
     Attributes:
         state: The final state, with the start and end of every activation.
@@ -242,7 +242,7 @@ def replay_scenario(
 
 
 class _Meter:
-    """Turns the replay's usage integrals into one measurement per interval."""
+    """Computes each node's mean usage and its standard deviation per interval from running totals."""
 
     def __init__(self, state: ReplayState, step: float) -> None:
         self._state, self._step, self._last = state, step, 0.0

@@ -34,7 +34,7 @@ SLOWED_FACTOR = 1.5
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The outcome of one policy.
+    """The latency and scheduling statistics of one placement policy in a simulation.
 
     An activation's relative latency is the time from its arrival to its end, divided by its duration when it runs
     alone on its fastest node type. It is infinite if the activation was never served.
@@ -67,7 +67,7 @@ class Outcome:
 
 
 def summarize_replay(policy: str, scenario: Scenario, replayed: ReplayResult) -> Outcome:
-    """Compute the outcome of one replay."""
+    """Compute the latency percentiles and the counts of pending and delayed pods for one simulated policy."""
     load, state = scenario.load, replayed.state
     latency = (state.end - load.arrival) / load.work
     served = np.isfinite(latency)

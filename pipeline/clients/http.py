@@ -64,7 +64,7 @@ class CertificateProblem(NamedTuple):
 
     @property
     def hint(self) -> str:
-        """The message, plus the setting to change if the certificate authority is unknown."""
+        """The TLS error message, plus advice to set ``ca_file`` if the certificate authority is unknown."""
         return (
             f"{self.message} (set ca_file to the certificate of its authority)"
             if self.reason == "tls"

@@ -1,4 +1,4 @@
-"""Collector for the objects that disk planning needs: csi-baremetal resources, claims, classes, nodes and pods."""
+"""Collect what is needed to place volumes: csi-baremetal resources, claims, storage classes, nodes and pods."""
 
 from collections.abc import Mapping
 from datetime import datetime

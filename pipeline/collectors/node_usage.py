@@ -68,7 +68,7 @@ def collect_node_usage(
     addresses: Mapping[str, str] | None = None,
     node_labels: Sequence[str] = ("node", "kubernetes_node", "instance"),
 ) -> Batch:
-    """Collect the usage of every node, with scope ``node``. Only CPU and memory are required.
+    """Query Prometheus for each node's CPU, memory, network and disk usage. Only CPU and memory are required.
 
     Args:
         query: Function that runs a range query.
@@ -158,7 +158,7 @@ def collect_drive_usage(
     addresses: Mapping[str, str] | None = None,
     node_labels: Sequence[str] = ("node", "kubernetes_node", "instance"),
 ) -> Batch:
-    """Collect the usage of every drive, with scope ``drive``. All metrics are optional.
+    """Query Prometheus for each drive's utilization, throughput and latency. All metrics are optional.
 
     The namespace column contains the node and the name column the device, such as ``sdc``. The arguments are the same
     as for `collect_node_usage`.

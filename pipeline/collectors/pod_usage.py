@@ -82,7 +82,7 @@ def collect_pod_usage(
     queries: Mapping[str, str] | None = None,
     match: str = "",
 ) -> Batch:
-    """Collect the usage of every pod, with scope ``pod``. Only CPU and memory are required.
+    """Query Prometheus for each pod's CPU, memory, network and disk usage. Only CPU and memory are required.
 
     See `pipeline.collectors.usage.collect_usage` for the arguments and errors.
     """

@@ -1,4 +1,4 @@
-"""Collector for consistent regions: their state and their most recent drains and resets."""
+"""Collect the status and the recent checkpoints (drains) and resets of the consistent regions of stream jobs."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -15,7 +15,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def collect(list_objects: ListObjects, at: datetime) -> Batch:
-    """List the regions. The batch is empty if the cluster does not have the resource definition.
+    """List the ConsistentRegion resources of stream jobs. The result is empty if their CRD is not installed.
 
     Raises:
         SourceError: If the request fails for any other reason.

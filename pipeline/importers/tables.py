@@ -68,7 +68,7 @@ def _convert_activations(raw: RawTable) -> pa.Table:
 
 
 def read_profiles(file: Path) -> ImportedTable:
-    """Read a file of declared function profiles.
+    """Read a CSV or Parquet file in which users declare the resource usage of their functions.
 
     Returns:
         A table with the schema `pipeline.schemas.PROFILES`, and the names of the ignored columns.

@@ -122,7 +122,7 @@ def _container_limits(where: str, container: api_structs.Container) -> dict[str,
 def _effective_total(
     spec: api_structs.PodSpec, amounts_of: Callable[[str, api_structs.Container], dict[str, float]]
 ) -> dict[str, float]:
-    """Return, per resource, the larger of the running total and the peak during initialisation.
+    """Total a pod's requests or limits: the larger of its containers' sum and the peak of its init containers.
 
     A sidecar is an init container with restartPolicy Always. It keeps running once started, so it adds to later init
     containers and to the regular containers (KEP-753).
@@ -189,7 +189,10 @@ def _required_terms(terms: api_structs.PodTerms | None, namespace: str, labels: 
 
 
 def _selection(term: api_structs.PodTerm, namespace: str, labels: Labels) -> PodSelection:
-    """Convert a term. Without namespaces or a namespace selector, it applies to the pod's namespace."""
+    """Convert a pod affinity term to a `PodSelection`, which describes the pods that the term matches.
+
+    A term without namespaces or a namespace selector applies to the pod's own namespace.
+    """
     named = tuple(term.namespaces or ())
     selector = term.namespace_selector
     return PodSelection(
@@ -206,7 +209,7 @@ def _requirements(
     match_keys: Iterable[str] | None = None,
     mismatch_keys: Iterable[str] | None = None,
 ) -> tuple[Requirement, ...] | None:
-    """Convert a selector, adding requirements for ``matchLabelKeys`` and ``mismatchLabelKeys``."""
+    """Convert a label selector to a tuple of requirements, including ``matchLabelKeys`` and ``mismatchLabelKeys``."""
     if selector is None:
         return None
     return (

@@ -1,4 +1,4 @@
-"""Parsing of ConsistentRegion objects: their state and their drain and reset times."""
+"""Parse ConsistentRegion resources, each a part of a stream job that checkpoints and recovers as a unit."""
 
 from typing import Any
 
@@ -20,7 +20,7 @@ class _Spec(msgspec.Struct, rename="camel"):
 
 
 class Span(msgspec.Struct, frozen=True, rename="camel"):
-    """A completed drain or reset, with its start in epoch milliseconds and its duration in milliseconds."""
+    """A completed checkpoint (drain) or reset of a stream job, with its start and duration in milliseconds."""
 
     seq_id: int
     started_at: int
@@ -28,7 +28,7 @@ class Span(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class RegionState(msgspec.Struct, frozen=True, rename="camel"):
-    """The status of a region. The defaults describe a newly created region."""
+    """The ``status`` of a ConsistentRegion resource. The defaults describe a newly created region."""
 
     state: str = "STARTED"
     region_healthy: bool = False
@@ -53,7 +53,7 @@ class _Object(msgspec.Struct):
 
 
 class Region(msgspec.Struct, frozen=True):
-    """A consistent region of a stream job."""
+    """A consistent region: the processes (`pes`) of a stream job that checkpoint and recover together."""
 
     namespace: str
     name: str
@@ -69,7 +69,7 @@ _JOB_LABEL = "streams.ibm.com/job"
 
 
 def parse_region(raw: msgspec.Raw | bytes) -> Region:
-    """Parse a region from JSON. Raises `BadInput` if it is malformed."""
+    """Parse a ConsistentRegion resource from JSON. Raises `BadInput` if it is malformed."""
     try:
         resource: Any = _DECODER.decode(raw)
     except JSON_ERRORS as error:

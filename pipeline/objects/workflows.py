@@ -1,4 +1,4 @@
-"""Parsing of workflow objects (``wp5.physics-faas.eu/v1alpha1``).
+"""Parse Workflow resources (``wp5.physics-faas.eu/v1alpha1``), which list functions and the resources they need.
 
 Workflows occur in two forms. In the indented form, each field is where the resource definition puts it. In the flat
 form, the indentation has been lost: a heading such as ``metadata``, ``spec`` or ``extraResources`` is null, and its
@@ -52,7 +52,7 @@ def parse_workflow(raw: bytes | msgspec.Raw) -> Workflow:
 
 
 def parse_workflow_yaml(text: str, where: str) -> Iterator[Workflow]:
-    """Parse all workflows in a YAML text, in either form.
+    """Parse all workflows in a YAML text, even if the text has lost its indentation.
 
     Args:
         text: One or more YAML documents.
@@ -68,7 +68,7 @@ def parse_workflow_yaml(text: str, where: str) -> Iterator[Workflow]:
 
 
 def workflow_from_mapping(mapping: Any) -> Workflow:
-    """Parse a workflow from a decoded mapping in either form. Raises `BadInput` if it is malformed."""
+    """Parse a workflow from a nested or flattened mapping. Raises `BadInput` if it is malformed."""
     if not isinstance(mapping, Mapping):
         raise BadInput("workflow without a name: must be an object")
     meta = _get_mapping(mapping, "metadata", "workflow")
@@ -183,12 +183,12 @@ def _parse_amounts(
 
 
 def _is_extra_resource(key: str, value: object) -> bool:
-    """Return whether a field of a flat action belongs under ``extraResources``."""
+    """Return whether a field of an action whose YAML lost its indentation belongs under ``extraResources``."""
     return not _is_field(key, _ACTION_FIELDS) and isinstance(value, (str, int, float)) and not _is_level(value)
 
 
 def _is_empty_heading(mapping: Mapping[str, Any], heading: str) -> bool:
-    """Return whether the heading is present and null."""
+    """Return whether a key is present with a null value, as happens when YAML loses its indentation."""
     return heading in mapping and mapping[heading] is None
 
 
