@@ -4,7 +4,7 @@
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
@@ -247,14 +247,7 @@ def evaluate(
         )
 
     stale = is_stale(view, policy, at or view.at)
-    disabled = ("learned", "preference") if stale else ("learned",) if request.constraints.other_cluster else ()
-    results = runner(
-        {
-            name: partial(rule.function, request, view, policy)
-            for name, rule in RULES.items()
-            if rule.category not in disabled
-        }
-    )
+    results = runner(_bind_rules(request, view, policy, stale=stale))
     advice_by_rule = results.advice_by_rule
     combined = _combine_advice(advice_by_rule, view, policy)
     satisfiable = bool(combined.order.size) or not len(view.nodes)
@@ -310,6 +303,20 @@ def evaluate(
         top_nodes=top_nodes,
         skipped_rules=results.skipped,
     )
+
+
+def _bind_rules(request: Request, view: View, policy: Policy, *, stale: bool) -> dict[str, Callable[[], Advice]]:
+    """Return the rules that apply to this request, by name, each bound to its arguments."""
+    disabled = set()
+    if stale or request.constraints.other_cluster:
+        disabled.add("learned")
+    if stale:
+        disabled.add("preference")
+    return {
+        name: partial(rule.function, request, view, policy)
+        for name, rule in RULES.items()
+        if rule.category not in disabled
+    }
 
 
 def _cause(request: Request, *, satisfiable: bool, stale: bool) -> str:

@@ -95,7 +95,7 @@ class LearnSettings(SettingsGroup):
         30.0,
         ge=0,
         allow_inf_nan=False,
-        description="minimum effective number of overlaps; pairs with fewer are unknown",
+        description="minimum effective number of overlaps; pairs with fewer are predicted or unknown",
     )
     min_effect: float = Field(
         0.05, ge=0, allow_inf_nan=False, description="minimum slowdown that counts as interference (0.05 is +5 %)"

@@ -54,7 +54,7 @@ class Source:
     skip_reason: str = ""
 
 
-#: All sources of ``colocate collect``. Later sources use data from earlier ones.
+#: All sources of ``colocate collect``. They run concurrently, and some read what others stored earlier.
 SOURCES = ("nodes", "workflows", "placements", "disks", "regions", "usage", "activations")
 
 #: Maximum time range per transaction.

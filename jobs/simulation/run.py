@@ -184,7 +184,9 @@ def run_simulation(
         raise BadInput(f"--since: {format_minute(window.since)} UTC is not before the end of the window")
     split = split or window.since + (window.until - window.since) / 2
     if not window.since < split < window.until:
-        raise BadInput(f"--split: {format_minute(split)} UTC is not within the window")
+        raise BadInput(
+            f"--split: {format_minute(split)} UTC is outside the simulated period; choose a time inside it"
+        )
     earlier = _load_period(settings, store, cluster, Window(window.since, split))
     scenario = build_scenario(
         cluster, earlier, _load_period(settings, store, cluster, Window(split, window.until)), true_slowdowns

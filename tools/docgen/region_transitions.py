@@ -19,8 +19,8 @@ example a wrong sequence ID, a duplicate report or a cancelled timer.
 | `cur`, `last`, `pending`, `retire` | currentSeqID, lastCompletedSeqID, pendingSeqID, toRetireSeqID |
 | `attempt`, `limit`, `max` | currentResetAttempt, currentMaxResetAttempts, maxConsecutiveResetAttempts |
 | MAX | The state MAXIMUM_RESET_ATTEMPTS_REACHED |
-| R | The reset procedure: cancel the timers and clear the progress of the PEs. If `attempt` has reached `limit`, \
-go to MAX and send resetFailed. Otherwise increment `attempt` and start a reset. |
+| start a reset | Cancel the timers and clear the progress of the PEs. If `attempt` has reached `limit`, \
+go to MAX and send resetFailed. Otherwise increment `attempt` and send triggerReset. |
 
 ## Transitions
 
