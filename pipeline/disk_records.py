@@ -29,7 +29,7 @@ class Capacity(msgspec.Struct, frozen=True):
 
 
 class CapacityRequest(msgspec.Struct, frozen=True):
-    """A request for one volume, named after its claim."""
+    """A request to the storage driver for one volume's disk space. `name` is that of its PersistentVolumeClaim."""
 
     name: str
     storage_class: str
@@ -38,7 +38,10 @@ class CapacityRequest(msgspec.Struct, frozen=True):
 
 
 class ReservedRequest(msgspec.Struct, frozen=True):
-    """A request for one volume, and the AvailableCapacity objects reserved for it (usually one per node)."""
+    """A request for one volume's disk space, and the drives on which the storage driver has reserved it.
+
+    `capacities` names the AvailableCapacity object of each of these drives. There is usually one per candidate node.
+    """
 
     request: CapacityRequest
     capacities: tuple[str, ...] = ()

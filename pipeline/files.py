@@ -86,7 +86,7 @@ def require_regular_file(file: Path) -> Path:
 
 
 def _read_first_byte(file: Path, pipe: FileIO) -> bytes:
-    """Read at most one byte. The timeout applies only while no writer has the pipe open."""
+    """Read at most one byte from a pipe. Raise `BadInput` if no process opens it for writing within the timeout."""
     poll = select.poll()
     poll.register(pipe, select.POLLIN)
     events = poll.poll(PIPE_TIMEOUT_S * 1000)

@@ -23,7 +23,11 @@ def mangle(name: str) -> str:
 
 
 def normalize_key(key: object) -> str:
-    """Reduce a user-written key to lower-case letters and digits, without its ``prefix/``."""
+    """Normalize a field name or annotation key, so that different spellings of it compare equal.
+
+    Any ``prefix/`` is removed, and only lower-cased letters and digits remain: ``a.io/Disk-Type`` becomes
+    ``disktype``.
+    """
     return mangle(str(key).rpartition("/")[2])
 
 

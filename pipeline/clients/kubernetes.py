@@ -369,7 +369,11 @@ class KubernetesClient:
         return f"Kubernetes API {self.host}{path}"
 
     def _login(self, instead_of: object = None) -> None:
-        """Reload the credentials, unless another thread has already replaced the `instead_of` client."""
+        """Load the Kubernetes credentials and create a new API client with them.
+
+        `instead_of` is the client whose credentials were rejected. If another thread has already replaced it, do
+        nothing.
+        """
         with self._lock:
             if instead_of is not None and instead_of is not self._api:
                 return

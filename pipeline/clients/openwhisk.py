@@ -37,7 +37,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True)
 class ApiKey:
-    """A namespace's API key (``user:password``) and its origin, which is safe to show in messages."""
+    """An OpenWhisk API key (``user:password``), and where it was read from. Only the latter may be shown."""
 
     value: str = field(repr=False)
     origin: str
@@ -195,7 +195,7 @@ class OpenWhiskClient:
             raise self._decode_error(body) from None
 
     def _fetch_page(self, since: int, upto: int, skip: int) -> tuple[bytes, list[_RecordHeader]]:
-        """Return the raw body of one page and the headers of its records."""
+        """Download one page of activation records. Return the raw JSON and the fields that pagination needs."""
         body = self._get({"docs": "true", "since": since, "upto": upto, "skip": skip}, limited=True)
         try:
             return body, msgspec.json.decode(body, type=list[_RecordHeader])
@@ -205,7 +205,10 @@ class OpenWhiskClient:
             raise self._decode_error(body) from None
 
     def _decode_leniently(self, body: bytes) -> list[_RecordHeader]:
-        """Decode a page record by record. A malformed record gets a header without a start time."""
+        """Decode a page of activation records one at a time, so that a malformed one does not fail the page.
+
+        Only the fields that pagination needs are decoded. They are left empty for a malformed record.
+        """
         try:
             records = msgspec.json.decode(body, type=list[msgspec.Raw])
         except JSON_ERRORS:
@@ -221,7 +224,10 @@ class OpenWhiskClient:
         return headers
 
     def _get(self, parameters: Mapping[str, str | int], *, limited: bool = False) -> bytes:
-        """Return the body of a successful response. If `limited`, send the page size and halve it after HTTP 400."""
+        """Send a GET request to OpenWhisk's activations API, with retries, and return the response body.
+
+        If `limited` is set, the request includes the page size. After HTTP 400, it is sent again with half the size.
+        """
         while True:
             response = self._retry(self._send, {**parameters, "limit": self._limit} if limited else parameters)
             if response.status != 400 or not limited or self._limit <= 1:
@@ -317,7 +323,7 @@ def _parse_retry_after(headers: Mapping[str, str]) -> float:
 
 
 def _write_page(spool: Path, body: bytes) -> Path:
-    """Write a page to a new file in `spool`, replacing invalid UTF-8."""
+    """Write one response with activation records to a new file in the directory `spool`, replacing invalid UTF-8."""
     if not body.isascii():
         body = body.decode("utf-8", errors="replace").encode()
     handle, name = tempfile.mkstemp(prefix="activations-", suffix=".json", dir=spool)

@@ -183,7 +183,7 @@ class PrometheusClient:
         return _EPOCH + timedelta(seconds=float(series[0].values[-1])) if series else None
 
     def pop_rejections(self) -> tuple[Rejection, ...]:
-        """Return and clear the series that were skipped since the last call."""
+        """Return and clear the list of unsupported time series (native histograms) that queries have skipped."""
         rejections, self._rejections = tuple(self._rejections), []
         return rejections
 
@@ -289,7 +289,10 @@ def parse_series(result: Sequence[Any]) -> tuple[list[Series], list[Rejection]]:
 
 
 def _build_series(labelled: Sequence[Mapping[str, str]], sampled: Sequence[Sequence[Any]]) -> list[Series]:
-    """Build the series as views of two shared arrays, which is faster for many short series."""
+    """Convert the labels and samples of a Prometheus response to `Series` objects.
+
+    All series are slices of one array of times and one of values, which is faster for many short series.
+    """
     times = np.array([float(time) for samples in sampled for time, _ in samples])
     values = np.array([float(value) for samples in sampled for _, value in samples])
     series, first = [], 0

@@ -318,7 +318,7 @@ class WatchCache(Watcher, Generic[K, T]):
         self._changed_keys: deque[K | None] = deque()
 
     def replace(self, raws: Sequence[msgspec.Raw]) -> None:
-        """Replace the content with the result of a list request."""
+        """Replace all cached objects with those that a Kubernetes list request returned."""
         self.absent = False
         self.list_count += 1
         entries = [entry for raw in raws if (entry := self._try_decode(raw)) is not None]

@@ -15,7 +15,10 @@ from pipeline.source_interfaces import RangeQuery
 
 
 def _node_rate(counter: str, labels: str, matcher: str) -> MetricQuery:
-    """Build a per-node rate query that counts each combination of `labels` once, even with several scrape jobs."""
+    """Build a PromQL query for the rate of a counter, summed per node.
+
+    Series of a node that agree on `labels` count once, so that several scrape jobs do not inflate the sum.
+    """
     return MetricQuery(f"sum by ($by) (max by ($by, {labels}) (rate({counter}{{$match{matcher}}}[$step])))")
 
 
@@ -104,7 +107,12 @@ def check_labels(node_labels: Sequence[str]) -> None:
 def identify_node(
     labels: Labels, node_labels: Sequence[str], addresses: Mapping[str, str], names: frozenset[str]
 ) -> tuple[str, str] | Rejection:
-    """Return an empty namespace and the name of the node that a series describes, or a rejection."""
+    """Find the node that a Prometheus series describes, from the series' labels.
+
+    Returns:
+        The pair (namespace, node name), in which the namespace is always "" because nodes have none. If the node
+        cannot be identified, a `Rejection` that explains why.
+    """
     instance = next((labels[label] for label in node_labels if labels.get(label)), "")
     if not instance:
         return Rejection("node usage series", f"has none of the labels {', '.join(node_labels)}")

@@ -48,9 +48,10 @@ def collect(
 def placement_row(
     pod: Pod, at: datetime, function_labels: tuple[str, str], index: FunctionIndex, *, deleted: bool = False
 ) -> tuple[object, ...]:
-    """Convert a pod to a row of `pipeline.schemas.PLACEMENTS`. If `deleted` is set, the pod ended at `at`.
+    """Convert a pod to a row of the placements table, which records where and when each pod ran.
 
-    `function_from` is null, because a pod object does not show when its labels were added.
+    If `deleted` is set, a pod that had not terminated is recorded as ending at time `at`. The column `function_from`
+    (since when the pod has run its function) is null, because a pod object does not show when its labels were added.
     """
     function, named = identify_function(pod, function_labels, index)
     started = pod.started or pod.created
@@ -79,7 +80,7 @@ def placement_row(
 
 
 def identify_function(pod: Pod, function_labels: tuple[str, str], index: FunctionIndex) -> tuple[str | None, bool]:
-    """Return the pod's function (or None), and whether the pod name alone identifies that function.
+    """Return the OpenWhisk function that a pod runs (or None), and whether the pod's name alone identifies it.
 
     Labels take precedence over the name, because OpenWhisk also adds them to prewarmed pods when it initialises them.
     """

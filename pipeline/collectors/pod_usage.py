@@ -27,7 +27,10 @@ def _with_legacy_labels(promql: str) -> str:
 
 
 def _rate(counter: str, labels: str, selector: str = _CONTAINER) -> str:
-    """Build a per-pod rate query that counts each combination of `labels` once."""
+    """Build a PromQL query for the rate of a counter, summed per pod.
+
+    Series of a pod that agree on `labels` count once, so that several scrape jobs do not inflate the sum.
+    """
     return f"sum by (namespace, $pod) (max by (namespace, $pod, {labels}) (rate({counter}{selector}[$step])))"
 
 

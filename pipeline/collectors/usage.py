@@ -37,7 +37,7 @@ _FINAL_REASONS = ("bad_query", "empty")
 
 @dataclass(frozen=True, slots=True)
 class MetricQuery:
-    """The query for one metric. An empty result counts as a failure if the metric is `required`."""
+    """The PromQL query for one resource usage metric. If the metric is `required`, an empty result is a failure."""
 
     promql: str
     required: bool = False

@@ -58,7 +58,7 @@ class _InvalidLineError(ValueError):
 
 
 class _Record(msgspec.Struct):
-    """The field that identifies an activation record, and its unparsed times."""
+    """The ID, start time and end time of an OpenWhisk activation record, as raw JSON that is validated later."""
 
     activationId: msgspec.Raw  # noqa: N815 - OpenWhisk's field name
     start: msgspec.Raw = msgspec.Raw()
@@ -66,9 +66,10 @@ class _Record(msgspec.Struct):
 
 
 def _scan_records(file: Path, texts: Iterable[tuple[int, bytes]]) -> int | None:
-    """Check numbered JSON texts, each a record or an array of records, and return the latest start.
+    """Validate the activation records of a file, and return their latest start time, or None if there is none.
 
-    An ``end`` that is a string is an error, because the store would mistake the record for a trigger.
+    `texts` holds pairs of a line number and the JSON of one record or an array of records. An ``end`` field that is a
+    string is an error, because the record would be stored without an end time and mistaken for an OpenWhisk trigger.
     """
     has_values = has_records = False
     last: int | None = None

@@ -118,7 +118,7 @@ def read_table(file: Path, required: tuple[str, ...]) -> RawTable:
 
 
 def _detect_separator(header: str, required: tuple[str, ...]) -> str:
-    """Return the name of the separator in a header without commas, or an empty string."""
+    """Return "semicolons", "tabs" or "vertical bars" if a CSV header uses these instead of commas, or else ""."""
     for separator, description in ((";", "semicolons"), ("\t", "tabs"), ("|", "vertical bars")):
         if separator in header and not {name.strip().strip('"') for name in header.split(separator)}.isdisjoint(
             required

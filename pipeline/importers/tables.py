@@ -98,7 +98,10 @@ SLOWDOWNS = pa.schema([("victim", pa.string()), ("aggressor", pa.string()), ("sl
 
 
 def read_slowdowns(file: Path) -> pa.Table:
-    """Read a file of ground-truth slowdowns with the schema `SLOWDOWNS`, ignoring other columns."""
+    """Read a CSV or Parquet file that lists the true slowdown of each victim by each aggressor.
+
+    Columns that are not in the schema `SLOWDOWNS` are ignored.
+    """
     return read_table(file, required=tuple(SLOWDOWNS.names)).convert(_convert_slowdowns)
 
 
@@ -128,7 +131,10 @@ def _string_column(raw: RawTable, name: str) -> pa.ChunkedArray | pa.Array:
 
 
 def _may_contain_control_characters(texts: pa.StringArray) -> bool:
-    """Check the raw bytes, which is about ten times faster than a regular expression."""
+    """Return False if the strings certainly contain no control characters, and True if they might.
+
+    Scanning the raw bytes is about ten times faster than a regular expression.
+    """
     _, _, content = texts.buffers()
     if content is None:
         return False

@@ -68,12 +68,15 @@ def parse_disk_object(document: object) -> DiskRecord | None:
 
 
 def record_name(record: DiskRecord) -> str:
-    """Return the name that identifies a record within its kind and namespace."""
+    """Return the identifier of a parsed storage object: the UUID of a drive, or the name of any other object."""
     return record.uuid if isinstance(record, Drive) else record.name
 
 
 class _Fields:
-    """Typed access to one section of an object. Any field may be missing or null."""
+    """Reads and type-checks the fields of one part of a Kubernetes object, such as its ``spec``.
+
+    Any field may be missing or null.
+    """
 
     def __init__(self, path: str, values: Mapping[str, Any]) -> None:
         self.path = path

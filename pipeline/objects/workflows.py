@@ -145,7 +145,10 @@ def _parse_action(mapping: Any, context: str) -> Action:
 
 
 def _find_value(mappings: Iterable[Mapping[str, Any]], key: str) -> Any:
-    """Return the first non-null value of `key` in the mappings, preferring the exact spelling in each."""
+    """Return the first non-null value of a workflow field, searching several YAML mappings in order.
+
+    In each mapping, the exact key is tried first, and then spellings that differ in case, punctuation or ``prefix/``.
+    """
     normalized = normalize_key(key)
     for mapping in mappings:
         for value in (
@@ -158,7 +161,7 @@ def _find_value(mappings: Iterable[Mapping[str, Any]], key: str) -> Any:
 
 
 def _is_field(key: object, fields: frozenset[str]) -> bool:
-    """Return whether `key` is one of `fields` or an alternative spelling of a known key."""
+    """Return whether a key in a workflow's YAML is in `fields`, or is a known field name in any spelling."""
     return key in fields or normalize_key(key) in _NORMALIZED_KEYS
 
 

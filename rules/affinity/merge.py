@@ -49,7 +49,10 @@ class Additions:
 
 
 def collect_additions(terms: Iterable[ResolvedTerm], labels: dict[str, str | None]) -> Additions:
-    """Sort terms into the lists of an affinity, removing duplicates. A label value of None removes it."""
+    """Group the rules' affinity terms by the pod field that they go into, and remove duplicates.
+
+    `labels` holds the labels to set on the pod. A value of None removes that label from the pod.
+    """
     required: list[RequiredNodeTerm] = []
     fields: list[PodFields] = []
     lists: dict[str, list[EncodedTerm]] = {}
@@ -76,7 +79,11 @@ def collect_additions(terms: Iterable[ResolvedTerm], labels: dict[str, str | Non
 
 
 def _expand_alternatives(terms: Iterable[RequiredNodeTerm]) -> tuple[Json, ...]:
-    """Convert an AND of terms, each an OR of alternatives, to one OR of node selector terms."""
+    """Combine several required node affinities into one list of ``nodeSelectorTerms``.
+
+    A node must meet every input, and it meets an input by matching any of its alternatives. Kubernetes ORs the terms
+    of the list, so the result has one term for each way to pick one alternative from every input.
+    """
     combined = [
         tuple(dict.fromkeys(expression for alternative in chosen for expression in alternative))
         for chosen in product(*(term.alternatives for term in terms))
@@ -163,7 +170,11 @@ def merge_into_pod(
 
 
 def _merge_affinity(affinity: Json, added: Additions, earlier: frozenset[str], raw: bool) -> tuple[Json, list[str]]:
-    """Return the merged affinity and the fingerprints of our terms in it."""
+    """Add the advisor's terms to a pod's affinity. Return the result and the hashes of the added terms.
+
+    The hashes let a later merge tell the advisor's terms from the user's. `earlier` holds those of the previous
+    merge.
+    """
     applied: list[str] = []
     if added.alternatives:
         node = _copy_field(affinity, "nodeAffinity")
@@ -190,7 +201,11 @@ def _merge_affinity(affinity: Json, added: Additions, earlier: frozenset[str], r
 
 
 def _merge_required(existing: Mapping[str, Any] | None, alternatives: Sequence[Json]) -> Json:
-    """Combine each of the user's required node terms with each of our alternatives."""
+    """Restrict a pod's required node affinity, so that a node must also match one of the advisor's terms.
+
+    Kubernetes ORs node selector terms, so each of the user's terms is ANDed with each of the advisor's
+    `alternatives`.
+    """
     if existing is None:
         return {"nodeSelectorTerms": [dict(item) for item in alternatives]}
     terms: list[Any] = []
@@ -218,7 +233,7 @@ def _copy_field(parent: Mapping[str, Any], key: str) -> Json:
 
 
 def _set_field(parent: Json, key: str, value: Json) -> None:
-    """Set a field, but do not create an empty object."""
+    """Set ``parent[key]`` to `value`, unless that would only add an empty JSON object to the pod."""
     if value or parent.get(key):
         parent[key] = value
 

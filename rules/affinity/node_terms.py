@@ -107,7 +107,10 @@ def cover_with_labels(nodes: Nodes, wanted: Mask, rest: Mask) -> tuple[list[tupl
 
 
 def _category_labels(nodes: Nodes) -> tuple[tuple[str, ...], Ids]:
-    """Return the sorted keys of the labels that have few values, and one row of value codes per key."""
+    """Return the node labels that have few distinct values, and so can select groups of nodes.
+
+    The result is their sorted keys, and each node's integer-encoded value of each, with shape (n_labels, n_nodes).
+    """
     keys = tuple(
         key
         for key in sorted(nodes.labels)
@@ -118,7 +121,9 @@ def _category_labels(nodes: Nodes) -> tuple[tuple[str, ...], Ids]:
 
 
 def _sample_separating_labels(codes: Ids, ordered: Numbers, sizes: Sequence[int]) -> Iterator[list[bool]]:
-    """For each size n, yield which labels may distinguish the first n nodes from the others.
+    """For each n in `sizes`, yield one flag per node label: whether it might select exactly the n best nodes.
+
+    A flag is true if the first n nodes of `ordered` share no value of the label with the remaining nodes.
 
     Only a sample of each side is compared, so the caller must check a label on all nodes.
     """
@@ -156,7 +161,10 @@ def _describe_by_label(
 
 
 def _occurring_values(column: LabelColumn, where: Numbers) -> Mask:
-    """Return which values occur on the given nodes. Position 0 stands for a missing label."""
+    """Return a mask over the distinct values of one node label, true for those that the given nodes have.
+
+    An extra first entry is true if one of these nodes lacks the label.
+    """
     return np.bincount(column.codes[where] + 1, minlength=len(column.values) + 1) > 0
 
 
@@ -177,7 +185,7 @@ def _describe_by_hostname(
 
 
 def _value_ranks(column: LabelColumn) -> tuple[list[str], Ids]:
-    """Return the sorted values, and each node's position among them, or -1 without the label."""
+    """Return a node label's distinct values, sorted, and the index of each node's value (-1 if it has none)."""
     rank = np.empty(len(column.values) + 1, dtype=np.int32)
     order = sorted(range(len(column.values)), key=column.values.__getitem__)
     rank[order] = np.arange(len(order), dtype=np.int32)

@@ -20,9 +20,10 @@ _NamespaceActions = tuple[tuple[str, ...], set[str]]
 
 
 def function_label_values(functions: Iterable[str]) -> tuple[str, ...]:
-    """Return the values that the advisor's function label can have on pods of the functions.
+    """Return the label values that a selector must list to match the pods of the given OpenWhisk functions.
 
-    The label holds the bare action if the pod's OpenWhisk namespace was unknown at admission.
+    The webhook labels each pod with its function. The value is the full function name, or only the action name if the
+    pod's OpenWhisk namespace was unknown at admission, so both forms are returned.
     """
     return tuple(sorted({label_value(name) for function in functions for name in (function, action_of(function))}))
 
@@ -72,7 +73,11 @@ def openwhisk_affinity_terms(
     all_namespaces: bool,
     function_exists: Callable[[str], bool],
 ) -> tuple[PodTerm, ...]:
-    """Return preferred affinity to pods of the functions that have only OpenWhisk's labels."""
+    """Return preferred pod affinity terms that attract a pod to the pods of the given functions.
+
+    The terms select pods by the labels that OpenWhisk sets. They exclude pods that also have the function label that
+    the advisor's webhook sets, so that no pod counts twice.
+    """
     selectors = _openwhisk_selectors(sorted(set(functions)), policy, function_exists)
     return tuple(PodTerm(False, selector, policy.topology_key, weight, all_namespaces) for selector in selectors)
 
@@ -80,7 +85,11 @@ def openwhisk_affinity_terms(
 def _openwhisk_selectors(
     functions: Iterable[str], policy: Policy, function_exists: Callable[[str], bool] | None
 ) -> Iterator[tuple[Expression, ...]]:
-    """Yield selectors on OpenWhisk's labels. For required terms, `function_exists` is None."""
+    """Yield label selectors that match the functions' pods by the action and namespace labels of OpenWhisk.
+
+    For required affinity terms, pass None as `function_exists` to get one selector per OpenWhisk namespace. Otherwise
+    namespaces are merged where possible, and pods that have the advisor's own function label are excluded.
+    """
     by_namespace: dict[str, set[str]] = {}
     for function in functions:
         if is_valid_label_value(action_of(function)) and is_valid_label_value(namespace_of(function)):
@@ -99,9 +108,10 @@ def _openwhisk_selectors(
 def _merge_namespaces(
     groups: Iterable[_NamespaceActions], function_exists: Callable[[str], bool]
 ) -> list[_NamespaceActions]:
-    """Merge the action lists of OpenWhisk namespaces where one selector can cover them exactly.
+    """Merge groups of (OpenWhisk namespaces, action names), so that fewer label selectors are needed.
 
-    Lists are merged only if the result selects no unwanted function. A list without a namespace stays alone.
+    A selector matches every combination of its namespaces and actions. Groups are therefore merged only if no new
+    combination is an existing function that was not requested. A group with an unknown namespace is never merged.
     """
     merged: list[_NamespaceActions] = []
     wanted: dict[str, set[str]] = {}

@@ -13,7 +13,7 @@ from rules.view.view import View
 
 
 class _Signature(NamedTuple):
-    """The traces that a node autoscaler leaves in a cluster."""
+    """The node label prefixes, node taints and application name by which a node autoscaler is recognized."""
 
     label_prefixes: tuple[str, ...]
     taints: tuple[str, ...]
@@ -47,7 +47,10 @@ _SKIP_DESCRIPTIONS: Final[Mapping[SkipCause, str]] = {"deadline": "missed its de
 
 
 def general_reasons(request: Request, view: View, combined: Combined, stale: bool) -> Iterator[Reason]:
-    """Yield the reasons about the pod's identity, its mode, the snapshot's age and the remaining nodes."""
+    """Yield the explanations and warnings of a recommendation that do not come from any single rule.
+
+    They report, for example, which function the pod runs, that the advisor only observes, or that its data is stale.
+    """
     identity = request.identity
     workflow = f"workflow {identity.workflow_name}"
     if identity.name:
@@ -82,7 +85,7 @@ def general_reasons(request: Request, view: View, combined: Combined, stale: boo
 
 
 def skipped_rule_reasons(skipped: Mapping[str, SkipCause]) -> Iterator[Reason]:
-    """Yield a reason for each rule that was skipped."""
+    """Yield a message for each placement rule that was left out of a recommendation, with the cause."""
     for name, cause in skipped.items():
         yield Reason("left_out", f"rule {name} {_SKIP_DESCRIPTIONS[cause]} and was skipped")
 

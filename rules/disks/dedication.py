@@ -19,7 +19,10 @@ PROVISIONAL: Final = "affinity.csi-baremetal.dell.com/provisional"
 
 @dataclass(frozen=True, slots=True)
 class TaintChange:
-    """A change to one drive's taint: `drop` removes it, and `keep` makes a provisional taint permanent."""
+    """A pending change to the taint that dedicates a drive to one application.
+
+    The taint is provisional while the drive is only reserved. ``keep`` confirms it, and ``drop`` removes it.
+    """
 
     capacity: str
     action: Literal["drop", "keep"]
@@ -49,9 +52,9 @@ def taint_changes(inventory: Inventory) -> Iterator[TaintChange]:
 
 
 def has_automatic_taint(capacity: Capacity) -> bool:
-    """Return whether a drive's taint was set by a reservation and not by an administrator.
+    """Return whether the taint that dedicates a drive to an application was set automatically, not by hand.
 
-    In that case the taint's label holds the hash of its annotation.
+    An automatic taint is stored as an annotation plus a label with its hash. A manual taint is a plain label.
     """
     text = capacity.annotations.get(TAINT, "")
     return bool(text) and capacity.labels.get(TAINT) == encode_taint(text)

@@ -48,7 +48,11 @@ def filter_foreign_dedicated(offer: Offer, plan_request: PlanRequest) -> Offer:
 
 
 def filter_dedicated(offer: Offer, plan_request: PlanRequest) -> Offer:
-    """Keep drives that are dedicated to the pod's application or can be, preferring the former."""
+    """If a pod asks for drives that are exclusive to its application, remove all other candidate drives.
+
+    A drive remains if it is already dedicated to the application, or if no other application uses it and it may be
+    dedicated on demand. Drives that are already dedicated are preferred.
+    """
     affinities = plan_request.affinities
     if not affinities.dedicated:
         return offer

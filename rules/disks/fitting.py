@@ -31,7 +31,11 @@ _NodeProblem = tuple[tuple[_FreeBytes, ...], tuple[tuple[int, ...], ...]]
 
 @dataclass(slots=True)
 class SearchBudget:
-    """The remaining search attempts of a plan, and cached solutions for identical nodes."""
+    """Limits the backtracking search that assigns one pod's volumes to drives.
+
+    It holds the number of attempts left for all nodes, and caches solutions so that identical nodes are searched
+    once.
+    """
 
     attempts: int = MAX_ATTEMPTS
     solutions: dict[_NodeProblem, tuple[int, ...]] = field(default_factory=dict)
@@ -39,10 +43,11 @@ class SearchBudget:
     def search(
         self, requests: Sequence[CapacityRequest], problem: _NodeProblem, max_attempts: int
     ) -> tuple[int, ...] | None:
-        """Search for drives that hold all volumes on one node, in at most `max_attempts` attempts.
+        """Search for drives that hold all of a pod's volumes on one node, in at most `max_attempts` attempts.
 
         Returns:
-            A capacity position for each request, () if there is no solution, or None if the attempts ran out.
+            The index of the chosen drive in `problem` for each volume, () if the volumes do not fit, or None if the
+            attempts ran out.
         """
         solution = self.solutions.get(problem)
         if solution is None:
@@ -57,9 +62,9 @@ class SearchBudget:
 
 @lru_cache(maxsize=64)
 def allocation_order(requests: tuple[CapacityRequest, ...]) -> tuple[tuple[int, int], ...]:
-    """Return each volume's index and allocated bytes, in the order in which first fit places them.
+    """Return (index, bytes to allocate) for each of a pod's volumes, in the order of assigning them to drives.
 
-    Ties keep the pod's order.
+    Volumes in an LVM volume group come first, and then smaller volumes before larger ones. Ties keep the pod's order.
     """
     order = sorted(
         range(len(requests)), key=lambda i: (not is_volume_group(requests[i].storage_class), requests[i].size, i)

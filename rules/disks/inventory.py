@@ -290,7 +290,7 @@ def free_bytes(capacity: Capacity, bookings: Iterable[Booking], *, shared: bool,
 
 
 def reservation_holder(reservation: str) -> str:
-    """Return the placeholder for the application on a reserved drive, if the reserving pod is unknown."""
+    """Return a placeholder name for the application that has reserved a drive, for when its pod is unknown."""
     return f"reservation {reservation}"
 
 
@@ -309,7 +309,10 @@ def _holders_by_drive(
 def _load_rank(
     drive: str, utilization: Mapping[str, float], users: Mapping[str, Iterable[DriveUser]], heavy_pods: frozenset[Key]
 ) -> int:
-    """Rank a drive's load: its utilization in tenths, plus 2 for each heavy user. Unmeasured drives are idle."""
+    """Return an integer that rates how busy a drive is, so that less busy drives can be preferred.
+
+    It is the drive's utilization scaled to 0-10 (0 if not measured), plus 2 for each pod on it with high disk usage.
+    """
     tenths = round(10 * min(1.0, max(0.0, utilization.get(drive, 0.0))))
     return tenths + 2 * len({user.key for user in users.get(drive, ())} & heavy_pods)
 

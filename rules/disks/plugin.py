@@ -72,7 +72,11 @@ def filter_disks(request: Request, view: View, policy: Policy) -> Advice:
 
 
 def _node_terms(view: View, plan: Plan, mask: Mask, policy: Policy) -> tuple[tuple[Term, ...], tuple[Term, ...]]:
-    """Return the preferred terms (nodes that fit, then those with fewest violations) and the required term."""
+    """Return preferred and required node affinity terms for the nodes whose disks can hold a pod's volumes.
+
+    A second preferred term favors the nodes that violate the fewest of the pod's disk preferences. There are no terms
+    if all nodes fit, if none does, or if there are too many to name.
+    """
     if not 0 < len(plan.plan) < len(mask) or len(plan.plan) > policy.max_named_nodes:
         return (), ()
     nodes = view.nodes
@@ -96,7 +100,7 @@ def _explanation_only(sentence: str, details: Mapping[str, Any]) -> Advice:
 
 
 def _plan_details(plan: Plan, limit: int) -> Callable[[], Mapping[str, Any]]:
-    """Return a function that summarises the plan for a recommendation, listing at most `limit` nodes."""
+    """Return a function that summarises which drives a pod's volumes would use on its `limit` best nodes."""
 
     def summarise() -> Mapping[str, Any]:
         best = sorted(plan.plan, key=lambda name: (-plan.scores.get(name, 0), name))[:limit]

@@ -47,7 +47,10 @@ def volume_requests(pod: DiskPod, inventory: Inventory) -> VolumeRequests:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PodVolumes:
-    """Input of the disks plugin: a pod, the disk inventory, and the `symmetric` option of `plan_volumes`."""
+    """Input of the rule that checks which nodes can hold a pod's volumes: the pod and the cluster's drives.
+
+    If `symmetric` is set, the required disk anti-affinity of pods that already use a drive is enforced too.
+    """
 
     pod: DiskPod
     inventory: Inventory

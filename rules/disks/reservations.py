@@ -68,7 +68,10 @@ def next_step(reservation: Reservation | None, names: Sequence[str], node_ids: M
 def requested_spec(
     namespace: str, requests: Sequence[CapacityRequest], nodes: Sequence[str], affinities: Affinities
 ) -> Json:
-    """Build the spec of a REQUESTED reservation. `nodes` are the driver's node ids."""
+    """Build the spec of a new AvailableCapacityReservation, which requests disk space for a pod's volumes.
+
+    `nodes` are the candidate nodes, identified by the csi-baremetal driver's node IDs.
+    """
     spec: Json = {
         "Namespace": namespace,
         "Status": "REQUESTED",
@@ -122,10 +125,10 @@ def _typed_request(kind: str, strength: Strength) -> Json:
 
 
 def decided_spec(spec: Mapping[str, Any], plan: Plan, node_ids: Mapping[str, str]) -> Json | None:
-    """Return the reservation spec that records a plan, or None if the plan must wait.
+    """Return the spec of a pod's disk reservation, updated with the status and the drives that `plan` chose.
 
-    Nodes and capacities keep the order in which the nodes were requested. A request whose claim has been bound in the
-    meantime reserves nothing.
+    The result is None if planning must wait, for example for a missing PersistentVolumeClaim. Nodes and drives keep
+    the order in which the nodes were requested. A volume whose claim has been bound in the meantime reserves nothing.
     """
     if plan.status == "REQUEUE":
         return None

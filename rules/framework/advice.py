@@ -159,7 +159,7 @@ class EncodedTerm(msgspec.Struct, frozen=True, gc=False):
 
 
 def fingerprint(term: Json) -> str:
-    """Return a hash of eight hex digits that does not depend on the order of the term's fields."""
+    """Hash an affinity term to eight hex digits, so that it can be recognized later. Field order is ignored."""
     return _digest(_canonical_json(term))
 
 
@@ -230,5 +230,8 @@ class Advice:
 
 @lru_cache(maxsize=64)
 def empty_advice(rule: str) -> Advice:
-    """Return advice that has no effect. Repeated calls for a rule return the same object."""
+    """Return the result of a placement rule that allows all nodes and adds no scores or affinity terms.
+
+    Repeated calls for a rule return the same object.
+    """
     return Advice(rule)

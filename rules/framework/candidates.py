@@ -20,7 +20,7 @@ Indices = npt.NDArray[np.intp]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Candidates:
-    """A set of candidates, stored as an allow list or a deny list, whichever is shorter.
+    """The nodes (or clusters) that a rule allows, stored as an allow list or a deny list, whichever is shorter.
 
     Attributes:
         allow: Whether `ids` lists the allowed candidates or the denied ones.
@@ -36,7 +36,7 @@ class Candidates:
 
     @classmethod
     def from_mask(cls, mask: Mask) -> "Candidates":
-        """Create the set from a boolean mask."""
+        """Create a set of allowed nodes or clusters from a boolean array that is true for each allowed one."""
         allowed = int(np.count_nonzero(mask))
         allow = allowed <= mask.size - allowed
         ids = np.flatnonzero(mask if allow else ~mask).astype(np.int32)
@@ -44,11 +44,11 @@ class Candidates:
 
     @classmethod
     def from_ids(cls, allow: bool, ids: Iterable[int], size: int) -> "Candidates":
-        """Create a set that allows or denies the indices, which may be unsorted and repeated."""
+        """Create an allow list or a deny list from node or cluster indices, which may be unsorted and repeated."""
         return cls(allow, np.unique(np.fromiter(ids, dtype=np.int32)), size)
 
     def mask(self) -> Mask:
-        """Return a mask of the allowed candidates."""
+        """Return a boolean array with one entry per node or cluster, true for those that are allowed."""
         if self.bits is not None:
             return np.unpackbits(self.bits, count=self.size).view(np.bool_)
         mask = np.full(self.size, not self.allow)
@@ -56,20 +56,20 @@ class Candidates:
         return mask
 
     def denied(self) -> Mask:
-        """Return a mask of the denied candidates."""
+        """Return a boolean array with one entry per node or cluster, true for those that are not allowed."""
         return ~self.mask()
 
     def __len__(self) -> int:
         return len(self.ids) if self.allow else self.size - len(self.ids)
 
     def names(self, universe: Sequence[str]) -> Iterator[str]:
-        """Yield the names of the candidates in `ids`, given the names of all candidates."""
+        """Yield the names of the nodes or clusters on this allow list or deny list. `universe` holds all names."""
         return (universe[index] for index in self.ids)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SparseScores:
-    """Scores that have a default value, except for a few candidates.
+    """A rule's scores for all nodes (or clusters), stored as a default score and a few exceptions.
 
     Attributes:
         default: The default score, or one default per group if `group_of` is set.
@@ -84,14 +84,14 @@ class SparseScores:
     group_of: Ids | None = None
 
     def dense(self, size: int) -> Scores:
-        """Return one score per candidate."""
+        """Expand the default score and its exceptions to an array with one score per node or cluster."""
         scores = np.zeros(size)
         _add_scores(scores, self)
         return scores
 
 
 class RuleResult(Protocol):
-    """The part of a rule's result that `combine` reads."""
+    """The filter and the scores that one placement rule returns, which are combined with those of other rules."""
 
     @property
     def rule(self) -> str:
@@ -137,7 +137,7 @@ class Combined:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SharedResults:
-    """The precomputed combination of rule results that many requests have in common.
+    """The combined node filters and scores of the rules whose result is the same for many pods, computed once.
 
     Attributes:
         results: The combined results.
@@ -237,7 +237,7 @@ def _group_scores(results: Iterable[RuleResult]) -> _GroupScores:
 
 
 def _sum_scores(shared: SharedResults, results: Iterable[RuleResult], groups: _GroupScores) -> Scores:
-    """Sum all scores. They are whole numbers, so the sum does not depend on the order."""
+    """Add up the scores of all rules for each node. Scores are whole numbers, so the order does not matter."""
     scores = shared.scores.copy() if not groups else shared.scores
     for defaults, group_of in groups:
         scores = scores + defaults.take(_as_intp(group_of, shared))
@@ -251,7 +251,10 @@ def _sum_scores(shared: SharedResults, results: Iterable[RuleResult], groups: _G
 
 
 def _as_intp(group_of: Ids, shared: SharedResults) -> npt.NDArray[np.intp]:
-    """Convert group indices to the native integer type, with which NumPy indexes several times faster."""
+    """Convert each node's group number (such as its node type) to `np.intp`, and cache the array.
+
+    NumPy indexes several times faster with this integer type.
+    """
     # The memo keeps `group_of` alive, so that its ID cannot be reused.
     return shared.memo.get_or_compute(id(group_of), lambda: (group_of.astype(np.intp), group_of))[0]
 
@@ -259,7 +262,10 @@ def _as_intp(group_of: Ids, shared: SharedResults) -> npt.NDArray[np.intp]:
 def _presort_by_group(
     ids: npt.NDArray[np.intp], scores: Scores, group_of: Ids, shared: SharedResults | None
 ) -> npt.NDArray[np.intp]:
-    """Sort candidates by their group's default score, which makes the final sort fast."""
+    """Order nodes by the default score of their group (such as their node type), best first.
+
+    The later sort by total score is faster on this nearly sorted input.
+    """
     order = sorted(range(len(scores)), key=(-scores).tolist().__getitem__)
 
     def compute() -> tuple[npt.NDArray[np.intp], Ids]:
@@ -297,7 +303,10 @@ def _apply_filter(allowed: Mask, candidates: Candidates | None) -> None:
 
 
 def _minimal_conflict(hard: Sequence[RuleResult], size: int) -> tuple[str, ...]:
-    """Return a minimal set of rules that excludes all candidates, dropping rules in order of name."""
+    """Return the names of a minimal set of rules whose filters together exclude every node or cluster.
+
+    This explains why no placement is possible. Redundant rules are dropped in order of name.
+    """
     ordered = sorted(hard, key=lambda result: result.rule)
     denials = {result.rule: result.candidates.denied() for result in ordered if result.candidates is not None}
     counts = np.zeros(size, dtype=np.int32)

@@ -130,7 +130,11 @@ def _find_workflow(reference: str, view: View, namespace: str) -> Workflow | Non
 
 
 def _find_action(workflow: Workflow, reference: str, pod_name: str) -> Action | None:
-    """Look up an action by name or ID. Without a reference, use the end of the pod's name, or the only action."""
+    """Return the action (function) of a workflow that a pod runs, or None.
+
+    `reference` is the action's name or ID. If it is empty, use the action whose name ends the pod's name, or else the
+    workflow's only action.
+    """
     actions = workflow.actions
     if reference:
         return next((a for a in actions if reference in (a.name, a.id, action_of(a.name))), None)

@@ -44,7 +44,7 @@ def _describe_window(start: datetime | None, end: datetime | None) -> str:
 
 
 def explain_preferred_only(rule: str, request: Request, has_terms: bool, has_required: bool) -> Iterator[Reason]:
-    """Explain why a rule added only preferred terms to a pod in mode ``require``."""
+    """Explain why a rule added only preferred affinity terms, although the mode ``require`` allows required ones."""
     if request.mode != "require" or has_required or not has_terms:
         return
     if request.constraints.strict:

@@ -125,7 +125,11 @@ class Constraints:
 
     @property
     def strict(self) -> bool:
-        """Whether the goal is Performance and the importance is High, which permits required anti-affinity."""
+        """Whether the pod's workflow declares the optimization goal Performance and the importance High for it.
+
+        Only then may the advisor use required instead of preferred anti-affinity to protect the pod from
+        interference.
+        """
         return self.goal == PERFORMANCE and self.importance == HIGH
 
 
@@ -160,7 +164,10 @@ class Request:
         return replace(self, inputs=self.inputs.with_value(value))
 
     def advisor_labels(self, policy: Policy) -> dict[str, str | None]:
-        """Return the advisor's labels for the pod. None removes a label, because the pod's own value is untrusted."""
+        """Return the labels that the webhook sets on the pod to record its function and its workflow.
+
+        A value of None removes the label, because a value that the pod's author supplied cannot be trusted.
+        """
         workflow = self.identity.workflow_name.rpartition("/")[2]
         return {
             policy.key(key): label_value(name) if name and self.add_labels else None
@@ -206,13 +213,19 @@ def parse_request(
 
 
 def services_used_by(workflow: Workflow, action: Action) -> tuple[str, ...]:
-    """Return the services that are declared for an action or for its whole workflow."""
+    """Return the names of the services that a workflow's function declares that it uses (``usesService``).
+
+    Services that are declared for the whole workflow are included.
+    """
     shared = (name for value in workflow_annotation_values(workflow, "usesService") for name in _parse_names(value))
     return tuple(dict.fromkeys((*action.uses_service, *shared)))
 
 
 def _rebase_namespace(terms: tuple[PodSelection, ...], declared: str, actual: str) -> tuple[PodSelection, ...]:
-    """Point terms that default to the manifest's namespace at the namespace in which the pod is created."""
+    """Make pod affinity terms refer to the namespace in which the pod is really created.
+
+    A term without namespaces was parsed with the manifest's namespace (`declared`), which may differ from `actual`.
+    """
     if declared == actual:
         return terms
     return tuple(
@@ -280,7 +293,7 @@ def _skip_reason(manifest: Mapping[str, Any], record: Pod, namespace: str, polic
 
 
 def _is_pinned(spec: Mapping[str, Any]) -> bool:
-    """Return whether every required node selector term names a node."""
+    """Return whether a pod's required node affinity ties it to nodes by name, as for a DaemonSet's pods."""
     node_affinity = (spec.get("affinity") or {}).get("nodeAffinity") or {}
     required = node_affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or {}
     terms = required.get("nodeSelectorTerms") or []

@@ -69,7 +69,11 @@ def find_action_groups(workflow: Workflow, action: Action) -> tuple[ActionGroup,
 
 
 def _parse_annotations(annotations: Mapping[str, object]) -> Iterator[tuple[bool, bool, tuple[str, ...]]]:
-    """Yield (apart, required, action names). An empty tuple of names means all actions."""
+    """Parse the annotations that ask for a workflow's actions to run on the same node or on different nodes.
+
+    Each result says whether the actions run apart or together, whether that is required or only preferred, and which
+    actions are meant. An empty tuple of names means all actions.
+    """
     for key, value in annotations.items():
         normalized = re.sub(r"[^a-z]", "", key.rpartition("/")[2].lower())
         matched = _KEY.fullmatch(normalized)
