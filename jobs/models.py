@@ -44,9 +44,9 @@ DEFAULT_COLUMNS = ("number", "answers", "created", "activations", "observed", "h
 
 @dataclass(frozen=True, slots=True)
 class ModelSelection:
-    """The result of ``colocate learn --use``: the activated model and the version of the new snapshot.
+    """The result of ``colocate learn --use``, which selects the saved model that recommendations use.
 
-    `words` is the confirmation message for the user.
+    `snapshot` is the version of the file that was published with that model. `words` is the message for the user.
     """
 
     model: str
@@ -57,7 +57,7 @@ class ModelSelection:
 
 
 def list_model_rows(store: Store, clusters: Sequence[str]) -> list[dict[str, Any]]:
-    """Return a row with `COLUMNS` for each saved model of the clusters, newest first."""
+    """Return one table row per saved model for ``colocate learn --list``, newest first within each cluster."""
     return [_model_row(model) for name in clusters for model in store.read(partial(models.list_models, cluster=name))]
 
 
@@ -78,9 +78,10 @@ def _model_row(model: Model) -> dict[str, Any]:
 def select_model(
     settings: Settings, store: Store, cluster: str, name_or_number: str, now: Callable[[], datetime]
 ) -> ModelSelection:
-    """Activate and pin a model, given by number or name, and publish a snapshot with it.
+    """Make recommendations use a saved model, given by number or name, and publish it to the server.
 
-    `NEWEST` activates the newest model without pinning it, so that later models replace it again.
+    The model stays active even after later training runs. The name ``newest`` instead activates the latest model and
+    lets later models replace it.
 
     Raises:
         BadInput: If there is no such model.

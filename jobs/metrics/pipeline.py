@@ -110,7 +110,7 @@ def scheduler_metrics(status: Status) -> Iterator[Metric]:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotLoadStatus:
-    """Statistics of a worker's snapshot loads.
+    """How often a server process loaded the snapshot, the file with the model and the cluster data.
 
     Attributes:
         created: Creation time of the snapshot in use, or None if no snapshot could be read.
@@ -148,7 +148,7 @@ def snapshot_load_metrics(status: SnapshotLoadStatus, now: float) -> Iterator[Me
 
 
 def watch_metrics(watches: Iterable[WatchStatus], now: float) -> Iterator[Metric]:
-    """Yield metrics for each Kubernetes watch: time since it was current, list requests and unstored changes.
+    """Yield each Kubernetes watch's staleness, list request count, and number of changes not yet in the database.
 
     `now` is in epoch seconds.
     """

@@ -12,7 +12,7 @@ _OUTCOME_LABELS = ("cluster", "mode", "followed")
 
 
 def outcome_metrics(outcomes: Iterable[OutcomeStatus]) -> Iterator[Metric]:
-    """Yield gauges for how many pods ran on a recommended node, and how their latency compares with normal."""
+    """Yield gauges for how many pods ran on a recommended node, and their latency relative to the usual."""
     pods = GaugeMetricFamily(
         "colocation_decided_pods",
         "Scheduled pods with a stored decision, by whether they ran on a top-ranked node",

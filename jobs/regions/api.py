@@ -163,9 +163,9 @@ def create_metrics_app(render: Callable[[], bytes]) -> Api:
 
 
 def _look_up(find: Callable[..., T | None], *indexes: str, missing: str) -> T:
-    """Call `find` with the numeric indexes from a URL path.
+    """Convert the region or processing element numbers in a URL path to integers, and return `find`'s result.
 
-    Respond with 404 if one is invalid or nothing is found.
+    Respond with 404 if one is not a number or `find` returns None.
     """
     item = find(*map(int, indexes)) if all(_NUMBER.fullmatch(index) for index in indexes) else None
     if item is None:

@@ -33,7 +33,7 @@ _OPERATOR_OPTIONS: Mapping[str, tuple[str, ...]] = {
 
 @dataclass(frozen=True, slots=True)
 class StreamJob:
-    """A parsed job file.
+    """A stream processing job, parsed from the manifest that is passed to ``colocate regions apply``.
 
     Attributes:
         name: Name of the job.
@@ -86,7 +86,7 @@ def read_job_file(file: Path) -> StreamJob:
 
 
 def _parse_operator_options(section: object, where: str) -> Mapping[str, str]:
-    """Validate the operator options and fill in their defaults."""
+    """Validate a stream job manifest's options for its ConsistentRegionOperator, and fill in the defaults."""
     options = {key: values[0] for key, values in _OPERATOR_OPTIONS.items() if values}
     if section is None:
         return options
@@ -216,7 +216,7 @@ def _retry_on_conflict(work: Callable[[], _T]) -> _T:
 
 
 def _get_or_create_job(cluster: ClusterApi, job: StreamJob, namespace: str) -> dict[str, Any]:
-    """Return the job's UID and generation, creating the job if it does not exist."""
+    """Return the UID and generation of a stream job's Kubernetes resource, creating it if it does not exist."""
     path = resources.jobs_path(namespace)
     created = False
     try:

@@ -24,9 +24,9 @@ COLUMNS = (
 
 
 def list_regions(cluster: ClusterApi, namespace: str | None, job: str | None) -> Iterator[dict[str, Any]]:
-    """Yield one row per region, optionally filtered by namespace and job.
+    """Yield a table row for each ConsistentRegion resource, optionally filtered by namespace and stream job.
 
-    The row of an invalid resource has the error message as its state.
+    If a resource is invalid, its ``state`` column holds the error message.
     """
     path = resources.regions_path(namespace) if namespace else resources.ALL_REGIONS_PATH
     selector = f"{resources.JOB_LABEL}={job}" if job else ""
@@ -62,7 +62,7 @@ def _summarize(region: Region) -> dict[str, Any]:
 
 
 def get_region(cluster: ClusterApi, namespace: str, job: str, index: int) -> dict[str, Any]:
-    """Return a region's resource, or raise `BadInput` if it does not exist."""
+    """Fetch a stream job's ConsistentRegion resource from Kubernetes, or raise `BadInput` if it does not exist."""
     try:
         resource: dict[str, Any] = msgspec.json.decode(
             cluster.get(f"{resources.regions_path(namespace)}/{resources.region_name(job, index)}")

@@ -114,9 +114,10 @@ class HealthWatch:
         self._notify_regions(elements)
 
     def on_pod_event(self, kind: str, raw: msgspec.Raw) -> None:
-        """Update the cache from a Kubernetes watch event for a pod.
+        """Update the cache from a Kubernetes watch event for a pod of the stream job.
 
-        Only the pod of a processing element's current launch triggers a health check of its regions.
+        A change triggers a health check of the pod's consistent regions, unless the pod is left over from before its
+        processing element was last restarted.
         """
         parsed = _parse_pod(raw, self._job)
         if parsed is None:

@@ -71,7 +71,7 @@ COUNTERS = {
 
 
 def region_gauges(statuses: Mapping[int, RegionStatus]) -> Iterable[Metric]:
-    """Yield gauges for the state and the drain and reset times of each consistent region."""
+    """Yield gauges for each consistent region's state and its checkpoint (drain) and restore (reset) times."""
     for name, text, value in GAUGES:
         family = GaugeMetricFamily(name, text, labels=(LABEL,))
         for index, status in sorted(statuses.items()):
@@ -80,7 +80,10 @@ def region_gauges(statuses: Mapping[int, RegionStatus]) -> Iterable[Metric]:
 
 
 def operator_counters(counts: Mapping[str, int]) -> Iterable[Metric]:
-    """Yield the operator's counters. The keys of `counts` must be in `COUNTERS`."""
+    """Yield a Prometheus counter for each of the region operator's totals, such as notifications sent.
+
+    The keys of `counts` must be in `COUNTERS`, which holds the help texts.
+    """
     for name, count in counts.items():
         family = CounterMetricFamily(f"colocation_region_operator_{name}", COUNTERS[name])
         family.add_metric((), count)

@@ -44,9 +44,10 @@ class OperatorArgs(NamedTuple):
     generation: int | None = None
 
     def check(self, operator_resource: OperatorResource, name: str) -> None:
-        """Raise `BadInput` if the job ID or the number of regions differs from the operator's resource.
+        """Check the operator's startup arguments against its ConsistentRegionOperator resource.
 
-        A different generation is only logged, because the change may not affect the operator.
+        Raises `BadInput` if the job ID or the number of regions differs. A different ``metadata.generation`` of the
+        job is only logged, because the change may not affect the operator.
         """
         if self.job_id and operator_resource.job_id and self.job_id != operator_resource.job_id:
             raise BadInput(
@@ -141,7 +142,10 @@ class Operator:
             lease.release()
 
     def _mark_started(self, job_resources: JobResources) -> OperatorResource | None:
-        """Set `hasStarted` on the operator's resource, and return the resource as it was before."""
+        """Set ``status.hasStarted`` on the ConsistentRegionOperator, so that a later process can detect a restart.
+
+        Return the resource as it was before, or None if the operator was stopped first.
+        """
         while (operator_resource := self._read_operator_resource(job_resources)) is not None:
             if operator_resource.has_started:
                 return operator_resource

@@ -28,13 +28,13 @@ class RegionsListed(NamedTuple):
 
 
 class RegionChanged(NamedTuple):
-    """A region's resource was created or updated."""
+    """A watch event: a ConsistentRegion resource was created or updated in Kubernetes."""
 
     resource: RegionResource
 
 
 class RegionDeleted(NamedTuple):
-    """A region's resource was deleted."""
+    """A watch event: a ConsistentRegion resource was deleted from Kubernetes."""
 
     name: str
 
@@ -43,7 +43,10 @@ WatchEvent = RegionsListed | RegionChanged | RegionDeleted
 
 
 class QueueItem(NamedTuple):
-    """A queued event and its region index. The index is -1 for watch events."""
+    """An event in the operator's work queue, and the number of the consistent region that it concerns.
+
+    The number is -1 for Kubernetes watch events.
+    """
 
     region: int
     payload: Event | Recheck | WatchEvent
@@ -63,7 +66,7 @@ class WorkQueue:
         return len(self._items)
 
     def put_event(self, index: int, event: Event) -> bool:
-        """Queue a region event from a processing element or a user. Return False if the queue is full or closed."""
+        """Queue an event for a consistent region's state machine. Return False if the queue is full or closed."""
         with self._condition:
             if len(self._items) >= self._max_size or self._closed:
                 return False
@@ -80,7 +83,7 @@ class WorkQueue:
                 self._condition.notify()
 
     def put_watch_event(self, event: WatchEvent) -> None:
-        """Add a watch event, even if the queue is full."""
+        """Queue a change from the Kubernetes watch of ConsistentRegion resources, even if the queue is full."""
         with self._condition:
             self._items.append(QueueItem(-1, event))
             self._condition.notify()

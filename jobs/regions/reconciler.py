@@ -164,9 +164,9 @@ class Reconciler:
             self._submit(entry, None if isinstance(item.payload, Recheck) else item.payload)
 
     def _submit(self, entry: RegionEntry, event: Event | None) -> None:
-        """Apply an event to a region, or defer it while the region's previous status is still being written.
+        """Apply an event to a consistent region's state machine, or queue it until the previous status is saved.
 
-        None stands for a health check.
+        An `event` of None requests a check of the health of the region's pods.
         """
         if entry.pending is not None or entry.deferred:
             entry.defer(event)
@@ -333,7 +333,7 @@ class Reconciler:
         _log.info("region was deleted", region=entry.index)
 
     def _start_if_ready(self) -> None:
-        """Start processing events once all regions are loaded and their statuses are written."""
+        """Start processing events once all consistent regions of the job are loaded and their status is saved."""
         if self.started or len(self._entries) < self._expected:
             return
         if any(entry.written is None or entry.pending is not None for entry in self._entries.values()):

@@ -56,7 +56,7 @@ class RegionEntry:
         return self.region.spec.region_index
 
     def observe(self, version: str, status: RegionStatus) -> None:
-        """Record a status from the API server, unless a newer one has already been observed."""
+        """Remember the region's status as read from Kubernetes, unless one with a newer resourceVersion is known."""
         if not _is_older(version, self.observed_version):
             self.observed, self.observed_version = status, version
 
@@ -70,7 +70,7 @@ class RegionEntry:
 
 
 def _is_older(version: str, other: str) -> bool:
-    """Compare resource versions. Versions that are not numeric have no order."""
+    """Return whether Kubernetes resourceVersion `version` precedes `other`. False if either is not a number."""
     return version.isdecimal() and other.isdecimal() and int(version) < int(other)
 
 
@@ -144,7 +144,10 @@ class RegionStatusWriter:
         return self._retry_later(entry, "too many conflicting updates")
 
     def _resolve_conflict(self, entry: RegionEntry, outcome: Outcome, conflict: SourceError) -> WriteResult | None:
-        """Reread the resource after a conflict. Return None if the write should be repeated now."""
+        """Reread a ConsistentRegion after Kubernetes rejected a status update with a version conflict.
+
+        Return None if the update should be retried now, and otherwise its result.
+        """
         try:
             current = self._resources.read_region(entry.name)
         except SourceError as error:

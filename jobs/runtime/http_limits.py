@@ -175,10 +175,10 @@ class BoundedProtocol(HttpToolsProtocol):
 
 
 class ServerProtocol(BoundedProtocol):
-    """A connection to the advisor's server.
+    """An HTTP connection to the advisor's server, with limits on the size and duration of requests.
 
-    It adds two keys to ``scope["state"]``: ``client_certificate``, which is true if the client presented a verified
-    certificate, and `OVERSIZED_BODY_KEY`.
+    It sets two flags in the ASGI ``scope["state"]``: ``client_certificate`` if the client presented a verified TLS
+    certificate, and ``oversized_body`` if the request's Content-Length exceeds the limit.
     """
 
     _inspected_headers: list[tuple[bytes, bytes]] | None = None
@@ -207,7 +207,7 @@ class OperatorProtocol(BoundedProtocol):
     _responded_at: float | None = None
 
     def on_response_complete(self) -> None:
-        """Start the timeout for reading the response."""
+        """Start the timer that limits how long the client may take to read the response."""
         self._responded_at = perf_counter()
         super().on_response_complete()
 
@@ -291,7 +291,7 @@ class ServerThread:
 
     @property
     def ports(self) -> tuple[int, int]:
-        """The REST port and the metrics port."""
+        """The TCP ports on which the region operator serves its REST API and its Prometheus metrics."""
         rest, metrics = (sock.getsockname()[1] for sock in self._sockets)
         return rest, metrics
 

@@ -32,7 +32,7 @@ _MAX_DIGITS: Final = 18
 
 
 def check_parameters(parameters: Mapping[str, object], allowed: Collection[str]) -> None:
-    """Raise `BadInput` if a parameter is not allowed or has an invalid enum value."""
+    """Raise `BadInput` if a query parameter's name is not in `allowed`, or its value is not one of its choices."""
     for name, value in parameters.items():
         if name not in allowed:
             hint = f"valid parameters: {', '.join(allowed)}" if allowed else "this route takes no parameters"
@@ -43,7 +43,10 @@ def check_parameters(parameters: Mapping[str, object], allowed: Collection[str])
 
 
 def parse_minimum(name: str, text: str) -> float:
-    """Parse the value of one of `MINIMUM_PARAMETERS`, or raise `BadInput`."""
+    """Parse the number in a ``min_slowdown`` or ``min_probability`` filter.
+
+    Raise `BadInput` if it is out of range.
+    """
     lowest, highest = MINIMUM_PARAMETERS[name]
     try:
         value = float(text)

@@ -75,7 +75,11 @@ class ThreadedRunner:
         self._slots = BoundedSemaphore(_MAX_THREADS)
 
     def __call__(self, calls: RuleCalls) -> RuleResults:
-        """Run the rules. A `ColocationError` is raised; after any other error the rule is skipped."""
+        """Run the placement rules in parallel threads, and return the results that arrive before the deadline.
+
+        An expected error (`ColocationError`, such as invalid input) is re-raised. Any other error skips only its
+        rule.
+        """
         deadline = time.monotonic() + self._seconds
         queue: SimpleQueue[tuple[str, Advice | Exception]] = SimpleQueue()
         for name, call in calls.items():

@@ -138,7 +138,7 @@ def read_status(path: Path | None) -> Status | None:
 
 
 def health_from_table(table: pa.Table) -> list[SourceHealth]:
-    """Convert the Arrow ``health`` table of a snapshot or of the store to a list of `SourceHealth`."""
+    """Convert the Arrow ``health`` table to one record per data source, with its last success, rows and errors."""
     return [
         SourceHealth(
             row["cluster"],

@@ -56,7 +56,7 @@ class ConnectionCounts:
                 os.close(file)
 
     def exceeds_share(self, count: int) -> bool:
-        """Return whether another live worker has clearly fewer connections than `count`."""
+        """Return whether this worker's `count` of open connections is clearly above that of another live worker."""
         if self._path is None or not count:
             return False
         try:

@@ -260,7 +260,7 @@ class Worker:
 
 
 def _connect(settings: KubernetesSettings | None) -> KubernetesClient | None:
-    """Return a client, or None if the connection is not configured or not usable."""
+    """Return a Kubernetes client, or None if no connection is configured or its settings are unusable."""
     if settings is None:
         return None
     try:
@@ -287,7 +287,10 @@ def _watch_disks(settings: KubernetesSettings | None, cluster: str) -> DiskCache
 
 
 def _create_disk_controller(settings: DiskSettings, cache: DiskCache | None) -> ControllerRunner | None:
-    """Create the reservation controller if it is enabled. A lease keeps it active in only one worker."""
+    """Create the controller that reserves disks for pods in the csi-baremetal storage driver, if it is enabled.
+
+    A Kubernetes Lease keeps it active in only one server process.
+    """
     if cache is None or not settings.reserve:
         return None
     leases = f"/apis/coordination.k8s.io/v1/namespaces/{settings.namespace}/leases"

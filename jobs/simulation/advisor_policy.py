@@ -1,7 +1,7 @@
-"""Placement policies that evaluate the product's own rules, as the webhook does.
+"""Simulated placement policies that run the advisor's placement rules, as the webhook does.
 
-Usage and concurrency are refreshed from the replay's measurements. Pairs and profiles stay as they were trained
-before the replay.
+The rules see node usage and concurrency as measured in the simulation. The model (slowdowns and each function's
+resource usage) is trained beforehand and does not change.
 """
 
 from collections import deque
@@ -98,7 +98,7 @@ class AdvisorPolicy(LeastLoaded):
         self._view = self._rebuild_view(measurement.at, measurement.usage)
 
     def _summarize_interval(self, measurement: Measurement) -> "_Interval":
-        """Sum the busy time and lifetime of pods by function and node."""
+        """Sum, per function and node, how long pods existed and ran activations since the last usage measurement."""
         pods, nodes = self._cluster.scenario.pods, len(self._cluster.scenario.nodes)
         lifetime = np.minimum(pods.deleted, measurement.at) - np.maximum(
             self._placed, measurement.at - measurement.interval
@@ -226,7 +226,7 @@ class InformedAdvisorPolicy(AdvisorPolicy):
 
 
 def _with_true_slowdowns(scenario: Scenario) -> Snapshot:
-    """Return the scenario's snapshot with its pairs replaced by the true slowdowns."""
+    """Return the model snapshot with its learned slowdowns replaced by those that the simulator really applies."""
     load, names = scenario.load, pa.array(scenario.functions, pa.string())
     victim = np.repeat(np.arange(len(names)), np.diff(load.indptr))
     values = {

@@ -8,7 +8,7 @@ from jobs.simulation.scenario import to_csr_by_victim
 
 
 class LeastLoaded:
-    """Chooses the node with the lowest requested share, like the scheduler's LeastAllocated score.
+    """Chooses the node with the smallest fraction of CPU and memory requested, like kube-scheduler's LeastAllocated.
 
     Ties go to the node with the fewest pods. The other policies extend this class.
     """

@@ -79,7 +79,7 @@ class RecordedPods:
 
 
 def read_activations(usage: pa.Table, functions: pa.Array, nodes: pa.Array, names: pa.Array) -> RecordedActivations:
-    """Read the activations of a resource usage table that have a node, an end and a positive duration."""
+    """Convert a table of recorded function executions to arrays, skipping rows with no node, end time or duration."""
     usage = usage.sort_by([("start", "ascending"), ("activation_id", "ascending")])
     function, node = (
         to_codes(usage["function"], functions).astype(np.int64),
@@ -94,7 +94,7 @@ def read_activations(usage: pa.Table, functions: pa.Array, nodes: pa.Array, name
 
 
 def collect_pod_names(*tables: pa.Table) -> pa.Array:
-    """Return the distinct pod names in the tables."""
+    """Return the distinct values of the ``pod`` column across the given Arrow tables."""
     return unique_strings(*(table["pod"] for table in tables))
 
 
@@ -148,9 +148,10 @@ class _SyntheticPods:
 
 
 def _synthesize_pods(activations: RecordedActivations, rows: Ints, width: int) -> _SyntheticPods:
-    """Invent pods for activations that match no recorded pod.
+    """Create simulated pods for the recorded function executions whose pod is missing from the history.
 
-    There is one per function and pod name (or node), and a new one after each idle timeout.
+    Executions share a pod if they have the same function and pod name (or node, if the name is unknown). A new pod
+    starts after the previous one has been idle for too long.
     """
     location = np.where(activations.name[rows] >= 0, activations.name[rows], width + activations.node[rows])
     order = np.lexsort((activations.start[rows], location, activations.function[rows]))
@@ -305,9 +306,10 @@ def _build_nodes(nodes: pa.Table) -> Nodes:
 
 
 def _build_pods(recorded: RecordedPods, origin: int, duration: float, nodes: Nodes) -> tuple[Pods, Ints]:
-    """Return the pods that exist during the replay, and the new index of each recorded pod.
+    """Select the recorded pods that exist during the simulated period, and sort them by creation time.
 
-    Requests for a resource are ignored if no node reports its capacity.
+    Also return each recorded pod's position in the result, or -1 if it was left out. CPU or memory requests are set
+    to 0 if no node reports its capacity for that resource.
     """
     created = np.maximum(recorded.started - origin, 0) / _SECOND_US
     deleted = np.where(recorded.ended < _MAX_TIME, (recorded.ended - origin) / _SECOND_US, np.inf)
@@ -378,7 +380,7 @@ def _baseline_durations(
 
 
 def _resource_usage(table: pa.Table, functions: pa.Array) -> tuple[Floats, Floats]:
-    """Return each function's cores per activation and bytes per pod, or 0 if unknown."""
+    """Return each function's CPU cores per running execution and memory bytes per pod, or 0 if unknown."""
     all_types = table.filter(pc.equal(table["node_type"].cast(pa.string()), ""))
     row = to_codes(all_types["function"], functions)
     usage = np.zeros((2, len(functions)))
@@ -388,7 +390,7 @@ def _resource_usage(table: pa.Table, functions: pa.Array) -> tuple[Floats, Float
 
 
 def _build_snapshot(cluster: str, period: Period, nodes: pa.Table, concurrency: pa.Table) -> Snapshot:
-    """Return the snapshot that would have been published after a period, with the given nodes."""
+    """Build the snapshot (trained model and cluster data) that the simulated advisor uses, from a training period."""
     sources = {**period.model.details, **period.model.tables, "nodes": nodes, "workflows": period.tables["workflows"]}
     sources["busyness"] = concurrency
     tables = {}
@@ -408,7 +410,7 @@ def _build_snapshot(cluster: str, period: Period, nodes: pa.Table, concurrency: 
 def _mean_concurrency(
     pods: RecordedPods, activations: RecordedActivations, window: Window, functions: pa.Array, nodes: pa.Array
 ) -> pa.Table:
-    """Return the mean numbers of activations and pods by function and node in the window's last hour."""
+    """Return the mean counts of running executions and pods per function and node in the last hour of `window`."""
     until = _micros(window.until)
     since = max(_micros(window.since), until - HOUR)
     cells, sums = len(functions) * len(nodes), []

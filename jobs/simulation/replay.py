@@ -67,7 +67,11 @@ class Cluster:
         return self.scenario.nodes.allocatable - self.requested
 
     def choose_cheapest(self, allowed: Mask, *costs: Floats) -> int:
-        """Return the allowed node with the lowest cost, or -1. Later costs and `rank` break ties."""
+        """Return the index of the allowed node with the lowest cost, or -1 if no node is allowed.
+
+        Each array in `costs` has one value per node. The first decides, and ties go to the next and finally to
+        `rank`.
+        """
         candidates = np.flatnonzero(allowed)
         for cost in (*costs, self.rank):
             if not candidates.size:
@@ -77,9 +81,9 @@ class Cluster:
         return int(candidates[0])
 
     def allocation_costs(self, pod: int) -> tuple[Floats, Floats]:
-        """Return two costs per node: its requested share with the pod added, and its number of pods.
+        """Return each node's fraction of capacity that would be requested with this pod, and its pod count.
 
-        The share is the mean over CPU and memory, as in the scheduler's LeastAllocated score.
+        The fraction is the mean over CPU and memory, as in kube-scheduler's LeastAllocated score.
         """
         share = (self.requested + self.scenario.pods.requests[pod]) / self.scenario.nodes.allocatable
         return share[:, :2].mean(axis=1), self.requested[:, 2]
@@ -169,7 +173,10 @@ class _Scheduler:
         self.policy.on_pod_removed(pod, node)
 
     def retry(self, at: float) -> None:
-        """Retry the pending pods in order. After a failure, skip pods with the same function and requests."""
+        """Try again to place the pending pods, oldest first.
+
+        Once a pod fails, pods with the same function and resource requests are skipped in this round.
+        """
         failed: set[tuple[int, ...]] = set()
         for pod in list(self.waiting):
             key = (int(self.scenario.pods.function[pod]), *self.scenario.pods.requests[pod].tolist())
@@ -251,7 +258,7 @@ class _Meter:
         self._busy = state.busy_seconds.copy()
 
     def read(self, at: float) -> Measurement:
-        """Return the usage since the previous reading."""
+        """Return each simulated node's mean CPU and memory usage, and its standard deviation, since the last call."""
         state, elapsed = self._state, at - self._last
         evaluation_replay.update_integrals(state, at)
         usage = (state.usage_integral - self._seconds) / elapsed

@@ -121,7 +121,7 @@ class _Slowdown(msgspec.Struct, frozen=True):
 
 
 def resolve_cluster(settings: Settings, name: str | None) -> str:
-    """Return the named cluster, or else the served cluster, or else the only one in the store.
+    """Return the cluster to simulate: `name`, else the setting ``serve.cluster``, else the only one in the database.
 
     Raises:
         BadInput: If the store or the cluster does not exist, or the choice is ambiguous.

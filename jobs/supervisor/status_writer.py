@@ -13,7 +13,7 @@ OUTCOMES = {0: "ok", 3: "partial"}
 
 
 def job_outcome(exit_status: ExitStatus) -> str:
-    """Classify an exit status as ok, partial, failed or timeout."""
+    """Classify a scheduled job's exit status as ok, partial (only part of the work succeeded), failed or timeout."""
     return "timeout" if exit_status.timed_out else OUTCOMES.get(exit_status.code, "failed")
 
 

@@ -168,7 +168,7 @@ class PodBatcher:
         return [*parts, _pod_changes(changed)] if changed else parts
 
     def pending_count(self) -> int:
-        """Return the number of pods with pending changes. A pending list counts as one."""
+        """Return the number of changed pods not yet written to the database. A complete pod listing counts as one."""
         return len(self._changed) + len(self._before_list) + (1 if self._list is not None else 0)
 
     def take_rejected_count(self) -> int:
@@ -183,7 +183,10 @@ class PodBatcher:
         _log.warning("skipping malformed pod", error=str(error))
 
     def _forget(self, raw: msgspec.Raw) -> None:
-        """Stop tracking a deleted pod that cannot be decoded. The next full list ends its placement."""
+        """Stop tracking a deleted pod whose watch event is malformed.
+
+        The database records the deletion later, when the pod is missing from the next complete list of pods.
+        """
         try:
             uid = _POD_DECODER.decode(raw).metadata.uid
         except msgspec.MsgspecError:
@@ -193,12 +196,12 @@ class PodBatcher:
 
 
 def _summary(row: Row) -> tuple[bool, int]:
-    """Return whether a pod's row names a function, and a hash of the row for detecting changes."""
+    """Return whether a pod's database row names an OpenWhisk function, and a hash of the row to detect changes."""
     return row[_FUNCTION] is not None, hash((*row[:_POD_AT], *row[_POD_AT + 1 : _FUNCTION_FROM]))
 
 
 def _merge_row(rows: dict[str, Row], row: Row) -> None:
-    """Replace a pod's row, keeping the time at which its function label first appeared."""
+    """Put a pod's latest row into `rows`, by UID, keeping the time when it was first labelled with a function."""
     uid = str(row[0])
     previous = rows.get(uid)
     if previous is not None and row[_FUNCTION_FROM] is None and previous[_FUNCTION_FROM] is not None:
@@ -279,7 +282,10 @@ class NodeBatcher:
         return [TimedBatch(batch, full_list_at)] if full_list_at is not None else []
 
     def pending_count(self) -> int:
-        """Return the number of nodes with pending changes. A pending list counts as one."""
+        """Return the number of changed nodes not yet written to the database.
+
+        A complete node listing counts as one.
+        """
         return len(self._changed) + (1 if self._full_list_at is not None else 0)
 
     def take_rejected_count(self) -> int:

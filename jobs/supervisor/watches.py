@@ -77,9 +77,9 @@ class HistoryWatch:
         self._watermark = last_contact
 
     def due_run(self, now: datetime) -> queries.JobRun | None:
-        """Return an entry for the job run log that summarises this watch since its previous entry.
+        """Build a progress report with the rows that this Kubernetes watch stored or rejected since the last one.
 
-        The result is None if it is too early for another entry.
+        Return None if the next report is not due yet.
         """
         failing = self._persistent_error()
         if now < self._next_record_at or not (self.watcher.synced.is_set() or failing is not None):
@@ -103,13 +103,13 @@ class HistoryWatch:
         )
 
     def record(self, con: DuckDBPyConnection, run: queries.JobRun) -> None:
-        """Add an entry to the job run log, and advance the time up to which this resource counts as collected."""
+        """Save the watch's progress report in the database, and advance the time up to which its data is complete."""
         queries.record_run(con, run)
         if self._watermark is not None:
             queries.advance_watermark(con, self.cluster, self.batcher.table, "", self._watermark)
 
     def mark_recorded(self, run: queries.JobRun) -> None:
-        """Subtract a stored log entry's row counts from the running totals, and schedule the next entry."""
+        """After a progress report is saved, subtract its rows from the watch's counters and schedule the next one."""
         self._rows -= run.rows
         self._rejected -= run.refused
         self._last_recorded_at, self._next_record_at = run.finished, run.finished + RUN_RECORD_INTERVAL

@@ -26,7 +26,7 @@ _CHUNK_BYTES: Final = 1 << 20
 
 
 def create_router(settings: StoreSettings) -> Router:
-    """Create the ``/v1/replication`` routes for the files that the settings name."""
+    """Create the ``/v1/replication`` routes, where replicas download the model and upload admission decisions."""
     downloads = _Downloads(settings)
 
     @get(

@@ -65,7 +65,7 @@ def create_router(
 
 
 def without_paging(query: Mapping[str, str]) -> dict[str, str]:
-    """Return the query parameters that are filters."""
+    """Return the query parameters without the paging ones, which leaves those that filter the table's rows."""
     return {name: value for name, value in query.items() if name not in PAGING_PARAMETERS}
 
 

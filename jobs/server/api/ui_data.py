@@ -168,7 +168,7 @@ def _contains(column: pa.ChunkedArray, search: str) -> pa.ChunkedArray:
 
 
 def _hosts_matching_function(nodes: pa.Table, pods: pa.Table, busy: pa.Table, search: str) -> pa.ChunkedArray:
-    """Return for each node whether it runs a function that matches the search."""
+    """Return for each node whether it runs an OpenWhisk function whose name contains the search text."""
     matching = [
         table.filter(_contains(table["function"], search)).select(["cluster", "node"]) for table in (pods, busy)
     ]
@@ -177,7 +177,7 @@ def _hosts_matching_function(nodes: pa.Table, pods: pa.Table, busy: pa.Table, se
 
 
 def _node_keys(table: pa.Table) -> pa.Array:
-    """Return ``cluster/node`` for each row. Node names cannot contain a slash."""
+    """Return the string ``cluster/node`` for each row, as a key that identifies a node across clusters."""
     key = pc.binary_join_element_wise(table["cluster"].cast(pa.string()), table["node"].cast(pa.string()), "/")
     return key.combine_chunks() if isinstance(key, pa.ChunkedArray) else key
 
@@ -185,7 +185,7 @@ def _node_keys(table: pa.Table) -> pa.Array:
 def _functions_by_node(
     page: pa.Table, pods: pa.Table, busy: pa.Table
 ) -> dict[tuple[str, str], tuple[int, list[Any]]]:
-    """Return, for each node in `page`, its number of pods and the functions that run on it."""
+    """Return the pod count and the running OpenWhisk functions of each node on one page of the UI's node list."""
     wanted = _node_keys(page)
     pod_counts: dict[tuple[str, str], int] = defaultdict(int)
     entries: dict[tuple[str, str], dict[str, dict[str, Any]]] = defaultdict(dict)

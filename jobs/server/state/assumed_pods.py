@@ -29,7 +29,10 @@ class AssumedPods:
         self._prune_lock = Lock()
 
     def add(self, pod: AssumedPod) -> bool:
-        """Add a pod. Return False if the set is full, which only makes later recommendations less exact."""
+        """Count an admitted pod on its expected node until the scheduler binds it.
+
+        Return False if too many pods are already tracked. Later recommendations then ignore this pod's load.
+        """
         if len(self._entries) >= self._max_size:
             return False
         self._entries[pod.decision] = (self._clock() + self._ttl_s, pod)
@@ -47,7 +50,7 @@ class AssumedPods:
             self.changes += 1
 
     def current(self) -> list[AssumedPod]:
-        """Remove expired entries and return the remaining pods."""
+        """Return the pods that were admitted but are not scheduled yet, after dropping expired entries."""
         now = self._clock()
         with self._prune_lock:
             entries = list(self._entries.items())
@@ -71,7 +74,7 @@ class PendingPodTracker:
 
     @property
     def annotations(self) -> tuple[str, ...]:
-        """The pod annotations that the cluster cache must keep, for this tracker and for `FunctionResolver`."""
+        """The pod annotation keys that the informer cache must keep: decision ID, expected nodes and webhook mode."""
         return self._decision_key, self._expected_key, self._mode_key
 
     def __call__(self, pod: Pod, exists: bool) -> None:

@@ -125,7 +125,7 @@ class ClusterCache(WatchCacheGroup):
         return dict(self._namespaces.items)
 
     def workflows(self) -> dict[Key, Workflow] | None:
-        """Return the workflows by namespace and name, or None before the first list."""
+        """Return the Workflow custom resources by namespace and name, or None if they have not been listed yet."""
         return dict(self._workflows.items) if self._workflows.changes else None
 
     @property
@@ -157,7 +157,7 @@ class ClusterCache(WatchCacheGroup):
         )
 
     def _prune_interned(self) -> None:
-        """Drop interned values that no current pod uses."""
+        """Free the deduplicated copies of labels, anti-affinity terms and requests that no pod uses any more."""
         pods = list(self._pods.items.values())
         self._labels = {frozenset(pod.labels.items()): pod.labels for pod in pods}
         self._anti_affinity = {pod.anti_affinity: pod.anti_affinity for pod in pods}

@@ -150,7 +150,7 @@ class StateLoader(Generic[V]):
 
     @property
     def created(self) -> datetime | None:
-        """The creation time of the snapshot in use, or None if it is `UNREADABLE`."""
+        """When the loaded snapshot (model and cluster data) was created, or None if its file could not be read."""
         snapshot = self.current.snapshot
         return None if snapshot is UNREADABLE else snapshot.created
 
@@ -168,7 +168,10 @@ class StateLoader(Generic[V]):
         self._thread.close()
 
     def refresh(self) -> bool:
-        """Reload the snapshot file or apply cluster changes, if either is due. Return whether `current` changed."""
+        """Update the data that the placement rules read, if the snapshot file or the cluster has changed.
+
+        Updates are rate-limited. Return whether one took place.
+        """
         with self._lock:
             may_reload = time.monotonic() >= self._earliest_reload
             from_file = self._reload() if may_reload else None
@@ -204,7 +207,10 @@ class StateLoader(Generic[V]):
             return current.other_views[cluster]
 
     def _replace_state(self, new_snapshot: Snapshot | None) -> None:
-        """Set `current` to a freshly built view of the new snapshot, or of the loaded one if there is none."""
+        """Rebuild the indexed cluster data that the placement rules read, and use it for later requests.
+
+        It is built from `new_snapshot`, or from the snapshot that is already loaded if that is None.
+        """
         snapshot = new_snapshot or self.current.snapshot
         cluster = self._served(snapshot)
         self._last_cluster_changes, self._last_assumed_changes = self._cluster_changes(), self._assumed_changes()
@@ -259,9 +265,9 @@ class StateLoader(Generic[V]):
         return None if self.has_snapshot or self._directory is None else load_last_copy(self._directory)
 
     def _placeholder(self) -> Snapshot | None:
-        """Return a substitute for a worker that has no snapshot, or None if the one in use is still right.
+        """Return an empty snapshot to use until a snapshot file is loaded, or None if no change is needed.
 
-        The substitute is `UNREADABLE` if the snapshot file is corrupt, and an empty snapshot if it is missing.
+        If the file is corrupt and not just missing, the result is the special empty snapshot `UNREADABLE`.
         """
         if self.has_snapshot or time.monotonic() < self._earliest_update:
             return None

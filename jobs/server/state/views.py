@@ -77,7 +77,10 @@ class ViewUpdater:
         return view
 
     def _current_index(self, snapshot: Snapshot, cluster: str, cache: ClusterCache | None) -> SnapshotIndex:
-        """Return the indexed snapshot, with its Workflow resources replaced by the current ones from the watch."""
+        """Return the snapshot's lookup tables for the placement rules, rebuilding them only if their input changed.
+
+        If the cluster is watched, its current Workflow resources replace those saved in the snapshot.
+        """
         workflow_changes = cache.workflow_changes if cache is not None else -1
         if self._snapshot_index is None or snapshot is not self._snapshot:
             self._snapshot_index, self._snapshot = self._index_snapshot(snapshot, cluster), snapshot

@@ -79,9 +79,10 @@ class Advisor:
         return evaluate(request, view, self.policy, decision=decision, at=at, runner=self._admission_runner)
 
     def recommend(self, body: RecommendationRequest) -> Recommendation:
-        """Return the recommendation for an API request.
+        """Recommend nodes for the pod in a ``POST /v1/recommendations`` request.
 
-        A pod in mode ``observe`` is evaluated in mode ``prefer``, so that the caller sees the patch.
+        Mode ``observe`` never changes a pod. Unless the request names a mode, such a pod is evaluated in mode
+        ``prefer`` (preferred affinity), so that the caller sees the patch.
 
         Raises:
             BadInput: If the pod is malformed, or the cluster is unknown or ambiguous.

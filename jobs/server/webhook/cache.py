@@ -102,7 +102,9 @@ class CachedResponse:
         return bool(self._nodes) and len(self.assumed_pods) >= self._max_pods
 
     def assume_pod(self, decision: str) -> AssumedPod | None:
-        """Count a pod on the next of the best nodes, round-robin, until the scheduler binds it.
+        """Predict the node of a pod that receives this cached response, taking the best-ranked nodes in turn.
+
+        Later recommendations count the pod on that node until the scheduler binds it.
 
         Returns:
             The pod and its expected node, or None if this response does not patch pods.
@@ -142,7 +144,10 @@ class ResponseCache:
     """Webhook responses by cache key, valid for one version of the cluster data (view). Not thread-safe."""
 
     def __init__(self, view: View, *, stale: bool) -> None:
-        """Create an empty cache. Responses differ once the view's snapshot is stale, which needs a new cache."""
+        """Create an empty cache of webhook responses for one version of the cluster data (`view`).
+
+        `stale` says whether that data is out of date. Responses depend on it, so a change needs a new cache.
+        """
         self.view = view
         self.stale = stale
         self._responses: dict[CacheKey, CachedResponse] = {}
@@ -321,7 +326,10 @@ def build_cache_key(pod: PodKeyFields, namespace: str, view: View, policy: Polic
 
 
 def build_intent_key(pod: PodKeyFields, namespace: str, intents: ConsumerIndex) -> CacheKey:
-    """Return the part of a pod's cache key that depends on hardware intents. It is empty if none matches."""
+    """Return the part of the webhook's cache key for the hardware requirements (intents) that apply to a pod.
+
+    It is empty if none applies.
+    """
     owner = pod.owner
     containers = tuple(container.name for container in pod.spec.containers or ())
     consumers = intents.matching(
@@ -331,9 +339,9 @@ def build_intent_key(pod: PodKeyFields, namespace: str, intents: ConsumerIndex) 
 
 
 def _identity_key(pod: PodKeyFields, namespace: str, view: View, policy: Policy) -> tuple[CacheKey, bool]:
-    """Return the part of the cache key that identifies a pod's function and workflow.
+    """Return the part of the webhook's cache key that says which OpenWhisk function and workflow a pod belongs to.
 
-    The second result tells whether the workflow declares services that the function uses.
+    Also return whether the workflow lists services that this function uses.
     """
     record = Pod(
         namespace="",

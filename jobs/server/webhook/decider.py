@@ -112,10 +112,10 @@ class Decider:
             return CachedResponse(evaluation, self._timer)
 
     def _decide_again(self, review: AdmissionRequest, at: datetime, *, reinvoked: bool) -> AdmissionResult:
-        """Evaluate a pod that this webhook has already annotated, without the cache and without counting it twice.
+        """Evaluate a pod that this webhook has already annotated, bypassing the cache and counting its load once.
 
-        The API server reinvokes the webhook after other webhooks change a pod. If our terms are intact, the pod stays
-        as it is, even though a burst may have changed the ranking in the meantime.
+        The API server reinvokes the webhook after other webhooks change a pod. If the affinity terms that this
+        webhook added are intact, the pod stays as it is, even if other new pods have changed the node ranking since.
         """
         advisor = self._advisor
         view = advisor.state.current.view
