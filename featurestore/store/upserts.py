@@ -41,7 +41,10 @@ _KEYS: Mapping[str, str] = {
 
 
 def stage_batch(con: DuckDBPyConnection, batch: Batch) -> tuple[int, int]:
-    """Load a batch into the temporary tables ``listed`` and ``unparsed``. The last row of each key wins.
+    """Load a batch of collected rows into temporary tables, from which they are merged into the database.
+
+    ``listed`` receives the rows, keeping the last one of each key. ``unparsed`` receives the names of the objects
+    that could not be parsed, so that they are not treated as deleted.
 
     Returns:
         The number of staged rows, and the number of usage samples that were dropped because they are not finite.
@@ -76,7 +79,10 @@ def _batch_rows(batch: Batch) -> pa.Table:
 
 
 def _split_object_names(labels: Iterable[str]) -> pa.Table:
-    """Split the ``plural/name`` and ``plural/namespace/name`` labels of rejected objects."""
+    """Build a table of the namespaces and names of Kubernetes objects that could not be parsed.
+
+    Each input looks like ``nodes/NAME`` or ``pods/NAMESPACE/NAME``.
+    """
     parts = [label.split("/") for label in labels]
     pairs = [(part[1] if len(part) > 2 else "", part[-1]) for part in parts]
     return pa.table(
@@ -92,10 +98,10 @@ _NODE_COLUMNS = (
 
 
 def merge_nodes(con: DuckDBPyConnection, batch: StagedBatch) -> int:
-    """Update the node history, and return the number of changes.
+    """Update the stored history of node specifications from a collected node list. Return the number of changes.
 
-    The current row of a changed or deleted node is closed, and a row is added for a changed or new node. A list that
-    is older than the stored data changes nothing.
+    Each row is valid for a time range. The range ends when its node changes or is deleted, and a changed or new node
+    gets a new row. A list that is older than the stored data changes nothing.
     """
     con.execute(
         f"""
@@ -178,10 +184,10 @@ _LIFETIME_COLUMNS = f"function, function_from, started, ended, {_LATEST_COLUMNS}
 
 
 def merge_placements(con: DuckDBPyConnection, batch: StagedBatch) -> int:
-    """Update the lifetime of each listed pod, and return the number of changes.
+    """Update the stored lifetimes of pods from a collected Kubernetes pod list. Return the number of changes.
 
-    If a complete list lacks a pod, its `ended` is set to the time of the list, which is an upper bound. `last_seen`
-    remains the last time at which the pod was observed.
+    If a list of all pods lacks a stored pod, its ``ended`` column is set to the time of the list, which is an upper
+    bound. Its ``last_seen`` column remains the last time at which the pod was observed.
     """
     values: dict[str, object] = {"cluster": batch.cluster}
     con.execute(_MERGE_LIFETIMES, values)
@@ -226,7 +232,7 @@ def merge_placements(con: DuckDBPyConnection, batch: StagedBatch) -> int:
 
 
 def merge_workflows(con: DuckDBPyConnection, batch: StagedBatch) -> int:
-    """Store the listed workflows, unless newer ones are stored, and return the number of changes."""
+    """Save the collected workflow definitions unless newer ones are stored. Return the number of changed rows."""
     values: dict[str, object] = {"cluster": batch.cluster, "at": batch.at}
     rows = execute_counting(
         con,
@@ -298,7 +304,7 @@ def merge_profiles(con: DuckDBPyConnection, batch: StagedBatch) -> int:
 
 
 def merge_disks(con: DuckDBPyConnection, batch: StagedBatch) -> int:
-    """Replace a cluster's disk objects with the staged list, and return the number of changes.
+    """Replace a cluster's stored drives, volumes and claims with newly collected ones. Return the number of changes.
 
     Objects that could not be parsed are kept. A list that is older than the stored data changes nothing.
     """
@@ -344,7 +350,10 @@ MERGES: Mapping[str, Merge] = {
 
 @dataclass(frozen=True, slots=True)
 class SampleRange:
-    """A part of the incoming usage samples: its first and last row ID in ``listed``, and its first and last time."""
+    """A range of newly collected resource usage samples that is saved in one transaction.
+
+    It is given by its first and last row ID in the temporary table of new rows, and by its first and last timestamp.
+    """
 
     first: int
     last: int

@@ -93,7 +93,9 @@ def choose_window(
 
 
 def count_by_hour(con: DuckDBPyConnection, cluster: str, time: str, span: Window) -> tuple[Ints, Ints]:
-    """Count the non-composite activations in each hour of a window, by their ``start`` or ``end`` column.
+    """Count the activations in each hour of a time range, by their start or end time.
+
+    OpenWhisk sequences, conductors and triggers are not counted, because they only invoke other functions.
 
     Returns:
         The hours since the epoch that have activations, in ascending order, and the count for each.
@@ -119,14 +121,15 @@ class PartialWindow:
 
 
 def read_window(store: Store, cluster: str, span: Window, part: int = ROWS_PER_READ) -> Mapping[str, pa.Table]:
-    """Read the training inputs of a window.
+    """Read from the database all tables that are needed to train a cluster's model on one time range.
 
     Activations and usage are read in slices of about `part` rows. Rows that are added to a slice after it has been
     read are not included.
 
     Returns:
-        The tables activations (including region drains), placements, nodes, usage (of pods), declared and
-        workflows. Activations are sorted by start time.
+        The tables ``activations`` (sorted by start, including the checkpoints of stream jobs), ``placements`` (which
+        pod ran on which node), ``nodes``, ``usage`` (measured per pod), ``declared`` (the resource usage that users
+        specified) and ``workflows``.
     """
     return finish_window_read(store, cluster, store.read(lambda con: begin_window_read(con, cluster, span, part)))
 
@@ -181,10 +184,11 @@ def _read_slice(read: _Reader, cluster: str, span: Window, con: DuckDBPyConnecti
 
 
 def read_activations(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
-    """Return the activations that started in a window, unsorted, including the drains of consistent regions.
+    """Return the activations that started in a time range, unsorted. Checkpoints of stream jobs are included.
 
-    `end` is null for triggers and if it is unknown. `composite` marks sequences, conductors and triggers. A
-    `status_code` of 0 means success and -1 means unknown.
+    The column ``end`` is null for OpenWhisk triggers and if it is unknown. ``composite`` marks records that only
+    invoke other functions (sequences, conductors and triggers). A ``status_code`` of 0 means success and -1 means
+    unknown.
     """
     activations = queries.query_arrow(
         con,
@@ -211,7 +215,10 @@ LARGE_TABLES: Mapping[str, _Reader] = {
 def split_window(
     con: DuckDBPyConnection, table: str, cluster: str, span: Window, part: int = ROWS_PER_READ
 ) -> list[Window]:
-    """Split a window at whole minutes into slices that contain about `part` rows of a table."""
+    """Split a time range at whole minutes into shorter ranges that each cover about `part` rows of a table.
+
+    Each range can then be read in one short transaction.
+    """
     time = _TIME_COLUMNS[table]
     rows = con.execute(
         f"""

@@ -1,7 +1,9 @@
 """Split a history that is too large for one fit into chunks, so that it can be trained in bounded memory.
 
-Chunks are trained oldest first. Each ends one completion delay after a partition boundary. The first chunk is a full
-fit, the following ones only commit their partitions, and a normal run handles the remainder.
+Chunks are trained oldest first. Training keeps statistics per period of at most a day (a partition), and each chunk
+extends just far enough past the end of a period to see all activations that overlap it. The first chunk is fitted
+from scratch. The following ones only add their statistics to the checkpoint, and a normal training run handles the
+remainder.
 """
 
 from datetime import datetime
@@ -27,14 +29,16 @@ def next_chunk(
 ) -> Chunk | None:
     """Return the next time range of a long history to train on, or None if the remainder fits into one run.
 
-    A chunk has at most `max_activations` rows if possible, but always at least one whole partition.
+    A chunk has at most `max_activations` rows if possible, but always covers at least one whole partition
+    (a period of up to a day, for which training stores one set of statistics).
 
     Args:
         con: Connection to the store.
         cluster: The cluster to train.
         now: The current time.
         config: Training settings.
-        stalled_at: The `commit_until` of the previous chunk if it committed nothing. This chunk then ends later.
+        stalled_at: Where the previous chunk was expected to advance the training checkpoint to, if it made no
+            progress. This chunk then ends later.
     """
     window = windows.choose_window(con, cluster, now, config.window)
     manifest = checkpoints.read_manifest(con, cluster)

@@ -25,13 +25,14 @@ TOLERANCE = 1e-9
 
 
 def verify_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> float:
-    """Return the largest relative difference between a checkpoint and a recomputation of it.
+    """Recompute a training checkpoint's statistics from the stored activations, and return the largest difference.
 
-    The carried-over prior and the correction to the full fit cannot be recomputed and are taken as stored.
+    Two parts cannot be recomputed and are taken as stored: the summary of data older than the training window, and
+    the adjustment that makes the statistics agree with the last fit from scratch.
 
     Returns:
         The difference, relative to the largest value of each statistic. It is 0 without a checkpoint, and infinite if
-        the victims or their columns differ.
+        the two cover different functions or regression variables.
 
     Raises:
         CheckpointDamaged: If a checkpoint file is missing or corrupt.

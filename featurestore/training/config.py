@@ -28,7 +28,8 @@ class TrainingConfig:
         clock_skew: Tolerated difference between the clocks of different machines.
         usage_step: Interval that one usage sample covers.
         collection_overlap: How far each collection rereads the past, and thus how long data may still change.
-        min_overlaps: Effective overlaps below which a pair is unknown.
+        min_overlaps: How often (as an effective sample size) two functions must have run together on a node.
+            With less data, their slowdown is reported as unknown.
         min_effect: Smallest slowdown that counts as interference.
     """
 
@@ -45,7 +46,7 @@ class TrainingConfig:
 
     @property
     def usage_delay(self) -> timedelta:
-        """Time after an activation ends until its resource usage is final."""
+        """The delay after an activation ends until all Prometheus samples of its resource usage are collected."""
         return self.collection_overlap + 2 * self.usage_step
 
     @property

@@ -1,7 +1,8 @@
-"""Decide whether a training run updates the checkpoint incrementally or fits the window in full, and what it reads.
+"""Decide whether a training run updates the model incrementally or refits it from scratch, and what data it reads.
 
-An increment can add data to the checkpoint but cannot revise it. A full fit is therefore planned when the settings or
-the code changed, when data arrived for a period that is already committed, and at regular intervals.
+An incremental run adds new data to the saved statistics (the checkpoint), but cannot revise them. A fit from scratch
+is therefore planned when the settings or the code changed, when data arrived for a period that the checkpoint already
+covers, and at regular intervals.
 """
 
 from dataclasses import dataclass, replace
@@ -36,7 +37,7 @@ class Chunk:
 
     Attributes:
         until: End of the data to read.
-        commit_until: End of the partitions that this chunk is expected to commit.
+        commit_until: Time up to which the training checkpoint is expected to be final after this chunk.
         since: Start of the data to read, or None to continue from the checkpoint.
     """
 
@@ -101,7 +102,7 @@ class IncrementalPlan:
         read_from: Activations that started at or after this time must be read.
         base: The checkpoint to continue from.
         previous_model: The tables and metrics of the newest model.
-        commit_only: Commit complete partitions without producing a model, because more chunks follow.
+        commit_only: Only update the checkpoint and produce no model, because more of a long history follows.
     """
 
     context: RunContext
@@ -168,10 +169,11 @@ def plan_training(
 def plan_full_fit(
     con: DuckDBPyConnection, context: RunContext, config: TrainingConfig, reason: str, *, carry_over: bool = True
 ) -> FullFitPlan:
-    """Plan a full fit, by default with older data carried over from the stored checkpoint.
+    """Plan to refit the model from scratch, by default keeping the checkpoint's summary of older data as a prior.
 
-    The fit starts before the window if the window begins inside a stored partition, or if the checkpoint ends before
-    the window. Otherwise that data would be lost.
+    The checkpoint stores statistics per period of up to a day. The fit starts before the training window if the
+    window begins inside such a period, or if the checkpoint ends before the window. Otherwise that data would be
+    lost.
     """
     previous = context.manifest if carry_over else None
     since_us = to_micros(context.window.since)
@@ -196,10 +198,10 @@ def stored_usage_final_until(model: Model | None) -> datetime | None:
 
 
 def describe_late_imports(con: DuckDBPyConnection, cluster: str, header: CheckpointHeader, newest: Model) -> str:
-    """Describe imports that changed an already trained period, or return "" if there are none.
+    """Describe data that was imported from files for a period that was already trained, or return "" if none was.
 
-    This only applies to clusters without a collector. Their window does not advance with the clock, so no scheduled
-    full fit would ever pick up such a change.
+    Such data requires a fit from scratch. This only applies to clusters whose history comes from imports alone: their
+    training window does not advance with the clock, so no scheduled refit would pick up the change.
     """
     if is_collected(con, cluster):
         return ""
@@ -275,7 +277,7 @@ def _read_context(
 def _first_unfinished_usage(
     con: DuckDBPyConnection, cluster: str, newest: Model | None, config: TrainingConfig
 ) -> datetime | None:
-    """Return the earliest end of an activation whose resource usage may have changed since the newest model."""
+    """Return the time from which the estimated resource usage of activations must be recomputed, or None for all."""
     final_until = stored_usage_final_until(newest)
     if newest is None or final_until is None:
         return None
@@ -296,7 +298,7 @@ def _resume_time(header: CheckpointHeader, unlimited: Window, window: Window) ->
 def _describe_incompatibility(
     context: RunContext, since: datetime, header: CheckpointHeader, config: TrainingConfig
 ) -> str:
-    """Describe why the checkpoint cannot be continued, or return "" if it can."""
+    """Describe why incremental training cannot resume from the checkpoint, or return "" if it can."""
     if header.code_version != config.code_version:
         return f"the version changed from {header.code_version} to {config.code_version}"
     for name, value in hyperparameter_fingerprint(config.engine_options(holdout=context.holdout)).items():

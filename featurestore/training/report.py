@@ -25,8 +25,8 @@ class TrainingReport:
         activations: Number of activations read.
         evidence: Number of training rows.
         functions: Number of functions.
-        pairs: Number of pairs by status.
-        attribution: Number of activations by attribution method.
+        pairs: Number of (victim, aggressor) pairs by status, such as observed or unknown.
+        attribution: Number of activations by the method that determined their node.
         message: Warnings for the user, or "".
         seconds: Duration of the fit.
         held_back: Why the model is not active: "chosen" (another is pinned) or "worse" (on the hold-out), else "".
@@ -59,7 +59,7 @@ class TrainingReport:
 def build_report(
     plan: Plan, result: TrainingResult, model: Model, promotion: Promotion, snapshot_version: str, duration: timedelta
 ) -> TrainingReport:
-    """Summarize a run. `model` is the new model, or the previous one if nothing changed."""
+    """Summarize a training run for the user. `model` is the new model, or the previous one if nothing changed."""
     unchanged = refitted = ""
     if not result.changed:
         unchanged = (

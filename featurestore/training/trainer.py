@@ -79,7 +79,7 @@ class Trainer:
         No model is saved if nothing changed.
 
         Args:
-            full: Fit the whole window even if an increment would do. An engine that reads an export always does.
+            full: Refit from scratch even if an incremental update would do. Training on Spark always does.
 
         Raises:
             BadInput: If the store, the checkpoint directory or the snapshot cannot be written.
@@ -148,7 +148,10 @@ class Trainer:
         )
 
     def _fit(self, plan: Plan, name: str, now: datetime) -> tuple[Plan, TrainingResult]:
-        """Execute a plan, falling back to a full fit if necessary. Return the plan that was used, and its result."""
+        """Fit the model as planned, and refit from scratch if an incremental update turns out to be impossible.
+
+        Returns the plan that was finally used, and its result.
+        """
         options = self._engine_options(plan.context, name)
         while True:
             try:
@@ -252,7 +255,7 @@ class Trainer:
     def _save(
         self, plan: Plan, result: TrainingResult, model: Model, promotion: Promotion, finished: datetime
     ) -> None:
-        """Write the checkpoint files, then commit the model, the manifest and the run record in one transaction."""
+        """Write the checkpoint files, then save their list, the model and a run record in one transaction."""
         job_run = queries.JobRun(
             self.cluster,
             "learn",

@@ -144,7 +144,8 @@ def warn(message: str) -> None:
 def report(message: str, *, ok: bool = True, **fields: object) -> None:
     """Print a progress message as one line on standard error.
 
-    Under the supervisor, the message is logged with `fields`, and as a warning unless `ok` is true.
+    If the server started this command as a background job, the message is logged instead, with `fields` as structured
+    data. It is logged as a warning unless `ok` is true.
     """
     if LOGGED_VARIABLE in os.environ:
         (_logger().info if ok else _logger().warning)(escape_unprintable(message), **fields)

@@ -204,7 +204,7 @@ def _pod_row(pe: object, pod: Mapping[str, dict[str, object]]) -> dict[str, obje
 
 
 def _summarise_terms(affinity: object) -> str:
-    """Summarise the match expressions of an affinity in one line, with shortened keys."""
+    """Summarise the match expressions of a pod's Kubernetes affinity in one line, with shortened label keys."""
     terms: list[str] = []
 
     def walk(value: object) -> None:

@@ -136,5 +136,5 @@ def _reopen_closed_streams() -> None:
 
 
 def _discard_stdout() -> None:
-    """Redirect standard output to /dev/null, so that flushing it at exit cannot fail again."""
+    """Redirect standard output to /dev/null after a failed write, so that flushing it at exit cannot fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

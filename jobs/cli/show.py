@@ -155,7 +155,10 @@ def _query(
     required_names: Sequence[str | None] = (),
     wide: bool = False,
 ) -> tuple["pa.Table", "Snapshot"]:
-    """Select rows from a snapshot table. If none match, check that the functions in `required_names` exist."""
+    """Select rows from a table of the published training results (the snapshot), and return both rows and snapshot.
+
+    If no row matches, raise `BadInput` for any function in `required_names` that does not exist.
+    """
     from jobs.explain import names_by_cluster, require_names
     from jobs.tables import TABLE_SPECS, select_rows
 

@@ -41,7 +41,7 @@ class Source:
 
     Attributes:
         name: Name of the source, one of `SOURCES`.
-        scope: Part of the source with its own watermark, such as an OpenWhisk namespace.
+        scope: Part of the source whose collection progress is tracked separately, such as an OpenWhisk namespace.
         slice: Maximum time range per transaction, or None if the source reports only the current state.
         open_collector: Returns a context manager that connects and yields the collector.
         skip_reason: Why the source is not queried, or "" if it is.
@@ -330,7 +330,10 @@ class ServedCluster:
         return available[0] if len(available) == 1 else None
 
     def __call__(self, snapshot: Snapshot) -> str:
-        """Return the name of the cluster to serve from a snapshot, or `name` if there are several candidates."""
+        """Return the cluster for which the webhook gives recommendations, given the published data of all clusters.
+
+        Falls back to this object's default `name` if the choice is ambiguous.
+        """
         return self.resolve(snapshot.clusters) or self.name
 
 

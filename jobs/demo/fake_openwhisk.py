@@ -30,7 +30,7 @@ Record = Mapping[str, object] | bytes
 
 
 class _RecordKey(msgspec.Struct):
-    """The fields by which a record is indexed."""
+    """The fields of an OpenWhisk activation record by which the fake server sorts and filters it."""
 
     namespace: str
     start: int
@@ -39,7 +39,7 @@ class _RecordKey(msgspec.Struct):
 
 
 class _NamespaceIndex:
-    """The start times and positions of one namespace's records, sorted by start and ID."""
+    """The start times and storage positions of one namespace's activation records, sorted by start and ID."""
 
     __slots__ = ("positions", "starts")
 
@@ -69,7 +69,10 @@ class RecordIndex:
             namespace_index.positions.append(position)
 
     def add(self, records: Iterable[Record]) -> None:
-        """Add records. Those that start in the same millisecond are ordered by ID."""
+        """Add activation records to the fake server's index.
+
+        Those that start in the same millisecond are ordered by ID.
+        """
         for position, key in self._append(records):
             namespace_index = self._index.setdefault(key.namespace, _NamespaceIndex())
             at = bisect_left(namespace_index.starts, key.start)
@@ -106,7 +109,11 @@ class RecordIndex:
         )
 
     def _append(self, records: Iterable[Record]) -> Iterable[tuple[int, _RecordKey]]:
-        """Store records in memory. Their positions are negative: the complement of the list index."""
+        """Keep activation records in memory, and yield the position and the sort fields of each.
+
+        A position is the bitwise complement of the list index. It is negative, which distinguishes it from a file
+        offset.
+        """
         for record in records:
             text = bytes(record) if isinstance(record, bytes) else msgspec.json.encode(record)
             self._in_memory.append(text)
@@ -215,7 +222,7 @@ class FakeOpenWhisk:
         self._server.server_close()
 
     def add(self, records: Iterable[Record]) -> None:
-        """Make more records available."""
+        """Add activation records to those that the fake server returns."""
         with self._lock:
             self._index.add(records)
 
@@ -238,7 +245,7 @@ class FakeOpenWhisk:
             return next(self._faults, None)
 
     def hang(self, seconds: float) -> None:
-        """Wait for some seconds, or until the server stops."""
+        """Simulate an unresponsive server by waiting for some seconds, or until the server stops."""
         self._closing.wait(seconds)
 
     def _add_due_records(self) -> None:
@@ -317,7 +324,7 @@ def _malformed(name: str, reason: str) -> _ApiError:
 
 
 def _summary(record: bytes) -> bytes:
-    """Abbreviate a record as OpenWhisk does without ``docs=true``."""
+    """Abbreviate an activation record as the OpenWhisk API does if the request lacks ``docs=true``."""
     full = msgspec.json.decode(record)
     fields = ("namespace", "name", "version", "publish", "annotations", "activationId", "start", "cause")
     short = {field: full[field] for field in fields if field in full}

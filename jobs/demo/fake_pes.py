@@ -58,7 +58,11 @@ class Behaviour:
 
 @dataclass(slots=True)
 class Pe:
-    """One simulated stream job process: the latest notification for each of its regions, and a log of its actions."""
+    """One simulated stream job process (processing element), with a log of its actions for tests to inspect.
+
+    It also keeps the latest command that it received for each consistent region, a part of the job that is
+    checkpointed as a whole.
+    """
 
     number: int
     latest: dict[int, Notification] = field(default_factory=dict)
@@ -213,9 +217,9 @@ class _RunningPe(asyncio.DatagramProtocol):
             pe.submits[region] = max(numbers["seqId"], pe.submits.get(region, 0))
 
     async def checkpoint(self, region: int, seq: int) -> None:
-        """Simulate a checkpoint and report it to the operator.
+        """Simulate a checkpoint of one stream job process, and report it to the operator that coordinates the job.
 
-        A process that is configured as blocking first reports the end of the blocking phase.
+        A process that is configured as blocking reports twice: after the phase that pauses its work, and at the end.
         """
         behaviour, number = self._simulator.behaviour, self._pe.number
         await self._wait_while_paused(region, seq)

@@ -127,7 +127,7 @@ def prometheus_handler(responses: Mapping[RangeQuery, str]) -> JsonHandler:
 
 
 def _restrict_window(body: str, start: float, end: float) -> str:
-    """Keep the samples in [start, end] and the series that have any."""
+    """Trim a Prometheus range query response to the samples in [start, end], dropping series that become empty."""
     response = json.loads(body)
     result = []
     for series in response["data"]["result"]:
@@ -138,6 +138,6 @@ def _restrict_window(body: str, start: float, end: float) -> str:
 
 
 def parse_range_query(parameters: Mapping[str, str]) -> RangeQuery:
-    """Convert request parameters into the key of a recorded response."""
+    """Convert the parameters of a Prometheus range query into the key under which its recorded response is stored."""
     start, end, step = (float(parameters[name]) for name in ("start", "end", "step"))
     return parameters["query"], start, end, step

@@ -31,7 +31,10 @@ class PairComparison:
 def compare_pairs(
     snapshot: Snapshot, cluster: str, measured: Sequence[Mapping[str, Any]], policy: Policy
 ) -> list[PairComparison]:
-    """Match the estimates for all node types with the measurements, strongest interference first."""
+    """Match each function pair's learned slowdown with the directly measured one, strongest interference first.
+
+    Only the cluster-wide estimates are used, not those for a single node type.
+    """
     measurements = {(row["victim"], row["aggressor"]): row for row in measured}
     pairs = []
     for row in snapshot["pairs"].to_pylist():

@@ -102,7 +102,11 @@ class ReservationController:
             _log.warning("could not reconcile reservations; will retry", error=str(error))
 
     def _cache_has_writes(self, inventory: Inventory) -> bool:
-        """Return whether every recent write has appeared in the cache or timed out."""
+        """Return whether the watch cache shows this controller's recent updates of reservations and drive taints.
+
+        Deciding on an outdated cache could reserve the same space twice. An update that has timed out no longer
+        counts.
+        """
         status = {reservation.name: reservation.status for reservation in inventory.objects.reservations}
         taints = (
             {capacity.name: taint_of(capacity) for capacity in inventory.objects.capacities}

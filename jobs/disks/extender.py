@@ -68,9 +68,9 @@ InterferenceScores = Callable[[dict[str, Any]], Mapping[str, float]]
 
 
 def filter_nodes(args: ExtenderArgs, plan_function: PlanFunction) -> ExtenderFilterResult:
-    """Return the nodes that can hold the pod's volumes.
+    """Answer the Kubernetes scheduler's filter request with the nodes whose drives can hold the pod's volumes.
 
-    If the plan must wait, the result has no nodes, failures or error, which makes the scheduler retry.
+    If that cannot be decided yet, the result has no nodes, failures or error, which makes the scheduler retry.
     """
     names = _node_names(args)
     try:
@@ -90,7 +90,10 @@ def filter_nodes(args: ExtenderArgs, plan_function: PlanFunction) -> ExtenderFil
 def prioritize_nodes(
     args: ExtenderArgs, plan_function: PlanFunction, interference: InterferenceScores | None = None
 ) -> list[HostPriority]:
-    """Score each node by its disks, averaged with its interference score if there is one."""
+    """Score each node from 0 to 10 for the Kubernetes scheduler by how well its drives suit the pod's volumes.
+
+    If `interference` is given, the score is averaged with one that favours nodes with less expected slowdown.
+    """
     names = _node_names(args)
     try:
         scores = plan_function(args.pod, names).scores
@@ -174,7 +177,10 @@ class ReservingPlanner:
         )
 
     def _write(self, reservation: Reservation | None, name: str, spec: Mapping[str, Any]) -> None:
-        """Create the reservation or request it again. If it changed concurrently, the next call retries."""
+        """Create or resubmit a pod's request for drive space, an AvailableCapacityReservation object.
+
+        If the object changed concurrently, nothing is written, and the scheduler's next call retries.
+        """
         manifest: dict[str, Any] = {
             "apiVersion": f"{disk_parsing.GROUP}/v1",
             "kind": "AvailableCapacityReservation",

@@ -60,7 +60,10 @@ _TYPE_BY_KIND: Mapping[str, type[disk_parsing.DiskRecord]] = {
 
 @dataclass(frozen=True, slots=True)
 class PodInput:
-    """A pod to plan, its source manifest, and the other objects from its file, including generated claims."""
+    """A pod whose volumes are to be placed on drives, as read from a file.
+
+    It includes the original manifest, the file's other objects, and any claims generated from StatefulSet templates.
+    """
 
     manifest: Manifest
     pod: DiskPod
@@ -191,7 +194,7 @@ def inventory_from_records(
 ) -> Inventory:
     """Index parsed drives, volumes, claims and other storage objects for placing volumes.
 
-    `DiskObjects` describes the other arguments.
+    `utilization` says how busy each drive is, and `heavy_pods` identifies the pods with high disk usage.
     """
     by_field: dict[str, dict[object, Any]] = {field: {} for field in _FIELD_BY_TYPE.values()}
     for record in records:
@@ -282,6 +285,9 @@ def _cluster_rows(snapshot: Snapshot, table: str, cluster: str) -> list[dict[str
 
 
 def _record_key(record: disk_parsing.DiskRecord) -> tuple[str, ...]:
-    """Return a key that is unique within a record type. The UID separates a Node from its CSINode."""
+    """Return the namespace, name and UID that identify a parsed storage object among those of its Python type.
+
+    The UID is set only for Node and CSINode objects, which have the same name and are parsed into the same type.
+    """
     uid = record.uid if isinstance(record, CsiNode) else ""
     return getattr(record, "namespace", ""), disk_parsing.record_name(record), uid

@@ -8,7 +8,10 @@ from rules.disks.plan import Plan
 
 
 def plan_document(plan: Plan) -> dict[str, Any]:
-    """Convert a plan to a dictionary. The key ``waits`` is present only if the plan waits for something."""
+    """Convert the drives chosen for a pod's volumes (a disk plan) to a dictionary for JSON output.
+
+    The key ``waits`` is present only if the choice is postponed, and lists what it is waiting for.
+    """
     document = asdict(plan)
     if not plan.waits:
         del document["waits"]
@@ -16,7 +19,10 @@ def plan_document(plan: Plan) -> dict[str, Any]:
 
 
 def plan_rows(pod: str, plan: Plan) -> Iterator[dict[str, object]]:
-    """Yield one row per node: first the feasible nodes by descending score, then the others."""
+    """Yield one table row per node with the drives chosen for a pod's volumes, or the reason why none fit.
+
+    Nodes that can hold the volumes come first, by descending score.
+    """
     if plan.waits:
         yield {
             "pod": pod,

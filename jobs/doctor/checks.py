@@ -204,7 +204,7 @@ def _check_listing(cluster: str, name: str, check: Callable[[], Batch], signs: _
 
 
 def _describe_unreadable(batch: Batch) -> str:
-    """Describe the malformed objects of a batch, or return "" if there are none."""
+    """Describe the collected objects that could not be parsed, for a check's message. Return "" if there are none."""
     if not batch.rejected:
         return ""
     reasons = "; ".join(rejection.why for rejection in batch.rejected[:_MAX_LISTED_ERRORS])

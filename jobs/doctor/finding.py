@@ -55,7 +55,7 @@ _KUBERNETES_REMEDIES: Final[Mapping[str, str]] = {
 
 
 def suggest_fix(reason: str, source: str = "") -> str:
-    """Return the suggested fix for an error reason of a source."""
+    """Return advice on fixing a failed request to a data source, given its error code, such as ``status_401``."""
     fix = (_KUBERNETES_REMEDIES.get(reason) if source == "kubernetes" else None) or _REMEDIES.get(reason)
     if fix is not None:
         return fix

@@ -1,4 +1,4 @@
-"""Doctor checks of a Kubernetes cluster: RBAC permissions and misplaced mode labels."""
+"""Kubernetes checks of ``colocate doctor``: RBAC permissions, and pod labels put on namespaces by mistake."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
@@ -179,9 +179,10 @@ _NAMESPACE_DECODER = msgspec.json.Decoder(_Namespace)
 
 
 def check_namespace_modes(list_objects: ListObjects, cluster: str, label_prefix: str) -> Iterator[Finding]:
-    """Warn about namespaces with a mode label or annotation, which only has an effect on pods.
+    """Warn about namespaces that have the advisor's ``mode`` label or annotation, which works only on pods.
 
-    Yields nothing if namespaces cannot be listed, because only the server needs that permission.
+    The mode controls how strongly the webhook changes a pod. Yields nothing if namespaces cannot be listed, because
+    only the server needs that permission.
     """
     key = f"{label_prefix}/mode"
     try:

@@ -96,7 +96,10 @@ def _check_snapshot(settings: Settings, now: datetime, snapshot_fix: str) -> Ite
 
 
 def _describe_last_run(row: Mapping[str, Any]) -> str:
-    """Describe a source's last run. Training adds no rows, so its activation count is shown instead."""
+    """Describe the outcome of the last collection from a data source, or of the last training run.
+
+    The text includes the total rows collected, or for training the number of activations.
+    """
     if not row["outcome"]:
         return "never run"
     volume = f"{row['rows']:,} activations" if row["source"] == "learn" else f"{row['rows_total']:,} rows in total"
@@ -115,7 +118,7 @@ def _format_age(span: timedelta) -> str:
 
 
 def _history_fix(row: Mapping[str, str], verdict: Verdict) -> str:
-    """Return the command that brings a source up to date."""
+    """Tell the user which command to run if collection or training is overdue or failed. Return "" if all is well."""
     if verdict == "ok":
         return ""
     if row["source"] == "learn":

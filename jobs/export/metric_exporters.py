@@ -114,7 +114,7 @@ def _read_usage_series(con: DuckDBPyConnection, span: ExportSpan, scope: str, me
 
 
 def _iterate_series(data: pa.Table) -> Iterator[tuple[tuple[str, ...], list[float], list[float]]]:
-    """Yield the labels (cluster, namespace, name, metric), the times and the values of each series."""
+    """Yield each time series of a table as its labels (cluster, namespace, name, metric), timestamps and values."""
     for batch in data.to_batches():
         times, values = (batch[column].flatten().to_numpy() for column in ("times", "values"))
         begin = 0
@@ -190,7 +190,10 @@ class LatencyExporter:
 
 
 def _model_periods(con: DuckDBPyConnection) -> list[tuple[float, float, str, str]]:
-    """Return the start and end (epoch seconds), ID and cluster of each model that was not rejected."""
+    """Return when each trained model was current: start and end in epoch seconds, model ID and cluster.
+
+    Models that were rejected for being worse on hold-out data are skipped.
+    """
     data: list[tuple[float, float, str, str]] = con.execute(
         """
         SELECT epoch(created), coalesce(epoch(lead(created) OVER (PARTITION BY cluster ORDER BY number)),

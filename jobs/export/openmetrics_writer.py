@@ -35,7 +35,7 @@ class OpenMetricsWriter:
         self.samples = 0
 
     def add(self, families: Iterable[Metric], times: Sequence[float]) -> None:
-        """Add every sample of the metric families at each of the times."""
+        """Add the current values of Prometheus metric families to the export, repeated at each of the timestamps."""
         for family in families:
             series = self._family_series(family)
             for sample in family.samples:
@@ -101,7 +101,7 @@ class ExportSpan:
     def replay(
         self, rows: Sequence[tuple[Any, ...]], apply: Callable[..., None], add: Callable[[float], None]
     ) -> None:
-        """Replay events in time order, and sample the resulting state at each step.
+        """Reconstruct past metric values by replaying events in time order, pausing at each sample time (step).
 
         Args:
             rows: Events sorted by their first element, the time.

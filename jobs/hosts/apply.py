@@ -92,7 +92,10 @@ def _node_change(client: KubernetesClient, action: NodeAction, original: Node, r
 
 
 def _node_patch(action: NodeAction, raw: Mapping[str, Any], *, guarded: bool) -> Json:
-    """Build a merge patch. It replaces the whole taint list, so other taints are copied into it."""
+    """Build the JSON merge patch that updates a node's labels and taints for a stream job.
+
+    A merge patch replaces the whole taint list, so the node's unrelated taints are copied into it.
+    """
     metadata: Json = {"labels": {**dict.fromkeys(action.stale_labels), **action.labels}}
     if guarded:
         metadata["resourceVersion"] = raw["metadata"]["resourceVersion"]

@@ -33,7 +33,7 @@ class ClusterState:
 
 
 def read_job(file: Path, text: str | None = None) -> tuple[Job, Any]:
-    """Read exactly one job from a file, or from `text` if it is set. Return the job and its document."""
+    """Read one stream job definition from a file, or from `text` if it is set. Return it both parsed and raw."""
     parsed = read_documents(file, text)
     if len(parsed) != 1:
         raise BadInput(f"{file}: expected one job, found {len(parsed)} documents")

@@ -1,4 +1,7 @@
-"""Reconcile nodes and HostPools with the stored jobs, and release jobs (`colocate hosts reconcile` and `release`)."""
+"""Restore or remove the node labels, taints and HostPool objects that assign nodes to submitted stream jobs.
+
+This implements ``colocate hosts reconcile`` and ``colocate hosts release``.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -19,7 +22,7 @@ _MAX_ATTEMPTS = 5
 
 @dataclass(frozen=True, slots=True)
 class ReconcileResult:
-    """The outcome for one job: `ok`, `changed`, `refused` or `failed`.
+    """The outcome of restoring one stream job's node labels and taints: ok, changed, refused or failed.
 
     `nodes` is the number of changed nodes, and `why` explains a rejection or failure.
     """
@@ -33,10 +36,10 @@ class ReconcileResult:
 def reconcile_jobs(
     client: KubernetesClient, store: ControlStore, cluster: str, now: datetime, limit: timedelta
 ) -> Iterator[ReconcileResult]:
-    """Restore the labels, taints and HostPools of every stored job, yielding one result per job.
+    """Restore the node labels, taints and HostPool objects of every stored stream job, yielding one result per job.
 
-    Pool members that are still usable stay, and others are replaced. A job that has become infeasible is left
-    unchanged.
+    A host pool is a group of nodes assigned to a job. Its nodes stay if they are still usable, and are otherwise
+    replaced. A job whose constraints can no longer be met is left unchanged.
     """
     for stored_job in list_jobs(store, cluster):
         try:

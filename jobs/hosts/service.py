@@ -33,7 +33,7 @@ class HostConstraintsRequest(msgspec.Struct, frozen=True, rename="camel", forbid
 
 
 class HostConstraints(msgspec.Struct, frozen=True, rename="camel"):
-    """The pods of a placed job and the node changes that its host pools require.
+    """The API response for a placed stream job: its pods, and the node labels and taints that they require.
 
     `stored` is false after a dry run. `nodesChanged` counts the node changes that were applied.
     """
@@ -45,7 +45,10 @@ class HostConstraints(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class ReleasedJob(msgspec.Struct, frozen=True):
-    """The labels and taints to remove from nodes. `changed` is true if the server removed them."""
+    """The API response for a deleted stream job: the labels and taints to remove from its nodes.
+
+    `changed` is true if the server has removed them itself.
+    """
 
     nodes: list[Any]
     changed: bool
@@ -96,10 +99,11 @@ class HostJobs:
             self.changes += 1
 
     def wrap_view_builder(self, build_view: _BuildView, served: Callable[[Snapshot], str]) -> _BuildView:
-        """Wrap the function that builds the rules' view of a cluster, to add the constraints of stream job pods.
+        """Wrap `build_view` so that the placement rules also receive the constraints of stream job pods.
 
-        Only views of the served cluster get them. That cluster is resolved from the snapshot, because its name can
-        differ from the name under which the jobs are stored when the settings name no cluster.
+        `build_view` assembles the data about one cluster that the rules read. The constraints are added only for the
+        cluster that the webhook serves. `served` determines its name, which can differ from the name under which the
+        jobs are stored if the settings name no cluster.
         """
 
         def with_jobs(snapshot: Snapshot, cluster: str, at: datetime, /) -> View:
@@ -109,7 +113,10 @@ class HostJobs:
         return with_jobs
 
     def submit(self, body: dict[str, Any]) -> HostConstraints | JobEvaluation:
-        """Place and store a job. If it cannot be placed, return the evaluation with its conflicts."""
+        """Choose nodes for the stream job in a request body, and store the job unless the request is a dry run.
+
+        If the job cannot be placed, the result lists the conflicting constraints.
+        """
         request = _parse_request(body)
         job = parse.parse_job(request.job, "body")
         previous = store.find_job(self._store, self._cluster, job)

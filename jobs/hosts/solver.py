@@ -13,7 +13,10 @@ from rules.hosts.search import Problem, Solution, Solver
 
 
 def make_solver(limit: timedelta, clock: Callable[[], float] = time.monotonic) -> Solver:
-    """Return a solver whose calls share one time limit, which starts at the first call."""
+    """Return a function that assigns a stream job's pods to nodes with the CP-SAT constraint solver.
+
+    All of its calls share one time limit, which starts at the first call.
+    """
     deadline: list[float] = []
 
     def solve(problem: Problem) -> Solution:

@@ -1,4 +1,7 @@
-"""Persist submitted stream jobs in the control store. Job names are unique within a cluster."""
+"""Persist submitted stream jobs in the SQLite database that all server workers share.
+
+Job names are unique within a cluster.
+"""
 
 import sqlite3
 from collections.abc import Mapping
@@ -37,7 +40,7 @@ class StoredJob(msgspec.Struct, frozen=True):
 def save_job(
     store: ControlStore, cluster: str, plan: Plan, document: object, now: datetime, expected: StoredJob | None = None
 ) -> None:
-    """Store a planned job. Nothing is written if it is unchanged.
+    """Save a stream job and the nodes chosen for it in the database. Nothing is written if it is unchanged.
 
     Raises:
         BadInput: If another namespace has a job of the same name.
@@ -150,7 +153,10 @@ def _decode_job(body: object) -> StoredJob:
 
 
 def _upgrade_terms(body: Any) -> Any:
-    """Rename the pod term fields of a job that an earlier version stored. Malformed bodies are returned unchanged."""
+    """Convert the pod affinity terms of a stream job that an earlier release stored to the current field names.
+
+    A malformed job is returned unchanged.
+    """
     try:
         rules = {
             pe: {**pod_rules, "terms": [_upgrade_term(term) for term in pod_rules.get("terms", ())]}

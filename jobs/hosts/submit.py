@@ -62,7 +62,10 @@ class JobEvaluation:
 def evaluate_job(
     job: Job, state: ClusterState, limit: timedelta, previous: PoolMembers | None = None
 ) -> JobEvaluation:
-    """Plan a job and build its manifests without changing anything. `limit` bounds the search time."""
+    """Choose nodes for a stream job and build its pod manifests, without changing the cluster.
+
+    `limit` bounds the time spent searching for a placement.
+    """
     result = plan_job(job, Cluster(state.nodes, state.pods, job.name, job.namespace), make_solver(limit), previous)
     if not isinstance(result, Plan):
         return JobEvaluation(job, None, conflicts=result.conflicts)
@@ -98,7 +101,7 @@ class SubmissionResult:
 def submit_job(
     client: KubernetesClient, store: ControlStore, submission: Submission, sleep: Callable[[float], None] = time.sleep
 ) -> SubmissionResult:
-    """Create a job's pods and pools, retrying if nodes change concurrently.
+    """Create a stream job's pods and its groups of assigned nodes (host pools), retrying if nodes change meanwhile.
 
     If the job is rejected, only a `SubmissionFailed` event is created.
 
@@ -158,7 +161,7 @@ def _create_job(
 
 
 def _missing_pods(client: KubernetesClient, job: Job, evaluation: JobEvaluation) -> list[Json]:
-    """Return the pods that do not exist yet, most constrained first.
+    """Return the manifests of a stream job's pods that are not in the cluster yet, most constrained first.
 
     Raises:
         BadInput: If a pod of the same name has other constraints or belongs to something else.
@@ -181,7 +184,10 @@ def _missing_pods(client: KubernetesClient, job: Job, evaluation: JobEvaluation)
 
 
 def _has_constraints(existing: Mapping[str, Any], desired: Json) -> bool:
-    """Return whether an existing pod has the desired constraints. It may have additional ones."""
+    """Return whether an existing pod has the placement labels, node, tolerations and affinity of a desired one.
+
+    It may have additional tolerations and affinity terms.
+    """
     labels, spec = existing["metadata"].get("labels") or {}, existing["spec"]
     actual = {key: value for key, value in labels.items() if key.startswith(LABEL_PREFIX)}
     expected = {key: value for key, value in desired["metadata"]["labels"].items() if key.startswith(LABEL_PREFIX)}
@@ -219,7 +225,10 @@ def _term_includes(term: Mapping[str, Any], desired: Mapping[str, Any]) -> bool:
 
 
 def _record_rejection_event(client: KubernetesClient, submission: Submission, evaluation: JobEvaluation) -> None:
-    """Create a warning event for the job's object, which need not exist."""
+    """Create a Kubernetes warning Event that explains why a stream job could not be placed.
+
+    The Event refers to the job's custom resource, which need not exist.
+    """
     job, timestamp = submission.job, submission.now.strftime("%Y-%m-%dT%H:%M:%SZ")
     involved: Json = {"apiVersion": apply.API_VERSION, "kind": "Job", "name": job.name, "namespace": job.namespace}
     try:

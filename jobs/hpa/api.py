@@ -102,7 +102,7 @@ def create_router(
 def _create_level_routes(
     name: str, intents: IntentStore, on_rejection: OnFeatureRejection
 ) -> list[ControllerRouterHandler]:
-    """Create the five routes of one level, such as projects or intents."""
+    """Create the routes to create, list, get, replace and delete one type of API resource, such as projects."""
     level = LEVELS[name]
     collection_path, item_path = _route_path(collection_template(name)), _route_path(item_template(name))
     item_type: Any = IntentWithConsumers if name == "intent" else level.schema

@@ -26,7 +26,10 @@ quote_scalar = DoubleQuotedScalarString
 
 @dataclass(frozen=True, slots=True)
 class IntentFiles:
-    """The hardware intents read from files, and counts of the unrelated documents by their last path segment."""
+    """The hardware intents (applications' hardware requirements) that were read from files.
+
+    `ignored` counts the documents of other resource types, by the type named in their API path.
+    """
 
     intents: Intents
     ignored: Mapping[str, int]

@@ -129,7 +129,7 @@ def _response_body(con: sqlite3.Connection, level_name: str, item: TreeItem) -> 
 
 
 def _check_app_unused(con: sqlite3.Connection, path: str, app: str) -> None:
-    """Raise a conflict if an intent of the same composite application refers to the application."""
+    """Prevent the deletion of an application that a hardware intent still refers to, by raising a conflict error."""
     composite_app = path.rsplit("/", 2)[0]
     for item in control.list_descendants(con, f"{composite_app}/{LEVELS['group'].segment}"):
         if item.path.split("/")[-2] == LEVELS["intent"].segment and item.body["spec"]["appName"] == app:
@@ -165,9 +165,9 @@ class IntentWatcher:
         self._thread.wake()
 
     def refresh(self) -> None:
-        """Rebuild the index of hardware intents if they or the served cluster changed.
+        """Rebuild the in-memory index of hardware intents if they changed or the webhook serves another cluster.
 
-        A missing file is not created.
+        If the SQLite database does not exist, it is not created.
         """
         if not self._path.exists():
             return

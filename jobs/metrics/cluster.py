@@ -70,12 +70,12 @@ def node_usage_metrics(nodes: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
 
 
 def node_state(row: Mapping[str, Any]) -> str:
-    """Return the ``state`` label of a node."""
+    """Return the value of a node's ``state`` metric label: ``ready``, ``not_ready`` or ``unschedulable``."""
     return "not_ready" if not row["ready"] else "ready" if row["schedulable"] else "unschedulable"
 
 
 class _DiskObject(msgspec.Struct):
-    """The fields that the metrics read from any record of `pipeline.disk_records`."""
+    """The fields of a stored drive, volume or other storage object that the disk metrics need."""
 
     storage_class: str = ""
     size: int = 0
@@ -186,7 +186,10 @@ _REGION_GAUGES: tuple[tuple[str, str, Callable[[_Row], float | None]], ...] = (
 
 
 def region_metrics(table: pa.Table) -> Iterator[Metric]:
-    """Yield gauges for the state and the drain and reset times of each consistent region in `table`."""
+    """Yield gauges for each consistent region (a checkpointed part of a stream job) in `table`.
+
+    They show its status, and the times of its checkpoints (drains) and of its rollbacks (resets).
+    """
     rows = table.to_pylist()
     for name, description, value in _REGION_GAUGES:
         family = GaugeMetricFamily(f"colocation_region_{name}", description, labels=_REGION_LABELS)

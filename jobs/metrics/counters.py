@@ -26,10 +26,10 @@ OnFeatureRejection = Callable[[str, str], None]
 
 
 def enable_multiprocess_mode(directory: Path, slot: int) -> None:
-    """Store the values of all counters that this process creates from now on in the shared directory.
+    """Make this process keep its new Prometheus counters in files, so that a scrape can sum them over all workers.
 
-    The files are named after the worker slot instead of the process ID. A restarted worker therefore continues its
-    predecessor's counts, and the number of files does not grow.
+    The files are named after the worker's number, which survives a restart, instead of the process ID. A restarted
+    worker therefore continues its predecessor's counts, and the number of files does not grow.
     """
     os.environ["PROMETHEUS_MULTIPROC_DIR"] = str(directory)
     values.ValueClass = values.MultiProcessValue(lambda: slot)  # type: ignore[no-untyped-call]
@@ -93,7 +93,7 @@ class ServerCounters:
         self._unauthorized.inc()
 
     def record_skipped_rule(self, rule: str, cause: str) -> None:
-        """Count one rule that was skipped because it failed or missed its deadline."""
+        """Count one placement rule that was left out of a recommendation because it failed or missed its deadline."""
         self._skipped_rules.labels(rule, cause).inc()
 
     def record_feature_rejection(self, feature: str, cause: str) -> None:

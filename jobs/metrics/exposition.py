@@ -57,7 +57,10 @@ class MetricsExporter:
         self._snapshot_text = compress(b"")
 
     def update_snapshot(self, snapshot: Snapshot) -> None:
-        """Render the metrics of a new snapshot. The previous ones are exported until this is finished."""
+        """Render and cache the metrics of newly published training results (a snapshot).
+
+        Scrapes return the previous metrics until this is finished.
+        """
         families = snapshot_families(snapshot, self._limit)
         if self._snapshot is not None:
             families = self._throttle(families)

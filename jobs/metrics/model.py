@@ -96,7 +96,7 @@ def _calibration_metrics(snapshot: Snapshot) -> Iterator[Metric]:
 
 
 def version_metrics(snapshot: Snapshot) -> Iterator[Metric]:
-    """Yield the versions of the current snapshot and its models."""
+    """Yield Prometheus info metrics that identify the loaded training results (snapshot) and each cluster's model."""
     yield InfoMetricFamily(
         "colocation_snapshot",
         "Version of the snapshot in use",
