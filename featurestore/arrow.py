@@ -166,5 +166,8 @@ def _chunks(n_rows: int) -> list[slice]:
 
 
 def _max_lookup_size(n_rows: int) -> int:
-    """Return the largest range of values for which a lookup table is used in place of hashing."""
+    """Return the size limit of the lookup array that is used to find the distinct integers among `n_rows` values.
+
+    If the integers span a wider range, the array would waste memory, so callers use a hash table.
+    """
     return 4 * n_rows + 1025

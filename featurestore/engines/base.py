@@ -220,7 +220,7 @@ class PreparedData:
 
     @property
     def without_holdout(self) -> "PreparedData":
-        """A copy in which the activations that are held out for validation are no longer training rows."""
+        """A copy of the data in which the activations reserved for model validation are excluded from training."""
         return replace(
             self,
             activations=replace(
@@ -237,7 +237,8 @@ def prepare_data(
 ) -> PreparedData:
     """Find the node of each activation, measure its resource usage, and convert the records to NumPy arrays.
 
-    The given functions and node types get the first codes, so that codes stay compatible with a checkpoint.
+    Names are encoded as integers. Those in `functions` and `node_types` are numbered first, so that they keep the
+    numbers that they have in a stored training checkpoint.
     """
     records = sort_by_start(data.activations)
     usage = data.usage.filter(pc.is_finite(data.usage["value"]))
@@ -296,7 +297,10 @@ def build_result(
 
 
 def count_metrics(prepared: PreparedData, pairs: pa.Table) -> dict[str, Any]:
-    """Return model metrics that count the activations read, and the function pairs with each status."""
+    """Return counts to store with a trained model: the activations read, and the function pairs by status.
+
+    A pair's status is the model's conclusion on whether one function slows down the other.
+    """
     status = pc.value_counts(pairs["status"].cast(pa.string())).to_pylist()
     return {
         "attribution": dict(prepared.attribution),
@@ -323,7 +327,10 @@ def fit_metrics(activations: Activations, fits: Sequence[SparseFit]) -> dict[str
 
 
 def hyperparameter_fingerprint(options: TrainingOptions) -> dict[str, str]:
-    """Return the settings that a checkpoint depends on. A change requires a full fit."""
+    """Return, as strings, the training settings that are recorded in a checkpoint.
+
+    If any of them changes, incremental training cannot resume from the checkpoint and must start from scratch.
+    """
     fingerprint = {name: f"{getattr(options, name)}" for name in ("skew_us", "step_us", "memory", "holdout")}
     return {
         **fingerprint,
@@ -332,7 +339,7 @@ def hyperparameter_fingerprint(options: TrainingOptions) -> dict[str, str]:
 
 
 def uses_holdout(header: CheckpointHeader) -> bool:
-    """Return whether a checkpoint was trained without the hold-out split, according to its fingerprint."""
+    """Return whether a checkpoint's settings say that some activations were kept out of training for validation."""
     return header.hyperparameters.get("holdout") == "True"
 
 

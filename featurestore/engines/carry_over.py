@@ -146,7 +146,10 @@ def _recode(code: Ids, names: pa.Array, among: pa.Array) -> Ids:
 
 
 def _recode_point(point: LinearizationPoint, functions: Ints, types: Ints) -> LinearizationPoint:
-    """Renumber the functions and node types in a `LinearizationPoint`, dropping functions that map to -1."""
+    """Convert the function and node type IDs in one function's fitted parameters to a new numbering.
+
+    `functions` and `types` map each old integer ID to the new one. Slowdowns by functions that map to -1 are dropped.
+    """
     present = np.flatnonzero(functions[point.columns] >= 0)
     order = present[np.argsort(functions[point.columns[present]])]
     type_order = np.argsort(types[point.types])
@@ -163,16 +166,18 @@ def _recode_point(point: LinearizationPoint, functions: Ints, types: Ints) -> Li
 
 @dataclass(frozen=True, slots=True)
 class InitialState:
-    """The estimates and accumulated statistics right after a full fit, from which the checkpoint is built.
+    """The slowdown estimates and regression statistics after training from scratch, used to build a checkpoint.
+
+    The history is divided into periods (partitions). A period is committed once no more late data is expected for it.
 
     Attributes:
-        fits: The final fit of each function, including the carried-over data.
-        rows: Number of training rows in the window.
-        points: Linearization point of each victim.
-        current: Sum of the carried-over statistics and those of the committed partitions.
-        partitions: The committed partitions, followed by the correction to the full fit.
-        committed_until: End of the last committed partition, in epoch microseconds.
-        distance: Distance between the incremental solution and the full fit, in standard errors.
+        fits: The final regression result of each function, including data kept from the previous checkpoint.
+        rows: Number of activations that were trained on.
+        points: Fitted parameters of each function, around which incremental training linearises its regression.
+        current: Sum of the statistics kept from the previous checkpoint and those of the committed periods.
+        partitions: Statistics of the committed periods, then an adjustment that makes their sum reproduce `fits`.
+        committed_until: End of the last committed period, in epoch microseconds.
+        distance: How far the estimates from the unadjusted sum are from the from-scratch ones, in standard errors.
     """
 
     fits: Sequence[SparseFit]
@@ -254,11 +259,11 @@ def build_initial_state(
 def _pair_with_carried_over(
     shards: Sequence[Shard], carried_over: CarriedOverStats
 ) -> Iterator[tuple[Shard, dict[int, SufficientStats]]]:
-    """Yield each shard (a group of functions' statistics) with the older statistics of the same functions.
+    """Yield each group of functions' new regression statistics with their statistics from the last checkpoint.
 
-    Functions that have only older statistics follow, with an empty shard.
+    Functions that appear only in the checkpoint come last, paired with an empty group.
 
-    Both inputs are roughly in victim order, so only a few carried-over statistics are deserialized at a time.
+    Both inputs are roughly sorted by function, so only a few of the old statistics are deserialized at a time.
     """
     carried_items, pending, has_carried_over = (
         iter(carried_over.stats.items()),
@@ -280,7 +285,10 @@ def _pair_with_carried_over(
 
 @dataclass(frozen=True, slots=True)
 class _ShardResult:
-    """The accumulated statistics and final estimates of one group of functions, to merge into `InitialState`."""
+    """The summed regression statistics and final slowdown estimates of one group of functions (a shard).
+
+    Shards are processed in parallel, and their results are merged to build the training checkpoint.
+    """
 
     current: list[Blob]
     corrections: list[Blob]
@@ -387,7 +395,7 @@ def find_multi_version_functions(activations: Activations) -> set[int]:
 
 
 def _find_victims_on_retired_kernels(partitions: Sequence[PartitionStats]) -> set[int]:
-    """Return the victims with data from an OS kernel that no node runs any more."""
+    """Return the functions with training data from an operating system kernel release that no node runs any more."""
     kernels_by_victim: dict[int, set[str]] = {}
     victims: set[int] = set()
     for partition in partitions:

@@ -176,9 +176,9 @@ def commit_chunk(
 def _split_partitions(
     ends: Ints, data: TrainingData, max_rows: int
 ) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-    """Divide the new data into periods, and return the (start, end) of the complete and the incomplete ones.
+    """Divide the time range of new activations into periods, and return the complete and the incomplete ones.
 
-    A period is complete if no more late data is expected for it.
+    Each period is a (start, end) pair. It is complete if no more late activation records are expected for it.
     """
     intervals = list(pairwise(partition_edges(ends, data.since, data.until, max_rows)))
     n_complete = sum(until <= data.complete_until for _, until in intervals)
@@ -209,7 +209,7 @@ def _restore_model(
 
 
 def _update(model: InterferenceModel, summaries: Iterable[PartitionSummary]) -> list[PartitionSummary]:
-    """Call `partial_fit` with each period's statistics as soon as they are computed, and return them as a list."""
+    """Update the model with the regression statistics of each time period in turn, and return them as a list."""
     applied = []
     for summary in summaries:
         model.partial_fit(summary.partition)
@@ -220,9 +220,10 @@ def _update(model: InterferenceModel, summaries: Iterable[PartitionSummary]) -> 
 def _advance(
     checkpoint: Checkpoint, committed: Sequence[PartitionSummary], model: InterferenceModel, activations: Activations
 ) -> Checkpoint | None:
-    """Return a new checkpoint that includes the `committed` periods, or None if there are none.
+    """Return a new training checkpoint that includes the completed time periods, or None if there are none.
 
-    Victims that have moved get a new linearization point and a new reference level for drift.
+    If a function's estimated slowdowns or baseline duration changed a lot, its current estimates become the reference
+    for later incremental updates.
     """
     if not committed:
         return None
@@ -305,9 +306,10 @@ def _find_moved_victims(
 
 
 def _extend_tables(activations: Activations, data: TrainingData, previous: PreviousModel) -> dict[str, pa.Table]:
-    """Return the previous model's function, latency and co-runner tables, and a recomputed concurrency table.
+    """Extend the previous model's lookup tables after an incremental update, and return them by name.
 
-    The function and latency tables get rows for new functions and nodes.
+    The tables of resource usage and of latency get rows for new functions and nodes. The table of latency by set of
+    co-located functions is reused, and the table of running activations per node is recomputed.
     """
     new_activations = select_new_placements(activations, previous.tables["latencies"])
     latencies = output_tables.build_latency_table(new_activations)
@@ -328,7 +330,10 @@ def _extend_tables(activations: Activations, data: TrainingData, previous: Previ
 
 
 def select_new_placements(activations: Activations, latencies: pa.Table) -> Activations:
-    """Return the activations whose (function, node type, node) has no row in a latency table."""
+    """Return the activations that ran on a node for which their function has no latency statistics yet.
+
+    Activations are matched to the rows of `latencies` by function, node type and node.
+    """
 
     def combine(function: Ids, node_type: Ids, node: Ids) -> Ints:
         function_and_type = function.astype(np.int64) * (len(activations.node_types) + 1) + node_type + 1
@@ -348,7 +353,7 @@ def select_new_placements(activations: Activations, latencies: pa.Table) -> Acti
 
 
 def _append_new_rows(old: pa.Table, new: pa.Table, key_columns: Sequence[str]) -> pa.Table:
-    """Return the old table followed by the new rows whose key it does not have."""
+    """Append to `old` the rows of `new` whose values in `key_columns` do not occur in `old`."""
     key_schema = pa.schema([(name, pa.string()) for name in key_columns])
     old_keys, new_keys = (table.select(key_schema.names).cast(key_schema) for table in (old, new))
     new_keys = new_keys.append_column("row", pa.array(np.arange(new.num_rows)))

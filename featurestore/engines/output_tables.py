@@ -126,9 +126,10 @@ def hash_co_runner_sets(indptr: Ints, indices: Ids | Counts, values: Floats, fun
 
 
 def _maybe_frequent(function: Ids, co_runners: Ints) -> npt.NDArray[np.bool_]:
-    """Mark the rows whose function and co-runner set may occur `MIN_CO_RUNNER_SET_ROWS` times, except function -1.
+    """Mark the activations whose combination of function and co-located functions may be frequent.
 
-    Most sets are rare. Counting hash buckets removes nearly all of them without sorting.
+    This cheap pre-filter counts hash buckets. It keeps every combination that occurs at least
+    `MIN_CO_RUNNER_SET_ROWS` times, and a few rarer ones. Activations of an unknown function (-1) are never marked.
     """
     bits = max(8, len(function).bit_length() - 1)
     key = co_runners.view(np.uint64) + function.astype(np.uint64)
@@ -174,7 +175,10 @@ def build_concurrency_table(activations: Activations, until: int, placements: pa
 def _mean_pod_counts(
     activations: Activations, placements: pa.Table, first: int, until: int, present: Ints
 ) -> pa.Array:
-    """Return the mean number of pods in [first, until) for each (node, function) row of `present`."""
+    """Return the mean number of pods that a function had on a node during the hour from `first` to `until`.
+
+    `present` lists the (node, function) pairs to report, as sorted integer IDs. A pair without pods gives null.
+    """
     began = to_micros(pc.coalesce(placements["function_from"], placements["started"]))
     lifetime = np.minimum(to_micros(placements["ended"]), until) - np.maximum(began, first)
     node, function = (

@@ -89,7 +89,7 @@ def edges_from_hourly_counts(
 
 
 def partition_mask(activations: Activations, since: int, until: int) -> Mask:
-    """Return a mask of the training rows that ended in the interval [since, until)."""
+    """Return a mask of the activations that are usable for training and ended in the interval [since, until)."""
     mask: Mask = activations.is_training_row & (activations.end >= since) & (activations.end < until)
     return mask
 
@@ -124,7 +124,7 @@ def summarize_partition(
 ) -> PartitionSummary:
     """Compute every function's regression statistics from the activations that ended in [since, until).
 
-    A closed partition also records the OS kernels that the cluster's nodes ran during it.
+    Unless the interval is open-ended, the result also lists the operating system kernel releases that the nodes ran.
     """
     # Training rows last at most a day, and co-runners that started more than a day earlier are ignored. Very short
     # activations are extended to MIN_DURATION_US, so they can overlap one that starts just after the partition.
@@ -217,9 +217,10 @@ def map_ordered(function: Callable[[Item], T], items: Iterator[Item], threads: i
 
 
 def _split_by_version(design: VictimDesign, version: Ints) -> Iterator[tuple[int, Ints, VictimDesign]]:
-    """Yield the code, rows and design matrix of each version, with the most recent version last.
+    """Split one function's regression input by the version of the function that ran, most recent version last.
 
-    `version` holds one code per row, or a single code for all rows.
+    `version` holds an integer version ID per activation, or a single ID for all. Each item is the ID, the indices of
+    that version's activations, and their design matrix.
     """
     if np.all(version == version[0]):
         yield int(version[0]), np.arange(len(design.end)), replace(design, version=None)

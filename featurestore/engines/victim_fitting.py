@@ -56,7 +56,11 @@ class ShardedPartitions:
         )
 
     def with_partitions(self, extra: Mapping[int, PartitionStats]) -> "ShardedPartitions":
-        """Return a copy with the statistics of further periods, keyed by period index, added to the shards."""
+        """Return a copy that also holds the regression statistics of the time periods in `extra`.
+
+        `extra` is keyed by period index. Each function's statistics join the group (shard) that already holds that
+        function.
+        """
         partitions, shards = list(self.partitions), [dict(shard) for shard in self.shards]
         shard_of = {
             victim: position
@@ -181,7 +185,11 @@ def fit_victims(
 def group_into_shards(
     results: Iterator[VictimResult], max_victims: int = VICTIMS_PER_PART
 ) -> Iterator[tuple[list[SparseFit], list[NaiveComparison], Shard]]:
-    """Batch the per-function results, and yield each batch's fits, naive comparisons and serialized statistics."""
+    """Group the regression results of single functions into batches (shards) of limited size.
+
+    For each batch, yield the fits, the comparisons of mean duration with and without each co-located function, and
+    the serialized regression statistics by time period.
+    """
     fits, comparisons = list[SparseFit](), list[NaiveComparison]()
     pending: dict[int, dict[int, SufficientStats]] = {}
     n_pending = 0

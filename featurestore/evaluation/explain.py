@@ -209,16 +209,20 @@ def count_overlaps_by_node(victim: pa.Table, aggressor: pa.Table, *, same: bool 
 
 
 def _is_testable(facts: PairFacts) -> bool:
-    """Return whether the significance test is meaningful: there is enough data, and no significant speed-up."""
+    """Return whether it is meaningful to test if one function slows down another.
+
+    The two must have run together often enough, and the estimate must not be a significant speed-up.
+    """
     estimate, error = (float(facts.evidence.get(name) or 0.0) for name in ("estimate", "error"))
     has_enough_data = float(facts.pair["effective_overlaps"] or 0.0) >= facts.min_overlaps
     return has_enough_data and facts.pair["status"] != "unknown" and estimate >= -_SIGNIFICANT_Z * error
 
 
 def _victim_activations(facts: PairFacts) -> int | None:
-    """Return how many activations the slowed function had, or None if that contradicts the overlap counts.
+    """Return the number of activations that the slowed function was trained on, for display in an explanation.
 
-    That happens because the total discounts the activations of older versions, while the overlap counts do not.
+    Return None if it is unknown, or lower than the counts with the aggressor and alone added together. That can
+    happen because only the total down-weights older versions of the function.
     """
     total: int | None = facts.fit.get("runs")
     counted = facts.pair["activations"] + (facts.comparison.get("alone") or 0)
@@ -317,7 +321,10 @@ def _describe_narrowing(pair: Row, overlaps: float) -> str:
 
 
 def _describe_wait(pair: Row, needed: float) -> str:
-    """Estimate how long it takes to collect more overlaps. Return "" if the rate is unknown."""
+    """Estimate how long it takes until two functions have run together on a node `needed` more times.
+
+    Return a phrase such as " (3 days at the current rate)", or "" if the rate is unknown.
+    """
     start, end, overlaps = pair["window_start"], pair["window_end"], pair["effective_overlaps"]
     if start is None or end is None or not overlaps or end <= start:
         return ""

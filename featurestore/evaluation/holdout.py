@@ -172,7 +172,9 @@ def compare_slowdowns(holdout: Holdout, candidate: sparse.csr_matrix, previous: 
 
 
 def paired_test(differences: Floats, block: Ints) -> tuple[float, float, float]:
-    """Test whether paired differences have a negative mean, with errors clustered by block.
+    """Test whether the differences between two models' per-activation scores have a negative mean.
+
+    Activations with the same `block` (one node in one hour) are correlated, so the standard error is clustered by it.
 
     Returns:
         The mean, its standard error, and the one-sided p-value. With fewer than three blocks, the error is NaN and
@@ -202,7 +204,7 @@ def _log_factor(holdout: Holdout, slowdowns: sparse.csr_matrix) -> Floats:
 
 
 def _group_median(values: Floats, group: Ints) -> Floats:
-    """Return the median of each element's group."""
+    """Return, for each element of `values`, the median of all elements that have the same `group` label."""
     medians: Floats = grouped_quantiles(group, values, int(group.max()) + 1, (0.5,))[group, 0]
     return medians
 

@@ -123,7 +123,10 @@ def _look_up_slowdown(indptr: Ints, aggressors: Ints, slowdowns: Floats, victim:
 
 @jit
 def _start_or_finish(load: ReplayInput, state: ReplayState, activation: int, step: int, now: float) -> None:
-    """Add (step 1) or remove (step -1) an activation on the node of its pod, and update the node's next end time."""
+    """Start (`step` is 1) or finish (`step` is -1) an activation on its node in the workload simulation.
+
+    This updates the speed of the node's other activations, and the time at which the next one finishes.
+    """
     function, pod = load.function[activation], state.served_by[activation]
     node = state.pod_node[pod]
     if step > 0:

@@ -265,7 +265,10 @@ def _encode_versions(activations: pa.Table, cpu_limit: Floats | None) -> tuple[t
 
 
 def _cpu_limit_at(function: Ids, time: Ints, placements: pa.Table, names: pa.Array) -> Floats | None:
-    """Return each function's CPU limit in cores at a time, 0 if it has none, or None if no pod has a limit."""
+    """Return the CPU limit in cores for each (function, time) pair, from the function's most recently started pod.
+
+    A function without a limit gives 0. The result is None if no pod at all has a limit.
+    """
     limit = np.nan_to_num(to_floats(placements["cpu_limit_cores"]))
     if not limit.any():
         return None

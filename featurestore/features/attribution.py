@@ -179,9 +179,10 @@ def _attribute_chunk(activations: pa.Table, pods: _PodIndex, skew_us: int) -> tu
 
 
 def _match_pods(group: Ids, pod_group: Ids, times: tuple[Ints, Ints, Ints], pods: _PodIndex, skew_us: int) -> Matches:
-    """Find the pod that ran each activation, among the pods with the same `group` code.
+    """Find the pod and node that ran each activation, from the lifetimes and CPU usage of the candidate pods.
 
-    The group is a function or a pod name. Activations of group -1 get the attribution method ``none``.
+    A pod is a candidate if its `pod_group` equals the activation's `group`. Both are integer IDs of either a function
+    or a pod name. An activation whose `group` is -1 stays unmatched.
     """
     start, ready, end = times
     n_rows, n_pods = len(group), len(pod_group)

@@ -53,7 +53,8 @@ def _find_busiest(
 
     Return its position in `candidates`, or -1 if the samples are inconclusive.
 
-    The function also fills `cost_share` with each candidate's CPU time relative to the activation's minimum cost.
+    Also fill `cost_share` with each pod's CPU time, divided by the least CPU time that the activation can have
+    needed (the highest mean usage times its duration). A low ratio shows that the pod did not run the activation.
     """
     busiest, highest_rate = -1, -1.0
     for position in range(n_candidates):

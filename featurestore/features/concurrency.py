@@ -41,15 +41,16 @@ class ClusterEvents(NamedTuple):
 
 
 class ConcurrencyQuery(NamedTuple):
-    """A request for the mean number of running activations of some functions during some activations.
+    """A request to compute how busy selected functions were, cluster-wide, while given activations ran.
 
-    `sweep_concurrency` computes these means over the whole cluster.
+    `sweep_concurrency` answers it with each selected function's mean number of running activations. A victim is a
+    function whose duration is being modelled, and each victim selects its own functions.
 
     Attributes:
-        activation: Activation of each row, in any order, shape (n_rows,).
-        victim: Index of each row's victim within this query.
-        offsets: Victim ``v`` needs the functions ``columns[offsets[v]:offsets[v + 1]]``.
-        columns: Function codes.
+        activation: Indices of the activations to report on, in any order, shape (n_rows,).
+        victim: The victim that each of these activations belongs to, numbered within this query.
+        offsets: Victim ``v`` selects the functions ``columns[offsets[v]:offsets[v + 1]]``.
+        columns: Integer IDs of the selected functions.
     """
 
     activation: Ints

@@ -33,7 +33,11 @@ _ROW_FIELDS = ("execution", "start", "end", "cold", "node", "node_type", "thrott
 
 
 class _PendingDesign(NamedTuple):
-    """One function's regression input before the cluster-wide concurrency of `columns` has been added."""
+    """One function's design matrix that still lacks the covariates for load in the whole cluster.
+
+    `rows` holds the indices of its activations. `columns` lists the functions whose cluster-wide number of running
+    activations has yet to be computed and added.
+    """
 
     design: VictimDesign
     rows: Ints
@@ -183,9 +187,10 @@ def _iter_local_designs(
 def _batch(
     designs: Iterable[tuple[VictimDesign, Ints]], min_overlaps: float, max_values: int
 ) -> Iterator[list[_PendingDesign]]:
-    """Group design matrices into batches, to limit the memory for their cluster-wide concurrency columns.
+    """Group the functions' design matrices into batches, to limit the memory for the covariates added next.
 
-    A batch needs at most `max_values` concurrency values, or contains a single matrix.
+    Those covariates hold one number per activation and co-located function: how many activations of that function ran
+    in the whole cluster. A batch needs at most `max_values` such numbers, or contains a single matrix.
     """
     batch, n_values = list[_PendingDesign](), 0
     for design, rows in designs:
@@ -223,7 +228,8 @@ def _add_concurrency(
 def _sample_after_start(activations: Activations, usage: pa.Table, metric: str, step: int) -> Floats | None:
     """Return the first sample of a metric that each activation's pod has after the activation's start.
 
-    The value is NaN without a sample within two steps. The result is None if the metric has no samples at all.
+    The value is NaN if there is no sample within two sampling intervals (`step`, in microseconds). The result is None
+    if the metric has no samples at all.
     """
     samples = usage.filter(pc.equal(usage["metric"], metric))
     if samples.num_rows == 0 or len(activations) == 0:
@@ -238,7 +244,10 @@ def _sample_after_start(activations: Activations, usage: pa.Table, metric: str, 
 
 
 def _recode_versions(version: Ints) -> Ints | None:
-    """Number one function's versions so that the last activation has version 0. Return None for a single version."""
+    """Renumber the version IDs of one function's activations from 0, giving 0 to the last activation's version.
+
+    Return None if all activations ran the same version of the function.
+    """
     if not len(version) or (version == version[0]).all():
         return None
     versions, code = np.unique(version, return_inverse=True)

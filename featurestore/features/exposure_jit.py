@@ -19,7 +19,8 @@ _MAX_COUNT = int(np.iinfo(np.uint16).max)
 def _integral_at(breakpoints: Ints, oldest: int, newest: int, time: int) -> int:
     """Return the total time that one function's activations had run on the node up to `time`.
 
-    The search goes backwards from the newest breakpoint in growing steps, because most times are recent.
+    `breakpoints` records this total each time one of them started or ended. The search goes backwards from the newest
+    record in growing steps, because most requested times are recent.
     """
     low, high, stride = newest, newest + 1, 1
     while breakpoints[low, TIME] > time:

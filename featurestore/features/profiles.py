@@ -278,7 +278,10 @@ def _usage_by_step(
 
 
 def _function_samples(activations: Activations, placements: pa.Table, usage: pa.Table) -> pa.Table:
-    """Return the samples that were taken while a function's pod was alive, with all strings replaced by codes."""
+    """Join pod resource usage samples with each pod's function and node, replacing names with integer IDs.
+
+    Samples are dropped if they lie outside the pod's lifetime, or if its function or node is unknown.
+    """
     function = to_codes(placements["function"], activations.functions)
     node = to_codes(placements["node"], activations.nodes)
     row, pod = join_usage_to_pods(placements, usage)
@@ -310,7 +313,10 @@ class _BusyTime:
         self._integrals = build_integrals(code, start, end, len(self._keys))
 
     def between(self, function: Ints, node: Ints, since: Ints, until: Ints) -> Floats:
-        """Return the activation-seconds in each interval. Times are in microseconds."""
+        """Return how many seconds a function's activations ran in total on a node between `since` and `until`.
+
+        The arrays hold one query per element. `since` and `until` are in microseconds.
+        """
         key = function * self._n_nodes + node
         seconds = np.zeros(len(key))
         order = np.argsort(key, kind="stable")
@@ -354,7 +360,8 @@ def _mean_execution(activations: Activations) -> Floats:
 def _weighted_quantiles(group: Ints, steps: _StepUsage, n_groups: int) -> Floats:
     """Return the median and 95th percentile of resource usage in each group, shape (n_groups, 2).
 
-    Each sample is weighted by the time that the function ran during it. An empty group gives NaN.
+    `group` labels each usage sample, for example with its function. A sample is weighted by the time that the
+    function ran during its sampling interval. An empty group gives NaN.
     """
     order = np.lexsort((steps.value, group))
     value, cumulative = steps.value[order], np.concatenate([[0.0], np.cumsum(steps.busy_seconds[order])])

@@ -156,7 +156,10 @@ def _cross_validate(features: Floats, labels: npt.NDArray[np.str_]) -> Mapping[s
 
 
 def _log_slowdowns(fits: Sequence[SparseFit], n_functions: int) -> sparse.coo_matrix:
-    """Return log(1 + slowdown) of the precisely estimated pairs, as a victim-by-aggressor matrix."""
+    """Return a sparse matrix of log(1 + slowdown), where entry (a, b) is how much function b slows function a.
+
+    Estimates with a large standard error are omitted.
+    """
     shape = (n_functions, n_functions)
     if not fits:
         return sparse.coo_matrix(shape)

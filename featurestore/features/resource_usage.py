@@ -142,9 +142,9 @@ def _locate(
 def _measure_pods(
     intervals: _Intervals, has_ended: Mask, pool_of_pod: Ints, pods: pa.Table, usage: pa.Table, step_us: int
 ) -> dict[str, Floats | None]:
-    """Compute each activation's resource limits and usage from its pod, keyed by output column.
+    """Compute each activation's resource limits and usage from the limits and usage samples of its pod.
 
-    A column without any data is None.
+    Return one array per output column name, such as "memory_bytes", or None for a column without any data.
     """
     columns = {
         "vcores": _pod_limit(to_floats(pods["cpu_limit_cores"]), intervals, pool_of_pod),

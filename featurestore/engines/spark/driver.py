@@ -138,7 +138,7 @@ def _merge_output(
 def _engine_metrics(
     spark: Any, task_info: Sequence[Mapping[str, Any]], retry_counts: Mapping[str, int]
 ) -> dict[str, Any]:
-    """Return the worker processes, their peak memory and the number of retried tasks for each step."""
+    """Summarize a Spark training run: the worker processes, peak memory and retried tasks of each training step."""
     steps: dict[str, Any] = {
         name: {"parts": 0, "retried": count, "processes": [], "peak_mb": 0.0} for name, count in retry_counts.items()
     }

@@ -148,7 +148,10 @@ def _write_cluster_events(counts: Ints, start: Ints, end: Ints, path: Path) -> N
 def _collect_partitions(
     output: pa.Table, context: worker.TaskContext, edges: Ints, hours: Ints, hourly_counts: Ints
 ) -> ShardedPartitions:
-    """Arrange the serialized regression statistics that the Spark tasks returned by function group and period."""
+    """Index the serialized regression statistics from the Spark tasks by group of functions and by time period.
+
+    `edges` holds the boundaries of the periods. The statistics later go into the checkpoint for incremental training.
+    """
     by_shard: dict[int, dict[int, list[memoryview]]] = {}
     for key, body in tasks.read_payloads(output, worker.STATS_PART):
         shard, index = divmod(key, len(edges) - 1)

@@ -19,9 +19,9 @@ _ROWS_PER_FUNCTION_OVERHEAD = 500
 
 
 def merge_profiles(summaries: Sequence[AttributionSummary]) -> tuple[profiles.Profiles, np.ndarray[Any, Any]]:
-    """Merge the functions' resource profiles from all Spark tasks, and return them with each resource's peak.
+    """Merge the CPU, memory, network and disk usage that the Spark tasks measured for their functions.
 
-    The rows are in the order that `measure_profiles` produces.
+    Also return the highest observed usage of each resource. The rows are ordered as in a run without Spark.
     """
     combined = _concat_profiles([summary.measured for summary in summaries])
     order = np.lexsort((combined.node_type, combined.function, combined.node_type >= 0))
@@ -71,7 +71,7 @@ def merge_hourly_counts(summaries: Sequence[AttributionSummary]) -> tuple[Ints, 
 
 
 def balance_groups(counts: Ints, n_groups: int) -> Ints:
-    """Assign each function to a group so that the groups have similar activation counts."""
+    """Assign each function to one of `n_groups` Spark tasks so that the tasks get similar numbers of activations."""
     assignment, loads = np.zeros(len(counts), np.int64), [(0, group) for group in range(n_groups)]
     for code in np.argsort(-counts, kind="stable").tolist():
         load, assignment[code] = heapq.heappop(loads)

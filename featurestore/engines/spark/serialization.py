@@ -148,7 +148,10 @@ def to_batch_table(rows: Iterable[tuple[int, str, Any]]) -> pa.Table:
 
 
 def iter_payloads(batches: pa.Table | pa.RecordBatch, part: str) -> Iterator[memoryview]:
-    """Yield the serialized body of each batch whose kind (the column "part") is `part`, without copying it."""
+    """Yield, without copying, the bytes in the "body" column of the rows whose "part" column equals `part`.
+
+    Spark tasks exchange serialized data in such rows. "part" names the kind of content, such as "usage".
+    """
     for batch in batches.to_batches() if isinstance(batches, pa.Table) else [batches]:
         column = batch["body"].cast(pa.large_binary())  # indexing the column would copy the value
         _, offsets, data = column.buffers()
@@ -180,7 +183,10 @@ def unpack_records(payloads: Iterable[Any], schema: pa.Schema) -> pa.Table:
 
 
 def _unify_versions(batches: list[ActivationBatch], version: Ids) -> tuple[tuple[str, ...], Ints]:
-    """Return the version names of all batches, and each activation's code among them."""
+    """Merge the lists of function version names of several activation batches into one sorted list.
+
+    Return the list, and each activation's index into it. `version` holds the indices into each batch's own list.
+    """
     names = sorted({name for batch in batches for name in batch.versions})
     code_of = {name: code for code, name in enumerate(names)}
     tables = [np.array([code_of[name] for name in batch.versions], np.int64) for batch in batches]

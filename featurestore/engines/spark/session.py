@@ -159,7 +159,10 @@ class RetryTracker:
         return any(job is not None and job.status != "RUNNING" for job in jobs)
 
     def _count_step_retries(self, tracker: Any, name: str, counted: set[int]) -> int:
-        """Count the retries in the stages that are not in `counted`, and add those stages to it."""
+        """Count the Spark tasks that were retried during the training step `name`.
+
+        Steps can share Spark stages, so stage IDs in `counted` are skipped, and this step's IDs are added to it.
+        """
         stages: set[int] = set()
         for job in tracker.getJobIdsForGroup(self._job_group(name)):
             job_info = tracker.getJobInfo(job)

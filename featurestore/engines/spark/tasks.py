@@ -29,9 +29,10 @@ def apply_per_group(batches: Any, n_groups: int, function: Callable[..., pa.Tabl
 
 
 def run_shuffle(batches: Any) -> None:
-    """Run the stages that precede an `apply_per_group`, up to and including its shuffle.
+    """Make Spark run the stages that produce a grouped DataFrame's input, up to and including the shuffle.
 
-    Adaptive execution runs the earlier stages when the plan is requested, and reuses their output later.
+    `batches` is a result of `apply_per_group`. With adaptive execution, Spark runs those stages when the plan is
+    requested, and reuses their output later.
     """
     batches.rdd.getNumPartitions()
 
@@ -49,6 +50,9 @@ def read_summaries(output: pa.Table) -> list[Any]:
 
 
 def read_payloads(output: pa.Table, part: str) -> list[tuple[int, memoryview]]:
-    """Return the key and the serialized body of each row of a Spark stage's output whose kind is `part`."""
+    """Return (integer key, serialized bytes) for the rows of a Spark stage's output that hold one kind of content.
+
+    The "part" column names the kind of content in each row, and `part` selects it.
+    """
     names = zip(output["key"].to_pylist(), output["part"].to_pylist(), strict=True)
     return list(zip((key for key, name in names if name == part), iter_payloads(output, part), strict=True))

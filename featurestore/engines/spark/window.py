@@ -113,10 +113,14 @@ def load_window(
 
 
 def _complete_until(export: ExportReader, spec: WindowSpec, times: tuple[int, int, int], count: int) -> int:
-    """Return the time up to which the Parquet export is complete, so that its data can enter the checkpoint.
+    """Return the time up to which the Parquet export has all activations, so that they can be checkpointed.
 
-    A period for which the store has newer data than the export stays open, so that the next increment picks it up.
-    `times` holds the start and end of the loaded activations and the end of the export.
+    Later activations are left to the next incremental training run, which reads them from the database. `times` holds
+    the start and end of the loaded time range, and the end of the export. `count` is the number of activations
+    loaded.
+
+    Raises:
+        BadInput: If the export lacks too many of the activations that the database has.
     """
     low, until, export_end = times
     complete_until = (export_end if spec.count_stored(export_end, until) else until) - spec.lag
@@ -129,10 +133,10 @@ def _complete_until(export: ExportReader, spec: WindowSpec, times: tuple[int, in
 
 
 def _window_bounds(export: ExportReader, spec: WindowSpec) -> tuple[int, int, int]:
-    """Return the start and end of the window, chosen like `choose_window`, and the end of the export.
+    """Return the start and end of the time range to train on, and the time at which the Parquet export ends.
 
-    The last day is searched first to avoid a full scan. Activations that start in the future come from a wrong clock
-    and are ignored.
+    The search for the newest activation tries the last day first, to avoid a full scan. Activations that start in the
+    future come from a wrong clock and are ignored.
     """
     condition = f"start >= timestamp_micros({spec.min_start}) AND start <= timestamp_micros({spec.now})"
     for days in (_format_day(spec.now - DAY), None):
@@ -151,7 +155,10 @@ def _window_bounds(export: ExportReader, spec: WindowSpec) -> tuple[int, int, in
 def group_by_function(
     export: ExportReader, activations: Any, context: worker.TaskContext, n_groups: int, cores: int
 ) -> Any:
-    """Return batches of activations, placements and usage samples, keyed by function group."""
+    """Build a Spark DataFrame of serialized activations, pod placements and pod usage samples.
+
+    Each row's key is a hash of the function name modulo `n_groups`, so that one task gets all data of a function.
+    """
     function_pods = export.read_table("placements").filter(
         f"started < timestamp_micros({context.until}) AND"
         f" coalesce(ended, timestamp_micros({context.until})) > timestamp_micros({context.since - 2 * DAY})"

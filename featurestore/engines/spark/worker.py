@@ -146,7 +146,8 @@ def describe_task(step: str, parts: int = 1) -> dict[str, Any]:
 def pack_table(batches: Iterator[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch]:
     """Serialize the rows of an exported table into compressed batches, one per value of their "key" column.
 
-    For activations, composites are dropped, and a summary reports the counts and the distinct names.
+    The key selects the Spark task that receives the batch. For activations, records that did not run in a pod (such
+    as OpenWhisk sequences) are dropped, and an extra batch reports the row counts and the distinct names.
     """
     pending, count = list[pa.RecordBatch](), 0
     for batch in batches:
@@ -345,9 +346,10 @@ def route_to_partitions(
 
 
 def match_partitions(start: Ints, end: Ints, edges: Ints, firsts: Ints) -> tuple[Ints, Ints]:
-    """Return (activation index, period index) pairs for the activations that each period's statistics need.
+    """Return (activation index, period index) pairs that say which activations each training period needs.
 
-    See `route_to_partitions` for `firsts`.
+    A period needs the activations that ended in it, and those that ran at the same time as them. `edges` holds the
+    period boundaries, and `firsts` the earliest start of the training activations that ended in each period.
     """
     earliest = np.minimum.accumulate(firsts[::-1])[::-1]
     low = np.searchsorted(edges[1:], start - MIN_DURATION_US, side="right")

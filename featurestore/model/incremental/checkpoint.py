@@ -148,7 +148,7 @@ class Checkpoint:
     previous_points: Mapping[int, PointsByVictim] = field(default_factory=dict)
 
     def header_only(self) -> "Checkpoint":
-        """Return a checkpoint with only the header, so that the statistics can be freed."""
+        """Return a copy of the checkpoint with only its metadata, so that the large statistics can be freed."""
         return Checkpoint(self.header, {}, {})
 
     def points_at(self, since: int) -> PointsByVictim:
@@ -166,10 +166,10 @@ class Checkpoint:
 def apply_partitions(
     accumulated: StatsByVictim, partitions: Iterable[PartitionStats], memory: float
 ) -> dict[int, SufficientStats]:
-    """Add the regression statistics of each period (partition) to every function's running total, in order.
+    """Add the regression statistics of each time period (partition) to every function's running total, in order.
 
-    After each partition, information from retired kernels is discounted for all victims, including those that have no
-    activations in the partition.
+    After each period, data from operating system kernel releases that no node runs any more is down-weighted. This
+    applies to all functions, including those that did not run in the period.
     """
     totals = dict(accumulated.items())
     with single_threaded_blas():
@@ -291,7 +291,7 @@ def unpack_predictions(parts: Sequence[Blob]) -> PairPredictions | None:
 
 
 def _pack_records(records: StatsByVictim | PointsByVictim, columns: _Columns) -> Iterator[bytes]:
-    """Yield Arrow streams with one row per victim, in order of victim code."""
+    """Serialise per-function regression statistics or fitted parameters as Arrow streams, one row per function."""
     victims = sorted(records)
     for first in range(0, len(victims), VICTIMS_PER_PART):
         part = victims[first : first + VICTIMS_PER_PART]

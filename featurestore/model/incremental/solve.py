@@ -22,12 +22,15 @@ from featurestore.numeric.linalg import Cholesky
 
 
 class Correction(NamedTuple):
-    """An adjustment that makes incremental training give the same estimates as a full fit of the same data.
+    """An adjustment that makes incremental training give the same estimates as training from scratch.
+
+    Incremental training solves the accumulated normal equations ``A x = b`` of one function's regression.
 
     Attributes:
-        stats: Statistics to add. They have a right-hand side but no information.
-        point: The linearisation point, with standard error factors that reproduce the full fit's errors.
-        gaps: The `standardized_gaps` before the adjustment.
+        stats: The term to add to ``b``. Its matrix ``A`` is zero, so it shifts the estimates but not their precision.
+        point: The parameters around which the regression is linearised, with factors that scale the incremental
+            standard errors to the from-scratch ones.
+        gaps: Absolute differences between the two methods' slowdown estimates before adjusting, in standard errors.
     """
 
     stats: SufficientStats
@@ -129,9 +132,10 @@ def linearize(fit: VictimFit | SparseFit) -> LinearizationPoint:
 
 
 def move_point(fit: VictimFit | SparseFit, point: LinearizationPoint) -> LinearizationPoint:
-    """Return a linearisation point whose slowdowns are replaced by the newer estimates in `fit`.
+    """Update the parameters around which a function's regression is linearised with the slowdowns in `fit`.
 
-    Slowdowns that the fit does not estimate, and the baseline durations, stay unchanged.
+    Incremental training is only accurate near these parameters. The result is a copy, in which the baseline durations
+    and the slowdowns that `fit` does not estimate are unchanged.
     """
     target = linearize(fit)
     columns = np.union1d(point.columns, target.columns)
@@ -155,7 +159,8 @@ def distance_from_point(
 
     The result is the largest change of log(1 + slowdown) minus three standard errors, and at least 0.
 
-    Only pairs with enough overlaps for a decision count. The linearisation becomes inaccurate at about 0.1.
+    Only function pairs that ran together often enough to be classified count. Incremental training becomes inaccurate
+    when the result reaches about 0.1.
     """
     options, fit = options or EstimatorOptions(), to_sparse_fit(fit)
     decidable = (fit.effective_overlaps >= options.min_overlaps) & np.isfinite(fit.slowdown)
@@ -216,9 +221,10 @@ def compute_correction(
 
 
 def restrict_correction(correction: SufficientStats, accumulated: SufficientStats) -> SufficientStats:
-    """Limit a result of `compute_correction` to the parameters for which `accumulated` contains data.
+    """Drop from an adjustment to the normal equations the parameters for which `accumulated` has no data.
 
-    For any other parameter, the adjustment's right-hand side would produce an arbitrary estimate.
+    The adjustment (see `compute_correction`) shifts incremental estimates to match those of training from scratch.
+    For a parameter without data, it would produce an arbitrary estimate.
     """
     informed = accumulated.gram.diagonal() > 0
     type_indices = np.flatnonzero(np.isin(correction.types, accumulated.types[informed[: len(accumulated.types)]]))
