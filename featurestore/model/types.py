@@ -72,14 +72,17 @@ class EstimatorOptions:
 
 
 def is_informative(slowdown: Floats, se: Floats, options: EstimatorOptions) -> Mask:
-    """Return which estimates are determined by the data and not mostly by the prior."""
+    """Return a mask of the slowdown estimates that are precise enough to use.
+
+    Their standard error must be small compared with either the prior's standard deviation or the estimate itself.
+    """
     return np.asarray(se < np.maximum(_MAX_SE_FRACTION * options.prior_sd, slowdown / _CLEAR_EFFECT_SE), np.bool_)
 
 
 def is_implausible_speedup(estimate: Floats, error: Floats) -> Mask:
-    """Return which estimates of log(1 + slowdown) are too negative to be caused by a co-runner.
+    """Flag the estimates of log(1 + slowdown) that claim an implausibly large speed-up from sharing a node.
 
-    Such an estimate shows that the model does not apply, for example to a child that the victim starts and waits for.
+    Such an estimate shows that the model does not apply, for example when one function invokes the other and waits.
     """
     return np.asarray(estimate < -np.maximum(_MAX_SPEEDUP, _MAX_SPEEDUP_SE * error), np.bool_)
 

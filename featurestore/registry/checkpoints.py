@@ -120,13 +120,13 @@ def commit_manifest(con: DuckDBPyConnection, cluster: str, manifest: Manifest) -
 
 
 def load_checkpoint(store: Store, cluster: str, manifest: Manifest, *, with_history: bool = False) -> Checkpoint:
-    """Read the checkpoint that a manifest describes.
+    """Load the saved state from which incremental training resumes, from the files that `manifest` lists.
 
     Args:
         store: The store that the manifest came from.
         cluster: The checkpoint's cluster.
         manifest: Result of `read_manifest`.
-        with_history: Also read the carried-over prior, the partitions and the previous linearization points.
+        with_history: Also read the regression statistics of past periods and the parameters of earlier fits.
             Incremental training does not need them.
 
     Raises:
@@ -208,7 +208,10 @@ def delete_orphan_files(store: Store) -> None:
 
 
 def write_checkpoint(store: Store, checkpoint: Checkpoint) -> Manifest:
-    """Write all files of a checkpoint and return the manifest to commit. The caller must hold `write_lock`."""
+    """Write all files of a training checkpoint, and return the list of them (manifest) for `commit_manifest`.
+
+    The caller must hold `write_lock`.
+    """
     return Manifest(
         header=checkpoint.header,
         points=write_file(store, "points", pack_points(checkpoint.points)),
@@ -221,10 +224,10 @@ def write_checkpoint(store: Store, checkpoint: Checkpoint) -> Manifest:
 
 
 def write_increment(store: Store, checkpoint: Checkpoint, base: Manifest) -> Manifest:
-    """Write only the checkpoint files that an incremental update changed, and return the manifest to commit.
+    """Write only the checkpoint files that incremental training changed, and return the new list of files (manifest).
 
-    The new manifest keeps the history of `base` (its partitions and earlier linearisation points) and appends that of
-    `checkpoint`. The caller must hold `write_lock`.
+    The new manifest still lists the per-period statistics and earlier fitted parameters of the previous manifest,
+    `base`, and appends those of `checkpoint`. The caller must hold `write_lock` and commit the manifest.
     """
     points_moved = bool(checkpoint.previous_points)
     return msgspec.structs.replace(

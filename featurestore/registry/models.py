@@ -192,7 +192,10 @@ def activate_model(con: DuckDBPyConnection, cluster: str, model: str, *, chosen:
 
 
 def copy_from_previous(con: DuckDBPyConnection, cluster: str, model: str, names: Sequence[str]) -> None:
-    """Copy the named diagnostic tables from the previous model to the given model."""
+    """Copy the rows of the named diagnostic tables from the cluster's previous trained model to `model`.
+
+    Training uses this for the diagnostics that it did not recompute.
+    """
     for name in names:
         columns = ", ".join(f'"{column}"' for column in DETAIL_TABLES[name].names)
         con.execute(

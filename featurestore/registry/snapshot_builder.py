@@ -74,7 +74,11 @@ def publish_snapshot(store: Store, path: Path, at: datetime) -> Snapshot:
 
 
 def write_snapshot_file(snapshot: Snapshot, path: Path) -> None:
-    """Write a snapshot like `write_snapshot`, but report a failure as `BadInput`."""
+    """Write the snapshot (the models and cluster state that servers read) to `path`.
+
+    Raises:
+        BadInput: If the file cannot be written.
+    """
     try:
         write_snapshot(snapshot, path)
     except OSError as error:
@@ -165,10 +169,12 @@ def _read_model_table(
 
 
 def _training_metrics(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]:
-    """Flatten a model's quality metrics (drift, distance and calibration) into dictionaries of numbers.
+    """Flatten a trained model's nested quality metrics into ``{metric: {key: number}}`` for the snapshot file.
 
-    The bins of the calibration curve are keyed ``status/number``. ``stated`` is the predicted probability of a bin,
-    and ``found`` the observed frequency.
+    ``drift`` measures how far recent durations deviate from the model, and ``distance`` how far incremental training
+    deviates from a fit on all data. ``calibration_error`` is keyed by the status of the function pairs (observed or
+    predicted). The bins of the calibration curve are keyed ``status/number``: ``stated`` is a bin's predicted
+    probability, and ``found`` its observed frequency.
     """
     flat = {name: dict(metrics[name]) for name in ("drift", "distance") if metrics.get(name)}
     for status, status_metrics in metrics.get("calibration", {}).items():

@@ -178,12 +178,12 @@ def _align(size: int) -> int:
 
 
 def _body_offset(length: int) -> int:
-    """Return the offset of the first table, given the header's length."""
+    """Return the byte offset of the first Arrow table in a snapshot file, given the length of its JSON header."""
     return _align(_PREAMBLE_BYTES + length)
 
 
 def _checksum(parts: Iterable[tuple[int, pa.Buffer]]) -> int:
-    """Return the CRC-32 of the tables, including the zero padding after each one."""
+    """Return the CRC-32 of a snapshot file's serialised Arrow tables, including the zero padding after each one."""
     crc = 0
     for _, buffer in parts:
         crc = zlib.crc32(bytes(-buffer.size % _ALIGN), zlib.crc32(buffer, crc))
@@ -191,7 +191,11 @@ def _checksum(parts: Iterable[tuple[int, pa.Buffer]]) -> int:
 
 
 def _read_header(path: Path, file: FileIO) -> tuple[_Header, int, str]:
-    """Return the header, the offset of the first table, and a name that identifies the content."""
+    """Read and verify a snapshot file's JSON header.
+
+    Return the header, the byte offset of the first Arrow table, and an identifier made of the header's checksum and
+    length.
+    """
     preamble = file.read(_PREAMBLE_BYTES)
     if preamble[:8] != _MAGIC:
         raise BadInput(f"{path}: not a snapshot in the current format; run colocate learn to publish one")
@@ -205,7 +209,11 @@ def _read_header(path: Path, file: FileIO) -> tuple[_Header, int, str]:
 
 
 def _read_content(file: FileIO, size: int, directory: Path | None, name: str) -> pa.Buffer:
-    """Return the file's content, mapped from a shared copy in `directory` if possible, else in private memory."""
+    """Return the bytes of a snapshot file.
+
+    If possible, they are memory-mapped from a copy in `directory` that several processes share. Otherwise they are
+    read into this process's memory.
+    """
     if directory is not None:
         copy = directory / f"{name}{_COPY_SUFFIX}"
         try:

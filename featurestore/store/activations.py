@@ -170,9 +170,9 @@ def stage_rows(con: DuckDBPyConnection, rows: pa.Table) -> None:
 
 
 def find_rejections(con: DuckDBPyConnection, files: Sequence[Path]) -> tuple[Rejection, ...]:
-    """Return the first few rejected records, with their file names.
+    """Return the first few OpenWhisk activation records that fail validation, each with its file and the reason.
 
-    The files are staged again one at a time, because tracking the origin of every record would slow down ingestion.
+    The files are parsed again one at a time, because tracking the origin of every record would slow down ingestion.
     """
     rejections: list[Rejection] = []
     for file in files:
@@ -204,7 +204,7 @@ def _is_json_lines(file: Path) -> bool:
 
 
 def _salvage(con: DuckDBPyConnection, files: Sequence[Path], lines: Path) -> tuple[int, int]:
-    """Copy the records that are valid JSON to the file `lines`, one per line.
+    """Rescue the valid JSON activation records from partly malformed files, writing one per line to `lines`.
 
     Returns:
         The number of invalid records, and the length of the longest line in bytes.
@@ -223,7 +223,7 @@ def _salvage(con: DuckDBPyConnection, files: Sequence[Path], lines: Path) -> tup
 
 
 def _split_records(file: Path) -> Iterable[str]:
-    """Split a file into single-line records. Invalid UTF-8 makes only the affected record invalid."""
+    """Split a JSON file of activations into one string per record. Invalid UTF-8 spoils only the affected record."""
     text = file.read_bytes().removeprefix(_BOM).decode("utf-8", "surrogateescape")
     if not text.strip():
         return []
@@ -243,7 +243,7 @@ _USAGE_COLUMNS = ", ".join(f'"{name}"' for name in RESOURCE_USAGE.names)
 
 
 def split_resource_usage(rows: pa.Table) -> list[pa.Table]:
-    """Split resource usage rows into one or more tables that fit in one transaction each."""
+    """Split a table of per-activation resource usage into chunks that are each written in one short transaction."""
     return [
         rows.slice(at, USAGE_ROWS_PER_TRANSACTION)
         for at in range(0, max(1, rows.num_rows), USAGE_ROWS_PER_TRANSACTION)

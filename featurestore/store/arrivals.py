@@ -31,7 +31,10 @@ def earliest_start_needed(con: DuckDBPyConnection, cluster: str, since: datetime
 def count_late_activations(
     con: DuckDBPyConnection, cluster: str, ended_before: datetime, collected_after: datetime
 ) -> int:
-    """Count the activations that ended before one time and were collected after another."""
+    """Count the activations that ended before `ended_before` but were collected only after `collected_after`.
+
+    Training uses this to detect data that arrived late for a period that it has already processed.
+    """
     [[count]] = con.execute(
         'SELECT count(*) FROM activations WHERE cluster = ? AND "end" < ? AND collected > ? AND NOT composite',
         [cluster, ended_before, collected_after],
@@ -42,7 +45,10 @@ def count_late_activations(
 def has_newer_activations(
     con: DuckDBPyConnection, cluster: str, ended_after: datetime, collected_after: datetime
 ) -> bool:
-    """Return whether any activation ended after one time and was collected after another."""
+    """Return whether any activation ended after `ended_after` and was collected after `collected_after`.
+
+    Training uses this to detect new data since its last run.
+    """
     row = con.execute(
         'SELECT 1 FROM activations WHERE cluster = ? AND "end" > ? AND collected > ? AND NOT composite LIMIT 1',
         [cluster, ended_after, collected_after],
@@ -51,7 +57,7 @@ def has_newer_activations(
 
 
 def count_placed_activations(con: DuckDBPyConnection, cluster: str, collected_after: datetime) -> int:
-    """Count the activations that name their node and were collected after the given time."""
+    """Count the activations that were collected after `collected_after` and record the node on which they ran."""
     [[count]] = con.execute(
         "SELECT count(*) FROM activations WHERE cluster = ? AND collected > ? AND node IS NOT NULL AND NOT composite",
         [cluster, collected_after],

@@ -153,7 +153,7 @@ class Document:
 def put_document(
     con: sqlite3.Connection, kind: str, name: str, body: object, at: datetime, *, expected: int | None = None
 ) -> int:
-    """Create or replace a document and return its new revision.
+    """Create or replace a stored JSON document, such as a stream job, and return its new revision number.
 
     Raises:
         RevisionConflictError: If `expected` is set and differs from the stored revision (0 if there is none).
@@ -176,17 +176,17 @@ def put_document(
 
 
 def get_document(con: sqlite3.Connection, kind: str, name: str) -> Document | None:
-    """Return a document, or None if it does not exist."""
+    """Return a stored JSON document, such as a stream job, or None if it does not exist."""
     return next(_select_documents(con, "WHERE kind = ? AND name = ?", [kind, name]), None)
 
 
 def list_documents(con: sqlite3.Connection, kind: str) -> list[Document]:
-    """Return the documents of a kind, sorted by name."""
+    """Return the stored JSON documents of one kind, such as stream jobs, sorted by name."""
     return list(_select_documents(con, "WHERE kind = ? ORDER BY name", [kind]))
 
 
 def delete_document(con: sqlite3.Connection, kind: str, name: str) -> bool:
-    """Delete a document and return whether it existed."""
+    """Delete a stored JSON document, such as a stream job, and return whether it existed."""
     return con.execute("DELETE FROM documents WHERE kind = ? AND name = ?", [kind, name]).rowcount > 0
 
 
@@ -203,13 +203,13 @@ def _select_documents(con: sqlite3.Connection, where: str, values: list[str]) ->
 
 
 def get_setting(con: sqlite3.Connection, key: str) -> str | None:
-    """Return the value of a setting, or None."""
+    """Return the string stored under `key` in the SQLite ``settings`` table, or None if there is none."""
     row = con.execute("SELECT value FROM settings WHERE key = ?", [key]).fetchone()
     return None if row is None else str(row[0])
 
 
 def set_setting(con: sqlite3.Connection, key: str, value: str) -> None:
-    """Write a setting."""
+    """Insert or replace the string stored under `key` in the SQLite ``settings`` table."""
     con.execute(
         "INSERT INTO settings VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value", [key, value]
     )
@@ -219,11 +219,11 @@ _CHANGE_COUNTER_KEY: Final = "resources.changes"
 
 
 class ItemNotFoundError(ColocationError):
-    """The item, or one of its parents, does not exist."""
+    """The requested REST resource, or one of its parents, is not in the database."""
 
 
 class ItemConflictError(ColocationError):
-    """The item already exists, or the change conflicts with another item."""
+    """A REST resource with this path is already stored, or the change conflicts with another stored resource."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,7 +235,7 @@ class TreeItem:
 
     @property
     def name(self) -> str:
-        """The last part of the path."""
+        """The resource's name, which is the last segment of its URL path."""
         return self.path.rpartition("/")[2]
 
 
@@ -287,7 +287,7 @@ def delete_item(con: sqlite3.Connection, path: str) -> None:
 
 
 def require_item(con: sqlite3.Connection, path: str) -> None:
-    """Raise `ItemNotFoundError` unless the item exists. The empty path is the root, which always exists."""
+    """Raise `ItemNotFoundError` unless a REST resource is stored at the path. The root (empty path) always exists."""
     if path and not _item_exists(con, path):
         raise ItemNotFoundError(f"{path}: does not exist")
 
@@ -306,7 +306,7 @@ def list_items(con: sqlite3.Connection, collection: str) -> list[TreeItem]:
 
 
 def list_descendants(con: sqlite3.Connection, path: str) -> list[TreeItem]:
-    """Return all descendants of an item, parents first. The empty path returns the whole tree."""
+    """Return all stored REST resources below a URL path, parents first. The empty path returns all resources."""
     if not path:
         return list(_select_items(con, "path > ? ORDER BY path", ""))
     # "0" follows "/" in ASCII, so this range query can use the primary key.
@@ -353,7 +353,10 @@ _DUMP_COLUMNS: Final = {
 
 
 def dump_control_store(control: ControlStore) -> bytes:
-    """Serialise all rows as deterministic JSON. A missing file is dumped as empty and is not created."""
+    """Serialise the SQLite database of user-submitted intents and jobs as deterministic JSON, for replicas.
+
+    A missing database file is dumped as empty and is not created.
+    """
     if not control.path.exists():
         return msgspec.json.encode(_Dump(migrations.latest_version(_MIGRATIONS_FOLDER)))
 
@@ -367,7 +370,7 @@ def dump_control_store(control: ControlStore) -> bytes:
 
 
 def restore_control_store(control: ControlStore, content: bytes) -> None:
-    """Replace all rows with those of a dump, in one transaction.
+    """Replace the SQLite database's content with a JSON dump from `dump_control_store`, in one transaction.
 
     Raises:
         BadInput: If the dump is malformed or has a different schema version.

@@ -194,7 +194,7 @@ class FileHeaders:
 
 
 class _MigrationRequired(Exception):
-    """The schema must be migrated before the file can be read."""
+    """The DuckDB file has an old schema, which must be migrated before the file can be read."""
 
 
 class Store:
@@ -214,7 +214,7 @@ class Store:
 
     @property
     def spill_directory(self) -> Path:
-        """The directory for staged data that exceeds the memory limit, next to the file."""
+        """The directory, next to the database file, to which DuckDB writes data that exceeds its memory limit."""
         return self.path.with_name(f"{self.path.name}.tmp")
 
     def write(self, work: Callable[[DuckDBPyConnection], T], prepared: DuckDBPyConnection | None = None) -> T:
@@ -302,7 +302,7 @@ class Store:
             return result
 
     def _attach(self, con: DuckDBPyConnection, read_only: bool) -> ExitStack:
-        """Attach the file as ``store``, and return a context manager that detaches it.
+        """Attach the DuckDB file under the name ``store``, and return a context manager that detaches it.
 
         Raises:
             TemporaryError: If another process has the file locked or has just changed it.

@@ -97,7 +97,7 @@ def list_days(con: DuckDBPyConnection, table: str, cluster: str) -> list[date]:
 
 
 def split_day(con: DuckDBPyConnection, table: str, cluster: str, day: date) -> list[Window]:
-    """Split a day into windows that can each be read in one short transaction."""
+    """Split one UTC day of a table into time ranges that the export can each read in one short transaction."""
     first = datetime.combine(day, time(), UTC)
     span = Window(first, datetime.max.replace(tzinfo=UTC) if day == date.max else first + timedelta(days=1))
     return windows.split_window(con, table, cluster, span) if table in windows.LARGE_TABLES else [span]

@@ -42,14 +42,14 @@ ACTIVATIONS_PER_TRANSACTION = 245_760
 
 @dataclass(frozen=True, slots=True)
 class IngestResult:
-    """Row counts of an ingestion.
+    """Row counts from writing one batch of collected or imported data to the database.
 
     Attributes:
         rows: Rows inserted, updated or deleted.
         duplicates: Rows that were already stored or were repeated in the batch.
         rejected: Invalid rows, not counting those in `Batch.rejected`.
         health_checks: Activations of OpenWhisk's health check actions, which are skipped.
-        late: New rows that started before the watermark minus the overlap.
+        late: New rows that are older than the time range that a regular collection reads.
         conflicts: Imported activations that are already stored with different values.
     """
 
@@ -155,7 +155,10 @@ def _prepare_usage(con: DuckDBPyConnection, cluster: str, totals: IngestResult) 
 
 
 def _listing_time(batch: Batch, collected: datetime) -> datetime:
-    """Return when a batch of nodes or pods was listed, according to its rows, or else the collection time."""
+    """Return the time at which a collected list of nodes or pods was taken: the newest timestamp in its rows.
+
+    For an empty batch or any other kind of data, return `collected`.
+    """
     if batch.rows is None or not batch.rows.num_rows or batch.table not in ("nodes", "placements"):
         return collected
     return cast(datetime, pc.max(batch.rows["at"]).as_py())
@@ -295,7 +298,10 @@ def reconcile_import(store: Store, staged: DuckDBPyConnection, cluster: str, col
 
 
 def _slice_boundaries(con: DuckDBPyConnection, cluster: str) -> list[datetime]:
-    """Return ascending start times that split the stored activations into slices of similar size."""
+    """Return ascending timestamps that divide a cluster's stored activations into chunks of similar size.
+
+    The chunks are ranges of start times. An import is compared with the stored activations one chunk at a time.
+    """
     every = max(RECONCILE_SLICE_ROWS // _SAMPLES_PER_SLICE, 1)
     [[last]] = con.execute("SELECT coalesce(max(rowid), 0) FROM activations").fetchall()
     rows = ", ".join(map(str, range(0, last + 1, every)))  # an explicit list avoids a full scan

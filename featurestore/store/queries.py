@@ -89,7 +89,10 @@ def count_newly_typed_nodes(con: DuckDBPyConnection, cluster: str, since: dateti
 
 
 def read_workflows(con: DuckDBPyConnection, cluster: str) -> pa.Table:
-    """Return the current workflows, as namespace, workflow, seen and document (JSON)."""
+    """Return the workflow definitions that were collected from a cluster, one row per workflow.
+
+    The columns are namespace, workflow (its name), seen (a timestamp) and document (the definition as JSON).
+    """
     return query_arrow(
         con, "SELECT * EXCLUDE (cluster) FROM workflows WHERE cluster = ? ORDER BY namespace, workflow", [cluster]
     )
@@ -172,7 +175,7 @@ class JobRun:
 
 
 def record_run(con: DuckDBPyConnection, run: JobRun) -> None:
-    """Store a job run. Its message must not contain secrets."""
+    """Record the outcome of one data collection or training run. Its message must not contain secrets."""
     con.execute(
         "INSERT INTO runs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
         [
@@ -190,10 +193,10 @@ def record_run(con: DuckDBPyConnection, run: JobRun) -> None:
 
 
 def read_source_health(con: DuckDBPyConnection) -> pa.Table:
-    """Return the snapshot's ``health`` table, with one row per cluster and source.
+    """Return the collection status of each data source, with one row per cluster and source.
 
-    The watermark is the oldest among the source's scopes. The attempt, outcome, rows and refused columns describe the
-    latest run. The totals cover all retained runs.
+    ``watermark`` is the time up to which every part of the source has been collected. ``last_attempt``, ``outcome``,
+    ``rows`` and ``refused`` (rejected rows) describe the latest run. The totals cover all retained runs.
     """
     return query_arrow(
         con,
@@ -218,7 +221,10 @@ def read_source_health(con: DuckDBPyConnection) -> pa.Table:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """Retention periods. `placements` also applies to superseded node specifications."""
+    """How long the database keeps resource usage samples, activations, pod placements and webhook decisions.
+
+    The period for `placements` also applies to superseded node specifications.
+    """
 
     usage: timedelta = timedelta(days=30)
     activations: timedelta = timedelta(days=30)
@@ -305,7 +311,7 @@ def _select_clusters(table: str) -> str:
 
 
 def has_drives(con: DuckDBPyConnection, cluster: str) -> bool:
-    """Return whether any drive is stored for a cluster."""
+    """Return whether the database holds any physical disk (a csi-baremetal Drive object) of a cluster."""
     query = "SELECT count(*) FROM (FROM disks WHERE cluster = ? AND kind = 'Drive' LIMIT 1)"
     [[count]] = con.execute(query, [cluster]).fetchall()
     return bool(count)

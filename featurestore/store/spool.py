@@ -46,9 +46,10 @@ _DECODER = msgspec.json.Decoder(RawDecision)
 
 
 class Spool:
-    """Appends decisions to files in a directory. An instance is not thread-safe, but instances can share a directory.
+    """Buffers the webhook's placement decisions in JSON Lines files until they are moved to the database.
 
-    Appended decisions survive a crash of the process.
+    An instance is not thread-safe, but instances can share a directory. Appended decisions survive a crash of the
+    process.
 
     Args:
         directory: Spool directory.
@@ -65,7 +66,7 @@ class Spool:
         self._opened = 0.0
 
     def append(self, decisions: Iterable[Decision]) -> None:
-        """Append decisions in a single write. Raises `BadInput` if the directory is not writable."""
+        """Append webhook decisions to the current buffer file in one write. Raises `BadInput` if that fails."""
         lines = b"".join(_ENCODER.encode(decision) + b"\n" for decision in decisions)
         if lines:
             try:
@@ -112,7 +113,7 @@ class FlushResult:
 
 
 def flush_spool(store: Store, directory: Path, *, files: int = 256) -> FlushResult:
-    """Move the decisions in at most `files` completed spool files to the store.
+    """Move buffered webhook decisions from at most `files` completed JSON Lines files to the database.
 
     Files of crashed processes are included, and concurrent flushes are safe. If `Store.write` raises, no file is
     deleted.
@@ -176,7 +177,7 @@ def list_decisions(
 
 
 def get_decision(con: DuckDBPyConnection, decision: str) -> dict[str, Any] | None:
-    """Return a decision with the columns of `list_decisions` and its JSON document, or None."""
+    """Return one stored webhook decision with its outcome and its full recommendation (JSON), or None."""
     table = query_arrow(
         con,
         f"SELECT {_DECISION_COLUMNS}, document FROM {_DECISIONS_WITH_OUTCOMES} WHERE decision = $decision",
@@ -248,7 +249,11 @@ def _expand_references(decisions: Iterable[RawDecision | None]) -> Iterator[RawD
 
 
 def _expanded_lines(content: bytes) -> Iterator[bytes]:
-    """Yield the lines of a spool file, each with its full document. Invalid lines are unchanged."""
+    """Yield the JSON lines of a file of buffered webhook decisions, each with its full recommendation.
+
+    Earlier versions stored a repeated recommendation as a reference to another line, which is resolved here. Invalid
+    lines are unchanged.
+    """
     lines = content.splitlines(keepends=True)
     for line, decision in zip(lines, _expand_references(map(_decode_line, lines)), strict=True):
         yield line if decision is None else _ENCODER.encode(decision) + b"\n"
@@ -292,7 +297,7 @@ class ReceiveResult(msgspec.Struct, frozen=True):
 
 
 def receive_decisions(directory: Path, content: bytes, *, files: int = _MAX_PENDING_FILES) -> ReceiveResult:
-    """Write forwarded decisions (JSON Lines) to the spool directory and sync them to disk.
+    """Write webhook decisions that a replica sent (JSON Lines) to the buffer directory, and sync them to disk.
 
     Raises:
         TemporaryError: If the directory already contains `files` files.
@@ -320,7 +325,10 @@ def _new_file_stem() -> str:
 
 
 def list_ready_files(directory: Path) -> list[Path]:
-    """Return the completed spool files, oldest first, including those of crashed processes."""
+    """Return the completed files of buffered webhook decisions, oldest first.
+
+    Files left by crashed processes are included.
+    """
     adopt_orphaned_files(directory)
     return sorted(directory.glob("decisions-*.jsonl"))
 
@@ -340,7 +348,10 @@ def read_batches(path: Path, size: int) -> Iterator[bytes]:
 
 
 def trim_spool(directory: Path, max_bytes: int) -> int:
-    """Delete the oldest completed files until the rest fit in `max_bytes`. Return the number of decisions lost."""
+    """Delete the oldest files of buffered webhook decisions until the rest fit in `max_bytes`.
+
+    The file being written is kept. Return the number of decisions lost.
+    """
     sizes = [(path, path.stat().st_size) for path in list_ready_files(directory)]
     over = sum(size for _, size in sizes) - max_bytes
     lost = 0

@@ -1,7 +1,10 @@
-"""The records of incremental training: sufficient statistics, and the point at which the model is linearised.
+"""Data classes that let training update each function's slowdown regression without rereading old activations.
 
-Statistics cover only the functions that overlapped with the victim. Their parameters are absolute values, not offsets
-from the linearisation point, so they remain a valid Gaussian approximation after the point moves.
+`SufficientStats` holds the regression's normal equations. The regression is nonlinear, so they are computed from a
+linear approximation around previously fitted parameters, the `LinearizationPoint`.
+
+The equations cover only the functions that ran concurrently on the same node. Their parameters are absolute values,
+not offsets from the linearisation point, so they remain a valid Gaussian approximation after that point moves.
 """
 
 from dataclasses import dataclass, field, replace
@@ -102,7 +105,10 @@ class SufficientStats:
 
     @property
     def information(self) -> float:
-        """How much data there is about the slowdowns: the trace of their block of the Gram matrix."""
+        """How precisely the data determines this function's slowdowns, as one number that grows with more data.
+
+        It is the sum of the diagonal entries of X'WX that belong to the slowdown coefficients.
+        """
         return float(self.gram.diagonal()[self.slowdowns].sum())
 
     @property
@@ -113,9 +119,10 @@ class SufficientStats:
 
     @property
     def drift(self) -> float:
-        """How far the newest period's durations deviate from the model, or NaN without data.
+        """How far the function's latest durations deviate from the regression's predictions, or NaN without data.
 
-        This is the mean residual, in standard deviations of the usual day-to-day variation.
+        This is the mean residual of the newest training period, in standard deviations of the usual day-to-day
+        variation.
         """
         if self.residual_weight <= 0:
             return float("nan")
@@ -125,9 +132,11 @@ class SufficientStats:
 
 
 def parameter_indices(type_indices: Ints, column_indices: Ints, n_types: int, n_columns: int) -> Ints:
-    """Return the positions of some node types and aggressors in the parameter vector.
+    """Return the positions in a regression's coefficient vector that belong to the given node types and aggressors.
 
-    The vector holds `n_types` baseline durations, `n_columns` slowdowns and `n_columns` placebo effects.
+    An aggressor is a function that may slow down the modelled one. The vector holds one baseline duration per node
+    type (`n_types`), then one slowdown per aggressor (`n_columns`), then one control (placebo) coefficient per
+    aggressor.
     """
     return np.concatenate([type_indices, n_types + column_indices, n_types + n_columns + column_indices])
 

@@ -1,11 +1,14 @@
-"""Reduce one function's activations in one period (partition) to normal equations for incremental training.
+"""Reduce one function's activations in one time period to the normal equations of its slowdown regression.
 
-The model is linearised at the point from the last full fit. Baselines, slowdowns and placebo effects persist across
-partitions. All other coefficients, and the partition's overall level, are nuisance parameters. They are marginalised
-with a Schur complement of the mixed model equations (Henderson, Biometrics 31 (1975) 423).
+Incremental training adds up these equations, so it does not have to reread old activations. The regression is
+linearised around the parameters of the last fit on all data (the full fit).
 
-The full fit's cluster load effect is subtracted first. One partition has too little data to estimate that effect, and
-the unexplained part would be attributed to the co-runners.
+Baseline durations, slowdowns and placebo effects (controls for shared causes) persist across periods. All other
+coefficients, and the period's overall level, are nuisance parameters. They are marginalised with a Schur complement
+of the mixed model equations (Henderson, Biometrics 31 (1975) 423).
+
+The effect of cluster-wide load is taken from the full fit and subtracted first. One period has too little data to
+estimate it, and the unexplained part would be attributed to the other functions on the node.
 """
 
 from collections.abc import Sequence
@@ -53,11 +56,11 @@ def summarize_victim(
     """Compute the normal equations of one function's regression from its activations in one period.
 
     Args:
-        design: The victim's activations in the partition. Rows on node types that the point does not cover are
-            ignored; they need a full fit.
-        point: Where to linearise the model.
+        design: The function's activations in the period. Those on node types that have no baseline in `point` are
+            ignored; they need a new fit on all data.
+        point: Previously fitted parameters, around which the nonlinear regression is linearised.
         options: Estimator options.
-        version: The victim's version and resource limits, which must be the same for all rows.
+        version: The function's version and resource limits, which must be the same for all rows.
         os_kernels: Names of operating system releases, and each row's index into them (-1 if unknown).
     """
     options = options or EstimatorOptions()
@@ -115,15 +118,18 @@ def summarize_victim(
 
 
 def count_unknown_node_types(node_type: Ints, types: Ints) -> int:
-    """Count the rows whose node type is not among the given types."""
+    """Count the activations that ran on a node hardware type that is not in `types`, the types the model knows."""
     return int(np.count_nonzero(~np.isin(node_type, types)))
 
 
 def _robust_weights(residual: Floats, cold: Mask, threshold: float) -> tuple[Floats, float]:
-    """Return Huber weights that down-weight outliers, and the weight of the bias term from `end_correction`.
+    """Return Huber regression weights that down-weight outlying durations, and a scale factor for a bias correction.
 
-    Residuals are centred separately for cold and warm starts, because their levels in this partition are not fitted
-    yet. They still contain more than noise, so the correction weight is the ratio E[psi(e) e] / E[psi(e)^2].
+    The correction (see `end_correction`) keeps the regression from underestimating slowdowns.
+
+    Residuals are centred separately for cold and warm starts, because their means in this time period are not fitted
+    yet. They still contain more than noise, so the factor is E[psi(e) e] / E[psi(e)^2], where e is the residual and
+    psi is Huber's influence function.
     """
     centered = residual.copy()
     for subset in (cold, ~cold):
@@ -135,9 +141,11 @@ def _robust_weights(residual: Floats, cold: Mask, threshold: float) -> tuple[Flo
 
 
 def _marginalize_nuisance(gram: Floats, rhs: Floats, covariates: Covariates) -> tuple[Floats, Floats]:
-    """Eliminate from normal equations the coefficients that apply only to one period, by a Schur complement.
+    """Eliminate from a regression's normal equations the coefficients that apply only to one time period.
 
-    The input covers [covariates, slowdowns], and the output [baselines, slowdowns, placebos].
+    This uses a Schur complement. The remaining equations can be added up across periods. They cover, in this order,
+    the baseline duration per node type, the slowdown per co-located function, and the controls for shared causes
+    (placebos).
     """
     n_types, q, p = len(covariates.node_types), covariates.matrix.n_columns, len(rhs)
     first_placebo = covariates.groups[PLACEBO].start if PLACEBO in covariates.groups else q

@@ -85,8 +85,8 @@ def update_stats(
 def discount_old_version(accumulated: SufficientStats, weight: float = STALE_WEIGHT) -> SufficientStats:
     """Down-weight a function's accumulated regression statistics after a new version of it was deployed.
 
-    The baselines are marginalised, because the old ones say nothing about the new version. The remaining information
-    is multiplied by the weight.
+    The old baseline durations (without interference) say nothing about the new version, so they are integrated out.
+    The remaining normal equations are multiplied by the weight.
     """
     n_types = len(accumulated.types)
     baselines, cross = Cholesky(accumulated.gram[:n_types, :n_types]), accumulated.gram[:n_types, n_types:]
@@ -136,9 +136,10 @@ def discount_retired_kernels(
 
 
 def _indices_in(stats: SufficientStats, types: Ints, columns: Ints) -> Ints:
-    """Return where the parameters of `stats` lie in a larger parameter vector over `types` and `columns`.
+    """Return the position of each regression coefficient of `stats` in a larger coefficient vector.
 
-    These must include all node types and aggressors of `stats`.
+    The larger vector covers the node types in `types` and the co-located functions in `columns`. These must include
+    all those of `stats`.
     """
     type_indices, column_indices = np.searchsorted(types, stats.types), np.searchsorted(columns, stats.columns)
     return parameter_indices(type_indices, column_indices, len(types), len(columns))
@@ -168,9 +169,10 @@ def _forget(accumulated: SufficientStats, retention: Floats) -> SufficientStats:
 
 
 def _with_equations(accumulated: SufficientStats, gram: Floats, rhs: Floats) -> SufficientStats:
-    """Return the statistics with a new Gram matrix and right-hand side.
+    """Return a copy of a function's regression statistics with new normal equations (X'WX and X'Wy).
 
-    The amount of information recorded for each operating system kernel is rescaled to match.
+    The statistics also record how much data came from each operating system kernel release. These amounts are
+    rescaled to match the new equations.
     """
     ratio = gram.diagonal()[accumulated.slowdowns].sum() / max(accumulated.information, 1e-300)
     return replace(accumulated, gram=gram, rhs=rhs, kernel_information=accumulated.kernel_information * ratio)

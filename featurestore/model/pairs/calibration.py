@@ -1,8 +1,8 @@
-"""Measure and correct the calibration of interference probabilities.
+"""Measure and correct the calibration of the predicted probabilities that one function slows down another.
 
-True labels are never available. Instead, a probability is judged against the likelihood ratio of evidence that it was
-computed without: an out-of-fold prediction against the pair's own data, or one half of the time blocks against the
-other. Errors that affect both halves alike cannot be detected.
+True labels are never available, so each probability is checked against data that was not used to compute it. A
+prediction from other function pairs is checked against the pair's own measurements. An estimate from one half of the
+measurements is checked against the other half. Errors that affect both halves alike cannot be detected.
 
 References:
     Platt, Advances in Large Margin Classifiers (1999) 61 (intercept and slope of the log odds).
@@ -94,7 +94,10 @@ def clipped_logit(probability: Floats) -> Floats:
 
 
 def estimate_share(log_ratio: Floats) -> float:
-    """Return the maximum likelihood share of interfering pairs, given each pair's log likelihood ratio."""
+    """Estimate, by maximum likelihood, the fraction of function pairs in which one function slows down the other.
+
+    The input is each pair's log likelihood ratio of interference against no interference.
+    """
     excess = np.expm1(np.clip(log_ratio, -_MAX_LOG_RATIO, _MAX_LOG_RATIO))
     low, high = 0.0, 1.0
     for _ in range(50):  # The log likelihood is concave, so bisect on the sign of its derivative.

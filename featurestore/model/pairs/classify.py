@@ -1,7 +1,8 @@
 """Decide from the per-function regressions which functions slow down which others, and by how much.
 
-Each pair is tested against the minimum effect with false discovery control, checked against its placebo, and given a
-probability and a shrunken slowdown by the mixture prior. Pairs with too little data are predicted from other pairs.
+Each pair's slowdown is tested against a minimum size, with false discovery control. A placebo test checks whether
+activity anywhere in the cluster has an effect too, which would indicate a shared cause. Empirical Bayes then gives
+each pair a probability of interference and a shrunken slowdown. Pairs with too little data are predicted from others.
 """
 
 from collections.abc import Mapping, Sequence
@@ -211,9 +212,10 @@ def classify_pairs(
 
 
 def _add_predicted_pairs(pairs: PairEstimates, prior: PairPredictions) -> tuple[PairEstimates, Ints]:
-    """Add rows without estimates for the function pairs that never ran together but have a prediction.
+    """Extend the table of slowdown estimates with the function pairs that have only a predicted probability.
 
-    Also return the new positions of the original rows.
+    These pairs have no regression result, so their estimates are NaN. Return the sorted table and the new positions
+    of the original rows.
     """
     victim, aggressor = prior.pairs()
     width = 1 + max(int(pairs.aggressor.max(initial=0)), int(aggressor.max(initial=0)))

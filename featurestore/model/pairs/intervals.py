@@ -14,9 +14,10 @@ Z_90: Final = 1.645
 
 
 def evidence_factor_to_halve(low: float, high: float) -> float | None:
-    """Return the factor by which the data must grow to halve a 90 % interval of a slowdown.
+    """Return how many times as much data is needed to halve the width of a slowdown estimate's 90 % interval.
 
-    The result is None if `SYSTEMATIC_ERROR` alone is wider than half of the interval.
+    Return None if no amount of data is enough, because of the part of the error that does not shrink with more data
+    (`SYSTEMATIC_ERROR`).
     """
     variance = (math.log1p(high) - math.log1p(low)) ** 2 / (2 * Z_90) ** 2
     target_sampling_variance = variance / 4 - SYSTEMATIC_ERROR**2

@@ -79,9 +79,10 @@ class Mixture:
         return rescaled
 
     def prior_masses(self, prior: Floats) -> Floats:
-        """Return each pair's prior distribution over the slowdowns in `GRID`, shape (n_pairs, n_grid).
+        """Return each function pair's prior distribution over a grid of slowdowns, shape (n_pairs, n_grid).
 
-        `prior` holds each pair's probability of interfering, which weights the two mixture components.
+        `prior` holds each pair's probability of interfering. It weights the distribution for interfering pairs
+        against that for harmless pairs.
         """
         return prior[:, None] * self.interfering + (1 - prior[:, None]) * self.null
 
@@ -98,7 +99,7 @@ def benjamini_hochberg(p_values: Floats, level: float) -> Mask:
 
 
 def component_masses(null_sd: float, log_median: float, log_sd: float, min_effect: float) -> tuple[Floats, Floats]:
-    """Return two distributions over the slowdowns in `GRID`: one for harmless pairs, one for interfering pairs.
+    """Return two prior distributions over a grid of slowdowns: for function pairs without and with interference.
 
     The first is a half-normal up to `min_effect`, and the second a lognormal above it.
     """
@@ -110,9 +111,10 @@ def component_masses(null_sd: float, log_median: float, log_sd: float, min_effec
 
 
 def basis_masses(min_effect: float) -> tuple[Floats, Floats]:
-    """Return the fixed distributions of slowdowns whose weighted sums form the two mixture components.
+    """Return the fixed distributions from which the prior distribution of slowdowns is built as a weighted sum.
 
-    These are half-normals for harmless pairs and lognormals for interfering pairs, each of shape (n_basis, n_grid).
+    There are two sets: half-normals for function pairs that do not interfere, and lognormals for those that do. Each
+    holds probability masses on a grid of slowdown values, shape (n_basis, n_grid).
     """
     null = [component_masses(float(sd), 0.0, 1.0, min_effect)[0] for sd in _NULL_SDS]
     interfering = [
@@ -166,7 +168,7 @@ def marginal_likelihoods(estimate: Floats, error: Floats, masses: Floats) -> Flo
 
 
 def log_likelihood_ratio(mixture: Mixture, estimate: Floats, error: Floats) -> Floats:
-    """Return each pair's log likelihood ratio of interfering against being harmless."""
+    """Return, per pair of functions, the log likelihood ratio of "one slows down the other" against "it does not"."""
     components = np.stack([mixture.null, mixture.interfering])
     null, interfering = np.log(marginal_likelihoods(estimate, error * mixture.error_scale, components).T + 1e-12)
     ratio: Floats = interfering - null
@@ -174,12 +176,12 @@ def log_likelihood_ratio(mixture: Mixture, estimate: Floats, error: Floats) -> F
 
 
 def class_likelihoods(mixture: Mixture, estimate: Floats, error: Floats, n_classes: int) -> Floats:
-    """Return each pair's likelihood of being harmless and of lying in each of `n_classes` slowdown ranges.
+    """Return the likelihood of each function pair's slowdown estimate under each of several classes of severity.
 
-    The shape is (n_pairs, 1 + n_classes).
+    The first class is "no interference". The other `n_classes` divide the prior distribution of real slowdowns into
+    equally probable ranges, lowest first.
 
-    The classes divide the interfering component into equally probable ranges, lowest first. Each row is scaled to a
-    maximum of 1.
+    The shape is (n_pairs, 1 + n_classes). Each row is scaled to a maximum of 1.
     """
     quantile = np.cumsum(mixture.interfering) - mixture.interfering / 2
     class_of_cell = np.minimum((quantile * n_classes).astype(np.int64), n_classes - 1)
@@ -304,10 +306,10 @@ def _estimate_error_scale(mixture: Mixture, estimate: Floats, error: Floats, pri
 
 
 def _pseudo_counts() -> tuple[Floats, Floats]:
-    """Return the Dirichlet pseudo-counts that regularise the mixing weights in `fit_mixture`.
+    """Return the Dirichlet pseudo-counts that regularise the weights of the mixture distribution of slowdowns.
 
-    There is one count for each distribution of `basis_masses`: first those for harmless pairs, then those for
-    interfering pairs.
+    There is one count per distribution in the mixture: first those for function pairs that do not interfere, then
+    those for pairs that do.
     """
 
     def spread(values: Floats, median: float, log_sd: float, total: float) -> Floats:

@@ -1,6 +1,8 @@
 """Ordered probit regression with uncertain labels, fitted by expectation propagation.
 
-Each pair has a latent harm u that is normal with mean ``features @ theta`` and unit variance. The pair is harmless if
+It predicts whether, and how much, one function slows down another.
+
+Each function pair has a normal latent score u with mean ``features @ theta`` and variance 1. The pair is harmless if
 u is below zero. Above zero, its slowdown grows with u. The class of u is not observed; only the likelihood of each
 class is. Groups of coefficients have normal priors whose variances are estimated from the data.
 

@@ -172,7 +172,7 @@ def calibrate_split_half(
 ) -> Calibration | None:
     """Calibrate the probabilities of interference by checking each half of the data against the other half.
 
-    The halves are the even and the odd time blocks.
+    The training period is divided into consecutive intervals, and the halves are the even and the odd ones.
 
     The arguments are those of `fit_posterior`. The result is None if no fit has split-half estimates.
     """
@@ -191,12 +191,18 @@ def calibrate_split_half(
 
 
 def predicted_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> Floats:
-    """Return each pair's predicted probability of interfering, or NaN if there is no prediction."""
+    """Look up, for each pair of functions, the predicted probability that one slows down the other.
+
+    A pair without a prediction gets NaN.
+    """
     return np.full(len(pairs.victim), np.nan) if prior is None else prior.lookup(pairs.victim, pairs.aggressor)
 
 
 def prior_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> Floats:
-    """Return each pair's predicted probability of interfering, or `TYPICAL_SHARE` if there is no prediction."""
+    """Return, for each pair of functions, the prior probability that one slows down the other.
+
+    This is the predicted probability if there is one, and otherwise the default base rate (`TYPICAL_SHARE`).
+    """
     predicted = predicted_probabilities(pairs, prior)
     return np.where(np.isfinite(predicted), predicted, TYPICAL_SHARE)
 
@@ -280,9 +286,11 @@ def _grid_moments(masses: Floats) -> tuple[Floats, Floats]:
 def _marginalize_all(
     fits: Sequence[SparseFit], prior: Floats, mixture: Mixture, options: EstimatorOptions, half: int | None = None
 ) -> tuple[Floats, Floats]:
-    """Return every pair's log slowdown estimate and standard error, with other aggressors integrated out.
+    """Estimate log(1 + slowdown) and its standard error for every function pair, one pair at a time.
 
-    This applies `marginalize` to each victim. `half` selects the even (0) or odd (1) time blocks, or all data (None).
+    Several functions can slow down the same function, so their estimates are correlated. For each of them,
+    `marginalize` integrates out the effects of the others. `half` selects the data from the even (0) or odd (1) time
+    intervals, or all data (None).
     """
     estimate, error = np.full(len(prior), np.nan), np.full(len(prior), np.nan)
     first_row = 0
@@ -313,7 +321,10 @@ def _collect_estimates(fits: Sequence[SparseFit]) -> PairEstimates:
 
 
 def _have_same_estimates(fits: Sequence[VictimFit | SparseFit], others: Sequence[VictimFit | SparseFit]) -> bool:
-    """Return whether two lists of regression results hold the very same array objects, so a cache is valid."""
+    """Return whether two lists of per-function regression results share the same estimate arrays, by identity.
+
+    If they do, a posterior that was computed from one list can be reused for the other.
+    """
     return len(fits) == len(others) and all(
         type(fit) is type(other) and getattr(fit, name) is getattr(other, name)
         for fit, other in zip(fits, others, strict=True)

@@ -1,7 +1,7 @@
-"""Predict interference for pairs that have rarely or never run together.
+"""Predict whether one function slows down another, for pairs that have rarely or never shared a node.
 
-Two models learn from resource profiles and from the pairs that have evidence. For such a pair, both predict as if its
-own evidence were missing, so that the prediction can serve as the prior for that evidence.
+Two models learn from each function's resource usage (its profile) and from the pairs that have been measured. For a
+measured pair, both predict without its own measurements, so that the prediction can serve as its prior.
 
 * An ordered probit model (`ordered_probit`) has an effect for each victim and each aggressor, a slope for each victim
   on each resource of the aggressor, and the products of both profiles.
@@ -38,7 +38,7 @@ _TREE_WEIGHTS = np.linspace(0.0, 0.5, 6)
 
 
 def standardize_profiles(profiles: Floats) -> Floats:
-    """Standardise resource profiles of shape (n_functions, n_resources).
+    """Standardise each function's usage of resources such as CPU and memory, shape (n_functions, n_resources).
 
     Values are capped at three times their 90th percentile, and unknown values become the mean. Resources that are
     constant or known for fewer than three functions are dropped.
@@ -59,17 +59,19 @@ def standardize_profiles(profiles: Floats) -> Floats:
 def predict_pairs(
     evidence: PairEvidence, profiles: Floats | None, share: float, *, trees: bool = True
 ) -> PairPredictions | None:
-    """Predict each pair's probability of interfering without using its own evidence.
+    """Predict whether one function slows down another, from their resource usage and the results of other pairs.
+
+    A pair's own measurements are left out, so its predicted probability can serve as a prior.
 
     Args:
-        evidence: The evidence of the pairs that ran together.
+        evidence: Likelihood ratios of interference for the pairs that ran together.
         profiles: Resource profiles, shape (n_functions, n_resources), NaN if unknown.
         share: Overall share of interfering pairs.
         trees: Whether to blend in the ExtraTrees model.
 
     Returns:
-        Predictions for the functions that have a profile or an informative pair, or None if too few pairs are
-        informative.
+        Probabilities for the functions that have a profile or belong to a well measured pair, or None if too few
+        pairs are well measured.
     """
     informative = np.isfinite(evidence.log_odds) & (evidence.weight > 0.02)
     if informative.sum() < _MIN_PAIRS:
@@ -139,7 +141,10 @@ class _PairFeatures:
         return sparse.hstack([intercept, victim_effect, aggressor_effect, *slopes, profiles], format="csr")
 
     def groups(self) -> Ints:
-        """Return, for each feature column except the intercept, the index of its prior in `_GROUP_SD`."""
+        """Return the group number of each column of the feature matrix, except the intercept.
+
+        The regression coefficients of a group share one prior standard deviation, which is listed in `_GROUP_SD`.
+        """
         effects, resources = self.n_effects, self.resources.shape[1]
         sizes = [effects, effects, effects * resources, resources, resources, resources, resources**2]
         return np.repeat(np.arange(len(sizes)), sizes)

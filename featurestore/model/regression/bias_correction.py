@@ -1,6 +1,7 @@
 """Remove the bias that reverse causation adds to slowdown estimates.
 
-This applies only to regressions that were fitted without `end_correction`.
+Regressions that were fitted with the `end_correction` module do not have this bias and are left unchanged. Below, a
+co-runner is an activation on the same node at the same time, and exposure is the mean number of co-runners.
 
 An activation that slows down a co-runner keeps that co-runner on the node for longer. Long activations therefore have
 a higher exposure to it than short ones, and a regression concludes that the co-runner slows down the activation.
@@ -35,10 +36,11 @@ _ITERATIONS = 4
 
 
 def correct_reverse_causation(fits: Sequence[SparseFit]) -> list[SparseFit]:
-    """Subtract from each estimate the bias caused by the victim slowing down the aggressor.
+    """Correct the estimates of "B slows down A" for the bias that arises when A slows down B.
 
-    The standard errors grow by the uncertainty of the bias. Fits with the end-of-run correction do not have this bias
-    and are returned unchanged.
+    A long run of A then keeps B on the node for longer, so B looks like the cause of the long run. The standard
+    errors grow by the uncertainty of the bias. Fits with `end_corrected` set do not have this bias and are returned
+    unchanged.
     """
     positions = [np.searchsorted(fit.co_runners, fit.columns) for fit in fits]
     offsets = np.cumsum([0, *(len(fit.columns) for fit in fits)])
@@ -60,10 +62,10 @@ def correct_reverse_causation(fits: Sequence[SparseFit]) -> list[SparseFit]:
 
 
 def _reverse_pairs(fits: Sequence[SparseFit]) -> tuple[Ints, Floats]:
-    """For each (victim, aggressor) pair, find the pair with the roles swapped and how much bias it causes.
+    """For each estimate of "B slows down A", find the estimate of "A slows down B", which can bias it.
 
-    Return the index of that pair (or -1), and the factor that converts its s / (1 + s) into a bias, where s is its
-    slowdown.
+    Return the index of the reverse estimate (or -1), and a factor. The bias is that factor times s / (1 + s), where s
+    is the reverse slowdown.
     """
     n_functions = max(fit.functions for fit in fits)
     victim = np.repeat([fit.victim for fit in fits], [len(fit.columns) for fit in fits])

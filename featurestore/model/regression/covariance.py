@@ -31,7 +31,7 @@ _REJECTION_SE = 3.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegressionEstimate:
-    """The result of a regression with q covariates and m slowdowns.
+    """The result of regressing one function's log duration on q covariates and its overlap with m functions.
 
     Attributes:
         beta: Covariate coefficients, shape (q,).
@@ -42,7 +42,7 @@ class RegressionEstimate:
         noise: Standard deviation of the log duration.
         residual: Residuals divided by their relative noise, shape (n,).
         halves: Slowdowns and their precision, estimated from each half of the data alone.
-        end_corrected: Whether the end-of-run correction was applied.
+        end_corrected: Whether the correction for underestimated slowdowns (`end_correction`) was applied.
     """
 
     beta: Floats
@@ -61,8 +61,8 @@ def fit_regression(
 ) -> RegressionEstimate:
     """Fit the robust (Huber) regression, and estimate the variances of its coefficients.
 
-    A singular problem gives large variances, not a warning. If the fit with the end-of-run correction diverges or is
-    rejected by the specification test, it is repeated without the correction.
+    A singular problem gives large variances, not a warning. The problem may include a correction for underestimated
+    slowdowns (see `end_correction`). If that fit diverges or fails a Hausman test, it is repeated without it.
 
     Args:
         problem: The regression to solve.
@@ -86,7 +86,8 @@ def _estimate_uncertainty(
 ) -> RegressionEstimate | None:
     """Compute the variances of the fitted coefficients, and separate estimates from each half of the data.
 
-    Return None if a specification test rejects the bias correction of `end_correction`.
+    Return None if the fit used the optional correction for underestimated slowdowns (see `end_correction`) and a
+    statistical test shows that it does not suit the data.
     """
     q = problem.covariates.n_columns
     threshold = options.huber * result.scale
@@ -135,12 +136,12 @@ def _estimate_uncertainty(
 
 
 def _rejects_end_correction(uncorrected: Cholesky, score: Floats, dispersion: float, q: int) -> bool:
-    """Test whether the bias correction of `end_correction` is unsuitable for this data.
+    """Test whether the regression should be refitted without its correction for underestimated slowdowns.
 
-    It is rejected if some slowdown would be significantly larger without it.
+    The correction (see `end_correction`) is meant to raise slowdown estimates, which are otherwise biased towards
+    zero. It is rejected if one Newton step without it would make some slowdown significantly larger.
 
-    Uncorrected estimates are biased towards zero, so smaller values are expected. Slowdowns may not decrease in the
-    test step, because otherwise a correlated aggressor could rise merely to compensate for one that falls.
+    Slowdowns may not decrease in that step. Otherwise one estimate could rise merely because a correlated one falls.
     """
     step = constrained_step(uncorrected, score, non_negative=np.arange(len(score)) >= q)[q:]
     standard_error = np.sqrt(uncorrected.inverse_diagonal()[q:] * dispersion)

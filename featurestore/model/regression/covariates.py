@@ -1,4 +1,4 @@
-"""The covariates of a victim's regression: everything other than co-runners that can change its duration.
+"""Regression covariates: what affects a function's duration, apart from other functions running on its node.
 
 Covariates come in groups. A fixed group is not penalised. A random group has a normal prior whose variance is
 estimated from the data, so it shrinks to zero if it explains nothing.
@@ -85,7 +85,11 @@ class Covariates:
 
 @dataclass(frozen=True, slots=True)
 class _SparseColumns:
-    """A group of ``width`` sparse columns. Each row has the same number of entries, shape (n,) or (n, k)."""
+    """A block of ``width`` sparse columns of the covariate matrix, such as a one-hot encoding.
+
+    Each of the n rows stores the same number k of entries. `indices` holds their column numbers and `values` their
+    values, with shape (n, k), or (n,) if k is 1.
+    """
 
     width: int
     indices: Ints
@@ -258,13 +262,14 @@ def _pressure_columns(design: VictimDesign, rows: Ints) -> dict[str, Floats]:
 
 
 def _node_columns(design: VictimDesign, rows: Ints, node_index: Ints, category: Ints) -> dict[str, Floats]:
-    """Build two covariates, node slowness and node load, from the function's earlier and later activations.
+    """Build two regression covariates that describe how slow and how busy the node was around each activation.
 
-    The node slowness is a time-weighted mean of their excess log durations, relative to the mean of their category
-    (node type and cold start). The node load is the mean total exposure of the previous and the next activation.
+    Both come from the same function's earlier and later activations on that node. The slowness is a time-weighted
+    mean of their log durations, relative to the mean for their node type and cold or warm start. The load is the mean
+    number of activations that ran concurrently with the previous and the next one.
 
-    Neither uses the activation itself or any that overlaps it. Its own load is the sum of its exposures and would
-    absorb the slowdown that all aggressors share. Overlapping activations depend on its duration, the response.
+    Neither uses the activation itself or any that overlaps it. Its own load would absorb the slowdowns that the
+    regression estimates, and overlapping activations depend on its duration, the response.
     """
     start, end = design.start[rows], design.end[rows]
     log_duration = log_durations(design, rows)

@@ -1,6 +1,7 @@
-"""The end-of-run correction, which removes the bias that arises because exposures depend on the duration.
+"""A bias correction ("end-of-run correction") that keeps the duration regression from underestimating slowdowns.
 
-An exposure is a mean over an interval whose end is the response. Least squares treats it as fixed and therefore
+The regressors are exposures: the mean number of another function's activations (co-runners) on the node during an
+activation. They depend on the activation's duration, the response. Least squares treats them as fixed and therefore
 underestimates slowdowns, most of all when durations vary widely and co-runners start and stop during an activation.
 
 The correction follows from Stein's identity. The amount of work of an activation is log-normal, and co-runners start
@@ -59,23 +60,26 @@ class EndCorrection:
     load_change: Floats
 
     def gram(self, terms: SlowdownTerms, weight: Floats) -> Floats:
-        """Return the bias correction's addition to the slowdowns' block of the Gram matrix X'WX, shape (m, m).
+        """Return the term to add to the regression's X'WX so that it does not underestimate slowdowns.
 
-        `weight` holds one weight per row.
+        The term covers only the m slowdown coefficients, shape (m, m). `weight` holds one weight per activation.
         """
         jacobian_at_end = self.end_counts / self._end_factor(terms)[self.exposures.entry_rows]
         change = self.exposures.with_entries(jacobian_at_end - terms.jacobian.data)
         return weighted_product(change, change, weight)
 
     def score(self, terms: SlowdownTerms) -> Floats:
-        """Return the bias correction's addition to the right-hand side of the normal equations, shape (q + m,)."""
+        """Return the term to add to the regression's X'Wy so that it does not underestimate slowdowns.
+
+        It has one entry for each of the q covariates and m slowdown coefficients, shape (q + m,).
+        """
         score: Floats = self.group_scores(terms, self._single_group)[0]
         return score
 
     def group_scores(self, terms: SlowdownTerms, groups: csr_array) -> Floats:
-        """Return the bias correction's addition to the normal equations' right-hand side, per group of rows.
+        """Return, per group of activations, the term to add to X'Wy so that slowdowns are not underestimated.
 
-        The shape is (n_groups, q + m).
+        The shape is (n_groups, q + m), for a regression with q covariates and m slowdown coefficients.
 
         Args:
             terms: The slowdown model at the current estimate.
@@ -108,9 +112,10 @@ class EndCorrection:
 def build_end_correction(
     design: VictimDesign, rows: Ints, exposures: Exposures, covariates: Covariates
 ) -> EndCorrection | None:
-    """Prepare the bias correction that uses the number of co-runners at the end of each activation.
+    """Prepare the extra terms that keep the duration regression from underestimating slowdowns.
 
-    Return None if these numbers are unknown.
+    The terms need the number of other activations that were running on the node when each activation ended. Return
+    None if these numbers are unknown.
 
     The concurrency on other nodes is assumed to be constant during an activation.
     """

@@ -51,15 +51,17 @@ class RandomEffect:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegressionProblem:
-    """The regression ``log_duration = covariates @ beta + log(factor(exposures, slowdowns)) + noise``.
+    """The input of the regression that estimates how much other functions lengthen one function's activations.
+
+    The model is ``log_duration = covariates @ beta + log(factor(exposures, slowdowns)) + noise``.
 
     Attributes:
         log_duration: The response, shape (n,).
         covariates: Covariate matrix, shape (n, q).
-        exposures: Exposures to m aggressors.
+        exposures: How much each activation overlapped on its node with each of m functions.
         cold: Whether each activation was a cold start, shape (n,). Cold starts have their own noise level.
         random_effects: The penalised covariates. All others are fixed effects.
-        end_correction: The end-of-run correction, or None to fit without it.
+        end_correction: Terms that keep slowdowns from being underestimated, or None to fit without them.
     """
 
     log_duration: Floats
@@ -83,7 +85,7 @@ class SolverResult:
         scale: Robust standard deviation of `residual`.
         null_scale: The same for a model with only the fixed effects.
         degrees_of_freedom: Residual degrees of freedom.
-        correction_weight: Weight of the end-of-run correction, or 0 without it.
+        correction_weight: Scale of the correction for underestimated slowdowns (`end_correction`), or 0 without it.
     """
 
     coefficients: Floats
@@ -99,7 +101,7 @@ class SolverResult:
 
 @dataclass(frozen=True, slots=True)
 class _Iterate:
-    """One candidate solution of the solver: its coefficients, the slowdown terms and the unscaled residuals."""
+    """The regression coefficients at one solver step, with the slowdown factors and raw residuals that they give."""
 
     coefficients: Floats
     terms: SlowdownTerms
@@ -211,7 +213,10 @@ def constrained_step(cholesky: Cholesky, score: Floats, non_negative: Mask, froz
 
 @dataclass(frozen=True, slots=True)
 class _Objective:
-    """The function that one iteration minimises: Huber loss plus ridge penalty, minus the linear end correction."""
+    """The loss that one iteration of the robust regression minimises: Huber loss plus a ridge penalty.
+
+    A term that is linear in the coefficients is subtracted, to correct the bias towards too small slowdowns.
+    """
 
     relative_noise: Floats
     threshold: float
@@ -274,9 +279,10 @@ def _relative_noise(residual: Floats, cold: Mask) -> Floats:
 
 
 def _correction_weight(weight: Floats, residual: Floats, degrees_of_freedom: float, null_scale: float) -> float:
-    """Estimate the weight of the bias correction in `end_correction`: the Huber-weighted residual variance.
+    """Estimate the factor that scales the regression's correction for underestimated slowdowns.
 
-    This is E[psi(e) e]. It is capped because a diverging fit would otherwise reinforce its own correction.
+    The factor is the Huber-weighted variance of the residuals, E[psi(e) e]; see `end_correction`. It is capped
+    because a diverging fit would otherwise reinforce its own correction.
     """
     mean = float(weight @ residual**2) / max(degrees_of_freedom, _MIN_DEGREES_FRACTION * len(residual))
     return min(mean, _MAX_CORRECTION_WEIGHT * null_scale**2)

@@ -45,11 +45,11 @@ class Exposures:
         return np.repeat(np.arange(self.matrix.shape[0]), np.diff(self.matrix.indptr))
 
     def sum_rows(self, entries: Floats) -> Floats:
-        """Return the row sums of the sparse matrix, with `entries` in place of its stored values."""
+        """Sum `entries` per activation. It has one number per stored element of the activation-by-function matrix."""
         return _sum_by_index(self.entry_rows, entries, self.matrix.shape[0])
 
     def with_entries(self, entries: Floats) -> csr_array:
-        """Return a matrix with the same sparsity pattern and the given entries."""
+        """Return a copy of the sparse activation-by-function overlap matrix with `entries` as its stored values."""
         matrix = copy(self.matrix)  # A shallow copy skips the slow validation in the constructor.
         matrix.data = entries
         return matrix
@@ -107,11 +107,11 @@ def select_aggressors(effective_overlaps: Floats, min_overlaps: float, max_count
 
 
 def select_exposures(design: VictimDesign, rows: Ints, aggressors: Ints, *, pool_others: bool) -> Exposures:
-    """Extract from a design matrix the overlaps of the selected activations with the selected functions.
+    """Build the matrix of how much selected activations overlapped on their node with selected functions.
 
     Args:
-        design: The victim's training data.
-        rows: Rows of the design to keep, ascending.
+        design: One function's activations and their overlaps with all functions.
+        rows: Indices of the activations to keep, ascending.
         aggressors: Codes of the functions that get their own column.
         pool_others: Whether to add a last column with the total exposure to all other functions, if that varies.
     """
@@ -142,7 +142,10 @@ def select_exposures(design: VictimDesign, rows: Ints, aggressors: Ints, *, pool
 
 
 def sum_design_rows(design: VictimDesign, entries: Floats) -> Floats:
-    """Return the row sums of a design's sparse overlap matrix, with `entries` in place of its stored values."""
+    """Sum `entries` per activation, for example to get the total overlap of each activation with all functions.
+
+    `entries` has one number for each stored element of the sparse activation-by-function overlap matrix in `design`.
+    """
     n = len(design.execution)
     return _sum_by_index(np.repeat(np.arange(n), np.diff(design.indptr)), entries, n)
 
@@ -152,7 +155,7 @@ def _sum_by_index(index: Ints, values: Floats, size: int) -> Floats:
 
 
 def _positions(selected: Ints, size: int) -> Ints:
-    """Return the position of each of 0..size-1 in the selection, or -1 if it is not selected."""
+    """Invert an index array: for each integer below `size`, return its position in `selected`, or -1 if absent."""
     positions = np.full(size, -1)
     positions[selected] = np.arange(len(selected))
     return positions

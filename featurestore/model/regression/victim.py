@@ -41,10 +41,11 @@ _MAX_SE = 10.0
 
 
 def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
-    """Estimate how much each co-runner slows down one victim.
+    """Estimate by regression how much one function (the victim) is slowed down by each function on its node.
 
     The result is deterministic. Insufficient data causes no exception or warning: the estimates are NaN, and
-    `VictimFit.reason` says why. Placebo estimates need the cluster-wide concurrency and at least two nodes.
+    `VictimFit.reason` says why. The check for shared causes (placebo estimates) needs the cluster-wide concurrency
+    and at least two nodes.
     """
     options = options or EstimatorOptions()
     rows = np.flatnonzero(np.isfinite(design.execution) & (design.execution >= 0))
@@ -103,7 +104,7 @@ def _with_estimates(
 ) -> VictimFit:
     """Return a copy of `fit` with the slowdowns, standard errors and diagnostics from the regression.
 
-    The one coefficient that all rare co-runners share, if there is one, is dropped.
+    Functions that rarely overlapped with this one may share one pooled coefficient, which is not reported.
     """
     m, q = len(aggressors), len(estimate.beta)
     slowdown, inflation = estimate.slowdown[:m], estimate.inflation[:m]
@@ -145,9 +146,10 @@ def _with_estimates(
 
 
 def _drift(residual: Floats, time_block: Ints) -> float:
-    """Measure how far the most recent durations deviate from the model.
+    """Measure how far a function's most recent run times deviate from the regression's predictions.
 
-    The result is the mean residual of the newest time block, divided by its standard error.
+    The training period is divided into intervals. The result is the mean residual of the newest one, divided by its
+    standard error.
     """
     newest = residual[time_block == time_block.max()]
     spread = float(np.std(residual))
