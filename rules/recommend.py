@@ -109,7 +109,7 @@ class Evaluation:
 
     Attributes:
         request: The evaluated request.
-        view: The view that the rules read.
+        view: The nodes, pods and interference model that the rules read.
         policy: The policy that the rules read.
         outcome: As in `Recommendation`.
         cause: As in `Recommendation`.
@@ -197,7 +197,7 @@ class Evaluation:
 
 
 def is_stale(view: View, policy: Policy, at: datetime) -> bool:
-    """Return whether the view's snapshot is too old to use at the given time."""
+    """Return whether the snapshot of the model and cluster data is too old to use at the given time."""
     return at - view.created > policy.stale_after
 
 
@@ -229,7 +229,7 @@ def evaluate(
 
     Args:
         request: The pod and its constraints.
-        view: The cluster's view.
+        view: The cluster's nodes, pods and interference model.
         policy: Limits of the rules.
         decision: The decision ID, which the patch adds as an annotation.
         at: The time at which staleness is checked. The default is the view's time.
@@ -338,7 +338,11 @@ def _resolve_terms(
     view: View,
     policy: Policy,
 ) -> Iterator[ResolvedTerm]:
-    """Replace each `RequiredNodeSet` with the names of its best nodes, and limit the number of required terms."""
+    """Turn the affinity terms that the rules propose into terms that can be written into the pod.
+
+    A required set of nodes becomes a list of the names of its best nodes, and the number of required node affinity
+    terms is limited.
+    """
     user_filters = {
         name: advice.candidates
         for name, advice in advice_by_rule.items()

@@ -1,4 +1,4 @@
-"""Builds the request for a pod, including the inputs of the stream job and hardware intent plugins."""
+"""Builds the input of the placement rules for a new pod, including its stream job's plan and hardware intents."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -22,7 +22,7 @@ def build_request(
     policy: Policy,
     intents: ConsumerIndex | None = None,
 ) -> Request:
-    """Build the request for a new pod.
+    """Build the input of the placement rules for a new pod.
 
     Stream jobs and hardware intents change the pod. The request describes the changed pod, so that the other rules
     see what the scheduler will see.
@@ -30,7 +30,7 @@ def build_request(
     Args:
         manifest: The pod as JSON.
         record: The same pod, parsed.
-        view: The cluster's view.
+        view: The cluster's nodes, pods and interference model.
         namespace: The namespace in which the pod is created. The manifest may omit it.
         cluster: Name of the served cluster.
         policy: Modes and label keys.
@@ -56,7 +56,7 @@ def build_request(
 def _with_stream_job(
     manifest: Mapping[str, Any], record: Pod, view: View, namespace: str, cluster: str, policy: Policy
 ) -> Request:
-    """Parse the request, with the planned labels, tolerations and terms if the pod belongs to a stream job."""
+    """Build the rules' input for a pod, with the labels, tolerations and affinity planned for its stream job."""
     jobs = view.inputs.get(StreamJobRules)
     pod_rules = None if jobs is None else rules_for_pod(jobs.by_job, namespace, record.labels)
     if pod_rules is not None:

@@ -66,7 +66,7 @@ def _check_fusion(pe: Pe) -> Iterator[Conflict]:
 def pool_conflicts(
     job: Job, cluster: Cluster, candidates: Mapping[str, NodeSet], pool_users: Mapping[str, Sequence[Pe]]
 ) -> Iterator[Conflict]:
-    """Yield the conflicts in pool definitions, including those of unused pools."""
+    """Yield the reasons why a stream job's host pools (named sets of nodes) are invalid, even for unused pools."""
     for pool in job.pools.values():
         users = pool_users.get(pool.name, ())
         if pool.literal:
@@ -119,7 +119,7 @@ def _check_literal_pool(pool: Pool, cluster: Cluster, users: Sequence[Pe]) -> It
 def resolve_hosts(
     job: Job, cluster: Cluster, candidates: Mapping[str, NodeSet]
 ) -> tuple[list[tuple[ResolvedHost, ...]], list[Conflict]]:
-    """Resolve each PE's `host()` clauses to node sets, and return them with any conflicts."""
+    """Find the nodes that each `host()` constraint of a stream job allows, by pod, and return any conflicts too."""
     resolved: list[tuple[ResolvedHost, ...]] = []
     conflicts: list[Conflict] = []
     for pe in job.pes:
@@ -230,9 +230,10 @@ def unit_conflicts(job: Job, unit: Unit, unplaceable: Container[PeId]) -> Iterat
 def restrict_by_other_jobs(
     job: Job, cluster: Cluster, units: Sequence[Unit], pod_labels: Mapping[PeId, Mapping[str, str]]
 ) -> Iterator[Conflict]:
-    """Remove the nodes that other jobs' pods rule out, and yield a conflict if a group of PEs has none left.
+    """Remove the nodes that other jobs' pods rule out, and yield a conflict if a group of pods has none left.
 
-    The units are modified in place. `pod_labels` holds the labels of each PE's pod.
+    Each of `units` is a group of processing elements (PEs, one pod each) that must share a node, and is modified in
+    place. `pod_labels` holds the labels of each PE's pod.
     """
     for unit in units:
         remaining = unit.nodes & (allowed_by_other_jobs(job, cluster, unit) if job.token_scope else cluster.all_nodes)
@@ -248,7 +249,7 @@ def restrict_by_other_jobs(
 
 
 def shared_host_conflicts(cluster: Cluster, units: Sequence[Unit]) -> Iterator[Conflict]:
-    """Yield conflicts between PEs that `host()` binds to the same node but that must run apart."""
+    """Yield conflicts between a stream job's pods that `host()` binds to the same node but that must run apart."""
     for target, sharing in _units_by_fixed_host(cluster, units).items():
         for unit in sharing:
             others = [other for other in sharing if other is not unit]
@@ -267,7 +268,7 @@ def shared_host_conflicts(cluster: Cluster, units: Sequence[Unit]) -> Iterator[C
 
 
 def _units_by_fixed_host(cluster: Cluster, units: Sequence[Unit]) -> Mapping[str, list[Unit]]:
-    """Group co-located PEs by the single node or host pool index that `host()` binds them to."""
+    """Collect the groups of co-located pods that `host()` binds to each node or position in a host pool."""
     by_target: dict[str, list[Unit]] = {}
     for unit in units:
         if unit.hosts and unit.host_nodes.bit_count() == 1 and not unit.pools:
@@ -278,10 +279,10 @@ def _units_by_fixed_host(cluster: Cluster, units: Sequence[Unit]) -> Mapping[str
 
 
 def node_count_conflicts(job: Job, units: Sequence[Unit], reported: Sequence[Conflict]) -> Iterator[Conflict]:
-    """Yield conflicts in which PEs that must run on different nodes outnumber the available nodes.
+    """Yield conflicts in which a stream job's pods that must run apart outnumber the available nodes.
 
-    Units that appear together in an already `reported` conflict count once, so that consequences of that conflict are
-    not reported again.
+    Each of `units` is a group of pods that must share a node. Groups that appear together in an already `reported`
+    conflict count once, so that consequences of that conflict are not reported again.
     """
     by_token: dict[str, list[Conflict]] = {}
     for conflict in reported:
@@ -314,7 +315,7 @@ def node_count_conflicts(job: Job, units: Sequence[Unit], reported: Sequence[Con
 
 
 def _one_unit_per_conflict(units: Sequence[Unit], reported: Sequence[Conflict]) -> Sequence[Unit]:
-    """Keep one group of PEs from each reported conflict, so that it is not reported again."""
+    """Drop all but one group of co-located pods from each reported conflict, so that it is not reported again."""
     if not reported:
         return units
     unit_of = {pe.id: unit.number for unit in units for pe in unit.pes}
@@ -326,7 +327,7 @@ def _one_unit_per_conflict(units: Sequence[Unit], reported: Sequence[Conflict]) 
 
 
 def _oversubscribed(job: Job, members: Sequence[Unit]) -> Iterator[tuple[list[Unit], int]]:
-    """Yield groups of PEs that need distinct nodes but have too few, with the number of nodes available."""
+    """Yield sets of a stream job's pods that need distinct nodes but have too few, with the number of nodes."""
     _, unmatched = match_distinct_nodes([unit.nodes for unit in members])
     if unmatched:
         crowded = [members[position] for position in sorted(unmatched)]
@@ -342,7 +343,11 @@ def _oversubscribed(job: Job, members: Sequence[Unit]) -> Iterator[tuple[list[Un
 
 
 def involved_pes(units: Sequence[Unit], tokens: Sequence[str], isolated: Sequence[str]) -> list[Pe]:
-    """Return the PEs that use one of these `hostExlocation` tokens or contain one of these isolated operators."""
+    """Return the processing elements (a stream job's pods) that have one of the given separation constraints.
+
+    A constraint is a `hostExlocation` token, which pods that must run apart share, or the name of a stream operator
+    that requires a node of its own.
+    """
     return [
         pe
         for unit in units

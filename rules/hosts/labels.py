@@ -1,6 +1,7 @@
-"""Label and taint keys for host constraints.
+"""Keys of the labels and taints that enforce a stream job's constraints on where its pods run.
 
-Tokens and operator names can be too long for a label key, so keys contain their hash and values contain the name.
+A constraint refers to a stream operator's name or to a token (a user-chosen group name). These can be too long for a
+label key, so keys contain their hash and values contain the name.
 """
 
 import hashlib
@@ -28,17 +29,17 @@ def digest(value: str) -> str:
 
 
 def colocation_key(token: str) -> str:
-    """Return the label key of pods with `hostColocation(token)`."""
+    """Return the label key of the pods that must share a node because they all declare `hostColocation(token)`."""
     return f"{LABEL_PREFIX}hostcolocation.{digest(token)}"
 
 
 def exlocation_key(token: str) -> str:
-    """Return the label key of pods with `hostExlocation(token)`."""
+    """Return the label key of the pods that must run apart because they all declare `hostExlocation(token)`."""
     return f"{LABEL_PREFIX}hostexlocation.{digest(token)}"
 
 
 def isolation_key(operator: str) -> str:
-    """Return the label key of the pods that an isolated operator must avoid."""
+    """Return the label key of the pods that must not share a node with this `hostIsolation` stream operator."""
     return f"{LABEL_PREFIX}hostisolation.{digest(operator)}"
 
 
@@ -48,12 +49,12 @@ def group_key(tokens: tuple[str, ...]) -> str:
 
 
 def member_key(job: str, pool: str, index: int | None = None) -> str:
-    """Return the label key of a pool's nodes, or of the single node at `index`."""
+    """Return the label key that marks the nodes of a stream job's host pool, or only its node at position `index`."""
     return f"{MEMBER_PREFIX}{digest(f'{job}/{pool}' if index is None else f'{job}/{pool}/{index}')}"
 
 
 def tag_key(name: str) -> str:
-    """Return the node label key of one tag, for pools that have several tags."""
+    """Return the key of the node label that marks one host tag, for host pools that select nodes by several tags."""
     return f"{TAG_LABEL}.{name}"
 
 
@@ -69,5 +70,5 @@ def isolation_value(operator: str) -> str:
 
 
 def pod_name(job: str, pe: int | str) -> str:
-    """Return the deterministic, valid pod name of a PE."""
+    """Return the deterministic, valid name of the pod that runs one processing element (PE) of a stream job."""
     return _INVALID_NAME_CHARS.sub("-", f"{job}-{pe}".lower()).strip("-.")

@@ -27,7 +27,7 @@ ConflictKind = Literal[
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """The argument of a `host()` clause: a node name or address, a pool, or one index of a pool."""
+    """Where a stream operator must run: a node name or address, a host pool (set of nodes), or one node of a pool."""
 
     name: str = ""
     pool: str = ""
@@ -69,7 +69,7 @@ class Operator:
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """A host pool: either a literal list of hosts, or a selection by tags with an optional size."""
+    """A named set of nodes for a stream job: a list of hosts, or the nodes with certain tags, optionally limited."""
 
     name: str
     hosts: tuple[str, ...] = ()
@@ -84,7 +84,7 @@ class Pool:
 
     @property
     def sized(self) -> bool:
-        """Whether the planner must choose `size` nodes for this pool."""
+        """Whether this host pool asks for a fixed number of nodes (`size`), which the planner must choose."""
         return self.size is not None and not self.hosts
 
 
@@ -111,19 +111,19 @@ class Pe:
 
     @property
     def isolated(self) -> tuple[str, ...]:
-        """The names of the operators with `hostIsolation`."""
+        """The names of this pod's stream operators that declare `hostIsolation` to get a node of their own."""
         return _unique(operator.name for operator in self.operators if operator.placement.isolated)
 
     @property
     def hosts(self) -> tuple[Host, ...]:
-        """The distinct hosts that the operators and the template's `nodeName` specify."""
+        """The distinct nodes or host pools that this pod is bound to, by `host()` constraints or by `nodeName`."""
         hosts = [host for operator in self.operators for host in operator.placement.hosts]
         node = (self.template.get("spec") or {}).get("nodeName")
         return tuple(dict.fromkeys([*hosts, *([Host(name=str(node))] if node else [])]))
 
     @property
     def operator_names(self) -> tuple[str, ...]:
-        """The names of all operators."""
+        """The names of the stream operators that run in this processing element."""
         return tuple(operator.name for operator in self.operators)
 
 
@@ -140,9 +140,10 @@ class Job:
         namespace: Namespace of the job's pods.
         pes: Processing elements.
         pools: Host pools by name.
-        token_scope: Whether tokens and isolation also apply to the pods of other jobs.
+        token_scope: Whether colocation, separation and isolation constraints also apply to the pods of other jobs.
         prefer_colocation: Whether colocation is preferred instead of required.
-        fused: Whether the PEs were derived from SPL source, so that partition constraints apply.
+        fused: Whether the PEs were derived from Streams Processing Language (SPL) source, so that its constraints
+            on which operators share a process apply.
     """
 
     name: str
@@ -156,7 +157,7 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """One reason why a job cannot be placed, with the PEs, operators and tokens involved."""
+    """One reason why a stream job cannot be placed, with the pods, stream operators and constraints involved."""
 
     conflict: ConflictKind
     pes: tuple[PeId, ...]

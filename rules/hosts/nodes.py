@@ -46,7 +46,7 @@ class StreamPod:
 
 
 def iter_nodes(nodes: NodeSet) -> Iterator[int]:
-    """Yield the node indices in a set in ascending order."""
+    """Yield, in ascending order, the node indices in a bit set (an integer in which bit n represents node n)."""
     while nodes:
         low = nodes & -nodes
         yield low.bit_length() - 1
@@ -105,7 +105,7 @@ class Cluster:
         return self.index.get(text) if address is None else self._addresses.get(address)
 
     def tagged(self, tags: Sequence[str]) -> NodeSet:
-        """Return the nodes that have all the tags."""
+        """Return the nodes whose labels carry all the given host tags, by which a stream job selects nodes."""
         return to_node_set(expressions_mask(self._columns, tag_expressions(tags)))
 
     def usable(self, template: Mapping[str, Any]) -> NodeSet:
@@ -128,7 +128,7 @@ class Cluster:
         return to_node_set(mask)
 
     def without_foreign(self, nodes: NodeSet) -> NodeSet:
-        """Remove the nodes that run a PE of another job or belong to another job's pool."""
+        """Remove the nodes that run a pod of another stream job or belong to another job's host pool."""
         return nodes & ~self._foreign
 
     def why_unusable(self, index: int, template: Mapping[str, Any]) -> str:
@@ -170,7 +170,7 @@ class Cluster:
 
 
 def tag_expressions(tags: Sequence[str]) -> tuple[Expression, ...]:
-    """Return the node selector expressions for a pool's tags.
+    """Return the node selector expressions that match nodes with all the given tags (user-defined node categories).
 
     A single tag is the value of one label. Several tags need one label key each, because a key has only one value.
     """

@@ -125,7 +125,7 @@ def _parse_pe(
 
 
 def _check_all_assigned(source: str, pes: tuple[Pe, ...], spl_operators: Mapping[str, Operator]) -> None:
-    """Reject SPL operators that belong to no PE, because they would never run."""
+    """Reject a stream job in which an operator is assigned to no processing element (pod) and would never run."""
     assigned = {name for pe in pes for name in pe.operator_names}
     if missing := [name for name in spl_operators if name not in assigned]:
         raise BadInput(f"{source}: pes: operator {missing[0]} of the spl is not assigned to a PE")

@@ -31,7 +31,7 @@ class Plan:
 
     @property
     def creation_order(self) -> list[PeId]:
-        """The PE ids in the order in which to create their pods, most constrained first."""
+        """The IDs of the job's processing elements in the order for creating their pods, most constrained first."""
         return [pe for pe, _ in sorted(self.rules.items(), key=lambda entry: entry[1].freedom)]
 
 
@@ -200,7 +200,7 @@ class NodeAction:
 
 
 def node_actions(plan: Plan, nodes: Iterable[Node]) -> list[NodeAction]:
-    """Return the labels and taints that a plan's pools need, and the job's obsolete ones to remove."""
+    """Return the node labels and taints that mark a stream job's host pools, and its obsolete ones to remove."""
     job = plan.job
     indices = {(host.pool, host.index) for pe in job.pes for host in pe.hosts if host.index is not None}
     labels: dict[str, dict[str, str]] = {}

@@ -17,7 +17,7 @@ from rules.view.view import View
 
 
 def apply_host_constraints(request: Request, view: View, policy: Policy) -> Advice:
-    """Filter nodes and add the terms that were planned when the pod's job was submitted."""
+    """Restrict a stream job's pod to the nodes and affinity terms that were planned when the job was submitted."""
     rules = request.inputs.get(PodRules)
     if rules is None:
         return empty_advice("hosts")

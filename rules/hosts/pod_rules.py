@@ -12,7 +12,7 @@ from rules.hosts.labels import JOB_LABEL, PE_LABEL
 
 @dataclass(frozen=True, slots=True)
 class PodRules:
-    """Everything that is added to the pod of one PE.
+    """The labels, tolerations and affinity that are added to the pod of one processing element of a stream job.
 
     Attributes:
         labels: Pod labels.
@@ -68,7 +68,10 @@ class StreamJobRules:
 
 
 def rules_for_pod(host_rules: HostRules, namespace: str, labels: Labels) -> PodRules | None:
-    """Look up a pod's rules by its job and PE labels. The PE label may be `JOB-PE` or `PE`."""
+    """Look up the planned labels and affinity of a stream job's pod, by its job and processing element (PE) labels.
+
+    The value of the PE label may be `JOB-PE` or `PE`.
+    """
     job = labels.get(JOB_LABEL)
     if job is None or not host_rules:
         return None

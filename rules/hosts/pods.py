@@ -55,7 +55,7 @@ def _uses_group_label(job: Job, unit: Unit) -> bool:
 
 
 def build_manifest(job: Job, pe: Pe, rules: PodRules) -> Json:
-    """Return a PE's pod: its template with the rules merged in."""
+    """Return the manifest of one pod of a stream job: its template plus the planned labels and affinity."""
     metadata, spec = dict(pe.template.get("metadata") or {}), dict(pe.template.get("spec") or {})
     metadata.setdefault("name", pod_name(job.name, pe.id))
     metadata["namespace"] = job.namespace
@@ -68,7 +68,7 @@ def build_manifest(job: Job, pe: Pe, rules: PodRules) -> Json:
 def build_pod_rules(
     job: Job, cluster: Cluster, units: Sequence[Unit], labels: Mapping[PeId, Mapping[str, str]]
 ) -> dict[PeId, PodRules]:
-    """Return the rules of each pod, in the order of the job's PEs."""
+    """Return the labels, tolerations and affinity of each pod of a stream job, in the order of `job.pes`."""
     pins = _pinned_nodes(cluster, units)
     rules = {}
     for unit in units:
@@ -132,7 +132,7 @@ def _node_terms(
 
 
 def _node_term(job: Job, cluster: Cluster, target: ResolvedHost, declared_by_pe: bool) -> RequiredNodeTerm | None:
-    """Return the node affinity for a `host()` clause, or None if `nodeName` covers it or none is needed."""
+    """Return the node affinity that enforces a stream job's `host()` constraint, or None if none is needed."""
     if target.pinned and declared_by_pe:
         return None
     if target.pool:
@@ -156,7 +156,7 @@ def _single_node(target: ResolvedHost) -> int:
 
 
 def _pinned_nodes(cluster: Cluster, units: Sequence[Unit]) -> list[tuple[str, Unit]]:
-    """Return the node name and the group of PEs for every `host()` clause that names a node."""
+    """Return (node name, group of co-located pods) for each `host()` constraint that pins a pod to a named node."""
     return [(cluster.names[_single_node(target)], unit) for unit in units for target in unit.hosts if target.pinned]
 
 

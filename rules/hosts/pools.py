@@ -12,10 +12,11 @@ PoolMembers = Mapping[str, Sequence[str | None]]
 
 
 def pool_candidates(cluster: Cluster, pool: Pool, users: Iterable[Pe]) -> NodeSet:
-    """Return the nodes that may belong to a pool. `users` are the PEs that refer to it.
+    """Return the nodes that may belong to a stream job's host pool. `users` are the pods that refer to the pool.
 
-    A sized pool uses Ready, uncordoned nodes whose taints at least one user tolerates and that are not exclusive to
-    another job. An exclusive pool also avoids nodes that run another job's PEs or belong to another job's pool.
+    A pool with a fixed number of nodes uses Ready, uncordoned nodes whose taints at least one of those pods tolerates
+    and that are not reserved for another job. An exclusive pool, which reserves its nodes, also avoids nodes that
+    run another job's pods or belong to another job's pool.
     """
     if pool.literal:
         indices = [cluster.find_node(host) for host in pool.hosts]
@@ -32,7 +33,10 @@ def pool_candidates(cluster: Cluster, pool: Pool, users: Iterable[Pe]) -> NodeSe
 
 
 def members_from_labels(job: Job, cluster: Cluster) -> PoolMembers:
-    """Recover the current members of each sized pool, and their indices, from node labels."""
+    """Read from node labels which nodes currently belong to each of a stream job's fixed-size host pools.
+
+    Each pool gets a list of node names by position in the pool, with None for a vacant position.
+    """
     members_by_pool: dict[str, Sequence[str | None]] = {}
     for pool in sized_pools(job):
         slots: list[str | None] = [None] * (pool.size or 0)
@@ -110,7 +114,7 @@ def _pinned_nodes(units: Sequence[Unit]) -> NodeSet:
 
 
 def _valid_members(cluster: Cluster, nodes: NodeSet, previous: Sequence[str | None]) -> list[int | None]:
-    """Map previous members to node indices. Duplicates and nodes that are no longer candidates become None."""
+    """Convert a host pool's previous node names to node indices, with None for duplicate or ineligible nodes."""
     members: list[int | None] = []
     for name in previous:
         index = cluster.index.get(name) if name is not None else None

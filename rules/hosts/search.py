@@ -22,8 +22,8 @@ def place_greedily(units: Sequence[Unit], pools: Mapping[str, Sequence[int]], ex
     False does not prove that no placement exists.
 
     Args:
-        units: The units to place.
-        pools: The nodes chosen for each sized pool.
+        units: The groups of processing elements (PEs, one pod each) that must share a node.
+        pools: The nodes chosen for each host pool that has a fixed number of nodes.
         exclusive: Names of the pools that non-members may not use.
     """
     pool_sets = {name: sum(1 << node for node in nodes) for name, nodes in pools.items()}

@@ -50,7 +50,7 @@ def parse_placement(text: str, source: str) -> Placement:
 
 
 def parse_pool(name: str, text: str, source: str) -> Pool:
-    """Parse the definition of one pool, which is the text after `NAME =`."""
+    """Parse one host pool (a named set of nodes) from Streams Processing Language text: the part after `NAME =`."""
     cursor = Cursor(text, source)
     pool = read_pool(cursor, name)
     cursor.accept(";")
@@ -60,7 +60,7 @@ def parse_pool(name: str, text: str, source: str) -> Pool:
 
 
 def read_placement(cursor: Cursor) -> Placement:
-    """Read a comma-separated list of placement clauses."""
+    """Parse a stream operator's comma-separated placement constraints, such as `host(...)`, at the cursor."""
     hosts: list[Host] = []
     tokens: dict[str, list[str]] = {field: [] for field in _TOKEN_CLAUSES.values()}
     flags = dict.fromkeys(_FLAG_CLAUSES.values(), False)
@@ -82,7 +82,7 @@ def read_placement(cursor: Cursor) -> Placement:
 
 
 def read_pools(cursor: Cursor) -> dict[str, Pool]:
-    """Read a comma-separated list of `NAME = POOL` definitions."""
+    """Parse a stream job's comma-separated host pool definitions (`NAME = POOL`) at the cursor."""
     pools: dict[str, Pool] = {}
     while True:
         name = cursor.expect_kind("name", "the name of a pool")

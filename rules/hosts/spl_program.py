@@ -83,7 +83,7 @@ def parse_program(text: str, source: str) -> tuple[tuple[Operator, ...], dict[st
 
 
 def fuse_operators(operators: Sequence[Operator], template: Mapping[str, object]) -> tuple[Pe, ...]:
-    """Group operators into processing elements (PEs): those linked by `partitionColocation` share one."""
+    """Group stream operators into processes (pods). Those with a common `partitionColocation` name share one."""
     groups = group_by_shared_token(member.placement.partition_colocations for member in operators)
     return tuple(
         Pe(pe_id, tuple(operators[member] for member in group), template) for pe_id, group in enumerate(groups)
@@ -104,7 +104,7 @@ def _find_main(cursor: Cursor, composites: Mapping[str, _Composite]) -> _Composi
 def _expanded_size(
     composite: _Composite, composites: Mapping[str, _Composite], sizes: dict[str, int], depth: int
 ) -> int:
-    """Count the operators and composites in the expansion of a composite, memoised in `sizes`.
+    """Count the stream operators and nested composites in a composite (a reusable subgraph), memoised in `sizes`.
 
     Recursive composites are not detected here; `_expand` reports them.
     """
@@ -141,7 +141,7 @@ def _expand(
 
 
 def _inherit_placement(outer: Placement, inner: Placement) -> Placement:
-    """Merge a composite's placement into that of a member. An inner `host()` overrides an outer one."""
+    """Add the constraints of a composite (a subgraph) to an operator in it. The operator's own `host()` wins."""
     lists = {
         name: tuple(dict.fromkeys((*getattr(outer, name), *getattr(inner, name))))
         for name in ("colocations", "exlocations", "partition_colocations", "partition_exlocations")
@@ -221,7 +221,10 @@ def _read_invocation(cursor: Cursor) -> _Invocation:
 
 
 def _read_stream(cursor: Cursor, first: str) -> str:
-    """Read one output stream. Return the name of the first output, which is the operator's default name."""
+    """Parse one `stream<...> NAME` output of a stream operator, and return the name of its first output.
+
+    That name, which is `first` if an output has already been parsed, is the operator's default name.
+    """
     if not cursor.at("stream"):
         cursor.fail(f"expected an operator, such as stream<...> NAME = ..., not {cursor.next}")
     cursor.take()
@@ -242,7 +245,7 @@ def _read_body(cursor: Cursor, config: _Config) -> None:
 
 
 def _read_config(cursor: Cursor, config: _Config) -> None:
-    """Read the placement and pools of a `config` clause, skipping other settings."""
+    """Parse the placement constraints and host pools in a stream program's `config` clause, skipping the rest."""
     cursor.expect("config")
     while True:
         setting = cursor.expect_kind("name", "a setting")

@@ -11,9 +11,10 @@ from rules.hosts.parse import DEFAULT_POOL
 
 @dataclass(frozen=True, slots=True)
 class ResolvedHost:
-    """A `host()` clause resolved to candidate nodes.
+    """The nodes on which a stream job's `host()` constraint allows a pod to run.
 
-    If `pool` is set, the PE is further limited to the nodes chosen for that sized pool, or to the one at `index`.
+    If `pool` is set, it names a host pool with a fixed number of nodes. The pod is then further limited to the nodes
+    that the planner chooses for that pool, or to the one at position `index`.
     """
 
     host: Host
@@ -29,7 +30,7 @@ class ResolvedHost:
 
 @dataclass(slots=True, kw_only=True)
 class Unit:
-    """PEs that must share a node: a transitive colocation group, or a single PE.
+    """A group of a stream job's processing elements (PEs, one pod each) that must share a node, or a single PE.
 
     Attributes:
         number: Index of the unit in the job.
@@ -37,11 +38,11 @@ class Unit:
         hosts: The resolved `host()` clauses of all PEs.
         host_nodes: Nodes that satisfy all `host()` clauses.
         nodes: The subset of `host_nodes` on which all pods can run.
-        tokens: Colocation tokens.
-        exlocations: Exlocation tokens.
+        tokens: The `hostColocation` names that hold the PEs together.
+        exlocations: The `hostExlocation` names. Units with a common name must run on different nodes.
         isolated: Names of isolated operators.
-        pools: Sized pools that the node must belong to.
-        slots: (pool, index) pairs that the node must occupy.
+        pools: Fixed-size host pools that the node must belong to.
+        slots: The positions in host pools, as (pool, index), that the node must occupy.
         hosts_by_pe: The resolved `host()` clauses by position in `pes`.
     """
 
@@ -71,7 +72,7 @@ class Unit:
 
 
 def resolve_host(job: Job, cluster: Cluster, pools: Mapping[str, NodeSet], host: Host) -> ResolvedHost | None:
-    """Resolve a `host()` clause, or return None if its node or index does not exist.
+    """Find the nodes that a stream job's `host()` constraint allows, or None if its node or pool index is unknown.
 
     `pools` holds the candidate nodes of each pool.
     """
@@ -127,7 +128,7 @@ def _build_unit(
 
 
 def pes_by_pool(job: Job) -> Mapping[str, Sequence[Pe]]:
-    """Return the PEs that refer to each pool. Unused pools are omitted."""
+    """Return a stream job's processing elements (pods) by the host pool that they use, omitting unused pools."""
     users: dict[str, list[Pe]] = {}
     for pe in job.pes:
         for name in dict.fromkeys(host.pool for host in pe.hosts if host.pool):
@@ -136,7 +137,7 @@ def pes_by_pool(job: Job) -> Mapping[str, Sequence[Pe]]:
 
 
 def sized_pools(job: Job) -> list[Pool]:
-    """Return the pools whose nodes the planner chooses, exclusive pools first."""
+    """Return a stream job's host pools that ask for a fixed number of nodes, those that reserve their nodes first."""
     return sorted((pool for pool in job.pools.values() if pool.sized), key=lambda pool: not pool.exclusive)
 
 

@@ -41,7 +41,7 @@ class PackItem:
 
 
 def pack(fleet: Fleet, items: Sequence[PackItem], included: npt.NDArray[np.bool_] | None = None) -> Verdicts:
-    """Decide for each cluster whether the items fit together.
+    """Decide for each cluster whether all the given groups of identical pods (`items`) fit on its nodes together.
 
     Args:
         fleet: The clusters.
@@ -141,7 +141,7 @@ def _exceeds_total(fleet: Fleet, items: Sequence[PackItem], counts: npt.NDArray[
 
 
 def _has_distinct_nodes(eligible_nodes: npt.NDArray[np.float64], counts: npt.NDArray[np.float64]) -> Mask:
-    """Return the clusters on which each replica can get its own node, serving the most constrained item first."""
+    """Return a mask of the clusters that have enough eligible nodes to give every pod a node of its own."""
     order = np.argsort(eligible_nodes, axis=0, kind="stable")
     needed = np.cumsum(np.take_along_axis(counts, order, axis=0), axis=0)
     available = np.take_along_axis(eligible_nodes, order, axis=0)
@@ -150,7 +150,7 @@ def _has_distinct_nodes(eligible_nodes: npt.NDArray[np.float64], counts: npt.NDA
 
 
 def _size_key(item: PackItem) -> tuple[object, ...]:
-    """Return a sort key that puts the largest items first."""
+    """Return a sort key that puts the groups of identical pods with the largest resource requests first."""
     return tuple((name, -amount) for name, amount in sorted(item.demand.items())), -item.replicas
 
 
@@ -176,7 +176,7 @@ class BestFitPacker:
         self._slack += np.modf(tie_breaker)[0] * 1e-9
 
     def put_all(self, items: Sequence[PackItem], selected: Mask) -> Mask:
-        """Place all items, or none, on each selected cluster. Return the clusters on which they fit."""
+        """Place all groups of pods, or none, on each selected cluster. Return the clusters on which they fit."""
         if not selected.any():
             return selected
         free, slack = {name: amount.copy() for name, amount in self.free.items()}, self._slack.copy()
@@ -190,7 +190,7 @@ class BestFitPacker:
         return fits
 
     def put(self, item: PackItem, selected: Mask) -> Mask:
-        """Place all replicas of an item, or none, on each selected cluster. Return the clusters on which they fit."""
+        """Place identical pods, all or none, on each selected cluster. Return the clusters on which they fit."""
         fleet = self._fleet
         copies = _count_replicas(item, self.free.__getitem__, item.eligible & selected[fleet.cluster_of])
         fits: Mask = selected & (fleet.sum_by_cluster(copies) >= item.replicas)

@@ -22,7 +22,7 @@ GROUP: Final = "group"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Application:
-    """One application and the result of evaluating its intents in isolation.
+    """One application, and the clusters that meet its hardware requirements if no other application is considered.
 
     `key` is the application's name, prefixed with its group's path if several groups have an application of that
     name.

@@ -28,7 +28,10 @@ _MAX_ROTATIONS: Final = 8
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Demand:
-    """An application's pods, its allowed clusters (as a mask, and ranked in `best`), and how many it needs."""
+    """One application's request for clusters: the pods to fit, and the number of clusters that it needs (`count`).
+
+    `allowed` is a mask of the clusters that it may use, and `best` lists their indices, best first.
+    """
 
     name: str
     items: tuple[PackItem, ...]
@@ -77,7 +80,7 @@ def share_clusters(fleet: Fleet, demands: Sequence[Demand]) -> SharingResult:
 
 
 class _SharingSearch:
-    """Assigns contended clusters, best first, to applications that have too few uncontended ones."""
+    """Search that assigns the clusters that applications compete for, until each application has enough."""
 
     def __init__(self, fleet: Fleet, demands: Sequence[Demand], overcommitted: Mask) -> None:
         self._fleet = fleet
@@ -144,7 +147,7 @@ def _fits_on_cluster(fleet: Fleet, cluster: int, items: Sequence[PackItem]) -> b
 def _distribute_contended(
     fleet: Fleet, demands: Sequence[Demand], overcommitted: Mask, assignment: Mapping[int, tuple[int, ...]]
 ) -> dict[str, Mask]:
-    """Add each contended cluster to further applications for as long as they fit.
+    """Offer each cluster that applications compete for to more of them, for as long as their pods fit together.
 
     For fairness, the clusters are split into groups, and a different application goes first in each.
     """
@@ -183,10 +186,10 @@ def _distribute_contended(
 
 @dataclass(frozen=True, slots=True)
 class Unplaced:
-    """Applications that have too few clusters.
+    """Applications that are left with fewer candidate clusters than they need.
 
-    Either several `apps` must be separated, or one was restricted by its own `rules`. `undecided` is true if the
-    search reached its limit.
+    Either the `apps` must not share clusters and cannot all be kept apart, or the placement rules named in `rules`
+    left a single application too few. `undecided` is true if the search gave up before it had an answer.
     """
 
     apps: tuple[str, ...]
@@ -250,7 +253,7 @@ def _conflict_graph(apps: Iterable[str], sharing_rules: Sequence[SharingRule]) -
 
 
 def _connected_components(conflicts: Mapping[str, frozenset[str]]) -> Iterator[tuple[str, ...]]:
-    """Yield the connected components of the conflict graph that have at least two applications."""
+    """Yield the groups of two or more applications that are linked, directly or not, by bans on sharing a cluster."""
     seen: set[str] = set()
     for app, others in conflicts.items():
         if app in seen or not others:
@@ -305,9 +308,9 @@ def _assign_required(
 def _distribute_remaining(
     allowed: Mapping[str, Mask], conflicts: Mapping[str, frozenset[str]], needed: Mapping[str, tuple[int, ...]]
 ) -> dict[str, Mask]:
-    """Distribute unassigned clusters round-robin over the colour classes of the conflict graph.
+    """Hand out the unassigned clusters round-robin to groups of applications that may share a cluster.
 
-    Each application then also takes every allowed cluster that none of its rivals has.
+    Each application then also takes every allowed cluster that is not assigned to an application that it must avoid.
     """
     colours = _greedy_colouring(conflicts, allowed)
     size = len(next(iter(allowed.values())))
@@ -330,7 +333,7 @@ def _distribute_remaining(
 
 
 def _greedy_colouring(conflicts: Mapping[str, frozenset[str]], apps: Iterable[str]) -> dict[str, int]:
-    """Colour the conflict graph greedily, by descending degree."""
+    """Give each application a group number, so that two that must not share a cluster get different numbers."""
     colours: dict[str, int] = {}
     for app in sorted(apps, key=lambda app: (-len(conflicts[app]), app)):
         used = {colours[other] for other in conflicts[app] if other in colours}

@@ -72,7 +72,7 @@ class Consumer:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """The target clusters of a deployment intent group.
+    """The clusters that a set of applications (a deployment intent group in the API) may be deployed to.
 
     `clusters` is None if any cluster may be used. With `all_of`, applications must fit on every listed cluster.
     """
@@ -84,12 +84,12 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Intents:
-    """The intents of one or more deployment intent groups.
+    """The hardware intents (declared resource and node label needs) of applications, with their target clusters.
 
     Attributes:
-        groups: Groups by path.
+        groups: The target clusters of each set of applications (deployment intent group), by API path.
         apps: (group path, application name) of every intent, including intents without consumers.
-        consumers: All consumers, sorted by path.
+        consumers: The Kubernetes objects and containers that have requirements, sorted by API path.
     """
 
     groups: Mapping[str, Group]
@@ -97,7 +97,7 @@ class Intents:
     consumers: tuple[Consumer, ...]
 
     def group_of(self, consumer: Consumer) -> str:
-        """Return the API path of the deployment intent group that contains a consumer."""
+        """Return the API path of the set of applications (deployment intent group) that a workload belongs to."""
         return consumer.intent_path.rsplit("/", 2)[0]
 
 

@@ -210,13 +210,13 @@ def mutate_manifests(
     granted: GrantedRequirements,
     make_scalar: Callable[[str], str] = str,
 ) -> MutationResult:
-    """Return copies of the manifests with the consumers' requirements applied.
+    """Return copies of the manifests with the required resources and node labels written into their pod specs.
 
     Mappings and lists keep their types, so a round-trip YAML parser preserves comments and formatting.
 
     Args:
         manifests: Decoded documents. They are not modified.
-        consumers: Consumers whose objects are in the manifests.
+        consumers: The hardware requirements, each set naming an object or container in the manifests.
         cluster: Name of the target cluster, for error messages.
         granted: Returns the optional requirements of a workload that the cluster satisfies.
         make_scalar: Wraps each string that is written, for example to quote it.

@@ -51,7 +51,7 @@ class ConsumerIndex:
         labels: Mapping[str, str],
         containers: Iterable[str | None],
     ) -> tuple[int, ...]:
-        """Return the indices of the consumers that match a pod's owner (kind, name) and containers."""
+        """Return the indices of the hardware intent entries that name a pod's owner (kind, name) and containers."""
         if not self.consumers:
             return ()
         for kind, object_ in candidate_owners(owner, name, labels):
@@ -101,10 +101,10 @@ def candidate_owners(owner: tuple[str, str], name: str, labels: Mapping[str, str
 
 @dataclass(frozen=True, slots=True, eq=False)
 class IntentInput:
-    """The effect of the stored intents on one pod.
+    """The effect of the stored hardware intents (declared resource and node label needs) on one pod.
 
     Attributes:
-        consumers: Paths of the consumers that match the pod.
+        consumers: API paths of the intent entries that name the pod's owner or its containers.
         wanted: The requirements that apply.
         amounts: The resources that a node needs, in millicores, bytes and items.
         labels: The labels that a node needs.
@@ -125,7 +125,7 @@ class IntentInput:
 
     @property
     def summary(self) -> dict[str, Any]:
-        """The non-empty fields that a recommendation shows."""
+        """The pod's matching hardware intents, requirements, warnings and conflict, as shown in a recommendation."""
         names = ("consumers", "wanted", "withheld", "warnings", "conflict")
         return {name: value for name in names if (value := getattr(self, name))}
 

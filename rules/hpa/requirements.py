@@ -76,7 +76,7 @@ class Workload:
 
     @property
     def consumer_names(self) -> str:
-        """The names of the workload's consumers, separated by commas."""
+        """The comma-separated names of the hardware intent entries (consumers) that refer to this workload."""
         return ", ".join(sorted({consumer.name for consumer, _ in (*self.mandatory, *self.optional)}))
 
 

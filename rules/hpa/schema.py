@@ -17,7 +17,7 @@ Quantity = Annotated[int | float | str, Meta(extra_json_schema={"examples": [4, 
 
 
 class Metadata(Struct, omit_defaults=True, forbid_unknown_fields=True, rename="camel"):
-    """Name, description and user data of an item."""
+    """Name, description and user data of an object in the hardware intent API."""
 
     name: Name
     description: Annotated[str, Meta(extra_json_schema={"maxLength": 1024})] | None = None
@@ -53,7 +53,7 @@ class Placement(Struct, omit_defaults=True, forbid_unknown_fields=True, rename="
 
 
 class GroupSpec(Struct, omit_defaults=True):
-    """Spec of a deployment intent group. Without `placement`, any one cluster may be used."""
+    """The target clusters of a set of applications (deployment intent group). The default is any one cluster."""
 
     placement: Placement | None = None
 
@@ -95,7 +95,7 @@ class Object(Struct, omit_defaults=True, forbid_unknown_fields=True):
 
 
 class ConsumerSpec(Struct, forbid_unknown_fields=True):
-    """Spec of a resource consumer. The fields of `consumer` are also accepted directly in the spec."""
+    """Names the Kubernetes object or container that needs hardware, under `consumer` or directly in the spec."""
 
     consumer: Object
 
@@ -124,7 +124,7 @@ class RequirementSpec(Struct, omit_defaults=True, forbid_unknown_fields=True):
 
 
 class Requirement(Struct, forbid_unknown_fields=True):
-    """A mandatory or optional resource requirement of a consumer."""
+    """Request body of a mandatory or optional hardware requirement of a Kubernetes object or container."""
 
     metadata: Metadata
     spec: RequirementSpec

@@ -57,7 +57,7 @@ def validate_parent(document: object) -> Body:
 
 
 def validate_composite_app(document: object) -> Body:
-    """Validate the body of a composite application."""
+    """Validate the request body of a composite application: a versioned set of applications deployed together."""
     body = _validate_envelope(document)
     spec = _resolve_aliases(_get_object(body, "spec"), "spec", {"version": "compositeAppVersion"})
     parsed = _convert({**body, "spec": spec}, CompositeApp, "")
@@ -66,7 +66,7 @@ def validate_composite_app(document: object) -> Body:
 
 
 def validate_group(document: object) -> Body:
-    """Validate the body of a deployment intent group."""
+    """Validate the request body of a deployment intent group, which holds hardware intents and target clusters."""
     body = _validate_envelope(document)
     _reject_unknown_fields(
         _get_object(_get_object(body, "spec"), "placement", "spec.placement"), "spec.placement", Placement
@@ -85,7 +85,10 @@ def validate_group(document: object) -> Body:
 
 
 def validate_intent(document: object) -> Body:
-    """Validate the body of an intent. `resourceConsumers`, which GET adds, must be empty."""
+    """Validate the request body of a hardware intent, which names the application that has hardware requirements.
+
+    GET responses list the intent's workloads under `resourceConsumers`. In a request, that field must be empty.
+    """
     body = _validate_envelope(document)
     spec = _resolve_aliases(_get_object(body, "spec"), "spec", {"app": "appName", "app-name": "appName"})
     if spec.pop("resourceConsumers", None):
@@ -97,7 +100,7 @@ def validate_intent(document: object) -> Body:
 
 
 def validate_consumer(document: object) -> Body:
-    """Validate the body of a resource consumer."""
+    """Validate the request body that names the Kubernetes object or container (consumer) that needs hardware."""
     body = _validate_envelope(document)
     spec = _get_object(body, "spec")
     inner = _get_object(spec, "consumer", "spec.consumer")
@@ -241,7 +244,7 @@ def _resolve_aliases(fields: Body, location: str, aliases: Mapping[str, str]) ->
 
 
 def _merge_nested(inner: Body, outer: Body) -> Body:
-    """Merge fields written directly in the spec with those nested one level deeper."""
+    """Merge request fields that may be given either in `spec` or in an object inside it, rejecting conflicts."""
     for key, value in outer.items():
         if key in inner and inner[key] != value:
             raise BadInput(f"spec.{key}: set twice with different values")
@@ -275,7 +278,7 @@ def _build_body(body: Body, spec: Any) -> Body:
 
 @dataclass(frozen=True, slots=True)
 class Level:
-    """One item type in the API's hierarchy.
+    """One type of object in the nested URL paths of the hardware intent API, such as a project or an application.
 
     Attributes:
         segment: Path segment of the collection.
@@ -384,7 +387,7 @@ def _item_segments(level: Level) -> str:
 
 
 def match_collection(path: str) -> tuple[str, dict[str, str]] | None:
-    """Return the level name and path parameters of a collection path, or None if it matches no level.
+    """Return the object type and path parameters of a URL path that lists API objects, or None for other paths.
 
     A leading slash and a `v2` prefix are ignored.
     """

@@ -89,7 +89,7 @@ def _collect_pairs(view: View, function: int) -> FunctionPairs:
 def get_co_runners(view: View, function: int) -> CoRunners:
     """Return the nodes and concurrency of the functions that slow this function or are slowed by it.
 
-    On each node, a pair for that node's type replaces the pair for all types.
+    On each node, a slowdown estimate for that node's type replaces the estimate for all node types.
     """
     return view.memo.get_or_compute(
         ("co-runners", function), lambda: _find_co_runners(view, get_pairs(view, function))

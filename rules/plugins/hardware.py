@@ -54,7 +54,7 @@ _MAX_NAMED_NODES: Final = 200
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ResourceMatch:
-    """The nodes that have one extra resource.
+    """The nodes that have one piece of hardware that a workflow asks for, such as a GPU, and how to select them.
 
     Attributes:
         description: The resource and its value, for explanations.
@@ -74,7 +74,7 @@ class ResourceMatch:
 
 
 def require_hardware(request: Request, view: View, policy: Policy) -> Advice:
-    """Require every one of the workflow's ``extraResources``."""
+    """Restrict the pod to nodes that have all the hardware, such as a GPU, in its workflow's ``extraResources``."""
     if not request.constraints.required_resources:
         return empty_advice("hardware")
     mask = np.ones(len(view.nodes), dtype=np.bool_)
@@ -94,7 +94,7 @@ def require_hardware(request: Request, view: View, policy: Policy) -> Advice:
 
 
 def prefer_hardware(request: Request, view: View, policy: Policy) -> Advice:
-    """Prefer each of the workflow's ``preferredResources``."""
+    """Prefer nodes that have the hardware, such as a GPU, that the pod's workflow lists in ``preferredResources``."""
     preferred = request.constraints.preferred_resources
     if not preferred:
         return empty_advice("preferred_hardware")
@@ -111,7 +111,7 @@ def prefer_hardware(request: Request, view: View, policy: Policy) -> Advice:
 
 
 def match_resources(nodes: Nodes, resources: Mapping[str, Scalar], policy: Policy) -> Iterator[ResourceMatch]:
-    """Match each extra resource to the nodes, in the order of the keys."""
+    """Find the nodes that have each piece of hardware that a workflow asks for, ordered by hardware name."""
     for key in sorted(resources):
         label, value = _label_key(key, policy), _normalize(resources[key])
         compute = partial(_match_resource, nodes, key, label, value)
@@ -123,7 +123,7 @@ def _describe_match(match: ResourceMatch) -> str:
 
 
 def _label_key(key: str, policy: Policy) -> str:
-    """Return a valid label key for a resource key."""
+    """Convert the name of hardware that a workflow asks for to a valid node label key."""
     prefix, slash, name = key.rpartition("/")
     label = f"{prefix.lower()}{slash}{name}"
     return label if is_valid_label_key(label) else policy.key(label_value(key))
@@ -177,7 +177,10 @@ def _match_present(nodes: Nodes, key: str, label: str, spellings: tuple[str, ...
 
 
 def _describe_nodes(nodes: Nodes, wanted: Mask, excluded: Mask) -> tuple[list[tuple[Expression, ...]], Mask | None]:
-    """Return alternatives that match wanted nodes and no excluded node, and any wanted nodes that none matches."""
+    """Build node selector terms (ORed) that match the `wanted` nodes and none of the `excluded` ones.
+
+    Also return a mask of the wanted nodes that the terms miss, or None if they cover all.
+    """
     by_one_label = describe_nodes(nodes, wanted, wanted | excluded, 0, deny=False)
     if by_one_label is not None:
         return [by_one_label], None
@@ -189,7 +192,7 @@ def _describe_nodes(nodes: Nodes, wanted: Mask, excluded: Mask) -> tuple[list[tu
 
 
 def _match_absent(nodes: Nodes, key: str, label: str, spellings: tuple[str, ...]) -> ResourceMatch:
-    """Match the nodes that have neither an affirmative label nor a positive amount."""
+    """Select the nodes that lack the hardware `key`: they have neither a label for it nor an allocatable amount."""
     expressions: list[Expression] = []
     mask = np.ones(len(nodes), dtype=np.bool_)
     for spelling in spellings:
@@ -223,7 +226,7 @@ def _to_string(value: Scalar) -> str:
 
 
 def _minimum_amounts(nodes: Nodes, key: str, value: Scalar) -> dict[str, float]:
-    """Return the required amount of each allocatable resource that the key can refer to."""
+    """Return the minimum amount that `value` asks for, by each allocatable resource that is named like `key`."""
     minimums = {}
     for resource in nodes.allocatable:
         if key.lower() in (resource.lower(), resource.rpartition("/")[2].lower()):

@@ -72,10 +72,10 @@ class InterferenceProfile:
     None of this depends on where pods run, so it is cached across pod changes.
 
     Attributes:
-        pairs: The function's pairs.
+        pairs: The slowdown estimates (pairs) in which the function is the victim or the aggressor.
         weighted_cost: Each pair's cost, weighted by the victim's importance and the ratio of durations.
         confident: The pairs that produce terms and explanations, most costly first.
-        terms: The preferred anti-affinity terms, each with the result of `_term_labels`.
+        terms: The preferred anti-affinity terms, each with the action name labels that it selects, if any.
     """
 
     pairs: FunctionPairs
@@ -204,7 +204,7 @@ def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
 
 
 def _duration_ratios(view: View, pairs: FunctionPairs, function: int) -> Floats:
-    """Return, for each pair, the function's median duration divided by the victim's. It is 1 if one is unknown."""
+    """Return the function's median duration divided by the victim's for each slowdown estimate, or 1 if unknown."""
     ratios, as_aggressor = np.ones(len(pairs.rows)), slice(pairs.victim_count, None)
     duration, victim_durations = view.functions.p50[function], view.functions.p50[pairs.other[as_aggressor]]
     if duration > 0:
@@ -213,9 +213,10 @@ def _duration_ratios(view: View, pairs: FunctionPairs, function: int) -> Floats:
 
 
 def _functions_to_exclude(request: Request, view: View, pairs: FunctionPairs, policy: Policy) -> list[int]:
-    """Return the functions that get required anti-affinity.
+    """Return the functions that the pod must avoid through required, not merely preferred, anti-affinity.
 
-    A required term applies on every node, so the pair must be observed for all node types. Its victim must be strict.
+    A required term applies on every node, so the slowdown must have been observed and must hold for all node types.
+    The victim must have declared the goal Performance and the importance High.
     """
     if request.mode != "require" or not request.constraints.strict:
         return []
@@ -264,9 +265,10 @@ def _preferred_terms(
 
 
 def _term_labels(term: PodTerm, bare_actions: tuple[str, ...], policy: Policy) -> frozenset[Label]:
-    """Return the labels by which an anti-affinity term selects pods that lack a full function name label.
+    """Return the fallback labels, which hold only an OpenWhisk action name, that an anti-affinity term selects.
 
-    The result is empty if the term selects full names, or hashed bare actions, which look like full names.
+    The result is empty if the term selects full function names (``namespace/action``), or action names that were
+    hashed and so look like full names.
     """
     action_key, function_key = policy.function_labels[1], policy.key("function")
     for expression in term.expressions:
@@ -279,7 +281,7 @@ def _term_labels(term: PodTerm, bare_actions: tuple[str, ...], policy: Policy) -
 def _useful_terms(
     terms: Iterable[tuple[EncodedTerm, frozenset[Label]]], view: View, policy: Policy
 ) -> tuple[Term, ...]:
-    """In a large cluster, drop anti-affinity terms that select a `fallback_labels` label that no pod has."""
+    """In a large cluster, save scheduler time by dropping terms that select an action name label that no pod has."""
     return tuple(
         term
         for term, labels in terms
@@ -288,7 +290,7 @@ def _useful_terms(
 
 
 def _scores(function: int, view: View, profile: InterferenceProfile) -> SparseScores:
-    """Score the nodes that have a co-runner individually, and all other nodes by their type."""
+    """Score each node by the function's speed on its type and by interference with the functions running there."""
     co_runners = get_co_runners(view, function)
     cost = co_runners.total_cost(profile.weighted_cost, len(view.nodes))
     # A short list with duplicates is cheaper than a scan of all nodes.

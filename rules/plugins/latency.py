@@ -72,7 +72,7 @@ class LatencyEstimates:
     node_source: Sources
 
     def for_nodes(self, nodes: Indices, view: View) -> Iterator[tuple[float, int]]:
-        """Yield the estimate and its source for each of the nodes."""
+        """Yield the function's estimated duration in milliseconds on each node, and how it was estimated."""
         row_of = np.full(len(view.nodes), -1)
         row_of[self.nodes] = np.arange(len(self.nodes))
         for row, node_type in zip(row_of.take(nodes).tolist(), view.nodes.type_of.take(nodes).tolist(), strict=True):
@@ -269,7 +269,7 @@ def _fastest_node(estimates: LatencyEstimates) -> Iterator[tuple[float, int, int
 
 
 def _first_remaining_by_type(excluded: Indices, view: View) -> list[int]:
-    """Return the first node of each type that is not excluded, or -1."""
+    """Return, for each node type, the index of its first node that is not in `excluded`, or -1 if there is none."""
     by_type = view.nodes.memo.get_or_compute("nodes by type", lambda: _nodes_by_type(view.nodes.type_of))
     is_excluded = np.zeros(len(view.nodes), dtype=np.bool_)
     is_excluded[excluded] = True

@@ -31,7 +31,7 @@ def has_history(function: int, view: View) -> bool:
 
 
 def score_no_history(request: Request, view: View, policy: Policy) -> Advice:
-    """Prefer nodes without functions, and then nodes whose functions use other resources."""
+    """For a function with no history, prefer empty nodes, then nodes whose functions use other resources than it."""
     if has_history(request.identity.function, view):
         return empty_advice(NAME)
     levels = _usage_levels(request, view)
@@ -52,7 +52,7 @@ def score_no_history(request: Request, view: View, policy: Policy) -> Advice:
 
 
 def _usage_levels(request: Request, view: View) -> dict[str, int]:
-    """Return the function's usage levels by resource: the declared ones, or else the predicted ones."""
+    """Return how heavily the function uses each resource, from 0 (low) to 2 (high), as declared or else predicted."""
     if request.constraints.profile or request.identity.function < 0:
         return dict(request.constraints.profile)
     predicted = view.functions.levels[request.identity.function].tolist()
@@ -60,7 +60,7 @@ def _usage_levels(request: Request, view: View) -> dict[str, int]:
 
 
 def _score_nodes(view: View, demand: Floats) -> tuple[Floats, Floats]:
-    """Return each node's number of function pods and its score."""
+    """Return each node's number of function pods, and a score that falls as they compete for the same resources."""
     function, entries = view.pods.running.flatten()
     pod_counts = np.bincount(entries.node, entries.pods, len(view.nodes)).astype(np.float64)
     overlap = _demands_of(view.functions)[function] @ demand

@@ -62,7 +62,10 @@ def _describe(group: ActionGroup, function: str, enforced: bool) -> str:
 
 
 def _merge_required_groups(groups: tuple[ActionGroup, ...]) -> tuple[ActionGroup, ...]:
-    """Merge the groups that must run together, because the scheduler would need one pod that is in all of them."""
+    """Merge all groups of functions that the pod is required to run with into one group.
+
+    With one affinity term per group, the scheduler would need a single running pod that is in all of them.
+    """
     together = [group for group in groups if group.required and not group.apart]
     if len(together) < 2:
         return groups
@@ -80,7 +83,10 @@ def _is_enforced(group: ActionGroup, request: Request) -> bool:
 
 
 def _other_members(group: ActionGroup, function: str, view: View) -> list[str]:
-    """Return the group's other functions: their full names, or the action name if the view has no such function."""
+    """Return the full names of the functions in a workflow's placement group, except the pod's own function.
+
+    An action that matches no known function is returned as the workflow names it.
+    """
     names = []
     for action in group.actions:
         if action_of(action) != action_of(function):

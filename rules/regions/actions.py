@@ -77,7 +77,7 @@ def _start_by_reset(region: Region, event: Any, now: int) -> Outcome:
 
 
 def _reset(region: Region, event: Any, now: int) -> Outcome:
-    """Start a reset to the last completed checkpoint, or give up if no attempts remain."""
+    """Start rolling a stream job's region back to its last completed checkpoint, or give up if no attempts remain."""
     status = region.status
     marks = empty_marks(region.spec.pes_in_region)
     timer = status.current_timer_seq_id + 1
@@ -119,7 +119,7 @@ def _forced_reset_of_exhausted(region: Region, event: Any, now: int) -> Outcome:
 
 
 def _wait_for_health(region: Region, event: Any, now: int) -> Outcome:
-    """Mark the region as unhealthy, so that the next healthy observation counts as a change and resets it."""
+    """Mark a stream job's region as unhealthy, so that it rolls back to its checkpoint once its pods recover."""
     return Outcome(_with_status(_raise_attempt_limit(region), state=State.UNHEALTHY, region_healthy=False))
 
 
@@ -185,7 +185,7 @@ def _mark_reset(region: Region, event: Any, now: int) -> Outcome:
 
 
 def _with_completed_checkpoint(region: Region, completed: int, current: int, now: int) -> Region:
-    """Record the checkpoint `completed`, continue with the ID `current`, and clear the reset attempts."""
+    """Mark checkpoint `completed` as done, make `current` the next checkpoint ID, and zero the rollback attempts."""
     status: RegionStatus = region.status
     duration = max(0, now - status.drain_start_timestamp)
     average = _add_sample(status.avg_drain_time, duration)

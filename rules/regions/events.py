@@ -97,7 +97,7 @@ class TimerKind(Enum):
 
 
 class Timer(NamedTuple):
-    """Request to start a timer. It becomes stale once the region's timer sequence ID differs from `seq`."""
+    """Request to start a timer. Its expiry is ignored if the region's timer counter no longer equals `seq`."""
 
     kind: TimerKind
     seconds: float
@@ -156,18 +156,18 @@ def reset_notification(status: RegionStatus) -> Notification:
 
 
 def resume_notification(status: RegionStatus, *, pending: bool) -> Notification:
-    """Build the notification that lets PEs resume and delete checkpoints up to the retired ID."""
+    """Build the message that lets a region's pods resume processing and delete their obsolete checkpoints."""
     ids = f"seqId={status.current_seq_id};retId={status.to_retire_seq_id}"
     return Notification("resumeSubmission", f"{ids};pendCkpt={int(pending)}")
 
 
 def drained_notification(status: RegionStatus) -> Notification:
-    """Build the notification that the pending checkpoint has completed."""
+    """Build the message that tells a region's pods that the checkpoint written in the background is complete."""
     return Notification("drained", f"seqId={status.last_completed_seq_id}")
 
 
 def reset_failed_notification(status: RegionStatus) -> Notification:
-    """Build the notification that all reset attempts have failed."""
+    """Build the message that tells a region's pods that every attempt to roll back to a checkpoint has failed."""
     return Notification("resetFailed", f"seqId={status.last_completed_seq_id}")
 
 

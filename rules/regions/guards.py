@@ -46,7 +46,7 @@ def _is_new_report(region: Region, event: Any, mark: Mark, seq: int) -> bool:
 
 
 def _all_others_marked(region: Region, event: Any, *marks: Mark) -> bool:
-    """Return whether every PE except the reporting one has reached one of the progress states in `marks`."""
+    """Return whether all pods but the event's sender have reached one of these checkpoint or rollback stages."""
     all_marks = list(region.status.pe_to_completion.values())
     matching = sum(map(all_marks.count, marks)) - (region.status.pe_to_completion[event.pe] in marks)
     return matching == len(all_marks) - 1

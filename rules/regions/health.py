@@ -14,7 +14,7 @@ class Connectivity(Enum):
 
 
 class ProcessingElement(NamedTuple):
-    """State of a PE. `launch` is its launch count, and `regions` lists the regions that contain it."""
+    """State of one process of a stream job: how often it was started (`launch`), and its consistent `regions`."""
 
     pe: int
     uid: str
@@ -33,7 +33,7 @@ class PePod(NamedTuple):
 
 
 class Health(NamedTuple):
-    """Health of a region. `clean` means that no PE has been relaunched."""
+    """Whether all pods of a consistent region run and are connected. `clean` means that none has been restarted."""
 
     healthy: bool
     clean: bool

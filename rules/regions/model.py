@@ -15,7 +15,7 @@ MAX_SAMPLES = 10
 
 
 class State(Enum):
-    """State of a region. The member order defines the value of the `state` metric."""
+    """Stage of a consistent region's checkpoint and rollback cycle. The member order sets the `state` metric."""
 
     STARTED = "STARTED"
     PROCESSING = "PROCESSING"
@@ -88,7 +88,7 @@ class RegionSpec(msgspec.Struct, frozen=True, kw_only=True, rename=_wire_name):
 
 
 class Span(msgspec.Struct, frozen=True, rename=_wire_name):
-    """Sequence ID, start time and duration of a completed drain or reset, in milliseconds."""
+    """Sequence ID, start time and duration (in milliseconds) of a completed checkpoint or rollback."""
 
     seq_id: int
     started_at: int
@@ -96,7 +96,7 @@ class Span(msgspec.Struct, frozen=True, rename=_wire_name):
 
 
 class Average(msgspec.Struct, frozen=True, rename=_wire_name):
-    """The most recent durations in milliseconds, and their sum."""
+    """Moving average of checkpoint or rollback durations: the most recent ones in milliseconds, and their sum."""
 
     samples: tuple[int, ...] = ()
     max_size: int = MAX_SAMPLES
@@ -139,7 +139,7 @@ class RegionStatus(msgspec.Struct, frozen=True, kw_only=True, rename=_wire_name)
 
 
 class Region(NamedTuple):
-    """Spec and current status of a region."""
+    """Spec and status of a consistent region: the pods of a stream job that checkpoint and roll back together."""
 
     spec: RegionSpec
     status: RegionStatus

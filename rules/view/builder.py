@@ -1,4 +1,4 @@
-"""Converts the Arrow tables of a snapshot to the NumPy arrays of a view."""
+"""Converts the Arrow tables of a snapshot to the NumPy arrays that the placement rules read."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -123,7 +123,7 @@ def fill_placement_functions(
 
 
 def find_unlearned_functions(placements: pa.Table, functions: Mapping[str, int]) -> list[str]:
-    """Return the functions that have pods in the snapshot but are not among the given functions."""
+    """Return the functions that have pods in the snapshot but are missing from `functions`, those the model knows."""
     return [name for name in unique_strings(placements["function"]).to_pylist() if name and name not in functions]
 
 
@@ -144,7 +144,10 @@ def read_pod_columns(placements: pa.Table, nodes: Sequence[str], functions: Sequ
 
 
 def read_other_requests(column: pa.ChunkedArray) -> dict[str, tuple[Ints, Floats]]:
-    """Return the requesting rows and their amounts, in scheduler units, for each resource besides CPU and memory."""
+    """Decode the pods' requests for resources other than CPU and memory, such as GPUs, from a JSON column.
+
+    Return, for each resource, the row numbers of the pods that request it and their amounts in whole units.
+    """
     documents, codes = _factorize(column)
     decoded = [_AMOUNTS.decode(document or "{}") for document in documents]
     requests = {}
@@ -180,7 +183,7 @@ def read_concurrency(table: pa.Table, nodes: Sequence[str], functions: Sequence[
 
 
 def read_functions(tables: Mapping[str, pa.Table], workflows: Iterable[Workflow]) -> Functions:
-    """Index every function that occurs in the tables.
+    """Collect the name, resource usage profile and importance of every function in the snapshot's tables.
 
     A function's profile comes from its row for all node types, or else from the row of its first node type.
     """
@@ -310,7 +313,7 @@ def with_node_types(pairs: Pairs, types: Sequence[str]) -> Pairs:
 
 
 def _lookup(column: pa.ChunkedArray, names: Sequence[str]) -> Ids:
-    """Return the position of each row's string among the names, or -1."""
+    """Return the position in `names` of each string in an Arrow column, or -1 if it is not listed."""
     return to_codes(column, pa.array(names, pa.string()))
 
 
@@ -327,11 +330,11 @@ def _is_empty(column: pa.ChunkedArray) -> Mask:
 
 
 def _sort_by_function(function: Ids, selected: Mask) -> Ints:
-    """Return the selected rows that have a function, in a stable order by function."""
+    """Return the numbers of the selected table rows, stably sorted by function index, skipping rows without one."""
     rows = np.flatnonzero(selected & (function >= 0))
     return rows[np.argsort(function[rows], kind="stable")]
 
 
 def _first_rows(sorted_function: Ids, n_functions: int) -> Ints:
-    """Return the first row of each function, followed by the number of rows."""
+    """Return the offset at which each function's rows start in a table sorted by function, then the row count."""
     return np.searchsorted(sorted_function, np.arange(n_functions + 1))

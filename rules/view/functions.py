@@ -1,4 +1,4 @@
-"""The functions of a view, stored as arrays: names, profiles, importance, latencies and interference pairs."""
+"""The functions of a cluster as arrays for the placement rules: names, resource usage, durations and slowdowns."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -108,7 +108,7 @@ class Functions:
         p50: Median duration over all node types in milliseconds, or NaN.
         importance: `HIGH`, `MEDIUM` or `LOW`.
         strict: Whether the function has goal Performance and importance High.
-        hashes: The function's contribution to the hash of a co-runner set.
+        hashes: The function's contribution to the hash that identifies the set of functions on a node.
     """
 
     names: Sequence[str]
@@ -145,7 +145,7 @@ def index_functions(
     p50: Floats,
     workflows: Iterable[Workflow],
 ) -> Functions:
-    """Build `Functions` from the profile arrays, adding the lookup tables and the importance from the workflows."""
+    """Build the table of functions from their resource usage arrays, adding name lookups and declared importance."""
     by_action = group_indices(map(action_of, names))
     importance, strict = _importance_columns(len(names), by_action, workflows)
     return Functions(
@@ -208,7 +208,7 @@ class _RowsByFunction:
     start: Ints
 
     def rows_of(self, function: int) -> slice:
-        """Return the rows of a function, which are empty if the snapshot does not contain it."""
+        """Return the range of table rows that belong to a function. It is empty if the function has no data."""
         if function + 1 >= len(self.start):
             return slice(0, 0)
         return slice(int(self.start[function]), int(self.start[function + 1]))
@@ -233,7 +233,7 @@ class Latencies(_RowsByFunction):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class CoRunnerLatencies(_RowsByFunction):
-    """Median durations as in `Latencies`, separately for each set of co-runners, which is identified by its hash."""
+    """Median durations of each function per node or node type, for each set of other functions that ran there."""
 
     node: Ids
     type_of: Ids
@@ -301,7 +301,7 @@ def shrink_baselines(
 
 
 def _median_by_type(type_of: Ids, values: Floats, selected: Mask, n_types: int) -> Floats:
-    """Return the median of the selected values for each node type, or 0 for a type without any."""
+    """Group the `selected` entries of `values` by node type, and return each type's median, or 0 if it has none."""
     order = np.lexsort((values, type_of))
     order = order[selected[order]]
     bounds = np.searchsorted(type_of[order], np.arange(n_types + 1))

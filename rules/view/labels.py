@@ -159,7 +159,7 @@ class FunctionResolver:
         return None
 
     def decision_of(self, pod: Pod) -> str:
-        """Return the pod's decision ID, or an empty string."""
+        """Return the ID of the placement decision that the webhook recorded on the pod, or an empty string."""
         return pod.annotations.get(self._decision_key, "")
 
     def _resolve_label_value(self, value: str) -> str:
@@ -170,7 +170,7 @@ class FunctionResolver:
         return self._names[matches[0]] if len(matches) == 1 else ""
 
     def _has_trusted_decision(self, pod: Pod) -> bool:
-        """Return whether the pod has a decision ID and is not of a kind that the webhook always skips.
+        """Return whether the webhook evidently handled the pod: it has a decision ID and is not of a skipped kind.
 
         The webhook also skips pods that are created with a node, but a running pod no longer shows that.
         """

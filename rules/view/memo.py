@@ -12,8 +12,8 @@ _MAX_SIZE: Final = 24_000
 class Memo:
     """A bounded cache that belongs to one immutable object.
 
-    A key must contain everything else that the result depends on. A result must not refer back to the owner: views
-    are excluded from garbage collection, so a reference cycle would never be freed.
+    A key must contain everything else that the result depends on. A result must not refer back to the owner: the
+    owners hold cluster state that is excluded from garbage collection, so a reference cycle would never be freed.
     """
 
     __slots__ = ("_results",)

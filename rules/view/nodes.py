@@ -1,4 +1,4 @@
-"""The nodes of a view, stored as one array per property."""
+"""A cluster's nodes as the placement rules read them, with one array per property."""
 
 import math
 from collections.abc import Iterable, Mapping, Sequence

@@ -40,7 +40,7 @@ _COMPACTION_SLACK: Final = 1000
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class GroupIndex:
-    """The distinct groups of pods. A group's ID is its position in the tuples.
+    """The distinct groups of pods with equal namespace, labels and anti-affinity. A group's ID is its position.
 
     Attributes:
         namespaces: Each group's namespace.
@@ -67,11 +67,11 @@ class GroupIndex:
         return len(self.namespaces)
 
     def select(self, selection: PodSelection) -> Mask:
-        """Return a mask of the groups that a pod affinity term selects."""
+        """Return a mask of the pod groups (pods with equal namespace and labels) that a pod affinity term selects."""
         return self.memo.get_or_compute(selection, lambda: self._select(selection))
 
     def select_in_namespace(self, requirements: tuple[Requirement, ...] | None, namespace: str) -> Mask:
-        """Return a mask of the groups in a namespace whose labels meet all requirements."""
+        """Return a mask of the groups of identically labelled pods in a namespace that match a label selector."""
         return self.select(PodSelection(requirements, "", (namespace,)))
 
     def extract_labels(self, cache_key: Hashable, extract: LabelExtractor) -> tuple[tuple[Label, int], ...]:
@@ -85,7 +85,7 @@ class GroupIndex:
         return cached[1]
 
     def with_anti_affinity(self) -> tuple[int, ...]:
-        """Return the IDs of the groups that have required anti-affinity."""
+        """Return the IDs of the groups of identically labelled pods that have required pod anti-affinity."""
         return self.memo.get_or_compute(
             "anti-affinity", lambda: tuple(group for group, terms in enumerate(self.anti_affinity) if terms)
         )
@@ -106,7 +106,7 @@ class GroupIndex:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PodGroups:
-    """Pod counts by group and node. Several rows may refer to the same group and node.
+    """Pod counts per node for each group of identically labelled pods. Rows with the same group and node add up.
 
     Attributes:
         index: The groups.
@@ -121,7 +121,7 @@ class PodGroups:
     count: Ids
 
     def count_by_node(self, groups: Mask, n_nodes: int) -> Ints:
-        """Return the number of pods of the selected groups on each node."""
+        """Count, on each node, the pods that belong to the selected groups of identically labelled pods."""
         rows = groups[self.group]
         return np.bincount(self.node[rows], self.count[rows], n_nodes).astype(np.int64)
 
@@ -172,14 +172,14 @@ def matches_pod(
 
 
 def with_namespace_labels(groups: PodGroups, namespace_labels: NamespaceLabels) -> PodGroups:
-    """Return the groups with updated namespace labels."""
+    """Return a copy of the running pod counts with new namespace labels, which namespace selectors match."""
     if namespace_labels == groups.index.namespace_labels:
         return groups
     return replace(groups, index=replace(groups.index, namespace_labels=namespace_labels, memo=Memo()))
 
 
 def group_pods(pods: Iterable[Pod], nodes: Mapping[str, int]) -> PodGroups:
-    """Group pods, ignoring those on unknown nodes."""
+    """Count pods per node, grouped by namespace, labels and anti-affinity. Pods on unknown nodes are ignored."""
     empty = np.zeros(0, dtype=np.int32)
     return apply_pod_changes(PodGroups(GroupIndex(), empty, empty, empty), ((1, pod) for pod in pods), nodes)
 
@@ -187,7 +187,7 @@ def group_pods(pods: Iterable[Pod], nodes: Mapping[str, int]) -> PodGroups:
 def group_pod_rows(
     namespaces: tuple[Sequence[str], Ids], label_sets: tuple[Sequence[Labels], Ids], node: Ids
 ) -> PodGroups:
-    """Group pods that are given as columns and have no anti-affinity.
+    """Count pods per node, grouped by namespace and labels, from arrays that describe pods without anti-affinity.
 
     Args:
         namespaces: The distinct namespaces, and each pod's position among them.
@@ -208,7 +208,7 @@ def group_pod_rows(
 
 
 def apply_pod_changes(groups: PodGroups, changes: Iterable[tuple[int, Pod]], nodes: Mapping[str, int]) -> PodGroups:
-    """Return the groups after adding each pod with the sign 1 and removing each pod with the sign -1."""
+    """Return the pod counts per label group and node after adding (sign 1) or removing (sign -1) the given pods."""
     index = groups.index
     new_ids: dict[GroupKey, int] = {}
     new_labels: list[Labels] = []
@@ -267,7 +267,7 @@ def _anti_affinity_keys(anti_affinity: Iterable[tuple[PodSelection, ...]]) -> fr
 
 
 def _compact(groups: PodGroups) -> PodGroups:
-    """Merge the rows of each group and node, and drop the groups that have no pods."""
+    """Sum the accumulated pod count changes into one row per label group and node, and drop empty groups."""
     width = int(groups.node.max(initial=0)) + 1
     cells, inverse = np.unique(groups.group.astype(np.int64) * width + groups.node, return_inverse=True)
     count = np.bincount(inverse, groups.count, len(cells)).astype(np.int32)

@@ -15,10 +15,10 @@ class Policy:
     """Configuration of the rules.
 
     Attributes:
-        mode: The default mode.
+        mode: The default mode, which decides whether advice is only recorded or also written into pods.
         namespaces: Modes by namespace.
-        probability: Minimum probability of interference for a pair to produce an anti-affinity term.
-        min_overlaps: Minimum effective overlaps for an observed pair to produce a term.
+        probability: Minimum probability that one function slows another for the pair to get an anti-affinity term.
+        min_overlaps: Minimum effective number of overlapping activations for an observed pair to produce a term.
         min_slowdown: Minimum slowdown, as a fraction, for a pair to produce a term.
         topology_key: Topology key of the pod affinity terms.
         label_prefix: Prefix of the advisor's labels and annotations.
@@ -55,7 +55,7 @@ class Policy:
         return (*limits, self.topology_key, self.label_prefix, *self.function_labels)
 
     def mode_of(self, namespace: str, annotation: str | None) -> Mode:
-        """Return a pod's mode: its mode annotation if that is valid, else its namespace's mode, else the default."""
+        """Return a pod's mode, such as observe or require: from a valid annotation, its namespace, or the default."""
         for mode in MODES:
             if annotation == mode:
                 return mode

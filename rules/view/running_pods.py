@@ -57,7 +57,7 @@ def to_scheduler_units(resource: str, amount: float) -> float:
 
 
 def scale_to_units(resource: str, amounts: Floats) -> Floats:
-    """Convert amounts to the scheduler's units, without rounding."""
+    """Convert resource amounts to the scheduler's units (CPU cores become millicores), without rounding."""
     return amounts * 1000.0 if resource == "cpu" else amounts
 
 
@@ -69,7 +69,7 @@ def scale_from_units(resource: str, units: Floats) -> Floats:
 def append_requests(
     requests: dict[str, tuple[list[int], list[float]]], row: int, amounts: Iterable[tuple[str, float]]
 ) -> None:
-    """Append one pod's row number and its amounts, in scheduler units, to the lists of each resource."""
+    """Add one pod's resource requests to `requests`, which maps each resource to lists of pod rows and amounts."""
     for resource, amount in amounts:
         column = requests.get(resource)
         if column is None:
@@ -109,7 +109,7 @@ _NO_ROWS: Final[Ints] = np.zeros(0, np.int64)
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Concurrency:
-    """The concurrency measured during the last hour, sorted by function and node.
+    """The mean number of activations that ran at once in the last hour, sorted by function and node.
 
     Attributes:
         start: Rows ``start[f]`` to ``start[f + 1]`` belong to function f.
@@ -246,7 +246,7 @@ class PodColumns:
 
 
 def build_function_pods(node: Ids, pods: Ids, new_pods: Ids, measured: Concurrency | None) -> FunctionPods:
-    """Estimate the concurrency of one function's pods, in the same way as `PodColumns.count_running`."""
+    """Build one function's pod counts per node, with an estimate of how many activations they run at once."""
     if measured is None:
         return FunctionPods(node, pods, new_pods, pods.astype(np.float64))
     function = np.zeros(len(node), dtype=np.int64)

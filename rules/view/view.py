@@ -39,14 +39,14 @@ def _always_overwritten(namespace: str, mode: str | None) -> bool:
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class SnapshotIndex:
-    """The part of a view that depends only on the snapshot and the workflows.
+    """The indexed model of one cluster: the rules' input that does not depend on the current nodes and pods.
 
     Attributes:
         cluster: The cluster's name.
         version: The snapshot's version.
         created: When the snapshot was created.
         functions: The functions in the snapshot.
-        pairs: The pair table, without indices of node types.
+        pairs: The slowdown estimates by victim and aggressor, not yet linked to the current node types.
         workflows: The workflows, by namespace and name.
         resolver: Finds the function of a running pod.
         tables: The cluster's rows of the snapshot's tables.
@@ -130,7 +130,7 @@ class View:
         return self.snapshot.workflows
 
     def with_input(self, value: object) -> "View":
-        """Return a copy of the view with extra data for one rule, such as the plans of stream jobs."""
+        """Return a copy of this cluster state with extra data for one rule, such as the plans of stream jobs."""
         return replace(self, inputs=self.inputs.with_value(value))
 
 
@@ -148,7 +148,10 @@ def load_view(
     label_prefix: str = _DEFAULT_POLICY.label_prefix,
     overwritten: OverwritesLabels = _always_overwritten,
 ) -> View:
-    """Build the view of a cluster from a snapshot. See `index_snapshot` and `build_view` for the arguments."""
+    """Build the nodes, pods and interference model of one cluster, as the placement rules read them, from a snapshot.
+
+    See `index_snapshot` and `build_view` for the arguments.
+    """
     index = index_snapshot(
         snapshot, cluster, function_labels=function_labels, label_prefix=label_prefix, overwritten=overwritten
     )
@@ -171,7 +174,7 @@ def index_snapshot(
     label_prefix: str = _DEFAULT_POLICY.label_prefix,
     overwritten: OverwritesLabels = _always_overwritten,
 ) -> SnapshotIndex:
-    """Index one cluster's functions, pairs and workflows.
+    """Index one cluster's functions, slowdown estimates and workflows from a snapshot, for the placement rules.
 
     Args:
         snapshot: The snapshot.
