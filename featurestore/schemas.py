@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 import pyarrow as pa
 
-from featurestore.arrow import TEXT, TIME
+from featurestore.arrow_conversion import TEXT, TIME
 
 _STRING, _NUMBER, _FLAG = pa.string(), pa.float64(), pa.bool_()
 

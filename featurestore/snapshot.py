@@ -78,7 +78,7 @@ TABLES: Mapping[str, pa.Schema] = {
         node_type=_TEXT,
         base_ms=pa.float64(),
     ),
-    "company": make_schema(  # Median duration by co-runner set; see `featurestore.co_runners`.
+    "company": make_schema(  # Median duration by co-runner set; see `featurestore.co_runner_hashes`.
         cluster=_TEXT,
         function=_TEXT,
         node_type=_TEXT,

@@ -17,11 +17,11 @@ from pathlib import Path
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import ingest, queries, spool
+from featurestore.store import decision_spool, ingest, queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import IngestResult
 from jobs.config import ClusterSettings, Settings
-from jobs.config.wiring import SOURCES, Source, configured_sources
+from jobs.config.client_factories import SOURCES, Source, configured_sources
 from jobs.runtime import tracing
 from pipeline.errors import BadInput, ColocationError, SourceError
 from pipeline.records import Batch, Window
@@ -108,7 +108,7 @@ def run(
         started = now()
         outcomes = list(pool.map(collect_one, work))
     _record_runs(store, outcomes, started, now())
-    spool.flush_spool(store, settings.store.spool)  # in case no supervisor is running
+    decision_spool.flush_spool(store, settings.store.spool)  # in case no supervisor is running
     return outcomes
 
 

@@ -16,15 +16,15 @@ import pyarrow.compute as pc
 from featurestore.registry.checkpoints import delete_orphan_files
 from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
 from featurestore.registry.snapshot_builder import publish_snapshot
-from featurestore.store import activations, queries
+from featurestore.store import activation_staging, queries
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.ingest import IMPORT_SOURCE, ingest
-from jobs.config import Settings, wiring
+from jobs.config import Settings, client_factories
 from pipeline.collectors import nodes
-from pipeline.collectors.base import rows_to_table
+from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.errors import BadInput
-from pipeline.importers import openwhisk_validation, sanity_checks, tables
-from pipeline.importers.documents import read_documents
+from pipeline.importers import openwhisk_validation, sanity_checks, table_conversion
+from pipeline.importers.json_yaml_reader import read_documents
 from pipeline.objects import node_from_mapping
 from pipeline.records import Batch, Rejection
 from pipeline.schemas import NODES
@@ -90,7 +90,7 @@ def import_files(
         raise BadInput(f"import {kind!r}: must be one of {', '.join(IMPORT_KINDS)}")
     if not cluster:
         raise BadInput("--cluster is required; name the cluster that the history belongs to")
-    wiring.validate_cluster_name(cluster)
+    client_factories.validate_cluster_name(cluster)
     if not files:
         raise BadInput(f"import {kind}: specify at least one file")
     for file in files:
@@ -142,7 +142,7 @@ def _conflict_notes(count: int) -> Iterator[str]:
 
 def _find_rejected_records(batch: Batch) -> tuple[Rejection, ...]:
     with staging_connection() as con:
-        return activations.find_rejections(con, batch.files)
+        return activation_staging.find_rejections(con, batch.files)
 
 
 def _parse_activations(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
@@ -153,7 +153,7 @@ def _parse_activations(files: Sequence[Path], at: datetime, done: Callable[[Path
             last = openwhisk_validation.validate_records(file)
             records.append(file)
         else:
-            imported.append(tables.read_activations(file))
+            imported.append(table_conversion.read_activations(file))
             rows = imported[-1][0]
             last = pc.max(rows["start"].cast(pa.int64())).as_py()
             notes += [f"{file}: {note}" for note in sanity_checks.check_activations(rows)]
@@ -171,7 +171,7 @@ def _parse_activations(files: Sequence[Path], at: datetime, done: Callable[[Path
 def _parse_profiles(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
     imported = []
     for file in files:
-        imported.append(tables.read_profiles(file))
+        imported.append(table_conversion.read_profiles(file))
         done(file)
     return _Parsed(
         (Batch("profiles", rows=pa.concat_tables([rows for rows, _ in imported])),), _ignored_columns(imported)

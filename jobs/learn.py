@@ -11,7 +11,7 @@ from importlib.metadata import PackageNotFoundError, version
 from featurestore.engines.base import Engine, Progress, no_progress
 from featurestore.engines.local import LocalEngine
 from featurestore.registry.checkpoints import delete_orphan_files
-from featurestore.store import decisions, queries, windows
+from featurestore.store import decisions, queries, training_windows
 from featurestore.store.database import Store
 from featurestore.training.config import TrainingConfig
 from featurestore.training.malloc_tuning import configure_allocator
@@ -111,7 +111,7 @@ def code_version() -> str:
 def list_clusters(settings: Settings, store: Store) -> list[str]:
     """Return the configured clusters, followed by the other clusters that have stored history."""
     configured = [cluster.name for cluster in settings.clusters]
-    return configured + [name for name in store.read(windows.list_clusters) if name not in configured]
+    return configured + [name for name in store.read(training_windows.list_clusters) if name not in configured]
 
 
 def join_decision_outcomes(store: Store, at: datetime) -> int:

@@ -17,8 +17,8 @@ import numpy.typing as npt
 from rules.affinity.json_patch import json_patch
 from rules.affinity.merge import collect_additions, merge_into_pod
 from rules.affinity.node_terms import is_implied, limit_required_terms, name_best_nodes
-from rules.affinity.ranking import encode_ranking
-from rules.affinity.warnings import general_reasons, skipped_rule_reasons
+from rules.affinity.ranking_terms import encode_ranking
+from rules.affinity.recommendation_warnings import general_reasons, skipped_rule_reasons
 from rules.framework.advice import (
     Advice,
     EncodedTerm,
@@ -30,15 +30,15 @@ from rules.framework.advice import (
     ResolvedTerm,
     Term,
 )
-from rules.framework.candidates import Combined, combine, combine_shared
 from rules.framework.request import Request
-from rules.framework.scoring import to_display_score
+from rules.framework.result_combination import Combined, combine, combine_shared
+from rules.framework.score_scaling import to_display_score
 from rules.hosts.pod_rules import PodRules
 from rules.hpa.plugin import IntentInput
-from rules.plugins.pod_affinity import NAME as POD_AFFINITY_RULE
+from rules.plugins.pod_affinity_filter import NAME as POD_AFFINITY_RULE
 from rules.registry import RULES
-from rules.runner import RuleRunner, SkipCause, run_sequentially
-from rules.view.policy import Mode, Policy
+from rules.runner_interface import RuleRunner, SkipCause, run_sequentially
+from rules.view.policy_settings import Mode, Policy
 from rules.view.view import View
 
 #: Number of best nodes listed in the pod's ``expected`` annotation, which other replicas read.

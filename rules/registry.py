@@ -1,7 +1,8 @@
 """The list of all placement rules. To add a rule, add an entry to `RULES`.
 
-A rule that reads a new pod field also needs that field in `build_cache_key` (``jobs/server/webhook/cache.py``).
-Otherwise the webhook gives the same cached response to pods that differ in it.
+A rule that reads a new pod field also needs that field in `build_cache_key`
+(``jobs/server/webhook/response_cache.py``). Otherwise the webhook gives the same cached response to pods that differ
+in it.
 
 Rules are independent, so their order does not change the result. The mandatory ones come first, because the
 webhook skips the remaining rules when its deadline passes.
@@ -15,18 +16,18 @@ from rules.framework.advice import Advice
 from rules.framework.request import Request
 from rules.hosts.plugin import apply_host_constraints
 from rules.hpa.plugin import filter_hardware_intents
-from rules.plugins.hardware import prefer_hardware, require_hardware
 from rules.plugins.interference import score_interference
 from rules.plugins.latency import score_latency
-from rules.plugins.load import score_least_loaded, score_most_free
+from rules.plugins.least_loaded import score_least_loaded, score_most_free
 from rules.plugins.no_history import score_no_history
-from rules.plugins.node_affinity import filter_node_affinity
-from rules.plugins.pod_affinity import filter_pod_affinity
-from rules.plugins.resources import filter_resources
+from rules.plugins.node_selector_filter import filter_node_affinity
+from rules.plugins.pod_affinity_filter import filter_pod_affinity
+from rules.plugins.resource_fit import filter_resources
 from rules.plugins.schedulable import filter_schedulable
 from rules.plugins.service_locality import prefer_service_locality
-from rules.plugins.workflow import apply_workflow_groups
-from rules.view.policy import Policy
+from rules.plugins.workflow_affinity import apply_workflow_groups
+from rules.plugins.workflow_hardware import prefer_hardware, require_hardware
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 
 Rule = Callable[[Request, View, Policy], Advice]

@@ -8,7 +8,7 @@ from pipeline.records import Pod
 from rules.framework.request import Request, parse_request
 from rules.hosts.pod_rules import StreamJobRules, rules_for_pod
 from rules.hpa.plugin import ConsumerIndex, resolve_intents
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 
 

@@ -16,7 +16,7 @@ from featurestore.registry import models
 from featurestore.store.database import Store
 from jobs import config
 from jobs.demo import recording as demo_recording
-from jobs.demo.environment import CLUSTER, replay
+from jobs.demo.replay_environment import CLUSTER, replay
 from jobs.demo.results import PairComparison, count_consistent
 from jobs.demo.run import run_pipeline
 

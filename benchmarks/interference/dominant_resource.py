@@ -10,10 +10,10 @@ from sklearn.metrics import f1_score
 from benchmarks.interference.metrics import Floats
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
-from featurestore.features import profiles, resource_classifier
+from featurestore.features import resource_classifier, resource_profiles
 from featurestore.model.types import VictimFit
 
-_CLASSES = np.array([*profiles.RESOURCES, "mixed"])
+_CLASSES = np.array([*resource_profiles.RESOURCES, "mixed"])
 #: The "informed" method samples this many functions from the simulator, and tries these weights for "mixed".
 _PRIOR_SAMPLES = 40_000
 _MIXED_WEIGHTS = (0.5, 1.0, 1.5, 2.0, 3.0, 5.0)
@@ -58,7 +58,7 @@ def measure_accuracy(scenarios: Sequence[cluster.Scenario], fits: Sequence[Seque
 
 
 def _classify(shares: Floats) -> NDArray[np.str_]:
-    return np.array([profiles.find_dominant_resource(row) for row in shares])
+    return np.array([resource_profiles.find_dominant_resource(row) for row in shares])
 
 
 def _majority_class(names: NDArray[np.str_]) -> str:

@@ -30,9 +30,9 @@ from benchmarks.interference.metrics import Bools, Floats, ScoredPairs
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import build_designs, fit_victims, naive_ratio
 from featurestore.model.pairs.classify import PairTable, estimate_pairs
-from featurestore.model.pairs.intervals import SYSTEMATIC_ERROR
 from featurestore.model.pairs.posterior import fit_posterior
-from featurestore.model.pairs.prediction import predict_pairs
+from featurestore.model.pairs.systematic_error import SYSTEMATIC_ERROR
+from featurestore.model.pairs.unseen_pair_prediction import predict_pairs
 from featurestore.model.types import EstimatorOptions, PairEvidence, PairPredictions, VictimFit
 
 Ints = NDArray[np.int64]

@@ -30,13 +30,13 @@ from benchmarks.reporting import ROUNDS, Figure, summarize
 from benchmarks.serving.scenario import CLUSTER, build_snapshot, function_name
 from featurestore.snapshot import Snapshot
 from jobs.server.state.assumed_pods import AssumedPods
-from jobs.server.state.loader import StateLoader
-from jobs.server.webhook import review
+from jobs.server.state.snapshot_loader import StateLoader
+from jobs.server.webhook import admission_review
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.decider import Decider
+from jobs.server.webhook.cached_decider import Decider
 from pipeline.clients.kubeconfig import load_configuration
 from rules.view.labels import label_value
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.view import View, load_view
 
 _NODES, _PODS, _FUNCTIONS, _PAIRS = 1000, 500, 100, 2000
@@ -190,7 +190,7 @@ def _generate_pods(count: int, number: int, view: View | None, build_pod: _PodFa
     for row in range(count):
         pod = build_pod(f"{number * count + row}", function_name(rng.randrange(_FUNCTIONS)))
         if decider is not None and view is not None:
-            admission = review.decode_review(_encode_review(pod)).request
+            admission = admission_review.decode_review(_encode_review(pod)).request
             response = json.loads(decider.decide(admission, view.at, dry_run=True).encode_response(admission.uid))[
                 "response"
             ]

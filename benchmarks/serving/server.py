@@ -17,14 +17,14 @@ from typing import Any
 import uvicorn
 
 from benchmarks.serving import cpu_affinity
-from jobs.config import Settings, load_settings, wiring
+from jobs.config import Settings, client_factories, load_settings
 from jobs.runtime import logs
 from jobs.runtime.http_errors import Receive, Scope, Send, raw_response
 from jobs.runtime.http_limits import read_body
 from jobs.server import main
-from jobs.server.webhook import cache, review
-from jobs.server.webhook.cache import CachedResponse
+from jobs.server.webhook import admission_review, response_cache
 from jobs.server.webhook.handler import AdmissionHandler
+from jobs.server.webhook.response_cache import CachedResponse
 from jobs.supervisor import main as supervisor_main
 from jobs.supervisor import processes
 from pipeline.objects import pod_from_mapping
@@ -39,9 +39,9 @@ class NoopHandler:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request."""
-        admission = review.decode_review(await read_body(scope, receive)).request
-        cache.decode_key_fields(admission.object)
-        response = review.encode_allowed(admission.uid)
+        admission = admission_review.decode_review(await read_body(scope, receive)).request
+        response_cache.decode_key_fields(admission.object)
+        response = admission_review.encode_allowed(admission.uid)
         headers = [(b"content-type", b"application/json"), (b"content-length", b"%d" % len(response))]
         await send({"type": "http.response.start", "status": 200, "headers": headers})
         await send({"type": "http.response.body", "body": response})
@@ -54,7 +54,7 @@ class ResponseRecorder:
     """
 
     def __init__(self, worker: main.Worker, settings: Settings) -> None:
-        self._policy = wiring.build_policy(settings, worker.state.cluster)
+        self._policy = client_factories.build_policy(settings, worker.state.cluster)
         self._recording = False
         self._entries: dict[int, CachedResponse] = {}
         self._entry_ids: dict[str, int] = {}

@@ -10,7 +10,7 @@ from benchmarks.simulation.cluster import Records
 from featurestore.features.concurrency import ConcurrencyQuery, build_events, sweep_concurrency
 from featurestore.features.exposure import sweep_exposure
 from featurestore.model.pairs.classify import PairTable, estimate_pairs
-from featurestore.model.regression.victim import fit_victim
+from featurestore.model.regression.victim_fit import fit_victim
 from featurestore.model.types import ClusterConcurrency, EstimatorOptions, VictimDesign, VictimFit
 
 Floats = NDArray[np.float64]

@@ -13,12 +13,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import Mask
-from featurestore.arrow import to_mask
+from featurestore.arrow_conversion import to_mask
 from featurestore.engines import output_tables
-from featurestore.evaluation import diagnostics
+from featurestore.evaluation import diagnostic_tables
 from featurestore.evaluation.holdout import holdout_mask
 from featurestore.features import resource_usage
-from featurestore.features.activations import Activations, build_activations, sort_by_start
+from featurestore.features.activation_arrays import Activations, build_activations, sort_by_start
 from featurestore.features.attribution import DEFAULT_STEP_US, attribute_activations, summarize_attribution
 from featurestore.features.design_matrix import add_pressure_covariates
 from featurestore.model.estimator import Estimator
@@ -292,7 +292,7 @@ def build_result(
         prepared.resource_usage,
         prepared.attribution,
         {**count_metrics(prepared, pairs), **fit_metrics(activations, model.fits_), **metrics},
-        details=diagnostics.build_fit_tables(activations.functions, activations.node_types, model.fits_, table),
+        details=diagnostic_tables.build_fit_tables(activations.functions, activations.node_types, model.fits_, table),
     )
 
 

@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import OPEN_END, Ids, Ints
-from featurestore.arrow import to_codes
+from featurestore.arrow_conversion import to_codes
 from featurestore.engines import output_tables
 from featurestore.engines.base import (
     Coverage,
@@ -31,7 +31,7 @@ from featurestore.engines.base import (
     declarations_digest,
     prepare_data,
 )
-from featurestore.engines.partitions import (
+from featurestore.engines.time_partitions import (
     HOUR,
     MAX_INCREMENT_ROWS,
     PartitionSummary,
@@ -39,8 +39,8 @@ from featurestore.engines.partitions import (
     partition_mask,
     summarize_partitions,
 )
-from featurestore.features import profiles
-from featurestore.features.activations import Activations
+from featurestore.features import resource_profiles
+from featurestore.features.activation_arrays import Activations
 from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental import solve
 from featurestore.model.incremental.checkpoint import Checkpoint, PackedStats
@@ -317,7 +317,7 @@ def _extend_tables(activations: Activations, data: TrainingData, previous: Previ
         activations.functions.to_pylist(),
         activations.node_types.to_pylist(),
         output_tables.compute_function_stats(new_activations),
-        profiles.empty_profiles(),
+        resource_profiles.empty_profiles(),
         data.declared.slice(0, 0),
         {},
     )

@@ -21,14 +21,14 @@ from featurestore.engines.base import (
     no_progress,
     prepare_data,
 )
-from featurestore.engines.carry_over import (
+from featurestore.engines.checkpoint_carry_over import (
     CarriedOverStats,
     extract_carried_over,
     find_multi_version_functions,
     linearization_points,
 )
-from featurestore.engines.finalize import FullFitOutput, finalize_full_fit
-from featurestore.engines.partitions import partition_edges, summarize_partitions
+from featurestore.engines.fit_finalization import FullFitOutput, finalize_full_fit
+from featurestore.engines.time_partitions import partition_edges, summarize_partitions
 from featurestore.engines.victim_fitting import (
     Shard,
     ShardedPartitions,
@@ -40,10 +40,10 @@ from featurestore.engines.victim_fitting import (
     fit_victims,
     group_into_shards,
 )
-from featurestore.evaluation import diagnostics
+from featurestore.evaluation import diagnostic_tables
 from featurestore.evaluation.naive_estimate import NaiveComparison
-from featurestore.features import profiles, resource_classifier
-from featurestore.features.activations import Activations
+from featurestore.features import resource_classifier, resource_profiles
+from featurestore.features.activation_arrays import Activations
 from featurestore.features.design_matrix import compute_exposure
 from featurestore.features.exposure import Exposure
 from featurestore.model.incremental.checkpoint import Checkpoint
@@ -92,7 +92,7 @@ def fit_full(
     with single_threaded_blas(), ThreadPoolExecutor(1) as pool:
         classifier_features = pool.submit(resource_classifier.build_function_features, activations, data.activations)
         data = replace(data, activations=data.activations.schema.empty_table())
-        measured = profiles.measure_profiles(
+        measured = resource_profiles.measure_profiles(
             activations, data.placements, prepared.usage, data.nodes, options.step_us
         )
         exposure = compute_exposure(activations, options.threads)
@@ -117,7 +117,7 @@ def fit_full(
             classifier_features=classifier_features.result(),
             function_stats=function_stats.result(),
             get_tables=lambda: {name: table.result() for name, table in tables.items()},
-            comparisons=diagnostics.build_comparison_tables(activations.functions, fits, comparisons),
+            comparisons=diagnostic_tables.build_comparison_tables(activations.functions, fits, comparisons),
             n_functions=int(np.count_nonzero(np.bincount(activations.function))),
             n_exposures=n_exposures,
             first_start=int(activations.start.min(where=training.is_training_row, initial=OPEN_END))

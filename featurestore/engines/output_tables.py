@@ -11,12 +11,21 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import Counts, Floats, Hashes, Ids, Ints
-from featurestore.arrow import CHUNK_ROWS, TEXT, TIME, factorize, factorize_rows, from_codes, to_codes, to_micros
-from featurestore.co_runners import MIN_CONCURRENCY, hash_functions
-from featurestore.features import profiles
-from featurestore.features.activations import Activations
+from featurestore.arrow_conversion import (
+    CHUNK_ROWS,
+    TEXT,
+    TIME,
+    factorize,
+    factorize_rows,
+    from_codes,
+    to_codes,
+    to_micros,
+)
+from featurestore.co_runner_hashes import MIN_CONCURRENCY, hash_functions
+from featurestore.features import resource_profiles
+from featurestore.features.activation_arrays import Activations
 from featurestore.features.exposure import Exposure
-from featurestore.features.profiles import AMOUNTS, RESOURCES, Profiles
+from featurestore.features.resource_profiles import AMOUNTS, RESOURCES, Profiles
 from featurestore.model.pairs.classify import UNKNOWN, PairTable
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.snapshot import TABLES
@@ -251,7 +260,7 @@ def build_function_table(
         The table, and the thresholds between the usage levels as shares of a node, shape (4, 2).
     """
     all_types = measured.node_type < 0
-    limits = profiles.fit_level_thresholds(measured.share[all_types])
+    limits = resource_profiles.fit_level_thresholds(measured.share[all_types])
     rows: dict[tuple[str, str], dict[str, object]] = {}
     for (function, node_type), (count, p50, p95) in function_stats.items():
         rows[function, node_type] = _function_row(function, node_type, "", count, p50, p95)
@@ -260,7 +269,7 @@ def build_function_table(
         code = int(measured.node_type[row])
         node_type = node_types[code] if code >= 0 else ""
         entry = rows.setdefault((function, node_type), _function_row(function, node_type, "", 0, None, None))
-        measured_levels = profiles.classify_levels(measured.share[row], limits)
+        measured_levels = resource_profiles.classify_levels(measured.share[row], limits)
         entry |= dict(zip(RESOURCES, measured_levels, strict=True)) | {
             name: _finite_or_none(value) for name, value in zip(AMOUNTS, measured.p50[row], strict=True)
         }
@@ -268,7 +277,7 @@ def build_function_table(
         entry |= dict(
             zip(_PER_RUN_COLUMNS, map(_finite_or_none, (cpu, measured.p95[row, 1], network, disk)), strict=True)
         )
-        entry |= {"source": "measured", "dominant": profiles.find_dominant_resource(measured.share[row])}
+        entry |= {"source": "measured", "dominant": resource_profiles.find_dominant_resource(measured.share[row])}
     for declaration in declared.to_pylist():
         entry = rows.setdefault(
             (declaration["function"], declaration["node_type"]),

@@ -2,8 +2,9 @@
 
 The function whose duration is modelled is the victim, and a period is a partition.
 
-The statistics are bit-for-bit identical to those of `partitions.summarize_partition`. The exception is a partition
-that overlaps an activation longer than a day (`find_separate_partitions`); callers summarize those separately.
+The statistics are bit-for-bit identical to those of `time_partitions.summarize_partition`. The exception is a
+partition that overlaps an activation longer than a day (`find_separate_partitions`); callers summarize those
+separately.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,16 +14,16 @@ import numpy as np
 
 from featurestore.array_types import OPEN_END, Blob, Ints
 from featurestore.engines.base import TrainingOptions
-from featurestore.engines.partitions import DAY, map_ordered, summarize_victim_versions
+from featurestore.engines.time_partitions import DAY, map_ordered, summarize_victim_versions
 from featurestore.evaluation.naive_estimate import NaiveComparison, decompose_naive_estimate
-from featurestore.features.activations import Activations, OsKernels
+from featurestore.features.activation_arrays import Activations, OsKernels
 from featurestore.features.concurrency import ClusterEvents
 from featurestore.features.design_matrix import iter_designs, select_rows
 from featurestore.features.exposure import Exposure
 from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental.checkpoint import VICTIMS_PER_PART, PackedStats, PartitionStats, pack_stats
-from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
-from featurestore.model.incremental.summarize import MIN_PARTITION_OVERLAP
+from featurestore.model.incremental.partition_statistics import MIN_PARTITION_OVERLAP
+from featurestore.model.incremental.statistics_types import LinearizationPoint, SufficientStats
 from featurestore.model.types import SparseFit, VictimDesign
 
 #: Victims fitted ahead of the consumer. The largest victims take about 50 times as long as typical ones.

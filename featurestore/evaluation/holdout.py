@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 from scipy import sparse, special, stats
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.arrow import (
+from featurestore.arrow_conversion import (
     CHUNK_ROWS,
     factorize_rows,
     to_codes,
@@ -29,7 +29,7 @@ from featurestore.arrow import (
     to_micros,
     unique_strings,
 )
-from featurestore.features.activations import Activations
+from featurestore.features.activation_arrays import Activations
 from featurestore.features.exposure import sweep_exposure
 from featurestore.holdout_split import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
 from featurestore.numeric.quantiles import grouped_quantiles

@@ -28,7 +28,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import OPEN_END, Ids, Ints
-from featurestore.arrow import (
+from featurestore.arrow_conversion import (
     CHUNK_ROWS,
     TIME,
     cast_null_to_string,
@@ -41,7 +41,7 @@ from featurestore.arrow import (
 )
 from featurestore.features.attribution_jit import Matches, PodLifetimes, match_group
 from featurestore.features.grouping import group_by_code
-from featurestore.features.pod_series import PodSamples, build_pod_samples
+from featurestore.features.pod_usage_samples import PodSamples, build_pod_samples
 from featurestore.schemas import AMBIGUOUS, ATTRIBUTION_METHODS, GIVEN, NONE
 
 #: Default interval between usage samples.

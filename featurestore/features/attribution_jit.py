@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from featurestore.array_types import OPEN_END, Floats, Ids, Ints
-from featurestore.features.pod_series import PodSamples
+from featurestore.features.pod_usage_samples import PodSamples
 from featurestore.numeric.jit import jit
 from featurestore.schemas import AMBIGUOUS, EXACT, INFERRED, NODE
 

@@ -16,8 +16,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Ids, Ints
-from featurestore.arrow import to_codes, to_floats, to_micros
-from featurestore.features.activations import Activations
+from featurestore.arrow_conversion import to_codes, to_floats, to_micros
+from featurestore.features.activation_arrays import Activations
 from featurestore.features.concurrency import ClusterEvents, ConcurrencyQuery, build_events, sweep_concurrency
 from featurestore.features.exposure import Exposure, sweep_exposure, take_csr_rows
 from featurestore.features.grouping import group_by_code, search_in_groups

@@ -24,9 +24,9 @@ from sklearn.pipeline import Pipeline, make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 from featurestore.array_types import Floats, Ids
-from featurestore.arrow import to_codes, to_floats
-from featurestore.features.activations import Activations
-from featurestore.features.profiles import RESOURCES, Profiles, classify_levels, find_dominant_resource
+from featurestore.arrow_conversion import to_codes, to_floats
+from featurestore.features.activation_arrays import Activations
+from featurestore.features.resource_profiles import RESOURCES, Profiles, classify_levels, find_dominant_resource
 from featurestore.model.types import SparseFit
 from featurestore.numeric.quantiles import grouped_quantiles
 
@@ -74,7 +74,7 @@ def classify_unmeasured(
     Args:
         features: The result of `build_function_features`.
         measured: The measured profiles, which provide the labels.
-        thresholds: The result of `profiles.fit_level_thresholds`.
+        thresholds: The result of `resource_profiles.fit_level_thresholds`.
         fits: The regression results of the victims.
     """
     n_functions = len(features)

@@ -19,10 +19,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import OPEN_END, Floats, Ints, Mask
-from featurestore.arrow import TIME, from_floats, to_codes, to_floats, to_mask, to_micros, unique_strings
+from featurestore.arrow_conversion import TIME, from_floats, to_codes, to_floats, to_mask, to_micros, unique_strings
 from featurestore.features.grouping import expand_ranges, join_as_of, search_in_groups
-from featurestore.features.pod_series import PodSamples, build_pod_samples
-from featurestore.features.profiles import AMOUNT_METRICS
+from featurestore.features.pod_usage_samples import PodSamples, build_pod_samples
+from featurestore.features.resource_profiles import AMOUNT_METRICS
 from featurestore.schemas import RESOURCE_USAGE
 
 #: The key in `AMOUNT_METRICS` from which each output column is computed.

@@ -15,14 +15,14 @@ from typing import Any, Protocol, Self, TypeVar
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.model.incremental.checkpoint import Checkpoint, PartitionStats, StatsByVictim, apply_partitions
+from featurestore.model.incremental.partition_statistics import summarize_victim
 from featurestore.model.incremental.solve import compute_correction, empty_fit, linearize, solve_stats
-from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
-from featurestore.model.incremental.summarize import summarize_victim
+from featurestore.model.incremental.statistics_types import LinearizationPoint, SufficientStats
 from featurestore.model.incremental.update import DEFAULT_MEMORY, update_stats
 from featurestore.model.pairs.calibration import parse_calibration
 from featurestore.model.pairs.classify import OBSERVED, PairTable, classify_pairs, fit_pair_prior, measure_calibration
 from featurestore.model.pairs.posterior import Posterior, fit_posterior
-from featurestore.model.regression.victim import fit_victim
+from featurestore.model.regression.victim_fit import fit_victim
 from featurestore.model.types import EstimatorOptions, PairPredictions, SparseFit, VictimDesign, to_sparse_fit
 
 Design_contra = TypeVar("Design_contra", contravariant=True)

@@ -25,7 +25,7 @@ import structlog
 
 from featurestore.snapshot import TABLES, Snapshot
 from pipeline.errors import JSON_ERRORS, BadInput
-from pipeline.files import atomic_write
+from pipeline.file_io import atomic_write
 
 _log = structlog.get_logger(__name__)
 

@@ -20,7 +20,7 @@ import pyarrow.compute as pc
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import activations, queries, upserts
+from featurestore.store import activation_staging, queries, upserts
 from featurestore.store.database import (
     YIELD_DELAY_S,
     StagedBatch,
@@ -168,13 +168,13 @@ def _prepare_activations(
     con: DuckDBPyConnection, cluster: str, batch: Batch, collected: datetime, overlap: timedelta, source: str
 ) -> list[WriteStep]:
     if batch.rows is not None:
-        activations.stage_rows(con, batch.rows)
+        activation_staging.stage_rows(con, batch.rows)
     elif batch.files:
-        activations.stage_files(con, batch.files)
+        activation_staging.stage_files(con, batch.files)
     else:
         return [lambda _: IngestResult()]
     verdicts = dict(con.execute("SELECT verdict, count(*) FROM staged GROUP BY verdict").fetchall())
-    valid, health_checks = verdicts.pop(None, 0), verdicts.pop(activations.HEALTH_CHECK_VERDICT, 0)
+    valid, health_checks = verdicts.pop(None, 0), verdicts.pop(activation_staging.HEALTH_CHECK_VERDICT, 0)
     if verdicts and source != IMPORT_SOURCE:  # the import command reports rejections itself
         _log.warning("activation records rejected", cluster=cluster, scope=batch.scope, reasons=verdicts)
     repeated = _deduplicate(con)

@@ -9,13 +9,13 @@ from dataclasses import replace
 import numpy as np
 
 from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data, uses_holdout
-from featurestore.engines.partitions import summarize_partition
+from featurestore.engines.time_partitions import summarize_partition
 from featurestore.model.incremental.checkpoint import Checkpoint, PartitionStats, StatsByVictim, apply_partitions
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.registry import checkpoints
 from featurestore.registry.checkpoints import CheckpointConflict
 from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
-from featurestore.store import arrivals, windows
+from featurestore.store import late_data_queries, training_windows
 from featurestore.store.database import Store
 from featurestore.training.config import TrainingConfig, from_micros, to_micros
 from pipeline.records import Window
@@ -70,9 +70,11 @@ def _recompute(
     partition: PartitionStats,
 ) -> PartitionStats:
     margin = 2 * config.usage_step
-    first_start = store.read(lambda con: arrivals.earliest_start_needed(con, cluster, from_micros(partition.since)))
+    first_start = store.read(
+        lambda con: late_data_queries.earliest_start_needed(con, cluster, from_micros(partition.since))
+    )
     window = Window(first_start - margin, from_micros(partition.until) + margin)
-    tables = windows.read_window(store, cluster, window)
+    tables = training_windows.read_window(store, cluster, window)
     data = TrainingData(**tables, since=partition.since, until=to_micros(window.until))
     header = checkpoint.header
     prepared = prepare_data(data, replace(options, usage_since_us=partition.until), header.names, header.node_types)

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from featurestore.engines.base import TrainingOptions
-from featurestore.engines.partitions import MAX_INCREMENT_ROWS
+from featurestore.engines.time_partitions import MAX_INCREMENT_ROWS
 from featurestore.model.types import EstimatorOptions
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -16,11 +16,11 @@ from featurestore.model.incremental.checkpoint import CheckpointHeader
 from featurestore.registry import checkpoints, models
 from featurestore.registry.checkpoints import Manifest
 from featurestore.registry.models import Model
-from featurestore.store import arrivals, queries, windows
-from featurestore.store.activations import earliest_end_collected_since
+from featurestore.store import late_data_queries, queries, training_windows
+from featurestore.store.activation_staging import earliest_end_collected_since
 from featurestore.training.config import TrainingConfig, from_micros, to_micros
 from pipeline.records import Window
-from pipeline.timestamps import format_minute
+from pipeline.timestamp_format import format_minute
 
 #: Key of `RunContext.usage_final_until` in a model's metrics, in epoch microseconds.
 USAGE_FINAL_METRIC = "use_settled_us"
@@ -159,7 +159,8 @@ def plan_training(
     return IncrementalPlan(
         context=context,
         since=since,
-        read_from=min(arrivals.earliest_start_needed(con, cluster, earliest_end), last_hour) - 2 * config.usage_step,
+        read_from=min(late_data_queries.earliest_start_needed(con, cluster, earliest_end), last_hour)
+        - 2 * config.usage_step,
         base=manifest,
         previous_model=PreviousModel(tables, newest.metrics),
         commit_only=chunk is not None,
@@ -183,7 +184,7 @@ def plan_full_fit(
         ]
         since_us = min([since_us, previous.header.committed_until, *straddling])
     since = from_micros(since_us)
-    read_from = arrivals.earliest_start_needed(con, context.cluster, since) - 2 * config.usage_step
+    read_from = late_data_queries.earliest_start_needed(con, context.cluster, since) - 2 * config.usage_step
     return FullFitPlan(context=context, since=since, read_from=read_from, reason=reason, previous=previous)
 
 
@@ -208,10 +209,12 @@ def describe_late_imports(con: DuckDBPyConnection, cluster: str, header: Checkpo
     last_end = Coverage.from_metrics(newest.metrics).last_end
     trained_until = from_micros(last_end) if last_end else newest.window_end or newest.created
     committed_until, last_read = from_micros(header.committed_until), _last_read(header, newest)
-    n_late = arrivals.count_late_activations(con, cluster, committed_until, last_read)
+    n_late = late_data_queries.count_late_activations(con, cluster, committed_until, last_read)
     # An increment rereads the uncommitted period anyway, but only runs if there are newer activations.
-    if n_late or not arrivals.has_newer_activations(con, cluster, trained_until, last_read):
-        n_late = arrivals.count_late_activations(con, cluster, max(committed_until, trained_until), last_read)
+    if n_late or not late_data_queries.has_newer_activations(con, cluster, trained_until, last_read):
+        n_late = late_data_queries.count_late_activations(
+            con, cluster, max(committed_until, trained_until), last_read
+        )
     if n_late:
         return f"{n_late:,} activations or their nodes were imported for periods that were already trained"
     if n_nodes := queries.count_newly_typed_nodes(con, cluster, last_read):
@@ -236,8 +239,8 @@ def _read_context(
     manifest = checkpoints.read_manifest(con, cluster)
     newest = models.get_newest_model(con, cluster)
     until = now if chunk is None else chunk.until
-    unlimited = windows.choose_window(con, cluster, until, config.window)
-    window = windows.choose_window(con, cluster, until, config.window, config.max_activations)
+    unlimited = training_windows.choose_window(con, cluster, until, config.window)
+    window = training_windows.choose_window(con, cluster, until, config.window, config.max_activations)
     is_limited = window.since > unlimited.since
     if chunk is not None and chunk.since is not None:
         window = Window(min(chunk.since, window.since), window.until)
@@ -255,7 +258,7 @@ def _read_context(
         collected_until = max(collected_until, min(now, window.until))
 
     since = window.since if manifest is None else _resume_time(manifest.header, unlimited, window)
-    holdout = windows.can_hold_out(
+    holdout = training_windows.can_hold_out(
         con,
         cluster,
         Window(min(since, window.since), window.until),
@@ -282,7 +285,9 @@ def _first_unfinished_usage(
     if newest is None or final_until is None:
         return None
     earliest_new = earliest_end_collected_since(con, cluster, newest.created - config.collection_overlap)
-    return final_until if earliest_new is None else min(final_until, max(earliest_new, windows.EARLIEST_TIME))
+    return (
+        final_until if earliest_new is None else min(final_until, max(earliest_new, training_windows.EARLIEST_TIME))
+    )
 
 
 def _resume_time(header: CheckpointHeader, unlimited: Window, window: Window) -> datetime:
@@ -318,12 +323,12 @@ def _describe_late_data(
     Returns "" if there are none, or if they can wait for the next scheduled full fit.
     """
     last_read = _last_read(header, newest)
-    n_late = arrivals.count_late_activations(con, cluster, since, last_read)
+    n_late = late_data_queries.count_late_activations(con, cluster, since, last_read)
     if n_late >= max(_MIN_LATE_ROWS, _MIN_LATE_SHARE * header.rows):
         return f"{n_late:,} activations arrived late for periods that were already committed"
     # An empty checkpoint has no linearization points, so an increment could not use the first training rows.
     is_empty = not header.full_fit_rows and not has_committed_data(header)
-    if is_empty and (n_placed := arrivals.count_placed_activations(con, cluster, last_read)):
+    if is_empty and (n_placed := late_data_queries.count_placed_activations(con, cluster, last_read)):
         return f"the first {n_placed:,} activations with a known node arrived"
     return describe_late_imports(con, cluster, header, newest)
 

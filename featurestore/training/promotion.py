@@ -15,7 +15,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.evaluation.holdout import NOT_COMPARED, WORSE, HoldoutResult, compare_models
 from featurestore.registry import models
 from featurestore.registry.models import Model
-from featurestore.store.windows import read_holdout
+from featurestore.store.training_windows import read_holdout
 from pipeline.records import Window
 
 #: Reasons for not promoting a model. The values appear in run records and metrics: "chosen" means that a user pinned

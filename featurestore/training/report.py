@@ -9,7 +9,7 @@ from featurestore.registry.models import Model
 from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
 from featurestore.training.plan import FullFitPlan, Plan
 from featurestore.training.promotion import Promotion
-from pipeline.timestamps import format_minute
+from pipeline.timestamp_format import format_minute
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,10 +30,10 @@ from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
 from featurestore.registry.models import Model
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.schemas import DETAIL_TABLES
-from featurestore.store import queries, windows
-from featurestore.store.activations import split_resource_usage, write_resource_usage
+from featurestore.store import queries, training_windows
+from featurestore.store.activation_staging import split_resource_usage, write_resource_usage
 from featurestore.store.database import Store
-from featurestore.training.backfill import compact_checkpoint, next_chunk
+from featurestore.training.backfill_chunks import compact_checkpoint, next_chunk
 from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros, to_micros
 from featurestore.training.malloc_tuning import release_memory
 from featurestore.training.plan import (
@@ -190,7 +190,7 @@ class Trainer:
 
     def _load_data(self, plan: Plan) -> TrainingData:
         until = plan.context.window.until
-        tables = windows.read_window(self.store, self.cluster, Window(plan.read_from, until))
+        tables = training_windows.read_window(self.store, self.cluster, Window(plan.read_from, until))
         release_memory(collect_cycles=isinstance(plan, FullFitPlan))
         return TrainingData(
             **tables,
@@ -202,7 +202,9 @@ class Trainer:
     def _describe_window(self, context: RunContext, now: datetime) -> WindowSpec:
         def count_stored(since: int, until: int) -> int:
             interval = Window(from_micros(since), from_micros(max(since, until)))
-            _, counts = self.store.read(lambda con: windows.count_by_hour(con, self.cluster, "start", interval))
+            _, counts = self.store.read(
+                lambda con: training_windows.count_by_hour(con, self.cluster, "start", interval)
+            )
             return int(counts.sum())
 
         return WindowSpec(
@@ -210,7 +212,7 @@ class Trainer:
             length=self.config.window // MICROSECOND,
             now=to_micros(now),
             lag=(context.window.until - context.complete_until) // MICROSECOND,
-            min_start=to_micros(windows.EARLIEST_TIME),
+            min_start=to_micros(training_windows.EARLIEST_TIME),
             collected=self.store.read(lambda con: is_collected(con, self.cluster)),
             count_stored=count_stored,
         )

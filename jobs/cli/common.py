@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from jobs.cli.output import Format
-from jobs.runtime.json import escape_unprintable
+from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
@@ -37,10 +37,10 @@ _PROGRESS_INTERVAL_S = 30.0
 
 def validate_cluster_option(value: Any) -> Any:
     """Check the value of ``--cluster`` (a name, a list of names or None) and return it."""
-    from jobs.config import wiring
+    from jobs.config import client_factories
 
     for name in [value] if isinstance(value, str) else value or ():
-        wiring.validate_cluster_name(name)
+        client_factories.validate_cluster_name(name)
     return value
 
 
@@ -103,9 +103,11 @@ def select_cluster(name: str | None, settings: "Settings", snapshot: "Snapshot")
 
 def require_cluster(name: str, settings: "Settings", snapshot: "Snapshot") -> str:
     """Return a cluster name, or raise `BadInput` if there are clusters and none has this name."""
-    from jobs.config import wiring
+    from jobs.config import client_factories
 
-    return wiring.require_known_cluster(name, wiring.configured_clusters(settings), snapshot.clusters)
+    return client_factories.require_known_cluster(
+        name, client_factories.configured_clusters(settings), snapshot.clusters
+    )
 
 
 def utc_now() -> datetime:

@@ -8,7 +8,7 @@ import typer
 from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, Cluster, Output, read_settings, read_snapshot, select_cluster
 from jobs.cli.output import Format, render_document, render_rows
 from pipeline.errors import BadInput
-from pipeline.files import read_stdin
+from pipeline.file_io import read_stdin
 
 commands = typer.Typer(help="Plan the placement of volumes on drives.", no_args_is_help=True)
 
@@ -45,7 +45,7 @@ def plan(
     Exits with code 1 if no node can hold the volumes.
     """
     from jobs.disks import inputs
-    from jobs.disks.output import plan_document, plan_rows
+    from jobs.disks.plan_output import plan_document, plan_rows
     from rules.disks.plan import plan_volumes
 
     pods = inputs.read_pods(file, read_stdin() if str(file) == "-" else None)

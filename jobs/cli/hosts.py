@@ -12,7 +12,7 @@ from jobs.cli.output import Format, render_document, render_rows
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
-    from featurestore.store.control import ControlStore
+    from featurestore.store.control_store import ControlStore
     from jobs.config import Settings
     from jobs.hosts.submit import JobEvaluation
     from pipeline.clients.kubernetes import KubernetesClient
@@ -54,9 +54,9 @@ def apply(
     If the job cannot be placed, the command lists all conflicts, creates nothing and exits with code 1.
     """
     from jobs.hosts import inputs
-    from jobs.hosts import store as hosts_store
+    from jobs.hosts import job_store as hosts_store
     from jobs.hosts.submit import Submission, evaluate_job, submit_job
-    from pipeline.files import read_stdin
+    from pipeline.file_io import read_stdin
 
     settings = read_settings(context)
     if create and nodes is not None:
@@ -156,15 +156,15 @@ def _default_cluster(settings: "Settings") -> str:
 
 
 def _open_control_store(settings: "Settings") -> "ControlStore":
-    from featurestore.store.control import ControlStore
+    from featurestore.store.control_store import ControlStore
 
     return ControlStore(settings.store.control, settings.store.deadline)
 
 
 def _connect(settings: "Settings", cluster: str) -> "KubernetesClient":
-    from jobs.config import wiring
+    from jobs.config import client_factories
 
-    return wiring.connect_cluster(settings, cluster)
+    return client_factories.connect_cluster(settings, cluster)
 
 
 def _render_evaluation(evaluation: "JobEvaluation", output: Format) -> str:

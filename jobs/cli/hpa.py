@@ -14,13 +14,13 @@ from typer.core import TyperCommand
 
 from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, read_settings, validate_cluster_option, warn
 from jobs.cli.output import Format, render_document
-from jobs.runtime.json import escape_unprintable
+from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
     from rules.hpa.cluster_placement import PlacementResult
-    from rules.hpa.fleet import Fleet
-    from rules.hpa.requirements import ConsumerRequirement, Workload
+    from rules.hpa.fleet_capacity import Fleet
+    from rules.hpa.requirement_merging import ConsumerRequirement, Workload
 
 hpa = typer.Typer(no_args_is_help=True, help="Place applications by their hardware intents.")
 
@@ -79,8 +79,8 @@ def place(
 
     If an application fits nowhere, the command prints the reasons and exits with code 1.
     """
+    from rules.hpa.cluster_explanations import explain_clusters
     from rules.hpa.cluster_placement import place_applications
-    from rules.hpa.reasons import explain_clusters
 
     intents = _read_intents(files)
     placement = place_applications(intents, _load_fleet(context, nodes or [], cluster or []))
@@ -118,10 +118,10 @@ def apply(
     Optional requirements are written only if the cluster meets them. If a manifest conflicts with an intent, the
     command prints no manifests and exits with code 1. Warnings go to standard error.
     """
-    from jobs.hpa import files as hpa_files
-    from rules.hpa.amounts import Contradiction
+    from jobs.hpa import input_files as hpa_files
     from rules.hpa.cluster_placement import place_applications
-    from rules.hpa.mutate import mutate_manifests
+    from rules.hpa.manifest_mutation import mutate_manifests
+    from rules.hpa.resource_quantities import Contradiction
 
     intents = _read_intents(files)
     manifest_files = [hpa_files.read_manifests(file) for file in manifests]
@@ -158,7 +158,7 @@ def apply(
 
 
 def _read_intents(files: list[Path]) -> Any:
-    from jobs.hpa import files as hpa_files
+    from jobs.hpa import input_files as hpa_files
 
     parsed = hpa_files.read_intents(files)
     for kind, count in sorted(parsed.ignored.items()):
@@ -173,19 +173,19 @@ def _load_fleet(context: typer.Context, files: list[Path], names: list[str]) -> 
     import numpy as np
 
     from featurestore.registry import snapshot_file
-    from jobs.hpa import files as hpa_files
-    from rules.hpa import fleet
+    from jobs.hpa import input_files as hpa_files
+    from rules.hpa import fleet_capacity
 
     if not files:
         settings = read_settings(context)
         if not settings.store.snapshot.exists():
             warn(f"{settings.store.snapshot}: no snapshot, so no node data; run colocate collect or use --nodes")
-            return fleet.fleet_from_records(dict.fromkeys(names, ((), ())))
-        full_fleet = fleet.fleet_from_snapshot(snapshot_file.load_snapshot(settings.store.snapshot), names)
+            return fleet_capacity.fleet_from_records(dict.fromkeys(names, ((), ())))
+        full_fleet = fleet_capacity.fleet_from_snapshot(snapshot_file.load_snapshot(settings.store.snapshot), names)
         if not names:
             return full_fleet
         indices = [number for number, name in enumerate(full_fleet.clusters) if name in names]
-        return fleet.select_clusters(full_fleet, np.array(indices, dtype=np.intp))[0]
+        return fleet_capacity.select_clusters(full_fleet, np.array(indices, dtype=np.intp))[0]
     if len(files) != len(names):
         raise BadInput(f"--nodes: got {len(files)} files for {len(names)} clusters; pass one --cluster per file")
     records: dict[str, tuple[list[Any], list[Any]]] = {}
@@ -194,7 +194,7 @@ def _load_fleet(context: typer.Context, files: list[Path], names: list[str]) -> 
         cluster_records = records.setdefault(name, ([], []))
         cluster_records[0].extend(nodes)
         cluster_records[1].extend(pods)
-    return fleet.fleet_from_records(records)
+    return fleet_capacity.fleet_from_records(records)
 
 
 def _granted_requirements(placement: "PlacementResult", cluster: str) -> list["ConsumerRequirement"]:
@@ -206,7 +206,7 @@ def _granted_requirements(placement: "PlacementResult", cluster: str) -> list["C
 
 def _placement_warnings(placement: "PlacementResult", cluster: str) -> list[str]:
     """Return a warning for each reason why an application does not fit on the cluster's nodes."""
-    from rules.hpa.reasons import explain_unfit_clusters
+    from rules.hpa.cluster_explanations import explain_unfit_clusters
 
     if not placement.fleet.node_count or cluster not in placement.fleet.clusters:
         return [f"no node data for cluster {cluster}, so optional requirements are omitted"]

@@ -23,7 +23,7 @@ from jobs.cli.common import (
     warn,
 )
 from jobs.cli.output import Format, render_document, render_rows
-from jobs.runtime.json import escape_unprintable
+from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def learn(
     """
     from featurestore.store.database import Store
     from jobs import learn as learn_job
-    from jobs.config import wiring
+    from jobs.config import client_factories
     from jobs.runtime import tracing
 
     modes = (("--full", full), ("--list", list_models), ("--use", use is not None), ("--refold", refold))
@@ -114,7 +114,7 @@ def learn(
     store = Store(settings.store.path, settings.store.deadline)
     available = learn_job.list_clusters(settings, store) if settings.clusters or settings.store.path.exists() else []
     for name in cluster or ():
-        wiring.require_known_cluster(name, available, ())
+        client_factories.require_known_cluster(name, available, ())
     if not available:
         raise BadInput("nothing to learn from; configure a cluster in colocate.toml or run colocate import")
     if list_models:
@@ -149,18 +149,20 @@ def learn(
 
 
 def _list_models(store: "Store", clusters: Sequence[str], output: Format) -> None:
-    from jobs import models
+    from jobs import model_activation
 
-    columns = models.DEFAULT_COLUMNS if output is Format.table else models.COLUMNS
-    typer.echo(render_rows(columns, models.list_model_rows(store, clusters), output, title="models"), nl=False)
+    columns = model_activation.DEFAULT_COLUMNS if output is Format.table else model_activation.COLUMNS
+    typer.echo(
+        render_rows(columns, model_activation.list_model_rows(store, clusters), output, title="models"), nl=False
+    )
 
 
 def _select_model(settings: "Settings", store: "Store", clusters: Sequence[str], model: str, output: Format) -> None:
-    from jobs import models
+    from jobs import model_activation
 
     if len(clusters) != 1:
         raise BadInput(f"--use: select a cluster with --cluster; available clusters: {', '.join(clusters)}")
-    selection = models.select_model(settings, store, clusters[0], model, utc_now)
+    selection = model_activation.select_model(settings, store, clusters[0], model, utc_now)
     if output in (Format.json, Format.yaml):
         typer.echo(render_document(selection, output), nl=False)
     elif output is Format.csv:
@@ -291,9 +293,9 @@ def doctor(context: typer.Context, output: Output = Format.table) -> None:
 
     The command checks connections, permissions, metrics and labels. Exits with code 3 if a check fails.
     """
-    from jobs.doctor import checks
+    from jobs.doctor import check_runner
 
-    findings = list(checks.run_checks(read_settings(context), utc_now()))
+    findings = list(check_runner.run_checks(read_settings(context), utc_now()))
     if output in (Format.json, Format.yaml):
         typer.echo(render_document(findings, output), nl=False)
     else:

@@ -10,7 +10,7 @@ import typer
 
 from jobs.cli import collect, disks, export, hosts, hpa, learn, recommend, regions, serve, show, simulate
 from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
-from jobs.cli.help import add_examples, walk_commands
+from jobs.cli.help_examples import add_examples, walk_commands
 from pipeline.errors import ColocationError, TemporaryError
 
 #: Click's UsageError. It is looked up by name because newer versions of Typer bundle their own copy of Click.

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from jobs.runtime.json import escape_unprintable, to_jsonable
-from pipeline.timestamps import format_minute
+from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
+from pipeline.timestamp_format import format_minute
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -178,7 +178,7 @@ def _format_cell(column: str, value: object) -> str:
     if not isinstance(value, float):
         return escape_unprintable(str(value))
     if column in _SLOWDOWN_FIELDS:
-        from featurestore.evaluation.explain import format_slowdown
+        from featurestore.evaluation.pair_explanation import format_slowdown
 
         return format_slowdown(value)
     if column == "probability":

@@ -8,8 +8,8 @@ import typer
 
 from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, Cluster, read_settings, read_snapshot, select_cluster, utc_now
 from jobs.cli.output import Format, render_document, render_rows
-from pipeline.files import read_stdin
-from rules.view.policy import Mode
+from pipeline.file_io import read_stdin
+from rules.view.policy_settings import Mode
 
 if TYPE_CHECKING:
     from rules.recommend import Recommendation
@@ -52,18 +52,18 @@ def recommend(
     Use -o yaml to see the recommended affinity, or -o patch to see the JSON patch that the webhook would apply. Exits
     with code 1 if no node meets the pod's requirements.
     """
-    from featurestore.store.control import ControlStore
-    from jobs.config import wiring
+    from featurestore.store.control_store import ControlStore
+    from jobs.config import client_factories
     from jobs.disks.inputs import read_pods
-    from jobs.hosts import store
-    from jobs.recommend import recommend_manifest
+    from jobs.hosts import job_store
+    from jobs.manifest_recommendation import recommend_manifest
 
     settings = read_settings(context)
     pods = read_pods(file, read_stdin() if str(file) == "-" else None, namespace=namespace)
     snapshot = read_snapshot(settings)
     cluster = select_cluster(cluster, settings, snapshot)
-    policy = wiring.build_policy(settings, cluster, mode=mode or "prefer")
-    hosts = store.load_host_rules(ControlStore(settings.store.control, settings.store.deadline), cluster)
+    policy = client_factories.build_policy(settings, cluster, mode=mode or "prefer")
+    hosts = job_store.load_host_rules(ControlStore(settings.store.control, settings.store.deadline), cluster)
     recommendations = [
         recommend_manifest(
             pod,
@@ -82,7 +82,7 @@ def recommend(
 
 
 def _render(names: list[str], recommendations: list["Recommendation"], output: RecommendationFormat) -> str:
-    from jobs.recommend import format_recommendation
+    from jobs.manifest_recommendation import format_recommendation
 
     if output is RecommendationFormat.table:
         text = "\n".join(f"{format_recommendation(result)}\n" for result in recommendations)

@@ -17,15 +17,15 @@ if TYPE_CHECKING:
 
 
 def _validate_job(value: str | None) -> str | None:
-    from jobs.regions import resources
+    from jobs.regions import kubernetes_resources
 
-    return value if value is None else resources.validate_job_name(value, "job")
+    return value if value is None else kubernetes_resources.validate_job_name(value, "job")
 
 
 def _validate_namespace(value: str | None) -> str | None:
-    from jobs.regions import resources
+    from jobs.regions import kubernetes_resources
 
-    return value if value is None else resources.validate_namespace(value, "--namespace")
+    return value if value is None else kubernetes_resources.validate_namespace(value, "--namespace")
 
 
 _JOB = Annotated[str, typer.Argument(metavar="JOB", help="name of the stream job", callback=_validate_job)]
@@ -64,7 +64,7 @@ def apply(
     output: Output = Format.table,
 ) -> None:
     """Create or update a job's regions and operator resource."""
-    from jobs.regions import apply as regions_apply
+    from jobs.regions import job_file_submission as regions_apply
 
     job_file = regions_apply.read_job_file(file)
     client = _connect(context, cluster)
@@ -84,7 +84,7 @@ def list_(
     output: Output = Format.table,
 ) -> None:
     """List regions with their states, sequence IDs and times."""
-    from jobs.regions import client as regions_client
+    from jobs.regions import cli_client as regions_client
 
     regions = list(regions_client.list_regions(_connect(context, cluster), namespace, job))
     typer.echo(render_rows(regions_client.COLUMNS, regions, output, title="regions"), nl=False)
@@ -99,7 +99,7 @@ def show(
     output: Output = Format.yaml,
 ) -> None:
     """Show the full resource of a region."""
-    from jobs.regions import client as regions_client
+    from jobs.regions import cli_client as regions_client
 
     if output not in (Format.json, Format.yaml):
         raise BadInput(f"--output: {output.value}: not supported for a region; use json or yaml")
@@ -120,7 +120,7 @@ def reset(
     output: Output = Format.table,
 ) -> None:
     """Reset a region to its last completed checkpoint."""
-    from jobs.regions import client as regions_client
+    from jobs.regions import cli_client as regions_client
 
     client = _connect(context, cluster)
     resource = regions_client.get_region(client, namespace, job, region)
@@ -151,7 +151,7 @@ def drain(
     operator does not begin the drain itself, the drain times out and the region is reset. Periodic regions drain
     automatically.
     """
-    from jobs.regions import client as regions_client
+    from jobs.regions import cli_client as regions_client
 
     client = _connect(context, cluster)
     resource = regions_client.get_region(client, namespace, job, region)
@@ -289,7 +289,7 @@ def serve(
 
 def _connect(context: typer.Context, cluster: str | None, timeout: float | None = None) -> "KubernetesClient":
     """Connect to the selected cluster. If none is configured, use the kubeconfig or the service account."""
-    from jobs.config import KubernetesSettings, wiring
+    from jobs.config import KubernetesSettings, client_factories
 
     settings = read_settings(context)
     configured = {entry.name: entry.kubernetes for entry in settings.clusters if entry.kubernetes is not None}
@@ -302,4 +302,4 @@ def _connect(context: typer.Context, cluster: str | None, timeout: float | None 
     kubernetes = configured[cluster] if cluster is not None else next(iter(configured.values()), KubernetesSettings())
     if timeout is not None:
         kubernetes = kubernetes.model_copy(update={"timeout": timedelta(seconds=timeout)})
-    return wiring.connect_kubernetes(kubernetes)
+    return client_factories.connect_kubernetes(kubernetes)

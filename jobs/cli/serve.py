@@ -76,7 +76,7 @@ def bootstrap(
 
     The Secrets hold the API tokens, the CA and the server certificate. Certificates are renewed before they expire.
     """
-    from jobs.certificates.secrets import CertificateConfig, CertificateController, run_controller
+    from jobs.certificates.secret_controller import CertificateConfig, CertificateController, run_controller
     from jobs.runtime import logs
     from jobs.runtime.signals import ShutdownEvent, install_shutdown_handlers
     from pipeline.clients.kubernetes import KubernetesClient

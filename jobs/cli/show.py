@@ -7,7 +7,7 @@ import typer
 
 from jobs.cli.common import Cluster, Output, read_settings, read_snapshot, require_cluster, warn
 from jobs.cli.output import Format, render_document, render_rows
-from jobs.runtime.parameters import Dominant, Status
+from jobs.runtime.filter_validation import Dominant, Status
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
@@ -70,8 +70,8 @@ def interference(
 def _explain_pair(
     context: typer.Context, victim: str, aggressor: str, cluster: str | None, node_type: str | None, output: Format
 ) -> None:
-    from jobs.cli.explanation import render_explanation
-    from jobs.explain import explain
+    from jobs.cli.pair_explanation_text import render_explanation
+    from jobs.pair_explanation_data import explain
 
     settings = read_settings(context)
     snapshot = read_snapshot(settings)
@@ -98,7 +98,7 @@ def functions(
 
     The output also shows where the measured usage differs from the profile that a workflow declares.
     """
-    from featurestore.features.profiles import describe_declared_mismatches
+    from featurestore.features.resource_profiles import describe_declared_mismatches
 
     filters = {"function": function, "dominant": dominant, "node_type": node_type, "cluster": cluster}
     profiles, snapshot = _query(context, "functions", filters, limit, required_names=(function,), wide=wide)
@@ -132,14 +132,16 @@ def decisions(
 
     Decisions from the last few seconds may not be stored yet.
     """
-    from featurestore.store import spool
+    from featurestore.store import decision_spool
     from featurestore.store.database import Store
 
     settings = read_settings(context)
     if not settings.store.path.exists():
         raise BadInput(f"store.path: {settings.store.path}: no such file (colocate serve records decisions)")
     table = Store(settings.store.path, settings.store.deadline).read(
-        lambda con: spool.list_decisions(con, limit=limit, cluster=cluster, namespace=namespace, function=function)
+        lambda con: decision_spool.list_decisions(
+            con, limit=limit, cluster=cluster, namespace=namespace, function=function
+        )
     )
     if cluster is not None and not len(table):
         require_cluster(cluster, settings, read_snapshot(settings))
@@ -159,8 +161,8 @@ def _query(
 
     If no row matches, raise `BadInput` for any function in `required_names` that does not exist.
     """
-    from jobs.explain import names_by_cluster, require_names
-    from jobs.tables import TABLE_SPECS, select_rows
+    from jobs.pair_explanation_data import names_by_cluster, require_names
+    from jobs.table_listing import TABLE_SPECS, select_rows
 
     settings = read_settings(context)
     snapshot = read_snapshot(settings)

@@ -7,8 +7,8 @@ import typer
 
 from jobs.cli.common import Cluster, Output, parse_time, progress_bar, read_settings, utc_now, warn
 from jobs.cli.output import Format, render_document, render_rows
-from pipeline.timestamps import format_minute
-from rules.view.policy import Mode
+from pipeline.timestamp_format import format_minute
+from rules.view.policy_settings import Mode
 
 _COLUMNS = ("policy", "mean", "p95", "p99", "slowed", "pending", "delayed", "unserved", "nodes", "pods", "runs")
 

@@ -3,6 +3,16 @@
 An invalid setting produces a one-line error that names the file and the field. Secrets are never printed.
 """
 
+from jobs.config.feature_settings import (
+    AdviceSettings,
+    DiskSettings,
+    HostsSettings,
+    LearnSettings,
+    RegionsSettings,
+    ScheduleSettings,
+    StoreSettings,
+)
+from jobs.config.field_types import Duration, File, SettingsGroup
 from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings, TraceSettings
 from jobs.config.settings import Settings, load_settings, served_cluster_name
 from jobs.config.sources import (
@@ -12,16 +22,6 @@ from jobs.config.sources import (
     OpenWhiskSettings,
     PrometheusSettings,
 )
-from jobs.config.tasks import (
-    AdviceSettings,
-    DiskSettings,
-    HostsSettings,
-    LearnSettings,
-    RegionsSettings,
-    ScheduleSettings,
-    StoreSettings,
-)
-from jobs.config.types import Duration, File, SettingsGroup
 
 __all__ = [
     "AdviceSettings",

@@ -5,8 +5,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
+from jobs.config.field_types import Duration, File, Headers, Secret, SettingsGroup, base_url_validator
 from jobs.config.sources import CLUSTER_NAME_PATTERN
-from jobs.config.types import Duration, File, Headers, Secret, SettingsGroup, base_url_validator
 
 
 class ServeSettings(SettingsGroup):

@@ -16,9 +16,7 @@ from pydantic_settings import (
     SettingsError,
 )
 
-from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings, TraceSettings
-from jobs.config.sources import ClusterSettings
-from jobs.config.tasks import (
+from jobs.config.feature_settings import (
     AdviceSettings,
     DiskSettings,
     HostsSettings,
@@ -27,7 +25,9 @@ from jobs.config.tasks import (
     ScheduleSettings,
     StoreSettings,
 )
-from pipeline import files
+from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings, TraceSettings
+from jobs.config.sources import ClusterSettings
+from pipeline import file_io
 from pipeline.errors import BadInput
 
 
@@ -122,7 +122,7 @@ def load_settings(path: Path | None) -> Settings:
     values: dict[str, Any] = {}
     if path is not None or "COLOCATE_CONFIG" in os.environ or file.exists():
         try:
-            values = tomllib.loads(files.read_text(_absolute_if_possible(file), _MAX_FILE_BYTES))
+            values = tomllib.loads(file_io.read_text(_absolute_if_possible(file), _MAX_FILE_BYTES))
         except tomllib.TOMLDecodeError as error:
             raise BadInput(f"{file}: {str(error).splitlines()[0]}") from None
         except ValueError:  # Python rejects integers with thousands of digits

@@ -5,7 +5,7 @@ from typing import Annotated
 
 from pydantic import Field, SecretStr, model_validator
 
-from jobs.config.types import BearerToken, Duration, File, Headers, SettingsGroup, base_url_validator
+from jobs.config.field_types import BearerToken, Duration, File, Headers, SettingsGroup, base_url_validator
 
 
 class KubernetesSettings(SettingsGroup):

@@ -7,12 +7,12 @@ from collections.abc import Collection, Sequence
 from datetime import datetime
 from pathlib import Path
 
-from featurestore.features.profiles import RESOURCES
-from jobs.demo.environment import CLUSTER
+from featurestore.features.resource_profiles import RESOURCES
 from jobs.demo.recording import Recording
+from jobs.demo.replay_environment import CLUSTER
 from jobs.demo.results import DemoResult, PairComparison, count_consistent, count_detections, most_harmless_pair
-from jobs.recommend import format_recommendation
-from jobs.runtime.text import wrap_text
+from jobs.manifest_recommendation import format_recommendation
+from jobs.runtime.text_wrapping import wrap_text
 
 #: Number of interfering pairs in the table, by default and with ``--verbose``.
 _PAIRS, _VERBOSE_PAIRS = 5, 10
@@ -74,7 +74,7 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
     if verbose:
         import yaml
 
-        from jobs.runtime.json import to_jsonable
+        from jobs.runtime.json_conversion import to_jsonable
 
         patch = yaml.safe_dump(to_jsonable(recommendation.patch), sort_keys=False, default_flow_style=None, width=96)
         _write(f"\nJSON patch for the new pod, shown as YAML:\n{patch}\n{format_recommendation(recommendation)}")

@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 from jobs.demo.fake_pes import Behaviour, Faults, Simulator
 from jobs.regions.api import create_rest_app
-from jobs.regions.notifier import AddressResolver, NotificationStore, Notifier
-from jobs.regions.queue import RegionsListed, WorkQueue
+from jobs.regions.kubernetes_resources import RegionResource
+from jobs.regions.pe_notifier import AddressResolver, NotificationStore, Notifier
 from jobs.regions.reconciler import Reconciler
-from jobs.regions.resources import RegionResource
+from jobs.regions.work_queue import RegionsListed, WorkQueue
 from jobs.runtime.http_limits import ServerThread
 from pipeline.errors import BadInput
 from rules.regions.health import Health

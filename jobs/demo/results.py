@@ -9,8 +9,8 @@ from featurestore.snapshot import Snapshot
 from jobs.collect import CollectionResult
 from jobs.demo.recording import Recording
 from rules.recommend import Recommendation
-from rules.view.functions import Evidence
-from rules.view.policy import Policy
+from rules.view.function_arrays import Evidence
+from rules.view.policy_settings import Policy
 
 
 @dataclass(frozen=True, slots=True)

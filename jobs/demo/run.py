@@ -10,14 +10,14 @@ from typing import Any
 
 from featurestore.registry import snapshot_file
 from jobs import collect, config, learn
-from jobs.config import wiring
+from jobs.config import client_factories
 from jobs.demo import output
-from jobs.demo.environment import CLUSTER, collection_time, replay
 from jobs.demo.recording import Recording, load_recording
+from jobs.demo.replay_environment import CLUSTER, collection_time, replay
 from jobs.demo.results import DemoResult, compare_pairs, strongest_pair
-from jobs.recommend import recommend_manifest
-from jobs.runtime import listener
-from jobs.runtime.manifests import Manifest
+from jobs.manifest_recommendation import recommend_manifest
+from jobs.runtime import listen_socket
+from jobs.runtime.manifest_pods import Manifest
 
 
 def run_demo(
@@ -41,7 +41,7 @@ def run_demo(
     with _work_directory(directory) as home, _without_setting_variables(), replay(recording, home, port=port) as path:
         settings = config.load_settings(path)
         if serve:
-            listener.bind_socket(settings.serve).close()  # Fail early if the port is in use.
+            listen_socket.bind_socket(settings.serve).close()  # Fail early if the port is in use.
         output.print_introduction(recording)
         output.print_next_steps(path if directory is not None else None, verbose=verbose)
         result = run_pipeline(recording, settings)
@@ -65,7 +65,7 @@ def run_pipeline(recording: Recording, settings: config.Settings) -> DemoResult:
     # Training only reads data that was collected before it started.
     learn.run_training(settings, CLUSTER, now=lambda: now + timedelta(seconds=1))
     snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
-    policy = wiring.build_policy(settings, CLUSTER, mode="prefer")
+    policy = client_factories.build_policy(settings, CLUSTER, mode="prefer")
     pairs = compare_pairs(snapshot, CLUSTER, recording.measured, policy)
     strongest = strongest_pair(pairs)
     pod = new_pod(strongest.evidence.victim if strongest is not None else min(recording.manifest["functions"]))
@@ -97,7 +97,7 @@ def new_pod(function: str) -> Mapping[str, Any]:
 def _serve(settings: config.Settings, path: Path) -> int:
     from jobs.supervisor.main import serve
 
-    port = listener.listen_port(settings.serve)
+    port = listen_socket.listen_port(settings.serve)
     address = f"at http://127.0.0.1:{port}/" if port else "on the port shown in the log"
     output.print_line()
     output.print_line(f"The web UI is {address}. The API is under /v1 and the metrics at /metrics.")

@@ -6,7 +6,9 @@ import msgspec
 from litestar import Router, post
 from litestar.params import RawBody
 
-from jobs.disks.extender import (
+from jobs.disks.plan_output import plan_document
+from jobs.disks.planning_service import DiskPlanner
+from jobs.disks.scheduler_extender import (
     ExtenderArgs,
     ExtenderFilterResult,
     HostPriority,
@@ -15,10 +17,8 @@ from jobs.disks.extender import (
     filter_nodes,
     prioritize_nodes,
 )
-from jobs.disks.output import plan_document
-from jobs.disks.planner import DiskPlanner
-from jobs.metrics.counters import OnFeatureRejection
-from jobs.runtime.routing import parse_object
+from jobs.metrics.request_counters import OnFeatureRejection
+from jobs.runtime.litestar_setup import parse_object
 from pipeline.errors import BadInput
 from rules.disks.plan import Plan
 

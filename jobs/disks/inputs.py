@@ -11,7 +11,7 @@ import msgspec
 import pyarrow.compute as pc
 
 from featurestore.snapshot import Snapshot
-from jobs.runtime.manifests import Manifest, read_manifests
+from jobs.runtime.manifest_pods import Manifest, read_manifests
 from pipeline.disk_records import (
     Capacity,
     Claim,
@@ -24,7 +24,7 @@ from pipeline.disk_records import (
     VolumeGroup,
 )
 from pipeline.errors import BadInput
-from pipeline.importers.documents import read_documents
+from pipeline.importers.json_yaml_reader import read_documents
 from pipeline.objects import disks as disk_parsing
 from rules.disks.inventory import DiskObjects, Inventory, Key, build_inventory
 

@@ -8,12 +8,12 @@ from typing import Any
 
 from featurestore.registry import snapshot_file
 from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
-from featurestore.store import queries, windows
+from featurestore.store import queries, training_windows
 from featurestore.store.database import Store
 from jobs.config import Settings, StoreSettings
 from jobs.doctor.finding import Finding, Verdict
 from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
-from pipeline.timestamps import format_minute
+from pipeline.timestamp_format import format_minute
 
 #: Daily statistics of 1,000 functions take a third of the first; DuckDB's log alone can take the second.
 _LOW_DISK_BYTES, _CRITICAL_DISK_BYTES = 256 * 1024**2, 16 * 1024**2
@@ -68,7 +68,7 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[Finding]:
         return
     collected = {cluster.name for cluster in settings.clusters}
     sources = store.read(queries.read_source_health).to_pylist()
-    if not sources and not store.read(windows.list_clusters):
+    if not sources and not store.read(training_windows.list_clusters):
         yield Finding("", "store", "history", "warning", f"{store.path}: nothing is stored", empty_fix)
     for row in sources:
         late = row["watermark"] is not None and now - row["watermark"] > timedelta(hours=1)
@@ -130,7 +130,7 @@ def check_without_clusters(store: StoreSettings) -> Iterator[Finding]:
     """Check an installation without configured clusters, which is valid only with imported data."""
     path = store.path
     try:
-        imported = Store(path, store.deadline).read(windows.list_clusters) if path.exists() else []
+        imported = Store(path, store.deadline).read(training_windows.list_clusters) if path.exists() else []
     except ColocationError as error:  # the damage may be limited to the tables that are read here
         yield _unreadable_store(error)
         return

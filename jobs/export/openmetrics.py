@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from featurestore.store.database import Store
-from jobs.export.lock import lock_export_directory
-from jobs.export.metric_exporters import (
+from jobs.export.directory_lock import lock_export_directory
+from jobs.export.metric_history import (
     DecisionExporter,
     DriveUsageExporter,
     LatencyExporter,

@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeVar
 from duckdb import DuckDBPyConnection
 from prometheus_client.metrics_core import Metric
 
-from pipeline.files import atomic_write
+from pipeline.file_io import atomic_write
 
 _METRIC_TYPES = {"gauge", "counter", "info"}
 

@@ -20,10 +20,10 @@ import duckdb
 from duckdb import DuckDBPyConnection
 
 from featurestore.schemas import EXPORT_TABLES
-from featurestore.store import export as store_export
-from featurestore.store import windows
+from featurestore.store import export_queries as store_export
+from featurestore.store import training_windows
 from featurestore.store.database import Store, staging_connection
-from jobs.export.lock import lock_export_directory
+from jobs.export.directory_lock import lock_export_directory
 from pipeline.errors import BadInput
 from pipeline.hive_partitions import format_partition
 from pipeline.records import Window
@@ -67,7 +67,7 @@ def export_parquet(
     """
     if not store.path.exists():
         raise BadInput(f"{store.path}: no history yet; run colocate collect or colocate import first")
-    stored = store.read(windows.list_clusters)
+    stored = store.read(training_windows.list_clusters)
     for name in clusters:
         if name not in stored:
             raise BadInput(

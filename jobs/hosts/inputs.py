@@ -13,11 +13,11 @@ from msgspec import structs
 from pipeline import objects
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import JSON_ERRORS, BadInput
-from pipeline.importers.documents import read_documents
+from pipeline.importers.json_yaml_reader import read_documents
 from pipeline.objects import api_structs
-from rules.hosts import labels, parse
+from rules.hosts import job_parser, label_keys
 from rules.hosts.model import Job
-from rules.hosts.nodes import HostNode, StreamPod
+from rules.hosts.node_bitsets import HostNode, StreamPod
 
 NODES_PATH: Final = "/api/v1/nodes"
 _log = structlog.get_logger(__name__)
@@ -37,7 +37,7 @@ def read_job(file: Path, text: str | None = None) -> tuple[Job, Any]:
     parsed = read_documents(file, text)
     if len(parsed) != 1:
         raise BadInput(f"{file}: expected one job, found {len(parsed)} documents")
-    return parse.parse_job(parsed[0], str(file)), parsed[0]
+    return job_parser.parse_job(parsed[0], str(file)), parsed[0]
 
 
 def read_cluster_state(file: Path) -> ClusterState:
@@ -80,7 +80,7 @@ def fetch_cluster_state(client: KubernetesClient) -> ClusterState:
         raw[node.node.name] = manifest
     pods = [
         pod
-        for manifest in _decode_objects(client.list("/api/v1/pods", label_selector=labels.JOB_LABEL).items)
+        for manifest in _decode_objects(client.list("/api/v1/pods", label_selector=label_keys.JOB_LABEL).items)
         for pod in _parse_stream_pod(manifest)
     ]
     return ClusterState(tuple(nodes), tuple(pods), raw)
@@ -130,7 +130,7 @@ def _is_pod(manifest: Mapping[str, Any]) -> bool:
 def _parse_stream_pod(manifest: Mapping[str, Any]) -> Iterator[StreamPod]:
     """Yield the pod if it belongs to a stream job, is bound and has not terminated."""
     pod = objects.pod_from_mapping(manifest)
-    if labels.JOB_LABEL in pod.labels and pod.node and not pod.terminal:
+    if label_keys.JOB_LABEL in pod.labels and pod.node and not pod.terminal:
         yield StreamPod(
-            pod.labels[labels.JOB_LABEL], pod.namespace or "default", pod.node, pod.labels, pod.anti_affinity
+            pod.labels[label_keys.JOB_LABEL], pod.namespace or "default", pod.node, pod.labels, pod.anti_affinity
         )

@@ -7,14 +7,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from featurestore.store.control import ControlStore
-from jobs.hosts import apply, inputs
-from jobs.hosts.apply import Change, Transaction
-from jobs.hosts.store import StoredJob, delete_job, get_job, list_jobs, save_job_change
+from featurestore.store.control_store import ControlStore
+from jobs.hosts import cluster_transaction, inputs
+from jobs.hosts.cluster_transaction import Change, Transaction
+from jobs.hosts.job_store import StoredJob, delete_job, get_job, list_jobs, save_job_change
 from jobs.hosts.submit import evaluate_job
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import ColocationError, TemporaryError
-from rules.hosts import parse
+from rules.hosts import job_parser
 from rules.hosts.plan import NodeAction, release_actions
 
 _MAX_ATTEMPTS = 5
@@ -51,7 +51,7 @@ def reconcile_jobs(
 def _reconcile_job(
     client: KubernetesClient, store: ControlStore, stored_job: StoredJob, now: datetime, limit: timedelta
 ) -> ReconcileResult:
-    job = parse.parse_job(stored_job.document, f"job {stored_job.job}")
+    job = job_parser.parse_job(stored_job.document, f"job {stored_job.job}")
     state = inputs.fetch_cluster_state(client)
     evaluation = evaluate_job(job, state, limit, stored_job.pools)
     if evaluation.plan is None:
@@ -59,8 +59,8 @@ def _reconcile_job(
             stored_job.job, "refused", why="; ".join(conflict.message for conflict in evaluation.conflicts)
         )
     actions = evaluation.pending_actions(state)
-    nodes = apply.node_changes(client, actions, state)
-    pools = apply.host_pool_changes(client, evaluation.plan) or []
+    nodes = cluster_transaction.node_changes(client, actions, state)
+    pools = cluster_transaction.host_pool_changes(client, evaluation.plan) or []
     save = save_job_change(
         store, stored_job.cluster, evaluation.plan, stored_job.document, now, stored_job, only_if_unchanged=True
     )
@@ -85,7 +85,7 @@ def release_job(
         state = inputs.fetch_cluster_state(client)
         actions = release_actions(job, (host.node for host in state.nodes))
         stored_job = get_job(store, cluster, job)
-        changes = apply.node_changes(client, actions, state)
+        changes = cluster_transaction.node_changes(client, actions, state)
         if stored_job is not None:
             changes += _host_pool_deletions(client, stored_job.namespace, job)
         try:
@@ -105,5 +105,5 @@ def release_job(
 
 
 def _host_pool_deletions(client: KubernetesClient, namespace: str, job: str) -> Iterator[Change]:
-    for pool in (apply.list_host_pools(client, namespace, job) or {}).values():
-        yield apply.delete_host_pool_change(client, namespace, pool)
+    for pool in (cluster_transaction.list_host_pools(client, namespace, job) or {}).values():
+        yield cluster_transaction.delete_host_pool_change(client, namespace, pool)

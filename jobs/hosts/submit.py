@@ -12,20 +12,20 @@ from typing import Any, Final
 
 import msgspec
 
-from featurestore.store.control import ControlStore
-from jobs.hosts import apply, inputs
-from jobs.hosts.apply import Transaction
+from featurestore.store.control_store import ControlStore
+from jobs.hosts import cluster_transaction, inputs
+from jobs.hosts.cluster_transaction import Transaction
+from jobs.hosts.cp_sat_solver import make_solver
 from jobs.hosts.inputs import ClusterState
-from jobs.hosts.solver import make_solver
-from jobs.hosts.store import find_job, get_job, save_job_change
+from jobs.hosts.job_store import find_job, get_job, save_job_change
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput, SourceError, TemporaryError
 from rules.framework.advice import Json
-from rules.hosts.labels import JOB_LABEL, LABEL_PREFIX
+from rules.hosts.label_keys import JOB_LABEL, LABEL_PREFIX
 from rules.hosts.model import Conflict, Job
-from rules.hosts.nodes import Cluster
+from rules.hosts.node_bitsets import Cluster
 from rules.hosts.plan import NodeAction, Plan, node_actions, plan_job
-from rules.hosts.pods import build_manifest
+from rules.hosts.pod_manifests import build_manifest
 from rules.hosts.pools import PoolMembers
 
 _MAX_ATTEMPTS: Final = 5
@@ -149,11 +149,13 @@ def _create_job(
             f"job {submission.job.name}: its pools need labels or taints on {names}; allow this with --change-nodes"
         )
     new_pods = _missing_pods(client, submission.job, evaluation)
-    pools = apply.host_pool_changes(client, evaluation.plan)
-    nodes = apply.node_changes(client, actions, state)
+    pools = cluster_transaction.host_pool_changes(client, evaluation.plan)
+    nodes = cluster_transaction.node_changes(client, actions, state)
     previous = get_job(store, submission.cluster, submission.job.name)
     save = save_job_change(store, submission.cluster, evaluation.plan, submission.document, submission.now, previous)
-    Transaction().apply([*nodes, *(pools or ()), save, *(apply.create_pod_change(client, pod) for pod in new_pods)])
+    Transaction().apply(
+        [*nodes, *(pools or ()), save, *(cluster_transaction.create_pod_change(client, pod) for pod in new_pods)]
+    )
     warning = f"the HostPool CRD is not installed, so the pools are recorded only in {store.path}"
     return SubmissionResult(
         evaluation, len(new_pods), len(actions), warning if pools is None and submission.job.pools else ""
@@ -167,7 +169,7 @@ def _missing_pods(client: KubernetesClient, job: Job, evaluation: JobEvaluation)
         BadInput: If a pod of the same name has other constraints or belongs to something else.
     """
     assert evaluation.plan is not None
-    items = [msgspec.json.decode(raw) for raw in client.list(apply.pods_path(job.namespace)).items]
+    items = [msgspec.json.decode(raw) for raw in client.list(cluster_transaction.pods_path(job.namespace)).items]
     existing_pods: dict[str, Mapping[str, Any]] = {item["metadata"]["name"]: item for item in items}
     by_pe = dict(zip((pe.id for pe in job.pes), evaluation.pods, strict=True))
     missing = []
@@ -230,10 +232,15 @@ def _record_rejection_event(client: KubernetesClient, submission: Submission, ev
     The Event refers to the job's custom resource, which need not exist.
     """
     job, timestamp = submission.job, submission.now.strftime("%Y-%m-%dT%H:%M:%SZ")
-    involved: Json = {"apiVersion": apply.API_VERSION, "kind": "Job", "name": job.name, "namespace": job.namespace}
+    involved: Json = {
+        "apiVersion": cluster_transaction.API_VERSION,
+        "kind": "Job",
+        "name": job.name,
+        "namespace": job.namespace,
+    }
     try:
-        body = client.get(f"/apis/{apply.API_VERSION}/namespaces/{job.namespace}/jobs/{job.name}")
-        involved["uid"] = apply.decode_json(body)["metadata"]["uid"]
+        body = client.get(f"/apis/{cluster_transaction.API_VERSION}/namespaces/{job.namespace}/jobs/{job.name}")
+        involved["uid"] = cluster_transaction.decode_json(body)["metadata"]["uid"]
     except SourceError:
         pass  # An event may refer to an object that does not exist.
     text = "; ".join(f"{conflict.conflict}: {conflict.message}" for conflict in evaluation.conflicts)
@@ -250,4 +257,4 @@ def _record_rejection_event(client: KubernetesClient, submission: Submission, ev
         "lastTimestamp": timestamp,
         "count": 1,
     }
-    client.send("POST", f"/api/v1/namespaces/{job.namespace}/events", apply.encode_json(event))
+    client.send("POST", f"/api/v1/namespaces/{job.namespace}/events", cluster_transaction.encode_json(event))

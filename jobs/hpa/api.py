@@ -13,16 +13,16 @@ from litestar.types import ControllerRouterHandler
 from msgspec import Struct
 
 from featurestore.snapshot import Snapshot
-from featurestore.store.control import ItemConflictError, ItemNotFoundError
-from jobs.hpa.store import IntentStore
-from jobs.metrics.counters import OnFeatureRejection
-from jobs.runtime.routing import HttpRequest, MalformedBody, as_problem, parse_object, read_query, with_query
+from featurestore.store.control_store import ItemConflictError, ItemNotFoundError
+from jobs.hpa.intent_store import IntentStore
+from jobs.metrics.request_counters import OnFeatureRejection
+from jobs.runtime.litestar_setup import HttpRequest, MalformedBody, as_problem, parse_object, read_query, with_query
 from pipeline.errors import BadInput, TemporaryError
 from rules.hpa import schema
-from rules.hpa.amounts import WrongType
+from rules.hpa.cluster_explanations import Unsatisfied
 from rules.hpa.cluster_placement import place_applications
-from rules.hpa.fleet import fleet_from_snapshot
-from rules.hpa.reasons import Unsatisfied
+from rules.hpa.fleet_capacity import fleet_from_snapshot
+from rules.hpa.resource_quantities import WrongType
 from rules.hpa.validation import LEVELS, collection_template, item_template
 
 #: Exception type, HTTP status and ``cause`` label of the refusal metric. Subclasses come before their base class.

@@ -12,7 +12,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
 from featurestore.snapshot import Snapshot, iter_rows
-from jobs.metrics.gauges import gauge_from_counts, gauges_from_rows
+from jobs.metrics.gauge_builders import gauge_from_counts, gauges_from_rows
 from rules.regions.model import State
 
 _NODE_LABELS = ("cluster", "node")

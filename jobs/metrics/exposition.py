@@ -11,9 +11,9 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from featurestore.snapshot import Snapshot
-from jobs.metrics import cluster, model, pipeline, webhook
-from jobs.metrics.counters import ServerCounters
-from jobs.runtime.status import WatchStatus, latest_health, read_latest_regions, read_shared_status
+from jobs.metrics import cluster, decision_outcomes, model, pipeline_health
+from jobs.metrics.request_counters import ServerCounters
+from jobs.runtime.status_files import WatchStatus, latest_health, read_latest_regions, read_shared_status
 
 #: Litestar appends the charset.
 CONTENT_TYPE: Final = "text/plain; version=0.0.4"
@@ -42,7 +42,7 @@ class MetricsExporter:
         directory: Path | None,
         limit: int,
         *,
-        get_load_status: Callable[[], pipeline.SnapshotLoadStatus] = pipeline.SnapshotLoadStatus,
+        get_load_status: Callable[[], pipeline_health.SnapshotLoadStatus] = pipeline_health.SnapshotLoadStatus,
         get_watches: Callable[[], Sequence[WatchStatus]] = tuple,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
@@ -79,15 +79,15 @@ class MetricsExporter:
         status = read_shared_status(self._directory)
         yield from self._counters.collect(self._directory)
         if (snapshot := self._snapshot) is not None:
-            yield from pipeline.source_metrics(latest_health(snapshot, status), now)
+            yield from pipeline_health.source_metrics(latest_health(snapshot, status), now)
             yield from cluster.region_metrics(read_latest_regions(self._directory, snapshot["regions"]))
-        yield from pipeline.snapshot_load_metrics(self._get_load_status(), now)
-        yield from pipeline.watch_metrics([*self._get_watches(), *(status.watches if status else ())], now)
+        yield from pipeline_health.snapshot_load_metrics(self._get_load_status(), now)
+        yield from pipeline_health.watch_metrics([*self._get_watches(), *(status.watches if status else ())], now)
         if status is not None:
-            yield from pipeline.scheduler_metrics(status)
-            yield from webhook.outcome_metrics(status.outcomes)
+            yield from pipeline_health.scheduler_metrics(status)
+            yield from decision_outcomes.outcome_metrics(status.outcomes)
             if status.writer is not None:
-                yield from pipeline.replica_metrics(status.writer, now)
+                yield from pipeline_health.replica_metrics(status.writer, now)
 
 
 def snapshot_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:

@@ -16,7 +16,7 @@ from prometheus_client.metrics_core import Metric
 
 from featurestore.schemas import ATTRIBUTION_METHODS
 from featurestore.snapshot import Snapshot, iter_rows
-from jobs.metrics.gauges import gauges_from_rows
+from jobs.metrics.gauge_builders import gauges_from_rows
 
 
 def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:

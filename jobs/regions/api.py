@@ -13,8 +13,8 @@ from litestar.exceptions import NotFoundException, ServiceUnavailableException
 from litestar.handlers import HTTPRouteHandler
 from litestar.params import FromPath, RawBody
 
-from jobs.regions.client import BASE_PATH
-from jobs.runtime.routing import Api
+from jobs.regions.cli_client import BASE_PATH
+from jobs.runtime.litestar_setup import Api
 from pipeline.errors import JSON_ERRORS, BadInput
 from rules.regions.events import (
     BlockingCheckpointDone,

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 import structlog
 
-from jobs.regions import resources
+from jobs.regions import kubernetes_resources
 from pipeline.errors import JSON_ERRORS
 from rules.regions.health import Connectivity, Health, PePod, ProcessingElement, region_health
-from rules.regions.resource import PE_KIND
+from rules.regions.resource_serialization import PE_KIND
 
 _log = structlog.get_logger(__name__)
 
@@ -161,10 +161,10 @@ def _parse_pod(raw: msgspec.Raw, job: str) -> tuple[str, PePod] | None:
     try:
         decoded = _POD_DECODER.decode(raw)
         labels = decoded.metadata.labels or {}
-        prefix, _, pe = labels.get(resources.PE_LABEL, "").rpartition("-")
-        if prefix != job or labels.get(resources.JOB_LABEL) != job:
+        prefix, _, pe = labels.get(kubernetes_resources.PE_LABEL, "").rpartition("-")
+        if prefix != job or labels.get(kubernetes_resources.JOB_LABEL) != job:
             return None
-        number, launch = int(pe), int(labels.get(resources.LAUNCH_COUNT_LABEL, ""))
+        number, launch = int(pe), int(labels.get(kubernetes_resources.LAUNCH_COUNT_LABEL, ""))
     except _DECODE_ERRORS as error:
         _log.warning("skipping malformed PE pod", error=str(error))
         return None

@@ -11,14 +11,20 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
-from jobs.regions import resources
+from jobs.regions import kubernetes_resources
 from jobs.regions.api import create_metrics_app, create_rest_app
 from jobs.regions.health_watch import HealthWatch
+from jobs.regions.kubernetes_resources import (
+    Conflict,
+    JobResources,
+    OperatorResource,
+    RegionResource,
+    parse_region_resource,
+)
 from jobs.regions.metrics import OperatorMetrics
-from jobs.regions.notifier import AddressResolver, NotificationStore, Notifier
-from jobs.regions.queue import RegionChanged, RegionDeleted, RegionsListed, WorkQueue
+from jobs.regions.pe_notifier import AddressResolver, NotificationStore, Notifier
 from jobs.regions.reconciler import Reconciler
-from jobs.regions.resources import Conflict, JobResources, OperatorResource, RegionResource, parse_region_resource
+from jobs.regions.work_queue import RegionChanged, RegionDeleted, RegionsListed, WorkQueue
 from jobs.runtime.http_limits import ServerThread
 from jobs.runtime.signals import ShutdownEvent
 from pipeline.clients.kubernetes import KubernetesClient
@@ -121,10 +127,10 @@ class Operator:
         """
         options = self.options
         job_resources = JobResources(self.client, options.namespace, options.job)
-        name = resources.operator_name(options.job)
+        name = kubernetes_resources.operator_name(options.job)
         lease = Lease(
             self.client,
-            resources.leases_path(options.namespace),
+            kubernetes_resources.leases_path(options.namespace),
             name,
             options.identity,
             seconds=options.lease_seconds,
@@ -164,7 +170,7 @@ class Operator:
         while not self._stopped.is_set():
             try:
                 resource = job_resources.read_operator()
-                self.options.args.check(resource, resources.operator_name(self.options.job))
+                self.options.args.check(resource, kubernetes_resources.operator_name(self.options.job))
                 return resource
             except TemporaryError as error:
                 self._back_off(error, attempt)
@@ -261,20 +267,20 @@ def _create_watchers(
 
     kinds: tuple[tuple[str, str, Callable[..., None], Callable[..., None]], ...] = (
         (
-            resources.pes_path(options.namespace),
-            resources.pe_selector(options.job),
+            kubernetes_resources.pes_path(options.namespace),
+            kubernetes_resources.pe_selector(options.job),
             health_watch.replace_elements,
             health_watch.on_element_event,
         ),
         (
-            resources.pods_path(options.namespace),
-            resources.pod_selector(options.job),
+            kubernetes_resources.pods_path(options.namespace),
+            kubernetes_resources.pod_selector(options.job),
             health_watch.replace_pods,
             health_watch.on_pod_event,
         ),
         (
-            resources.regions_path(options.namespace),
-            f"{resources.JOB_LABEL}={options.job}",
+            kubernetes_resources.regions_path(options.namespace),
+            f"{kubernetes_resources.JOB_LABEL}={options.job}",
             on_list,
             on_event,
         ),

@@ -12,8 +12,10 @@ from typing import Protocol
 
 import structlog
 
-from jobs.regions.notifier import NotificationStore
-from jobs.regions.queue import (
+from jobs.regions.kubernetes_resources import RegionResource
+from jobs.regions.pe_notifier import NotificationStore
+from jobs.regions.status_writer import RegionApi, RegionEntry, RegionStatusWriter, WriteResult, changes_only_marks
+from jobs.regions.work_queue import (
     Deadlines,
     QueueItem,
     Recheck,
@@ -23,13 +25,11 @@ from jobs.regions.queue import (
     WatchEvent,
     WorkQueue,
 )
-from jobs.regions.resources import RegionResource
-from jobs.regions.status_writer import RegionApi, RegionEntry, RegionStatusWriter, WriteResult, changes_only_marks
-from rules.regions.actions import next_drain_timer
 from rules.regions.events import BecameHealthy, BecameUnhealthy, Event, OperatorReset, Outcome, Timer, timeout_event
 from rules.regions.health import Health
 from rules.regions.model import Region, RegionStatus, State, restart_region
 from rules.regions.state_machine import step, update_spec
+from rules.regions.transition_actions import next_drain_timer
 
 _log = structlog.get_logger(__name__)
 
@@ -45,7 +45,7 @@ _MAX_WAIT_S, _MAX_EARLY_ITEMS = 1.0, 10_000
 
 
 class PeNotifier(Protocol):
-    """The part of `jobs.regions.notifier.Notifier` that the reconciler uses."""
+    """The part of `jobs.regions.pe_notifier.Notifier` that the reconciler uses."""
 
     def notify(self, pes: Iterable[int]) -> None:
         """Send each of the given processing elements its current notifications."""

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import structlog
 
-from jobs.regions.resources import Conflict, RegionResource
+from jobs.regions.kubernetes_resources import Conflict, RegionResource
 from pipeline.errors import BadInput, SourceError
 from rules.regions.events import Event, Outcome
 from rules.regions.model import Region, RegionSpec, RegionStatus, restart_region
@@ -93,7 +93,7 @@ _MAX_CONFLICT_ATTEMPTS = 5
 
 
 class RegionApi(Protocol):
-    """The part of `jobs.regions.resources.JobResources` that the status writer uses."""
+    """The part of `jobs.regions.kubernetes_resources.JobResources` that the status writer uses."""
 
     def read_region(self, name: str) -> RegionResource:
         """Read a region's resource."""

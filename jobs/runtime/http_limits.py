@@ -17,7 +17,7 @@ import uvicorn
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
 from jobs.runtime.http_errors import PROBLEM_MEDIA_TYPE, ASGIApp, Receive, Scope
-from jobs.runtime.listener import open_socket
+from jobs.runtime.listen_socket import open_socket
 from pipeline.errors import BadInput
 
 #: Limit on the request line and headers together.

@@ -9,7 +9,7 @@ from typing import Final, Literal, TextIO
 import structlog
 from structlog.typing import EventDict, ExcInfo, Processor
 
-from jobs.runtime.json import escape_unprintable
+from jobs.runtime.json_conversion import escape_unprintable
 
 LogFormat = Literal["json", "console"]
 

@@ -16,7 +16,7 @@ import structlog
 from pipeline.errors import ColocationError
 from rules.framework.advice import Advice
 from rules.registry import RULES
-from rules.runner import RuleCalls, RuleResults, SkipCause
+from rules.runner_interface import RuleCalls, RuleResults, SkipCause
 
 #: Callback for a skipped rule. It receives the rule's name and the cause.
 OnRuleSkipped = Callable[[str, SkipCause], None]

@@ -12,11 +12,11 @@ from litestar.openapi import ResponseSpec
 
 from jobs.runtime import tracing
 from jobs.runtime.http_errors import ASGIApp, Receive, Scope, Send
-from jobs.runtime.routing import Api
+from jobs.runtime.litestar_setup import Api
 from jobs.server.auth import WEBHOOK_PATH, AuthMiddleware, AuthPolicy
 from jobs.server.middleware import RequestIdMiddleware, TracingMiddleware, add_version_prefix
 from jobs.server.openapi import build_openapi
-from jobs.server.webhook.review import AdmissionReview, AdmissionReviewResponse
+from jobs.server.webhook.admission_review import AdmissionReview, AdmissionReviewResponse
 
 
 def create_app(

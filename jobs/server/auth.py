@@ -10,9 +10,9 @@ import structlog
 from pydantic import SecretStr
 
 from jobs.config import ServeSettings
+from jobs.runtime.digest_headers import REPLICATION_PREFIX
 from jobs.runtime.http_errors import ASGIApp, Receive, Scope, Send, problem_response
 from jobs.runtime.periodic import file_signature
-from jobs.runtime.replication import REPLICATION_PREFIX
 from pipeline.errors import BadInput
 
 WEBHOOK_PATH: Final = "/mutate"

@@ -19,39 +19,39 @@ import uvicorn
 from litestar import Router
 
 from featurestore.snapshot import Snapshot
-from featurestore.store.control import ControlStore
-from jobs.config import DiskSettings, KubernetesSettings, Settings, load_settings, wiring
+from featurestore.store.control_store import ControlStore
+from jobs.config import DiskSettings, KubernetesSettings, Settings, client_factories, load_settings
 from jobs.disks import api as disks_api
-from jobs.disks.cache import DiskCache
-from jobs.disks.controller import ControllerRunner, ReservationController
-from jobs.disks.extender import ReservingPlanner
-from jobs.disks.planner import DiskPlanner
-from jobs.explain import explain
+from jobs.disks.inventory_cache import DiskCache
+from jobs.disks.planning_service import DiskPlanner
+from jobs.disks.reservation_controller import ControllerRunner, ReservationController
+from jobs.disks.scheduler_extender import ReservingPlanner
 from jobs.hosts import api as hosts_api
-from jobs.hosts.service import HostJobs
+from jobs.hosts.job_service import HostJobs
 from jobs.hpa import api as hpa_api
-from jobs.hpa.store import IntentStore, IntentWatcher
-from jobs.metrics.counters import ServerCounters, enable_multiprocess_mode
+from jobs.hpa.intent_store import IntentStore, IntentWatcher
 from jobs.metrics.exposition import MetricsExporter
+from jobs.metrics.request_counters import ServerCounters, enable_multiprocess_mode
+from jobs.pair_explanation_data import explain
 from jobs.runtime import logs, tracing
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.runtime.periodic import PeriodicTask
-from jobs.runtime.status import WatchStatus
+from jobs.runtime.status_files import WatchStatus
 from jobs.runtime.tls import create_tls_context
-from jobs.server.api import decisions, monitoring, recommendations, replication, tables, ui
+from jobs.server.api import decisions, health_and_metrics, recommendations, replication, tables, ui
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy
 from jobs.server.connection_balancing import BalancingServer, ConnectionCounts
 from jobs.server.middleware import trace_decisions
 from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from jobs.server.state.cluster_cache import ClusterCache
-from jobs.server.state.loader import StateLoader, get_load_stats, get_readiness
-from jobs.server.state.views import ViewUpdater
+from jobs.server.state.snapshot_loader import StateLoader, get_load_stats, get_readiness
+from jobs.server.state.view_updater import ViewUpdater
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.cache import CpuTimer
-from jobs.server.webhook.decider import Decider
+from jobs.server.webhook.cached_decider import Decider
 from jobs.server.webhook.decision_log import STORE_TIMEOUT, DecisionLog, DecisionQueue
 from jobs.server.webhook.handler import AdmissionHandler
+from jobs.server.webhook.response_cache import CpuTimer
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from pipeline.errors import ColocationError
@@ -90,8 +90,8 @@ class Worker:
     def __init__(self, settings: Settings, directory: Path | None, slot: int) -> None:
         self._settings = settings
         self._directory = directory
-        self._served = served = wiring.ServedCluster.from_settings(settings)
-        policy = wiring.build_policy(settings, served.name)
+        self._served = served = client_factories.ServedCluster.from_settings(settings)
+        policy = client_factories.build_policy(settings, served.name)
         counters = ServerCounters()
         self._auth = AuthPolicy.from_settings(settings.serve)
         self._tls = create_tls_context(settings.serve)
@@ -109,7 +109,7 @@ class Worker:
             ControlStore(settings.store.control),
             served.name,
             settings.hosts,
-            partial(wiring.connect_cluster, settings, served.name),
+            partial(client_factories.connect_cluster, settings, served.name),
         )
 
         # The snapshot, and the view that combines it with those inputs.
@@ -195,7 +195,7 @@ class Worker:
 
     def _core_routers(self, advisor: Advisor) -> list[Router]:
         settings = self._settings
-        clusters = wiring.configured_clusters(settings)
+        clusters = client_factories.configured_clusters(settings)
         explain_pair = partial(explain, settings, timeout=STORE_TIMEOUT)
         starting_until = 0.0 if settings.replica.writer is None else time.monotonic() + _FIRST_SNAPSHOT_TIMEOUT_S
         return [
@@ -207,7 +207,7 @@ class Worker:
                 self._snapshot, clusters, self._directory, explain_pair, settings.advice.stale_after
             ),
             replication.create_router(settings.store),
-            monitoring.create_router(
+            health_and_metrics.create_router(
                 self._metrics, partial(get_readiness, self.state, self.cluster_cache, starting_until)
             ),
         ]
@@ -264,7 +264,7 @@ def _connect(settings: KubernetesSettings | None) -> KubernetesClient | None:
     if settings is None:
         return None
     try:
-        return wiring.connect_kubernetes(settings)
+        return client_factories.connect_kubernetes(settings)
     except ColocationError as error:
         _log.error("cannot watch the cluster; recommendations use only the snapshot", error=str(error))
         return None

@@ -11,10 +11,10 @@ from structlog.contextvars import bind_contextvars, get_contextvars
 
 from jobs.runtime import tracing
 from jobs.runtime.http_errors import ASGIApp, Message, Receive, Scope, Send
-from jobs.runtime.routing import ERROR_TYPE_KEY
+from jobs.runtime.litestar_setup import ERROR_TYPE_KEY
 from jobs.server.auth import WEBHOOK_PATH, is_public
+from jobs.server.webhook.admission_review import AdmissionRequest
 from jobs.server.webhook.handler import AdmissionResult, Decide
-from jobs.server.webhook.review import AdmissionRequest
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer

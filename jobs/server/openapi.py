@@ -1,4 +1,4 @@
-"""Generate the OpenAPI document with Litestar, and add the route options described in `jobs.runtime.routing`."""
+"""Generate the OpenAPI document with Litestar, and add the route options from `jobs.runtime.litestar_setup`."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -4,7 +4,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from rules.view.policy import Mode
+from rules.view.policy_settings import Mode
 
 
 class RecommendationRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -20,7 +20,7 @@ from jobs.simulation.scenario import Scenario
 from pipeline.records import Pod
 from rules.recommend import evaluate
 from rules.request_builder import build_request
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.running_pods import Concurrency
 from rules.view.updates import Changes, apply_changes
 from rules.view.view import View, build_view, index_snapshot

@@ -12,21 +12,21 @@ import pyarrow as pa
 
 from featurestore.engines.base import TrainingData
 from featurestore.engines.local import fit_full
-from featurestore.store import windows
+from featurestore.store import training_windows
 from featurestore.store.database import Store
 from featurestore.training.config import to_micros
-from jobs.config import Settings, wiring
+from jobs.config import Settings, client_factories
 from jobs.learn import list_clusters, training_config
-from jobs.simulation.history import Period, build_scenario
-from jobs.simulation.policies import POLICIES, REQUIRES_TRUTH
+from jobs.simulation.policy_registry import POLICIES, REQUIRES_TRUTH
 from jobs.simulation.replay import ReplayResult, replay_scenario
 from jobs.simulation.scenario import Scenario
-from pipeline import files
+from jobs.simulation.scenario_builder import Period, build_scenario
+from pipeline import file_io
 from pipeline.errors import BadInput
-from pipeline.importers import tables
+from pipeline.importers import table_conversion
 from pipeline.records import Window
-from pipeline.timestamps import format_minute
-from rules.view.policy import Mode
+from pipeline.timestamp_format import format_minute
+from rules.view.policy_settings import Mode
 
 #: An activation counts as slowed if its relative latency exceeds this factor.
 SLOWED_FACTOR = 1.5
@@ -174,11 +174,11 @@ def run_simulation(
     chosen = _select_policies(policies, truth)
     true_slowdowns = None if truth is None else read_true_slowdowns(truth)
     store = Store(settings.store.path, settings.store.deadline)
-    window = store.read(lambda con: windows.choose_window(con, cluster, now, settings.learn.window))
-    oldest = store.read(lambda con: windows.oldest_activation_start(con, cluster))
+    window = store.read(lambda con: training_windows.choose_window(con, cluster, now, settings.learn.window))
+    oldest = store.read(lambda con: training_windows.oldest_activation_start(con, cluster))
     if oldest is None:
         raise BadInput(f"cluster {cluster!r}: no activations in the history")
-    newest = store.read(lambda con: windows.newest_activation_start(con, cluster, now)) or window.until
+    newest = store.read(lambda con: training_windows.newest_activation_start(con, cluster, now)) or window.until
     window = Window(since or max(window.since, oldest), until or min(window.until, newest + timedelta(seconds=1)))
     if window.since >= window.until:
         raise BadInput(f"--since: {format_minute(window.since)} UTC is not before the end of the window")
@@ -193,7 +193,7 @@ def run_simulation(
     )
     if true_slowdowns is not None and not len(scenario.load.slowdown):
         raise BadInput(f"{truth}: none of its pairs with a slowdown ran in this cluster; check the function names")
-    rule_settings = wiring.build_policy(settings, cluster, mode=mode)
+    rule_settings = client_factories.build_policy(settings, cluster, mode=mode)
     outcomes = []
     for done, name in enumerate(chosen):
         progress(done, len(chosen))
@@ -211,9 +211,9 @@ def run_simulation(
 
 def read_true_slowdowns(file: Path) -> pa.Table:
     """Read the columns victim, aggressor and slowdown (a fraction, or empty) from CSV, Parquet or JSON."""
-    files.require_regular_file(file)
+    file_io.require_regular_file(file)
     if file.suffix != ".json":
-        return tables.read_slowdowns(file)
+        return table_conversion.read_slowdowns(file)
     try:
         rows = msgspec.json.decode(file.read_bytes(), type=list[_Slowdown])
     except OSError as error:
@@ -223,7 +223,7 @@ def read_true_slowdowns(file: Path) -> pa.Table:
     for row in rows:
         if row.slowdown is not None and not math.isfinite(row.slowdown):
             raise BadInput(f"{file}: the slowdown of {row.victim} by {row.aggressor} is not finite")
-    return pa.Table.from_pylist([msgspec.to_builtins(row) for row in rows], tables.SLOWDOWNS)
+    return pa.Table.from_pylist([msgspec.to_builtins(row) for row in rows], table_conversion.SLOWDOWNS)
 
 
 def _select_policies(policies: Sequence[str], truth: Path | None) -> list[str]:
@@ -237,6 +237,6 @@ def _select_policies(policies: Sequence[str], truth: Path | None) -> list[str]:
 
 
 def _load_period(settings: Settings, store: Store, cluster: str, window: Window) -> Period:
-    tables = windows.read_window(store, cluster, window)
+    tables = training_windows.read_window(store, cluster, window)
     inputs = TrainingData(**tables, since=to_micros(window.since), until=to_micros(window.until))
     return Period(window, tables, fit_full(inputs, training_config(settings).engine_options()))

@@ -15,22 +15,22 @@ from pathlib import Path
 
 import structlog
 
-from featurestore.store import decisions, queries, spool
+from featurestore.store import decision_spool, decisions, queries
 from featurestore.store.database import Store
 from jobs.config import Settings, served_cluster_name
-from jobs.regions.manager import RegionServices
-from jobs.runtime import listener, logs, status, tracing
+from jobs.regions.operator_deployer import RegionServices
+from jobs.runtime import listen_socket, logs, status_files, tracing
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.signals import ShutdownEvent, install_shutdown_handlers
-from jobs.runtime.status import health_from_table
+from jobs.runtime.status_files import health_from_table
 from jobs.runtime.tls import create_tls_context
 from jobs.supervisor import processes
+from jobs.supervisor.history_watches import HistoryWatches
 from jobs.supervisor.processes import WorkerPool
-from jobs.supervisor.replica import Replica
+from jobs.supervisor.replica_sync import Replica
 from jobs.supervisor.republish import Republisher
 from jobs.supervisor.scheduler import ScheduledJob, Scheduler, job_names, plan_jobs
 from jobs.supervisor.status_writer import StatusWriter
-from jobs.supervisor.watches import HistoryWatches
 from pipeline.errors import TemporaryError
 
 _log = structlog.get_logger(__name__)
@@ -66,7 +66,7 @@ def serve(settings: Settings, config_path: Path | None, *, schedule: bool) -> in
     schedule = schedule and settings.schedule.built_in and settings.replica.writer is None
     jobs = plan_jobs(settings, config_path) if schedule else []
     with (
-        listener.bind_socket(settings.serve) as sock,
+        listen_socket.bind_socket(settings.serve) as sock,
         # Files that are still being written must not make the shutdown fail.
         tempfile.TemporaryDirectory(prefix=f"colocate-serve-{os.getpid()}-", ignore_cleanup_errors=True) as name,
     ):
@@ -89,7 +89,7 @@ class _Supervisor:
         self._stopping = ShutdownEvent()
         self._store = Store(settings.store.path, settings.store.deadline)
         self._spool = settings.store.spool
-        self._status_writer = StatusWriter(directory / status.STATUS_FILE, job_names(jobs))
+        self._status_writer = StatusWriter(directory / status_files.STATUS_FILE, job_names(jobs))
         self._scheduler = Scheduler(jobs, self._status_writer, self._report_source_health) if jobs else None
         self._watches = (
             HistoryWatches(settings.clusters, settings.store, self._status_writer, self._report_source_health)
@@ -166,11 +166,11 @@ class _Supervisor:
             # Outcomes change slowly, so skip this read if the store is busy instead of delaying a shutdown.
             with contextlib.suppress(TemporaryError):
                 outcomes = Store(self._store.path, _STORE_TIMEOUT).read(decisions.summarize_outcomes)
-                self._status_writer.set_outcomes([status.OutcomeStatus(**row) for row in outcomes.to_pylist()])
+                self._status_writer.set_outcomes([status_files.OutcomeStatus(**row) for row in outcomes.to_pylist()])
 
     def _flush_decisions(self) -> None:
         try:
-            self._status_writer.decisions_flushed(spool.flush_spool(self._store, self._spool).rows)
+            self._status_writer.decisions_flushed(decision_spool.flush_spool(self._store, self._spool).rows)
         except Exception:
             self._status_writer.flush_failed()
             raise

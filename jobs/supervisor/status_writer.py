@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from threading import Lock
 
-from jobs.runtime import status
+from jobs.runtime import status_files
 from jobs.supervisor.processes import ExitStatus
 
 #: Job outcome by exit code. All other codes are failures.
@@ -24,7 +24,7 @@ class StatusWriter:
         self._path = path
         self._now = now
         self._lock = Lock()
-        self._status = status.Status(jobs={name: status.JobStatus() for name in names})
+        self._status = status_files.Status(jobs={name: status_files.JobStatus() for name in names})
         self._write()
 
     def job_started(self, name: str) -> None:
@@ -62,26 +62,26 @@ class StatusWriter:
             self._status.restarts += 1
             self._write()
 
-    def set_source_health(self, health: list[status.SourceHealth]) -> None:
+    def set_source_health(self, health: list[status_files.SourceHealth]) -> None:
         """Update the health of the data sources."""
         with self._lock:
             self._status.health = health
             self._write()
 
-    def set_outcomes(self, outcomes: list[status.OutcomeStatus]) -> None:
+    def set_outcomes(self, outcomes: list[status_files.OutcomeStatus]) -> None:
         """Update the summary of whether admitted pods ran on their recommended nodes, and how fast they were."""
         with self._lock:
             if outcomes != self._status.outcomes:
                 self._status.outcomes = outcomes
                 self._write()
 
-    def set_watches(self, watches: list[status.WatchStatus]) -> None:
+    def set_watches(self, watches: list[status_files.WatchStatus]) -> None:
         """Update the status of the watches."""
         with self._lock:
             self._status.watches = watches
             self._write()
 
-    def set_writer_status(self, writer: status.WriterStatus) -> None:
+    def set_writer_status(self, writer: status_files.WriterStatus) -> None:
         """Update the status of a replica's connection to its writer."""
         with self._lock:
             self._status.writer = writer
@@ -102,4 +102,4 @@ class StatusWriter:
 
     def _write(self) -> None:
         self._status.written = self._now()
-        status.write_status(self._status, self._path)
+        status_files.write_status(self._status, self._path)

@@ -14,7 +14,7 @@ import structlog
 
 from pipeline import objects
 from pipeline.collectors import nodes, placements
-from pipeline.collectors.base import parse_items, rows_to_table
+from pipeline.collectors.kubernetes_helpers import parse_items, rows_to_table
 from pipeline.errors import BadInput
 from pipeline.function_names import FunctionIndex
 from pipeline.objects.api_structs import object_name

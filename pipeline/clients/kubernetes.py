@@ -20,7 +20,7 @@ from kubernetes.client import ApiClient
 from kubernetes.config import ConfigException
 from urllib3 import exceptions as transport
 
-from pipeline.clients.http import find_certificate_problem, parse_http_date
+from pipeline.clients.http_helpers import find_certificate_problem, parse_http_date
 from pipeline.clients.kubeconfig import load_configuration
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Listing

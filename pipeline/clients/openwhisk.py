@@ -15,7 +15,7 @@ from urllib.parse import quote
 import httpx
 import msgspec
 
-from pipeline.clients.http import (
+from pipeline.clients.http_helpers import (
     find_certificate_problem,
     one_line,
     parse_base_url,

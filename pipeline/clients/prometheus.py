@@ -19,7 +19,7 @@ import urllib3
 from prometheus_api_client.exceptions import PrometheusApiClientException
 from prometheus_api_client.prometheus_connect import PrometheusConnect
 
-from pipeline.clients.http import (
+from pipeline.clients.http_helpers import (
     CertificateProblem,
     find_certificate_problem,
     is_header_safe,

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
+from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.disk_records import DiskPod
 from pipeline.errors import BadInput, SourceError
 from pipeline.objects import disks as disk_parsing

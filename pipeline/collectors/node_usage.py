@@ -8,7 +8,12 @@ import re
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 
-from pipeline.collectors.usage import VIRTUAL_BLOCK_DEVICES, VIRTUAL_INTERFACES, MetricQuery, collect_usage
+from pipeline.collectors.usage_query_runner import (
+    VIRTUAL_BLOCK_DEVICES,
+    VIRTUAL_INTERFACES,
+    MetricQuery,
+    collect_usage,
+)
 from pipeline.errors import BadInput
 from pipeline.records import Batch, Labels, Rejection, Window
 from pipeline.source_interfaces import RangeQuery

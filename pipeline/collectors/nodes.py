@@ -3,7 +3,7 @@
 from datetime import datetime
 from functools import partial
 
-from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
+from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.objects import parse_node
 from pipeline.objects.nodes import BANDWIDTH_LABEL, DISK_LABEL
 from pipeline.records import Batch, Node

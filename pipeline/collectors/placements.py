@@ -4,7 +4,7 @@ from datetime import datetime
 
 import msgspec
 
-from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
+from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.function_names import FunctionIndex
 from pipeline.objects import parse_pod
 from pipeline.records import Batch, Pod

@@ -12,7 +12,12 @@ The queries count each container exactly once:
 from collections.abc import Mapping
 from datetime import timedelta
 
-from pipeline.collectors.usage import VIRTUAL_BLOCK_DEVICES, VIRTUAL_INTERFACES, MetricQuery, collect_usage
+from pipeline.collectors.usage_query_runner import (
+    VIRTUAL_BLOCK_DEVICES,
+    VIRTUAL_INTERFACES,
+    MetricQuery,
+    collect_usage,
+)
 from pipeline.records import Batch, Labels, Rejection, Window
 from pipeline.source_interfaces import RangeQuery
 
@@ -87,7 +92,7 @@ def collect_pod_usage(
 ) -> Batch:
     """Query Prometheus for each pod's CPU, memory, network and disk usage. Only CPU and memory are required.
 
-    See `pipeline.collectors.usage.collect_usage` for the arguments and errors.
+    See `pipeline.collectors.usage_query_runner.collect_usage` for the arguments and errors.
     """
     return collect_usage(query, window, step, "pod", POD_QUERIES, _identify_pod, queries=queries or {}, match=match)
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
-from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
+from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
 from pipeline.objects.regions import Region, Span, parse_region
 from pipeline.records import Batch

@@ -2,7 +2,7 @@
 
 from datetime import datetime
 
-from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
+from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
 from pipeline.objects import parse_workflow
 from pipeline.records import Batch

@@ -16,7 +16,7 @@ import msgspec
 
 from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.function_names import normalize_key
-from pipeline.objects import quantity, yaml_io
+from pipeline.objects import quantity, yaml_loader
 from pipeline.objects.api_structs import describe_error, object_name
 from pipeline.records import Action, Workflow
 
@@ -61,7 +61,7 @@ def parse_workflow_yaml(text: str, where: str) -> Iterator[Workflow]:
     Raises:
         BadInput: If a workflow is malformed or a mapping has a duplicate key.
     """
-    for document in yaml_io.parse_flattened_yaml(text, where):
+    for document in yaml_loader.parse_flattened_yaml(text, where):
         kind = document.get("kind")
         for item in _get_list(document, "items") if kind in ("List", "WorkflowList") else [document]:
             yield workflow_from_mapping(item)

@@ -12,10 +12,10 @@ import numpy as np
 import numpy.typing as npt
 
 from featurestore.array_types import Ids, Mask
-from rules.affinity.selectors import expressions_mask
+from rules.affinity.node_selector_matching import expressions_mask
 from rules.framework.advice import Expression, Operator, RequiredNodeSet, RequiredNodeTerm
-from rules.framework.candidates import Candidates
-from rules.view.nodes import LabelColumn, Nodes
+from rules.framework.result_combination import Candidates
+from rules.view.node_arrays import LabelColumn, Nodes
 
 HOSTNAME: Final = "kubernetes.io/hostname"
 #: A label with more values than this identifies single nodes, not categories of nodes.

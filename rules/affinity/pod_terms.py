@@ -11,9 +11,9 @@ merged, as long as the merged term selects no other existing function.
 from collections.abc import Callable, Iterable, Iterator
 
 from rules.framework.advice import Expression, PodTerm
-from rules.view.functions import action_of, namespace_of
+from rules.view.function_arrays import action_of, namespace_of
 from rules.view.labels import is_valid_label_value, label_value
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 
 #: OpenWhisk namespaces, and the actions to select in them.
 _NamespaceActions = tuple[tuple[str, ...], set[str]]

@@ -5,5 +5,5 @@ disks. The driver publishes the free space of each drive or LVM volume group as 
 this package calls a capacity.
 
 `annotations` parses a pod's rules, `inventory` indexes the cluster's disks, and `plan` runs the `filters` and
-`fitting` on all nodes.
+`drive_assignment` on all nodes.
 """

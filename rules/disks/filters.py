@@ -3,7 +3,7 @@
 Each drive is represented by its capacity: the AvailableCapacity object that records its free space.
 
 All filters except `filter_pod_bound` look at single capacities and commute. `filter_pod_bound` runs on what they
-leave, and `rules.disks.fitting` checks sizes last.
+leave, and `rules.disks.drive_assignment` checks sizes last.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,9 +16,9 @@ from featurestore.array_types import Mask
 from pipeline.disk_records import DiskPod
 from rules.disks import taints
 from rules.disks.annotations import Affinities
-from rules.disks.columns import CandidateList
+from rules.disks.capacity_columns import CandidateList
+from rules.disks.drive_candidates import Explain, Offer, PlanRequest, Removal
 from rules.disks.inventory import Inventory, reservation_holder
-from rules.disks.offers import Explain, Offer, PlanRequest, Removal
 from rules.disks.sizes import allocated_size, format_size, is_volume_group
 
 Filter = Callable[[Offer, PlanRequest], Offer]

@@ -21,7 +21,7 @@ from pipeline.disk_records import (
 from pipeline.errors import BadInput
 from rules.disks import taints
 from rules.disks.annotations import ANTI_LABELS, ANTI_TYPES, PodLabel, parse_affinities
-from rules.disks.columns import CapacityColumns, build_columns
+from rules.disks.capacity_columns import CapacityColumns, build_columns
 from rules.disks.sizes import allocated_size, is_volume_group, usable_size
 
 Key = tuple[str, str]

@@ -15,13 +15,13 @@ from pipeline.disk_records import DiskPod
 from pipeline.errors import BadInput
 from rules.disks import filters, taints
 from rules.disks.annotations import TYPES, Affinities, parse_affinities
-from rules.disks.columns import Int64s
+from rules.disks.capacity_columns import Int64s
+from rules.disks.drive_assignment import MAX_ATTEMPTS, SearchBudget, fit_volumes
+from rules.disks.drive_candidates import Offer, PlanRequest, initial_offer
 from rules.disks.filters import FILTERS
-from rules.disks.fitting import MAX_ATTEMPTS, SearchBudget, fit_volumes
 from rules.disks.inventory import Inventory
-from rules.disks.offers import Offer, PlanRequest, initial_offer
-from rules.disks.requests import VolumeRequests, volume_requests
 from rules.disks.sizes import is_volume_group
+from rules.disks.volume_requests import VolumeRequests, volume_requests
 
 #: Highest node score that a scheduler extender may return.
 MAX_SCORE: Final = 10

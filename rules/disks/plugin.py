@@ -12,11 +12,11 @@ from featurestore.array_types import Mask
 from pipeline.errors import BadInput
 from rules.affinity.node_terms import describe_nodes
 from rules.disks.plan import Plan, plan_volumes
-from rules.disks.requests import PodVolumes
+from rules.disks.volume_requests import PodVolumes
 from rules.framework.advice import Advice, PreferredNodeTerm, Reason, RequiredNodeTerm, Term, empty_advice
-from rules.framework.candidates import Candidates
 from rules.framework.request import Request
-from rules.view.policy import Policy
+from rules.framework.result_combination import Candidates
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 
 #: Weights of the preferred terms for nodes that fit, and for those that violate the fewest preferences.

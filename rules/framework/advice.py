@@ -11,8 +11,8 @@ import numpy as np
 import numpy.typing as npt
 
 from featurestore.array_types import Mask
-from rules.framework.candidates import Candidates, Scores, SparseScores
-from rules.view.functions import Evidence
+from rules.framework.result_combination import Candidates, Scores, SparseScores
+from rules.view.function_arrays import Evidence
 
 Operator = Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt"]
 
@@ -208,7 +208,7 @@ class Advice:
     Attributes:
         rule: The rule's name.
         candidates: The nodes that the rule allows. None allows all nodes.
-        scores: The rule's scores, from `rules.framework.scoring.grades_to_scores`.
+        scores: The rule's scores, from `rules.framework.score_scaling.grades_to_scores`.
         terms: The terms to add to the pod.
         reasons: Returns the rule's explanations.
         node_metrics: Returns the values that explain the scores of the given nodes.

@@ -7,10 +7,10 @@ from typing import Any, Final, Literal
 from msgspec import structs
 
 from pipeline.records import Action, Labels, Pod, PodSelection, SpreadConstraint, Workflow
-from rules.framework.identity import Identity, identify
+from rules.framework.function_identity import Identity, identify
 from rules.framework.pod_schema import validate_pod_schema
-from rules.framework.workflows import ActionGroup, find_action_groups
-from rules.view.functions import (
+from rules.framework.workflow_annotations import ActionGroup, find_action_groups
+from rules.view.function_arrays import (
     HIGH,
     IMPORTANCE,
     LEVELS,
@@ -23,7 +23,6 @@ from rules.view.functions import (
     parse_importance,
     workflow_annotation_values,
 )
-from rules.view.inputs import PluginInputs
 from rules.view.labels import (
     ADVISOR_APP_NAME,
     APP_NAME_LABEL,
@@ -33,7 +32,8 @@ from rules.view.labels import (
     quote_truncated,
     truncate,
 )
-from rules.view.policy import MODES, Mode, Policy
+from rules.view.plugin_inputs import PluginInputs
+from rules.view.policy_settings import MODES, Mode, Policy
 from rules.view.view import View
 
 Scalar = bool | int | float | str

@@ -4,6 +4,6 @@ A stream job is a graph of operators written in SPL (Streams Processing Language
 elements (PEs), one per pod. Operators with the same colocation token must share a node, and those with the same
 exlocation token must not. A host pool is a named set of nodes.
 
-`parse` reads a job, and `plan` returns either its pods' rules and pool members or all of its conflicts. The exact
-solver needs a clock, so the caller passes it in.
+`job_parser` reads a job, and `plan` returns either its pods' rules and pool members or all of its conflicts. The
+exact solver needs a clock, so the caller passes it in.
 """

@@ -6,11 +6,11 @@ All conflicts are collected, so that the user can fix them in one pass.
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 
+from rules.hosts.assignment_search import match_distinct_nodes
+from rules.hosts.job_parser import DEFAULT_POOL
 from rules.hosts.model import Conflict, ConflictKind, Host, Job, Operator, Pe, PeId, Pool, describe_pes, make_conflict
-from rules.hosts.nodes import Cluster, NodeSet
-from rules.hosts.parse import DEFAULT_POOL
-from rules.hosts.search import match_distinct_nodes
-from rules.hosts.units import ResolvedHost, Unit, allowed_by_other_jobs, resolve_host
+from rules.hosts.node_bitsets import Cluster, NodeSet
+from rules.hosts.placement_units import ResolvedHost, Unit, allowed_by_other_jobs, resolve_host
 from rules.view.labels import is_valid_label_value
 
 

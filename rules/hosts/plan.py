@@ -6,14 +6,14 @@ from dataclasses import dataclass, field, replace
 from pipeline.records import Node
 from rules.framework.advice import Json
 from rules.hosts import conflicts
-from rules.hosts.labels import EXCLUSIVE_TAINT, MEMBER_PREFIX, member_key
+from rules.hosts.assignment_search import PoolSlots, Solver, place_greedily, solve_exactly
+from rules.hosts.label_keys import EXCLUSIVE_TAINT, MEMBER_PREFIX, member_key
 from rules.hosts.model import Conflict, Job, Pe, PeId, describe_pes, make_conflict
-from rules.hosts.nodes import Cluster
+from rules.hosts.node_bitsets import Cluster
+from rules.hosts.placement_units import Unit, build_units, pes_by_pool, sized_pools
+from rules.hosts.pod_manifests import build_pod_labels, build_pod_rules
 from rules.hosts.pod_rules import PodRules
-from rules.hosts.pods import build_pod_labels, build_pod_rules
 from rules.hosts.pools import PoolMembers, choose_members, members_from_labels, normalize_order, pool_candidates
-from rules.hosts.search import PoolSlots, Solver, place_greedily, solve_exactly
-from rules.hosts.units import Unit, build_units, pes_by_pool, sized_pools
 
 #: Above this many tokens and isolated operators, all are reported instead of a minimal conflicting set.
 _MAX_CAUSES_TO_MINIMIZE = 40

@@ -5,14 +5,14 @@ from collections.abc import Iterable
 import numpy as np
 
 from featurestore.array_types import Mask
-from rules.affinity.selectors import expressions_mask
+from rules.affinity.node_selector_matching import expressions_mask
 from rules.framework.advice import Advice, Reason, RequiredNodeTerm, empty_advice
-from rules.framework.candidates import Candidates
 from rules.framework.request import Request
-from rules.hosts import labels
+from rules.framework.result_combination import Candidates
+from rules.hosts import label_keys
 from rules.hosts.pod_rules import PodRules
-from rules.view.nodes import Nodes
-from rules.view.policy import Policy
+from rules.view.node_arrays import Nodes
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 
 
@@ -25,7 +25,7 @@ def apply_host_constraints(request: Request, view: View, policy: Policy) -> Advi
     if rules.node:
         mask &= np.array([name == rules.node for name in view.nodes.names], dtype=np.bool_)
     count = int(np.count_nonzero(mask))
-    pe, job = rules.labels.get(labels.PE_LABEL, ""), rules.labels.get(labels.JOB_LABEL, "")
+    pe, job = rules.labels.get(label_keys.PE_LABEL, ""), rules.labels.get(label_keys.JOB_LABEL, "")
     sentence = f"PE {pe} of stream job {job}: its host constraints admit {count} of {len(view.nodes)} nodes"
     return Advice(
         "hosts",

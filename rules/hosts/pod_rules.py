@@ -7,7 +7,7 @@ from msgspec import structs
 
 from pipeline.records import Labels, Pod, PodSelection, Requirement
 from rules.framework.advice import Json, PodFields, PodTerm, RequiredNodeTerm, ResolvedTerm
-from rules.hosts.labels import JOB_LABEL, PE_LABEL
+from rules.hosts.label_keys import JOB_LABEL, PE_LABEL
 
 
 @dataclass(frozen=True, slots=True)

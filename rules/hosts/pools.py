@@ -2,10 +2,10 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from rules.hosts import labels
+from rules.hosts import label_keys
 from rules.hosts.model import Job, Pe, Pool
-from rules.hosts.nodes import Cluster, NodeSet, iter_nodes
-from rules.hosts.units import Unit, sized_pools
+from rules.hosts.node_bitsets import Cluster, NodeSet, iter_nodes
+from rules.hosts.placement_units import Unit, sized_pools
 
 #: Node names of each pool by index. None marks an index without a known node.
 PoolMembers = Mapping[str, Sequence[str | None]]
@@ -41,9 +41,9 @@ def members_from_labels(job: Job, cluster: Cluster) -> PoolMembers:
     for pool in sized_pools(job):
         slots: list[str | None] = [None] * (pool.size or 0)
         index_by_key = {
-            key: index for index in range(len(slots)) for key in [labels.member_key(job.name, pool.name, index)]
+            key: index for index in range(len(slots)) for key in [label_keys.member_key(job.name, pool.name, index)]
         }
-        pool_key = labels.member_key(job.name, pool.name)
+        pool_key = label_keys.member_key(job.name, pool.name)
         members = [node for node in cluster.records if node.labels.get(pool_key) == job.name]
         unindexed = []
         for node in members:

@@ -13,7 +13,7 @@ sharing    := "Sys" "." ("Shared" | "Exclusive")
 import re
 from typing import Final
 
-from rules.hosts.labels import tag_key
+from rules.hosts.label_keys import tag_key
 from rules.hosts.model import Host, Placement, Pool
 from rules.hosts.spl_lexer import Cursor
 

@@ -4,6 +4,6 @@ HPA here is unrelated to the Horizontal Pod Autoscaler. A hardware intent is a u
 node labels that an application needs. It contains consumers (a Kubernetes object or one of its containers), and each
 consumer has mandatory or optional requirements.
 
-`cluster_placement` chooses clusters, `mutate` writes the requirements into manifests, and `plugin` applies them to
-pods at admission.
+`cluster_placement` chooses clusters, `manifest_mutation` writes the requirements into manifests, and `plugin` applies
+them to pods at admission.
 """

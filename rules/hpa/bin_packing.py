@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from featurestore.array_types import Mask
-from rules.hpa.fleet import Fleet, Index, Int64s, select_clusters
+from rules.hpa.fleet_capacity import Fleet, Index, Int64s, select_clusters
 
 #: Largest problem that is solved exactly: the product of (replicas + 1) over all items.
 MAX_STATES: Final = 1024

@@ -6,15 +6,15 @@ from typing import Any, Final
 
 from featurestore.array_types import Mask
 from rules.framework.advice import Advice
-from rules.framework.candidates import Candidates, RuleResult, combine
+from rules.framework.result_combination import Candidates, RuleResult, combine
 from rules.hpa import cluster_sharing
 from rules.hpa.bin_packing import YES
-from rules.hpa.cluster_candidates import Partition, SharingRule, render_partition
+from rules.hpa.candidate_list_format import Partition, SharingRule, render_partition
+from rules.hpa.cluster_explanations import Unsatisfied, explain_rejection
 from rules.hpa.cluster_scoring import ClusterScores, build_pack_item, score_clusters
-from rules.hpa.fleet import Fleet
+from rules.hpa.fleet_capacity import Fleet
 from rules.hpa.model import Group, Intents
-from rules.hpa.reasons import Unsatisfied, explain_rejection
-from rules.hpa.requirements import ConsumerRequirement, Workload, iter_workloads
+from rules.hpa.requirement_merging import ConsumerRequirement, Workload, iter_workloads
 
 RULE: Final = "hpa"
 GROUP: Final = "group"

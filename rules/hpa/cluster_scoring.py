@@ -12,11 +12,11 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Mask
-from rules.framework.candidates import Scores
-from rules.hpa.amounts import Contradiction
+from rules.framework.result_combination import Scores
 from rules.hpa.bin_packing import NO, YES, PackItem, Verdicts, pack
-from rules.hpa.fleet import Fleet
-from rules.hpa.requirements import ConsumerRequirement, Workload, merge_requirements
+from rules.hpa.fleet_capacity import Fleet
+from rules.hpa.requirement_merging import ConsumerRequirement, Workload, merge_requirements
+from rules.hpa.resource_quantities import Contradiction
 
 #: Up to this many optional requirements, every combination is tried.
 MAX_EXACT_OPTIONAL: Final = 10

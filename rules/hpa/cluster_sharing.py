@@ -17,8 +17,8 @@ import numpy as np
 
 from featurestore.array_types import Mask
 from rules.hpa.bin_packing import YES, BestFitPacker, PackItem, pack
-from rules.hpa.cluster_candidates import Partition, SharingRule
-from rules.hpa.fleet import Fleet, select_clusters
+from rules.hpa.candidate_list_format import Partition, SharingRule
+from rules.hpa.fleet_capacity import Fleet, select_clusters
 
 #: Maximum number of cluster sets that one backtracking search tries.
 _MAX_ATTEMPTS: Final = 20_000

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from rules.hpa import amounts
+from rules.hpa import resource_quantities
 from rules.hpa.validation import item_template
 
 #: Defaults for a consumer that omits the namespace or kind of its object.
@@ -49,7 +49,7 @@ class Requirement:
         need = self.need
         if isinstance(need, Label):
             return f"{need.key}={need.value}"
-        return f"{need.resource} {amounts.format_amount(need.resource, need.request)}"
+        return f"{need.resource} {resource_quantities.format_amount(need.resource, need.request)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,12 +108,14 @@ def build_requirement(body: Mapping[str, Any]) -> Requirement:
     need: Allocatable | Label
     if spec["allocatable"]:
         request, limit = (
-            amounts.parse_amount(name, spec[field], units, f"spec.{field}") if spec.get(field) is not None else None
+            resource_quantities.parse_amount(name, spec[field], units, f"spec.{field}")
+            if spec.get(field) is not None
+            else None
             for field in ("requests", "limits")
         )
         if request is None:
             request = limit
-        if limit is None and amounts.requires_equal_limit(name):
+        if limit is None and resource_quantities.requires_equal_limit(name):
             limit = request
         assert request is not None
         need = Allocatable(name, request, limit)

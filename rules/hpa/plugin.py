@@ -10,18 +10,18 @@ import numpy as np
 
 from featurestore.array_types import Mask
 from rules.affinity.json_patch import json_patch
-from rules.affinity.selectors import selector_mask
+from rules.affinity.node_selector_matching import selector_mask
 from rules.framework.advice import Advice, Reason, empty_advice
-from rules.framework.candidates import Candidates
 from rules.framework.request import Request
-from rules.hpa import mutate
-from rules.hpa.amounts import Contradiction
+from rules.framework.result_combination import Candidates
+from rules.hpa import manifest_mutation
 from rules.hpa.cluster_scoring import subsets_by_weight
 from rules.hpa.model import DEFAULT_NAMESPACE, Consumer, Intents
-from rules.hpa.requirements import ConsumerRequirement, PodRequirements, build_workload, merge_requirements
-from rules.plugins.node_affinity import filter_node_affinity
+from rules.hpa.requirement_merging import ConsumerRequirement, PodRequirements, build_workload, merge_requirements
+from rules.hpa.resource_quantities import Contradiction
+from rules.plugins.node_selector_filter import filter_node_affinity
 from rules.plugins.schedulable import filter_schedulable
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.running_pods import scale_to_units, to_scheduler_units
 from rules.view.view import View
 
@@ -148,10 +148,10 @@ def resolve_intents(
         granted = _grant_optional(request, workload.mandatory, workload.optional, view, policy)
         requirements = merge_requirements((*workload.mandatory, *granted))
         spec = pod.setdefault("spec", {})
-        mutate.check_pod_spec(spec, requirements, owner)
+        manifest_mutation.check_pod_spec(spec, requirements, owner)
     except Contradiction as error:
         return IntentInput(names, conflict=str(error)), request.pod.manifest
-    mutate.mutate_pod_spec(spec, requirements)
+    manifest_mutation.mutate_pod_spec(spec, requirements)
     return (
         IntentInput(
             consumers=names,
@@ -159,7 +159,7 @@ def resolve_intents(
             amounts=requirements.total_requests(),
             labels=requirements.labels,
             withheld=tuple(str(pair[1]) for pair in workload.optional if pair not in granted),
-            warnings=tuple(mutate.pod_warnings(spec, requirements, owner)),
+            warnings=tuple(manifest_mutation.pod_warnings(spec, requirements, owner)),
             operations=tuple(_patch_operations(request.pod.manifest.get("spec") or {}, spec)),
         ),
         pod,
@@ -197,7 +197,7 @@ def _grant_optional(
         chosen = [pair for position, pair in enumerate(optional) if bits >> position & 1]
         try:
             requirements = merge_requirements((*mandatory, *chosen))
-            mutate.check_pod_spec(request.pod.spec, requirements, "")
+            manifest_mutation.check_pod_spec(request.pod.spec, requirements, "")
         except Contradiction:
             return False
         mask = eligible & selector_mask(nodes, requirements.labels)
@@ -220,10 +220,10 @@ def _grant_optional(
 def _effective_requests(request: Request, requirements: PodRequirements) -> dict[str, float]:
     """Return the pod's total requests after the requirements are applied."""
     total = {name: to_scheduler_units(name, amount) for name, amount in request.pod.requests.items()}
-    for container in mutate.iter_containers(request.pod.spec):
+    for container in manifest_mutation.iter_containers(request.pod.spec):
         current = {
-            **mutate.container_resources(container, "limits"),
-            **mutate.container_resources(container, "requests"),
+            **manifest_mutation.container_resources(container, "limits"),
+            **manifest_mutation.container_resources(container, "requests"),
         }
         for resource, (required, _) in requirements.containers.get(str(container.get("name")), {}).items():
             total[resource] = total.get(resource, 0.0) + required - current.get(resource, 0)

@@ -13,8 +13,8 @@ import msgspec
 from msgspec import Struct
 
 from pipeline.errors import BadInput
-from rules.hpa import amounts
-from rules.hpa.amounts import WrongType
+from rules.hpa import resource_quantities
+from rules.hpa.resource_quantities import WrongType
 from rules.hpa.schema import (
     MAX_REPLICAS,
     NAME_PATTERN,
@@ -149,12 +149,12 @@ def _check_allocatable(spec: RequirementSpec) -> None:
         raise BadInput("spec.value: not allowed for an allocatable resource")
     if not _is_container_resource(spec.name):
         raise BadInput(f"spec.name: {spec.name!r} is not a container resource such as cpu or nvidia.com/gpu")
-    page_size = amounts.huge_page_size(spec.name)
+    page_size = resource_quantities.huge_page_size(spec.name)
     if spec.requests is None and spec.limits is None:
         raise BadInput("spec.requests: missing; set requests, limits or both")
-    amounts.unit_scale(spec.name, spec.units)
+    resource_quantities.unit_scale(spec.name, spec.units)
     parsed = {
-        field: amounts.parse_amount(spec.name, raw, spec.units, f"spec.{field}")
+        field: resource_quantities.parse_amount(spec.name, raw, spec.units, f"spec.{field}")
         for field, raw in (("requests", spec.requests), ("limits", spec.limits))
         if raw is not None
     }
@@ -165,7 +165,7 @@ def _check_allocatable(spec: RequirementSpec) -> None:
         return
     if request > limit:
         raise BadInput(f"spec.requests: {spec.requests} is more than limits {spec.limits}")
-    if request != limit and amounts.requires_equal_limit(spec.name):
+    if request != limit and resource_quantities.requires_equal_limit(spec.name):
         raise BadInput(f"spec.limits: {spec.limits} must equal requests {spec.requests} for {spec.name}")
 
 

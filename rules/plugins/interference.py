@@ -5,8 +5,9 @@ Low 0.5). Its grade is ``1 / (h * (1 + cost))``, where h is the function's durat
 fastest type. Interference and hardware share one grade because both lengthen an activation. With separate grades,
 one percent less interference would outweigh a node of half the speed.
 
-A grade is a rating from 0 (worst) to 1 (best). `rules.framework.scoring` scales it to a score, which can be added to
-the scores of other rules. A pair is the estimated slowdown of one function (the victim) by another (the aggressor).
+A grade is a rating from 0 (worst) to 1 (best). `rules.framework.score_scaling` scales it to a score, which can be
+added to the scores of other rules. A pair is the estimated slowdown of one function (the victim) by another (the
+aggressor).
 
 Every activation counts equally, by its relative slowdown. One activation of the pod slows many short activations of
 a co-runner, or only part of a long one, so the cost of a victim is scaled by the ratio of their median durations.
@@ -23,16 +24,21 @@ from featurestore.array_types import Floats, Mask
 from pipeline.records import Labels
 from rules.affinity.pod_terms import anti_affinity_terms, bare_action_values
 from rules.framework.advice import Advice, EncodedTerm, NodeMetric, PodTerm, Reason, Term, empty_advice
-from rules.framework.candidates import Candidates, Indices, SparseScores
-from rules.framework.messages import describe_evidence, explain_preferred_only, format_number, format_slowdown
+from rules.framework.message_formatting import (
+    describe_evidence,
+    explain_preferred_only,
+    format_number,
+    format_slowdown,
+)
 from rules.framework.request import Request
-from rules.framework.scoring import grades_to_scores
-from rules.plugins.co_runners import FunctionPairs, get_co_runners, get_pairs
-from rules.plugins.node_speed import get_node_type_factors
-from rules.view.functions import ABSENT_NODE_TYPE, ALL_NODE_TYPES, MEDIUM
+from rules.framework.result_combination import Candidates, Indices, SparseScores
+from rules.framework.score_scaling import grades_to_scores
+from rules.plugins.co_runner_lookup import FunctionPairs, get_co_runners, get_pairs
+from rules.plugins.node_type_factors import get_node_type_factors
+from rules.view.function_arrays import ABSENT_NODE_TYPE, ALL_NODE_TYPES, MEDIUM
 from rules.view.labels import is_hashed
 from rules.view.pod_groups import Label
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 
 NAME = "interference"

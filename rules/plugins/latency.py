@@ -19,14 +19,14 @@ import numpy as np
 import numpy.typing as npt
 
 from featurestore.array_types import Floats, Ids, Ints
-from featurestore.co_runners import NO_CO_RUNNERS
+from featurestore.co_runner_hashes import NO_CO_RUNNERS
 from rules.framework.advice import Advice, NodeMetric, Reason, empty_advice
-from rules.framework.candidates import Indices, SparseScores
-from rules.framework.messages import format_number, format_slowdown
+from rules.framework.message_formatting import format_number, format_slowdown
 from rules.framework.request import Request
-from rules.framework.scoring import grades_to_scores
-from rules.plugins.co_runners import get_co_runners, get_pairs
-from rules.view.policy import Policy
+from rules.framework.result_combination import Indices, SparseScores
+from rules.framework.score_scaling import grades_to_scores
+from rules.plugins.co_runner_lookup import get_co_runners, get_pairs
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 
 NAME = "fastest"

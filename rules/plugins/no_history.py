@@ -10,9 +10,9 @@ import numpy as np
 from featurestore.array_types import Floats
 from rules.framework.advice import Advice, Expression, NodeMetric, PodTerm, Reason, Term, empty_advice
 from rules.framework.request import Request
-from rules.framework.scoring import grades_to_scores
-from rules.view.functions import LEVELS, RESOURCES, Functions
-from rules.view.policy import Policy
+from rules.framework.score_scaling import grades_to_scores
+from rules.view.function_arrays import LEVELS, RESOURCES, Functions
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 
 NAME = "unknown"

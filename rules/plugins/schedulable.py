@@ -8,10 +8,10 @@ import numpy as np
 from featurestore.array_types import Mask
 from pipeline.records import Taint
 from rules.framework.advice import Advice, Reason
-from rules.framework.candidates import Candidates
 from rules.framework.request import Request
-from rules.view.nodes import Nodes
-from rules.view.policy import Policy
+from rules.framework.result_combination import Candidates
+from rules.view.node_arrays import Nodes
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 
 NAME = "usable"

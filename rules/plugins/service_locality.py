@@ -8,8 +8,8 @@ from featurestore.array_types import Mask
 from pipeline.records import Requirement
 from rules.framework.advice import Advice, Expression, PodTerm, Reason, Term, empty_advice
 from rules.framework.request import Request
-from rules.framework.scoring import grades_to_scores
-from rules.view.policy import Policy
+from rules.framework.score_scaling import grades_to_scores
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 
 NAME = "service"

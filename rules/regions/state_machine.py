@@ -8,8 +8,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from rules.regions import actions, guards
-from rules.regions.actions import Action
+from rules.regions import transition_actions, transition_guards
 from rules.regions.events import (
     BecameHealthy,
     BecameUnhealthy,
@@ -25,8 +24,9 @@ from rules.regions.events import (
     ResetDone,
     ResetTimeout,
 )
-from rules.regions.guards import Guard
 from rules.regions.model import Mark, Region, RegionSpec, RegionStatus, State
+from rules.regions.transition_actions import Action
+from rules.regions.transition_guards import Guard
 
 STARTED, PROCESSING, UNHEALTHY = State.STARTED, State.PROCESSING, State.UNHEALTHY
 DRAINING, RESETTING = State.DRAINING, State.RESETTING
@@ -55,40 +55,72 @@ class Transition(NamedTuple):
 
 
 TRANSITIONS: tuple[Transition, ...] = (
-    Transition((STARTED,), BecameHealthy, guards.CLEAN, actions.START, (PROCESSING,)),
-    Transition((STARTED,), BecameHealthy, guards.ALWAYS, actions.START_BY_RESET, _RESET_STATES),
-    Transition((STARTED,), BecameUnhealthy, guards.ALWAYS, actions.STAY_UNHEALTHY),
-    Transition((STARTED,), OperatorDrain, guards.TRIGGER_OPERATOR, actions.REQUEST_RESET),
-    Transition((STARTED,), OperatorReset, guards.FORCED, actions.REQUEST_FORCED_RESET),
-    Transition((STARTED,), OperatorReset, guards.ALWAYS, actions.REQUEST_RESET),
-    Transition((PROCESSING,), DrainPeriod, guards.CURRENT_TIMER, actions.DRAIN, (DRAINING,)),
-    Transition((PROCESSING,), OperatorDrain, guards.CURRENT_DRAIN_REQUEST, actions.DRAIN_ON_REQUEST, (DRAINING,)),
-    Transition((DRAINING,), CheckpointDone, guards.ALL_CHECKPOINTED, actions.COMPLETE, (PROCESSING,)),
+    Transition((STARTED,), BecameHealthy, transition_guards.CLEAN, transition_actions.START, (PROCESSING,)),
+    Transition((STARTED,), BecameHealthy, transition_guards.ALWAYS, transition_actions.START_BY_RESET, _RESET_STATES),
+    Transition((STARTED,), BecameUnhealthy, transition_guards.ALWAYS, transition_actions.STAY_UNHEALTHY),
+    Transition((STARTED,), OperatorDrain, transition_guards.TRIGGER_OPERATOR, transition_actions.REQUEST_RESET),
+    Transition((STARTED,), OperatorReset, transition_guards.FORCED, transition_actions.REQUEST_FORCED_RESET),
+    Transition((STARTED,), OperatorReset, transition_guards.ALWAYS, transition_actions.REQUEST_RESET),
+    Transition((PROCESSING,), DrainPeriod, transition_guards.CURRENT_TIMER, transition_actions.DRAIN, (DRAINING,)),
+    Transition(
+        (PROCESSING,),
+        OperatorDrain,
+        transition_guards.CURRENT_DRAIN_REQUEST,
+        transition_actions.DRAIN_ON_REQUEST,
+        (DRAINING,),
+    ),
+    Transition(
+        (DRAINING,), CheckpointDone, transition_guards.ALL_CHECKPOINTED, transition_actions.COMPLETE, (PROCESSING,)
+    ),
     Transition(
         (DRAINING,),
         CheckpointDone,
-        guards.CHECKPOINT_LEAVES_BLOCKING,
-        actions.RESUME_AFTER_CHECKPOINT,
+        transition_guards.CHECKPOINT_LEAVES_BLOCKING,
+        transition_actions.RESUME_AFTER_CHECKPOINT,
         (PENDING,),
     ),
-    Transition((DRAINING,), CheckpointDone, guards.CHECKPOINT, actions.MARK_CHECKPOINT),
-    Transition((DRAINING,), BlockingCheckpointDone, guards.ALL_DRAINED, actions.RESUME_AFTER_BLOCKING, (PENDING,)),
-    Transition((DRAINING,), BlockingCheckpointDone, guards.BLOCKING, actions.MARK_BLOCKING),
-    Transition((PENDING,), CheckpointDone, guards.ALL_PENDING, actions.COMPLETE_PENDING, (PROCESSING,)),
-    Transition((PENDING,), CheckpointDone, guards.PENDING, actions.MARK_CHECKPOINT),
-    Transition((DRAINING, PENDING), DrainTimeout, guards.CURRENT_TIMER, actions.RESET, _RESET_STATES),
-    Transition((RESETTING,), ResetDone, guards.ALL_RESET, actions.COMPLETE_RESET, (PROCESSING,)),
-    Transition((RESETTING,), ResetDone, guards.RESET, actions.MARK_RESET),
-    Transition((RESETTING,), ResetTimeout, guards.CURRENT_TIMER, actions.RESET, _RESET_STATES),
-    Transition(_ACTIVE_STATES, OperatorReset, guards.FORCED, actions.FORCED_RESET, (RESETTING,)),
-    Transition(_ACTIVE_STATES, OperatorReset, guards.ALWAYS, actions.RESET, _RESET_STATES),
-    Transition(_ACTIVE_STATES, BecameUnhealthy, guards.ALWAYS, actions.BECOME_UNHEALTHY, (UNHEALTHY,)),
-    Transition((UNHEALTHY,), BecameHealthy, guards.ALWAYS, actions.RESET_HEALTHY, _RESET_STATES),
-    Transition((UNHEALTHY,), OperatorReset, guards.FORCED, actions.ALLOW_MORE_ATTEMPTS),
-    Transition((MAX,), BecameHealthy, guards.ALWAYS, actions.STORE_HEALTHY),
-    Transition((MAX,), BecameUnhealthy, guards.ALWAYS, actions.STORE_UNHEALTHY),
-    Transition((MAX,), OperatorReset, guards.FORCED_HEALTHY, actions.FORCED_RESET_OF_EXHAUSTED, (RESETTING,)),
-    Transition((MAX,), OperatorReset, guards.FORCED, actions.WAIT_FOR_HEALTH, (UNHEALTHY,)),
+    Transition((DRAINING,), CheckpointDone, transition_guards.CHECKPOINT, transition_actions.MARK_CHECKPOINT),
+    Transition(
+        (DRAINING,),
+        BlockingCheckpointDone,
+        transition_guards.ALL_DRAINED,
+        transition_actions.RESUME_AFTER_BLOCKING,
+        (PENDING,),
+    ),
+    Transition((DRAINING,), BlockingCheckpointDone, transition_guards.BLOCKING, transition_actions.MARK_BLOCKING),
+    Transition(
+        (PENDING,), CheckpointDone, transition_guards.ALL_PENDING, transition_actions.COMPLETE_PENDING, (PROCESSING,)
+    ),
+    Transition((PENDING,), CheckpointDone, transition_guards.PENDING, transition_actions.MARK_CHECKPOINT),
+    Transition(
+        (DRAINING, PENDING), DrainTimeout, transition_guards.CURRENT_TIMER, transition_actions.RESET, _RESET_STATES
+    ),
+    Transition(
+        (RESETTING,), ResetDone, transition_guards.ALL_RESET, transition_actions.COMPLETE_RESET, (PROCESSING,)
+    ),
+    Transition((RESETTING,), ResetDone, transition_guards.RESET, transition_actions.MARK_RESET),
+    Transition((RESETTING,), ResetTimeout, transition_guards.CURRENT_TIMER, transition_actions.RESET, _RESET_STATES),
+    Transition(
+        _ACTIVE_STATES, OperatorReset, transition_guards.FORCED, transition_actions.FORCED_RESET, (RESETTING,)
+    ),
+    Transition(_ACTIVE_STATES, OperatorReset, transition_guards.ALWAYS, transition_actions.RESET, _RESET_STATES),
+    Transition(
+        _ACTIVE_STATES, BecameUnhealthy, transition_guards.ALWAYS, transition_actions.BECOME_UNHEALTHY, (UNHEALTHY,)
+    ),
+    Transition(
+        (UNHEALTHY,), BecameHealthy, transition_guards.ALWAYS, transition_actions.RESET_HEALTHY, _RESET_STATES
+    ),
+    Transition((UNHEALTHY,), OperatorReset, transition_guards.FORCED, transition_actions.ALLOW_MORE_ATTEMPTS),
+    Transition((MAX,), BecameHealthy, transition_guards.ALWAYS, transition_actions.STORE_HEALTHY),
+    Transition((MAX,), BecameUnhealthy, transition_guards.ALWAYS, transition_actions.STORE_UNHEALTHY),
+    Transition(
+        (MAX,),
+        OperatorReset,
+        transition_guards.FORCED_HEALTHY,
+        transition_actions.FORCED_RESET_OF_EXHAUSTED,
+        (RESETTING,),
+    ),
+    Transition((MAX,), OperatorReset, transition_guards.FORCED, transition_actions.WAIT_FOR_HEALTH, (UNHEALTHY,)),
 )
 
 

@@ -9,9 +9,9 @@ import numpy as np
 
 from featurestore.array_types import Floats
 from pipeline.records import Pod
-from rules.view.functions import Functions, with_unlearned
+from rules.view.function_arrays import Functions, with_unlearned
 from rules.view.memo import Memo
-from rules.view.nodes import with_requested
+from rules.view.node_arrays import with_requested
 from rules.view.pod_groups import NamespaceLabels, apply_pod_changes, with_namespace_labels
 from rules.view.running_pods import (
     AssumedPod,

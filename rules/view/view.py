@@ -14,17 +14,17 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.array_types import Ints
-from featurestore.co_runners import hash_node_co_runners
+from featurestore.co_runner_hashes import hash_node_co_runners
 from featurestore.snapshot import Snapshot
 from pipeline.records import Node, Pod, Workflow
-from rules.view import builder
-from rules.view.functions import Functions, LatencyTables, Pairs, with_importance, with_unlearned
-from rules.view.inputs import PluginInputs
+from rules.view import snapshot_conversion
+from rules.view.function_arrays import Functions, LatencyTables, Pairs, with_importance, with_unlearned
 from rules.view.labels import FunctionResolver, OverwritesLabels
 from rules.view.memo import Memo
-from rules.view.nodes import Nodes, index_nodes, with_requested
+from rules.view.node_arrays import Nodes, index_nodes, with_requested
+from rules.view.plugin_inputs import PluginInputs
 from rules.view.pod_groups import NamespaceLabels, PodGroups, group_pods, with_namespace_labels
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.running_pods import AssumedPod, Concurrency, PodColumns, Requested, RunningPods, append_requests
 
 #: The selectors of Services, by namespace and name.
@@ -183,17 +183,19 @@ def index_snapshot(
         label_prefix: Prefix of the advisor's labels.
         overwritten: Decides on which pods the advisor's labels can be trusted.
     """
-    tables = builder.select_cluster(snapshot, cluster)
-    workflows = MappingProxyType(builder.read_workflows(tables["workflows"]))
-    functions = builder.read_functions(tables, workflows.values())
+    tables = snapshot_conversion.select_cluster(snapshot, cluster)
+    workflows = MappingProxyType(snapshot_conversion.read_workflows(tables["workflows"]))
+    functions = snapshot_conversion.read_functions(tables, workflows.values())
     resolver = FunctionResolver(functions, function_labels, label_prefix, overwritten)
-    tables["placements"] = builder.fill_placement_functions(tables["placements"], resolver.function_from_labels)
+    tables["placements"] = snapshot_conversion.fill_placement_functions(
+        tables["placements"], resolver.function_from_labels
+    )
     return SnapshotIndex(
         cluster=cluster,
         version=snapshot.version,
         created=snapshot.created,
         functions=functions,
-        pairs=builder.read_pairs(tables["pairs"], functions.names),
+        pairs=snapshot_conversion.read_pairs(tables["pairs"], functions.names),
         workflows=workflows,
         resolver=resolver,
         tables=tables,
@@ -231,22 +233,26 @@ def build_view(
     """
     tables = index.tables
     # Sorting makes the ranking of equal nodes independent of the order in which the API server lists them.
-    records = builder.read_nodes(tables["nodes"]) if nodes is None else sorted(nodes, key=lambda node: node.name)
-    node_table = index_nodes(records, builder.read_node_usage(tables["nodes"]))
+    records = (
+        snapshot_conversion.read_nodes(tables["nodes"])
+        if nodes is None
+        else sorted(nodes, key=lambda node: node.name)
+    )
+    node_table = index_nodes(records, snapshot_conversion.read_node_usage(tables["nodes"]))
 
     bound = [pod for pod in pods or () if occupies_node(pod)]
     bound_decisions = {index.resolver.decision_of(pod) for pod in bound} - {""}
     pending = [pod for pod in assumed_pods if pod.decision not in bound_decisions]
     if pods is None:
-        pod_functions = builder.find_unlearned_functions(tables["placements"], index.functions.index)
+        pod_functions = snapshot_conversion.find_unlearned_functions(tables["placements"], index.functions.index)
     else:
         pod_functions = [index.resolver.function_of(pod) for pod in bound]
     unlearned = {*pod_functions, *(pod.function for pod in pending)} - index.functions.index.keys()
     functions = with_unlearned(index.functions, sorted(unlearned), index.workflows.values())
 
     if pods is None:
-        columns = builder.read_pod_columns(tables["placements"], node_table.names, functions.names)
-        groups = builder.read_pod_groups(tables["placements"], node_table.names)
+        columns = snapshot_conversion.read_pod_columns(tables["placements"], node_table.names, functions.names)
+        groups = snapshot_conversion.read_pod_groups(tables["placements"], node_table.names)
     else:
         is_new = [pod.created > index.created for pod in bound]
         columns = _to_columns(bound, pod_functions, is_new, node_table, functions)
@@ -257,8 +263,8 @@ def build_view(
             _to_columns(pending, assumed_functions, [True] * len(pending), node_table, functions)
         )
 
-    concurrency = builder.read_concurrency(tables["busyness"], node_table.names, index.functions.names)
-    latency = builder.read_latency_tables(tables, index.functions.names, node_table)
+    concurrency = snapshot_conversion.read_concurrency(tables["busyness"], node_table.names, index.functions.names)
+    latency = snapshot_conversion.read_latency_tables(tables, index.functions.names, node_table)
     requested = columns.sum_requests(len(node_table))
     running = columns.count_running(len(node_table), len(functions), concurrency)
     return View(
@@ -274,7 +280,7 @@ def build_view(
         ),
         services=services,
         functions=functions,
-        pairs=builder.with_node_types(index.pairs, node_table.types),
+        pairs=snapshot_conversion.with_node_types(index.pairs, node_table.types),
         latency=latency,
     )
 

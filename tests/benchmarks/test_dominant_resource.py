@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from benchmarks.interference.dominant_resource import cross_validate_classifier
-from featurestore.features.profiles import RESOURCES
+from featurestore.features.resource_profiles import RESOURCES
 from featurestore.model.types import VictimFit
 
 LABELS = np.repeat(np.array(RESOURCES), 10)

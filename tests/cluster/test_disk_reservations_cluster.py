@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from rules.disks.dedication import PROVISIONAL
+from rules.disks.automatic_taints import PROVISIONAL
 from rules.disks.taints import TAINT, encode_taint
 from tests.cluster.test_disks_cluster import Disks, disks
 from tests.support.cluster import MERGE, NODES, PODS, wait_for

@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 from jobs.config import ClusterSettings, DiskSettings, HostsSettings, KubernetesSettings, RegionsSettings, Settings
-from jobs.doctor import kubernetes
-from jobs.doctor.checks import run_checks
+from jobs.doctor import kubernetes_checks
+from jobs.doctor.check_runner import run_checks
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
@@ -26,7 +26,7 @@ def test_administrator_has_all_permissions_and_clocks_agree(
     )
     findings = {item.check: item for item in run_checks(settings, datetime.now(UTC)) if item.source == "kubernetes"}
     verdicts = {check: item.verdict for check, item in findings.items() if check.startswith("permissions")}
-    assert verdicts == {f"permissions: {name}": "ok" for name in kubernetes.FEATURE_PERMISSIONS}
+    assert verdicts == {f"permissions: {name}": "ok" for name in kubernetes_checks.FEATURE_PERMISSIONS}
     assert findings["clock"].verdict == "ok"
 
 

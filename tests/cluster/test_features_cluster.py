@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from jobs.demo.fake_pes import Behaviour
-from jobs.regions import manager, resources
+from jobs.regions import kubernetes_resources, operator_deployer
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from tests.cluster.conftest import ControlPlane
@@ -37,9 +37,10 @@ POOLS = "/apis/streams.ibm.com/v1alpha1/namespaces/default/hostpools"
 CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
 REGIONS = Path(__file__).parents[2] / "deploy" / "regions"
 #: A collection path for each CRD, used to wait until the API server serves it.
-CRD_COLLECTIONS = {"hostpools": POOLS, "streamscrs": resources.regions_path("default"),
-         "streamscros": resources.operators_path("default"),
-         "streamspes": resources.pes_path("default"), "streamsjobs": resources.jobs_path("default")}  # fmt: skip
+CRD_COLLECTIONS = {"hostpools": POOLS, "streamscrs": kubernetes_resources.regions_path("default"),
+         "streamscros": kubernetes_resources.operators_path("default"),
+         "streamspes": kubernetes_resources.pes_path("default"),
+         "streamsjobs": kubernetes_resources.jobs_path("default")}  # fmt: skip
 
 
 @pytest.fixture(scope="module")
@@ -192,9 +193,9 @@ def exercise_region_operator(installation: Installation, directory: Path) -> Non
     admin = KubernetesClient(kubeconfig=installation.cluster.kubeconfig)
     regions = [{"regionIndex": 0, "pesInRegion": [0], "trigger": "periodic", "period": 5}]
     job = JobFixture(admin, f"job{uuid.uuid4().hex[:6]}", regions, directory)
-    deployment = f"{resources.deployments_path('default')}/{resources.operator_name(job.name)}"
-    service = f"{resources.services_path('default')}/{resources.service_name(job.name)}"
-    operator_path = f"{resources.operators_path('default')}/{resources.operator_name(job.name)}"
+    deployment = f"{kubernetes_resources.deployments_path('default')}/{kubernetes_resources.operator_name(job.name)}"
+    service = f"{kubernetes_resources.services_path('default')}/{kubernetes_resources.service_name(job.name)}"
+    operator_path = f"{kubernetes_resources.operators_path('default')}/{kubernetes_resources.operator_name(job.name)}"
 
     def fetch(path: str) -> dict[str, Any]:
         status, response = installation.cluster.call("GET", path)
@@ -203,19 +204,21 @@ def exercise_region_operator(installation: Installation, directory: Path) -> Non
     job.apply()
     wait_for(lambda: bool(fetch(deployment)) and bool(fetch(service)), TIMEOUT_S)
     for path in (deployment, service):
-        old = {"metadata": {"annotations": {manager.HASH_ANNOTATION: "another-version"}}}
+        old = {"metadata": {"annotations": {operator_deployer.HASH_ANNOTATION: "another-version"}}}
         assert installation.cluster.call("PATCH", path, old, MERGE)[0] == 200
     assert installation.cluster.call("PATCH", operator_path, {"spec": {"logLevel": "debug"}}, MERGE)[0] == 200
     for path in (deployment, service):
         wait_for(
-            lambda path=path: "another" not in fetch(path)["metadata"]["annotations"][manager.HASH_ANNOTATION],
+            lambda path=path: (
+                "another" not in fetch(path)["metadata"]["annotations"][operator_deployer.HASH_ANNOTATION]
+            ),
             TIMEOUT_S,
         )
     job.send("DELETE", operator_path)
     wait_for(lambda: not fetch(deployment) and not fetch(service), TIMEOUT_S)
     for path in (
-        f"{resources.regions_path('default')}/{job.name}-cr0",
-        f"{resources.jobs_path('default')}/{job.name}",
+        f"{kubernetes_resources.regions_path('default')}/{job.name}-cr0",
+        f"{kubernetes_resources.jobs_path('default')}/{job.name}",
     ):
         job.send("DELETE", path)
 
@@ -294,9 +297,9 @@ def test_a_region_operator_uses_exactly_its_namespaced_role(
                 with contextlib.suppress(SourceError):
                     admin.send("DELETE", path)
         for path in (
-            f"{resources.regions_path('default')}/{job.name}-cr0",
-            f"{resources.operators_path('default')}/{resources.operator_name(job.name)}",
-            f"{resources.jobs_path('default')}/{job.name}",
+            f"{kubernetes_resources.regions_path('default')}/{job.name}-cr0",
+            f"{kubernetes_resources.operators_path('default')}/{kubernetes_resources.operator_name(job.name)}",
+            f"{kubernetes_resources.jobs_path('default')}/{job.name}",
         ):
             admin.send("DELETE", path)
     [role] = [document for document in documents if document["kind"] == "Role"]

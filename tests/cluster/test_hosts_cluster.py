@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import yaml
 
-from featurestore.store import control
-from featurestore.store.control import ControlStore
+from featurestore.store import control_store
+from featurestore.store.control_store import ControlStore
 from jobs.cli import main
 from jobs.config import HostsSettings
+from jobs.hosts.job_service import HostConstraints, HostJobs
 from jobs.hosts.reconcile import reconcile_jobs
-from jobs.hosts.service import HostConstraints, HostJobs
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.cluster import NODES, PODS, STRATEGIC, Cluster, wait_for
 
@@ -88,10 +88,10 @@ class Streams:
         pods: list[Any] = self.get(f"{PODS}?labelSelector=streams.ibm.com/job={self.job}")["items"]
         return pods
 
-    def stored(self) -> list[control.Document]:
+    def stored(self) -> list[control_store.Document]:
         if not self.store.exists():
             return []
-        return ControlStore(self.store).read(lambda con: control.list_documents(con, "host-job"))
+        return ControlStore(self.store).read(lambda con: control_store.list_documents(con, "host-job"))
 
     def remove_pods(self) -> None:
         for pod in self.pods():
@@ -228,7 +228,7 @@ def test_server_rejection_leaves_nothing_behind(streams: Streams) -> None:
     assert "taints" not in streams.get(f"{NODES}/{node}")["spec"]
     assert (
         not streams.store.exists()
-        or ControlStore(streams.store).read(lambda con: control.list_documents(con, "host-job")) == []
+        or ControlStore(streams.store).read(lambda con: control_store.list_documents(con, "host-job")) == []
     )
 
 

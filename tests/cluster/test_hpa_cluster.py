@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from jobs.cli import main
-from jobs.hpa.files import read_nodes
+from jobs.hpa.input_files import read_nodes
 from rules.hpa.bin_packing import YES
 from rules.hpa.cluster_placement import place_applications
-from rules.hpa.fleet import fleet_from_records
+from rules.hpa.fleet_capacity import fleet_from_records
 from tests.support.cluster import NODES, PODS, Cluster
 from tests.support.fleets import intents
 from tests.support.intents import allocatable, consumer, label, meta

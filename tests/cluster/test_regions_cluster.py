@@ -16,11 +16,11 @@ import yaml
 
 from jobs.config import KubernetesSettings, RegionsSettings
 from jobs.demo.fake_pes import Behaviour
-from jobs.regions import resources
-from jobs.regions.client import list_regions
-from jobs.regions.manager import OperatorManager
+from jobs.regions import kubernetes_resources
+from jobs.regions.cli_client import list_regions
+from jobs.regions.kubernetes_resources import parse_region_resource
 from jobs.regions.metrics import GAUGES
-from jobs.regions.resources import parse_region_resource
+from jobs.regions.operator_deployer import OperatorManager
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from rules.regions.events import Notification
@@ -158,9 +158,9 @@ def job(crds: None, client: KubernetesClient, tmp_path: Path) -> Iterator[JobFix
             with contextlib.suppress(SourceError):
                 client.send("DELETE", path)
     for path in (
-        *(f"{resources.regions_path('default')}/{created.name}-cr{index}" for index in (0, 1)),
-        f"{resources.operators_path('default')}/{resources.operator_name(created.name)}",
-        f"{resources.jobs_path('default')}/{created.name}",
+        *(f"{kubernetes_resources.regions_path('default')}/{created.name}-cr{index}" for index in (0, 1)),
+        f"{kubernetes_resources.operators_path('default')}/{kubernetes_resources.operator_name(created.name)}",
+        f"{kubernetes_resources.jobs_path('default')}/{created.name}",
     ):
         client.send("DELETE", path)
 
@@ -283,8 +283,8 @@ def test_operator_deployments_follow_their_resources(
     settings = RegionsSettings(manage=True, image="registry.example/colocation-advisor:0.1")
     managing = OperatorManager("c1", KubernetesSettings(kubeconfig=kubeconfig), settings)
     created = (
-        f"{resources.deployments_path('default')}/{resources.operator_name(job.name)}",
-        f"{resources.services_path('default')}/{resources.service_name(job.name)}",
+        f"{kubernetes_resources.deployments_path('default')}/{kubernetes_resources.operator_name(job.name)}",
+        f"{kubernetes_resources.services_path('default')}/{kubernetes_resources.service_name(job.name)}",
     )
 
     def exists() -> list[bool]:
@@ -304,7 +304,7 @@ def test_operator_deployments_follow_their_resources(
         wait_for(lambda: exists() == [True, True], what="the Deployment and the Service")
         deployment, service = (json.loads(client.get(path)) for path in created)
         assert service["spec"]["clusterIP"] == "None"
-        path = f"{resources.operators_path('default')}/{resources.operator_name(job.name)}"
+        path = f"{kubernetes_resources.operators_path('default')}/{kubernetes_resources.operator_name(job.name)}"
         job.send("PATCH", path, {"spec": {"logLevel": "debug"}}, MERGE)
 
         def generation() -> int:
@@ -318,8 +318,8 @@ def test_operator_deployments_follow_their_resources(
     finally:
         managing.close()
         for path in (
-            f"{resources.regions_path('default')}/{job.name}-cr0",
-            f"{resources.jobs_path('default')}/{job.name}",
+            f"{kubernetes_resources.regions_path('default')}/{job.name}-cr0",
+            f"{kubernetes_resources.jobs_path('default')}/{job.name}",
         ):
             client.send("DELETE", path)
 
@@ -339,4 +339,4 @@ def test_crd_schema_rejects_invalid_specs(crds: None, client: KubernetesClient) 
             "spec": {**spec, **change},
         }
         with pytest.raises(SourceError, match="status 422"):
-            client.send("POST", resources.regions_path("default"), json.dumps(body).encode())
+            client.send("POST", kubernetes_resources.regions_path("default"), json.dumps(body).encode())

@@ -98,7 +98,7 @@ def test_the_installed_program_runs_without_writing_to_its_installation(tmp_path
     assert help_result.returncode == 0, help_result.stderr
     assert "renew" in help_result.stdout
     import_result = subprocess.run(
-        [root / "bin" / "python", "-c", "import jobs.supervisor.replica as r; print(r.__file__)"],
+        [root / "bin" / "python", "-c", "import jobs.supervisor.replica_sync as r; print(r.__file__)"],
         env=environment, cwd=scratch, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert Path(import_result.stdout.strip()).is_relative_to(root), import_result

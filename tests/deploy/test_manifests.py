@@ -17,12 +17,12 @@ from deploy.installation import Installation
 from deploy.kustomize import OVERLAYS
 from deploy.networking import REPLICA_METRICS, monitors, webhook
 from jobs.config import Settings
-from jobs.metrics import pipeline
-from jobs.metrics.counters import ServerCounters
-from jobs.runtime.status import WriterStatus
+from jobs.metrics import pipeline_health
+from jobs.metrics.request_counters import ServerCounters
+from jobs.runtime.status_files import WriterStatus
 from pipeline.objects import parse_workflow_yaml
 from rules.recommend import recommend
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.view import load_view
 from tests.support.scenarios import NOW, Scenario, node
 from tools.docgen import metrics
@@ -320,8 +320,9 @@ def test_only_per_process_metrics_are_scraped_from_replicas() -> None:
     per_process = {
         metrics.name(family)
         for families in (
-            ServerCounters().collect(), pipeline.snapshot_load_metrics(pipeline.SnapshotLoadStatus(), 0.0),
-            pipeline.watch_metrics((), 0.0), pipeline.replica_metrics(WriterStatus(), 0.0),
+            ServerCounters().collect(),
+            pipeline_health.snapshot_load_metrics(pipeline_health.SnapshotLoadStatus(), 0.0),
+            pipeline_health.watch_metrics((), 0.0), pipeline_health.replica_metrics(WriterStatus(), 0.0),
         )
         for family in families
     } | {"colocation_serving_restarts_total"}  # fmt: skip

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from deploy import rbac
-from jobs.doctor import kubernetes
+from jobs.doctor import kubernetes_checks
 
 
 def granted_permissions(rules: Iterable[Any]) -> set[tuple[str, str, str]]:
@@ -23,7 +23,7 @@ def checked_permissions(*features: str) -> set[tuple[str, str, str]]:
     return {
         (permission.group, permission.resource, verb)
         for feature in features
-        for permission in kubernetes.FEATURE_PERMISSIONS[feature].permissions
+        for permission in kubernetes_checks.FEATURE_PERMISSIONS[feature].permissions
         for verb in permission.verbs
     }
 
@@ -45,4 +45,4 @@ def test_the_doctor_checks_exactly_the_permissions_of_the_role(features: tuple[s
 
 
 def test_every_feature_has_a_role() -> None:
-    assert {feature for features in ROLES for feature in features} == set(kubernetes.FEATURE_PERMISSIONS)
+    assert {feature for features in ROLES for feature in features} == set(kubernetes_checks.FEATURE_PERMISSIONS)

@@ -9,7 +9,7 @@ import pytest
 
 from jobs import config
 from jobs.config import DiskSettings, HostsSettings, RegionsSettings
-from jobs.doctor import checks, kubernetes
+from jobs.doctor import check_runner, kubernetes_checks
 from jobs.doctor.finding import Finding
 from tests.support.fake_cluster import FakeCluster, fake_cluster, node
 from tests.support.http_server import Reply
@@ -31,7 +31,7 @@ def run_doctor(
     store = settings.store.model_copy(
         update={"path": cluster.database, "snapshot": cluster.home / "s.snapshot", "spool": cluster.home / "spool"}
     )
-    findings = checks.run_checks(
+    findings = check_runner.run_checks(
         settings.model_copy(update={"store": store}), datetime.now(UTC), lambda: datetime.now(UTC) + clock_offset
     )
     return {(item.source, item.check): item for item in findings}
@@ -85,7 +85,7 @@ def test_permissions_are_checked_only_for_enabled_features(cluster: FakeCluster)
     )
     off = run_doctor(cluster, disks=DiskSettings(collect=False), regions=RegionsSettings(follow=False))
     checked = [{check for _, check in findings if check.startswith("permissions: ")} for findings in (on, off)]
-    assert checked[0] == {f"permissions: {name}" for name in kubernetes.FEATURE_PERMISSIONS}
+    assert checked[0] == {f"permissions: {name}" for name in kubernetes_checks.FEATURE_PERMISSIONS}
     assert checked[1] == {"permissions: answering"}
     assert on["kubernetes", "permissions: lease of disk reservations"].said == "3 of 3 granted in namespace storage"
 
@@ -188,7 +188,7 @@ def test_step_too_short_for_scrape_interval_is_reported(tmp_path: Path, every: i
         file.write_text(f'[[clusters]]\nname = "edge"\n[clusters.prometheus]\nurl = "{url}"\n', encoding="utf-8")
         findings = {
             item.check: item
-            for item in checks.run_checks(config.load_settings(file), datetime.fromtimestamp(now, UTC))
+            for item in check_runner.run_checks(config.load_settings(file), datetime.fromtimestamp(now, UTC))
         }
     assert findings["scrapes"].verdict == verdict, findings["scrapes"].said
     assert ("schedule.step" in findings["scrapes"].fix) == (verdict == "warning")

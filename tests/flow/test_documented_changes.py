@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from jobs.cli.main import main
-from jobs.regions import resources
+from jobs.regions import kubernetes_resources
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.documented_commands import DOCUMENTED, ROOT, split_command
 from tests.support.fake_cluster import node
@@ -93,7 +93,7 @@ def test_documented_regions_are_applied_shown_reset_and_drained(api: KubeApi) ->
     job.file.rename("job.yaml")
     [applied], [listed], [shown] = documented("regions apply"), documented("regions list"), documented("regions show")
     run(applied)
-    assert set(api.all(resources.regions_path("default"))) == {"j-cr0", "j-cr1"}
+    assert set(api.all(kubernetes_resources.regions_path("default"))) == {"j-cr0", "j-cr1"}
     run(listed)
     placeholders = {"JOB": "j", "REGION": "0"}
     run([placeholders.get(item, item) for item in shown])

@@ -8,7 +8,7 @@ import pytest
 from featurestore.store import queries
 from featurestore.store.database import Store
 from jobs import collect
-from jobs.config import Settings, wiring
+from jobs.config import Settings, client_factories
 from jobs.supervisor.scheduler import plan_jobs
 
 ALL = {"nodes", "workflows", "placements", "disks", "regions"}
@@ -24,7 +24,7 @@ def test_disabled_source_is_not_collected_or_scheduled(
     settings = Settings.model_validate({"clusters": [{"name": "c1", "kubernetes": {}}], **off})
     store = Store(tmp_path / "s.duckdb", timedelta(seconds=1))
     assert {
-        source.name for source in wiring.configured_sources(settings, settings.clusters[0], store)
+        source.name for source in client_factories.configured_sources(settings, settings.clusters[0], store)
     } == ALL - disabled
     scheduled = {job.name for job in plan_jobs(settings, None)}
     assert scheduled == ALL - disabled - {"regions"} | {"learn"}  # the supervisor watches regions instead

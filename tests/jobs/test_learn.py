@@ -11,15 +11,15 @@ import pytest
 
 from featurestore.registry import models, snapshot_file
 from featurestore.snapshot import empty_snapshot
-from featurestore.store import queries, regions, windows
+from featurestore.store import queries, regions, training_windows
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs import import_history, learn
-from jobs import models as jobs_models
+from jobs import model_activation as jobs_models
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
-from jobs.doctor import checks
-from jobs.explain import explain
+from jobs.doctor import check_runner
+from jobs.pair_explanation_data import explain
 from pipeline.collectors import regions as collected
 from pipeline.errors import BadInput
 from pipeline.records import Batch, Window
@@ -223,8 +223,8 @@ def usage_from_single_run(settings, simulated):
 def test_sliced_window_read_equals_a_single_read(settings, store):
     ingest_history(store, simulate_history(hours=8))
     span = Window(BEGIN, NOW)
-    whole = windows.read_window(store, "c1", span)
-    sliced = windows.read_window(store, "c1", span, part=700)
+    whole = training_windows.read_window(store, "c1", span)
+    sliced = training_windows.read_window(store, "c1", span, part=700)
     for name in ("activations", "usage"):
         assert whole[name].num_rows > 1000
         assert len(sliced[name]["function" if name == "activations" else "name"].chunks) > 2
@@ -249,7 +249,7 @@ def test_reports_activations_without_placements(settings, store):
     later = NOW + dt.timedelta(minutes=15)
     again = learn.run_training(settings, "c1", now=lambda: later, store=store)
     assert (again.changed, again.model) == (False, outcome.model)
-    [finding] = [item for item in checks.run_checks(settings, later) if item.check == "attribution"]
+    [finding] = [item for item in check_runner.run_checks(settings, later) if item.check == "attribution"]
     assert (finding.verdict, finding.cluster) == ("warning", "c1")
     assert finding.said == f"{outcome.activations:,} of {outcome.activations:,} activations have no certain node"
     loaded = snapshot_file.load_snapshot(settings.store.snapshot)
@@ -385,5 +385,5 @@ def test_drain_is_attributed_to_the_node_of_most_of_its_pes(store):
     actual = store.read(lambda con: regions.read_drains(con, "c1", BEGIN, NOW))
     assert actual["node"].to_pylist() == [node] * 3
     assert set(actual["function"].to_pylist()) == {"regions:streams/j/0"}
-    runs = store.read(lambda con: windows.read_activations(con, "c1", Window(BEGIN, NOW)))
+    runs = store.read(lambda con: training_windows.read_activations(con, "c1", Window(BEGIN, NOW)))
     assert runs.slice(len(runs) - 3).to_pylist() == actual.to_pylist()

@@ -13,7 +13,7 @@ from msgspec import structs
 
 from pipeline.objects import parse_workflow_yaml
 from rules.recommend import Recommendation
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from tests.support import scheduler_oracle
 from tests.support.pod_validation import assert_valid_pod
 from tests.support.scenarios import (

@@ -9,7 +9,7 @@ import pytest
 from pipeline.objects import pod_from_mapping
 from pipeline.records import Taint
 from rules.recommend import Recommendation, recommend
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.view import AssumedPod
 from tests.support import scheduler_oracle
 from tests.support.pod_validation import assert_valid_pod

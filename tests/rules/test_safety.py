@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rules.view.policy import MODES
+from rules.view.policy_settings import MODES
 from tests.support import scheduler_oracle
 from tests.support.pod_validation import assert_valid_pod
 from tests.support.scenarios import Scenario, critical_action, make_workflow, node, running_pod, workflow_pod

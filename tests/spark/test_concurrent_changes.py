@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from featurestore.engines.spark import serialization, tasks
+from featurestore.engines.spark import serialization, task_helpers
 from featurestore.engines.spark.driver import SparkEngine
 from featurestore.engines.spark.session import open_session
 from featurestore.registry import models
@@ -117,5 +117,5 @@ def test_each_group_gets_its_own_task(spark: Any) -> None:
         )
 
     batches = spark.createDataFrame(serialization.to_batch_table((key % 7, "", b"") for key in range(14)))
-    result = tasks.apply_per_group(batches, 7, report_task).collect()
+    result = task_helpers.apply_per_group(batches, 7, report_task).collect()
     assert sorted((item.key, int(item.part)) for item in result) == sorted([(key, key) for key in range(7)] * 2)

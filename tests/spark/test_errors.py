@@ -7,7 +7,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from featurestore.engines.spark import window
+from featurestore.engines.spark import training_window
 from featurestore.engines.spark.session import open_session
 from featurestore.store.database import Store
 from jobs.cli import main
@@ -66,7 +66,7 @@ def test_java_home_takes_precedence_over_path(
 def test_too_many_activations(
     home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(window, "MAX_ACTIVATIONS", 3)
+    monkeypatch.setattr(training_window, "MAX_ACTIVATIONS", 3)
     assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_BAD_INPUT
     assert capsys.readouterr().err.splitlines()[-1].endswith("exceed the limit of 3 per fit; shorten learn.window")
     assert not (home / "snapshot").exists()

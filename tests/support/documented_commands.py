@@ -7,7 +7,7 @@ from pathlib import Path
 
 import typer
 
-from jobs.cli.help import walk_commands
+from jobs.cli.help_examples import walk_commands
 from jobs.cli.main import app
 from tools.docgen.__main__ import PAGES as GENERATED
 

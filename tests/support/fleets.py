@@ -5,7 +5,7 @@ from itertools import product
 from typing import Any
 
 from pipeline.records import Node
-from rules.hpa.fleet import Fleet, fleet_from_records
+from rules.hpa.fleet_capacity import Fleet, fleet_from_records
 from rules.hpa.model import Consumer, Group, Intents
 from tests.support import scenarios
 

@@ -8,7 +8,7 @@ from itertools import permutations, product
 from typing import Any
 
 from rules.hosts.model import Job, Pe, Pool
-from rules.hosts.nodes import HostNode
+from rules.hosts.node_bitsets import HostNode
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 PoolMembers = Mapping[str, tuple[str, ...]]

@@ -9,7 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from jobs.regions import apply, resources
+from jobs.regions import job_file_submission, kubernetes_resources
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from tests.support import ports
@@ -66,7 +66,10 @@ class JobFixture:
     def apply(self) -> list[str]:
         """Apply the job file and return the outcome for each object."""
         return [
-            entry.outcome for entry in apply.apply_job(self.client, apply.read_job_file(self.file), self.namespace)
+            entry.outcome
+            for entry in job_file_submission.apply_job(
+                self.client, job_file_submission.read_job_file(self.file), self.namespace
+            )
         ]
 
     def send(
@@ -76,10 +79,10 @@ class JobFixture:
         return json.loads(self.client.send(method, path, encoded, kind))
 
     def element_path(self, pe: int) -> str:
-        return f"{resources.pes_path(self.namespace)}/{self.name}-{pe}"
+        return f"{kubernetes_resources.pes_path(self.namespace)}/{self.name}-{pe}"
 
     def pod_path(self, pe: int) -> str:
-        return f"{resources.pods_path(self.namespace)}/{self.name}-{pe}-{self.launches[pe]}"
+        return f"{kubernetes_resources.pods_path(self.namespace)}/{self.name}-{pe}-{self.launches[pe]}"
 
     def run_pes(self) -> None:
         """Create all processing elements with running pods, connected."""
@@ -90,14 +93,14 @@ class JobFixture:
                 "consistentRegionIndices": [r["regionIndex"] for r in self.regions if pe in r["pesInRegion"]],
                 "launchCount": 1,
             }
-            labels = {resources.JOB_LABEL: self.name, resources.REGION_LABEL: "true"}
+            labels = {kubernetes_resources.JOB_LABEL: self.name, kubernetes_resources.REGION_LABEL: "true"}
             body = {
                 "apiVersion": API_VERSION,
                 "kind": "ProcessingElement",
                 "metadata": {"name": f"{self.name}-{pe}", "labels": labels},
                 "spec": spec,
             }
-            self.send("POST", resources.pes_path(self.namespace), body)
+            self.send("POST", kubernetes_resources.pes_path(self.namespace), body)
             self.run_pod(pe)
             self.connect(pe, "Full")
 
@@ -107,10 +110,10 @@ class JobFixture:
         labels = {
             "app": "streams",
             "svc": "pe",
-            resources.JOB_LABEL: self.name,
-            resources.REGION_LABEL: "true",
-            resources.PE_LABEL: f"{self.name}-{pe}",
-            resources.LAUNCH_COUNT_LABEL: str(self.launches[pe]),
+            kubernetes_resources.JOB_LABEL: self.name,
+            kubernetes_resources.REGION_LABEL: "true",
+            kubernetes_resources.PE_LABEL: f"{self.name}-{pe}",
+            kubernetes_resources.LAUNCH_COUNT_LABEL: str(self.launches[pe]),
         }
         reference = {
             "apiVersion": API_VERSION,
@@ -128,7 +131,7 @@ class JobFixture:
             },
             "spec": {"containers": [{"name": "pe", "image": "pe"}], "nodeName": "nowhere"},
         }
-        self.send("POST", resources.pods_path(self.namespace), body)
+        self.send("POST", kubernetes_resources.pods_path(self.namespace), body)
         self.phase(pe, phase)
 
     def phase(self, pe: int, phase: str) -> None:
@@ -148,7 +151,9 @@ class JobFixture:
     def resource(self, region: int = 0) -> dict[str, Any]:
         """One region's resource."""
         result: dict[str, Any] = self.send(
-            "GET", f"{resources.regions_path(self.namespace)}/{resources.region_name(self.name, region)}"
+            "GET",
+            f"{kubernetes_resources.regions_path(self.namespace)}/"
+            f"{kubernetes_resources.region_name(self.name, region)}",
         )
         return result
 
@@ -158,7 +163,9 @@ class JobFixture:
 
     def has_started(self) -> bool:
         """Whether an operator has noted in its resource that it runs."""
-        path = f"{resources.operators_path(self.namespace)}/{resources.operator_name(self.name)}"
+        path = (
+            f"{kubernetes_resources.operators_path(self.namespace)}/{kubernetes_resources.operator_name(self.name)}"
+        )
         return (self.send("GET", path).get("status") or {}).get("hasStarted") is True
 
     def wait(self, region: int = 0, seconds: float = 20.0, **wanted: object) -> dict[str, Any]:
@@ -181,7 +188,7 @@ class StatusRecorder:
     """Records every status written for a job's regions, and can kill the operator during a write."""
 
     def __init__(self, api: KubeApi, job: JobFixture) -> None:
-        prefix = f"{resources.regions_path(job.namespace)}/{job.name}-cr"
+        prefix = f"{kubernetes_resources.regions_path(job.namespace)}/{job.name}-cr"
         self.statuses: dict[int, list[dict[str, Any]]] = {entry["regionIndex"]: [] for entry in job.regions}
         self.killed = False
         self._kill: Callable[[], None] | None = None

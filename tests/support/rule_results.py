@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from rules.framework.candidates import Candidates
+from rules.framework.result_combination import Candidates
 
 
 @dataclass

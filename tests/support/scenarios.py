@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from featurestore.co_runners import hash_function
+from featurestore.co_runner_hashes import hash_function
 from featurestore.snapshot import TABLES, Snapshot
 from pipeline.objects import pod_from_mapping, workflow_from_mapping
 from pipeline.records import Node, Pod, Taint
 from rules.framework.request import Request
 from rules.recommend import Recommendation, recommend
 from rules.request_builder import build_request
-from rules.view.policy import Mode, Policy
+from rules.view.policy_settings import Mode, Policy
 from rules.view.view import AssumedPod, View, load_view
 
 NOW = datetime(2024, 5, 6, 12, 0, tzinfo=UTC)

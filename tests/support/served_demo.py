@@ -17,10 +17,10 @@ import msgspec
 from featurestore.registry import snapshot_builder, snapshot_file
 from featurestore.store import decisions, queries
 from featurestore.store.database import Store
+from featurestore.store.decision_spool import Spool, flush_spool
 from featurestore.store.decisions import Decision
 from featurestore.store.ingest import ingest
-from featurestore.store.spool import Spool, flush_spool
-from jobs.demo.environment import CLUSTER
+from jobs.demo.replay_environment import CLUSTER
 from pipeline.collectors import disks, regions
 from pipeline.records import Listing
 from tests.support.disks import capacity, pod, pod_with_volume, reservation, storage_classes

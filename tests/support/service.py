@@ -17,27 +17,27 @@ import msgspec
 import uvicorn
 
 from featurestore.snapshot import Snapshot, empty_snapshot
-from featurestore.store.control import ControlStore
+from featurestore.store.control_store import ControlStore
 from featurestore.store.decisions import Decision
 from jobs.config import DiskSettings, HostsSettings, StoreSettings
-from jobs.config.wiring import ServedCluster
+from jobs.config.client_factories import ServedCluster
 from jobs.disks import api as disks_api
-from jobs.disks.planner import DiskPlanner
+from jobs.disks.planning_service import DiskPlanner
 from jobs.hosts import api as hosts_api
-from jobs.hosts.service import HostJobs
+from jobs.hosts.job_service import HostJobs
 from jobs.hpa import api as hpa_api
-from jobs.hpa.store import IntentStore
+from jobs.hpa.intent_store import IntentStore
 from jobs.metrics.exposition import MetricsExporter
 from jobs.runtime.http_errors import ASGIApp
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
-from jobs.server.api import decisions, monitoring, recommendations, replication, tables, ui
+from jobs.server.api import decisions, health_and_metrics, recommendations, replication, tables, ui
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy, Token
 from jobs.server.middleware import trace_decisions
 from jobs.server.schemas import Readiness, RecommendationRequest
-from jobs.server.state.loader import ServingState
+from jobs.server.state.snapshot_loader import ServingState
+from jobs.server.webhook.admission_review import AdmissionRequest
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
-from jobs.server.webhook.review import AdmissionRequest
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
 from rules.view.view import View
@@ -155,7 +155,7 @@ class FakeBackend:
             ui.create_static_router(),
             ui.create_data_router(get_snapshot, configured, self._directory, explain, stale_after),
             replication.create_router(store or self.store),
-            monitoring.create_router(self.metrics, lambda: Readiness("ready", self.snapshot.version, False)),
+            health_and_metrics.create_router(self.metrics, lambda: Readiness("ready", self.snapshot.version, False)),
             hosts_api.create_router(self.hosts, self.counters.record_feature_rejection),
             disks_api.create_router(disk_planner, self.counters.record_feature_rejection),
             hpa_api.create_router(self.intents, get_snapshot, self.counters.record_feature_rejection),

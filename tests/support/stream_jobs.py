@@ -7,15 +7,15 @@ from typing import Any
 
 from msgspec import structs
 
-from jobs.hosts.solver import make_solver
+from jobs.hosts.cp_sat_solver import make_solver
 from pipeline.records import Node, Taint
 from rules.framework.advice import Json
-from rules.hosts import labels
+from rules.hosts import label_keys
+from rules.hosts.job_parser import parse_job
 from rules.hosts.model import Conflict, Job
-from rules.hosts.nodes import Cluster, HostNode, StreamPod
-from rules.hosts.parse import parse_job
+from rules.hosts.node_bitsets import Cluster, HostNode, StreamPod
 from rules.hosts.plan import Plan, Rejection, plan_job
-from rules.hosts.pods import build_manifest
+from rules.hosts.pod_manifests import build_manifest
 from tests.support import scenarios
 
 COLOCATION, EXCLUSIVE = "streams.ibm.com/hostcolocation.", "streams.ibm.com/exclusive"
@@ -71,7 +71,7 @@ def manifests(plan: Plan) -> list[Json]:
 
 def constraint_labels(pod: Json) -> dict[str, str]:
     """Return a pod's labels without those that every pod of a job has."""
-    common = ("app", labels.JOB_LABEL, labels.PE_LABEL)
+    common = ("app", label_keys.JOB_LABEL, label_keys.PE_LABEL)
     return {key: value for key, value in pod["metadata"]["labels"].items() if key not in common}
 
 

@@ -8,10 +8,10 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from featurestore.snapshot import empty_snapshot
-from jobs.metrics.counters import ServerCounters
 from jobs.metrics.exposition import MetricsExporter
-from jobs.runtime import status
-from jobs.runtime.status import Status
+from jobs.metrics.request_counters import ServerCounters
+from jobs.runtime import status_files
+from jobs.runtime.status_files import Status
 from tests.support.service import AT
 from tools.docgen import metrics as docgen_metrics
 
@@ -27,7 +27,7 @@ def test_the_page_in_docs_is_what_the_code_says(repository: Path) -> None:
 
 def test_every_family_of_a_page_is_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time", lambda: AT.timestamp())
-    status.write_status(Status(), tmp_path / status.STATUS_FILE)
+    status_files.write_status(Status(), tmp_path / status_files.STATUS_FILE)
     metrics = MetricsExporter(ServerCounters(), tmp_path, 10)
     metrics.update_snapshot(empty_snapshot(AT))
     page = {family.name: family.type for family in text_string_to_metric_families(metrics.render().decode())}

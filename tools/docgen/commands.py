@@ -9,16 +9,16 @@ import typer
 
 from featurestore.training.report import TrainingReport
 from jobs import collect as collection
-from jobs import import_history, models
+from jobs import import_history, model_activation
 from jobs.cli import export, learn
-from jobs.cli.help import EXAMPLES, walk_commands
+from jobs.cli.help_examples import EXAMPLES, walk_commands
 from jobs.cli.main import app
 from jobs.cli.regions import REQUEST_COLUMNS
 from jobs.doctor.finding import Finding
-from jobs.regions import apply, client
+from jobs.regions import cli_client, job_file_submission
 from jobs.simulation import run
 from jobs.simulation.run import Outcome
-from jobs.tables import DECISION_SCHEMA, TABLE_SPECS
+from jobs.table_listing import DECISION_SCHEMA, TABLE_SPECS
 from rules.disks.plan import Plan
 from rules.recommend import Recommendation
 
@@ -68,8 +68,8 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "collect": {"": _field_names(collection.CollectionResult)},
     "learn": {
         "": _field_names(TrainingReport),
-        "--list": models.COLUMNS,
-        "--use": _field_names(models.ModelSelection),
+        "--list": model_activation.COLUMNS,
+        "--use": _field_names(model_activation.ModelSelection),
         "--refold": learn.VERIFY_COLUMNS,
     },
     "import": {"": _field_names(import_history.ImportResult)},
@@ -86,8 +86,8 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "simulate": {"": _field_names(run.SimulationResult), "outcomes": _field_names(Outcome)},
     "export openmetrics": {"": export.OPENMETRICS_COLUMNS},
     "export parquet": {"": export.PARQUET_COLUMNS},
-    "regions apply": {"": apply.ApplyResult._fields},
-    "regions list": {"": client.COLUMNS},
+    "regions apply": {"": job_file_submission.ApplyResult._fields},
+    "regions list": {"": cli_client.COLUMNS},
     "regions show": {"": "The output is the region's resource, as stored by the API server."},
     "regions reset": {"": REQUEST_COLUMNS},
     "regions drain": {"": REQUEST_COLUMNS},

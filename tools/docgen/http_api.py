@@ -10,7 +10,7 @@ import httpx
 
 from jobs.config import Settings
 from jobs.runtime.http_limits import MAX_BODY_BYTES, MAX_HEADER_BYTES, REQUEST_TIMEOUT_S
-from jobs.runtime.routing import MAX_YAML_BYTES
+from jobs.runtime.litestar_setup import MAX_YAML_BYTES
 from jobs.server.main import Worker
 
 _INTRODUCTION = f"""\

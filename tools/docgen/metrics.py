@@ -6,11 +6,11 @@ from datetime import UTC, datetime
 from prometheus_client.metrics_core import Metric
 
 from featurestore.snapshot import TABLES, empty_snapshot
-from jobs.metrics import cluster, pipeline, webhook
-from jobs.metrics.counters import ServerCounters
+from jobs.metrics import cluster, decision_outcomes, pipeline_health
 from jobs.metrics.exposition import snapshot_families
+from jobs.metrics.request_counters import ServerCounters
 from jobs.regions import metrics
-from jobs.runtime.status import Status, WriterStatus
+from jobs.runtime.status_files import Status, WriterStatus
 
 _INTRODUCTION = """\
 # Metrics
@@ -35,13 +35,13 @@ def families() -> Iterator[Metric]:
         for family in metric.describe():
             vars(family)["_labelnames"] = metric._labelnames  # The other families have this attribute already.
             yield family
-    yield from webhook.outcome_metrics(())
-    yield from pipeline.source_metrics((), 0.0)
+    yield from decision_outcomes.outcome_metrics(())
+    yield from pipeline_health.source_metrics((), 0.0)
     yield from cluster.region_metrics(TABLES["regions"].empty_table())
-    yield from pipeline.snapshot_load_metrics(pipeline.SnapshotLoadStatus(), 0.0)
-    yield from pipeline.watch_metrics((), 0.0)
-    yield from pipeline.scheduler_metrics(Status())
-    yield from pipeline.replica_metrics(WriterStatus(), 0.0)
+    yield from pipeline_health.snapshot_load_metrics(pipeline_health.SnapshotLoadStatus(), 0.0)
+    yield from pipeline_health.watch_metrics((), 0.0)
+    yield from pipeline_health.scheduler_metrics(Status())
+    yield from pipeline_health.replica_metrics(WriterStatus(), 0.0)
 
 
 def markdown() -> str:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from pipeline.files import atomic_write
+from pipeline.file_io import atomic_write
 from tools.recorder import activations, layout, machine, measurement, objects, openmetrics
 from tools.recorder.functions import FUNCTIONS
 

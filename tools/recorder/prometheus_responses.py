@@ -14,8 +14,8 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from jobs import collect, config
-from jobs.demo import environment
 from jobs.demo import recording as demo_recording
+from jobs.demo import replay_environment
 from jobs.demo.fake_servers import parse_range_query, serve_json
 from pipeline.errors import ColocationError
 from tools.recorder import assemble
@@ -39,9 +39,9 @@ def record_responses(recording: demo_recording.Recording, prometheus: str) -> di
     with (
         tempfile.TemporaryDirectory() as directory,
         serve_json(forward) as proxy,
-        environment.replay(recording, Path(directory), prometheus=proxy) as settings,
+        replay_environment.replay(recording, Path(directory), prometheus=proxy) as settings,
     ):
-        now = environment.collection_time(recording)
+        now = replay_environment.collection_time(recording)
         outcomes = collect.run(config.load_settings(settings), now=lambda: now, only=("nodes", "usage"))
     for outcome in outcomes:
         if outcome.outcome != "ok":

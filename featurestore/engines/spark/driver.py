@@ -14,21 +14,26 @@ import pyarrow as pa
 
 from featurestore.engines import output_tables
 from featurestore.engines.base import FitRequest, PreparedData, TrainingResult
-from featurestore.engines.carry_over import CarriedOverStats, linearization_points
-from featurestore.engines.finalize import FullFitOutput, finalize_full_fit
-from featurestore.engines.spark import results, tasks, worker
-from featurestore.engines.spark.fit import (
+from featurestore.engines.checkpoint_carry_over import CarriedOverStats, linearization_points
+from featurestore.engines.fit_finalization import FullFitOutput, finalize_full_fit
+from featurestore.engines.spark import result_merging, task_helpers, worker
+from featurestore.engines.spark.parquet_reader import ExportReader
+from featurestore.engines.spark.regression_stages import (
     VictimResults,
     empty_activations,
     fit_all_victims,
     summarize_separate_partitions,
 )
-from featurestore.engines.spark.reader import ExportReader
 from featurestore.engines.spark.session import RetryTracker
-from featurestore.engines.spark.window import ROWS_PER_FUNCTION_GROUP, count_groups, group_by_function, load_window
+from featurestore.engines.spark.training_window import (
+    ROWS_PER_FUNCTION_GROUP,
+    count_groups,
+    group_by_function,
+    load_window,
+)
 from featurestore.engines.spark.worker import AttributionSummary, TaskContext
-from featurestore.evaluation import diagnostics
-from featurestore.features import profiles
+from featurestore.evaluation import diagnostic_tables
+from featurestore.features import resource_profiles
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.schemas import ATTRIBUTION_METHODS, CERTAIN_METHODS, RESOURCE_USAGE
 
@@ -62,11 +67,11 @@ class SparkEngine:
         context, data, activations, (n_activations, n_composites) = load_window(reader, spec, request.options, cores)
         n_groups = count_groups(n_activations, ROWS_PER_FUNCTION_GROUP, cores)
         batches = group_by_function(reader, activations, context, n_groups, cores)
-        attributed = tasks.persist_on_disk(
-            tasks.apply_per_group(batches, n_groups, worker.attribute_group, context=context)
+        attributed = task_helpers.persist_on_disk(
+            task_helpers.apply_per_group(batches, n_groups, worker.attribute_group, context=context)
         )
         try:
-            summaries = tasks.read_summaries(attributed.filter(f"part = '{worker.SUMMARY_PART}'").toArrow())
+            summaries = task_helpers.read_summaries(attributed.filter(f"part = '{worker.SUMMARY_PART}'").toArrow())
             activations.unpersist()
             request.progress(1, _N_STEPS)
 
@@ -86,7 +91,7 @@ class SparkEngine:
         finally:
             attributed.unpersist()
 
-        attribution = results.merge_attribution_counts(summaries)
+        attribution = result_merging.merge_attribution_counts(summaries)
         prepared = PreparedData(
             activations=empty_activations(context),
             usage=data.usage,
@@ -110,23 +115,27 @@ def _merge_output(
 ) -> FullFitOutput:
     """Merge the results of all tasks into what the local engine would have computed."""
     tables = {
-        "latencies": results.concat_sorted([task.latencies for task in summaries], ("node", "function", "node_type")),
-        "company": output_tables.keep_most_frequent(
-            results.concat_sorted(victims.co_runner_tables, ("node", "function"))
+        "latencies": result_merging.concat_sorted(
+            [task.latencies for task in summaries], ("node", "function", "node_type")
         ),
-        "busyness": results.concat_sorted([task.concurrency for task in summaries], ("node", "function")),
+        "company": output_tables.keep_most_frequent(
+            result_merging.concat_sorted(victims.co_runner_tables, ("node", "function"))
+        ),
+        "busyness": result_merging.concat_sorted([task.concurrency for task in summaries], ("node", "function")),
     }
     return FullFitOutput(
         fits=victims.fits,
         partitions=victims.partitions,
         multi_version=set().union(*(task.multi_version for task in summaries)),
-        profiles=profiles.add_node_shares(*results.merge_profiles(summaries), context.specs, context.node_types),
-        classifier_features=results.merge_classifier_features(summaries, len(context.functions)),
+        profiles=resource_profiles.add_node_shares(
+            *result_merging.merge_profiles(summaries), context.specs, context.node_types
+        ),
+        classifier_features=result_merging.merge_classifier_features(summaries, len(context.functions)),
         function_stats={key: value for task in summaries for key, value in task.function_stats.items()},
         get_tables=lambda: tables,
         comparisons={
             name: pa.concat_tables([task_tables[name] for task_tables in victims.comparisons]).unify_dictionaries()
-            for name in diagnostics.FULL_FIT_TABLES
+            for name in diagnostic_tables.FULL_FIT_TABLES
         },
         n_functions=sum(len(task.functions) for task in summaries),
         n_exposures=victims.n_exposures,

@@ -19,7 +19,7 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.array_types import Counts, Floats, Ids, Ints, Mask
-from featurestore.features.activations import Activations
+from featurestore.features.activation_arrays import Activations
 from featurestore.features.concurrency import ClusterEvents
 from featurestore.features.exposure import Exposure, take_csr_rows
 from featurestore.features.grouping import group_by_code

@@ -21,11 +21,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import OPEN_END, Blob, Floats, Ints
-from featurestore.arrow import encode_strings, factorize, to_codes, to_floats, to_ints, unique_strings
+from featurestore.arrow_conversion import encode_strings, factorize, to_codes, to_floats, to_ints, unique_strings
 from featurestore.engines import output_tables
 from featurestore.engines.base import TrainingOptions
-from featurestore.engines.carry_over import find_multi_version_functions
-from featurestore.engines.partitions import DAY, HOUR, summarize_partition
+from featurestore.engines.checkpoint_carry_over import find_multi_version_functions
 from featurestore.engines.spark.serialization import (
     iter_payloads,
     pack_activations,
@@ -34,18 +33,19 @@ from featurestore.engines.spark.serialization import (
     unpack_activations,
     unpack_records,
 )
+from featurestore.engines.time_partitions import DAY, HOUR, summarize_partition
 from featurestore.engines.victim_fitting import fit_victims, group_into_shards
-from featurestore.evaluation import diagnostics
+from featurestore.evaluation import diagnostic_tables
 from featurestore.evaluation.holdout import holdout_mask
 from featurestore.evaluation.naive_estimate import NaiveComparison
-from featurestore.features import profiles, resource_classifier
-from featurestore.features.activations import build_activations, build_os_kernels, sort_by_start
+from featurestore.features import resource_classifier, resource_profiles
+from featurestore.features.activation_arrays import build_activations, build_os_kernels, sort_by_start
 from featurestore.features.attribution import attribute_activations
 from featurestore.features.concurrency import MIN_DURATION_US, ClusterEvents
 from featurestore.features.design_matrix import add_pressure_covariates, compute_exposure
 from featurestore.features.grouping import group_by_code
 from featurestore.model.incremental.checkpoint import pack_stats
-from featurestore.model.incremental.statistics import LinearizationPoint
+from featurestore.model.incremental.statistics_types import LinearizationPoint
 from featurestore.model.types import SparseFit
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.schemas import EXPORT_TABLES
@@ -119,7 +119,7 @@ class AttributionSummary:
     function_stats: output_tables.FunctionStats
     latencies: pa.Table
     concurrency: pa.Table
-    measured: profiles.Profiles
+    measured: resource_profiles.Profiles
     peak_usage: Floats
 
 
@@ -188,7 +188,7 @@ def attribute_group(batches: pa.Table, context: TaskContext) -> pa.Table:
     fitted = (
         activations.is_training_row & ~holdout_mask(activations) if options.holdout else activations.is_training_row
     )
-    measured, peak_usage = profiles.measure_amounts(activations, placements, usage, options.step_us)
+    measured, peak_usage = resource_profiles.measure_amounts(activations, placements, usage, options.step_us)
     skew = to_floats(attributed["skew_us"])
     function_codes = to_codes(pa.chunked_array([activations.functions]), context.functions).astype(np.int64)
     rows, offsets = group_by_code(activations.function)
@@ -291,7 +291,7 @@ def fit_group(
             fits += shard_fits
             all_comparisons += comparisons
         co_runner_table = output_tables.build_co_runner_table(activations, exposure)
-    tables = diagnostics.build_comparison_tables(context.functions, fits, all_comparisons)
+    tables = diagnostic_tables.build_comparison_tables(context.functions, fits, all_comparisons)
     summary = FitSummary(fits, co_runner_table, tables, len(exposure.values), describe_task("fit", len(fits)))
     return to_batch_table([(key, SUMMARY_PART, pickle.dumps(summary)), *stats_batches])
 

@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.array_types import Blob, Floats
-from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
+from featurestore.model.incremental.statistics_types import LinearizationPoint, SufficientStats
 from featurestore.model.incremental.update import discount_retired_kernels, update_stats
 from featurestore.model.types import PairPredictions
 from featurestore.numeric.linalg import single_threaded_blas

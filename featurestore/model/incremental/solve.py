@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
-from featurestore.model.incremental.statistics import (
+from featurestore.model.incremental.statistics_types import (
     LinearizationPoint,
     SufficientStats,
     lookup_by_code,

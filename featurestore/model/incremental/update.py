@@ -14,7 +14,7 @@ from dataclasses import replace
 import numpy as np
 
 from featurestore.array_types import Floats, Ints
-from featurestore.model.incremental.statistics import SufficientStats, lookup_by_code, parameter_indices
+from featurestore.model.incremental.statistics_types import SufficientStats, lookup_by_code, parameter_indices
 from featurestore.numeric.linalg import Cholesky
 
 #: Amount of new information (inverse variance) that halves the weight of the old. It corresponds to a standard error

@@ -24,7 +24,7 @@ from featurestore.model.pairs.posterior import (
     predicted_probabilities,
     prior_probabilities,
 )
-from featurestore.model.pairs.prediction import predict_pairs
+from featurestore.model.pairs.unseen_pair_prediction import predict_pairs
 from featurestore.model.types import EstimatorOptions, PairPredictions, SparseFit, VictimFit, is_implausible_speedup
 
 OBSERVED, PREDICTED, UNKNOWN, SHARED_CAUSE = "observed", "predicted", "unknown", "shared_cause"

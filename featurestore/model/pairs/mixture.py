@@ -17,7 +17,7 @@ import numpy as np
 from scipy import special
 
 from featurestore.array_types import Floats, Mask
-from featurestore.model.pairs.intervals import SYSTEMATIC_ERROR
+from featurestore.model.pairs.systematic_error import SYSTEMATIC_ERROR
 
 #: The share of interfering pairs that is assumed before any data is seen.
 TYPICAL_SHARE = 0.12

@@ -27,7 +27,7 @@ from featurestore.model.pairs.mixture import (
     log_likelihood_ratio,
     normal_log_likelihood,
 )
-from featurestore.model.regression.bias_correction import correct_reverse_causation
+from featurestore.model.regression.reverse_causation import correct_reverse_causation
 from featurestore.model.types import (
     EstimatorOptions,
     PairEvidence,

@@ -15,8 +15,8 @@ exposure E moves towards the number N of co-runners at its end: dE / d log(time)
 ``end_factor / factor`` times as fast as log work, where ``end_factor = 1 + sum(S N)``.
 
 The derivation assumes that co-runners slow down all parts of an activation equally. That is false if an activation
-ends with a wait or starts its successor. `covariance` detects such cases, and the fit is repeated without the
-correction.
+ends with a wait or starts its successor. `coefficient_estimation` detects such cases, and the fit is repeated without
+the correction.
 
 References:
     Stein, Ann. Statist. 9 (1981) 1135. Kalbfleisch and Prentice, The Statistical Analysis of Failure Time Data

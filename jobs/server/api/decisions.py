@@ -9,11 +9,11 @@ from litestar.exceptions import NotFoundException
 from litestar.params import FromPath
 
 from featurestore.snapshot import Snapshot
-from jobs.config.wiring import require_known_cluster
-from jobs.runtime.routing import HttpRequest, as_problem, read_query, with_query
+from jobs.config.client_factories import require_known_cluster
+from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
 from jobs.server.api.tables import PAGING_PARAMETERS, Page, parse_paging, table_response, without_paging
 from jobs.server.webhook.handler import AdmissionResult
-from jobs.tables import DECISION_SCHEMA
+from jobs.table_listing import DECISION_SCHEMA
 from pipeline.errors import ColocationError, SourceError
 
 _FILTERS: Final = {

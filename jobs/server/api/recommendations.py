@@ -7,8 +7,8 @@ import msgspec
 from litestar import Router, post
 from litestar.params import RawBody
 
-from jobs.runtime.parameters import check_parameters
-from jobs.runtime.routing import HttpRequest, parse_object, read_query, with_query
+from jobs.runtime.filter_validation import check_parameters
+from jobs.runtime.litestar_setup import HttpRequest, parse_object, read_query, with_query
 from jobs.server.schemas import RecommendationRequest
 from pipeline.errors import BadInput
 

@@ -14,12 +14,12 @@ from litestar.exceptions import NotFoundException, ServiceUnavailableException
 from litestar.params import RawBody
 from litestar.response import Stream
 
-from featurestore.store.control import ControlStore, dump_control_store
-from featurestore.store.spool import ReceiveResult, receive_decisions
+from featurestore.store.control_store import ControlStore, dump_control_store
+from featurestore.store.decision_spool import ReceiveResult, receive_decisions
 from jobs.config import StoreSettings
+from jobs.runtime.digest_headers import REPLICATION_PREFIX, digest_headers, etag_matches, sha256_bytes, sha256_file
+from jobs.runtime.litestar_setup import HttpRequest
 from jobs.runtime.periodic import FileSignature, file_signature
-from jobs.runtime.replication import REPLICATION_PREFIX, digest_headers, etag_matches, sha256_bytes, sha256_file
-from jobs.runtime.routing import HttpRequest
 from pipeline.errors import BadInput, TemporaryError
 
 _CHUNK_BYTES: Final = 1 << 20

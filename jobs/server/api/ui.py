@@ -15,11 +15,11 @@ from litestar.exceptions import NotFoundException, ServiceUnavailableException
 from litestar.params import FromPath
 
 from featurestore.snapshot import Snapshot
-from jobs.config.wiring import require_known_cluster
-from jobs.runtime.parameters import parse_count
-from jobs.runtime.replication import etag_matches, sha256_bytes
-from jobs.runtime.routing import HttpRequest, as_problem, read_query, with_query
-from jobs.runtime.status import latest_health, read_shared_status
+from jobs.config.client_factories import require_known_cluster
+from jobs.runtime.digest_headers import etag_matches, sha256_bytes
+from jobs.runtime.filter_validation import parse_count
+from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
+from jobs.runtime.status_files import latest_health, read_shared_status
 from jobs.server.api.tables import PAGING_PARAMETERS, Page
 from jobs.server.api.ui_data import HeatMap, Sources, build_heat_map, build_sources_report, list_node_loads
 from pipeline.errors import BadInput, SourceError

@@ -10,9 +10,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.snapshot import NEVER, Snapshot
-from jobs.runtime.status import SourceHealth
+from jobs.runtime.status_files import SourceHealth
 from jobs.server.api.tables import json_rows
-from jobs.tables import TABLE_SPECS, decode_dictionaries
+from jobs.table_listing import TABLE_SPECS, decode_dictionaries
 from pipeline.errors import BadInput
 
 

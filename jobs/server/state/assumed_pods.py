@@ -5,7 +5,7 @@ from collections.abc import Callable
 from threading import Lock
 
 from pipeline.records import Pod
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.running_pods import AssumedPod, pick_expected_node
 
 

@@ -6,21 +6,21 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from jobs.config.wiring import ServedCluster
+from jobs.config.client_factories import ServedCluster
 from jobs.runtime.rule_runners import ADMISSION_DEADLINE_S, OnRuleSkipped, SequentialRunner, ThreadedRunner
 from jobs.server.schemas import RecommendationRequest
-from jobs.server.state.loader import StateLoader
+from jobs.server.state.snapshot_loader import StateLoader
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
-from rules.disks.requests import PodVolumes
-from rules.framework.candidates import SparseScores
+from rules.disks.volume_requests import PodVolumes
 from rules.framework.request import Request
-from rules.framework.scoring import to_display_score
+from rules.framework.result_combination import SparseScores
+from rules.framework.score_scaling import to_display_score
 from rules.hpa.plugin import ConsumerIndex
 from rules.plugins.interference import score_interference
 from rules.recommend import Evaluation, Recommendation, evaluate, is_stale, recommend
 from rules.request_builder import build_request
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 
 #: Timeout of an API request for volume claims that are still being created. Admission never waits.

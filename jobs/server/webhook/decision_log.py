@@ -14,7 +14,7 @@ import msgspec
 import structlog
 
 from featurestore.store.database import Store
-from featurestore.store.spool import Spool, get_decision, list_decisions
+from featurestore.store.decision_spool import Spool, get_decision, list_decisions
 from jobs.config import StoreSettings
 from jobs.runtime.periodic import PeriodicTask
 from jobs.server.webhook.handler import AdmissionResult

@@ -14,11 +14,17 @@ import structlog
 from msgspec import structs
 
 from featurestore.store.decisions import Decision
-from jobs.metrics.counters import ServerCounters
+from jobs.metrics.request_counters import ServerCounters
 from jobs.runtime.http_errors import Receive, Scope, Send, problem_response
 from jobs.runtime.http_limits import BodyTooLarge, read_body
-from jobs.server.webhook.cache import CachedResponse
-from jobs.server.webhook.review import AdmissionRequest, InvalidReview, decode_review, encode_allowed, extract_uid
+from jobs.server.webhook.admission_review import (
+    AdmissionRequest,
+    InvalidReview,
+    decode_review,
+    encode_allowed,
+    extract_uid,
+)
+from jobs.server.webhook.response_cache import CachedResponse
 from rules.view.labels import truncate
 
 _log = structlog.get_logger(__name__)

@@ -6,7 +6,7 @@ import pytest
 
 from featurestore.engines import output_tables
 from featurestore.engines.incremental import select_new_placements
-from featurestore.features.activations import Activations
+from featurestore.features.activation_arrays import Activations
 
 
 def random_activations(count=600, seed=3):

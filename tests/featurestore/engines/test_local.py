@@ -7,7 +7,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.co_runners import hash_function
+from featurestore.co_runner_hashes import hash_function
 from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data
 from featurestore.engines.local import fit_full
 from featurestore.engines.output_tables import build_concurrency_table, table_schema

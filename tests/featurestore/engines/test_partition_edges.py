@@ -3,7 +3,13 @@
 import numpy as np
 
 from featurestore.engines.base import TrainingOptions
-from featurestore.engines.partitions import DAY, HOUR, MAX_INCREMENT_ROWS, edges_from_hourly_counts, partition_edges
+from featurestore.engines.time_partitions import (
+    DAY,
+    HOUR,
+    MAX_INCREMENT_ROWS,
+    edges_from_hourly_counts,
+    partition_edges,
+)
 
 
 def test_partitions_end_at_midnight_or_at_the_row_limit():

@@ -10,13 +10,13 @@ import pytest
 from featurestore.array_types import OPEN_END
 from featurestore.engines import victim_fitting
 from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data
-from featurestore.engines.partitions import DAY, partition_edges, summarize_partitions
+from featurestore.engines.time_partitions import DAY, partition_edges, summarize_partitions
 from featurestore.features import design_matrix
 from featurestore.model.incremental.checkpoint import PackedStats, PartitionStats, pack_stats
+from featurestore.model.incremental.partition_statistics import MIN_PARTITION_OVERLAP
 from featurestore.model.incremental.solve import linearize
-from featurestore.model.incremental.statistics import SufficientStats
-from featurestore.model.incremental.summarize import MIN_PARTITION_OVERLAP
-from featurestore.model.regression.victim import fit_victim
+from featurestore.model.incremental.statistics_types import SufficientStats
+from featurestore.model.regression.victim_fit import fit_victim
 from tests.support.history import BEGIN_US, simulate_history
 
 HOUR = DAY // 24

@@ -6,7 +6,7 @@ import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from featurestore.evaluation.explain import OVERLAP_SCHEMA, count_overlaps_by_node
+from featurestore.evaluation.pair_explanation import OVERLAP_SCHEMA, count_overlaps_by_node
 
 TIME = pa.timestamp("us", tz="UTC")
 

@@ -4,7 +4,7 @@ import datetime as dt
 
 import pytest
 
-from featurestore.evaluation.explain import PairFacts, describe_missing_data, explain_pair, format_percent
+from featurestore.evaluation.pair_explanation import PairFacts, describe_missing_data, explain_pair, format_percent
 
 BEGIN = dt.datetime(2024, 5, 1, tzinfo=dt.UTC)
 PAIR = {

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 from featurestore.evaluation import holdout
-from featurestore.features import activations as features_activations
+from featurestore.features import activation_arrays as features_activations
 from featurestore.holdout_split import hash_nodes, is_holdout
 
 TIME = pa.timestamp("us", tz="UTC")

@@ -6,7 +6,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.features import activations
+from featurestore.features import activation_arrays
 
 TIME = pa.timestamp("us", tz="UTC")
 
@@ -23,12 +23,12 @@ def test_rows_are_sorted_by_start_then_id(n_times, chunks):
     rng = np.random.default_rng(n_times)
     start = rng.integers(0, n_times, 400)
     ids = [f"{value:08x}" for value in rng.integers(0, 300, 400)]  # duplicate IDs keep their order
-    ordered = activations.sort_by_start(table(start, ids, chunks))
+    ordered = activation_arrays.sort_by_start(table(start, ids, chunks))
     assert ordered["row"].to_pylist() == sorted(range(400), key=lambda row: (start[row], ids[row], row))
 
 
 @pytest.mark.parametrize(("start", "ids"), [([], []), ([5], ["a"]), ([1, 2, 2, 9], ["z", "a", "b", "a"])])
 def test_rows_in_order_are_not_copied(start, ids):
     records = table(start, ids)
-    assert activations.chronological_order(records) is None
-    assert activations.sort_by_start(records) is records
+    assert activation_arrays.chronological_order(records) is None
+    assert activation_arrays.sort_by_start(records) is records

@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pyarrow as pa
 
-from featurestore.features.profiles import Profiles, describe_declared_mismatches, find_declared_mismatches
+from featurestore.features.resource_profiles import Profiles, describe_declared_mismatches, find_declared_mismatches
 
 
 def test_declared_levels_that_differ_are_reported():

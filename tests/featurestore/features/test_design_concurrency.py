@@ -8,7 +8,7 @@ import pytest
 from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data
 from featurestore.features import design_matrix
 from featurestore.features.concurrency import build_integrals
-from featurestore.model.regression.victim import fit_victim
+from featurestore.model.regression.victim_fit import fit_victim
 from tests.support.concurrency import add_cluster_concurrency, mean_concurrency
 from tests.support.history import BEGIN_US, simulate_history
 

@@ -6,7 +6,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.features.activations import Activations
+from featurestore.features.activation_arrays import Activations
 from featurestore.features.design_matrix import compute_exposure, iter_designs
 
 N, FUNCTIONS, MS = 120, 7, 1_000

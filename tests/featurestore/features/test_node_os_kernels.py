@@ -4,7 +4,7 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.array_types import OPEN_END
-from featurestore.features.activations import OsKernels, build_os_kernels
+from featurestore.features.activation_arrays import OsKernels, build_os_kernels
 
 
 def node_specs(*rows):

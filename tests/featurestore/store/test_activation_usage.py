@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 from featurestore.schemas import RESOURCE_USAGE
-from featurestore.store import activations
+from featurestore.store import activation_staging
 from featurestore.store.database import Store
 from tests.support.stores import NOON, select
 
@@ -30,13 +30,13 @@ def usage_rows(*numbers: int, cpu: float = 1.0) -> pa.Table:
 def test_inserts_new_rows_and_replaces_changed_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: int
 ) -> None:
-    monkeypatch.setattr(activations, "USAGE_ROWS_PER_TRANSACTION", part)
+    monkeypatch.setattr(activation_staging, "USAGE_ROWS_PER_TRANSACTION", part)
     store = Store(tmp_path / "s.duckdb")
 
     def write(rows: pa.Table, cluster: str = "east") -> int:
         return sum(
-            store.write(lambda con, chunk=chunk: activations.write_resource_usage(con, cluster, chunk))
-            for chunk in activations.split_resource_usage(rows)
+            store.write(lambda con, chunk=chunk: activation_staging.write_resource_usage(con, cluster, chunk))
+            for chunk in activation_staging.split_resource_usage(rows)
         )
 
     assert write(usage_rows()) == 0

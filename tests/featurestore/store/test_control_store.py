@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store import control, migrations
-from featurestore.store.control import ControlStore, Document, RevisionConflictError
+from featurestore.store import control_store, migrations
+from featurestore.store.control_store import ControlStore, Document, RevisionConflictError
 from pipeline.errors import BadInput, TemporaryError
 from tests.support.stores import NOON, minutes
 
@@ -21,44 +21,44 @@ def store(tmp_path: Path) -> ControlStore:
 def test_put_get_list_and_delete_documents(store: ControlStore) -> None:
     for name in ("b", "a"):
         store.write(
-            lambda con, name=name: control.put_document(con, "intent", name, {"n": [1, None, "\u00e9"]}, NOON)
+            lambda con, name=name: control_store.put_document(con, "intent", name, {"n": [1, None, "\u00e9"]}, NOON)
         )
-    store.write(lambda con: control.put_document(con, "pool", "a", [], NOON))
-    assert store.write(lambda con: control.put_document(con, "intent", "a", {}, NOON + minutes(1))) == 2
-    assert store.read(lambda con: control.list_documents(con, "intent")) == [
+    store.write(lambda con: control_store.put_document(con, "pool", "a", [], NOON))
+    assert store.write(lambda con: control_store.put_document(con, "intent", "a", {}, NOON + minutes(1))) == 2
+    assert store.read(lambda con: control_store.list_documents(con, "intent")) == [
         Document("intent", "a", {}, NOON + minutes(1), 2),
         Document("intent", "b", {"n": [1, None, "\u00e9"]}, NOON, 1),
     ]
-    assert store.write(lambda con: control.delete_document(con, "intent", "a"))
-    assert not store.write(lambda con: control.delete_document(con, "intent", "a"))
-    assert store.read(lambda con: control.get_document(con, "intent", "a")) is None
+    assert store.write(lambda con: control_store.delete_document(con, "intent", "a"))
+    assert not store.write(lambda con: control_store.delete_document(con, "intent", "a"))
+    assert store.read(lambda con: control_store.get_document(con, "intent", "a")) is None
 
 
 def test_stale_revision_raises_conflict(store: ControlStore) -> None:
-    first = store.write(lambda con: control.put_document(con, "intent", "a", 1, NOON, expected=0))
-    store.write(lambda con: control.put_document(con, "intent", "a", 2, NOON, expected=first))
+    first = store.write(lambda con: control_store.put_document(con, "intent", "a", 1, NOON, expected=0))
+    store.write(lambda con: control_store.put_document(con, "intent", "a", 2, NOON, expected=first))
     with pytest.raises(RevisionConflictError, match=r"intent a: modified concurrently \(revision 2, expected 1\)"):
-        store.write(lambda con: control.put_document(con, "intent", "a", 3, NOON, expected=first))
-    document = store.read(lambda con: control.get_document(con, "intent", "a"))
+        store.write(lambda con: control_store.put_document(con, "intent", "a", 3, NOON, expected=first))
+    document = store.read(lambda con: control_store.get_document(con, "intent", "a"))
     assert document is not None
     assert (document.body, document.revision) == (2, 2)
 
 
 def test_setting_is_overwritten(store: ControlStore) -> None:
-    assert store.read(lambda con: control.get_setting(con, "mode")) is None
+    assert store.read(lambda con: control_store.get_setting(con, "mode")) is None
     for value in ("observe", "prefer"):
-        store.write(lambda con, value=value: control.set_setting(con, "mode", value))
-    assert store.read(lambda con: control.get_setting(con, "mode")) == "prefer"
+        store.write(lambda con, value=value: control_store.set_setting(con, "mode", value))
+    assert store.read(lambda con: control_store.get_setting(con, "mode")) == "prefer"
 
 
 def test_failed_transaction_is_rolled_back(store: ControlStore) -> None:
     def fail(con: sqlite3.Connection) -> None:
-        control.set_setting(con, "mode", "require")
+        control_store.set_setting(con, "mode", "require")
         raise KeyError("stop")
 
     with pytest.raises(KeyError):
         store.write(fail)
-    assert store.read(lambda con: control.get_setting(con, "mode")) is None
+    assert store.read(lambda con: control_store.get_setting(con, "mode")) is None
 
 
 def test_concurrent_writers_lose_no_updates(tmp_path: Path) -> None:
@@ -69,24 +69,26 @@ def test_concurrent_writers_lose_no_updates(tmp_path: Path) -> None:
             ControlStore(path).write(add)
 
     def add(con: sqlite3.Connection) -> None:
-        current = control.get_document(con, "job", "counter")
-        control.put_document(con, "job", "counter", (current.body if current else 0) + 1, NOON)
+        current = control_store.get_document(con, "job", "counter")
+        control_store.put_document(con, "job", "counter", (current.body if current else 0) + 1, NOON)
 
     threads = [threading.Thread(target=count) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    document = ControlStore(path).read(lambda con: control.get_document(con, "job", "counter"))
+    document = ControlStore(path).read(lambda con: control_store.get_document(con, "job", "counter"))
     assert document == Document("job", "counter", 80, NOON, 80)
 
 
 def test_readers_do_not_wait_for_a_writer(store: ControlStore) -> None:
-    store.write(lambda con: control.set_setting(con, "mode", "observe"))
+    store.write(lambda con: control_store.set_setting(con, "mode", "observe"))
 
     def write(con: sqlite3.Connection) -> str | None:
-        control.set_setting(con, "mode", "prefer")
-        return ControlStore(store.path, timedelta(seconds=0.1)).read(lambda other: control.get_setting(other, "mode"))
+        control_store.set_setting(con, "mode", "prefer")
+        return ControlStore(store.path, timedelta(seconds=0.1)).read(
+            lambda other: control_store.get_setting(other, "mode")
+        )
 
     assert store.write(write) == "observe"
 
@@ -96,7 +98,7 @@ def test_writer_times_out_on_locked_file(store: ControlStore) -> None:
 
     def write(con: sqlite3.Connection) -> None:
         with pytest.raises(TemporaryError, match=r"c\.sqlite: locked for longer than 0\.1 s"):
-            impatient.write(lambda other: control.set_setting(other, "a", "b"))
+            impatient.write(lambda other: control_store.set_setting(other, "a", "b"))
 
     store.write(write)
 

@@ -8,11 +8,11 @@ import pyarrow as pa
 import pytest
 
 from featurestore.registry import models
+from featurestore.store import decision_spool as store_spool
 from featurestore.store import decisions, queries
-from featurestore.store import spool as store_spool
 from featurestore.store.database import Store
+from featurestore.store.decision_spool import Spool
 from featurestore.store.decisions import Decision
-from featurestore.store.spool import Spool
 from tests.support.stores import NOON, minutes, select
 
 NODES = [{"name": "n1", "score": 90.0}, {"name": "n2", "score": 90.0}, {"name": "n3", "score": 80.0}]

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 from structlog.testing import capture_logs
 
-from featurestore.store import activations as store_activations
+from featurestore.store import activation_staging as store_activations
 from featurestore.store import queries
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.ingest import IngestResult, ingest

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.store import activations, ingest
+from featurestore.store import activation_staging, ingest
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.ingest import IngestResult
 from tests.support.stores import NOON, NOON_MS, put_pages, record, select, write_page
@@ -72,6 +72,6 @@ def test_staging_preserves_file_and_record_order(tmp_path: Path) -> None:
         write_page(tmp_path / f"{n:03d}.json", [record(n * 50 + k) for k in range(50)]) for n in reversed(range(60))
     ]
     with staging_connection() as con:
-        activations.stage_files(con, files)
+        activation_staging.stage_files(con, files)
         ids = [int(text, 16) for (text,) in con.execute("SELECT activation_id FROM staged ORDER BY rowid").fetchall()]
     assert ids == [n * 50 + k for n in reversed(range(60)) for k in range(50)]

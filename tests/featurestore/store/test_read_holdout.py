@@ -6,9 +6,9 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.arrow import TIME, to_micros
+from featurestore.arrow_conversion import TIME, to_micros
 from featurestore.holdout_split import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
-from featurestore.store import windows
+from featurestore.store import training_windows
 from featurestore.store.database import Store
 from pipeline.records import Window
 
@@ -48,6 +48,6 @@ def test_returns_newest_holdout_activations(store, max_rows):
     }
     assert 170 < len(touching) < 10_000
     span = Window(*(datetime.fromtimestamp(at / 1e6, UTC) for at in (SINCE, UNTIL)))
-    table = store.read(lambda con: windows.read_holdout(con, "c", span, max_rows))
+    table = store.read(lambda con: training_windows.read_holdout(con, "c", span, max_rows))
     copied = zip(table["hour"].to_pylist(), to_micros(table["start"]).tolist(), strict=True)
     assert list(copied) == sorted(touching, reverse=True)[:max_rows]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from featurestore.store.database import Store
-from featurestore.store.spool import FlushResult, flush_spool, read_batches, receive_decisions
+from featurestore.store.decision_spool import FlushResult, flush_spool, read_batches, receive_decisions
 from tests.support.stores import select
 
 FIRST, SECOND = (f"{number:08d}-0000-4000-8000-000000000000" for number in (1, 2))

@@ -6,7 +6,7 @@ import pytest
 import typer
 import yaml
 
-from jobs.cli.help import walk_commands
+from jobs.cli.help_examples import walk_commands
 from jobs.cli.learn import _format_counts
 from jobs.cli.main import app, main
 from jobs.cli.output import Format, render_rows

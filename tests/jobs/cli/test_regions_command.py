@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from jobs.cli import main
-from jobs.regions import resources
+from jobs.regions import kubernetes_resources
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.kube_api import KubeApi, serving
 from tests.support.region_jobs import JobFixture, free_udp_port, wait_for
@@ -53,8 +53,8 @@ def test_apply_creates_objects_owned_by_the_job(
         ("ConsistentRegion", "j-cr1", "created"),
         ("ConsistentRegionOperator", "j-consistent-region-operator", "created"),
     ]
-    owner = api.get(f"{resources.jobs_path('default')}/j")["metadata"]
-    region = api.get(f"{resources.regions_path('default')}/j-cr1")
+    owner = api.get(f"{kubernetes_resources.jobs_path('default')}/j")["metadata"]
+    region = api.get(f"{kubernetes_resources.regions_path('default')}/j-cr1")
     assert region["metadata"]["labels"] == {
         "streams.ibm.com/job": "j",
         "streams.ibm.com/generation": "1",
@@ -63,7 +63,7 @@ def test_apply_creates_objects_owned_by_the_job(
     [reference] = region["metadata"]["ownerReferences"]
     assert (reference["kind"], reference["name"], reference["uid"]) == ("Job", "j", owner["uid"])
     assert region["spec"]["trigger"] == "operator driven"
-    operator = api.get(f"{resources.operators_path('default')}/j-consistent-region-operator")
+    operator = api.get(f"{kubernetes_resources.operators_path('default')}/j-consistent-region-operator")
     assert operator["spec"] == {
         "jobName": "j",
         "numRegions": 2,
@@ -77,25 +77,30 @@ def test_reapply_updates_changed_and_deletes_removed_regions(
     api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert job.apply()[0] == "created"
-    resource = api.get(f"{resources.regions_path('default')}/j-cr0")
-    api.put(resources.regions_path("default"), resource | {"status": {"state": "PROCESSING"}})
+    resource = api.get(f"{kubernetes_resources.regions_path('default')}/j-cr0")
+    api.put(kubernetes_resources.regions_path("default"), resource | {"status": {"state": "PROCESSING"}})
     document = json.loads(job.file.read_text())
     document["spec"]["consistentRegions"] = [{**PERIODIC, "period": 9}]
     job.file.write_text(json.dumps(document))
     code, out, _ = run(capsys, "apply", "-f", str(job.file), "-o", "json")
     assert (code, [item["outcome"] for item in json.loads(out)]) == (0, ["changed", "deleted", "changed"])
-    left = api.all(resources.regions_path("default"))
+    left = api.all(kubernetes_resources.regions_path("default"))
     assert set(left) == {"j-cr0"}
     assert (left["j-cr0"]["spec"]["period"], left["j-cr0"]["status"]) == (9.0, {"state": "PROCESSING"})
-    assert api.get(f"{resources.operators_path('default')}/j-consistent-region-operator")["spec"]["numRegions"] == 1
+    assert (
+        api.get(f"{kubernetes_resources.operators_path('default')}/j-consistent-region-operator")["spec"][
+            "numRegions"
+        ]
+        == 1
+    )
 
 
 def test_list_and_show(api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(capsys, "list", "-o", "json")[1].strip() == "[]"
     job.apply()
     api.put(
-        resources.regions_path("default"),
-        {"metadata": {"name": "odd", "labels": {resources.JOB_LABEL: "k"}}, "spec": {}},
+        kubernetes_resources.regions_path("default"),
+        {"metadata": {"name": "odd", "labels": {kubernetes_resources.JOB_LABEL: "k"}}, "spec": {}},
     )
     code, out, _ = run(capsys, "list", "-o", "json")
     rows: list[dict[str, Any]] = json.loads(out)
@@ -157,7 +162,7 @@ def test_request_without_url_uses_api_server_proxy(
     job.apply()
     code, _, err = run(capsys, "reset", "j", "0")  # no operator is running
     assert (code, "cannot reach the operator of job j in namespace default" in err) == (3, True)
-    service = f"{resources.services_path('default')}/streams-j-consistentregion-api:sys-api"
+    service = f"{kubernetes_resources.services_path('default')}/streams-j-consistentregion-api:sys-api"
     assert ("PUT", f"{service}/proxy/api/consistentregion/region/0/reset") in api.log
 
 
@@ -215,7 +220,7 @@ def test_invalid_names_are_rejected_before_any_request(
 
 def test_drain_in_wrong_state_is_rejected(job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
     job.apply()
-    path = f"{resources.regions_path('default')}/j-cr1/status"
+    path = f"{kubernetes_resources.regions_path('default')}/j-cr1/status"
     job.send("PATCH", path, {"status": {"state": "RESETTING"}}, "application/merge-patch+json")
     code, _, err = run(capsys, "drain", "j", "1")
     assert (code, err) == (1, "colocate: region 1 of j is RESETTING: it can only drain in state PROCESSING\n")
@@ -235,4 +240,4 @@ def test_apply_retries_after_conflicts(api: KubeApi, job: JobFixture, capsys: py
     api.write = conflicting_write  # type: ignore[method-assign]
     code, _, err = run(capsys, "apply", "-f", str(job.file))
     assert (code, err) == (0, "")
-    assert set(api.all(resources.regions_path("default"))) == {"j-cr0", "j-cr1"}
+    assert set(api.all(kubernetes_resources.regions_path("default"))) == {"j-cr0", "j-cr1"}

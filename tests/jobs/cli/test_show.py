@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from featurestore.holdout_split import hash_nodes, is_holdout
-from featurestore.store import windows
+from featurestore.store import training_windows
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs import learn
@@ -121,8 +121,8 @@ def test_explanation_matches_independent_count(config, capsys):
 
 @pytest.mark.slow
 def test_holdout_activations_are_not_counted(history, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(windows, "MIN_BLOCKS_FOR_HOLDOUT", 1)
-    monkeypatch.setattr(windows, "MIN_ACTIVATIONS_FOR_HOLDOUT", 1)
+    monkeypatch.setattr(training_windows, "MIN_BLOCKS_FOR_HOLDOUT", 1)
+    monkeypatch.setattr(training_windows, "MIN_ACTIVATIONS_FOR_HOLDOUT", 1)
     file, rows = train(history, tmp_path, nodes="a-")
     [explanation] = json.loads(run_command(capsys, file, "interference", "guest/f0", "guest/f1", "-o", "json"))
     aggressor = [row for row in rows if row["function"] == "guest/f1"]

@@ -12,7 +12,7 @@ from scipy import stats
 
 from jobs import config
 from jobs.cli import main
-from jobs.demo import environment, output, regions, run
+from jobs.demo import output, regions, replay_environment, run
 from jobs.demo import recording as demo_recording
 from jobs.demo.results import DemoResult, count_consistent, most_harmless_pair, strongest_pair
 from pipeline.errors import BadInput
@@ -22,7 +22,7 @@ _SWAP = ("shop/journal", "shop/poll")
 
 def _run(directory: Path, swap: tuple[str, str] | None = None) -> DemoResult:
     recording = demo_recording.load_recording(swap)
-    with environment.replay(recording, directory) as settings:
+    with replay_environment.replay(recording, directory) as settings:
         return run.run_pipeline(recording, config.load_settings(settings))
 
 

@@ -17,8 +17,8 @@ from dashboards.registry import DASHBOARDS
 from featurestore.registry import snapshot_file
 from jobs.cli import main
 from jobs.metrics import model
-from jobs.metrics.counters import ServerCounters
 from jobs.metrics.exposition import CONTENT_TYPE, MetricsExporter
+from jobs.metrics.request_counters import ServerCounters
 from tests.support.dashboards import panels
 from tests.support.http_server import Reply, serve_http
 from tests.support.panels import PanelChecker

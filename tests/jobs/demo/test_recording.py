@@ -12,8 +12,8 @@ import duckdb
 import pytest
 
 from jobs import collect, config
-from jobs.demo import environment
 from jobs.demo import recording as demo_recording
+from jobs.demo import replay_environment
 from pipeline.errors import BadInput
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tools.recorder import prometheus_responses
@@ -74,8 +74,8 @@ def test_each_activation_ran_inside_one_pod_of_its_function(recording: demo_reco
 
 @pytest.mark.slow
 def test_collection_stores_exactly_the_recorded_data(recording: demo_recording.Recording, tmp_path: Path) -> None:
-    now = environment.collection_time(recording)
-    with environment.replay(recording, tmp_path) as settings:
+    now = replay_environment.collection_time(recording)
+    with replay_environment.replay(recording, tmp_path) as settings:
         loaded = config.load_settings(settings)
         outcomes = collect.run(loaded, now=lambda: now)
         again = collect.run(loaded, now=lambda: now)

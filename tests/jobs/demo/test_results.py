@@ -5,7 +5,7 @@ import pytest
 from scipy import stats
 
 from jobs.demo.results import PairComparison, count_consistent, is_consistent
-from rules.view.functions import Evidence
+from rules.view.function_arrays import Evidence
 
 
 def make_pair(learned, measured):

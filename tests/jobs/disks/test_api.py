@@ -9,10 +9,10 @@ import pytest
 
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
 from jobs.config import DiskSettings
-from jobs.config.wiring import ServedCluster
+from jobs.config.client_factories import ServedCluster
 from jobs.disks import inputs
 from jobs.disks.inputs import inventory_from_objects, inventory_from_snapshot
-from jobs.disks.planner import DiskPlanner
+from jobs.disks.planning_service import DiskPlanner
 from pipeline.collectors.disks import PATHS
 from pipeline.objects import disks as disk_parsing
 from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_classes

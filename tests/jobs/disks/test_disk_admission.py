@@ -11,19 +11,19 @@ import pytest
 
 from featurestore.snapshot import empty_snapshot
 from jobs.config import DiskSettings
-from jobs.config.wiring import ServedCluster
-from jobs.disks.cache import DiskCache
-from jobs.disks.extender import ExtenderArgs, prioritize_nodes
-from jobs.disks.planner import DiskPlanner
+from jobs.config.client_factories import ServedCluster
+from jobs.disks.inventory_cache import DiskCache
+from jobs.disks.planning_service import DiskPlanner
+from jobs.disks.scheduler_extender import ExtenderArgs, prioritize_nodes
 from jobs.server.schemas import RecommendationRequest
 from jobs.server.state.assumed_pods import AssumedPods
-from jobs.server.state.loader import ServingState
-from jobs.server.webhook import review
+from jobs.server.state.snapshot_loader import ServingState
+from jobs.server.webhook import admission_review
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.decider import Decider
+from jobs.server.webhook.cached_decider import Decider
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from tests.support.disks import capacity, claim, storage_classes
 from tests.support.kube_api import KubeApi, serving
 from tests.support.scenarios import NOW, Scenario, node, pod, running_pod
@@ -107,9 +107,9 @@ def heaviest_terms(manifest):
 def admitted(decider: Decider, manifest, number: int):
     uid = f"{number:08d}-0000-4000-8000-000000000000"
     body = msgspec.json.encode(reviewed(manifest, uid=uid, namespace="ow"))
-    answer = json.loads(decider.decide(review.decode_review(body).request, NOW, dry_run=True).encode_response(uid))[
-        "response"
-    ]
+    answer = json.loads(
+        decider.decide(admission_review.decode_review(body).request, NOW, dry_run=True).encode_response(uid)
+    )["response"]
     assert answer["allowed"]
     patch = json.loads(base64.b64decode(answer["patch"])) if "patch" in answer else []
     return jsonpatch.apply_patch(manifest, patch)

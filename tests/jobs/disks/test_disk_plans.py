@@ -15,15 +15,15 @@ from featurestore.store.ingest import ingest
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
 from jobs.disks.inputs import inventory_from_snapshot, read_pods, with_objects
-from jobs.recommend import recommend_manifest
-from jobs.runtime.manifests import read_manifests
+from jobs.manifest_recommendation import recommend_manifest
+from jobs.runtime.manifest_pods import read_manifests
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import disks
 from pipeline.collectors.disks import PATHS
 from pipeline.objects import disks as disk_parsing
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_classes
 from tests.support.kube_server import KubeServer
 from tests.support.scenarios import NOW as WORLDS_NOW

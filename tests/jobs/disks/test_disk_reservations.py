@@ -9,14 +9,20 @@ from contextlib import contextmanager
 import pytest
 from msgspec import structs
 
-from jobs.disks.cache import DiskCache
-from jobs.disks.controller import CAPACITIES_PATH, ReservationController
-from jobs.disks.extender import RESERVATIONS_PATH, ExtenderArgs, ReservingPlanner, filter_nodes, prioritize_nodes
+from jobs.disks.inventory_cache import DiskCache
+from jobs.disks.reservation_controller import CAPACITIES_PATH, ReservationController
+from jobs.disks.scheduler_extender import (
+    RESERVATIONS_PATH,
+    ExtenderArgs,
+    ReservingPlanner,
+    filter_nodes,
+    prioritize_nodes,
+)
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
 from pipeline.errors import SourceError
 from pipeline.objects import disks as disk_parsing
-from rules.disks.dedication import PROVISIONAL
+from rules.disks.automatic_taints import PROVISIONAL
 from rules.disks.inventory import build_inventory
 from rules.disks.plan import plan_volumes
 from rules.disks.taints import TAINT, encode_taint, taint_of

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from jobs.doctor import sources
+from jobs.doctor import endpoint_checks
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -25,24 +25,24 @@ def at(seconds: float) -> datetime:
     ],
 )
 def test_clock_offset(before: float, server: float, after: float, resolution: float, ahead: float) -> None:
-    reading = sources.ClockReading(at(before), at(server), at(after), timedelta(seconds=resolution))
-    assert sources.clock_offset(reading).total_seconds() == pytest.approx(ahead)
+    reading = endpoint_checks.ClockReading(at(before), at(server), at(after), timedelta(seconds=resolution))
+    assert endpoint_checks.clock_offset(reading).total_seconds() == pytest.approx(ahead)
 
 
 @pytest.mark.parametrize(("off", "verdict"), [(1.0, "ok"), (-1.0, "ok"), (1.001, "warning"), (-1.001, "warning")])
 def test_offset_beyond_limit_is_a_warning(off: float, verdict: str) -> None:
-    reading = sources.ClockReading(NOON, at(off), NOON, timedelta(0))
-    [finding] = sources.check_clock("c", "kubernetes", reading, timedelta(seconds=1))
+    reading = endpoint_checks.ClockReading(NOON, at(off), NOON, timedelta(0))
+    [finding] = endpoint_checks.check_clock("c", "kubernetes", reading, timedelta(seconds=1))
     assert finding.verdict == verdict
     assert bool(finding.fix) == (verdict == "warning")
 
 
 def test_large_offset_is_formatted_without_exponent() -> None:
-    reading = sources.ClockReading(NOON, at(36_000), NOON, timedelta(0))
-    [finding] = sources.check_clock("c", "kubernetes", reading, timedelta(seconds=1))
+    reading = endpoint_checks.ClockReading(NOON, at(36_000), NOON, timedelta(0))
+    [finding] = endpoint_checks.check_clock("c", "kubernetes", reading, timedelta(seconds=1))
     assert finding.said == "at least 36,000 s ahead of this machine's"
 
 
 def test_server_without_time_gives_no_finding() -> None:
-    assert sources.read_server_clock(lambda: None, lambda: NOON) is None
-    assert list(sources.check_clock("c", "kubernetes", None, timedelta(seconds=1))) == []
+    assert endpoint_checks.read_server_clock(lambda: None, lambda: NOON) is None
+    assert list(endpoint_checks.check_clock("c", "kubernetes", None, timedelta(seconds=1))) == []

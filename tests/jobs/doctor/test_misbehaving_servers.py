@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from jobs import config
-from jobs.doctor import checks
+from jobs.doctor import check_runner
 from jobs.doctor.finding import Finding
 
 Handler = Callable[[socket.socket, Event], None]
@@ -160,7 +160,7 @@ headers = {{Authorization = "s3cret"}}
         encoding="utf-8",
     )
     findings: dict[str, list[Finding]] = {}
-    for item in checks.run_checks(config.load_settings(file), datetime.now(UTC)):
+    for item in check_runner.run_checks(config.load_settings(file), datetime.now(UTC)):
         assert "s3cret" not in f"{item.said}{item.fix}"
         if item.verdict != "ok" and item.source != "store":
             findings.setdefault(item.source, []).append(item)

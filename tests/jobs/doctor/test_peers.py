@@ -6,18 +6,18 @@ import msgspec
 import pytest
 
 from jobs.config import ReplicaSettings, Settings, TraceSettings, load_settings
-from jobs.doctor import checks, sources
+from jobs.doctor import check_runner, endpoint_checks
 from jobs.doctor.finding import Finding
-from jobs.runtime import replication
+from jobs.runtime import digest_headers
 from pipeline.errors import BadInput
-from tests.jobs.doctor.test_checks import NOW
+from tests.jobs.doctor.test_check_runner import NOW
 from tests.support.certificate import make_certificate
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.otlp import run_otlp_receiver
 
 
 def check_peers(settings: Settings) -> list[Finding]:
-    return list(sources.check_peers(settings.replica, settings.trace))
+    return list(endpoint_checks.check_peers(settings.replica, settings.trace))
 
 
 def only_finding(**options: ReplicaSettings | TraceSettings) -> tuple[str, str, str]:
@@ -30,7 +30,7 @@ def writer(request: ReceivedRequest) -> Reply:
     if request.headers.get("authorization") != "Bearer s3cret":
         return Reply(status=401)
     content = msgspec.json.encode([2, [], [], []])
-    return Reply(content, headers=replication.digest_headers(replication.sha256_bytes(content)))
+    return Reply(content, headers=digest_headers.digest_headers(digest_headers.sha256_bytes(content)))
 
 
 def test_unconfigured_peers_give_no_findings() -> None:
@@ -123,7 +123,7 @@ def test_replica_is_not_advised_to_collect(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.chdir(tmp_path)
     with serve_http(writer) as url:
         settings = Settings(replica=ReplicaSettings.model_validate({"writer": url, "token": "s3cret"}))
-        finding: list[Finding] = list(checks.run_checks(settings, NOW))
+        finding: list[Finding] = list(check_runner.run_checks(settings, NOW))
     of_store = [item for item in finding if item.source == "store"]
     assert [(item.check, item.fix) for item in of_store] == [("snapshot", "see the writer below")]
     assert ("writer", "ok") in {(item.source, item.verdict) for item in finding}

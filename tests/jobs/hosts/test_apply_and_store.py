@@ -4,11 +4,11 @@ from datetime import UTC, datetime
 
 import pytest
 
-from featurestore.store import control
-from featurestore.store.control import ControlStore
+from featurestore.store import control_store
+from featurestore.store.control_store import ControlStore
 from jobs.config import Settings
-from jobs.hosts.apply import Change, Transaction
-from jobs.hosts.store import (
+from jobs.hosts.cluster_transaction import Change, Transaction
+from jobs.hosts.job_store import (
     KIND,
     delete_job,
     find_job,
@@ -74,7 +74,8 @@ def store(tmp_path):
 
 def _revisions(store):
     return [
-        (document.name, document.revision) for document in store.read(lambda con: control.list_documents(con, KIND))
+        (document.name, document.revision)
+        for document in store.read(lambda con: control_store.list_documents(con, KIND))
     ]
 
 
@@ -109,7 +110,7 @@ def test_job_name_is_unique_across_namespaces(store):
 
 def test_unreadable_stored_job_is_skipped(store):
     save_job(store, "c1", expect_plan(job(""), hosts("n1")), {}, AT)
-    store.write(lambda con: control.put_document(con, KIND, "c1/old", {"job": "old", "was": "otherwise"}, AT))
+    store.write(lambda con: control_store.put_document(con, KIND, "c1/old", {"job": "old", "was": "otherwise"}, AT))
     assert [job_entry.job for job_entry in list_jobs(store, "c1")] == ["ex"]
 
 
@@ -119,7 +120,7 @@ def test_job_stored_with_the_previous_term_field_names_is_readable(store):
     rules = {"labels": {}, "node": "", "tolerations": [], "needs": [{"alternatives": [[expression]]}], "freedom": []}
     body = {"cluster": "c1", "job": "ex", "namespace": "default", "document": {}, "pools": {"P": ["n1"]}}
     body["rules"] = {"0": {**rules, "terms": [{**term, "namespace": ""}]}}
-    store.write(lambda con: control.put_document(con, KIND, "c1/ex", body, AT))
+    store.write(lambda con: control_store.put_document(con, KIND, "c1/ex", body, AT))
 
     pod_rules = load_host_rules(store, "c1")["default", "ex"]["0"]
 

@@ -6,9 +6,9 @@ from itertools import product
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobs.hosts.solver import make_solver
-from rules.hosts.nodes import iter_nodes
-from rules.hosts.search import Problem
+from jobs.hosts.cp_sat_solver import make_solver
+from rules.hosts.assignment_search import Problem
+from rules.hosts.node_bitsets import iter_nodes
 
 TIME_LIMIT = timedelta(seconds=30)
 

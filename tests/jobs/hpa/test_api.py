@@ -9,9 +9,9 @@ from typing import Any
 import httpx
 import pytest
 
-from featurestore.store import control
-from featurestore.store.control import ControlStore
-from jobs.hpa import files
+from featurestore.store import control_store
+from featurestore.store.control_store import ControlStore
+from jobs.hpa import input_files
 from rules.hpa import model
 from tests.support.intents import GROUP, allocatable, create_parents, example_documents, label, meta, post_example
 from tests.support.service import FakeBackend, serve_app
@@ -282,11 +282,11 @@ def test_usage_example_is_accepted(tmp_path: Path, version: str) -> None:
             "analytics": ["ai-model", "logger"], "fwall": ["api-server", "core-fwall"],
         }  # fmt: skip
         # The API and the file reader must produce the same intents from the same documents.
-        items = ControlStore(tmp_path / "control.sqlite").read(lambda con: control.list_descendants(con, ""))
+        items = ControlStore(tmp_path / "control.sqlite").read(lambda con: control_store.list_descendants(con, ""))
         written = tmp_path / "intents.yaml"
         written.write_text("---\n".join(example_documents()))
         stored = model.build_intents((item.path, item.body) for item in items)
-        assert stored == files.read_intents([written]).intents
+        assert stored == input_files.read_intents([written]).intents
         app = f"{GROUP.rpartition('/deployment')[0]}/apps/fwall"
         _assert_problem(client.delete(app), 409, "hpa-intents/fwall-hpa-intent refers to it")
 

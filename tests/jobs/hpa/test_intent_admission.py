@@ -11,16 +11,16 @@ import jsonpatch
 import msgspec
 import pytest
 
-from featurestore.store.control import ControlStore
-from jobs.hpa.store import IntentStore, IntentWatcher
+from featurestore.store.control_store import ControlStore
+from jobs.hpa.intent_store import IntentStore, IntentWatcher
 from jobs.server.state.assumed_pods import AssumedPods
-from jobs.server.state.loader import ServingState
+from jobs.server.state.snapshot_loader import ServingState
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.decider import Decider
+from jobs.server.webhook.cached_decider import Decider
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from pipeline.records import Node
 from rules.hpa.plugin import candidate_owners
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.view import View
 from tests.support import pod_validation
 from tests.support.intents import allocatable, label, meta

@@ -4,8 +4,8 @@ import json
 from datetime import UTC, datetime
 
 from jobs.metrics.cluster import disk_metrics
-from pipeline.collectors.base import canonical_json
 from pipeline.collectors.disks import parse_list_item
+from pipeline.collectors.kubernetes_helpers import canonical_json
 from tests.support.metrics import key, samples
 from tests.support.snapshots import snapshot
 

@@ -9,12 +9,12 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from jobs.metrics import pipeline
-from jobs.metrics.counters import ServerCounters
+from jobs.metrics import pipeline_health
 from jobs.metrics.exposition import MetricsExporter, render_families, snapshot_families
-from jobs.metrics.pipeline import source_metrics
-from jobs.runtime import status
-from jobs.runtime.status import JobStatus, SourceHealth, Status, WatchStatus
+from jobs.metrics.pipeline_health import source_metrics
+from jobs.metrics.request_counters import ServerCounters
+from jobs.runtime import status_files
+from jobs.runtime.status_files import JobStatus, SourceHealth, Status, WatchStatus
 from tests.support.metrics import Samples, key, samples
 from tests.support.service import AT, FakeBackend, encode_json, review, serve_app
 from tests.support.snapshots import snapshot
@@ -129,7 +129,7 @@ def test_drift_and_checkpoint_distance() -> None:
 
 
 def test_snapshot_version_age_and_failures() -> None:
-    metrics = _metrics(get_load_status=lambda: pipeline.SnapshotLoadStatus(AT, 3, 2, unreadable=True))
+    metrics = _metrics(get_load_status=lambda: pipeline_health.SnapshotLoadStatus(AT, 3, 2, unreadable=True))
     values = _samples(metrics.render())
     assert values[key("snapshot_info", version="v1")] == 1
     assert values[key("snapshot_created_timestamp_seconds")] == AT.timestamp()
@@ -139,7 +139,7 @@ def test_snapshot_version_age_and_failures() -> None:
 
 
 def test_unreadable_snapshot_has_no_age() -> None:
-    metrics = _metrics(get_load_status=lambda: pipeline.SnapshotLoadStatus(None, 0, 1, unreadable=True))
+    metrics = _metrics(get_load_status=lambda: pipeline_health.SnapshotLoadStatus(None, 0, 1, unreadable=True))
     values = _samples(metrics.render())
     assert key("snapshot_age_seconds") not in values
     assert key("snapshot_created_timestamp_seconds") not in values
@@ -153,8 +153,8 @@ def test_watch_staleness_starts_after_first_list(tmp_path: Path, monkeypatch: py
         WatchStatus("c1", "pods", None, 0, use="answers"),
     ]
     metrics = MetricsExporter(ServerCounters(), tmp_path, 3, get_watches=lambda: watches)
-    status.write_status(
-        Status(watches=[WatchStatus("c1", "nodes", 990.0, 1, waiting=7)]), tmp_path / status.STATUS_FILE
+    status_files.write_status(
+        Status(watches=[WatchStatus("c1", "nodes", 990.0, 1, waiting=7)]), tmp_path / status_files.STATUS_FILE
     )
     values = _samples(metrics.render())
     nodes = {"cluster": "c1", "resource": "nodes"}
@@ -173,7 +173,7 @@ def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
         last_seconds=7.0,
     )  # fmt: skip
     supervisor_status = Status(1.0, {"usage": job}, [newer, older], restarts=2, decisions_flushed=11, flush_errors=1)
-    status.write_status(supervisor_status, tmp_path / status.STATUS_FILE)
+    status_files.write_status(supervisor_status, tmp_path / status_files.STATUS_FILE)
     values = _samples(_metrics(tmp_path).render())
     assert values[key("source_rows_total", cluster="c1", source="usage")] == 1500
     assert key("source_failing", cluster="c1", source="usage", reason="timeout") not in values
@@ -203,7 +203,7 @@ def test_reviews_are_counted_by_outcome() -> None:
 
 @pytest.mark.parametrize("content", [b"", b"{", b'{"decisions":[]}', b"\x00"])
 def test_corrupt_status_file_is_ignored(tmp_path: Path, content: bytes) -> None:
-    (tmp_path / status.STATUS_FILE).write_bytes(content)
+    (tmp_path / status_files.STATUS_FILE).write_bytes(content)
     values = _samples(_metrics(tmp_path).render())
     assert values[key("webhook_duration_seconds_count")] == 0
 

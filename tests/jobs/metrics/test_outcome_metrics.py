@@ -1,7 +1,7 @@
 """Tests for the metrics about the outcomes of admission decisions."""
 
-from jobs.metrics.webhook import outcome_metrics
-from jobs.runtime.status import OutcomeStatus
+from jobs.metrics.decision_outcomes import outcome_metrics
+from jobs.runtime.status_files import OutcomeStatus
 from tests.support.metrics import key, samples
 
 

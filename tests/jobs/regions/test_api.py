@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from jobs.regions.api import create_rest_app
-from jobs.regions.client import BASE_PATH
+from jobs.regions.cli_client import BASE_PATH
 from jobs.regions.metrics import GAUGES, OperatorMetrics
-from jobs.regions.notifier import NotificationStore
-from jobs.regions.queue import WorkQueue
+from jobs.regions.pe_notifier import NotificationStore
+from jobs.regions.work_queue import WorkQueue
 from rules.regions.events import (
     BlockingCheckpointDone,
     CheckpointDone,

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from jobs.regions.api import create_metrics_app, create_rest_app
-from jobs.regions.client import BASE_PATH
-from jobs.regions.notifier import NotificationStore
-from jobs.regions.queue import WorkQueue
+from jobs.regions.cli_client import BASE_PATH
+from jobs.regions.pe_notifier import NotificationStore
+from jobs.regions.work_queue import WorkQueue
 from jobs.runtime import http_limits
 from jobs.runtime.http_limits import ServerThread
 from rules.regions.events import CheckpointDone

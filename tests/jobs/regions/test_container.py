@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from jobs.cli.regions import serve
-from jobs.regions import manager, resources
+from jobs.regions import kubernetes_resources, operator_deployer
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.kube_api import serving
 from tests.support.region_jobs import JobFixture, free_ports, wait_for
@@ -19,7 +19,11 @@ from tests.support.region_operators import OperatorClient
 
 def test_container_ports_match_command_defaults() -> None:
     defaults = {name: item.default for name, item in inspect.signature(serve).parameters.items()}
-    assert (defaults["port"], defaults["metrics_port"]) == (manager.REST_PORT, manager.METRICS_PORT) == (10000, 9696)
+    assert (
+        (defaults["port"], defaults["metrics_port"])
+        == (operator_deployer.REST_PORT, operator_deployer.METRICS_PORT)
+        == (10000, 9696)
+    )
 
 
 @pytest.mark.slow
@@ -31,10 +35,10 @@ def test_container_command_starts_and_stops_on_sigterm(tmp_path: Path) -> None:
         job.apply()
         job.run_pes()
         resource = msgspec.json.decode(
-            client.get(f"{resources.operators_path('streams')}/{resources.operator_name('j')}")
+            client.get(f"{kubernetes_resources.operators_path('streams')}/{kubernetes_resources.operator_name('j')}")
         )
-        deployment = manager.build_deployment(
-            manager.parse_operator_spec(resource), "registry.example/colocation-advisor:0.1", "x"
+        deployment = operator_deployer.build_deployment(
+            operator_deployer.parse_operator_spec(resource), "registry.example/colocation-advisor:0.1", "x"
         )
         [container] = deployment["spec"]["template"]["spec"]["containers"]
         fields = {"metadata.namespace": "streams", "metadata.name": "the-pod"}
@@ -67,7 +71,9 @@ def test_container_command_starts_and_stops_on_sigterm(tmp_path: Path) -> None:
             assert process.poll() is None, (tmp_path / "log").read_text()
             assert operator.request("GET", "region/0/state") == (200, "PROCESSING")
             assert operator.metrics()["state", "ConsistentRegion_0"] == 1
-            lease = job.send("GET", f"{resources.leases_path('streams')}/{resources.operator_name('j')}")
+            lease = job.send(
+                "GET", f"{kubernetes_resources.leases_path('streams')}/{kubernetes_resources.operator_name('j')}"
+            )
             assert lease["spec"]["holderIdentity"] == "the-pod"
             process.terminate()
             assert process.wait(30) == 0

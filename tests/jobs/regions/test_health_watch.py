@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from jobs.regions import resources
+from jobs.regions import kubernetes_resources
 from jobs.regions.health_watch import HealthWatch
 from rules.regions.health import Health
 
@@ -26,9 +26,9 @@ def pod(pe: int, phase: str = "Running", launch: int = 1, job: str = "j", **labe
         "metadata": {
             "name": f"{job}-{pe}-{launch}",
             "labels": {
-                resources.JOB_LABEL: job,
-                resources.PE_LABEL: f"{job}-{pe}",
-                resources.LAUNCH_COUNT_LABEL: str(launch),
+                kubernetes_resources.JOB_LABEL: job,
+                kubernetes_resources.PE_LABEL: f"{job}-{pe}",
+                kubernetes_resources.LAUNCH_COUNT_LABEL: str(launch),
                 **labels,
             },
             "ownerReferences": [{"uid": f"uid-{pe}"}],
@@ -114,7 +114,7 @@ def test_malformed_objects_are_skipped() -> None:
     ]
     recorder.watch.replace_elements([*malformed, element(0)])
     recorder.watch.replace_pods(
-        [*malformed, pod(0), pod(1, job="other"), pod(2, **{resources.LAUNCH_COUNT_LABEL: "first"})]
+        [*malformed, pod(0), pod(1, job="other"), pod(2, **{kubernetes_resources.LAUNCH_COUNT_LABEL: "first"})]
     )
     for raw in malformed:
         recorder.watch.on_element_event("ADDED", raw)

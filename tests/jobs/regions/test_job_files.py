@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from jobs.regions.apply import StreamJob, read_job_file
+from jobs.regions.job_file_submission import StreamJob, read_job_file
 from pipeline.errors import BadInput
 from rules.regions.model import Trigger
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from jobs.demo.fake_pes import Behaviour, Faults
-from jobs.regions import resources
+from jobs.regions import kubernetes_resources
 from pipeline.clients.kubernetes import KubernetesClient
 from rules.regions.events import Notification
 from tests.support.kube_api import KubeApi, serving
@@ -59,9 +59,9 @@ def test_a_job_starts_clean_and_drains(client: KubernetesClient, tmp_path: Path)
     operator.stop()
     assert operator.exit_result is True
     assert (
-        job.send("GET", f"{resources.leases_path('default')}/{resources.operator_name('j')}")["spec"][
-            "holderIdentity"
-        ]
+        job.send("GET", f"{kubernetes_resources.leases_path('default')}/{kubernetes_resources.operator_name('j')}")[
+            "spec"
+        ]["holderIdentity"]
         == ""
     )
     # Stopping releases the threads and ports as well as the lease.
@@ -171,7 +171,7 @@ def test_startup_retries_until_api_server_responds(api: KubeApi, client: Kuberne
     def failing(method: str, path: str) -> int | str | None:
         """Fail the first reads and writes with a 503 or a dropped connection."""
         what = "status" if path.endswith("/status") else "operators"
-        if resources.ALL_OPERATORS_PATH.rpartition("/")[2] not in path or not left[what]:
+        if kubernetes_resources.ALL_OPERATORS_PATH.rpartition("/")[2] not in path or not left[what]:
             return None
         left[what] -= 1
         return 503 if left[what] else "drop"
@@ -201,7 +201,7 @@ def test_forbidden_startup_fails_immediately(api: KubeApi, client: KubernetesCli
     api.fault = lambda method, path: 403
     operator = ThreadOperator(client, job, free_udp_port())
     wait_for(lambda: operator.error is not None, what="the end")
-    assert resources.operator_name("j") in str(operator.error)
+    assert kubernetes_resources.operator_name("j") in str(operator.error)
     assert "403" in str(operator.error)
 
 

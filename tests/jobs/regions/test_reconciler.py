@@ -5,10 +5,10 @@ from collections.abc import Callable, Iterable
 import msgspec
 import pytest
 
-from jobs.regions.notifier import NotificationStore
-from jobs.regions.queue import Recheck, RegionChanged, RegionDeleted, RegionsListed, WorkQueue
+from jobs.regions.kubernetes_resources import Conflict, RegionResource
+from jobs.regions.pe_notifier import NotificationStore
 from jobs.regions.reconciler import MARK_WRITE_DELAY_S, Reconciler
-from jobs.regions.resources import Conflict, RegionResource
+from jobs.regions.work_queue import Recheck, RegionChanged, RegionDeleted, RegionsListed, WorkQueue
 from pipeline.errors import BadInput, PermanentError, TemporaryError
 from rules.regions.events import CheckpointDone, Event, OperatorReset, ResetDone
 from rules.regions.health import Health

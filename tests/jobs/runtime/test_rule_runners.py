@@ -12,8 +12,8 @@ from pipeline.objects import pod_from_mapping
 from rules.framework.advice import Advice
 from rules.recommend import recommend
 from rules.request_builder import build_request
-from rules.runner import RuleCalls, RuleResults
-from rules.view.policy import Policy
+from rules.runner_interface import RuleCalls, RuleResults
+from rules.view.policy_settings import Policy
 from tests.support.scenarios import Scenario, node, pod, running_pod
 
 

@@ -14,7 +14,7 @@ from jobs import learn
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings, TraceSettings
 from jobs.runtime import tracing
-from jobs.server.state.loader import StateLoader
+from jobs.server.state.snapshot_loader import StateLoader
 from pipeline.errors import BadInput
 from tests.support.fake_cluster import fake_cluster
 from tests.support.otlp import ReceivedSpan, Receiver, run_otlp_receiver

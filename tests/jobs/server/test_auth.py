@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from jobs.config import ServeSettings
-from jobs.runtime import listener
+from jobs.runtime import listen_socket
 from jobs.runtime.tls import ReloadingContext
 from jobs.server.auth import Token
 from pipeline.errors import BadInput
@@ -127,7 +127,7 @@ def test_certificate_from_other_ca_is_rejected(authority: CertificateAuthority, 
 )
 def test_unsafe_or_conflicting_settings_are_rejected(settings: dict[str, str], message: str) -> None:
     with pytest.raises(BadInput, match=message):
-        listener.check_listen_settings(ServeSettings.model_validate(settings))
+        listen_socket.check_listen_settings(ServeSettings.model_validate(settings))
 
 
 @pytest.mark.parametrize(
@@ -142,30 +142,30 @@ def test_unsafe_or_conflicting_settings_are_rejected(settings: dict[str, str], m
     ],
 )
 def test_authenticated_or_loopback_settings_are_accepted(settings: dict[str, str]) -> None:
-    listener.check_listen_settings(ServeSettings.model_validate(settings))
+    listen_socket.check_listen_settings(ServeSettings.model_validate(settings))
 
 
 def test_without_token_or_client_ca_the_server_listens_on_loopback() -> None:
-    with listener.bind_socket(ServeSettings(port=0)) as socket:
+    with listen_socket.bind_socket(ServeSettings(port=0)) as socket:
         assert socket.getsockname()[0] == "127.0.0.1"
 
 
 def test_server_with_token_listens_on_all_interfaces() -> None:
-    with listener.bind_socket(ServeSettings.model_validate({"port": 0, "token": "x"})) as socket:
+    with listen_socket.bind_socket(ServeSettings.model_validate({"port": 0, "token": "x"})) as socket:
         assert socket.getsockname()[0] in ("::", "0.0.0.0")
 
 
 def test_the_default_port_depends_on_tls() -> None:
-    assert listener.listen_port(ServeSettings()) == 8080
-    assert listener.listen_port(ServeSettings.model_validate({"tls_cert": "a", "tls_key": "b"})) == 8443
-    assert listener.listen_port(ServeSettings(port=9000)) == 9000
+    assert listen_socket.listen_port(ServeSettings()) == 8080
+    assert listen_socket.listen_port(ServeSettings.model_validate({"tls_cert": "a", "tls_key": "b"})) == 8443
+    assert listen_socket.listen_port(ServeSettings(port=9000)) == 9000
 
 
 def test_port_in_use_gives_one_line_error() -> None:
-    with listener.bind_socket(ServeSettings(port=0)) as socket:
+    with listen_socket.bind_socket(ServeSettings(port=0)) as socket:
         port = socket.getsockname()[1]
         with pytest.raises(BadInput, match=rf"serve\.port: 127\.0\.0\.1:{port} is in use") as error:
-            listener.bind_socket(ServeSettings(port=port))
+            listen_socket.bind_socket(ServeSettings(port=port))
     assert "\n" not in str(error.value)
 
 

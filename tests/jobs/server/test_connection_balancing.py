@@ -17,7 +17,7 @@ import uvicorn
 from jobs.config import ServeSettings
 from jobs.runtime.http_errors import raw_response
 from jobs.runtime.http_limits import ServerProtocol
-from jobs.runtime.listener import bind_socket
+from jobs.runtime.listen_socket import bind_socket
 from jobs.server.connection_balancing import MAX_ACCEPT_DELAY_S, BalancingServer, ConnectionCounts
 from tests.support.service import wait_until
 

@@ -16,7 +16,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from featurestore.registry import snapshot_file
-from featurestore.store import spool
+from featurestore.store import decision_spool
 from featurestore.store.database import Store
 from jobs.config import Settings, served_cluster_name
 from jobs.server.main import Worker
@@ -217,7 +217,7 @@ def test_observe_mode_records_without_patching(tmp_path: Path) -> None:
     finally:
         process.close()
     store = Store(tmp_path / "db")
-    assert spool.flush_spool(store, tmp_path / "spool").rows == 1
+    assert decision_spool.flush_spool(store, tmp_path / "spool").rows == 1
     document = store.read(lambda con: con.execute("SELECT document FROM decisions").fetchall())[0][0]
     assert "Model_training" in document
     assert json.loads(document)["nodes"][0]["name"] == "b"

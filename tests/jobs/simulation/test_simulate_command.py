@@ -10,7 +10,7 @@ import pytest
 
 from jobs.cli.main import main
 from jobs.config.settings import load_settings
-from jobs.simulation.policies import POLICIES
+from jobs.simulation.policy_registry import POLICIES
 from jobs.simulation.run import run_simulation
 
 BEGIN = datetime(2026, 1, 5, tzinfo=UTC)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from jobs.runtime import status
-from jobs.runtime.status import Status
+from jobs.runtime import status_files
+from jobs.runtime.status_files import Status
 from jobs.supervisor import processes, scheduler
 from jobs.supervisor.processes import ExitStatus
 from jobs.supervisor.scheduler import ScheduledJob, Scheduler, job_names
@@ -51,7 +51,7 @@ def _job(name: str, *arguments: str, every: float = 60, limit: float = 30, after
 
 
 def _status(path: Path) -> Status:
-    current = status.read_status(path)
+    current = status_files.read_status(path)
     assert current is not None
     return current
 

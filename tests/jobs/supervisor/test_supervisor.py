@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from featurestore.registry import snapshot_file
-from featurestore.store import spool
+from featurestore.store import decision_spool
 from featurestore.store.database import Store
 from tests.support import kube_objects
 from tests.support.kube_server import serving
@@ -47,7 +47,7 @@ def test_serves_reviews_stores_decisions_and_cleans_up(tmp_path: Path) -> None:
         assert served.process.wait(30) == 0
         assert not any(is_alive(pid) for pid in child_pids)
     store = Store(config.parent / "store.duckdb")
-    rows_stored = store.read(lambda con: spool.list_decisions(con, limit=10)).to_pylist()
+    rows_stored = store.read(lambda con: decision_spool.list_decisions(con, limit=10)).to_pylist()
     assert [(row["decision"], row["namespace"], row["mode"]) for row in rows_stored] == [
         ("decision-1", "team", "observe")
     ]

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from jobs.regions import resources
+from jobs.regions import kubernetes_resources
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from tests.support.kube_api import KubeApi, serving
 
-PATH = resources.leases_path("default")
+PATH = kubernetes_resources.leases_path("default")
 
 
 class Clock:

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from rules.affinity.pod_terms import anti_affinity_terms
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 
 FUNCTIONS = frozenset({"a/x", "a/y", "b/y", "b/z", "c/w", "bare"})
 

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from jobs.disks.inputs import inventory_from_objects
 from pipeline.disk_records import DiskPod
 from pipeline.objects import disks as disk_parsing
-from rules.disks.requests import PodVolumes
+from rules.disks.volume_requests import PodVolumes
 from rules.recommend import recommend
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from tests.support import scheduler_oracle
 from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
 from tests.support.pod_validation import assert_valid_pod

@@ -18,11 +18,11 @@ from pipeline.disk_records import (
 )
 from rules.disks import filters
 from rules.disks.annotations import ANTI_LABELS, ANTI_TYPES, DEDICATED, TOLERATIONS, TYPES, parse_affinities
+from rules.disks.drive_candidates import PlanRequest, initial_offer
 from rules.disks.inventory import DiskObjects, build_inventory
-from rules.disks.offers import PlanRequest, initial_offer
 from rules.disks.plan import plan_volumes
-from rules.disks.requests import volume_requests
 from rules.disks.taints import NO_SCHEDULE, TAINT
+from rules.disks.volume_requests import volume_requests
 
 MIB = 2**20
 CLASSES = ("HDDLVG", "SSDLVG", "HDD", "SSD")

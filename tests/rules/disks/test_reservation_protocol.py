@@ -5,9 +5,9 @@ import json
 import pytest
 
 from pipeline.disk_records import CapacityRequest, Reservation
-from rules.disks import dedication
+from rules.disks import automatic_taints
 from rules.disks.annotations import parse_affinities
-from rules.disks.dedication import TaintChange, dedication_patch, taint_change_patch, taint_changes
+from rules.disks.automatic_taints import TaintChange, dedication_patch, taint_change_patch, taint_changes
 from rules.disks.plan import Plan
 from rules.disks.reservations import ExtenderStep, decided_spec, encode_affinity_rules, next_step, requested_spec
 from rules.disks.taints import TAINT, encode_taint
@@ -105,7 +105,7 @@ def tainted(name, by=""):
 def test_dedication_patch_has_a_hashed_label_and_the_full_text():
     metadata = dedication_patch(NGINX, "default-web-0")["metadata"]
     assert metadata["labels"] == {TAINT: encode_taint(NGINX)}
-    assert metadata["annotations"] == {TAINT: NGINX, dedication.PROVISIONAL: "default-web-0"}
+    assert metadata["annotations"] == {TAINT: NGINX, automatic_taints.PROVISIONAL: "default-web-0"}
 
 
 def owner():
@@ -149,8 +149,8 @@ def test_automatic_taint_lifecycle(state, expected):
 def test_taint_change_patches():
     gone = {TAINT: None}
     assert taint_change_patch(TaintChange("x", "drop")) == {
-        "metadata": {"labels": gone, "annotations": gone | {dedication.PROVISIONAL: None}}
+        "metadata": {"labels": gone, "annotations": gone | {automatic_taints.PROVISIONAL: None}}
     }
     assert taint_change_patch(TaintChange("x", "keep")) == {
-        "metadata": {"annotations": {dedication.PROVISIONAL: None}}
+        "metadata": {"annotations": {automatic_taints.PROVISIONAL: None}}
     }

@@ -4,7 +4,7 @@ import hashlib
 
 import pytest
 
-from rules.hosts import labels
+from rules.hosts import label_keys
 from tests.support.stream_jobs import (
     APART,
     SINK,
@@ -39,13 +39,13 @@ ONLY_NAME = {"labels", "name", "namespace"}
     ],
 )
 def test_case_1_keys_and_hashes(value, expected):
-    assert labels.digest(value) == expected
+    assert label_keys.digest(value) == expected
 
 
 def test_case_1_key_name_lengths():
     lengths = [
         len(key("x").partition("/")[2])
-        for key in (labels.colocation_key, labels.exlocation_key, labels.isolation_key)
+        for key in (label_keys.colocation_key, label_keys.exlocation_key, label_keys.isolation_key)
     ]
     assert lengths == [55, 55, 54]
 

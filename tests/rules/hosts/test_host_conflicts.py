@@ -4,8 +4,8 @@ import pytest
 
 from pipeline.errors import BadInput
 from pipeline.records import PodSelection, Requirement, Taint
-from rules.hosts.nodes import StreamPod
-from rules.hosts.parse import parse_job
+from rules.hosts.job_parser import parse_job
+from rules.hosts.node_bitsets import StreamPod
 from tests.support.stream_jobs import expect_conflicts, expect_plan, host, hosts, job, manifests, try_plan
 
 BLUE = {"streams.ibm.com/hostpool": "blue"}
@@ -185,8 +185,8 @@ def test_unrelated_tokens_are_not_blamed():
 def test_timeout_is_reported_as_undecided():
     from datetime import timedelta
 
-    from jobs.hosts.solver import make_solver
-    from rules.hosts.nodes import Cluster
+    from jobs.hosts.cp_sat_solver import make_solver
+    from rules.hosts.node_bitsets import Cluster
     from rules.hosts.plan import Rejection, plan_job
 
     ring = [f'hostExlocation("t{at}"), hostExlocation("t{(at + 1) % 5}")' for at in range(5)]

@@ -5,7 +5,7 @@ import re
 import kubernetes_validate
 import pytest
 
-from rules.hosts import labels
+from rules.hosts import label_keys
 from rules.view.labels import is_valid_label_value
 from tests.support.placement_oracle import schedulable_placements, valid_placements
 from tests.support.stream_jobs import constraint_labels, expect_plan, host, hosts, job, manifests
@@ -31,7 +31,7 @@ REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
     ],
 )
 def test_names_of_isolated_operators_become_label_values(name, expected):
-    assert labels.isolation_value(name) == expected
+    assert label_keys.isolation_value(name) == expected
     assert is_valid_label_value(expected)
 
 
@@ -53,21 +53,21 @@ def test_isolation_labels_of_two_isolated_pes():
         {"id": 1, "operators": [{"name": "C", "placement": "hostIsolation"}]},
     ])  # fmt: skip
     both, one = manifests(expect_plan(stream_job, hosts("n1", "n2")))
-    assert constraint_labels(both) == {labels.isolation_key("C"): "C"}
-    assert constraint_labels(one) == {labels.isolation_key("A"): "A", labels.isolation_key("B"): "B"}
+    assert constraint_labels(both) == {label_keys.isolation_key("C"): "C"}
+    assert constraint_labels(one) == {label_keys.isolation_key("A"): "A", label_keys.isolation_key("B"): "B"}
     assert len(both["spec"]["affinity"]["podAntiAffinity"][REQUIRED]) == 2
 
 
 def test_group_with_a_multi_token_pe_uses_one_group_label():
     stream_job = job('hostColocation("a")', 'hostColocation("a"), hostColocation("b")', 'hostColocation("b")', "")
     *members, alone = manifests(expect_plan(stream_job, hosts("n1")))
-    group = labels.group_key(("a", "b"))
+    group = label_keys.group_key(("a", "b"))
     assert re.fullmatch(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?", group.partition("/")[2])
     for pod, tokens in zip(members, ("a", "ab", "b"), strict=True):
         [term] = pod["spec"]["affinity"]["podAffinity"][REQUIRED]
         expression, of_job = term["labelSelector"]["matchExpressions"]
         assert expression["key"] == group
-        assert constraint_labels(pod) == {group: "a", **{labels.colocation_key(token): token for token in tokens}}
+        assert constraint_labels(pod) == {group: "a", **{label_keys.colocation_key(token): token for token in tokens}}
         assert of_job == {"key": "streams.ibm.com/job", "operator": "In", "values": ["ex"]}
     assert constraint_labels(alone) == {}
 
@@ -75,7 +75,7 @@ def test_group_with_a_multi_token_pe_uses_one_group_label():
 def test_a_group_of_single_tokens_keeps_them():
     pods = manifests(expect_plan(job(*['hostColocation("a")'] * 2), hosts("n1")))
     for pod in pods:
-        assert constraint_labels(pod) == {labels.colocation_key("a"): "a"}
+        assert constraint_labels(pod) == {label_keys.colocation_key("a"): "a"}
 
 
 def _fields(pod):
@@ -167,5 +167,5 @@ def test_most_constrained_pods_are_created_first():
 
 
 def test_names_of_pods():
-    assert labels.pod_name("ex", 0) == "ex-0"
-    assert labels.pod_name("My_Job", "Pe.1") == "my-job-pe.1"
+    assert label_keys.pod_name("ex", 0) == "ex-0"
+    assert label_keys.pod_name("My_Job", "Pe.1") == "my-job-pe.1"

@@ -7,14 +7,14 @@ from datetime import UTC, datetime, timedelta
 from msgspec import structs
 
 from pipeline.records import Taint
-from rules.hosts import labels
-from rules.hosts.nodes import StreamPod
+from rules.hosts import label_keys
+from rules.hosts.node_bitsets import StreamPod
 from rules.hosts.plan import node_actions, release_actions
 from tests.support.stream_jobs import apply_action, expect_conflicts, expect_plan, host, hosts, job, manifests
 
 SHARED = {"P": "createPool({size=2u}, Sys.Shared)"}
 EXCLUSIVE_POOL = {"P": "createPool({size=2u}, Sys.Exclusive)"}
-MEMBER = labels.member_key("ex", "P")
+MEMBER = label_keys.member_key("ex", "P")
 START = datetime(2026, 1, 1, tzinfo=UTC)
 
 
@@ -75,9 +75,9 @@ def test_shared_pool_labels_its_nodes():
     plan = expect_plan(job("host(P[1])", "host(P)", hostPools=SHARED), hosts("n1", "n2", "n3"))
     first, second = node_actions(plan, [host_node.node for host_node in hosts("n1", "n2", "n3")])
     assert (first.name, first.labels, first.taints) == ("n1", {MEMBER: "ex"}, ())
-    assert (second.name, second.labels) == ("n2", {MEMBER: "ex", labels.member_key("ex", "P", 1): "ex"})
+    assert (second.name, second.labels) == ("n2", {MEMBER: "ex", label_keys.member_key("ex", "P", 1): "ex"})
     indexed, pooled = manifests(plan)
-    for pod, key in ((indexed, labels.member_key("ex", "P", 1)), (pooled, MEMBER)):
+    for pod, key in ((indexed, label_keys.member_key("ex", "P", 1)), (pooled, MEMBER)):
         [term] = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"][
             "nodeSelectorTerms"
         ]
@@ -89,7 +89,7 @@ def test_keys_are_digests_of_job_pool_and_index():
     import hashlib
 
     digest = hashlib.sha1(b"ex/P/1").hexdigest().upper()
-    assert labels.member_key("ex", "P", 1) == f"streams.ibm.com/hostpool-member.{digest}"
+    assert label_keys.member_key("ex", "P", 1) == f"streams.ibm.com/hostpool-member.{digest}"
     assert f"streams.ibm.com/hostpool-member.{hashlib.sha1(b'ex/P').hexdigest().upper()}" == MEMBER
 
 
@@ -122,8 +122,8 @@ def test_a_pod_that_tolerates_everything_is_kept_off_exclusive_nodes_by_their_la
 
 
 def test_exclusive_pool_avoids_nodes_used_by_other_jobs():
-    nodes = [host("n1"), host("n2", {labels.member_key("other", "Q"): "other"}), *hosts("n3", "n4"), host("n5")]
-    nodes[4] = host("n5", taints=[Taint(labels.EXCLUSIVE_TAINT, "NoSchedule", "other")])
+    nodes = [host("n1"), host("n2", {label_keys.member_key("other", "Q"): "other"}), *hosts("n3", "n4"), host("n5")]
+    nodes[4] = host("n5", taints=[Taint(label_keys.EXCLUSIVE_TAINT, "NoSchedule", "other")])
     pods = [
         StreamPod("other", "default", "n1", {}),
         StreamPod("ex", "default", "n3", {}),
@@ -157,19 +157,21 @@ def test_pool_members_keep_the_job_feasible():
 
 def test_pools_with_tags_take_only_tagged_nodes():
     pools = {"P": 'createPool({size=1u, tags=["ib", "blue"]}, Sys.Shared)'}
-    both = {labels.tag_key("ib"): "", labels.tag_key("blue"): "x"}
-    nodes = [host("n1", {labels.TAG_LABEL: "ib"}), host("n2", {labels.tag_key("ib"): ""}), host("n3", both)]
+    both = {label_keys.tag_key("ib"): "", label_keys.tag_key("blue"): "x"}
+    nodes = [host("n1", {label_keys.TAG_LABEL: "ib"}), host("n2", {label_keys.tag_key("ib"): ""}), host("n3", both)]
     assert expect_plan(job("host(P)", hostPools=pools), nodes).pools == {"P": ("n3",)}
 
 
 def test_release_removes_only_the_jobs_labels_and_taints():
-    theirs = Taint(labels.EXCLUSIVE_TAINT, "NoSchedule", "other")
+    theirs = Taint(label_keys.EXCLUSIVE_TAINT, "NoSchedule", "other")
     nodes = hosts("n1", "n2", "n3")
     labelled = after(expect_plan(job("host(P[0])", hostPools=EXCLUSIVE_POOL), nodes), nodes)
-    labelled[2] = host("n3", {labels.member_key("other", "Q"): "other", labels.TAG_LABEL: "blue"}, taints=[theirs])
+    labelled[2] = host(
+        "n3", {label_keys.member_key("other", "Q"): "other", label_keys.TAG_LABEL: "blue"}, taints=[theirs]
+    )
     actions = release_actions("ex", [host_node.node for host_node in labelled])
     assert [(action.name, set(action.stale_labels), action.remove_taint) for action in actions] == [
-        ("n1", {MEMBER, labels.member_key("ex", "P", 0)}, True),
+        ("n1", {MEMBER, label_keys.member_key("ex", "P", 0)}, True),
         ("n2", {MEMBER}, True),
     ]
     assert release_actions("ex", [host_node.node for host_node in nodes]) == []

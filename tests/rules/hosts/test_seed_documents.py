@@ -4,7 +4,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from rules.hosts.parse import parse_job
+from rules.hosts.job_parser import parse_job
 from tests.support.stream_jobs import expect_plan, host, hosts, manifests
 
 FIELDS = """

@@ -4,8 +4,8 @@ import pytest
 
 from pipeline.errors import BadInput
 from rules.hosts import spl_clauses, spl_program
+from rules.hosts.job_parser import parse_job
 from rules.hosts.model import Host, Placement, Pool
-from rules.hosts.parse import parse_job
 
 
 def placement(text):

@@ -8,10 +8,10 @@ import pytest
 from pipeline.objects import pod_from_mapping
 from pipeline.records import Node, Pod, Taint
 from rules.framework.advice import Advice
-from rules.framework.candidates import Candidates
-from rules.hpa.cluster_candidates import SharingRule
+from rules.framework.result_combination import Candidates
+from rules.hpa.candidate_list_format import SharingRule
 from rules.hpa.cluster_placement import PlacementResult, place_applications
-from rules.hpa.fleet import Fleet, fleet_from_records
+from rules.hpa.fleet_capacity import Fleet, fleet_from_records
 from rules.hpa.model import Consumer
 from tests.support.fleets import G, fleet, intents, node
 from tests.support.intents import allocatable, consumer, label

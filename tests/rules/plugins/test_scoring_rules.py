@@ -10,11 +10,11 @@ import pytest
 from msgspec import structs
 
 from pipeline.records import Taint
-from rules.framework.scoring import CRITERIA, format_score, grades_to_scores
+from rules.framework.score_scaling import CRITERIA, format_score, grades_to_scores
 from rules.plugins.interference import fallback_labels
-from rules.plugins.node_speed import get_node_type_factors
+from rules.plugins.node_type_factors import get_node_type_factors
 from rules.view.labels import label_value
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.updates import Changes, apply_changes
 from tests.support import scheduler_oracle
 from tests.support.pod_validation import assert_valid_pod

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from pipeline.records import Pod, PodSelection, Requirement
 from rules.recommend import recommend
 from rules.view import pod_groups
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.updates import Changes, apply_changes
 from rules.view.view import AssumedPod, View
 from tests.support.scenarios import (

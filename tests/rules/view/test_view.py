@@ -12,7 +12,7 @@ from pipeline.objects import pod_from_mapping
 from rules.recommend import recommend
 from rules.request_builder import build_request
 from rules.view.labels import label_value
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.running_pods import IDLE_CONCURRENCY
 from rules.view.view import AssumedPod, load_view
 from tests.support.scenarios import GIB, NOW, Scenario, node, pod, ranked_names, running_pod

@@ -13,8 +13,8 @@ import duckdb
 import pytest
 
 from jobs import collect, config
-from jobs.demo import environment
 from jobs.demo import recording as demo_recording
+from jobs.demo import replay_environment
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tools.recorder import __main__, assemble, prometheus_responses
 from tools.recorder.functions import FUNCTIONS
@@ -106,8 +106,8 @@ def test_collected_cpu_time_matches_the_recording(
             recording / demo_recording.RESPONSES_FILE, prometheus_responses.record_responses(live, url)
         )
     replayed = demo_recording.load_recording(directory=recording)
-    now = environment.collection_time(replayed)
-    with environment.replay(replayed, tmp_path) as settings:
+    now = replay_environment.collection_time(replayed)
+    with replay_environment.replay(replayed, tmp_path) as settings:
         outcomes = collect.run(config.load_settings(settings), now=lambda: now)
     assert [outcome.message for outcome in outcomes if outcome.outcome != "ok"] == []
     recorded_cpu: dict[str, float] = defaultdict(float)

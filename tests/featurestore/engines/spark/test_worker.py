@@ -13,8 +13,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from featurestore.array_types import OPEN_END
-from featurestore.engines.partitions import DAY, HOUR
-from featurestore.engines.spark import reader, results, serialization, worker
+from featurestore.engines.spark import parquet_reader, result_merging, serialization, worker
+from featurestore.engines.time_partitions import DAY, HOUR
 from featurestore.features.concurrency import ClusterEvents, build_events
 from featurestore.features.design_matrix import compute_exposure, iter_designs
 from featurestore.features.exposure import Exposure
@@ -196,7 +196,11 @@ def test_activation_files_are_filtered_by_time_and_keyed_by_function(tmp_path: P
         for node, name in (("n1", "one"), (None, "two"))
     ]
     packed = pa.Table.from_batches(
-        list(reader.pack_activation_files(iter(pa.Table.from_pylist(rows_of).to_batches()), 2_000_000, 11_000_000, 7))
+        list(
+            parquet_reader.pack_activation_files(
+                iter(pa.Table.from_pylist(rows_of).to_batches()), 2_000_000, 11_000_000, 7
+            )
+        )
     )
     summary = [pickle.loads(body) for body in serialization.iter_payloads(packed, worker.SUMMARY_PART)]
     assert (sum(item["count"] for item in summary), sum(item["composites"] for item in summary)) == (9, 1)
@@ -219,7 +223,7 @@ def test_activation_files_are_filtered_by_time_and_keyed_by_function(tmp_path: P
 def test_invalid_parquet_error_names_the_file():
     row = {"node": "n1", "path": "file:/tables/one.parquet", "content": b"no table at all"}
     with pytest.raises(ValueError, match=r"^file:/tables/one\.parquet: "):
-        list(reader.pack_activation_files(iter(pa.Table.from_pylist([row]).to_batches()), 0, 1, 7))
+        list(parquet_reader.pack_activation_files(iter(pa.Table.from_pylist([row]).to_batches()), 0, 1, 7))
 
 
 def test_victim_group_sees_the_concurrency_of_the_whole_cluster(tmp_path: Path):
@@ -285,16 +289,16 @@ def test_task_summaries_are_merged_in_function_order():
             hours=np.array([6]), hourly_counts=np.array([5]), hourly_first_start=np.array([3]),
         ),
     ]  # fmt: skip
-    counts, start, end = results.merge_intervals(summaries, 5)
+    counts, start, end = result_merging.merge_intervals(summaries, 5)
     assert counts.tolist() == [1, 0, 2, 1, 0]
     assert start.tolist() == [1, 20, 21, 40]
     assert end.tolist() == [2, 30, 31, 50]
-    assert [item.tolist() for item in results.merge_hourly_counts(summaries)] == [[4, 6], [2, 6], [20, 3]]
+    assert [item.tolist() for item in result_merging.merge_hourly_counts(summaries)] == [[4, 6], [2, 6], [20, 3]]
 
 
 def test_victim_groups_are_balanced():
     counts = np.array([90_000, 10, 40_000, 0, 50_000, 41_000, 49_000, 85_000])
-    actual = results.balance_groups(counts, 4)
+    actual = result_merging.balance_groups(counts, 4)
     loads = np.bincount(actual, weights=counts, minlength=4)
     assert sorted(set(actual.tolist())) == [0, 1, 2, 3]
     assert loads.max() <= 95_000  # the largest function has 90,000 of the 355,010 rows
@@ -305,4 +309,4 @@ def test_wrong_column_type_error_names_the_file_and_column():
     pq.write_table(pa.table({"function": ["a"], "start": ["noon"]}), sink)
     row = {"node": "n1", "path": "file:/tables/one.parquet", "content": sink.getvalue().to_pybytes()}
     with pytest.raises(ValueError, match=r"^file:/tables/one\.parquet, column start: "):
-        list(reader.pack_activation_files(iter(pa.Table.from_pylist([row]).to_batches()), 0, 1, 7))
+        list(parquet_reader.pack_activation_files(iter(pa.Table.from_pylist([row]).to_batches()), 0, 1, 7))

@@ -5,7 +5,7 @@ import pyarrow as pa
 import pytest
 
 from featurestore.model.incremental.checkpoint import VICTIMS_PER_PART, PackedStats, PartitionStats, apply_partitions
-from featurestore.model.incremental.statistics import SufficientStats
+from featurestore.model.incremental.statistics_types import SufficientStats
 
 #: More victims than fit in one part.
 VICTIMS = range(3, 3 + VICTIMS_PER_PART + 10)

@@ -8,11 +8,11 @@ import pytest
 
 from featurestore.features import concurrency
 from featurestore.model.incremental import checkpoint
+from featurestore.model.incremental.partition_statistics import summarize_victim
 from featurestore.model.incremental.solve import linearize, solve_stats
-from featurestore.model.incremental.statistics import SufficientStats
-from featurestore.model.incremental.summarize import summarize_victim
+from featurestore.model.incremental.statistics_types import SufficientStats
 from featurestore.model.incremental.update import update_stats
-from featurestore.model.regression.victim import fit_victim
+from featurestore.model.regression.victim_fit import fit_victim
 from tests.support.concurrency import add_cluster_concurrency, mean_concurrency
 from tests.support.victim_designs import make_design
 

@@ -5,10 +5,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from featurestore.engines.carry_over import _find_victims_on_retired_kernels
+from featurestore.engines.checkpoint_carry_over import _find_victims_on_retired_kernels
 from featurestore.model.incremental.checkpoint import PartitionStats, apply_partitions, pack_stats, unpack_stats
-from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
-from featurestore.model.incremental.summarize import summarize_victim
+from featurestore.model.incremental.partition_statistics import summarize_victim
+from featurestore.model.incremental.statistics_types import LinearizationPoint, SufficientStats
 from featurestore.model.incremental.update import discount_old_version, discount_retired_kernels, update_stats
 from tests.support.victim_designs import make_design
 

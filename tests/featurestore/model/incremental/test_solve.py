@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from featurestore.model.incremental.solve import compute_correction, move_point, solve_stats
-from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
+from featurestore.model.incremental.statistics_types import LinearizationPoint, SufficientStats
 from featurestore.model.types import EstimatorOptions
 
 N_TYPES, M = 2, 4

@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 
 from featurestore.model.incremental import solve as incremental_solve
+from featurestore.model.incremental.partition_statistics import summarize_victim
 from featurestore.model.incremental.solve import compute_correction, linearize, standardized_gaps
-from featurestore.model.incremental.statistics import SufficientStats, remap_codes
-from featurestore.model.incremental.summarize import summarize_victim
+from featurestore.model.incremental.statistics_types import SufficientStats, remap_codes
 from featurestore.model.incremental.update import discount_old_version, update_stats
-from featurestore.model.regression.victim import fit_victim
+from featurestore.model.regression.victim_fit import fit_victim
 from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
 
 DAY = 86_400.0

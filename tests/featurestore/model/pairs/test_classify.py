@@ -8,7 +8,7 @@ import pytest
 from featurestore.model.pairs import classify
 from featurestore.model.pairs.classify import OBSERVED, PREDICTED, SHARED_CAUSE, UNKNOWN
 from featurestore.model.pairs.posterior import fit_posterior
-from featurestore.model.regression.victim import fit_victim
+from featurestore.model.regression.victim_fit import fit_victim
 from featurestore.model.types import EstimatorOptions, PairPredictions, VictimFit, to_sparse_fit
 from tests.support.strict_warnings import warnings_as_errors
 from tests.support.victim_designs import make_design, random_exposures, slowdown_factor

@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 from scipy import integrate, stats
 
-from featurestore.model.pairs.intervals import SYSTEMATIC_ERROR
 from featurestore.model.pairs.mixture import (
     GRID,
     Mixture,
@@ -14,6 +13,7 @@ from featurestore.model.pairs.mixture import (
     grid_likelihood,
     summarize_posterior,
 )
+from featurestore.model.pairs.systematic_error import SYSTEMATIC_ERROR
 
 #: The fifteen p values of Benjamini and Hochberg (1995), section 3.2: at .05 the first four are discoveries.
 PUBLISHED = (

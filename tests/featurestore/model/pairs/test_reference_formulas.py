@@ -5,8 +5,8 @@ import pytest
 from scipy import optimize, special
 
 from featurestore.model.pairs import mixture, posterior
-from featurestore.model.pairs.intervals import SYSTEMATIC_ERROR
 from featurestore.model.pairs.mixture import LOG_GRID, TYPICAL_SHARE
+from featurestore.model.pairs.systematic_error import SYSTEMATIC_ERROR
 from featurestore.model.types import EstimatorOptions
 
 MIN_EFFECT = 0.05

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from featurestore.model.pairs.classify import estimate_pairs
-from featurestore.model.regression.victim import fit_victim
+from featurestore.model.regression.victim_fit import fit_victim
 from tests.support.exact_histories import NODES, SPAN_S, build_designs, sequential_activations, slowed_durations
 
 

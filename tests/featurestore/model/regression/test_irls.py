@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import optimize, sparse
 
-from featurestore.model.regression.covariance import fit_regression
+from featurestore.model.regression.coefficient_estimation import fit_regression
 from featurestore.model.regression.irls import RandomEffect, RegressionProblem, constrained_step, run_irls
 from featurestore.model.regression.normal_equations import CovariateMatrix
 from featurestore.model.regression.slowdown_model import MIN_SLOWDOWN, Exposures

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import httpx
 
+from featurestore.store import decision_spool as store_spool
 from featurestore.store import decisions
-from featurestore.store import spool as store_spool
 from featurestore.store.database import Store
+from featurestore.store.decision_spool import Spool
 from featurestore.store.decisions import Decision
-from featurestore.store.spool import Spool
 from jobs.config import Settings, StoreSettings
 from jobs.server.webhook.decision_log import DecisionLog
 from tests.support.service import FakeBackend, serve_app

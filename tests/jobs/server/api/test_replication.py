@@ -10,15 +10,15 @@ import msgspec
 import pytest
 
 from featurestore.registry import snapshot_file
-from featurestore.store import control as store_control
-from featurestore.store import spool
-from featurestore.store.control import ControlStore
+from featurestore.store import control_store as store_control
+from featurestore.store import decision_spool
+from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from jobs.config import ServeSettings, StoreSettings
-from jobs.runtime import listener
+from jobs.runtime import listen_socket
 from jobs.server.auth import Token
 from pipeline.errors import BadInput
-from tests.featurestore.store.test_spool import decision
+from tests.featurestore.store.test_decision_spool import decision
 from tests.support.service import AT, FakeBackend, encode_json, review, serve_app
 from tests.support.snapshots import snapshot
 
@@ -68,7 +68,7 @@ def test_forwarded_decisions_are_spooled_once(writer: httpx.Client, store: Store
     for _ in range(2):
         response = writer.post("/v1/replication/decisions", content=lines + b"no decision\n")
         assert response.json() == {"accepted": 3, "refused": 1}
-    assert spool.flush_spool(Store(store.spool.parent / "db"), store.spool).rows == 3
+    assert decision_spool.flush_spool(Store(store.spool.parent / "db"), store.spool).rows == 3
 
 
 def test_unwritable_spool_is_503(writer: httpx.Client, store: StoreSettings) -> None:
@@ -100,7 +100,7 @@ def test_replica_token_opens_only_replication_routes(
 def test_replica_token_and_token_file_conflict(tmp_path: Path) -> None:
     both = ServeSettings.model_validate({"replica_token": "a", "replica_token_file": tmp_path / "b"})
     with pytest.raises(BadInput, match=r"serve\.replica_token, serve\.replica_token_file: set only one"):
-        listener.check_listen_settings(both)
+        listen_socket.check_listen_settings(both)
 
 
 def test_replica_serves_reads_and_rejects_writes(store: StoreSettings) -> None:

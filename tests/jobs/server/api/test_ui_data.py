@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from featurestore.snapshot import Snapshot
-from jobs.runtime import status
+from jobs.runtime import status_files
 from pipeline.errors import BadInput, TemporaryError
 from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_app
 from tests.support.snapshots import snapshot
@@ -103,8 +103,10 @@ def test_staleness_follows_the_setting() -> None:
 
 def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
     later = AT.timestamp() + 60
-    health = status.SourceHealth("c1", "nodes", later, later, "ok", "", 0, None, 8, 2)
-    status.write_status(status.Status(written=later, health=[health]), tmp_path / status.STATUS_FILE)
+    health = status_files.SourceHealth("c1", "nodes", later, later, "ok", "", 0, None, 8, 2)
+    status_files.write_status(
+        status_files.Status(written=later, health=[health]), tmp_path / status_files.STATUS_FILE
+    )
     with serve_app(FakeBackend(SNAPSHOT, tmp_path).app()) as url:
         nodes, usage = httpx.get(f"{url}/v1/sources").json()["items"]
     assert (nodes["outcome"], nodes["last_success"], nodes["rows_total"]) == ("ok", "2026-03-01T12:01:00Z", 8)

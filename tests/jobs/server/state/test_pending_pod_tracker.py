@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
-from jobs.server.webhook import review
+from jobs.server.webhook import admission_review
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.decider import Decider
+from jobs.server.webhook.cached_decider import Decider
 from pipeline.objects import pod_from_mapping
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from rules.view.running_pods import pick_expected_node
 from rules.view.view import index_snapshot
 from tests.support.scenarios import NOW, Scenario, node, pod, running_pod
@@ -30,7 +30,7 @@ def admitted(number: int) -> dict:
     manifest = pod("hello", requests={"cpu": "1"})
     uid = f"{number:08d}-0000-4000-8000-000000000000"
     decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), AssumedPods())
-    request = review.decode_review(msgspec.json.encode(reviewed(manifest, uid=uid, namespace="ow"))).request
+    request = admission_review.decode_review(msgspec.json.encode(reviewed(manifest, uid=uid, namespace="ow"))).request
     response = json.loads(decider.decide(request, NOW, dry_run=False).encode_response(uid))["response"]
     patched: dict = jsonpatch.apply_patch(manifest, json.loads(base64.b64decode(response["patch"])))
     return patched
@@ -74,7 +74,7 @@ def test_local_decision_keeps_its_assumed_node(tracker: PendingPodTracker, assum
     decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), assumed)
     uid = manifest["metadata"]["annotations"]["colocation.internal/decision"]
     bare = pod("hello", requests={"cpu": "1"})
-    request = review.decode_review(msgspec.json.encode(reviewed(bare, uid=uid, namespace="ow"))).request
+    request = admission_review.decode_review(msgspec.json.encode(reviewed(bare, uid=uid, namespace="ow"))).request
     decider.decide(request, NOW, dry_run=False)
     [before] = assumed.current()
     tracker(pod_from_mapping(manifest), True)

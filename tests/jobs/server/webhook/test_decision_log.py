@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from featurestore.store.database import Store
+from featurestore.store.decision_spool import Spool, flush_spool
 from featurestore.store.decisions import Decision
-from featurestore.store.spool import Spool, flush_spool
 from jobs.config import StoreSettings
 from jobs.server.webhook import decision_log
 from jobs.server.webhook.decision_log import DecisionLog

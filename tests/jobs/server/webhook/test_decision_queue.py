@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 import pytest
 
+from jobs.server.webhook.admission_review import AdmissionRequest, GroupVersionKind
 from jobs.server.webhook.decision_log import DecisionQueue
 from jobs.server.webhook.handler import AdmissionResult
-from jobs.server.webhook.review import AdmissionRequest, GroupVersionKind
 from tests.support.service import make_decision, wait_until
 
 

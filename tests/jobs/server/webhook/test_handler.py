@@ -15,8 +15,8 @@ import jsonpatch
 import pytest
 from structlog.testing import capture_logs
 
+from jobs.server.webhook.admission_review import AdmissionRequest
 from jobs.server.webhook.handler import AdmissionResult
-from jobs.server.webhook.review import AdmissionRequest
 from pipeline.errors import BadInput
 from tests.support.service import FakeBackend, encode_json, make_decision, review, serve_app
 

@@ -10,9 +10,9 @@ import pytest
 
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.decider import Decider
+from jobs.server.webhook.cached_decider import Decider
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
-from rules.view.policy import Policy
+from rules.view.policy_settings import Policy
 from tests.support.metrics import InspectableCounters
 from tests.support.scenarios import NOW, Scenario, critical_action, make_workflow, node, workflow_pod
 from tests.support.service import FixedState, review

@@ -1,0 +1,110 @@
+"""Queries for the Parquet export, which reads each table day by day and in slices."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+
+import pyarrow as pa
+from duckdb import DuckDBPyConnection
+
+from featurestore.schemas import EXPORT_TABLES
+from featurestore.store import queries, training_windows
+from pipeline.records import Window
+
+
+@dataclass(frozen=True, slots=True)
+class ExportSource:
+    """The queries that read one exported table.
+
+    Attributes:
+        read: Reads a cluster's rows in a time window.
+        time_query: SQL that selects the timestamp of each row, or None if the table is not partitioned by day.
+        always_full: Export all days every time, because the end time of an old row may be filled in later.
+    """
+
+    read: Callable[[DuckDBPyConnection, str, Window], pa.Table]
+    time_query: str | None = None
+    always_full: bool = False
+
+
+def _read_usage(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+    """Read pod usage samples, adding the node of the most recently started pod with the same name."""
+    return queries.query_arrow(
+        con,
+        """
+        SELECT u.namespace, u.name, u.metric, u."at", u.value, p.node
+        FROM (
+            FROM usage WHERE cluster = $cluster AND scope = 'pod' AND "at" >= $since AND "at" < $until
+                AND metric IN $metrics
+        ) AS u ASOF LEFT JOIN (
+            SELECT namespace, pod, node, started FROM placements WHERE cluster = $cluster AND started < $until
+        ) AS p ON p.namespace = u.namespace AND p.pod = u.name AND u."at" >= p.started
+        """,
+        {
+            "cluster": cluster,
+            "since": span.since,
+            "until": span.until,
+            "metrics": list(training_windows.TRAINING_METRICS),
+        },
+    )
+
+
+def _read_placements(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+    query = "SELECT * EXCLUDE (cluster) FROM placements WHERE cluster = ? AND started >= ? AND started < ?"
+    return queries.query_arrow(con, query, [cluster, span.since, span.until])
+
+
+def _read_nodes(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+    query = "SELECT * EXCLUDE (cluster) FROM node_specs WHERE cluster = ? AND valid_from >= ? AND valid_from < ?"
+    return queries.query_arrow(con, query, [cluster, span.since, span.until])
+
+
+def _read_declared_profiles(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+    return queries.read_declared_profiles(con, cluster)
+
+
+def _read_workflows(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+    return queries.read_workflows(con, cluster)
+
+
+#: The source of each exported table.
+EXPORT_SOURCES: Mapping[str, ExportSource] = {
+    "activations": ExportSource(
+        training_windows.read_activations,
+        'SELECT "start" FROM activations WHERE cluster = $cluster'
+        " UNION ALL SELECT started FROM region_spans WHERE cluster = $cluster AND kind = 'drain'",
+    ),
+    "usage": ExportSource(_read_usage, "SELECT \"at\" FROM usage WHERE cluster = $cluster AND scope = 'pod'"),
+    "placements": ExportSource(
+        _read_placements, "SELECT started FROM placements WHERE cluster = $cluster", always_full=True
+    ),
+    "nodes": ExportSource(
+        _read_nodes, "SELECT valid_from FROM node_specs WHERE cluster = $cluster", always_full=True
+    ),
+    "declared": ExportSource(_read_declared_profiles),
+    "workflows": ExportSource(_read_workflows),
+}
+
+
+def read_export_rows(con: DuckDBPyConnection, table: str, cluster: str, span: Window) -> pa.Table:
+    """Return the rows of a table in a time window, converted to the export schema."""
+    rows = EXPORT_SOURCES[table].read(con, cluster, span)
+    return rows.select(EXPORT_TABLES[table].names).cast(EXPORT_TABLES[table])
+
+
+def list_days(con: DuckDBPyConnection, table: str, cluster: str) -> list[date]:
+    """Return the UTC days on which a table has rows, in order. The list is empty for unpartitioned tables."""
+    query = EXPORT_SOURCES[table].time_query
+    if query is None:
+        return []
+    result = con.execute(f"SELECT DISTINCT moment::DATE FROM ({query}) AS t(moment) ORDER BY 1", {"cluster": cluster})
+    return [day for (day,) in result.fetchall()]
+
+
+def split_day(con: DuckDBPyConnection, table: str, cluster: str, day: date) -> list[Window]:
+    """Split one UTC day of a table into time ranges that the export can each read in one short transaction."""
+    first = datetime.combine(day, time(), UTC)
+    span = Window(first, datetime.max.replace(tzinfo=UTC) if day == date.max else first + timedelta(days=1))
+    return (
+        training_windows.split_window(con, table, cluster, span) if table in training_windows.LARGE_TABLES else [span]
+    )

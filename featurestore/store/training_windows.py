@@ -1,0 +1,348 @@
+"""Choose the time window to train on, and read its training and hold-out data from the database.
+
+Large tables are read in slices, one transaction each, so that other processes never wait long for the file.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import pairwise
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from duckdb import DuckDBPyConnection
+
+from featurestore.array_types import Ints
+from featurestore.arrow_conversion import encode_strings
+from featurestore.holdout_split import HOLDOUT_BLOCK_US, HOLDOUT_ONE_IN, hash_nodes, is_holdout
+from featurestore.store import queries, regions
+from featurestore.store.database import Store
+from featurestore.store.queries import query_arrow
+from pipeline.records import Window
+from pipeline.schemas import METRICS
+
+#: Pod usage metrics that training reads.
+TRAINING_METRICS = tuple(metric for metric in METRICS["pod"] if metric not in ("cpu_pressure", "io_pressure"))
+
+#: Approximate number of rows per read transaction.
+ROWS_PER_READ = 250_000
+
+_Reader = Callable[[DuckDBPyConnection, str, Window], pa.Table]
+
+#: Older activations are ignored, so that subtracting a window of up to a century cannot overflow `datetime`.
+EARLIEST_TIME = datetime(200, 1, 1, tzinfo=UTC)
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_TIME_COLUMNS: Mapping[str, str] = {"activations": '"start"', "usage": '"at"'}
+
+#: Activation columns that training reads.
+_TRAINING_COLUMNS = (
+    'activation_id, function, version, "start", "end", duration_ms, init_ms, status_code, memory_mb, timeout_ms,'
+    " composite, node, pod, node_type"
+)
+
+
+def newest_activation_start(con: DuckDBPyConnection, cluster: str, now: datetime) -> datetime | None:
+    """Return the latest activation start between `EARLIEST_TIME` and `now`, or None.
+
+    Future timestamps are ignored, so that one record from a wrong clock cannot hide the real history.
+    """
+    query = 'SELECT max("start") FROM activations WHERE cluster = ? AND "start" >= ? AND "start" <= ?'
+    row = con.execute(query, [cluster, EARLIEST_TIME, now]).fetchone()
+    return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
+
+
+def oldest_activation_start(con: DuckDBPyConnection, cluster: str) -> datetime | None:
+    """Return the earliest activation start of a cluster, or None."""
+    row = con.execute('SELECT min("start") FROM activations WHERE cluster = ?', [cluster]).fetchone()
+    return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
+
+
+def choose_window(
+    con: DuckDBPyConnection, cluster: str, now: datetime, span: timedelta, max_activations: int | None = None
+) -> Window:
+    """Choose the training window of a cluster.
+
+    The window normally covers the last `span` before `now`. If all activations are older than that, it ends at the
+    newest activation. If the history was only imported, it starts `span` before the newest activation.
+
+    Args:
+        con: Store connection.
+        cluster: Cluster name.
+        now: Current time.
+        span: Length of the window.
+        max_activations: If the window has more activations, it is shortened by whole hours from the start.
+            The last hour is always included.
+    """
+    last = newest_activation_start(con, cluster, now)
+    ended = now if last is None else last + timedelta(seconds=1)
+    until = now if last is None or last >= now - span else ended
+    since = until - span
+    if ended < until and queries.oldest_watermark(con, cluster, "activations") is None:
+        since = ended - span
+    if max_activations is not None:
+        hours, counts = count_by_hour(con, cluster, "start", Window(since, until))
+        beyond = np.flatnonzero(np.cumsum(counts[::-1])[::-1] > max_activations)
+        if len(beyond):
+            first = min(int(beyond[-1]) + 1, len(hours) - 1)
+            since = max(since, _EPOCH + timedelta(hours=int(hours[first])))
+    return Window(since, until)
+
+
+def count_by_hour(con: DuckDBPyConnection, cluster: str, time: str, span: Window) -> tuple[Ints, Ints]:
+    """Count the activations in each hour of a time range, by their start or end time.
+
+    OpenWhisk sequences, conductors and triggers are not counted, because they only invoke other functions.
+
+    Returns:
+        The hours since the epoch that have activations, in ascending order, and the count for each.
+    """
+    rows = con.execute(
+        f"""
+        SELECT epoch_us("{time}") // 3600000000 AS hour, count(*) AS runs FROM activations
+        WHERE cluster = ? AND "{time}" >= ? AND "{time}" < ? AND NOT composite GROUP BY 1 ORDER BY 1
+        """,
+        [cluster, span.since, span.until],
+    ).fetchall()
+    hours, counts = np.array(rows, np.int64).reshape(-1, 2).T
+    return hours, counts
+
+
+@dataclass(frozen=True, slots=True)
+class PartialWindow:
+    """A half-finished read of training data: the tables read so far, and the time slices of the large tables."""
+
+    span: Window
+    tables: Mapping[str, pa.Table]
+    slices: Mapping[str, Sequence[Window]]
+
+
+def read_window(store: Store, cluster: str, span: Window, part: int = ROWS_PER_READ) -> Mapping[str, pa.Table]:
+    """Read from the database all tables that are needed to train a cluster's model on one time range.
+
+    Activations and usage are read in slices of about `part` rows. Rows that are added to a slice after it has been
+    read are not included.
+
+    Returns:
+        The tables ``activations`` (sorted by start, including the checkpoints of stream jobs), ``placements`` (which
+        pod ran on which node), ``nodes``, ``usage`` (measured per pod), ``declared`` (the resource usage that users
+        specified) and ``workflows``.
+    """
+    return finish_window_read(store, cluster, store.read(lambda con: begin_window_read(con, cluster, span, part)))
+
+
+def begin_window_read(
+    con: DuckDBPyConnection, cluster: str, span: Window, part: int = ROWS_PER_READ
+) -> PartialWindow:
+    """Read the small training tables of a time window, and plan the time slices in which to read the large ones.
+
+    This is the first transaction of `read_window`, for callers that need other reads in the same transaction.
+    """
+    cuts = {name: split_window(con, name, cluster, span, part) for name in LARGE_TABLES}
+    tables = {
+        "placements": queries.read_placements(con, cluster, span.since, span.until),
+        "nodes": queries.read_nodes(con, cluster, span.since),  # includes each node's first specification
+        "declared": queries.read_declared_profiles(con, cluster),
+        "workflows": queries.read_workflows(con, cluster),
+    }
+    if all(len(table_slices) == 1 for table_slices in cuts.values()):
+        tables |= {name: read(con, cluster, span) for name, read in LARGE_TABLES.items()}
+    return PartialWindow(span, tables, cuts)
+
+
+def finish_window_read(store: Store, cluster: str, partial_window: PartialWindow) -> Mapping[str, pa.Table]:
+    """Read the activations and usage samples that `begin_window_read` left, and return all training tables."""
+    tables = dict(partial_window.tables)
+    for name, read in LARGE_TABLES.items():
+        if name in tables:
+            tables[name] = _compact(tables[name])
+        else:
+            reads = (partial(_read_slice, read, cluster, time_slice) for time_slice in partial_window.slices[name])
+            tables[name] = pa.concat_tables(_read_and_compact(store, reads)).unify_dictionaries()
+    return tables
+
+
+def _read_and_compact(store: Store, reads: Iterable[Callable[[DuckDBPyConnection], pa.Table]]) -> list[pa.Table]:
+    """Run database reads in order, while background threads sort and dictionary-encode the resulting tables.
+
+    At most three tables are pending at a time.
+    """
+    futures = list[Future[pa.Table]]()
+    with ThreadPoolExecutor(2, "copies") as pool:
+        for read in reads:
+            futures.append(pool.submit(_compact, store.read(read)))
+            if len(futures) > 2:
+                futures[-3].result()
+        return [future.result() for future in futures]
+
+
+def _read_slice(read: _Reader, cluster: str, span: Window, con: DuckDBPyConnection) -> pa.Table:
+    return read(con, cluster, span)
+
+
+def read_activations(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+    """Return the activations that started in a time range, unsorted. Checkpoints of stream jobs are included.
+
+    The column ``end`` is null for OpenWhisk triggers and if it is unknown. ``composite`` marks records that only
+    invoke other functions (sequences, conductors and triggers). A ``status_code`` of 0 means success and -1 means
+    unknown.
+    """
+    activations = queries.query_arrow(
+        con,
+        f'SELECT {_TRAINING_COLUMNS} FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ?',
+        [cluster, span.since, span.until],
+    )
+    if regions.has_regions(con, cluster):
+        drains = regions.read_drains(con, cluster, span.since, span.until)
+        activations = pa.concat_tables([activations, drains.cast(activations.schema)])
+    return activations
+
+
+def _read_pod_usage(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+    return queries.read_usage(con, cluster, "pod", span.since, span.until, TRAINING_METRICS)
+
+
+#: Readers of the tables that may be too large for one transaction.
+LARGE_TABLES: Mapping[str, _Reader] = {
+    "activations": read_activations,
+    "usage": _read_pod_usage,
+}
+
+
+def split_window(
+    con: DuckDBPyConnection, table: str, cluster: str, span: Window, part: int = ROWS_PER_READ
+) -> list[Window]:
+    """Split a time range at whole minutes into shorter ranges that each cover about `part` rows of a table.
+
+    Each range can then be read in one short transaction.
+    """
+    time = _TIME_COLUMNS[table]
+    rows = con.execute(
+        f"""
+        SELECT epoch_us({time}) // 60000000, count(*) FROM {table}
+        WHERE cluster = ? AND {time} >= ? AND {time} < ? GROUP BY 1 ORDER BY 1
+        """,
+        [cluster, span.since, span.until],
+    ).fetchall()
+    cuts = [span.since]
+    seen = 0
+    for minute, count in rows:
+        at = _EPOCH + timedelta(minutes=minute)
+        if seen and seen + count > part and at > cuts[-1]:
+            cuts.append(at)
+            seen = 0
+        seen += count
+    return [Window(since, until) for since, until in pairwise([*cuts, span.until])]
+
+
+def _compact(table: pa.Table) -> pa.Table:
+    """Dictionary-encode strings, sort activations, and copy the table out of DuckDB's buffers.
+
+    DuckDB frees a result only as a whole, so without the copy one retained column would keep all others in memory.
+    """
+    if "activation_id" in table.schema.names:
+        order = pc.sort_indices(table, [("start", "ascending"), ("activation_id", "ascending")])
+    else:
+        order = pa.array(np.arange(len(table), dtype=np.int32))
+    return encode_strings(table).take(order)
+
+
+def list_clusters(con: DuckDBPyConnection) -> list[str]:
+    """Return the sorted names of the clusters that have activations, placements, profiles or nodes."""
+    tables = ("activations", "placements", "declared_profiles", "node_specs")
+    result = con.execute(" UNION ".join(f"SELECT cluster FROM {table}" for table in tables) + " ORDER BY 1")
+    return [cluster for (cluster,) in result.fetchall()]
+
+
+#: Maximum number of hold-out activations to read. The newest are used.
+MAX_HOLDOUT_ROWS = 300_000
+
+#: Minimum history for using a hold-out. At this size, about eight blocks are held out.
+MIN_BLOCKS_FOR_HOLDOUT, MIN_ACTIVATIONS_FOR_HOLDOUT = 8 * HOLDOUT_ONE_IN, 10_000
+
+_HOLDOUT_ACTIVATIONS = """
+SELECT u.node, u.function, u."start", u."end", u.latency_ms, b.hour,
+    coalesce(a.init_ms, 0) > 0 AS cold, a.status_code = 0 AS success
+FROM activation_use AS u
+JOIN blocks AS b ON b.node = u.node AND b.hour = epoch_us(u."start") // $block
+JOIN activations AS a ON a.cluster = u.cluster AND a.activation_id = u.activation_id AND a."start" = u."start"
+WHERE u.cluster = $cluster AND u."start" >= $first AND u."start" < $until AND u."end" IS NOT NULL
+    AND a."start" >= $first
+UNION ALL BY NAME
+SELECT u.node, u.function, u."start", u."end", NULL AS latency_ms, b.hour, false AS cold, false AS success
+FROM activation_use AS u JOIN blocks AS b ON b.node = u.node AND b.hour = epoch_us(u."end") // $block
+WHERE u.cluster = $cluster AND u."start" >= $since AND u."start" < $until AND u."end" >= $first
+    AND epoch_us(u."start") // $block < epoch_us(u."end") // $block
+ORDER BY hour DESC, "start" DESC LIMIT $limit
+"""
+
+# Finds the earliest hour that is needed to reach the row limit. Joining a whole window would lock the file for
+# seconds.
+_HOLDOUT_CUTOFF = """
+SELECT make_timestamptz(max(hour) * $block) FROM (
+    SELECT b.hour, sum(count(*)) OVER (ORDER BY b.hour DESC) AS runs
+    FROM activation_use AS u JOIN blocks AS b ON b.node = u.node AND b.hour = epoch_us(u."start") // $block
+    WHERE u.cluster = $cluster AND u."start" >= $since AND u."start" < $until AND u."end" IS NOT NULL
+    GROUP BY b.hour
+) WHERE runs >= $limit
+"""
+
+
+def read_holdout(con: DuckDBPyConnection, cluster: str, span: Window, max_rows: int = MAX_HOLDOUT_ROWS) -> pa.Table:
+    """Return the newest activations in a window that were held out of training to evaluate models.
+
+    Data is held out in blocks of one node for one hour. Activations that start or end in a block are returned.
+    The columns are node, function, start, end, latency_ms, hour (since the epoch), cold and success. An activation
+    that started before the block counts only as a co-runner, so its `success` is false.
+    """
+    nodes = con.execute("SELECT DISTINCT node FROM activation_use WHERE cluster = ? AND node IS NOT NULL", [cluster])
+    names = sorted(name for (name,) in nodes.fetchall())
+    hours = np.arange(_block_number(span.since), _block_number(span.until) + 1)
+    at = np.tile(hours * HOLDOUT_BLOCK_US, len(names))
+    chosen = np.flatnonzero(is_holdout(np.repeat(hash_nodes(names), len(hours)), at))
+    blocks = {
+        "node": pa.array(names, pa.string()).take(pa.array(chosen // len(hours))),
+        "hour": at[chosen] // HOLDOUT_BLOCK_US,
+    }
+    con.register("blocks", pa.table(blocks))
+    parameters = {
+        "cluster": cluster,
+        "since": span.since,
+        "until": span.until,
+        "block": HOLDOUT_BLOCK_US,
+        "limit": max_rows,
+    }
+    [[first]] = con.execute(_HOLDOUT_CUTOFF, parameters).fetchall()
+    activations = query_arrow(
+        con, _HOLDOUT_ACTIVATIONS, {**parameters, "first": max(span.since, first or span.since)}
+    )
+    con.unregister("blocks")
+    return activations
+
+
+def can_hold_out(con: DuckDBPyConnection, cluster: str, span: Window, *, already_held_out: bool) -> bool:
+    """Return whether a window has enough data to keep a part of it out of training for evaluation.
+
+    If a hold-out is already in use, half the minimum is enough. This prevents flapping near the threshold.
+    """
+    factor = 0.5 if already_held_out else 1.0
+    [[count, hours, activation_nodes]] = con.execute(
+        """
+        SELECT count(*), count(DISTINCT epoch_us("start") // ?), count(DISTINCT node)
+        FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ?
+        """,
+        [HOLDOUT_BLOCK_US, cluster, span.since, span.until],
+    ).fetchall()
+    [[placement_nodes]] = con.execute(
+        "SELECT count(DISTINCT node) FROM placements WHERE cluster = ? AND started < ? AND coalesce(ended, ?) > ?",
+        [cluster, span.until, span.until, span.since],
+    ).fetchall()
+    blocks = hours * max(activation_nodes, placement_nodes)
+    return bool(count >= factor * MIN_ACTIVATIONS_FOR_HOLDOUT and blocks >= factor * MIN_BLOCKS_FOR_HOLDOUT)
+
+
+def _block_number(at: datetime) -> int:
+    return int(at.timestamp()) * 1_000_000 // HOLDOUT_BLOCK_US

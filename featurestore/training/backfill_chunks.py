@@ -1,0 +1,119 @@
+"""Split a history that is too large for one fit into chunks, so that it can be trained in bounded memory.
+
+Chunks are trained oldest first. Training keeps statistics per period of at most a day (a partition), and each chunk
+extends just far enough past the end of a period to see all activations that overlap it. The first chunk is fitted
+from scratch. The following ones only add their statistics to the checkpoint, and a normal training run handles the
+remainder.
+"""
+
+from datetime import datetime
+
+import structlog
+from duckdb import DuckDBPyConnection
+
+from featurestore.engines.time_partitions import HOUR, edges_from_hourly_counts
+from featurestore.model.incremental.checkpoint import CheckpointHeader, PackedStats, StatsByVictim, apply_partitions
+from featurestore.registry import checkpoints, models
+from featurestore.registry.checkpoints import CheckpointDamaged, CheckpointReader
+from featurestore.store import training_windows
+from featurestore.store.database import Store
+from featurestore.training.config import TrainingConfig, from_micros, to_micros
+from featurestore.training.plan import Chunk, describe_late_imports, has_committed_data
+from pipeline.records import Window
+
+_log = structlog.get_logger(__name__)
+
+
+def next_chunk(
+    con: DuckDBPyConnection, cluster: str, now: datetime, config: TrainingConfig, stalled_at: datetime | None = None
+) -> Chunk | None:
+    """Return the next time range of a long history to train on, or None if the remainder fits into one run.
+
+    A chunk has at most `max_activations` rows if possible, but always covers at least one whole partition
+    (a period of up to a day, for which training stores one set of statistics).
+
+    Args:
+        con: Connection to the store.
+        cluster: The cluster to train.
+        now: The current time.
+        config: Training settings.
+        stalled_at: Where the previous chunk was expected to advance the training checkpoint to, if it made no
+            progress. This chunk then ends later.
+    """
+    window = training_windows.choose_window(con, cluster, now, config.window)
+    manifest = checkpoints.read_manifest(con, cluster)
+    since = window.since
+    if manifest is not None and not _must_restart(con, cluster, manifest.header):
+        committed_until = min(from_micros(manifest.header.committed_until), window.until)
+        # Include any uncommitted data that has already left the window.
+        since = committed_until if has_committed_data(manifest.header) else max(since, committed_until)
+    hours, counts = training_windows.count_by_hour(con, cluster, "end", Window(since, window.until))
+    if counts.sum() <= config.max_activations:
+        return None
+
+    def rows_before(at: datetime) -> int:
+        return int(counts[: hours.searchsorted(to_micros(at) // HOUR)].sum())
+
+    delay, max_rows = config.completion_delay, config.engine_options().max_partition_rows
+    edges = edges_from_hourly_counts(hours, counts, to_micros(since), to_micros(window.until), max_rows)
+    candidates = [
+        end
+        for end in map(from_micros, edges[1:-1])
+        if end + delay < window.until and rows_before(end) > 0 and (stalled_at is None or end > stalled_at)
+    ]
+    if not candidates:
+        return None
+    within_limit = [end for end in candidates if rows_before(end + delay) <= config.max_activations]
+    end = within_limit[-1] if within_limit else candidates[0]
+    return Chunk(until=end + delay, commit_until=end, since=since if stalled_at is None else None)
+
+
+def compact_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> None:
+    """Shrink a training checkpoint by merging the statistics of its oldest periods (partitions) into one prior.
+
+    A full fit covers at most `max_activations` rows, so partitions beyond that can never be refitted and need not be
+    kept separately.
+
+    Raises:
+        CheckpointConflict: If another process replaced the checkpoint in the meantime.
+    """
+    base = store.read(lambda con: checkpoints.read_manifest(con, cluster))
+    if base is None:
+        return
+    n_merged, newer_rows = len(base.partitions), 0.0
+    while n_merged and newer_rows < config.max_activations:
+        n_merged -= 1
+        newer_rows += base.partitions[n_merged].rows
+    if not n_merged:
+        return
+
+    reader = CheckpointReader(store, cluster, base)
+    try:
+        prior: StatsByVictim = PackedStats(reader.read(base.carried_over))
+        oldest = map(reader.read_partition, base.partitions[:n_merged])
+        prior = apply_partitions(prior, oldest, config.engine_options().memory)
+    except CheckpointDamaged as error:
+        _log.warning(
+            "cannot compact the checkpoint; the next full fit replaces it", cluster=cluster, error=str(error)
+        )
+        return
+
+    with checkpoints.write_lock(store):
+        manifest = checkpoints.write_compacted(store, base, n_merged, prior)
+
+        def commit(con: DuckDBPyConnection) -> None:
+            checkpoints.check_unchanged(con, cluster, base)
+            checkpoints.commit_manifest(con, cluster, manifest)
+
+        store.write(commit)
+
+
+def _must_restart(con: DuckDBPyConnection, cluster: str, header: CheckpointHeader) -> bool:
+    """Return whether training must start over, because data was imported for a period that had none before.
+
+    This applies only to a checkpoint that holds no training rows yet.
+    """
+    if has_committed_data(header):
+        return False
+    newest = models.get_newest_model(con, cluster)
+    return newest is not None and bool(describe_late_imports(con, cluster, header, newest))

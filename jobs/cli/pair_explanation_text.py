@@ -1,0 +1,105 @@
+"""Render the text of ``colocate interference VICTIM AGGRESSOR``, which explains one slowdown estimate."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from featurestore.evaluation.pair_explanation import format_percent, format_slowdown
+from jobs.cli.output import render_table
+from jobs.runtime.json_conversion import escape_unprintable
+from jobs.runtime.text_wrapping import format_list, wrap_text
+from rules.framework.message_formatting import format_number
+
+Explanation = Mapping[str, Any]
+
+#: Maximum number of nodes in the table of overlaps.
+_MAX_NODES = 5
+#: Labels for the covariates whose stored names are not self-explanatory.
+_COVARIATE_LABELS = {
+    "pace of the node": "recent slowness of the node",
+    "slow change": "drift over time",
+    "spell of a node": "temporary node effects",
+}
+
+
+def render_explanation(explanation: Explanation) -> str:
+    """Render a result of `featurestore.evaluation.pair_explanation.explain_pair`, with the conclusion first."""
+    node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
+    heading = f"Effect of {explanation['aggressor']} on {explanation['victim']}{node_type}: {explanation['status']}"
+    sections = [
+        escape_unprintable(heading),
+        wrap_text(f"Result: {explanation['verdict']}.") + "\n" + wrap_text(f"Meaning: {explanation['meaning']}."),
+        _section("Evidence", _describe_evidence(explanation)),
+        _render_nodes(explanation),
+        _section("Checks", _describe_checks(explanation)),
+        _describe_reverse(explanation["other_direction"]),
+        _section("To improve the estimate", explanation["missing"]),
+        _describe_model(explanation["model"], explanation["cluster"]),
+    ]
+    return "\n\n".join(filter(None, sections)) + "\n"
+
+
+def _section(heading: str, items: Iterable[str]) -> str:
+    body = format_list(items)
+    return f"{heading}:\n{body}" if body else ""
+
+
+def _describe_evidence(explanation: Explanation) -> Iterator[str]:
+    evidence, estimate, victim = explanation["evidence"], explanation["estimate"], explanation["victim"]
+    total = f" of {evidence['runs']:,}" if evidence["runs"] else ""
+    yield (
+        f"{evidence['activations']:,}{total} activations of {victim} overlapped with {explanation['aggressor']}"
+        f" ({evidence['effective_overlaps']:,.1f} effective overlaps)."
+    )
+    if evidence["alone"] is not None:
+        yield f"{evidence['alone']:,} activations ran alone."
+    if explanation["base_ms"]:
+        durations = ", ".join(
+            f"{format_number(ms)} ms on {f'node type {node_type}' if node_type else 'any node'}"
+            for node_type, ms in explanation["base_ms"].items()
+        )
+        yield f"Without interference, {victim} takes {durations}."
+    if estimate["slowdown"] is not None:
+        significance = {True: " This is unlikely to be chance.", False: " This could be chance.", None: ""}
+        yield (
+            f"The data of this pair alone gives {format_slowdown(estimate['slowdown'])}, with a standard error of"
+            f" {format_percent(estimate['error'])}.{significance[estimate['beyond_chance']]}"
+        )
+
+
+def _render_nodes(explanation: Explanation) -> str:
+    nodes = explanation["evidence"]["nodes"]
+    if not nodes:
+        return ""
+    rows = [{**node, "activations": node["runs"]} for node in nodes[:_MAX_NODES]]
+    table = render_table(("node", "node_type", "from", "to", "activations"), rows, "Overlaps by node:").rstrip()
+    return f"{table}\nand {len(nodes) - _MAX_NODES} more nodes" if len(nodes) > _MAX_NODES else table
+
+
+def _describe_checks(explanation: Explanation) -> Iterator[str]:
+    if explanation["controls"]:
+        covariates = ", ".join(
+            f"{_COVARIATE_LABELS.get(name, name)} {format_percent(effect)}"
+            for name, effect in explanation["controls"].items()
+        )
+        yield f"The estimate is adjusted for these factors (with their effect on the run time): {covariates}."
+    for key, label in (("placebo", "Placebo test"), ("naive", "Naive comparison")):
+        if explanation[key] is not None:
+            yield f"{label}: {explanation[key]['meaning']}."
+
+
+def _describe_reverse(pair: Mapping[str, Any] | None) -> str:
+    if pair is None:
+        return ""
+    text = f"Reverse effect of {pair['aggressor']} on {pair['victim']}: {pair['status']}"
+    if pair["slowdown"] is not None:
+        slowdown, low, high = (format_slowdown(pair[name]) for name in ("slowdown", "low", "high"))
+        text += f", {slowdown} ({low} to {high}), probability {pair['probability']:.2f}"
+    return wrap_text(f"{text}.")
+
+
+def _describe_model(model: Mapping[str, Any], cluster: str) -> str:
+    if not model.get("model"):
+        return wrap_text(f"Cluster {cluster} has no model yet.")
+    number = f"{model['number']} " if model.get("number") else ""
+    reason = f", {model['reason']}" if model.get("reason") else ""
+    return wrap_text(f"Cluster {cluster}, model {number}({model['model']}{reason}).")

@@ -1,0 +1,202 @@
+"""Settings for storage, schedules, training, recommendations, stream jobs and disk-aware scheduling."""
+
+import os
+from datetime import timedelta
+from pathlib import Path
+
+from pydantic import Field, model_validator
+
+from jobs.config.field_types import DOMAIN_PATTERN, LABEL_KEY_PATTERN, Duration, File, SettingsGroup
+from rules.view.policy_settings import Mode
+
+
+class StoreSettings(SettingsGroup):
+    """File locations and retention periods."""
+
+    path: File = Field(Path("colocation.duckdb"), description="DuckDB file that stores the history and the models")
+    control: File = Field(
+        Path("colocation.control.sqlite"),
+        description="SQLite file that stores user requests, such as intents and stream jobs",
+    )
+    snapshot: File = Field(
+        Path("colocation.snapshot"), description="snapshot file from which recommendations are served"
+    )
+    spool: File = Field(
+        Path("colocation.spool"),
+        description="directory for API result pages and decisions that are not yet in the database",
+    )
+    deadline: Duration = Field(
+        timedelta(seconds=30), description="maximum wait while another process has the database open"
+    )
+    retain_usage: Duration = Field(timedelta(days=30), description="usage older than this is deleted")
+    retain_activations: Duration = Field(timedelta(days=30), description="activations older than this are deleted")
+    retain_placements: Duration = Field(
+        timedelta(days=90), description="ended placements older than this are deleted"
+    )
+    retain_decisions: Duration = Field(timedelta(days=90), description="decisions older than this are deleted")
+
+    @model_validator(mode="after")
+    def _check_distinct_paths(self) -> "StoreSettings":
+        """Reject equal paths: publishing a snapshot could otherwise overwrite the database."""
+        seen: dict[Path, str] = {}
+        for name in ("path", "control", "snapshot", "spool"):
+            path = Path(os.path.abspath(getattr(self, name)))  # noqa: PTH100 - links are not followed
+            if path in seen:
+                raise ValueError(f"{seen[path]} and {name} are the same file")
+            seen[path] = name
+        return self
+
+
+class ScheduleSettings(SettingsGroup):
+    """Intervals and timeouts of collection and training."""
+
+    built_in: bool = Field(
+        True, description="collect and learn while serving; set to false if cron runs these commands"
+    )
+    usage: Duration = Field(timedelta(minutes=5), description="how often usage is collected")
+    activations: Duration = Field(timedelta(minutes=5), description="how often activations are collected")
+    placements: Duration = Field(
+        timedelta(minutes=5), description="how often placements are listed; changes are watched while serving"
+    )
+    workflows: Duration = Field(timedelta(minutes=5), description="how often workflows are listed")
+    disks: Duration = Field(timedelta(minutes=5), description="how often drives, volumes and claims are listed")
+    nodes: Duration = Field(
+        timedelta(days=1), description="how often nodes are listed; changes are watched while serving"
+    )
+    learn: Duration = Field(
+        timedelta(minutes=15), description="how often the model is updated and the snapshot published"
+    )
+    overlap: Duration = Field(
+        timedelta(minutes=10), description="how far before the watermark each collection starts, to pick up late data"
+    )
+    first_window: Duration = Field(timedelta(hours=24), description="how far back the first collection reads")
+    step: Duration = Field(timedelta(minutes=5), description="step of usage series")
+    job_limit: Duration = Field(timedelta(minutes=10), description="timeout of one scheduled job")
+
+
+#: Fitting this many activations of 1,000 functions needs about 2.6 GB. Smaller chunks take longer in total.
+DEFAULT_MAX_ACTIVATIONS = 1_000_000
+
+
+class LearnSettings(SettingsGroup):
+    """Settings for training the interference model: how much history to use, and what counts as a slowdown."""
+
+    skew: Duration = Field(timedelta(seconds=1), description="tolerated clock skew between machines")
+    window: Duration = Field(timedelta(days=14), description="length of the history used by a full fit")
+    activations: int = Field(
+        DEFAULT_MAX_ACTIVATIONS,
+        ge=1,
+        description="maximum activations fitted in memory at once (at least two hours); older ones are summarized",
+    )
+    full_every: Duration = Field(
+        timedelta(days=1), description="interval between full fits; updates in between are incremental"
+    )
+    min_overlaps: float = Field(
+        30.0,
+        ge=0,
+        allow_inf_nan=False,
+        description="minimum effective number of overlaps; pairs with fewer are predicted or unknown",
+    )
+    min_effect: float = Field(
+        0.05, ge=0, allow_inf_nan=False, description="minimum slowdown that counts as interference (0.05 is +5 %)"
+    )
+
+
+class AdviceSettings(SettingsGroup):
+    """Settings for placement recommendations: how strongly the webhook changes pods, and in which namespaces."""
+
+    mode: Mode = Field(
+        "observe",
+        description="observe: record only; prefer: add preferred rules; require: add required rules if confident",
+    )
+    namespaces: dict[str, Mode] = Field(default_factory=dict, description="mode overrides by namespace")
+    probability: float = Field(
+        0.9, gt=0, le=1, description="minimum probability of interference for acting on a pair"
+    )
+    topology_key: str = Field(
+        "kubernetes.io/hostname",
+        pattern=LABEL_KEY_PATTERN,
+        description="topology key of generated pod affinity terms",
+    )
+    label_prefix: str = Field(
+        "colocation.internal",
+        pattern=DOMAIN_PATTERN,
+        description="prefix of the advisor's labels and annotations",
+    )
+    stale_after: Duration = Field(
+        timedelta(hours=1), description="with an older snapshot, only user-specified requirements are applied"
+    )
+    deadline: Duration = Field(
+        timedelta(milliseconds=250), description="time budget per pod; rules that exceed it are skipped"
+    )
+    excluded_namespaces: tuple[str, ...] = Field(
+        ("kube-system", "colocation-system"), description="namespaces whose pods are never changed"
+    )
+    across_namespaces: tuple[str, ...] = Field(
+        (),
+        description="namespaces whose pods may get terms that reach other namespaces (a quota scope can forbid them)",
+    )
+
+
+class HostsSettings(SettingsGroup):
+    """Settings for placing stream jobs on host pools, which are groups of nodes assigned to a job."""
+
+    deadline: Duration = Field(
+        timedelta(seconds=5), description="time limit of the search for a stream job's placement"
+    )
+    change_nodes: bool = Field(
+        False, description="let the service label and taint nodes for the host pools of stream jobs"
+    )
+    reconcile: Duration = Field(
+        timedelta(minutes=1),
+        description="how often node labels and taints are reconciled with stored jobs, if `change_nodes` is true",
+    )
+
+
+class RegionsSettings(SettingsGroup):
+    """Settings for monitoring consistent regions (the checkpointed parts of stream jobs) and their operators."""
+
+    follow: bool = Field(True, description="collect consistent regions; while serving, poll them every ten seconds")
+    manage: bool = Field(False, description="while serving, run an operator for each job with consistent regions")
+    image: str | None = Field(None, description="container image of the operators; required if `manage` is true")
+    service_account: str = Field(
+        "colocation-regions", description="service account of the operators, in the namespace of each job"
+    )
+
+    @model_validator(mode="after")
+    def _check_image(self) -> "RegionsSettings":
+        if self.manage and not self.image:
+            raise ValueError("image: required if manage is true")
+        return self
+
+
+class DiskSettings(SettingsGroup):
+    """Disk-aware scheduling with csi-baremetal."""
+
+    collect: bool = Field(True, description="list drives, volumes and claims for the history")
+    live: bool = Field(
+        False,
+        description="watch drives, volumes and claims while serving, for the scheduler's extender and the webhook",
+    )
+    sequential: bool = Field(
+        False, description="make a pod wait while another reservation requests the same class of volume group"
+    )
+    reserve: bool = Field(
+        False,
+        description="create and resolve reservations in place of csi-baremetal's controller; requires `disks.live`",
+    )
+    interference: bool = Field(
+        False,
+        description="base half of the extender's score on the interference between a pod and its neighbours",
+    )
+    namespace: str = Field("default", description="namespace of the reservation controller's lease")
+    symmetric: bool = Field(
+        False,
+        description="also keep a pod off drives whose current users have required anti-affinity against it",
+    )
+
+    @model_validator(mode="after")
+    def _check_reserve_needs_live(self) -> "DiskSettings":
+        if self.reserve and not self.live:
+            raise ValueError("reserve: requires live = true")
+        return self

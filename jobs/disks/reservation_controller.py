@@ -1,0 +1,229 @@
+"""A controller that grants or rejects pods' requests for drive space, and taints drives that are dedicated.
+
+It replaces csi-baremetal's own controller; the two must not run together. A Lease elects one active process. Each
+decision is written with optimistic concurrency, and the next one waits until the cache shows it, so that no capacity
+is reserved twice.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import msgspec
+import structlog
+
+from jobs.disks.scheduler_extender import RESERVATIONS_PATH
+from jobs.runtime.periodic import PeriodicTask
+from pipeline.clients.kubernetes import KubernetesClient
+from pipeline.clients.lease import Lease
+from pipeline.disk_records import Reservation
+from pipeline.errors import BadInput, SourceError
+from pipeline.objects import disks as disk_parsing
+from rules.disks import automatic_taints
+from rules.disks.inventory import Inventory
+from rules.disks.plan import Plan, plan_volumes
+from rules.disks.reservations import decided_spec, reservation_name
+from rules.disks.taints import taint_of
+
+_log = structlog.get_logger(__name__)
+
+CAPACITIES_PATH: Final = f"/apis/{disk_parsing.GROUP}/v1/availablecapacities"
+_MERGE_PATCH: Final = "application/merge-patch+json"
+
+#: Retry schedule for postponed reservations, as (number of retries, seconds). 0 retries means unlimited.
+_RETRY_DELAYS: Final = ((30, 1.5), (0, 12.0))
+#: Maximum time to wait for a write to appear in the cache.
+_CACHE_SYNC_TIMEOUT_S: Final = 5.0
+#: An unused taint is kept this long, because a volume may appear in the cache after its reservation has ended.
+_TAINT_GRACE_S: Final = 5.0
+_POLL_INTERVAL_S: Final = 0.25
+
+
+class ReservationController:
+    """Grants or rejects requests for drive space (AvailableCapacityReservation objects).
+
+    One thread calls `reconcile` repeatedly.
+    """
+
+    def __init__(
+        self,
+        api: KubernetesClient,
+        inventory: Callable[[], Inventory | None],
+        *,
+        sequential: bool = False,
+        symmetric: bool = False,
+        is_leader: Callable[[], bool] = lambda: True,
+        grace: float = _TAINT_GRACE_S,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._api = api
+        self._inventory = inventory
+        self._sequential, self._symmetric = sequential, symmetric
+        self._is_leader = is_leader
+        self._grace = grace
+        self._clock = clock
+        self._last_inventory: Inventory | None = None
+        self._pending_statuses: dict[str, tuple[str, float]] = {}
+        self._pending_taints: dict[str, tuple[str, float]] = {}
+        self._unused_since: dict[str, float] = {}
+        self._retries: dict[str, tuple[int, float]] = {}
+
+    def reconcile(self) -> None:
+        """Grant or reject at most one pending request for drive space, or else update the taints of dedicated drives.
+
+        Does nothing unless this process is the leader and the cache reflects its earlier writes.
+        """
+        inventory = self._inventory()
+        if inventory is None or not self._is_leader() or not self._cache_has_writes(inventory):
+            return
+        try:
+            for reservation in inventory.objects.reservations:
+                if reservation.status == "REQUESTED" and self._is_due(reservation.name):
+                    try:
+                        written = self._decide(reservation, inventory)
+                    except SourceError as error:
+                        if not error.reason.startswith("status_4"):
+                            raise
+                        # One rejected write must not block the other reservations.
+                        self._postpone(reservation.name)
+                        _log.warning(
+                            "could not update a reservation; will retry",
+                            reservation=reservation.name,
+                            error=str(error),
+                        )
+                        written = True
+                    if written:
+                        return  # The next decision must see this write.
+            if inventory is not self._last_inventory or self._unused_since:
+                self._reconcile_taints(inventory)
+                self._last_inventory = inventory
+        except SourceError as error:
+            _log.warning("could not reconcile reservations; will retry", error=str(error))
+
+    def _cache_has_writes(self, inventory: Inventory) -> bool:
+        """Return whether the watch cache shows this controller's recent updates of reservations and drive taints.
+
+        Deciding on an outdated cache could reserve the same space twice. An update that has timed out no longer
+        counts.
+        """
+        status = {reservation.name: reservation.status for reservation in inventory.objects.reservations}
+        taints = (
+            {capacity.name: taint_of(capacity) for capacity in inventory.objects.capacities}
+            if self._pending_taints
+            else {}
+        )
+        self._pending_statuses = self._still_pending(self._pending_statuses, status)
+        self._pending_taints = self._still_pending(self._pending_taints, taints)
+        return not self._pending_statuses and not self._pending_taints
+
+    def _still_pending(
+        self, written: Mapping[str, tuple[str, float]], cached: Mapping[str, str]
+    ) -> dict[str, tuple[str, float]]:
+        return {
+            name: (expected, deadline)
+            for name, (expected, deadline) in written.items()
+            if name in cached and cached[name] != expected and self._clock() < deadline
+        }
+
+    def _is_due(self, name: str) -> bool:
+        return self._clock() >= self._retries.get(name, (0, 0.0))[1]
+
+    def _postpone(self, name: str) -> None:
+        attempts = self._retries.get(name, (0, 0.0))[0] + 1
+        delay = next(
+            seconds for max_attempts, seconds in _RETRY_DELAYS if not max_attempts or attempts <= max_attempts
+        )
+        self._retries[name] = (attempts, self._clock() + delay)
+
+    def _decide(self, reservation: Reservation, inventory: Inventory) -> bool:
+        """Grant or reject one request for drive space, and return whether the result was saved."""
+        path = f"{RESERVATIONS_PATH}/{reservation.name}"
+        current: dict[str, Any] = msgspec.json.decode(self._api.get(path))
+        spec = current.get("spec") or {}
+        if spec.get("Status") != "REQUESTED":
+            return False
+        plan = self._plan(reservation, inventory)
+        decided = None if plan is None else decided_spec(spec, plan, inventory.node_ids)
+        if plan is None or decided is None:
+            self._postpone(reservation.name)
+            return False
+        self._retries.pop(reservation.name, None)
+        chosen = {name for node in plan.plan.values() for name in node.values()}
+        for capacity, text in plan.taint.items():
+            if capacity in chosen:
+                patch = msgspec.json.encode(automatic_taints.dedication_patch(text, reservation.name))
+                self._api.send("PATCH", f"{CAPACITIES_PATH}/{capacity}", patch, _MERGE_PATCH)
+                self._pending_taints[capacity] = (text, self._clock() + _CACHE_SYNC_TIMEOUT_S)
+        try:
+            self._api.send("PUT", path, msgspec.json.encode({**current, "spec": decided}))
+        except SourceError as error:
+            if error.reason != "status_409":
+                raise
+            return False
+        self._pending_statuses[reservation.name] = (decided["Status"], self._clock() + _CACHE_SYNC_TIMEOUT_S)
+        _log.info("reservation decided", reservation=reservation.name, status=decided["Status"])
+        return True
+
+    def _plan(self, reservation: Reservation, inventory: Inventory) -> Plan | None:
+        """Choose drives for the volumes of a reservation's pod on each requested node.
+
+        Returns None if the pod is not in the cache.
+        """
+        pod = next(
+            (
+                candidate
+                for candidate in inventory.objects.pods
+                if candidate.namespace == reservation.namespace
+                and reservation_name(candidate.namespace, candidate.name) == reservation.name
+            ),
+            None,
+        )
+        if pod is None:
+            return None
+        nodes = [inventory.node_names.get(node_id, node_id) for node_id in reservation.requested]
+        try:
+            return plan_volumes(pod, inventory, nodes, sequential=self._sequential, symmetric=self._symmetric)
+        except BadInput as error:
+            _log.warning("reservation rejected", reservation=reservation.name, error=str(error))
+            return Plan("REJECTED")
+
+    def _reconcile_taints(self, inventory: Inventory) -> None:
+        now, unused_since = self._clock(), {}
+        for change in automatic_taints.taint_changes(inventory):
+            if change.action == "drop":
+                since = unused_since[change.capacity] = self._unused_since.get(change.capacity, now)
+                if now - since < self._grace:
+                    continue
+            patch = msgspec.json.encode(automatic_taints.taint_change_patch(change))
+            try:
+                self._api.send("PATCH", f"{CAPACITIES_PATH}/{change.capacity}", patch, _MERGE_PATCH)
+            except SourceError as error:
+                if error.reason != "status_404":
+                    raise
+            unused_since.pop(change.capacity, None)
+        self._unused_since = unused_since
+
+
+class ControllerRunner:
+    """Runs a controller in one thread, and acquires its Lease in another."""
+
+    def __init__(self, controller: ReservationController, lease: Lease) -> None:
+        self._lease = lease
+        self._stopped = threading.Event()
+        self._lease_thread = threading.Thread(target=self._acquire_lease, name="reservation lease", daemon=True)
+        self._thread = PeriodicTask("reservations", _POLL_INTERVAL_S, controller.reconcile)
+
+    def start(self) -> None:
+        """Start the leader election and the controller's reconcile loop in background threads."""
+        self._lease_thread.start()
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop, and release the Lease so that another process can take over immediately."""
+        self._stopped.set()
+        self._thread.close()
+        self._lease.release()
+
+    def _acquire_lease(self) -> None:
+        self._lease.acquire(self._stopped.is_set)

@@ -1,0 +1,252 @@
+"""Doctor checks of remote endpoints: Prometheus metrics, clock skew, a replica's writer and the trace receiver."""
+
+import ssl
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from datetime import datetime, timedelta
+from queue import Empty, SimpleQueue
+from threading import Thread
+from typing import Final, NamedTuple, TypeVar
+
+import httpx
+
+from jobs.config import ReplicaSettings, TraceSettings
+from jobs.doctor.finding import Finding, Verdict, suggest_fix
+from jobs.runtime import tracing
+from jobs.runtime.digest_headers import REPLICATION_PREFIX
+from jobs.supervisor.replica_sync import connect_to_writer
+from pipeline.clients.http_helpers import CertificateProblem, find_certificate_problem
+from pipeline.clients.prometheus import PrometheusClient
+from pipeline.collectors import node_usage, pod_usage
+from pipeline.collectors.usage_query_runner import MetricQuery
+from pipeline.errors import BadInput, SourceError
+from pipeline.records import Batch
+from pipeline.schemas import METRICS
+from rules.framework.message_formatting import format_number
+
+_MIN_SCRAPES_PER_STEP: Final = 4
+#: Metric definitions by scope. They specify which metrics are required.
+_METRICS_BY_SCOPE: Final[Mapping[str, Mapping[str, MetricQuery]]] = {
+    "node": node_usage.NODE_QUERIES,
+    "pod": pod_usage.POD_QUERIES,
+}
+_OPTIONAL_METRIC_FIX: Final = "optional: scrape it, or replace the query under prometheus.queries"
+
+
+def check_scrape_interval(
+    cluster: str, client: PrometheusClient, step: timedelta, now: datetime
+) -> Iterator[Finding]:
+    """Check that Prometheus scrapes often enough to compute a rate within each sampling interval (`step`)."""
+    query = f"quantile(0.5, count_over_time(up[{int(step.total_seconds())}s]))"
+    for series in client.instant(query, now):
+        scrapes = float(series.values[-1])
+        too_few = scrapes < _MIN_SCRAPES_PER_STEP
+        fix = f"make schedule.step at least {_MIN_SCRAPES_PER_STEP} scrape intervals" if too_few else ""
+        message = f"the median target is scraped {scrapes:.0f} times per step of {step.total_seconds():.0f} s"
+        yield Finding(cluster, "prometheus", "scrapes", "warning" if too_few else "ok", message, fix)
+
+
+def check_metrics(cluster: str, scope: str, collect: Callable[[], Batch]) -> Iterator[Finding]:
+    """Check that Prometheus has each node or pod usage metric. A missing one fails if required, or else warns."""
+    try:
+        batch = collect()
+    except SourceError as error:
+        fix = suggest_fix(error.reason)
+        yield Finding(cluster, "prometheus", f"{scope} usage", "failed", str(error), fix)
+        return
+    counts = {}
+    if batch.rows is not None:
+        grouped = batch.rows.group_by("metric").aggregate([("name", "count_distinct")])
+        counts = dict(zip(grouped["metric"].to_pylist(), grouped["name_count_distinct"].to_pylist(), strict=True))
+    for failure in batch.failures:
+        if failure.reason != "empty":  # empty results are reported per metric below
+            yield Finding(
+                cluster, "prometheus", f"{scope} usage", "failed", str(failure), suggest_fix(failure.reason)
+            )
+    for metric in METRICS[scope]:
+        count, required = counts.get(metric, 0), _METRICS_BY_SCOPE[scope][metric].required
+        verdict: Verdict = "ok" if count else "failed" if required else "warning"
+        fix = "" if count else suggest_fix("empty") if required else _OPTIONAL_METRIC_FIX
+        yield Finding(cluster, "prometheus", f"{scope}.{metric}", verdict, f"found for {count} {scope}s", fix)
+    if batch.rejected:
+        first = batch.rejected[0]
+        yield Finding(
+            cluster,
+            "prometheus",
+            f"{scope} labels",
+            "warning",
+            f"{first.what}: {first.why}",
+            "set prometheus.node_label to the label with the node name"
+            if scope == "node"
+            else "check the relabelling",
+        )
+
+
+T = TypeVar("T")
+
+#: Extra time for local processing, on top of the connect and read timeouts.
+_GRACE: Final = timedelta(seconds=1)
+
+
+def call_with_timeout(timeout: timedelta, request: Callable[[], T]) -> T:
+    """Call a function in a daemon thread with an overall timeout.
+
+    HTTP clients only limit the time between two reads, so a server that sends its headers slowly could block them for
+    hours.
+
+    Raises:
+        TimeoutError: If the call takes longer than twice `timeout` (to connect and to read) plus one second.
+    """
+    results: SimpleQueue[T | Exception] = SimpleQueue()
+
+    def work() -> None:
+        try:
+            results.put(request())
+        except Exception as error:
+            results.put(error)
+
+    Thread(target=work, name="reach", daemon=True).start()
+    try:
+        result = results.get(timeout=(2 * timeout + _GRACE).total_seconds())
+    except Empty:
+        raise TimeoutError("timed out before the response was complete") from None
+    if isinstance(result, Exception):
+        raise result
+    return result
+
+
+Clock = Callable[[], datetime]
+
+
+class ClockReading(NamedTuple):
+    """A server's time, truncated to `resolution`, between two readings of the local clock."""
+
+    before: datetime
+    server: datetime
+    after: datetime
+    resolution: timedelta
+
+
+def read_server_clock(
+    server_time: Callable[[], datetime | None], clock: Clock, resolution: timedelta = timedelta(0)
+) -> ClockReading | None:
+    """Read a server's time between two readings of the local clock. Return None if it reports none."""
+    before = clock()
+    server = server_time()
+    return None if server is None else ClockReading(before, server, clock(), resolution)
+
+
+def clock_offset(reading: ClockReading) -> timedelta:
+    """Return the smallest offset of the server's clock that explains a reading. Positive means ahead.
+
+    The server read its clock between `before` and `after`, and truncated it by less than `resolution`.
+    """
+    if reading.server > reading.after:
+        return reading.server - reading.after
+    if reading.server + reading.resolution < reading.before:
+        return reading.server + reading.resolution - reading.before
+    return timedelta(0)
+
+
+def check_clock(cluster: str, source: str, reading: ClockReading | None, limit: timedelta) -> Iterator[Finding]:
+    """Warn if a source's clock differs from the local clock by more than `limit`."""
+    if reading is None:
+        return
+    offset = clock_offset(reading)
+    if abs(offset) <= limit:
+        yield Finding(cluster, source, "clock", "ok", f"agrees with this machine's within {_format_seconds(limit)}")
+        return
+    direction = "ahead of" if offset > timedelta(0) else "behind"
+    message = f"at least {_format_seconds(abs(offset))} {direction} this machine's"
+    fix = "synchronise both clocks (NTP); if that is not possible, raise learn.skew"
+    yield Finding(cluster, source, "clock", "warning", message, fix)
+
+
+def _format_seconds(span: timedelta) -> str:
+    return f"{format_number(span.total_seconds())} s"
+
+
+#: This endpoint has a small response and requires the replica token.
+_WRITER_PROBE_PATH: Final = f"{REPLICATION_PREFIX}control"
+
+
+def check_peers(replica: ReplicaSettings, trace: TraceSettings) -> Iterator[Finding]:
+    """Check that the primary server (a replica's "writer") and the trace collector respond, if configured."""
+    writer = replica.writer
+    if writer is not None:
+        url = writer.rstrip("/") + _WRITER_PROBE_PATH
+        yield _probe_peer(
+            "writer",
+            url,
+            replica.timeout,
+            lambda: connect_to_writer(replica),
+            lambda client: client.stream("GET", url),
+            _has_digest,
+        )
+    if trace.endpoint is not None:
+        url = tracing.traces_url(trace.endpoint)
+        yield _probe_peer(
+            "traces",
+            url,
+            trace.timeout,
+            lambda: tracing.create_client(trace),
+            tracing.probe_request(url),
+            _is_not_html,
+        )
+
+
+def _probe_peer(
+    source: str,
+    url: str,
+    timeout: timedelta,
+    connect: Callable[[], httpx.Client],
+    send: Callable[[httpx.Client], AbstractContextManager[httpx.Response]],
+    is_expected: Callable[[httpx.Response], bool],
+) -> Finding:
+    """Send one request and check only its status and headers. `is_expected` recognizes the right kind of server."""
+
+    def probe() -> tuple[int, bool]:
+        with connect() as client, send(client) as response:
+            return response.status_code, is_expected(response)
+
+    try:
+        status, recognized = call_with_timeout(timeout, probe)
+    except BadInput as error:
+        return Finding("", source, "settings", "failed", str(error), "correct the setting")
+    except (httpx.HTTPError, httpx.InvalidURL, ssl.SSLError, TimeoutError) as error:
+        failure = _classify_error(error)
+        return Finding("", source, "reach", "failed", f"{url}: {failure.message}", suggest_fix(failure.reason))
+    if 200 <= status < 300:
+        if recognized:
+            return Finding("", source, "reach", "ok", url)
+        return Finding(
+            "",
+            source,
+            "reach",
+            "failed",
+            f"{url}: unexpected response from a different kind of server",
+            suggest_fix("not_json"),
+        )
+    return Finding("", source, "reach", "failed", f"{url}: status {status}", suggest_fix(f"status_{status}"))
+
+
+def _has_digest(response: httpx.Response) -> bool:
+    """Return whether a response has the ``Repr-Digest`` header, which identifies the advisor's primary server."""
+    return "Repr-Digest" in response.headers
+
+
+def _is_not_html(response: httpx.Response) -> bool:
+    """Return whether a response could come from a trace receiver, which never sends HTML."""
+    return not response.headers.get("Content-Type", "").startswith("text/html")
+
+
+def _classify_error(error: Exception) -> CertificateProblem:
+    """Return the reason code and message for a transport error."""
+    if isinstance(error, (httpx.TimeoutException, TimeoutError)):
+        return CertificateProblem("timeout", "timed out")
+    certificate_error = find_certificate_problem(error)
+    if certificate_error is not None:
+        return certificate_error
+    if isinstance(error, ssl.SSLError):
+        return CertificateProblem("tls", "TLS handshake failed")
+    return CertificateProblem("connection", "connection failed")

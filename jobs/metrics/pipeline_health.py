@@ -1,0 +1,207 @@
+"""Metrics about the health of the pipeline: sources, scheduled jobs, snapshot loads, watches and replication."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.metrics_core import Metric
+
+from jobs.runtime.status_files import SourceHealth, Status, WatchStatus, WriterStatus
+
+_SOURCE_LABELS = ("cluster", "source")
+#: Reasons for which the newest model may not be the active one.
+_NOT_PROMOTED_REASONS = ("chosen", "worse")
+
+
+def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metric]:
+    """Yield metrics about the collection from each data source: last success, lag, rows and errors.
+
+    `now` is in epoch seconds.
+    """
+    success = GaugeMetricFamily(
+        "colocation_source_last_success_timestamp_seconds",
+        "Time of the last successful collection",
+        labels=_SOURCE_LABELS,
+    )
+    attempt = GaugeMetricFamily(
+        "colocation_source_last_attempt_timestamp_seconds",
+        "Time of the last collection attempt",
+        labels=_SOURCE_LABELS,
+    )
+    rows = CounterMetricFamily("colocation_source_rows", "Rows collected from the source", labels=_SOURCE_LABELS)
+    errors = CounterMetricFamily(
+        "colocation_source_errors", "Collections that failed or were partial", labels=_SOURCE_LABELS
+    )
+    rejected = GaugeMetricFamily(
+        "colocation_source_refused", "Objects rejected in the last collection", labels=_SOURCE_LABELS
+    )
+    lag = GaugeMetricFamily("colocation_source_lag_seconds", "Age of the source's watermark", labels=_SOURCE_LABELS)
+    failing = GaugeMetricFamily(
+        "colocation_source_failing",
+        "1 if the last collection failed or was partial",
+        labels=(*_SOURCE_LABELS, "reason"),
+    )
+    not_promoted = GaugeMetricFamily(
+        "colocation_model_held_back",
+        "1 if the newest model is not active, because another was selected manually or it is worse on hold-out data",
+        labels=("cluster", "reason"),
+    )
+    for entry in health:
+        if entry.source == "learn":
+            for reason in _NOT_PROMOTED_REASONS:
+                not_promoted.add_metric((entry.cluster, reason), float(entry.reason == reason))
+        labels = (entry.cluster, entry.source)
+        if entry.last_success is not None:
+            success.add_metric(labels, entry.last_success)
+        if entry.last_attempt is not None:
+            attempt.add_metric(labels, entry.last_attempt)
+        if entry.watermark is not None:
+            lag.add_metric(labels, max(0.0, now - entry.watermark))
+        if entry.source != "learn":  # Training rereads rows, so its total would be misleading.
+            rows.add_metric(labels, entry.rows_total)
+        errors.add_metric(labels, entry.errors_total)
+        rejected.add_metric(labels, entry.refused)
+        if entry.outcome not in ("", "ok"):
+            failing.add_metric((*labels, entry.reason or entry.outcome), 1)
+    yield from (success, attempt, rows, errors, rejected, lag, failing, not_promoted)
+
+
+#: Prometheus reserves the label "job" for scrape targets.
+_JOB_LABELS = ("task",)
+
+
+def scheduler_metrics(status: Status) -> Iterator[Metric]:
+    """Yield metrics about scheduled job runs, worker restarts and the writing of decisions to the store."""
+    runs = CounterMetricFamily("colocation_job_runs", "Job runs by outcome", labels=("task", "outcome"))
+    missed = CounterMetricFamily(
+        "colocation_job_missed", "Job runs skipped because their start time was missed", labels=_JOB_LABELS
+    )
+    overrun = CounterMetricFamily(
+        "colocation_job_overrun", "Job runs skipped because the previous run had not finished", labels=_JOB_LABELS
+    )
+    running = GaugeMetricFamily("colocation_job_running", "1 if the job is running", labels=_JOB_LABELS)
+    success = GaugeMetricFamily(
+        "colocation_job_last_success_timestamp_seconds", "Time of the job's last successful run", labels=_JOB_LABELS
+    )
+    seconds = GaugeMetricFamily(
+        "colocation_job_last_duration_seconds", "Duration of the job's last run", labels=_JOB_LABELS
+    )
+    for name, job in sorted(status.jobs.items()):
+        for outcome, count in sorted(job.runs.items()):
+            runs.add_metric((name, outcome), count)
+        missed.add_metric((name,), job.missed)
+        overrun.add_metric((name,), job.overrun)
+        running.add_metric((name,), float(job.running))
+        if job.last_success:
+            success.add_metric((name,), job.last_success)
+        if job.runs:
+            seconds.add_metric((name,), job.last_seconds)
+    restarts = CounterMetricFamily("colocation_serving_restarts", "Worker processes that exited and were restarted")
+    restarts.add_metric((), status.restarts)
+    flushed = CounterMetricFamily("colocation_decisions_flushed", "Decisions written to the store")
+    flushed.add_metric((), status.decisions_flushed)
+    failed = CounterMetricFamily(
+        "colocation_decisions_flush_errors", "Failed attempts to write decisions to the store"
+    )
+    failed.add_metric((), status.flush_errors)
+    yield from (runs, missed, overrun, running, success, seconds, restarts, flushed, failed)
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotLoadStatus:
+    """How often a server process loaded the snapshot, the file with the model and the cluster data.
+
+    Attributes:
+        created: Creation time of the snapshot in use, or None if no snapshot could be read.
+        loads: Number of successful loads.
+        failures: Number of failed loads.
+        unreadable: Whether the current snapshot file failed to load.
+    """
+
+    created: datetime | None = None
+    loads: int = 0
+    failures: int = 0
+    unreadable: bool = False
+
+
+def snapshot_load_metrics(status: SnapshotLoadStatus, now: float) -> Iterator[Metric]:
+    """Yield the snapshot's age and load statistics. `now` is in epoch seconds."""
+    created = GaugeMetricFamily(
+        "colocation_snapshot_created_timestamp_seconds", "Creation time of the snapshot in use"
+    )
+    age = GaugeMetricFamily(
+        "colocation_snapshot_age_seconds", "Age of the snapshot in use; absent if no snapshot could be read"
+    )
+    if status.created is not None:
+        created.add_metric((), status.created.timestamp())
+        age.add_metric((), max(0.0, now - status.created.timestamp()))
+    loaded = CounterMetricFamily("colocation_snapshot_loads", "Snapshots loaded by the scraped worker")
+    loaded.add_metric((), status.loads)
+    failed = CounterMetricFamily(
+        "colocation_snapshot_load_failures", "Snapshots that the scraped worker failed to load"
+    )
+    failed.add_metric((), status.failures)
+    unreadable = GaugeMetricFamily("colocation_snapshot_failing", "1 if the current snapshot file failed to load")
+    unreadable.add_metric((), status.unreadable)
+    yield from (created, age, loaded, failed, unreadable)
+
+
+def watch_metrics(watches: Iterable[WatchStatus], now: float) -> Iterator[Metric]:
+    """Yield each Kubernetes watch's staleness, list request count, and number of changes not yet in the database.
+
+    `now` is in epoch seconds.
+    """
+    label_names = ("cluster", "resource", "use")
+    age = GaugeMetricFamily(
+        "colocation_watch_staleness_seconds",
+        "Time since the watch was last known to be current",
+        labels=label_names,
+    )
+    lists = CounterMetricFamily(
+        "colocation_watch_lists", "List requests made by the watch, including the initial one", labels=label_names
+    )
+    waiting = GaugeMetricFamily(
+        "colocation_watch_waiting", "Changed objects that have not been written to the store yet", labels=label_names
+    )
+    for watch in watches:
+        labels = (watch.cluster, watch.resource, watch.use)
+        if watch.alive is not None:
+            age.add_metric(labels, max(0.0, now - watch.alive))
+        lists.add_metric(labels, watch.lists)
+        if watch.use == "history":
+            waiting.add_metric(labels, watch.waiting)
+    yield from (age, lists, waiting)
+
+
+def replica_metrics(writer: WriterStatus, now: float) -> Iterator[Metric]:
+    """Yield metrics about a replica's synchronisation with the writer, the instance that owns the store.
+
+    `now` is in epoch seconds.
+    """
+    age = GaugeMetricFamily(
+        "colocation_replica_staleness_seconds",
+        "Time since the writer last confirmed that this replica's data is current",
+    )
+    if writer.confirmed is not None:
+        age.add_metric((), max(0.0, now - writer.confirmed))
+    exchanges = CounterMetricFamily(
+        "colocation_replica_exchanges",
+        "Requests to the writer by kind (snapshot, control, decisions) and outcome",
+        labels=("what", "outcome"),
+    )
+    for kind, outcomes in sorted(writer.exchanges.items()):
+        for outcome, count in sorted(outcomes.items()):
+            exchanges.add_metric((kind, outcome), count)
+    forwarded = CounterMetricFamily("colocation_replica_decisions_handed_back", "Decisions forwarded to the writer")
+    forwarded.add_metric((), writer.handed_back)
+    lost = CounterMetricFamily(
+        "colocation_replica_decisions_lost",
+        "Decisions discarded because the backlog was full or the writer rejected them",
+    )
+    lost.add_metric((), writer.lost)
+    waiting = GaugeMetricFamily(
+        "colocation_replica_waiting_bytes", "Size of the decisions not yet forwarded to the writer"
+    )
+    waiting.add_metric((), writer.waiting)
+    yield from (age, exchanges, forwarded, lost, waiting)

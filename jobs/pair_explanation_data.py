@@ -1,0 +1,225 @@
+"""Gather the data that explains the estimated slowdown of one function (victim) by another (aggressor)."""
+
+from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from duckdb import DuckDBPyConnection
+
+from featurestore.arrow_conversion import to_codes, to_micros, unique_strings
+from featurestore.evaluation.pair_explanation import PairFacts, count_overlaps_by_node, explain_pair
+from featurestore.holdout_split import hash_nodes, is_holdout
+from featurestore.model.types import EstimatorOptions
+from featurestore.registry import models
+from featurestore.schemas import describe_unattributed
+from featurestore.snapshot import Snapshot
+from featurestore.store import activation_staging, regions
+from featurestore.store.database import Store
+from jobs.config import Settings
+from jobs.table_listing import TABLE_SPECS, select_rows
+from pipeline.errors import BadInput
+
+_LIST_COMMANDS: Mapping[str, str] = {"function": "colocate functions", "region": "colocate regions list"}
+
+
+def names_by_cluster(snapshot: Snapshot) -> dict[str, set[str]]:
+    """Return the names of the functions and consistent regions of each cluster."""
+    names: dict[str, set[str]] = {}
+    for row in snapshot["functions"].select(["cluster", "function"]).to_pylist():
+        names.setdefault(row["cluster"], set()).add(row["function"])
+    for row in snapshot["regions"].select(["cluster", "namespace", "stream_job", "region"]).to_pylist():
+        names.setdefault(row["cluster"], set()).add(
+            regions.region_function_name(row["namespace"], row["stream_job"], row["region"])
+        )
+    return names
+
+
+def require_names(names: Sequence[str], existing: Mapping[str, Collection[str]], cluster: str | None) -> None:
+    """Raise `BadInput` if a function or region does not exist in `cluster`, or in any cluster if that is None."""
+    clusters = existing if cluster is None else (cluster,)
+    for name in names:
+        if not any(name in existing.get(candidate, ()) for candidate in clusters):
+            kind = "region" if name.startswith(regions.REGION_PREFIX) else "function"
+            where = "" if cluster is None else f" in cluster {cluster}"
+            raise BadInput(f"{kind} {name!r}: no such {kind}{where} ({_LIST_COMMANDS[kind]} lists them)")
+
+
+_UNKNOWN_PAIR: Mapping[str, Any] = {
+    "status": "unknown",
+    "node_type": "",
+    "effective_overlaps": 0.0,
+    "activations": 0,
+    **dict.fromkeys(("slowdown", "low", "high", "probability", "window_start", "window_end")),
+}
+
+
+def explain(
+    settings: Settings,
+    snapshot: Snapshot,
+    victim: str,
+    aggressor: str,
+    cluster: str | None,
+    node_type: str | None,
+    timeout: timedelta | None = None,
+) -> list[dict[str, Any]]:
+    """Explain the effect of an aggressor on a victim.
+
+    Args:
+        settings: The settings that locate the store.
+        snapshot: The published estimates.
+        victim: Name of a function or a consistent region.
+        aggressor: Name of a function.
+        cluster: Only this cluster, or None for all clusters that have both functions.
+        node_type: Only this node type. If it has no separate estimate, the estimate for all types is explained.
+        timeout: Maximum wait for a busy store. The default is ``store.deadline``.
+
+    Returns:
+        One explanation per cluster and per node type that has a separate estimate.
+
+    Raises:
+        BadInput: If a function or the node type is unknown, or the store cannot be read.
+    """
+    store_exists = settings.store.path.exists()
+    store = Store(settings.store.path, timeout or settings.store.deadline) if store_exists else None
+    explanations = []
+    for name in _clusters_with_pair(snapshot, victim, aggressor, cluster):
+        node_types = set(_node_types(snapshot, name).values())
+        if node_type and node_type not in node_types:
+            raise BadInput(
+                f"node type {node_type!r}: not found in cluster {name}; {_describe_node_types(node_types)}"
+            )
+        for row in _pair_rows(snapshot, victim, aggressor, name, node_type):
+            one_way = victim == aggressor or victim.startswith(regions.REGION_PREFIX)
+            reverse = None if one_way else _pair_rows(snapshot, aggressor, victim, name, row["node_type"])[0]
+            explanations.append(explain_pair(_gather_facts(settings, snapshot, store, row, reverse)))
+    return explanations
+
+
+def _clusters_with_pair(snapshot: Snapshot, victim: str, aggressor: str, cluster: str | None) -> list[str]:
+    if aggressor.startswith(regions.REGION_PREFIX):
+        raise BadInput(f"{aggressor!r}: a consistent region can only be a victim, not an aggressor")
+    names = names_by_cluster(snapshot)
+    candidates = sorted(names) if cluster is None else [cluster]
+    matching = [name for name in candidates if {victim, aggressor} <= names.get(name, set())]
+    if not matching:
+        require_names((victim, aggressor), names, cluster)
+        raise BadInput(f"{victim!r} and {aggressor!r} are not in the same cluster")
+    return matching
+
+
+def _pair_rows(
+    snapshot: Snapshot, victim: str, aggressor: str, cluster: str, node_type: str | None
+) -> list[Mapping[str, Any]]:
+    """Return the snapshot's slowdown estimates for a victim and an aggressor, or one row with status "unknown"."""
+    filters = {"victim": victim, "aggressor": aggressor, "cluster": cluster}
+    rows: list[Mapping[str, Any]] = select_rows(TABLE_SPECS["interference"], snapshot, filters).to_pylist()
+    if node_type is not None:
+        specific = [row for row in rows if row["node_type"] == node_type]
+        rows = specific or [row for row in rows if not row["node_type"]]
+    return rows or [{"victim": victim, "aggressor": aggressor, **_UNKNOWN_PAIR, "cluster": cluster}]
+
+
+def _gather_facts(
+    settings: Settings,
+    snapshot: Snapshot,
+    store: Store | None,
+    pair: Mapping[str, Any],
+    reverse: Mapping[str, Any] | None,
+) -> PairFacts:
+    cluster = pair["cluster"]
+    node_types = _node_types(snapshot, cluster)
+    name = snapshot.models.get(cluster, "")
+    facts: dict[str, Any] = {"model": {"model": name}, "has_details": False}
+    if store is not None:
+        facts |= store.read(partial(_read_model_details, cluster=cluster, model=name, pair=pair))
+        if pair["window_start"] is not None:
+            has_holdout = bool(facts["model"].get("set_aside"))
+            overlaps = _overlaps_by_node(store, pair, cluster, pair["window_start"], has_holdout=has_holdout)
+            facts["overlaps_by_node"] = [{**row, "node_type": node_types.get(row["node"], "")} for row in overlaps]
+    return PairFacts(
+        pair=pair,
+        reverse=reverse,
+        min_overlaps=settings.learn.min_overlaps,
+        min_effect=settings.learn.min_effect,
+        min_runs=EstimatorOptions().min_rows,
+        node_types=sorted({node_type for node_type in node_types.values() if node_type}),
+        nodes=len(node_types),
+        unattributed=describe_unattributed(snapshot.attribution.get(cluster, {})),
+        **facts,
+    )
+
+
+def _node_types(snapshot: Snapshot, cluster: str) -> dict[str, str]:
+    """Map each node of a cluster to its type, or to "" if the type is unknown."""
+    node_types: dict[str, str] = {}
+    for table in ("latencies", "nodes"):  # Imported history may name nodes only in its activations.
+        rows = snapshot[table].filter(pc.equal(snapshot[table]["cluster"].cast(pa.string()), cluster))
+        node_types |= dict(zip(rows["node"].to_pylist(), rows["node_type"].to_pylist(), strict=True))
+    node_types.pop("", None)
+    return node_types
+
+
+def _describe_node_types(node_types: set[str]) -> str:
+    named = sorted(node_types - {""})
+    return f"available node types: {', '.join(named)}" if named else "no node has a type"
+
+
+def _read_model_details(con: DuckDBPyConnection, cluster: str, model: str, pair: Mapping[str, Any]) -> dict[str, Any]:
+    matching = [candidate for candidate in models.list_models(con, cluster) if candidate.model == model]
+    if not matching:
+        return {}
+    [saved] = matching
+    victim_filter, pair_filter = {"function": pair["victim"]}, {name: pair[name] for name in ("victim", "aggressor")}
+
+    def read_rows(name: str, filters: Mapping[str, str]) -> list[dict[str, Any]]:
+        records: list[dict[str, Any]] = models.read_table(con, saved, name, filters).to_pylist()
+        return records
+
+    return {
+        "model": {
+            "model": model,
+            "number": saved.number,
+            "created": saved.created,
+            "reason": saved.reason,
+            "window_start": saved.window_start,
+            "window_end": saved.window_end,
+            "code_version": saved.code_version,
+            "set_aside": bool(saved.metrics.get("holdout", {}).get("aside")),
+        },
+        "has_details": True,
+        "evidence": _first_row(read_rows("pair_evidence", pair_filter)),
+        "comparison": _first_row(read_rows("comparisons", pair_filter)),
+        "fit": _first_row(read_rows("fits", victim_filter)),
+        "controls": {row["control"]: row["moved"] for row in read_rows("controls", victim_filter)},
+        "base_ms": {row["node_type"]: row["base_ms"] for row in read_rows("base_times", victim_filter)},
+    }
+
+
+def _first_row(rows: list[dict[str, Any]]) -> dict[str, Any]:
+    return rows[0] if rows else {}
+
+
+def _overlaps_by_node(
+    store: Store, pair: Mapping[str, Any], cluster: str, since: datetime, *, has_holdout: bool
+) -> list[dict[str, Any]]:
+    """Count, per node, the victim's activations that ran at the same time as the aggressor.
+
+    If the model was trained with a hold-out split, the held-out activations are not counted.
+    """
+    victim, aggressor = (
+        store.read(
+            partial(activation_staging.read_function_intervals, cluster=cluster, function=pair[role], since=since)
+        )
+        for role in ("victim", "aggressor")
+    )
+    if has_holdout:
+        nodes = unique_strings(victim["node"])
+        key = hash_nodes(nodes.to_pylist())[to_codes(victim["node"], nodes)]
+        victim = victim.filter(pa.array(~is_holdout(key, to_micros(victim["end"]))))
+    overlaps: list[dict[str, Any]] = count_overlaps_by_node(
+        victim, aggressor, same=pair["victim"] == pair["aggressor"]
+    ).to_pylist()
+    return overlaps

@@ -1,0 +1,89 @@
+"""Extract pods from manifest files: Pod objects, and the pod templates of workloads."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from pipeline.errors import BadInput
+from pipeline.importers.json_yaml_reader import read_documents
+from pipeline.records import POD_TEMPLATE_PATHS
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """A pod from a manifest. `path` is the key path of its template in the document, and is empty for a Pod."""
+
+    kind: str
+    name: str
+    namespace: str
+    path: tuple[str, ...]
+    pod: Mapping[str, Any]
+
+
+def read_manifests(file: Path, text: str | None = None) -> Iterator[Manifest]:
+    """Yield every pod in a file, including those in lists, workloads and AdmissionReviews.
+
+    A pod template inherits the workload's name and namespace and gets an owner reference to the workload, so that the
+    rules treat it like the pods that will be created from it.
+
+    Args:
+        file: The file to read.
+        text: If set, this text is parsed instead, and `file` is only used in error messages.
+
+    Raises:
+        BadInput: If a document is invalid or contains no pod.
+    """
+    for document in read_documents(file, text):
+        yield from _extract_pods(file, document)
+
+
+def _extract_pods(file: Path, document: object) -> Iterator[Manifest]:
+    if not isinstance(document, Mapping):
+        raise BadInput(f"{file}: expected a Kubernetes object, got a {type(document).__name__}")
+    kind = document.get("kind")
+    if isinstance(document.get("items"), list) and (kind is None or str(kind).endswith("List")):
+        for item in document["items"]:
+            yield from _extract_pods(file, item)
+        return
+    spec, request = document.get("spec"), document.get("request")
+    if kind is None and isinstance(spec, Mapping) and isinstance(spec.get("containers"), list):
+        kind = "Pod"  # The API server omits the kind of list items.
+    if kind == "AdmissionReview" and isinstance(request, Mapping):
+        yield from _extract_pods(file, request.get("object"))
+    elif kind == "Pod":
+        yield _build_manifest(file, document, "Pod", (), document)
+    elif kind in POD_TEMPLATE_PATHS:
+        template: object = document
+        for step in POD_TEMPLATE_PATHS[str(kind)]:
+            template = template.get(step) if isinstance(template, Mapping) else None
+        if not isinstance(template, Mapping):
+            raise BadInput(f"{file}: {kind} has no {'.'.join(POD_TEMPLATE_PATHS[str(kind)])}")
+        yield _build_manifest(file, document, str(kind), POD_TEMPLATE_PATHS[str(kind)], template)
+    else:
+        description = "no kind" if kind is None else f"kind {str(kind)[:60]!r}"
+        raise BadInput(f"{file}: {description}: neither a Pod nor a workload with a pod template")
+
+
+def _build_manifest(
+    file: Path, document: Mapping[str, Any], kind: str, path: tuple[str, ...], pod: Mapping[str, Any]
+) -> Manifest:
+    outer, inner = document.get("metadata") or {}, pod.get("metadata") or {}
+    for where, metadata in (("metadata", outer), ("template.metadata", inner)):
+        if not isinstance(metadata, Mapping):
+            raise BadInput(f"{file}: {where}: not a mapping")
+    if not isinstance(pod.get("spec"), Mapping):
+        raise BadInput(f"{file}: {kind}: {'.'.join((*path, 'spec'))}: missing or not a mapping")
+    name = str(inner.get("name") or outer.get("name") or outer.get("generateName") or "")
+    namespace = str(inner.get("namespace") or outer.get("namespace") or "default")
+    metadata = {**inner, "name": name, "namespace": namespace}
+    if path and not inner.get("ownerReferences"):
+        owner = {
+            "apiVersion": document.get("apiVersion", "v1"),
+            "kind": kind,
+            "name": name,
+            "controller": True,
+            "uid": "",
+        }
+        metadata["ownerReferences"] = [owner]
+    return Manifest(kind, name, namespace, path, {**pod, "metadata": metadata})

@@ -1,0 +1,23 @@
+"""The placement policies that can be simulated. To add one, add a line to `POLICIES`."""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final
+
+from jobs.simulation.advisor_policy import AdvisorPolicy, InformedAdvisorPolicy
+from jobs.simulation.baselines import AsRecorded, LeastLoaded, LoadVariation, NaiveAntiAffinity, Oracle
+from jobs.simulation.replay import PolicyFactory
+from rules.view import policy_settings
+
+#: Policies by name, in display order. Each entry takes the settings of the rules.
+POLICIES: Final[Mapping[str, Callable[[policy_settings.Policy], PolicyFactory]]] = {
+    "as-happened": lambda _: AsRecorded,
+    "least-loaded": lambda _: LeastLoaded,
+    "predecessor": lambda _: NaiveAntiAffinity,
+    "load-variation": lambda _: LoadVariation,
+    "advised": lambda settings: partial(AdvisorPolicy, policy=settings),
+    "informed": lambda settings: partial(InformedAdvisorPolicy, policy=settings),
+    "oracle": lambda _: Oracle,
+}
+#: Policies that need the true slowdowns.
+REQUIRES_TRUTH: Final = ("informed", "oracle")

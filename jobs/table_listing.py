@@ -1,0 +1,160 @@
+"""The tables that the commands and the HTTP API list: their columns, filters and sort order."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import reduce
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from featurestore.snapshot import Snapshot
+from jobs.runtime.filter_validation import check_parameters, parse_minimum
+
+
+@dataclass(frozen=True, slots=True)
+class TableSpec:
+    """The columns, filters and sort order with which the commands and the API list one snapshot table.
+
+    Attributes:
+        table: Name of the table in the snapshot.
+        summary: One-line description for the API reference.
+        columns: Output columns in order. The last one is the cluster.
+        filters: Maps a parameter to the column that must equal its value.
+        order: Sort keys, as pairs of column and direction.
+        default_filters: Filter values that apply unless the caller overrides them.
+        wide_columns: Additional columns for wide output.
+        minimum_filters: Maps a parameter to the column that must be at least its value.
+    """
+
+    table: str
+    summary: str
+    columns: tuple[str, ...]
+    filters: Mapping[str, str]
+    order: tuple[tuple[str, str], ...]
+    default_filters: Mapping[str, str] = field(default_factory=dict)
+    wide_columns: tuple[str, ...] = ()
+    minimum_filters: Mapping[str, str] = field(default_factory=dict)
+
+
+#: Keyed by the table's name in the URL path.
+TABLE_SPECS: Mapping[str, TableSpec] = {
+    "functions": TableSpec(
+        "functions",
+        "List function profiles: resource usage classes and latency",
+        (
+            *("function", "dominant", "cpu", "memory", "network", "disk", "source"),
+            *("activations", "p50_ms", "p95_ms", "cluster"),
+        ),
+        {"cluster": "cluster", "function": "function", "node_type": "node_type", "dominant": "dominant"},
+        (("cluster", "ascending"), ("function", "ascending")),
+        {"node_type": ""},
+        (
+            *("node_type", "cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s"),
+            *("cpu_seconds_per_run", "memory_bytes_p95", "network_bytes_per_run", "disk_bytes_per_run"),
+        ),
+    ),
+    "interference": TableSpec(
+        "pairs",
+        "List pair estimates; a slowdown of 0.25 means 25 % longer with one continuously running aggressor",
+        (
+            *("victim", "aggressor", "node_type", "status", "slowdown", "low", "high", "probability"),
+            *("effective_overlaps", "activations", "window_start", "window_end", "cluster"),
+        ),
+        {
+            "cluster": "cluster",
+            "victim": "victim",
+            "aggressor": "aggressor",
+            "node_type": "node_type",
+            "status": "status",
+        },
+        (("cluster", "ascending"), ("slowdown", "descending"), ("victim", "ascending"), ("aggressor", "ascending")),
+        minimum_filters={"min_slowdown": "slowdown", "min_probability": "probability"},
+    ),
+    "regions": TableSpec(
+        "regions",
+        "List the consistent regions of stream jobs, with their state, sequence IDs, and drain and reset times",
+        (
+            *("stream_job", "region", "trigger", "state", "healthy", "current_seq_id", "last_completed_seq_id"),
+            *("reset_attempts", "max_reset_attempts", "average_drain_ms", "average_reset_ms", "last_consistent_at"),
+            *("last_reset_at", "last_completed_drain", "last_completed_reset", "pes", "seen", "namespace", "cluster"),
+        ),
+        {"cluster": "cluster", "namespace": "namespace", "stream_job": "stream_job", "state": "state"},
+        (
+            ("cluster", "ascending"),
+            ("namespace", "ascending"),
+            ("stream_job", "ascending"),
+            ("region", "ascending"),
+        ),
+    ),
+    "nodes": TableSpec(
+        "nodes",
+        "List nodes with their allocatable resources and latest usage",
+        (
+            *("node", "node_type", "ready", "schedulable", "cpu_cores", "memory_bytes", "pods", "gpu_count"),
+            *("gpu_model", "disk_type", "network_bytes_per_s", "cpu_used_cores", "memory_used_bytes", "used_at"),
+            "cluster",
+        ),
+        {"cluster": "cluster", "node": "node", "node_type": "node_type"},
+        (("cluster", "ascending"), ("node", "ascending")),
+    ),
+}
+
+
+#: Columns of the list of admission decisions.
+DECISION_SCHEMA = pa.schema(
+    [
+        pa.field("decision", pa.string()),
+        pa.field("at", pa.timestamp("us", tz="UTC")),
+        pa.field("namespace", pa.string()),
+        pa.field("pod", pa.string()),
+        pa.field("function", pa.string()),
+        pa.field("mode", pa.string()),
+        pa.field("outcome", pa.string()),
+        pa.field("satisfiable", pa.bool_()),
+        pa.field("node", pa.string()),
+        pa.field("followed", pa.bool_()),
+        pa.field("activations", pa.int64()),
+        pa.field("p50_ms", pa.float64()),
+        pa.field("usual_ms", pa.float64()),
+        pa.field("snapshot", pa.string()),
+        pa.field("cluster", pa.string()),
+    ]
+)
+
+
+def select_rows(spec: TableSpec, snapshot: Snapshot, filters: Mapping[str, str], *, wide: bool = False) -> pa.Table:
+    """Return the sorted rows that match all filters.
+
+    Args:
+        spec: The table to list.
+        snapshot: The snapshot to read.
+        filters: Filter values by parameter name.
+        wide: Whether to insert the wide columns before the cluster column.
+
+    Raises:
+        BadInput: If a filter is unknown or has an invalid value.
+    """
+    check_parameters(filters, (*spec.filters, *spec.minimum_filters))
+    filters = {**spec.default_filters, **filters}
+    table = snapshot[spec.table]
+
+    def matches(name: str) -> pa.ChunkedArray:
+        if name in spec.minimum_filters:
+            minimum = parse_minimum(name, filters[name])
+            return pc.fill_null(pc.greater_equal(table[spec.minimum_filters[name]], minimum), False)
+        return pc.equal(pc.fill_null(table[spec.filters[name]].cast(pa.string()), ""), filters[name])
+
+    if filters:
+        table = table.filter(reduce(pc.and_, map(matches, filters)))
+    *leading, cluster = spec.columns
+    table = table.select([*leading, *(spec.wide_columns if wide else ()), cluster])
+    return decode_dictionaries(table).sort_by(list(spec.order))
+
+
+def decode_dictionaries(table: pa.Table) -> pa.Table:
+    """Convert dictionary columns, which Arrow cannot sort, to plain strings."""
+    fields = [
+        pa.field(column.name, pa.string()) if pa.types.is_dictionary(column.type) else column
+        for column in table.schema
+    ]
+    return table.cast(pa.schema(fields))

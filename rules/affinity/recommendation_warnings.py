@@ -1,0 +1,113 @@
+"""Explanations and warnings about a recommendation as a whole, as opposed to those of one rule."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from featurestore.snapshot import NEVER
+from pipeline.timestamp_format import format_minute
+from rules.framework.advice import Reason
+from rules.framework.request import Request
+from rules.framework.result_combination import Combined
+from rules.runner_interface import SkipCause
+from rules.view.view import View
+
+
+class _Signature(NamedTuple):
+    """The node label prefixes, node taints and application name by which a node autoscaler is recognized."""
+
+    label_prefixes: tuple[str, ...]
+    taints: tuple[str, ...]
+    app_name: str
+
+
+#: Karpenter treats preferred terms as required at first (https://karpenter.sh/docs/concepts/scheduling/), so a
+#: preferred term that no node matches can make it add a node.
+_AUTOSCALER_SIGNATURES: Final[Mapping[str, _Signature]] = {
+    "Karpenter": _Signature(
+        label_prefixes=("karpenter.sh/", "karpenter.k8s.", "karpenter.azure.com/"),
+        taints=("karpenter.sh/disrupted",),
+        app_name="karpenter",
+    ),
+    "cluster-autoscaler": _Signature(
+        label_prefixes=("cluster-autoscaler.kubernetes.io/",),
+        taints=("ToBeDeletedByClusterAutoscaler", "DeletionCandidateOfClusterAutoscaler"),
+        app_name="cluster-autoscaler",
+    ),
+}
+
+#: Pod labels that conventionally hold the application's name.
+_APP_LABELS: Final = ("app.kubernetes.io/name", "k8s-app", "app")
+
+AUTOSCALER_WARNING: Final = (
+    "an autoscaler may add a node when no node matches a preferred term, so start in mode observe and enable one "
+    "namespace at a time"
+)
+
+_SKIP_DESCRIPTIONS: Final[Mapping[SkipCause, str]] = {"deadline": "missed its deadline", "error": "failed"}
+
+
+def general_reasons(request: Request, view: View, combined: Combined, stale: bool) -> Iterator[Reason]:
+    """Yield the explanations and warnings of a recommendation that do not come from any single rule.
+
+    They report, for example, which function the pod runs, that the advisor only observes, or that its data is stale.
+    """
+    identity = request.identity
+    workflow = f"workflow {identity.workflow_name}"
+    if identity.name:
+        yield Reason("identity", f"function {identity.name}, identified by the pod's {identity.named_by}")
+    if identity.ambiguous:
+        yield Reason("identity", f"the function is ambiguous: it could be {' or '.join(identity.ambiguous)}")
+    if not request.add_labels:
+        message = "the advisor's labels are not added, because the anti-affinity of running pods would leave no node"
+        yield Reason("unlabelled", message)
+    if identity.workflow_missing:
+        message = f"{workflow} was not found or cannot be read; run colocate doctor to list unreadable workflows"
+        yield Reason("identity", message)
+    for message in request.invalid_values:
+        yield Reason("unknown_value", message)
+    if request.mode == "observe":
+        yield Reason("mode", "the mode is observe, so this recommendation is not applied to the pod")
+    if other_cluster := request.constraints.other_cluster:
+        message = f"{workflow} targets cluster {other_cluster}, not {request.cluster}, so interference is ignored"
+        yield Reason("cluster", message)
+    if request.mode != "observe" and (autoscalers := _autoscalers(view)):
+        yield Reason("autoscaler", f"this cluster uses {' and '.join(autoscalers)}; {AUTOSCALER_WARNING}")
+    if stale:
+        problem = "cannot be read" if view.created == NEVER else f"from {format_minute(view.created)} UTC is too old"
+        yield Reason("stale", f"the snapshot {problem}, so only user-specified requirements are applied")
+    if not len(view.nodes):
+        yield Reason("nodes", "the advisor has no data about the cluster's nodes")
+    elif combined.emptied_by:
+        yield Reason("unsatisfiable", f"no node satisfies these rules now: {', '.join(combined.emptied_by)}")
+    elif combined.relaxed:
+        rules = ", ".join(combined.relaxed)
+        yield Reason("too_few", f"requiring {rules} would leave too few nodes, so it is only preferred")
+
+
+def skipped_rule_reasons(skipped: Mapping[str, SkipCause]) -> Iterator[Reason]:
+    """Yield a message for each placement rule that was left out of a recommendation, with the cause."""
+    for name, cause in skipped.items():
+        yield Reason("left_out", f"rule {name} {_SKIP_DESCRIPTIONS[cause]} and was skipped")
+
+
+def detect_autoscalers(
+    node_labels: Iterable[str], taints: Iterable[str], pod_labels: Iterable[Mapping[str, str]]
+) -> tuple[str, ...]:
+    """Return the node autoscalers that the keys of node labels, the keys of taints or the pods' labels reveal."""
+    label_keys, taint_keys = tuple(node_labels), frozenset(taints)
+    apps = {labels[key] for labels in pod_labels for key in _APP_LABELS if key in labels}
+    return tuple(
+        name
+        for name, signature in _AUTOSCALER_SIGNATURES.items()
+        if any(key.startswith(signature.label_prefixes) for key in label_keys)
+        or not taint_keys.isdisjoint(signature.taints)
+        or any(signature.app_name in app for app in apps)
+    )
+
+
+def _autoscalers(view: View) -> tuple[str, ...]:
+    groups, nodes = view.pods.groups.index, view.nodes
+    taints = frozenset(taint.key for taints in nodes.taints for taint in taints)
+    return groups.memo.get_or_compute(
+        ("autoscalers", tuple(nodes.labels), taints), lambda: detect_autoscalers(nodes.labels, taints, groups.labels)
+    )

@@ -1,0 +1,144 @@
+"""Identifies the function of a new pod from its workflow, labels, name or owner, in that order."""
+
+import re
+from dataclasses import dataclass, replace
+
+from pipeline.function_names import mangle
+from pipeline.records import Action, Pod, Workflow
+from rules.view.function_arrays import Functions, action_of
+from rules.view.labels import MAX_FUNCTION_LENGTH, MAX_NAME_LENGTH, truncate
+from rules.view.policy_settings import Policy
+from rules.view.view import View
+
+#: The suffix that a Deployment adds to its ReplicaSets, or a CronJob to its Jobs.
+_OWNER_SUFFIX = re.compile(r"-(?:[bcdfghjklmnpqrstvwxz2456789]{5,10}|[0-9]{6,})")
+_OPENWHISK_POD_NAME = re.compile(r".+-[0-9]+-[a-z0-9]+-([a-z0-9]+)")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Identity:
+    """The function and the workflow that a pod belongs to.
+
+    Attributes:
+        function: The function's index in the view, or -1 if the view does not contain it.
+        name: The function's name, or empty if it is unknown.
+        named_by: Source of the name: ``workflow``, ``annotation``, ``labels``, ``name`` or ``owner``.
+        ambiguous: The matching functions, if there are several. None of them is chosen.
+        workflow_name: Value of the pod's ``workflow`` annotation.
+        workflow: The workflow, if it exists.
+        action: The workflow's action that the pod runs.
+    """
+
+    function: int = -1
+    name: str = ""
+    named_by: str = ""
+    ambiguous: tuple[str, ...] = ()
+    workflow_name: str = ""
+    workflow: Workflow | None = None
+    action: Action | None = None
+
+    @property
+    def workflow_missing(self) -> bool:
+        """Whether the pod names a workflow that does not exist."""
+        return bool(self.workflow_name) and self.workflow is None
+
+
+def identify(pod: Pod, view: View, namespace: str, policy: Policy) -> Identity:
+    """Return the function, workflow and action of a pod."""
+    workflow_name = truncate(pod.annotations.get("workflow", ""), 2 * MAX_NAME_LENGTH)
+    workflow = _find_workflow(workflow_name, view, namespace)
+    annotated_action = pod.annotations.get(policy.key("action"), "")
+    action = None
+    if workflow is not None:
+        action = _find_action(workflow, annotated_action or pod.labels.get(policy.function_labels[1], ""), pod.name)
+
+    if action_name := (action.name if action else annotated_action):
+        identity = _identify_by_action(pod, action_name, view.functions, policy)
+        identity = replace(identity, named_by="workflow" if action else "annotation")
+    else:
+        identity = (
+            _identify_by_labels(pod, view.functions, policy)
+            or _identify_by_pod_name(pod, view.functions)
+            or _identify_by_owner(pod, namespace, view.functions)
+            or Identity()
+        )
+        action = None
+    if not workflow_name:
+        return identity
+    if workflow is not None and action is None and identity.name:
+        bare_name = action_of(identity.name)
+        action = next((other for other in workflow.actions if action_of(other.name) == bare_name), None)
+    return replace(identity, workflow_name=workflow_name, workflow=workflow, action=action)
+
+
+def _identify_by_action(pod: Pod, action: str, functions: Functions, policy: Policy) -> Identity:
+    namespace = pod.labels.get(policy.function_labels[0], "")
+    matches = functions.find_by_action(action_of(action), namespace)
+    if len(matches) > 1:
+        by_pod_name = functions.name_index.candidates(pod.name)
+        matches = tuple(match for match in matches if functions.names[match] in by_pod_name) or matches
+    return _from_matches(matches, functions, "", fallback_name=f"{namespace}/{action}" if namespace else action)
+
+
+def _identify_by_labels(pod: Pod, functions: Functions, policy: Policy) -> Identity | None:
+    namespace, action = (pod.labels.get(key, "") for key in policy.function_labels)
+    if not action:
+        return None
+    name = functions.name_index.function_for_labels(namespace, action) if namespace else action
+    matches = (functions.index[name],) if name in functions.index else functions.find_by_action(action, namespace)
+    return _from_matches(matches, functions, "labels", fallback_name=name)
+
+
+def _identify_by_pod_name(pod: Pod, functions: Functions) -> Identity | None:
+    matches = tuple(sorted(functions.index[name] for name in functions.name_index.candidates(pod.name)))
+    if not matches and (parsed := _OPENWHISK_POD_NAME.fullmatch(pod.name)):
+        matches = functions.by_pod_suffix.get(parsed[1], ())
+    return _from_matches(matches, functions, "name") if matches else None
+
+
+def _identify_by_owner(pod: Pod, namespace: str, functions: Functions) -> Identity | None:
+    if not pod.owner_name or pod.owner_kind in ("Node", "DaemonSet"):
+        return None
+    parent = _OWNER_SUFFIX.sub("", pod.owner_name) if pod.owner_kind in ("ReplicaSet", "Job") else pod.owner_name
+    for name in (f"{namespace}/{pod.owner_name}", f"{namespace}/{parent}", pod.owner_name, parent):
+        if name in functions.index:
+            return Identity(function=functions.index[name], name=name, named_by="owner")
+    return None
+
+
+def _from_matches(matches: tuple[int, ...], functions: Functions, named_by: str, fallback_name: str = "") -> Identity:
+    """Build a pod's identity from the functions that match it.
+
+    Unless exactly one function matches, the identity has the fallback name and no function index.
+    """
+    if len(matches) == 1:
+        return Identity(function=matches[0], name=functions.names[matches[0]], named_by=named_by)
+    ambiguous = tuple(functions.names[match] for match in matches)
+    return Identity(name=truncate(fallback_name, MAX_FUNCTION_LENGTH), named_by=named_by, ambiguous=ambiguous)
+
+
+def _find_workflow(reference: str, view: View, namespace: str) -> Workflow | None:
+    """Look up ``namespace/name``, or a plain name in the pod's namespace, or a name that is unique in the cluster."""
+    if not reference:
+        return None
+    prefix, slash, name = reference.partition("/")
+    exact = view.workflows.get((prefix, name) if slash else (namespace, reference))
+    if exact or slash:
+        return exact
+    matches = [workflow for (_, name), workflow in view.workflows.items() if name == reference]
+    return matches[0] if len(matches) == 1 else None
+
+
+def _find_action(workflow: Workflow, reference: str, pod_name: str) -> Action | None:
+    """Return the action (function) of a workflow that a pod runs, or None.
+
+    `reference` is the action's name or ID. If it is empty, use the action whose name ends the pod's name, or else the
+    workflow's only action.
+    """
+    actions = workflow.actions
+    if reference:
+        return next((a for a in actions if reference in (a.name, a.id, action_of(a.name))), None)
+    matches = [action for action in actions if pod_name.endswith(f"-{mangle(action_of(action.name))}")]
+    if len(matches) == 1:
+        return matches[0]
+    return actions[0] if len(actions) == 1 else None

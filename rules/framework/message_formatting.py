@@ -1,0 +1,56 @@
+"""Formats numbers and evidence for the explanations in a recommendation."""
+
+from collections.abc import Iterator
+from datetime import datetime
+from functools import lru_cache
+
+from pipeline.timestamp_format import format_minute
+from rules.framework.advice import Reason
+from rules.framework.request import Request
+from rules.view.function_arrays import Evidence
+
+
+def format_number(value: float) -> str:
+    """Format a number with three significant digits, without rounding its integer part: 0.0123, 28.9, 1,536."""
+    return f"{value:.3g}" if abs(value) < 999.5 else f"{value:,.0f}"
+
+
+def format_slowdown(slowdown: float) -> str:
+    """Format a non-negative slowdown in whole percent, or in tenths below one percent: +571 %, +0.4 %."""
+    if slowdown < 0.0005:
+        return "less than 0.1 %"
+    percent = round(100 * slowdown, 1 if slowdown < 0.01 else 0)
+    return f"{percent:+.1f}".removesuffix(".0") + " %"
+
+
+def describe_evidence(evidence: Evidence) -> str:
+    """Describe in one sentence how much one function slows another, and the data that supports it."""
+    node_types = f"node type {evidence.node_type}" if evidence.node_type else "all node types"
+    source = "predicted from similar functions" if evidence.status == "predicted" else "observed"
+    slowdown, low, high = (f"{100 * value:+.0f} %" for value in (evidence.slowdown, evidence.low, evidence.high))
+    return (
+        f"{evidence.aggressor} slows {evidence.victim} by {slowdown} per concurrent activation "
+        f"({source}; interval {low} to {high}, probability {evidence.probability:.2f}, "
+        f"{evidence.effective_overlaps:,.0f} effective overlaps, on {node_types}"
+        f"{_describe_window(evidence.window_start, evidence.window_end)})"
+    )
+
+
+@lru_cache(maxsize=1024)
+def _describe_window(start: datetime | None, end: datetime | None) -> str:
+    if start is None or end is None:
+        return ""
+    return f", from {format_minute(start)} to {format_minute(end)} UTC"
+
+
+def explain_preferred_only(rule: str, request: Request, has_terms: bool, has_required: bool) -> Iterator[Reason]:
+    """Explain why a rule added only preferred affinity terms, although the mode ``require`` allows required ones."""
+    if request.mode != "require" or has_required or not has_terms:
+        return
+    if request.constraints.strict:
+        cause = (
+            "no pair was confidently observed on all node types with a victim of goal Performance and importance High"
+        )
+    else:
+        cause = "no workflow gives the function goal Performance and importance High"
+    yield Reason(rule, f"the mode is require, but the terms are only preferred: {cause}")
