@@ -107,7 +107,7 @@ import os, sys
 from pathlib import Path
 from featurestore.store.decision_spool import Spool
 sys.path.insert(0, "tests/featurestore/store")
-from test_spool import decision
+from test_decision_spool import decision
 spool = Spool(Path(sys.argv[1]), seconds=1000)
 spool.append([decision(1), decision(2)])
 with spool._path.open("ab") as torn:
