@@ -1,9 +1,7 @@
 """Kill ingestion with SIGKILL at random times and check the store afterwards."""
 
 import multiprocessing
-import os
 import random
-import signal
 import time
 from dataclasses import dataclass
 from datetime import timedelta
@@ -65,8 +63,7 @@ def kill_repeatedly(directory: Path, kills: int, *, seed: int = 0, max_delay: fl
             started = time.monotonic()
             _wait_for(acknowledged, size=1)
             max_delay = max(max_delay, 3 * (time.monotonic() - started))
-        if child.pid is not None:
-            os.kill(child.pid, signal.SIGKILL)
+        child.kill()  # no error if the child has already finished
         child.join()
         (directory / "started").unlink()
         before, first = first, len(acknowledged.read_bytes())

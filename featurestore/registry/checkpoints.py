@@ -90,7 +90,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 def checkpoint_directory(store: Store) -> Path:
     """Return the directory that holds the checkpoint files of all clusters in a store."""
-    return store.path.with_name(f"{store.path.name}.checkpoints")
+    path = store.path.resolve()  # every symbolic link to the store must lead to the same directory
+    return path.with_name(f"{path.name}.checkpoints")
 
 
 def read_manifest(con: DuckDBPyConnection, cluster: str) -> Manifest | None:

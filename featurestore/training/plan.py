@@ -81,7 +81,8 @@ class FullFitPlan:
         read_from: Activations that started at or after this time must be read.
         reason: Why a full fit is needed.
         previous: The checkpoint from which older data is carried over, if any.
-        late_data: A description of any data that arrived for periods that were already trained.
+        unexpected_cause: Set if the user should see why the fit is needed: data arrived for periods that were
+            already trained, or the checkpoint is damaged.
     """
 
     context: RunContext
@@ -89,7 +90,7 @@ class FullFitPlan:
     read_from: datetime
     reason: str
     previous: Manifest | None
-    late_data: str = ""
+    unexpected_cause: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -151,7 +152,7 @@ def plan_training(
     if not reason and chunk is None and context.window.until - last_full_fit >= config.full_fit_interval:
         reason = f"scheduled; the last full fit was at {format_minute(last_full_fit)}"
     if reason:
-        return replace(plan_full_fit(con, context, config, reason), late_data=late_data)
+        return replace(plan_full_fit(con, context, config, reason), unexpected_cause=late_data)
 
     earliest_end = since if context.usage_since is None else min(since, context.usage_since)
     last_hour = context.window.until - timedelta(hours=1)  # always needed for the concurrency table

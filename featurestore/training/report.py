@@ -65,8 +65,8 @@ def build_report(
         unchanged = (
             f"nothing new since model {model.number} was learned, {format_minute(model.created.astimezone(UTC))} UTC"
         )
-    if isinstance(plan, FullFitPlan) and plan.late_data:
-        refitted = f"ran a full fit because {plan.late_data}"
+    if isinstance(plan, FullFitPlan) and plan.unexpected_cause:
+        refitted = f"ran a full fit because {plan.unexpected_cause}"
     return TrainingReport(
         cluster=plan.context.cluster,
         model=model.model,

@@ -159,12 +159,15 @@ class Trainer:
                     return plan, self._fit_increment(plan, options)
                 return plan, self._fit_full(plan, options, now)
             except FullFitRequired as error:
-                reason, carry_over = str(error), True
+                plan = self._replan(plan, str(error), carry_over=True)
             except CheckpointDamaged as error:
-                reason, carry_over = f"{error}; data from before the training window is lost", False
-            plan = self.store.read(
-                partial(plan_full_fit, context=plan.context, config=self.config, reason=reason, carry_over=carry_over)
-            )
+                reason = f"{error}; data from before the training window is lost"
+                plan = replace(self._replan(plan, reason, carry_over=False), unexpected_cause=reason)
+
+    def _replan(self, plan: Plan, reason: str, *, carry_over: bool) -> FullFitPlan:
+        return self.store.read(
+            lambda con: plan_full_fit(con, plan.context, self.config, reason, carry_over=carry_over)
+        )
 
     def _fit_increment(self, plan: IncrementalPlan, options: TrainingOptions) -> TrainingResult:
         checkpoint = checkpoints.load_checkpoint(self.store, self.cluster, plan.base)

@@ -21,8 +21,9 @@ from rules.hosts.plan import Plan
 from rules.hosts.pod_rules import HostRules, PodRules
 
 KIND: Final = "host-job"
-#: Current `PodTerm` field for each name that earlier versions stored.
-_RENAMED_TERM_FIELDS: Final = {"apart": "anti", "across": "all_namespaces"}
+#: The stored names of `PodTerm` fields. They must not change, because replicas of other versions read them.
+_STORED_TERM_NAMES: Final = {"anti": "apart", "all_namespaces": "across"}
+_TERM_FIELDS: Final = {stored: field for field, stored in _STORED_TERM_NAMES.items()}
 _log = structlog.get_logger(__name__)
 
 
@@ -50,7 +51,7 @@ def save_job(
     # `freedom` depends on the node count. Storing it would rewrite the job whenever a node is added.
     rules = {str(pe): replace(rules, freedom=()) for pe, rules in plan.rules.items()}
     record = StoredJob(cluster, job.name, job.namespace, document, plan.pools, rules)
-    body = msgspec.json.decode(msgspec.json.encode(record))  # normalised for comparison with the stored body
+    body = _encode_job(record)
 
     def write(con: sqlite3.Connection) -> None:
         row = control_store.get_document(con, KIND, _store_key(cluster, job.name))
@@ -90,7 +91,7 @@ def save_job_change(
         if previous is None:
             delete_job(store, cluster, plan.job.name)
         else:
-            body = msgspec.json.decode(msgspec.json.encode(previous))
+            body = _encode_job(previous)
             store.write(lambda con: control_store.put_document(con, KIND, name, body, now))
 
     return Change("stored job", apply, undo)
@@ -144,31 +145,33 @@ def _store_key(cluster: str, job: str) -> str:
     return f"{cluster}/{job}"
 
 
+def _encode_job(job: StoredJob) -> Any:
+    """Convert a job to plain JSON values, which compare equal to a stored document."""
+    return _rename_term_fields(msgspec.json.decode(msgspec.json.encode(job)), _STORED_TERM_NAMES)
+
+
 def _decode_job(body: object) -> StoredJob:
     try:
-        return msgspec.convert(_upgrade_terms(body), StoredJob)
+        return msgspec.convert(_rename_term_fields(body, _TERM_FIELDS), StoredJob)
     except msgspec.ValidationError as error:
         name = body.get("job") if isinstance(body, dict) else None
         raise BadInput(f"stored job {name}: unreadable, possibly written by another version: {error}") from None
 
 
-def _upgrade_terms(body: Any) -> Any:
-    """Convert the pod affinity terms of a stream job that an earlier release stored to the current field names.
+def _rename_term_fields(body: Any, names: Mapping[str, str]) -> Any:
+    """Rename the fields of the pod affinity terms in a job's JSON document. A malformed job is returned unchanged."""
 
-    A malformed job is returned unchanged.
-    """
+    def rename(term: Mapping[str, Any]) -> dict[str, Any]:
+        return {names.get(field, field): value for field, value in term.items()}
+
     try:
         rules = {
-            pe: {**pod_rules, "terms": [_upgrade_term(term) for term in pod_rules.get("terms", ())]}
+            pe: {**pod_rules, "terms": [rename(term) for term in pod_rules.get("terms", ())]}
             for pe, pod_rules in body["rules"].items()
         }
     except (AttributeError, KeyError, TypeError):
         return body
     return {**body, "rules": rules}
-
-
-def _upgrade_term(term: Mapping[str, Any]) -> dict[str, Any]:
-    return {_RENAMED_TERM_FIELDS.get(field, field): value for field, value in term.items()}
 
 
 def _check_same_namespace(existing: StoredJob | None, job: Job) -> None:

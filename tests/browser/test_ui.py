@@ -57,7 +57,7 @@ def local_time(at: datetime) -> str:
 
 
 def test_demo_prints_ui_location(demo: Demo) -> None:
-    assert "The page: / on the port that is logged" in demo.output
+    assert "The web UI is on the port shown in the log" in demo.output
 
 
 def test_health_shows_latest_result_of_each_source(demo: Demo, tab: BrowserTab) -> None:

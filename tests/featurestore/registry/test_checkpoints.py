@@ -241,8 +241,9 @@ def flip_last_bit(path):
 def test_damaged_file_leads_to_a_full_fit(trained_twice, directory, kind, damage, full, problem):
     folder = checkpoints.checkpoint_directory(store_in(directory))
     damage(next(folder.glob(f"{kind}-*")))
-    train(directory, full=full)
+    report = train(directory, full=full)
     reason = newest_reason(directory)
+    assert reason in report.message
     assert reason.startswith(f"checkpoint file {folder}/")
     assert problem in reason
     assert active_model(directory) == active_model(trained_twice)
@@ -259,6 +260,11 @@ def test_unwritable_directory_is_named(trained_once, directory):
     ):
         refit(directory)
     assert checkpoint_content(directory) == checkpoint_content(trained_once)
+
+
+def test_symbolic_link_to_the_store_uses_the_same_directory(tmp_path):
+    (tmp_path / "link.duckdb").symlink_to(tmp_path / "real.duckdb")
+    assert checkpoints.checkpoint_directory(Store(tmp_path / "link.duckdb")).name == "real.duckdb.checkpoints"
 
 
 def test_forget_deletes_only_that_clusters_files(directory):

@@ -114,7 +114,7 @@ def test_unreadable_stored_job_is_skipped(store):
     assert [job_entry.job for job_entry in list_jobs(store, "c1")] == ["ex"]
 
 
-def test_job_stored_with_the_previous_term_field_names_is_readable(store):
+def test_job_stored_by_an_earlier_version_is_readable(store):
     expression = {"key": "k", "operator": "In", "values": ["x"], "field": False}
     term = {"apart": True, "expressions": [expression], "topology_key": "zone", "weight": None, "across": False}
     rules = {"labels": {}, "node": "", "tolerations": [], "needs": [{"alternatives": [[expression]]}], "freedom": []}
@@ -127,6 +127,16 @@ def test_job_stored_with_the_previous_term_field_names_is_readable(store):
     expressions = (Expression("k", "In", ("x",)),)
     assert pod_rules.terms == (PodTerm(anti=True, expressions=expressions, topology_key="zone", weight=None),)
     assert pod_rules.needs == (RequiredNodeTerm((expressions,)),)
+
+
+def test_job_is_stored_with_the_term_fields_that_earlier_versions_read(store):
+    plan = expect_plan(job('hostExlocation("t")', 'hostExlocation("t")'), hosts("n1", "n2"))
+    save_job(store, "c1", plan, {}, AT)
+
+    body = store.read(lambda con: control_store.get_document(con, KIND, "c1/ex")).body
+    [term] = body["rules"]["0"]["terms"]
+    assert set(term) == {"apart", "expressions", "topology_key", "weight", "across", "namespace"}
+    assert term["apart"] is True
 
 
 def test_concurrently_changed_job_is_not_overwritten(store):
