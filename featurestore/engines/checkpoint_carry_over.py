@@ -14,7 +14,7 @@ import pyarrow as pa
 from featurestore.array_types import Blob, Floats, Ids, Ints
 from featurestore.arrow_conversion import unique_strings
 from featurestore.engines.base import TrainingOptions
-from featurestore.engines.time_partitions import map_ordered
+from featurestore.engines.parallel_map import map_ordered
 from featurestore.engines.victim_fitting import Shard, ShardedPartitions
 from featurestore.features.activation_arrays import Activations
 from featurestore.model.incremental import solve

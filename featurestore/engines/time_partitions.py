@@ -5,17 +5,15 @@ partition depend only on its own activations and their co-runners, so they are b
 much other data was loaded.
 """
 
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 import numpy as np
 
 from featurestore.array_types import OPEN_END, Ints, Mask
 from featurestore.arrow_conversion import factorize
 from featurestore.engines.base import TrainingOptions
+from featurestore.engines.parallel_map import map_ordered
 from featurestore.features.activation_arrays import Activations
 from featurestore.features.concurrency import MIN_DURATION_US
 from featurestore.features.design_matrix import compute_exposure, iter_designs, select_rows
@@ -33,9 +31,6 @@ DAY = 24 * HOUR
 #: In incremental training, a partition ends at the next full hour once it has this many rows, and otherwise at
 #: midnight UTC. It is small because every increment recomputes the open partition.
 MAX_INCREMENT_ROWS = 50_000
-
-T = TypeVar("T")
-Item = TypeVar("Item")
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,24 +191,6 @@ def summarize_victim_versions(
             options.memory,
         )
     return total
-
-
-def map_ordered(function: Callable[[Item], T], items: Iterator[Item], threads: int, prefetch: int = 1) -> Iterator[T]:
-    """Apply a function in a thread pool and yield the results in input order.
-
-    At most `threads + prefetch` items are in flight, which bounds memory.
-    """
-    if threads == 1:
-        yield from map(function, items)
-        return
-    pending: deque[Future[T]] = deque()
-    with ThreadPoolExecutor(threads) as pool:
-        for item in items:
-            pending.append(pool.submit(function, item))
-            if len(pending) >= threads + prefetch:
-                yield pending.popleft().result()
-        while pending:
-            yield pending.popleft().result()
 
 
 def _split_by_version(design: VictimDesign, version: Ints) -> Iterator[tuple[int, Ints, VictimDesign]]:

@@ -9,12 +9,16 @@ separately.
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from typing import NamedTuple
 
 import numpy as np
+import pyarrow as pa
 
 from featurestore.array_types import OPEN_END, Blob, Ints
 from featurestore.engines.base import TrainingOptions
-from featurestore.engines.time_partitions import DAY, map_ordered, summarize_victim_versions
+from featurestore.engines.parallel_map import map_ordered
+from featurestore.engines.time_partitions import DAY, summarize_victim_versions
 from featurestore.evaluation.naive_estimate import NaiveComparison, decompose_naive_estimate
 from featurestore.features.activation_arrays import Activations, OsKernels
 from featurestore.features.concurrency import ClusterEvents
@@ -28,6 +32,9 @@ from featurestore.model.types import SparseFit, VictimDesign
 
 #: Victims fitted ahead of the consumer. The largest victims take about 50 times as long as typical ones.
 _PREFETCH_VICTIMS = 16
+#: Fits of this size use processes, because threads spend much of their time waiting for the GIL. Smaller fits use
+#: threads, which start at once and need less memory.
+_MIN_ACTIVATIONS_FOR_PROCESSES = 2_000_000
 #: Maximum number of (victim, partition) statistics in one shard.
 _MAX_STATS_PER_SHARD = 10 * VICTIMS_PER_PART
 
@@ -159,28 +166,45 @@ def fit_victims(
     # Partition statistics use a lower overlap threshold for aggressor columns than the fit does.
     min_overlaps = min(options.estimation.column_overlaps, MIN_PARTITION_OVERLAP)
 
-    def fit_one(item: tuple[VictimDesign, Ints]) -> VictimResult:
-        design, rows = item
-        model = InterferenceModel(options.estimation, memory=options.memory).fit([design], keep_stats=False)
-        [fit] = model.fits_
-        comparison = decompose_naive_estimate(design, fit.co_runners, fit.slowdown, fit.baselines)
-        point = model.points_.get(design.victim, points.get(design.victim))
-        if point is None:
-            return fit, comparison, {}
-        partition_of, stats_by_partition = assign_partitions(activations.end.take(rows), edges), {}
-        for index in np.setdiff1d(np.flatnonzero(np.bincount(partition_of)), separate).tolist():
-            selected = np.flatnonzero(partition_of == index)
-            stats_by_partition[index] = summarize_victim_versions(
-                select_rows(design, selected), rows[selected], activations, point, options
-            )
-        return fit, comparison, stats_by_partition
-
+    # Workers do not need the name lists, which would be copied to a worker process with every task.
+    no_names = pa.array([], pa.string())
+    unnamed = replace(activations, functions=no_names, nodes=no_names, pods=no_names)
+    tasks = (
+        _VictimTask(design, unnamed.take(rows), points.get(design.victim))
+        for design, rows in iter_designs(activations, exposure, min_overlaps, include_empty, cluster_events)
+    )
     return map_ordered(
-        fit_one,
-        iter_designs(activations, exposure, min_overlaps, include_empty, cluster_events),
+        partial(_fit_and_summarize, edges=edges, separate=separate, options=options),
+        tasks,
         options.threads,
         _PREFETCH_VICTIMS,
+        processes=len(activations) >= _MIN_ACTIVATIONS_FOR_PROCESSES,
     )
+
+
+class _VictimTask(NamedTuple):
+    """Everything that a worker needs to fit one function: its regression input and the activations in its rows."""
+
+    design: VictimDesign
+    activations: Activations
+    fallback_point: LinearizationPoint | None
+
+
+def _fit_and_summarize(task: _VictimTask, edges: Ints, separate: Ints, options: TrainingOptions) -> VictimResult:
+    design, activations, fallback_point = task
+    model = InterferenceModel(options.estimation, memory=options.memory).fit([design], keep_stats=False)
+    [fit] = model.fits_
+    comparison = decompose_naive_estimate(design, fit.co_runners, fit.slowdown, fit.baselines)
+    point = model.points_.get(design.victim, fallback_point)
+    if point is None:
+        return fit, comparison, {}
+    partition_of, stats_by_partition = assign_partitions(activations.end, edges), {}
+    for index in np.setdiff1d(np.flatnonzero(np.bincount(partition_of)), separate).tolist():
+        rows = np.flatnonzero(partition_of == index)
+        stats_by_partition[index] = summarize_victim_versions(
+            select_rows(design, rows), rows, activations, point, options
+        )
+    return fit, comparison, stats_by_partition
 
 
 def group_into_shards(

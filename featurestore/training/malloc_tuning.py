@@ -14,28 +14,30 @@ import pyarrow as pa
 #: Parameter numbers of glibc's ``mallopt``.
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8
 
-_SETTINGS = {
-    # Large arrays get their own mapping and are returned when freed. A lower threshold makes fits slower.
-    _M_MMAP_THRESHOLD: 4 * 1024**2,
-    # Keep enough at the top of the heap that it does not shrink and grow again for every victim.
-    _M_TRIM_THRESHOLD: 64 * 1024**2,
-    _M_TOP_PAD: 128 * 1024,
-}
-
-#: In a fit of this many activations, contention for arenas costs more than the memory that extra arenas waste.
+_MIB = 1024**2
+#: With a limit of this many activations per fit or more, the user has chosen speed over low memory use.
 _LARGE_FIT = 2_000_000
+
+_LOW_MEMORY_SETTINGS = {
+    # Large arrays get their own mapping and are returned when freed. A lower threshold makes fits slower.
+    _M_MMAP_THRESHOLD: 4 * _MIB,
+    # Keep enough at the top of the heap that it does not shrink and grow again for every victim.
+    _M_TRIM_THRESHOLD: 64 * _MIB,
+    _M_TOP_PAD: 128 * 1024,
+    _M_ARENA_MAX: os.cpu_count() or 1,
+}
+# Each victim reuses the memory of the previous one, so that the kernel does not have to clear new pages.
+_LARGE_FIT_SETTINGS = {_M_MMAP_THRESHOLD: 32 * _MIB, _M_TRIM_THRESHOLD: 512 * _MIB, _M_TOP_PAD: 64 * _MIB}
 
 
 @cache
 def configure_allocator(max_activations: int) -> None:
-    """Tune glibc's allocator for low peak memory, given the size of the largest fit.
+    """Tune glibc's allocator for low peak memory, or for speed if fits may be very large.
 
     By default, glibc uses eight arenas per core and raises its mmap threshold whenever a large block is freed. The
     resulting fragmentation accounts for about a fifth of the peak.
     """
-    settings = dict(_SETTINGS)
-    if max_activations < _LARGE_FIT:
-        settings[_M_ARENA_MAX] = os.cpu_count() or 1
+    settings = _LOW_MEMORY_SETTINGS if max_activations < _LARGE_FIT else _LARGE_FIT_SETTINGS
     with contextlib.suppress(AttributeError, OSError):
         libc = ctypes.CDLL(None)
         for parameter, value in settings.items():

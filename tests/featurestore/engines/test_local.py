@@ -8,6 +8,7 @@ import pyarrow.compute as pc
 import pytest
 
 from featurestore.co_runner_hashes import hash_function
+from featurestore.engines import victim_fitting
 from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data
 from featurestore.engines.local import fit_full
 from featurestore.engines.output_tables import build_concurrency_table, table_schema
@@ -216,6 +217,14 @@ def test_result_does_not_depend_on_row_order(simulated, trained):
     result = fit_full(training_data(simulated, activations=shuffled), OPTIONS)
     assert result.tables["pairs"].equals(trained.tables["pairs"])
     assert result.tables["latencies"].equals(trained.tables["latencies"])
+
+
+@pytest.mark.slow
+def test_worker_processes_give_the_same_result_as_threads(simulated, trained, monkeypatch):
+    monkeypatch.setattr(victim_fitting, "_MIN_ACTIVATIONS_FOR_PROCESSES", 0)
+    result = fit_full(training_data(simulated), replace(OPTIONS, threads=2))
+    assert result.tables["pairs"].num_rows > 0
+    assert result.tables["pairs"].equals(trained.tables["pairs"])
 
 
 def test_empty_window_gives_empty_tables(simulated):

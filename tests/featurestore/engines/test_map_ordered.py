@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from featurestore.engines.time_partitions import map_ordered
+from featurestore.engines.parallel_map import map_ordered
 
 
 @pytest.mark.parametrize("prefetch", [1, 5])

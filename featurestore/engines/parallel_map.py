@@ -1,0 +1,66 @@
+"""Apply a function to a stream of items in parallel, in order and with bounded memory."""
+
+import multiprocessing
+import os
+import signal
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
+from typing import TypeVar
+
+from featurestore.numeric.linalg import single_threaded_blas
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+
+def map_ordered(
+    function: Callable[[Item], Result],
+    items: Iterator[Item],
+    workers: int,
+    prefetch: int = 1,
+    *,
+    processes: bool = False,
+) -> Iterator[Result]:
+    """Apply a function in a pool of workers and yield the results in input order.
+
+    Args:
+        function: The function to apply.
+        items: Its arguments. At most `workers + prefetch` of them are in memory at a time.
+        workers: Size of the pool. With 1, the function runs in the calling thread.
+        prefetch: Number of items that may wait for a worker.
+        processes: Use processes instead of threads. The function, the items and the results must then be picklable.
+    """
+    if workers == 1:
+        yield from map(function, items)
+        return
+    pending: deque[Future[Result]] = deque()
+    with _create_pool(workers, processes) as pool:
+        for item in items:
+            pending.append(pool.submit(function, item))
+            if len(pending) >= workers + prefetch:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
+
+
+def _create_pool(workers: int, processes: bool) -> Executor:
+    if not processes:
+        return ThreadPoolExecutor(workers)
+    # Forking is unsafe, because DuckDB and Arrow have started threads.
+    return ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), initializer=_initialize_process)
+
+
+def _initialize_process() -> None:
+    """Limit a worker process to one BLAS thread, and leave it to the parent to handle Ctrl-C."""
+    single_threaded_blas()  # the limit applies from now on, because the context is never exited
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
+
+
+def _exit_with_parent() -> None:
+    """End this worker process if its parent is killed. It would otherwise wait for tasks forever."""
+    if (parent := multiprocessing.parent_process()) is not None:
+        parent.join()
+        os._exit(1)
