@@ -202,7 +202,7 @@ def build_scenario(cluster: str, earlier: Period, later: Period, truth: pa.Table
             `later`.
 
     Raises:
-        BadInput: If no activation of `later` has a certain node.
+        BadInput: If no activation of `later` can be attributed to a node with certainty.
     """
     nodes = _node_table(later)
     node_names = pa.array(nodes["node"].to_pylist(), pa.string())
@@ -221,7 +221,7 @@ def build_scenario(cluster: str, earlier: Period, later: Period, truth: pa.Table
     if not len(replayed.start):
         since = f"{format_minute(later.window.since)} UTC"
         raise BadInput(
-            f"cluster {cluster!r}: no activation since {since} has a certain node, so nothing can be replayed"
+            f"cluster {cluster!r}: no activation since {since} has a known node, so nothing can be replayed"
         )
     replayed_pods = read_pods(later.tables["placements"], replayed, functions, node_names, names)
     preceding_pods = read_pods(earlier.tables["placements"], preceding, functions, node_names, names)

@@ -166,7 +166,7 @@ class Request:
     def advisor_labels(self, policy: Policy) -> dict[str, str | None]:
         """Return the labels that the webhook sets on the pod to record its function and its workflow.
 
-        A value of None removes the label, because a value that the pod's author supplied cannot be trusted.
+        A label mapped to None is removed from the pod, so that the pod's author cannot forge it.
         """
         workflow = self.identity.workflow_name.rpartition("/")[2]
         return {

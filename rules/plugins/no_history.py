@@ -88,7 +88,10 @@ def _pod_count_metric(pod_counts: Floats) -> NodeMetric:
 
 
 def _isolation_terms(request: Request, policy: Policy) -> tuple[Term, ...]:
-    """Return preferred anti-affinity to all function pods, by the advisor's label or else by OpenWhisk's."""
+    """Return preferred anti-affinity terms against all pods that run a function.
+
+    The terms select pods by the advisor's function label, or by OpenWhisk's label if they lack it.
+    """
     function_key, action_key = policy.key("function"), policy.function_labels[1]
     all_namespaces = request.pod.namespace in policy.across_namespaces
     selectors = (

@@ -123,7 +123,7 @@ def fill_placement_functions(
 
 
 def find_unlearned_functions(placements: pa.Table, functions: Mapping[str, int]) -> list[str]:
-    """Return the functions that have pods in the snapshot but are missing from `functions`, those the model knows."""
+    """Return the functions that have pods in the snapshot but are not in the model."""
     return [name for name in unique_strings(placements["function"]).to_pylist() if name and name not in functions]
 
 
