@@ -19,7 +19,7 @@ EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN = range(6)
 #: The methods whose node is certain enough for training.
 CERTAIN_METHODS = (EXACT, NODE, INFERRED, GIVEN)
 
-#: Advice for users whose activations have no certain node.
+#: Advice for users whose activations have no known node.
 UNATTRIBUTED_HINT = (
     "collect pod placements (configure [clusters.kubernetes] and run colocate collect), or import records with a node"
 )
@@ -136,4 +136,4 @@ def describe_unattributed(counts: Mapping[str, float]) -> str:
     """
     by_method = [round(counts.get(name, 0.0)) for name in ATTRIBUTION_METHODS]
     total, certain = sum(by_method), sum(by_method[code] for code in CERTAIN_METHODS)
-    return f"{total - certain:,} of {total:,} activations have no certain node" if 2 * certain < total else ""
+    return f"{total - certain:,} of {total:,} activations have no known node" if 2 * certain < total else ""

@@ -244,14 +244,14 @@ def test_reports_activations_without_placements(settings, store):
     batch = Batch("activations", rows=simulated.activations.cast(TABLES["activations"]))
     ingest(store, "c1", batch, collected=NOW, overlap=dt.timedelta(minutes=10))
     outcome = learn.run_training(settings, "c1", now=lambda: NOW, store=store)
-    assert "have no certain node: collect pod placements" in outcome.message
+    assert "have no known node: collect pod placements" in outcome.message
     assert outcome.attribution["none"] == outcome.activations
     later = NOW + dt.timedelta(minutes=15)
     again = learn.run_training(settings, "c1", now=lambda: later, store=store)
     assert (again.changed, again.model) == (False, outcome.model)
     [finding] = [item for item in check_runner.run_checks(settings, later) if item.check == "attribution"]
     assert (finding.verdict, finding.cluster) == ("warning", "c1")
-    assert finding.said == f"{outcome.activations:,} of {outcome.activations:,} activations have no certain node"
+    assert finding.said == f"{outcome.activations:,} of {outcome.activations:,} activations have no known node"
     loaded = snapshot_file.load_snapshot(settings.store.snapshot)
     [explanation] = explain(settings, loaded, "guest/f0", "guest/f1", "c1", None)
     assert f"{finding.said}: {finding.fix}" in explanation["missing"]

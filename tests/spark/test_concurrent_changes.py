@@ -81,7 +81,7 @@ def test_reports_a_history_without_nodes(spark: Any, tmp_path: Path) -> None:
     result = learn.run_training(
         settings, "c1", engine=SparkEngine(spark, str(tmp_path / "tables")), now=now, store=store
     )
-    assert "120 of 120 activations have no certain node" in result.message
+    assert "120 of 120 activations have no known node" in result.message
 
 
 def test_fit_is_saved_even_if_another_run_saved_first(spark: Any, tmp_path: Path) -> None:

@@ -80,7 +80,7 @@ def test_short_page_does_not_end_pagination():
         def truncate(request: ReceivedRequest) -> Reply:
             parameters = {**request.query, "limit": str(min(int(request.query["limit"]), 7))}
             target = request.path + "?" + "&".join(f"{name}={value}" for name, value in parameters.items())
-            status, body = server.answer(target, request.headers["authorization"])
+            status, body = server.respond(target, request.headers["authorization"])
             return Reply(body, status)
 
         with serve_http(truncate) as url, connect(url) as client, tempfile.TemporaryDirectory() as spool:
