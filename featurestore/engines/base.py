@@ -151,6 +151,8 @@ class FitRequest:
         load_data: Copies the training window from the store.
         describe_window: Describes the window, for an engine that reads an export instead.
         progress: Receives progress reports.
+        save_resource_usage: Starts writing the resource usage of the activations to the store, and returns at once.
+            An engine that calls it leaves these rows out of its result.
     """
 
     options: TrainingOptions
@@ -158,6 +160,7 @@ class FitRequest:
     load_data: Callable[[], TrainingData]
     describe_window: Callable[[], WindowSpec]
     progress: Progress
+    save_resource_usage: Callable[[pa.Table], None]
 
 
 class Engine(Protocol):

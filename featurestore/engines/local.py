@@ -4,11 +4,12 @@ The stages are attribution, exposure per node, one regression per victim, and th
 result is deterministic and independent of the order of the input rows.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 import numpy as np
+import pyarrow as pa
 
 from featurestore.array_types import OPEN_END
 from featurestore.engines import output_tables
@@ -62,7 +63,9 @@ class LocalEngine:
 
     def fit(self, request: FitRequest) -> TrainingResult:
         """Load the training window from the database, and train a model on it in this process."""
-        return fit_full(request.load_data(), request.options, request.progress, request.previous)
+        return fit_full(
+            request.load_data(), request.options, request.progress, request.previous, request.save_resource_usage
+        )
 
 
 def fit_full(
@@ -70,6 +73,7 @@ def fit_full(
     options: TrainingOptions,
     progress: Progress = no_progress,
     previous: Checkpoint | None = None,
+    save_resource_usage: Callable[[pa.Table], None] | None = None,
 ) -> TrainingResult:
     """Train a model on all of the data. Insufficient data gives empty tables or unknown pairs, not an error.
 
@@ -79,6 +83,7 @@ def fit_full(
         options: Training options.
         progress: Called after each victim with the number of fitted victims and their total.
         previous: The previous checkpoint with its history, from which older data is carried over.
+        save_resource_usage: If given, it receives the resource usage of the activations, which the result then omits.
     """
     prepared = prepare_data(data, options)
     carried_over, activations = extract_carried_over(previous, prepared.activations, data.since, options.memory)
@@ -107,6 +112,10 @@ def fit_full(
             "busyness": pool.submit(output_tables.build_concurrency_table, activations, data.until, data.placements),
         }
         del exposure
+        if save_resource_usage is not None:
+            # The remaining steps leave a core idle, so writing these rows now adds little time.
+            save_resource_usage(prepared.resource_usage)
+            prepared = replace(prepared, resource_usage=prepared.resource_usage.schema.empty_table())
 
         has_rows = training.is_training_row.any()
         output = FullFitOutput(

@@ -5,11 +5,13 @@ training runs can use the store in the meantime. If another run saves a checkpoi
 """
 
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 
+import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.engines.base import (
@@ -126,7 +128,7 @@ class Trainer:
         plan, result = self._fit(plan, name, started)
         finished = self.now()
 
-        self._save_resource_usage(result)  # validation reads the hold-out from these rows
+        self._save_resource_usage(result.resource_usage)  # validation reads the hold-out from these rows
         promotion = self._validate(plan, result)
         model = self._describe_model(name, started, plan, result, promotion)
         self._save(plan, result, model, promotion, finished)
@@ -178,14 +180,20 @@ class Trainer:
         previous = None
         if plan.previous is not None:
             previous = checkpoints.load_checkpoint(self.store, self.cluster, plan.previous, with_history=True)
-        request = FitRequest(
-            options=options,
-            previous=previous,
-            load_data=partial(self._load_data, plan),
-            describe_window=partial(self._describe_window, plan.context, now),
-            progress=self.progress,
-        )
-        return self.engine.fit(request)
+        writes: list[Future[None]] = []
+        with ThreadPoolExecutor(1) as writer:
+            request = FitRequest(
+                options=options,
+                previous=previous,
+                load_data=partial(self._load_data, plan),
+                describe_window=partial(self._describe_window, plan.context, now),
+                progress=self.progress,
+                save_resource_usage=lambda rows: writes.append(writer.submit(self._save_resource_usage, rows)),
+            )
+            result = self.engine.fit(request)
+        for write in writes:
+            write.result()  # raises the writer's error, if any
+        return result
 
     def _engine_options(self, context: RunContext, name: str) -> TrainingOptions:
         usage_since = None if context.usage_since is None else to_micros(context.usage_since)
@@ -220,15 +228,16 @@ class Trainer:
             count_stored=count_stored,
         )
 
-    def _save_resource_usage(self, result: TrainingResult) -> None:
+    def _save_resource_usage(self, rows: pa.Table) -> None:
         """Store the estimated resource usage of each activation, in short transactions.
 
         This is idempotent, so it need not be atomic with saving the model.
         """
-        if result.resource_usage.num_rows:
-            *parts, last = split_resource_usage(result.resource_usage)
-            self.store.write_each(partial(write_resource_usage, cluster=self.cluster, rows=part) for part in parts)
-            self.store.write(partial(write_resource_usage, cluster=self.cluster, rows=last))
+        if rows.num_rows:
+            *parts, last = split_resource_usage(rows)
+            with self.store.session(threads=1) as store:  # more threads would mostly wait for each other
+                store.write_each(partial(write_resource_usage, cluster=self.cluster, rows=part) for part in parts)
+                store.write(partial(write_resource_usage, cluster=self.cluster, rows=last))
 
     def _validate(self, plan: Plan, result: TrainingResult) -> Promotion:
         if not result.changed:
