@@ -1,0 +1,71 @@
+"""Workload names and selectors follow the naming conventions of the Kubernetes controllers."""
+
+from typing import Any
+
+import pytest
+
+from pipeline.objects.workloads import Workload, guess_workload, identify_workload, stable_selector
+
+
+@pytest.mark.parametrize(
+    ("labels", "kind", "owner", "expected"),
+    [
+        ({"pod-template-hash": "5d8f7c9b6"}, "ReplicaSet", "cart-5d8f7c9b6", "shop/deployment/cart"),
+        ({"rollouts-pod-template-hash": "5d8f7c9b6"}, "ReplicaSet", "cart-5d8f7c9b6", "shop/rollout/cart"),
+        ({"app": "cart"}, "ReplicaSet", "cart-5d8f7c9b6", "shop/replicaset/cart-5d8f7c9b6"),
+        ({}, "ReplicaSet", "cart-5d8f7c9b6", "shop/deployment/cart"),
+        ({}, "StatefulSet", "db", "shop/statefulset/db"),
+        ({}, "Job", "backup-29971560", "shop/cronjob/backup"),
+        ({}, "Job", "migrate-20260131", "shop/job/migrate-20260131"),
+        ({"serving.knative.dev/service": "hi"}, "ReplicaSet", "hi-00002-deployment-5d8f7c9b6", "shop/service/hi"),
+        ({}, "ReplicaSet", "hi-00002-deployment-5d8f7c9b6", "shop/service/hi"),
+        ({}, "SparkApplication", "etl", "shop/sparkapplication/etl"),
+        ({}, "Node", "n1", "shop/pod/p"),
+        ({}, "", "", "shop/pod/p"),
+    ],
+)
+def test_identifies_the_top_owner(labels: dict[str, str], kind: str, owner: str, expected: str) -> None:
+    assert identify_workload("shop", "p", labels, kind, owner).key == expected
+
+
+def test_known_owners_take_precedence_over_names() -> None:
+    manual, scheduled = Workload("shop", "Job", "once"), Workload("shop", "Job", "load-29971560")
+    owners = {manual: Workload("shop", "CronJob", "backup"), scheduled: None}
+    assert identify_workload("shop", "p", {}, "Job", manual.name, owners).key == "shop/cronjob/backup"
+    assert identify_workload("shop", "p", {}, "Job", scheduled.name, owners) == scheduled
+
+
+@pytest.mark.parametrize(
+    ("pod", "expected"),
+    [
+        ("cart-api-5d8f7c9b6-x2x7k", "deployment/cart-api"),
+        ("a" * 50 + "-5d8f7c9x2x7k", "deployment/" + "a" * 50),
+        ("backup-29971560-x2x7k", "cronjob/backup"),
+        ("db-0", "statefulset/db"),
+        ("agent-x2x7k", "daemonset/agent"),
+        ("other-x2x7k", "controller/other"),
+        ("redis-cache", "pod/redis-cache"),
+    ],
+)
+def test_guesses_the_workload_from_a_pod_name(pod: str, expected: str) -> None:
+    known = {("shop", "agent"): Workload("shop", "DaemonSet", "agent")}
+    assert guess_workload("shop", pod, known).key == f"shop/{expected}"
+
+
+def _cron_job(labels: dict[str, str]) -> dict[str, Any]:
+    return {"jobTemplate": {"spec": {"template": {"metadata": {"labels": labels}}}}}
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec", "expected"),
+    [
+        ("Rollout", {"selector": {"matchLabels": {"app": "a", "rollouts-pod-template-hash": "5d"}}}, {"app": "a"}),
+        ("Job", {"selector": {"matchLabels": {"batch.kubernetes.io/controller-uid": "1"}}}, {"job-name": "w"}),
+        ("CronJob", _cron_job({"app": "a", "helm.sh/chart": "a-1.2"}), {"app": "a"}),
+        ("CronJob", _cron_job({}), None),
+        ("Service", {}, {"serving.knative.dev/service": "w"}),
+        ("ReplicaSet", {"selector": {"matchLabels": {"pod-template-hash": "5d"}}}, None),
+    ],
+)
+def test_selectors_omit_revisions(kind: str, spec: dict[str, Any], expected: dict[str, str] | None) -> None:
+    assert stable_selector(Workload("shop", kind, "w"), spec) == (expected and {"matchLabels": expected})
