@@ -10,6 +10,7 @@ from collections.abc import Mapping
 import pyarrow as pa
 
 from featurestore.arrow_conversion import TEXT, TIME
+from pipeline.schemas import make_schema
 
 _STRING, _NUMBER, _FLAG = pa.string(), pa.float64(), pa.bool_()
 
@@ -23,6 +24,56 @@ CERTAIN_METHODS = (EXACT, NODE, INFERRED, GIVEN)
 UNATTRIBUTED_HINT = (
     "collect pod placements (configure [clusters.kubernetes] and run colocate collect), or import records with a node"
 )
+
+#: The window estimator's rows for the pair table. `activations` is the number of windows that the pair shared.
+WINDOW_ESTIMATES = make_schema(
+    victim=_STRING,
+    aggressor=_STRING,
+    status=_STRING,
+    slowdown=_NUMBER,
+    low=_NUMBER,
+    high=_NUMBER,
+    probability=_NUMBER,
+    effective_overlaps=_NUMBER,
+    activations=pa.int64(),
+)
+
+#: The window estimator's details on each pair of workloads that shared a node.
+WINDOW_PAIRS = make_schema(
+    victim=_STRING,
+    aggressor=_STRING,
+    signal=_STRING,  # what was measured on the victim: latency or cpu_pressure
+    resource=_STRING,  # the aggressor's usage that explains the slowdown: cpu, network, disk or ''
+    shared_minutes=_NUMBER,
+    affected_share=_NUMBER,  # share of the victim's requests that ran next to the busy aggressor
+    latency_cost_s_per_day=_NUMBER,  # request seconds lost per day
+    remote_slowdown=_NUMBER,  # the part that also hits replicas on other nodes, or null
+    note=_STRING,  # why the pair is unknown or related: a key of `WINDOW_EXPLANATIONS`, or ''
+)
+
+#: The window estimator's verdict on each workload. The three slowdowns are no neighbour's fault, and are null unless
+#: the evidence is clear.
+WORKLOAD_ASSESSMENTS = make_schema(
+    workload=_STRING,
+    signal=_STRING,  # latency, cpu_pressure or ''
+    assessed=_FLAG,
+    reason=_STRING,  # why the workload was not assessed: a key of `WINDOW_EXPLANATIONS`, or ''
+    replicas=pa.int64(),
+    requests=_NUMBER,
+    mean_latency_s=_NUMBER,
+    window_s=_NUMBER,
+    cpu_limit_slowdown=_NUMBER,
+    own_load_slowdown=_NUMBER,
+    shared_backend_slowdown=_NUMBER,
+)
+
+#: Explanations of the codes in the `note` of `WINDOW_PAIRS` and the `reason` of `WORKLOAD_ASSESSMENTS`.
+WINDOW_EXPLANATIONS: Mapping[str, str] = {
+    "no_latency_signal": "it reports neither request latency nor CPU pressure",
+    "too_little_history": "it has too little history",
+    "no_neighbours": "it never shared a node with another workload",
+    "steady_usage": "the neighbour's usage hardly changes, so only moving a pod would show its effect",
+}
 
 #: The tables that are saved with a model to explain its pairs. Columns are in the store's order.
 DETAIL_TABLES: Mapping[str, pa.Schema] = {
@@ -44,6 +95,8 @@ DETAIL_TABLES: Mapping[str, pa.Schema] = {
             *(("cold_beside", _NUMBER), ("cold_without", _NUMBER)),
         ]
     ),
+    "window_pairs": WINDOW_PAIRS,
+    "workload_assessments": WORKLOAD_ASSESSMENTS,
 }
 
 #: The resources that each activation used. Amounts are in base units, and times are in UTC.

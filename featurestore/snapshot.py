@@ -101,6 +101,8 @@ TABLES: Mapping[str, pa.Schema] = {
         activations=pa.int64(),
         window_start=TIME,
         window_end=TIME,
+        slowdown_p95=pa.float64(),  # Slowdown of the 95th percentile. Null if it was not estimated.
+        signal=_TEXT,  # For estimates from windows, latency or cpu_pressure. Null for those from activations.
     ),
     "placements": make_schema(
         cluster=_TEXT,
@@ -115,6 +117,7 @@ TABLES: Mapping[str, pa.Schema] = {
         memory_request_bytes=pa.float64(),
         other_requests=pa.string(),  # JSON object of requests other than CPU and memory, or null.
         labels=pa.string(),
+        workload=_TEXT,  # The pod's top owner. Null if unknown.
     ),
     "busyness": make_schema(  # Mean running activations and pods by function and node in the last hour.
         cluster=_TEXT,

@@ -48,7 +48,8 @@ USAGE = make_schema(
 #: One row per bound pod, as listed at time `at`. `started` is the kubelet's start time, or else the creation time.
 #: `ended` is null until the pod terminates. `function` comes from the labels or from an unambiguous pod name, and
 #: `named` is true if the name alone identifies it. `function_from` is the time at which a watch saw the function
-#: label appear. If it is null, the store derives it from earlier observations.
+#: label appear. If it is null, the store derives it from earlier observations. `workload` is the pod's top owner, or
+#: null if it is not known.
 PLACEMENTS = make_schema(
     uid=pa.string(),
     namespace=pa.string(),
@@ -67,7 +68,47 @@ PLACEMENTS = make_schema(
     other_requests=pa.string(),
     labels=pa.string(),
     function_from=TIME,
+    workload=pa.string(),
 )
+
+#: One row per pod and time window. `time` is the start of the window and `seconds` its length. A collected pod is
+#: named ``namespace/name``. `node_type` is '' if unknown. `requests` and `latency_sum_s` are totals, and the other
+#: measurements are means. A null measurement is missing, not zero.
+WINDOWS = make_schema(
+    time=TIME,
+    seconds=pa.float64(),
+    workload=pa.string(),
+    pod=pa.string(),
+    node=pa.string(),
+    node_type=pa.string(),
+    requests=pa.float64(),
+    latency_sum_s=pa.float64(),
+    cpu_cores=pa.float64(),
+    memory_bytes=pa.float64(),
+    network_bytes_per_s=pa.float64(),
+    disk_bytes_per_s=pa.float64(),
+    throttled_ratio=pa.float64(),
+    cpu_pressure=pa.float64(),
+)
+
+#: The columns of `WINDOWS` that hold measurements.
+WINDOW_MEASUREMENTS = tuple(WINDOWS.names[WINDOWS.names.index("requests") :])
+
+#: One row per workload, as seen at time `at`. `workload` is ``namespace/kind/name``, and `kind` is spelled as in the
+#: Kubernetes API. `selector` is a LabelSelector without revision hashes as JSON, or null if it could not be read.
+#: `latency_source` names the detected family of latency metrics, or is ''.
+WORKLOADS = make_schema(
+    workload=pa.string(),
+    namespace=pa.string(),
+    kind=pa.string(),
+    name=pa.string(),
+    selector=pa.string(),
+    latency_source=pa.string(),
+    at=TIME,
+)
+
+#: One row per pair of workloads in which `caller` sent requests to `callee`, as seen at time `at`.
+WORKLOAD_CALLS = make_schema(caller=pa.string(), callee=pa.string(), at=TIME)
 
 #: One row per workflow object.
 WORKFLOWS = make_schema(namespace=pa.string(), workflow=pa.string(), document=pa.string())
@@ -142,6 +183,9 @@ TABLES: Mapping[str, pa.Schema] = {
     "activations": ACTIVATIONS,
     "profiles": PROFILES,
     "disks": DISKS,
+    "windows": WINDOWS,
+    "workloads": WORKLOADS,
+    "workload_calls": WORKLOAD_CALLS,
 }
 
 #: Usage metric names by scope. Units are cores, bytes, bytes per second or fractions of time.

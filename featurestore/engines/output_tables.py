@@ -223,6 +223,8 @@ def build_pair_table(names: pa.Array, table: PairTable, first: int | None, last:
         "activations": table.activations[selected],
         "window_start": pa.array([first] * len(selected), TIME),
         "window_end": pa.array([last] * len(selected), TIME),
+        "slowdown_p95": pa.nulls(len(selected), pa.float64()),
+        "signal": pa.nulls(len(selected), TEXT),
     }
     return pa.table(columns).cast(table_schema("pairs"))
 

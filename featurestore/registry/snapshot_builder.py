@@ -41,7 +41,7 @@ WHERE valid_to IS NULL ORDER BY s.cluster, s.node
 
 _PLACEMENTS = """
 SELECT cluster, uid, namespace, pod, node, function, phase, started, cpu_request_cores, memory_request_bytes,
-    other_requests, labels
+    other_requests, labels, workload
 FROM placements WHERE ended IS NULL AND phase NOT IN ('Succeeded', 'Failed') ORDER BY cluster, node, namespace, pod
 """
 
@@ -58,7 +58,7 @@ GROUP BY ALL ORDER BY cluster, node, device
 _CLUSTERS = """
 SELECT cluster FROM node_specs UNION SELECT cluster FROM placements UNION SELECT cluster FROM workflows
 UNION SELECT cluster FROM runs UNION SELECT cluster FROM models UNION SELECT cluster FROM declared_profiles
-UNION SELECT cluster FROM disks ORDER BY 1
+UNION SELECT cluster FROM disks UNION SELECT cluster FROM workloads ORDER BY 1
 """
 
 

@@ -132,9 +132,9 @@ def _prepare(
         return _prepare_activations(con, cluster, batch, collected, overlap, source)
     staged_rows, rejected = upserts.stage_batch(con, batch)
     total = batch.rows.num_rows if batch.rows is not None else 0
-    if batch.table == "usage":
-        return _prepare_usage(con, cluster, IngestResult(duplicates=total - rejected, rejected=rejected))
     staged = StagedBatch(cluster, _listing_time(batch, collected), batch.complete and batch.rows is not None)
+    if batch.table in upserts.RANGE_MERGES:
+        return _prepare_ranges(con, batch.table, staged, IngestResult(duplicates=total - rejected, rejected=rejected))
     merge = upserts.MERGES[batch.table]
 
     def work(con: DuckDBPyConnection) -> IngestResult:
@@ -144,12 +144,14 @@ def _prepare(
     return [work]
 
 
-def _prepare_usage(con: DuckDBPyConnection, cluster: str, totals: IngestResult) -> list[WriteStep]:
+def _prepare_ranges(
+    con: DuckDBPyConnection, table: str, staged: StagedBatch, totals: IngestResult
+) -> list[WriteStep]:
     def work(con: DuckDBPyConnection, part: upserts.SampleRange) -> IngestResult:
-        rows = upserts.merge_samples(con, cluster, part)
+        rows = upserts.RANGE_MERGES[table](con, staged, part)
         return IngestResult(rows, -rows)
 
-    parts: list[WriteStep] = [partial(work, part=part) for part in upserts.split_samples(con)]
+    parts: list[WriteStep] = [partial(work, part=part) for part in upserts.split_samples(con, table)]
     end = parts.pop() if parts else lambda _: IngestResult()
     return [*parts, lambda con: totals + end(con)]
 

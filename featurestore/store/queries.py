@@ -110,6 +110,20 @@ def read_declared_profiles(con: DuckDBPyConnection, cluster: str) -> pa.Table:
     )
 
 
+def read_workloads(con: DuckDBPyConnection, cluster: str) -> pa.Table:
+    """Return a cluster's collected workloads, with the columns of `pipeline.schemas.WORKLOADS`."""
+    return query_arrow(
+        con, "SELECT * EXCLUDE (cluster) FROM workloads WHERE cluster = ? ORDER BY workload", [cluster]
+    )
+
+
+def read_workload_calls(con: DuckDBPyConnection, cluster: str) -> list[tuple[str, str]]:
+    """Return the sorted (caller, callee) pairs of workloads that are known to call each other."""
+    return con.execute(
+        "SELECT caller, callee FROM workload_calls WHERE cluster = ? ORDER BY ALL", [cluster]
+    ).fetchall()
+
+
 def list_functions(con: DuckDBPyConnection, cluster: str) -> list[str]:
     """Return the sorted names of the functions that ran in a cluster, excluding sequences and triggers."""
     rows = con.execute(
@@ -223,7 +237,8 @@ def read_source_health(con: DuckDBPyConnection) -> pa.Table:
 class Retention:
     """How long the database keeps resource usage samples, activations, pod placements and webhook decisions.
 
-    The period for `placements` also applies to superseded node specifications.
+    The period for `usage` also applies to windows and to calls between workloads. The period for `placements` also
+    applies to superseded node specifications and to workloads that are no longer seen.
     """
 
     usage: timedelta = timedelta(days=30)
@@ -232,8 +247,8 @@ class Retention:
     decisions: timedelta = timedelta(days=90)
 
 
-#: Table, deletion condition and `Retention` field. Imported activations may already be old, so their age counts from
-#: the later of their start and their collection.
+#: Table, deletion condition and `Retention` field. Imported activations and windows may already be old, so their age
+#: counts from the later of their start and their collection.
 _RETENTION_RULES = (
     ("usage", '"at" < ?', "usage"),
     ("activations", 'greatest("start", collected) < ?', "activations"),
@@ -243,6 +258,9 @@ _RETENTION_RULES = (
         ' AND a.activation_id = activation_use.activation_id AND a."start" = activation_use."start")',
         "activations",
     ),
+    ("windows", 'greatest("time", collected) < ?', "usage"),
+    ("workloads", '"at" < ?', "placements"),
+    ("workload_calls", '"at" < ?', "usage"),
     ("region_spans", "ended < ?", "activations"),
     ("placements", "ended < ?", "placements"),
     ("node_specs", "valid_to < ?", "placements"),

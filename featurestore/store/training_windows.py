@@ -251,8 +251,8 @@ def _compact(table: pa.Table) -> pa.Table:
 
 
 def list_clusters(con: DuckDBPyConnection) -> list[str]:
-    """Return the sorted names of the clusters that have activations, placements, profiles or nodes."""
-    tables = ("activations", "placements", "declared_profiles", "node_specs")
+    """Return the sorted names of the clusters that have activations, windows, placements, profiles or nodes."""
+    tables = ("activations", "placements", "declared_profiles", "node_specs", "windows")
     result = con.execute(" UNION ".join(f"SELECT cluster FROM {table}" for table in tables) + " ORDER BY 1")
     return [cluster for (cluster,) in result.fetchall()]
 

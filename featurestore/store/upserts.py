@@ -1,11 +1,11 @@
-"""Insert or update collected nodes, pods, workflows, profiles, disks and usage samples in the database.
+"""Insert or update collected nodes, pods, workflows, profiles, disks, workloads and time series in the database.
 
 `stage_batch` creates the two temporary tables that the merges read. ``listed`` contains the batch's rows with unique
 keys. ``unparsed`` names the objects that were in the list but could not be parsed, and so must not be treated as
 deleted.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -13,15 +13,22 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.store import regions
-from featurestore.store.database import Merge, StagedBatch, execute_counting
+from featurestore.store.database import Merge, StagedBatch, execute_counting, single_threaded
 from pipeline.records import Batch
-from pipeline.schemas import TABLES
+from pipeline.schemas import TABLES, WINDOW_MEASUREMENTS
 
 #: Maximum samples per transaction: two full DuckDB row groups. A partial group is recompressed by each transaction.
 SAMPLES_PER_TRANSACTION = 245_760
 
-#: Samples are staged in time order, so that each range is compared with few stored rows.
-SAMPLE_ORDER = '"at", place'
+#: Time column of each time series table. These are staged in time order, so that each range of rows is compared with
+#: few stored rows.
+_TIME_COLUMNS: Mapping[str, str] = {"usage": '"at"', "windows": '"time"'}
+
+#: Conditions that a row must meet to be stored.
+_USABLE: Mapping[str, str] = {
+    "usage": "isfinite(value)",
+    "windows": '"time" IS NOT NULL AND seconds > 0 AND pod IS NOT NULL AND workload IS NOT NULL AND node IS NOT NULL',
+}
 
 SAMPLE_KEYS = 'scope, namespace, name, metric, "at"'
 
@@ -37,6 +44,9 @@ _KEYS: Mapping[str, str] = {
     "regions": regions.REGION_KEYS,
     "profiles": "function, node_type",
     "disks": _DISK_KEYS,
+    "windows": 'pod, "time"',
+    "workloads": "workload",
+    "workload_calls": "caller, callee",
 }
 
 
@@ -47,10 +57,11 @@ def stage_batch(con: DuckDBPyConnection, batch: Batch) -> tuple[int, int]:
     that could not be parsed, so that they are not treated as deleted.
 
     Returns:
-        The number of staged rows, and the number of usage samples that were dropped because they are not finite.
+        The number of staged rows, and the number of unusable rows that were dropped, such as samples that are NaN.
     """
     con.register("batch_rows", _batch_rows(batch))
-    keep, order = ("WHERE isfinite(value)", SAMPLE_ORDER) if batch.table == "usage" else ("", "place")
+    keep = f"WHERE {_USABLE[batch.table]}" if batch.table in _USABLE else ""
+    order = f"{_TIME_COLUMNS[batch.table]}, place" if batch.table in _TIME_COLUMNS else "place"
     keys = _KEYS[batch.table]
     # Duplicates are rare, so check for them cheaply with hashes first.
     [[has_duplicates]] = con.execute(
@@ -163,6 +174,8 @@ CREATE OR REPLACE TEMP TABLE lives AS
 SELECT listed.uid, p.uid IS NULL AS fresh, coalesce(listed."at" >= p.last_seen, true) AS newer,
     {", ".join(f"CASE WHEN newer THEN listed.{c} ELSE p.{c} END AS {c}" for c in _LATEST_COLUMNS.split(", "))},
     coalesce(p.function, listed.function) AS function,
+    CASE WHEN newer THEN coalesce(listed.workload, p.workload) ELSE coalesce(p.workload, listed.workload) END
+        AS workload,
     least(p.started, listed.started) AS started,
     CASE
         WHEN listed.function_from IS NOT NULL AND listed.function = coalesce(p.function, listed.function)
@@ -176,11 +189,11 @@ SELECT listed.uid, p.uid IS NULL AS fresh, coalesce(listed."at" >= p.last_seen, 
     END AS function_from,
     CASE WHEN newer THEN listed.ended ELSE p.ended END AS ended,
     greatest(p.last_seen, listed."at") AS last_seen,
-    (p.function, p.function_from, p.started, p.ended, {_qualify("p", _LATEST_COLUMNS)}) AS before
+    (p.function, p.function_from, p.workload, p.started, p.ended, {_qualify("p", _LATEST_COLUMNS)}) AS before
 FROM listed LEFT JOIN (SELECT * FROM placements WHERE cluster = $cluster) AS p ON p.uid = listed.uid
 """
 
-_LIFETIME_COLUMNS = f"function, function_from, started, ended, {_LATEST_COLUMNS}"
+_LIFETIME_COLUMNS = f"function, function_from, workload, started, ended, {_LATEST_COLUMNS}"
 
 
 def merge_placements(con: DuckDBPyConnection, batch: StagedBatch) -> int:
@@ -337,7 +350,62 @@ def merge_disks(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     return rows
 
 
-#: Merge function by `Batch.table`. Usage samples are merged in ranges by `merge_samples` instead.
+def merge_workloads(con: DuckDBPyConnection, batch: StagedBatch) -> int:
+    """Insert or update workloads, and return the number that are new or changed.
+
+    A missing selector or latency source does not overwrite a known one. Workloads that are not listed are kept until
+    they expire, because their history is still in use.
+    """
+    values: dict[str, object] = {"cluster": batch.cluster}
+    con.execute(
+        """
+        CREATE OR REPLACE TEMP TABLE merged AS
+        SELECT l.workload, l.namespace, l.kind, l.name, coalesce(l."at" >= w."at", true) AS newer,
+            CASE WHEN newer THEN coalesce(l.selector, w.selector) ELSE coalesce(w.selector, l.selector) END
+                AS new_selector,
+            CASE WHEN newer AND l.latency_source <> '' THEN l.latency_source
+                ELSE coalesce(nullif(w.latency_source, ''), l.latency_source, '') END AS new_source,
+            greatest(l."at", w."at") AS "at",
+            (new_selector, new_source) IS DISTINCT FROM (w.selector, w.latency_source) AS changed
+        FROM listed AS l LEFT JOIN (FROM workloads WHERE cluster = $cluster) AS w ON w.workload = l.workload
+        """,
+        values,
+    )
+    con.execute(
+        "DELETE FROM workloads WHERE cluster = $cluster AND workload IN (SELECT workload FROM merged)", values
+    )
+    con.execute(
+        """
+        INSERT INTO workloads
+        SELECT $cluster, workload, namespace, kind, name, new_selector, new_source, "at" FROM merged
+        """,
+        values,
+    )
+    [[changed]] = con.execute("SELECT count(*) FROM merged WHERE changed").fetchall()
+    return int(changed)
+
+
+def merge_workload_calls(con: DuckDBPyConnection, batch: StagedBatch) -> int:
+    """Record which workloads call each other and when this was last seen. Return the number of new pairs."""
+    values: dict[str, object] = {"cluster": batch.cluster}
+    con.execute(
+        """
+        UPDATE workload_calls AS c SET "at" = l."at" FROM listed AS l
+        WHERE c.cluster = $cluster AND c.caller = l.caller AND c.callee = l.callee AND c."at" < l."at"
+        """,
+        values,
+    )
+    return execute_counting(
+        con,
+        """
+        INSERT INTO workload_calls SELECT $cluster, caller, callee, "at" FROM listed
+        ANTI JOIN (FROM workload_calls WHERE cluster = $cluster) AS stored USING (caller, callee)
+        """,
+        values,
+    )
+
+
+#: Merge function by `Batch.table`. Time series are merged in ranges by `RANGE_MERGES` instead.
 MERGES: Mapping[str, Merge] = {
     "nodes": merge_nodes,
     "placements": merge_placements,
@@ -345,12 +413,14 @@ MERGES: Mapping[str, Merge] = {
     "regions": regions.merge_regions,
     "profiles": merge_profiles,
     "disks": merge_disks,
+    "workloads": merge_workloads,
+    "workload_calls": merge_workload_calls,
 }
 
 
 @dataclass(frozen=True, slots=True)
 class SampleRange:
-    """A range of newly collected resource usage samples that is saved in one transaction.
+    """A range of new usage samples or windows that is saved in one transaction.
 
     It is given by its first and last row ID in the temporary table of new rows, and by its first and last timestamp.
     """
@@ -361,19 +431,17 @@ class SampleRange:
     until: datetime
 
 
-def split_samples(con: DuckDBPyConnection) -> Iterator[SampleRange]:
-    """Split the incoming resource usage samples into row ranges that fit in one transaction each."""
+def split_samples(con: DuckDBPyConnection, table: str) -> Iterator[SampleRange]:
+    """Split the incoming rows of a time series table into ranges that fit in one transaction each."""
+    time = _TIME_COLUMNS[table]
     ranges = con.execute(
-        """
-        SELECT min(rowid), max(rowid), min("at"), max("at") FROM listed
-        GROUP BY rowid // ? ORDER BY 1
-        """,
+        f"SELECT min(rowid), max(rowid), min({time}), max({time}) FROM listed GROUP BY rowid // ? ORDER BY 1",
         [SAMPLES_PER_TRANSACTION],
     ).fetchall()
     return (SampleRange(*row) for row in ranges)
 
 
-def merge_samples(con: DuckDBPyConnection, cluster: str, part: SampleRange) -> int:
+def merge_samples(con: DuckDBPyConnection, batch: StagedBatch, part: SampleRange) -> int:
     """Insert or update one row range of the incoming resource usage samples, and return the number of changes."""
     rows = {"first": part.first, "last": part.last}
     con.execute(
@@ -386,7 +454,7 @@ def merge_samples(con: DuckDBPyConnection, cluster: str, part: SampleRange) -> i
             AND u."at" = part."at" AND u.scope = part.scope AND u.metric = part.metric
             AND u.name = part.name AND u.namespace = part.namespace
         """,
-        {"cluster": cluster, "since": part.since, "until": part.until, **rows},
+        {"cluster": batch.cluster, "since": part.since, "until": part.until, **rows},
     )
     [[updated]] = con.execute("SELECT count(*) FROM stored WHERE differs").fetchall()
     if updated:
@@ -400,5 +468,54 @@ def merge_samples(con: DuckDBPyConnection, cluster: str, part: SampleRange) -> i
         SELECT $cluster, scope, namespace, name, metric, "at", value FROM listed
         WHERE rowid BETWEEN $first AND $last AND rowid NOT IN (SELECT row FROM stored)
         """,
-        {"cluster": cluster, **rows},
+        {"cluster": batch.cluster, **rows},
     )
+
+
+_WINDOW_VALUES = ", ".join(("seconds", "workload", "node", "node_type", *WINDOW_MEASUREMENTS))
+_MERGED_MEASUREMENTS = ", ".join(
+    f"coalesce(CASE WHEN isfinite(l.{name}) THEN l.{name} END, w.{name}) AS {name}" for name in WINDOW_MEASUREMENTS
+)
+
+# `place` is the row ID of the stored window, or NULL for a new one.
+_CHANGED_WINDOWS = f"""
+CREATE OR REPLACE TEMP TABLE changed AS SELECT * EXCLUDE (before) FROM (
+    SELECT w.place, l."time", l.pod, l.seconds, l.workload, l.node,
+        coalesce(nullif(l.node_type, ''), w.node_type, '') AS node_type, {_MERGED_MEASUREMENTS},
+        ({_qualify("w", _WINDOW_VALUES)}) AS before
+    FROM (FROM listed WHERE rowid BETWEEN $first AND $last) AS l LEFT JOIN (
+        SELECT rowid AS place, * FROM windows WHERE cluster = $cluster AND "time" BETWEEN $since AND $until
+    ) AS w ON w.pod = l.pod AND w."time" = l."time"
+) WHERE ({_WINDOW_VALUES}) IS DISTINCT FROM before
+"""
+
+
+def merge_windows(con: DuckDBPyConnection, batch: StagedBatch, part: SampleRange) -> int:
+    """Insert or update one row range of the incoming windows, and return the number of changes.
+
+    A missing measurement does not overwrite a stored one, so latency and usage may arrive in separate batches.
+    """
+    con.execute(
+        _CHANGED_WINDOWS,
+        {"cluster": batch.cluster, "first": part.first, "last": part.last, "since": part.since, "until": part.until},
+    )
+    con.execute(
+        'DELETE FROM windows WHERE "time" BETWEEN ? AND ? AND rowid IN (SELECT place FROM changed)',
+        [part.since, part.until],
+    )
+    with single_threaded(con):
+        return execute_counting(
+            con,
+            f"""
+            INSERT INTO windows (cluster, "time", pod, {_WINDOW_VALUES}, collected)
+            SELECT $cluster, "time", pod, {_WINDOW_VALUES}, $at FROM changed
+            """,
+            {"cluster": batch.cluster, "at": batch.at},
+        )
+
+
+#: Merge function for one range of rows, by `Batch.table`.
+RANGE_MERGES: Mapping[str, Callable[[DuckDBPyConnection, StagedBatch, SampleRange], int]] = {
+    "usage": merge_samples,
+    "windows": merge_windows,
+}

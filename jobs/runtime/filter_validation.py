@@ -8,7 +8,7 @@ from pipeline.errors import BadInput
 from rules.regions.model import State
 from rules.view.policy_settings import MODES
 
-Status = Literal["observed", "predicted", "unknown", "shared_cause"]
+Status = Literal["observed", "predicted", "unknown", "shared_cause", "related"]
 Dominant = Literal["cpu", "memory", "network", "disk", "mixed"]
 Outcome = Literal["patched", "unchanged", "left_alone"]
 

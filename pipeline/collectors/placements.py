@@ -76,6 +76,7 @@ def placement_row(
         canonical_json(others) if others else None,
         canonical_json(pod.labels),
         None,
+        None,
     )
 
 

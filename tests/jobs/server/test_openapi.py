@@ -84,7 +84,7 @@ def test_parameters_have_types_ranges_and_enum_values(document: Any) -> None:
     assert schemas["/v1/interference", "min_slowdown"] == {"type": "number", "minimum": -1}
     assert schemas["/v1/interference", "min_probability"] == {"type": "number", "minimum": 0, "maximum": 1}
     for location, choices in {
-        ("/v1/interference", "status"): ["observed", "predicted", "unknown", "shared_cause"],
+        ("/v1/interference", "status"): ["observed", "predicted", "unknown", "shared_cause", "related"],
         ("/v1/interference", "format"): ["json", "csv"],
         ("/v1/functions", "dominant"): ["cpu", "memory", "network", "disk", "mixed"],
         ("/v1/decisions", "mode"): ["observe", "prefer", "require"],

@@ -135,7 +135,8 @@ def test_invalid_parameter_is_400(client: httpx.Client, path: str, query: str, p
 @pytest.mark.parametrize(
     ("path", "message"),
     [
-        ("interference?status=seen", "status: 'seen' is not one of observed, predicted, unknown, shared_cause"),
+        (
+"interference?status=seen", "status: 'seen' is not one of observed, predicted, unknown, shared_cause, related",),
         ("functions?dominant=gpu", "dominant: 'gpu' is not one of cpu, memory, network, disk, mixed"),
         ("decisions?mode=shout", "mode: 'shout' is not one of observe, prefer, require"),
         ("decisions?outcome=", "outcome: '' is not one of patched, unchanged, left_alone"),

@@ -1,0 +1,62 @@
+"""Storing latency and usage windows, workloads and the calls between them."""
+
+from datetime import timedelta
+
+import pytest
+
+from featurestore.store import queries, upserts
+from featurestore.store.database import Store
+from tests.support.stores import NOON, minutes, put, select
+
+
+@pytest.fixture
+def store(tmp_path):
+    return Store(tmp_path / "store.duckdb")
+
+
+def window(minute, **values):
+    pod = {"workload": "shop/deployment/cart", "pod": "shop/cart-1", "node": "n1", "node_type": ""}
+    return {"time": NOON + minutes(minute), "seconds": 60.0, **pod, **values}
+
+
+def test_a_window_is_stored_once_and_missing_values_do_not_overwrite_it(store, monkeypatch):
+    monkeypatch.setattr(upserts, "SAMPLES_PER_TRANSACTION", 2)
+    batch = [window(2, cpu_cores=0.3), window(0, cpu_cores=0.1), window(1, cpu_cores=0.2), window(3, node=None)]
+    first, again = put(store, "windows", *batch), put(store, "windows", *batch, at=NOON + minutes(5))
+    assert (first.rows, first.rejected, again.rows, again.duplicates) == (3, 1, 0, 3)
+
+    later = put(store, "windows", window(1, requests=7.0, cpu_cores=float("nan")), at=NOON + minutes(9))
+    assert later.rows == 1
+    assert select(store, 'SELECT requests, cpu_cores, minute(collected) FROM windows ORDER BY "time"') == [
+        (None, 0.1, 0),
+        (7.0, 0.2, 9),
+        (None, 0.3, 0),
+    ]
+
+
+def test_a_known_selector_and_latency_source_are_kept(store):
+    cart = {"workload": "shop/deployment/cart", "namespace": "shop", "kind": "Deployment", "name": "cart"}
+    assert put(store, "workloads", {**cart, "selector": "{}", "latency_source": "", "at": NOON}).rows == 1
+    assert put(store, "workloads", {**cart, "latency_source": "istio", "at": NOON + minutes(1)}).rows == 1
+    assert put(store, "workloads", {**cart, "latency_source": "", "at": NOON + minutes(2)}).rows == 0
+    assert select(store, 'SELECT selector, latency_source, minute("at") FROM workloads') == [("{}", "istio", 2)]
+
+
+def test_a_call_is_stored_once_with_the_time_it_was_last_seen(store):
+    changes = [
+        put(store, "workload_calls", {"caller": "a", "callee": "b", "at": NOON + minutes(minute)}).rows
+        for minute in (1, 3, 2)
+    ]
+    assert changes == [1, 0, 0]
+    assert select(store, 'SELECT caller, callee, minute("at") FROM workload_calls') == [("a", "b", 3)]
+
+
+def test_the_age_of_old_windows_counts_from_their_import(store):
+    imported = NOON + timedelta(days=300)
+    put(store, "windows", window(0), at=imported)
+
+    def expire(days):
+        now = imported + timedelta(days=days)
+        return store.write(lambda con: queries.apply_retention(con, now, queries.Retention()))["windows"]
+
+    assert (expire(29), expire(31)) == (0, 1)
