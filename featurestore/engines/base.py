@@ -1,30 +1,21 @@
-"""The `Engine` protocol, its inputs and results, and the steps that full and incremental fits share."""
+"""The `Engine` protocol, through which the trainer runs a fit locally or on Spark, and its inputs and results.
 
-import hashlib
+The trainer passes a `FitRequest` to `Engine.fit` and receives a `TrainingResult`. An engine gets its input in one of
+two ways. The local engine loads `TrainingData` from the store. The Spark engine reads a Parquet export, and only asks
+the trainer for a `WindowSpec` that says which part. Both start with `preparation` and end with `result_assembly`.
+"""
+
 import os
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field, fields, replace
-from functools import partial
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
-from featurestore.array_types import Mask
-from featurestore.arrow_conversion import to_mask
-from featurestore.engines import output_tables
-from featurestore.evaluation import diagnostic_tables
-from featurestore.evaluation.holdout import holdout_mask
-from featurestore.features import resource_usage
-from featurestore.features.activation_arrays import Activations, build_activations, sort_by_start
-from featurestore.features.attribution import DEFAULT_STEP_US, attribute_activations, summarize_attribution
-from featurestore.features.design_matrix import add_pressure_covariates
-from featurestore.model.estimator import Estimator
-from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader
+from featurestore.features.attribution import DEFAULT_STEP_US
+from featurestore.model.incremental.checkpoint import Checkpoint
 from featurestore.model.incremental.update import DEFAULT_MEMORY
-from featurestore.model.types import EstimatorOptions, SparseFit
+from featurestore.model.types import EstimatorOptions
 
 #: Receives the completed and the total amount of work.
 Progress = Callable[[int, int], None]
@@ -178,178 +169,3 @@ class Engine(Protocol):
 
     def fit(self, request: FitRequest) -> TrainingResult:
         """Train a model on the whole training window, and return it with a checkpoint for incremental training."""
-
-
-@dataclass(frozen=True, slots=True)
-class Coverage:
-    """How many activations a model was trained on, and when the last one ended (epoch microseconds, or 0)."""
-
-    rows: int
-    last_end: int
-
-    @classmethod
-    def from_metrics(cls, metrics: Mapping[str, Any]) -> "Coverage":
-        """Read the number of training rows and the time of the last one from a model's stored metrics."""
-        return cls(*metrics.get("seen", (0, 0)))
-
-    def to_metrics(self) -> dict[str, Any]:
-        """Return the number of training rows and the time of the last one as entries for a model's metrics."""
-        return {"seen": [self.rows, self.last_end], "evidence": self.rows}
-
-
-@dataclass(frozen=True, slots=True)
-class PreparedData:
-    """Training data after preprocessing: activations as NumPy arrays with their nodes, and summary counts.
-
-    Attributes:
-        activations: The activations as arrays.
-        usage: Pod usage samples with finite values.
-        resource_usage: Resources used by each activation.
-        attribution: Number of activations by attribution method.
-        n_activations: Number of activations read.
-        composites: How many of them are sequences, conductors or triggers.
-        placed: How many of them have a known node.
-        holdout_mask: Activations that no fit may use, shape (n_activations,).
-    """
-
-    activations: Activations
-    usage: pa.Table
-    resource_usage: pa.Table
-    attribution: Mapping[str, float]
-    n_activations: int
-    composites: int
-    placed: int
-    holdout_mask: Mask
-
-    @property
-    def without_holdout(self) -> "PreparedData":
-        """A copy of the data in which the activations reserved for model validation are excluded from training."""
-        return replace(
-            self,
-            activations=replace(
-                self.activations, is_training_row=self.activations.is_training_row & ~self.holdout_mask
-            ),
-        )
-
-
-def prepare_data(
-    data: TrainingData,
-    options: TrainingOptions,
-    functions: Sequence[str] = (),
-    node_types: Sequence[str] = (),
-) -> PreparedData:
-    """Find the node of each activation, measure its resource usage, and convert the records to NumPy arrays.
-
-    Names are encoded as integers. Those in `functions` and `node_types` are numbered first, so that they keep the
-    numbers that they have in a stored training checkpoint.
-    """
-    records = sort_by_start(data.activations)
-    usage = data.usage.filter(pc.is_finite(data.usage["value"]))
-    cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
-    attributed = attribute_activations(
-        records, data.placements, cpu, skew_us=options.skew_us, step_us=options.step_us, threads=options.threads
-    )
-    with ThreadPoolExecutor(1) as pool:  # most of this work releases the GIL
-        measure = partial(resource_usage.measure_usage, step_us=options.step_us, since_us=options.usage_since_us)
-        usage_future = pool.submit(measure, records, attributed, data.placements, usage)
-        activations = build_activations(
-            records, attributed, data.nodes, data.placements, data.until, functions, node_types
-        )
-        activations = add_pressure_covariates(activations, usage, options.step_us)
-        composites = int(to_mask(records["composite"]).sum())
-        held_out = holdout_mask(activations) if options.holdout else np.zeros(len(activations), bool)
-        placed = int((activations.node >= 0).sum())
-    return PreparedData(
-        activations,
-        usage,
-        usage_future.result(),
-        summarize_attribution(attributed),
-        len(records),
-        composites,
-        placed,
-        held_out,
-    )
-
-
-def build_result(
-    prepared: PreparedData,
-    model: Estimator[Any],
-    span: tuple[int | None, int | None],
-    tables: Mapping[str, pa.Table],
-    metrics: Mapping[str, Any],
-) -> TrainingResult:
-    """Assemble a `TrainingResult` from a fitted model's slowdown estimates and the other tables and metrics.
-
-    Args:
-        prepared: The training data.
-        model: The fitted estimator.
-        span: Start of the first and end of the last training row in epoch microseconds, or None without any.
-        tables: The other snapshot tables.
-        metrics: The other metrics.
-    """
-    table = model.predict()
-    activations = prepared.activations
-    pairs = output_tables.build_pair_table(activations.functions, table, *span)
-    return TrainingResult(
-        {"pairs": pairs, **tables},
-        prepared.resource_usage,
-        prepared.attribution,
-        {**count_metrics(prepared, pairs), **fit_metrics(activations, model.fits_), **metrics},
-        details=diagnostic_tables.build_fit_tables(activations.functions, activations.node_types, model.fits_, table),
-    )
-
-
-def count_metrics(prepared: PreparedData, pairs: pa.Table) -> dict[str, Any]:
-    """Return counts to store with a trained model: the activations read, and the function pairs by status.
-
-    A pair's status is the model's conclusion on whether one function slows down the other.
-    """
-    status = pc.value_counts(pairs["status"].cast(pa.string())).to_pylist()
-    return {
-        "attribution": dict(prepared.attribution),
-        "activations": prepared.n_activations,
-        "composites": prepared.composites,
-        "placed": prepared.placed,
-        "pairs": {row["values"]: row["counts"] for row in status},
-    }
-
-
-def fit_metrics(activations: Activations, fits: Sequence[SparseFit]) -> dict[str, Any]:
-    """Return model metrics about the regressions: how many functions could not be fitted, by reason, and drift.
-
-    A function's drift measures how far its most recent durations deviate from the model.
-    """
-    unfitted: dict[str, int] = {}
-    drift: dict[str, float] = {}
-    for fit in fits:
-        if fit.reason:
-            unfitted[fit.reason] = unfitted.get(fit.reason, 0) + 1
-        elif fit.drift == fit.drift:  # not NaN
-            drift[activations.functions[fit.victim].as_py()] = round(float(fit.drift), 3)
-    return {"unfitted": unfitted, "drift": drift}
-
-
-def hyperparameter_fingerprint(options: TrainingOptions) -> dict[str, str]:
-    """Return, as strings, the training settings that are recorded in a checkpoint.
-
-    If any of them changes, incremental training cannot resume from the checkpoint and must start from scratch.
-    """
-    fingerprint = {name: f"{getattr(options, name)}" for name in ("skew_us", "step_us", "memory", "holdout")}
-    return {
-        **fingerprint,
-        **{option.name: f"{getattr(options.estimation, option.name)}" for option in fields(options.estimation)},
-    }
-
-
-def uses_holdout(header: CheckpointHeader) -> bool:
-    """Return whether a checkpoint's settings say that some activations were kept out of training for validation."""
-    return header.hyperparameters.get("holdout") == "True"
-
-
-def declarations_digest(data: TrainingData) -> str:
-    """Hash the user-declared resource profiles and workflows, to detect changes that require a full fit."""
-    digest = hashlib.blake2b(digest_size=8)
-    columns = [name for name in data.declared.column_names if name != "seen"]
-    digest.update(repr(data.declared.select(columns).to_pylist()).encode())
-    digest.update(repr(data.workflows["document"].to_pylist()).encode())
-    return digest.hexdigest()

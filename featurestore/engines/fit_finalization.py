@@ -12,17 +12,11 @@ import pyarrow as pa
 from featurestore.array_types import Floats, Mask
 from featurestore.arrow_conversion import to_codes
 from featurestore.engines import output_tables
-from featurestore.engines.base import (
-    Coverage,
-    PreparedData,
-    TrainingData,
-    TrainingOptions,
-    TrainingResult,
-    build_result,
-    declarations_digest,
-    hyperparameter_fingerprint,
-)
+from featurestore.engines.base import TrainingData, TrainingOptions, TrainingResult
 from featurestore.engines.checkpoint_carry_over import CarriedOverStats, InitialState, build_initial_state
+from featurestore.engines.checkpoint_compatibility import declarations_digest, hyperparameter_fingerprint
+from featurestore.engines.preparation import PreparedData
+from featurestore.engines.result_assembly import Coverage, build_result
 from featurestore.engines.victim_fitting import ShardedPartitions
 from featurestore.features import resource_classifier, resource_profiles
 from featurestore.model.estimator import InterferenceModel

@@ -21,16 +21,10 @@ import pyarrow.compute as pc
 from featurestore.array_types import OPEN_END, Ids, Ints
 from featurestore.arrow_conversion import to_codes
 from featurestore.engines import output_tables
-from featurestore.engines.base import (
-    Coverage,
-    TrainingData,
-    TrainingOptions,
-    TrainingResult,
-    build_result,
-    count_metrics,
-    declarations_digest,
-    prepare_data,
-)
+from featurestore.engines.base import TrainingData, TrainingOptions, TrainingResult
+from featurestore.engines.checkpoint_compatibility import declarations_digest
+from featurestore.engines.preparation import prepare_data
+from featurestore.engines.result_assembly import Coverage, build_result, count_metrics
 from featurestore.engines.time_partitions import (
     HOUR,
     MAX_INCREMENT_ROWS,

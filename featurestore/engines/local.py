@@ -13,15 +13,7 @@ import pyarrow as pa
 
 from featurestore.array_types import OPEN_END
 from featurestore.engines import output_tables
-from featurestore.engines.base import (
-    FitRequest,
-    Progress,
-    TrainingData,
-    TrainingOptions,
-    TrainingResult,
-    no_progress,
-    prepare_data,
-)
+from featurestore.engines.base import FitRequest, Progress, TrainingData, TrainingOptions, TrainingResult, no_progress
 from featurestore.engines.checkpoint_carry_over import (
     CarriedOverStats,
     extract_carried_over,
@@ -29,6 +21,7 @@ from featurestore.engines.checkpoint_carry_over import (
     linearization_points,
 )
 from featurestore.engines.fit_finalization import FullFitOutput, finalize_full_fit
+from featurestore.engines.preparation import prepare_data
 from featurestore.engines.time_partitions import partition_edges, summarize_partitions
 from featurestore.engines.victim_fitting import (
     Shard,

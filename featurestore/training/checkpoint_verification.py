@@ -8,7 +8,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data, uses_holdout
+from featurestore.engines.base import TrainingData, TrainingOptions
+from featurestore.engines.checkpoint_compatibility import uses_holdout
+from featurestore.engines.preparation import prepare_data
 from featurestore.engines.time_partitions import summarize_partition
 from featurestore.model.incremental.checkpoint import Checkpoint, PartitionStats, StatsByVictim, apply_partitions
 from featurestore.numeric.linalg import single_threaded_blas

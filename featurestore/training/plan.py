@@ -10,8 +10,9 @@ from datetime import datetime, timedelta
 
 from duckdb import DuckDBPyConnection
 
-from featurestore.engines.base import Coverage, hyperparameter_fingerprint, uses_holdout
+from featurestore.engines.checkpoint_compatibility import hyperparameter_fingerprint, uses_holdout
 from featurestore.engines.incremental import PreviousModel
+from featurestore.engines.result_assembly import Coverage
 from featurestore.model.incremental.checkpoint import CheckpointHeader
 from featurestore.registry import checkpoints, models
 from featurestore.registry.checkpoints import Manifest

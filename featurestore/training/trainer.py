@@ -15,7 +15,6 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.engines.base import (
-    Coverage,
     Engine,
     FitRequest,
     Progress,
@@ -26,6 +25,7 @@ from featurestore.engines.base import (
     no_progress,
 )
 from featurestore.engines.incremental import FullFitRequired, commit_chunk, fit_increment
+from featurestore.engines.result_assembly import Coverage
 from featurestore.registry import checkpoints, models
 from featurestore.registry.checkpoints import CheckpointConflict, CheckpointDamaged, Manifest
 from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints

@@ -13,9 +13,10 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.engines import output_tables
-from featurestore.engines.base import FitRequest, PreparedData, TrainingResult
+from featurestore.engines.base import FitRequest, TrainingResult
 from featurestore.engines.checkpoint_carry_over import CarriedOverStats, linearization_points
 from featurestore.engines.fit_finalization import FullFitOutput, finalize_full_fit
+from featurestore.engines.preparation import PreparedData
 from featurestore.engines.spark import result_merging, task_helpers, worker
 from featurestore.engines.spark.parquet_reader import ExportReader
 from featurestore.engines.spark.regression_stages import (

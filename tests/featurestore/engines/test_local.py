@@ -9,9 +9,10 @@ import pytest
 
 from featurestore.co_runner_hashes import hash_function
 from featurestore.engines import victim_fitting
-from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data
+from featurestore.engines.base import TrainingData, TrainingOptions
 from featurestore.engines.local import fit_full
 from featurestore.engines.output_tables import build_concurrency_table, table_schema
+from featurestore.engines.preparation import prepare_data
 from tests.support.history import BEGIN_US, simulate_history
 
 OPTIONS = TrainingOptions()

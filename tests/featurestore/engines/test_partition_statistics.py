@@ -9,7 +9,8 @@ import pytest
 
 from featurestore.array_types import OPEN_END
 from featurestore.engines import victim_fitting
-from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data
+from featurestore.engines.base import TrainingData, TrainingOptions
+from featurestore.engines.preparation import prepare_data
 from featurestore.engines.time_partitions import DAY, partition_edges, summarize_partitions
 from featurestore.features import design_matrix
 from featurestore.model.incremental.checkpoint import PackedStats, PartitionStats, pack_stats

@@ -5,7 +5,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data
+from featurestore.engines.base import TrainingData, TrainingOptions
+from featurestore.engines.preparation import prepare_data
 from featurestore.features import design_matrix
 from featurestore.features.concurrency import build_integrals
 from featurestore.model.regression.victim_fit import fit_victim

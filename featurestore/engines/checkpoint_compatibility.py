@@ -1,0 +1,33 @@
+"""Fingerprints of the settings and declarations that must stay the same for training to resume from a checkpoint."""
+
+import hashlib
+from dataclasses import fields
+
+from featurestore.engines.base import TrainingData, TrainingOptions
+from featurestore.model.incremental.checkpoint import CheckpointHeader
+
+
+def hyperparameter_fingerprint(options: TrainingOptions) -> dict[str, str]:
+    """Return, as strings, the training settings that are recorded in a checkpoint.
+
+    If any of them changes, incremental training cannot resume from the checkpoint and must start from scratch.
+    """
+    fingerprint = {name: f"{getattr(options, name)}" for name in ("skew_us", "step_us", "memory", "holdout")}
+    return {
+        **fingerprint,
+        **{option.name: f"{getattr(options.estimation, option.name)}" for option in fields(options.estimation)},
+    }
+
+
+def uses_holdout(header: CheckpointHeader) -> bool:
+    """Return whether a checkpoint's settings say that some activations were kept out of training for validation."""
+    return header.hyperparameters.get("holdout") == "True"
+
+
+def declarations_digest(data: TrainingData) -> str:
+    """Hash the user-declared resource profiles and workflows, to detect changes that require a full fit."""
+    digest = hashlib.blake2b(digest_size=8)
+    columns = [name for name in data.declared.column_names if name != "seen"]
+    digest.update(repr(data.declared.select(columns).to_pylist()).encode())
+    digest.update(repr(data.workflows["document"].to_pylist()).encode())
+    return digest.hexdigest()

@@ -1,0 +1,93 @@
+"""The first step of every fit on activations: find their nodes and convert the records to NumPy arrays."""
+
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from featurestore.array_types import Mask
+from featurestore.arrow_conversion import to_mask
+from featurestore.engines.base import TrainingData, TrainingOptions
+from featurestore.evaluation.holdout import holdout_mask
+from featurestore.features import resource_usage
+from featurestore.features.activation_arrays import Activations, build_activations, sort_by_start
+from featurestore.features.attribution import attribute_activations, summarize_attribution
+from featurestore.features.design_matrix import add_pressure_covariates
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedData:
+    """Training data after preprocessing: activations as NumPy arrays with their nodes, and summary counts.
+
+    Attributes:
+        activations: The activations as arrays.
+        usage: Pod usage samples with finite values.
+        resource_usage: Resources used by each activation.
+        attribution: Number of activations by attribution method.
+        n_activations: Number of activations read.
+        composites: How many of them are sequences, conductors or triggers.
+        placed: How many of them have a known node.
+        holdout_mask: Activations that no fit may use, shape (n_activations,).
+    """
+
+    activations: Activations
+    usage: pa.Table
+    resource_usage: pa.Table
+    attribution: Mapping[str, float]
+    n_activations: int
+    composites: int
+    placed: int
+    holdout_mask: Mask
+
+    @property
+    def without_holdout(self) -> "PreparedData":
+        """A copy of the data in which the activations reserved for model validation are excluded from training."""
+        return replace(
+            self,
+            activations=replace(
+                self.activations, is_training_row=self.activations.is_training_row & ~self.holdout_mask
+            ),
+        )
+
+
+def prepare_data(
+    data: TrainingData,
+    options: TrainingOptions,
+    functions: Sequence[str] = (),
+    node_types: Sequence[str] = (),
+) -> PreparedData:
+    """Find the node of each activation, measure its resource usage, and convert the records to NumPy arrays.
+
+    Names are encoded as integers. Those in `functions` and `node_types` are numbered first, so that they keep the
+    numbers that they have in a stored training checkpoint.
+    """
+    records = sort_by_start(data.activations)
+    usage = data.usage.filter(pc.is_finite(data.usage["value"]))
+    cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
+    attributed = attribute_activations(
+        records, data.placements, cpu, skew_us=options.skew_us, step_us=options.step_us, threads=options.threads
+    )
+    with ThreadPoolExecutor(1) as pool:  # most of this work releases the GIL
+        measure = partial(resource_usage.measure_usage, step_us=options.step_us, since_us=options.usage_since_us)
+        usage_future = pool.submit(measure, records, attributed, data.placements, usage)
+        activations = build_activations(
+            records, attributed, data.nodes, data.placements, data.until, functions, node_types
+        )
+        activations = add_pressure_covariates(activations, usage, options.step_us)
+        composites = int(to_mask(records["composite"]).sum())
+        held_out = holdout_mask(activations) if options.holdout else np.zeros(len(activations), bool)
+        placed = int((activations.node >= 0).sum())
+    return PreparedData(
+        activations,
+        usage,
+        usage_future.result(),
+        summarize_attribution(attributed),
+        len(records),
+        composites,
+        placed,
+        held_out,
+    )

@@ -1,0 +1,91 @@
+"""The last step of every fit on activations: collect the pair table and the metrics in a `TrainingResult`."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from featurestore.engines import output_tables
+from featurestore.engines.base import TrainingResult
+from featurestore.engines.preparation import PreparedData
+from featurestore.evaluation import diagnostic_tables
+from featurestore.features.activation_arrays import Activations
+from featurestore.model.estimator import Estimator
+from featurestore.model.types import SparseFit
+
+
+@dataclass(frozen=True, slots=True)
+class Coverage:
+    """How many activations a model was trained on, and when the last one ended (epoch microseconds, or 0)."""
+
+    rows: int
+    last_end: int
+
+    @classmethod
+    def from_metrics(cls, metrics: Mapping[str, Any]) -> "Coverage":
+        """Read the number of training rows and the time of the last one from a model's stored metrics."""
+        return cls(*metrics.get("seen", (0, 0)))
+
+    def to_metrics(self) -> dict[str, Any]:
+        """Return the number of training rows and the time of the last one as entries for a model's metrics."""
+        return {"seen": [self.rows, self.last_end], "evidence": self.rows}
+
+
+def build_result(
+    prepared: PreparedData,
+    model: Estimator[Any],
+    span: tuple[int | None, int | None],
+    tables: Mapping[str, pa.Table],
+    metrics: Mapping[str, Any],
+) -> TrainingResult:
+    """Assemble a `TrainingResult` from a fitted model's slowdown estimates and the other tables and metrics.
+
+    Args:
+        prepared: The training data.
+        model: The fitted estimator.
+        span: Start of the first and end of the last training row in epoch microseconds, or None without any.
+        tables: The other snapshot tables.
+        metrics: The other metrics.
+    """
+    table = model.predict()
+    activations = prepared.activations
+    pairs = output_tables.build_pair_table(activations.functions, table, *span)
+    return TrainingResult(
+        {"pairs": pairs, **tables},
+        prepared.resource_usage,
+        prepared.attribution,
+        {**count_metrics(prepared, pairs), **fit_metrics(activations, model.fits_), **metrics},
+        details=diagnostic_tables.build_fit_tables(activations.functions, activations.node_types, model.fits_, table),
+    )
+
+
+def count_metrics(prepared: PreparedData, pairs: pa.Table) -> dict[str, Any]:
+    """Return counts to store with a trained model: the activations read, and the function pairs by status.
+
+    A pair's status is the model's conclusion on whether one function slows down the other.
+    """
+    status = pc.value_counts(pairs["status"].cast(pa.string())).to_pylist()
+    return {
+        "attribution": dict(prepared.attribution),
+        "activations": prepared.n_activations,
+        "composites": prepared.composites,
+        "placed": prepared.placed,
+        "pairs": {row["values"]: row["counts"] for row in status},
+    }
+
+
+def fit_metrics(activations: Activations, fits: Sequence[SparseFit]) -> dict[str, Any]:
+    """Return model metrics about the regressions: how many functions could not be fitted, by reason, and drift.
+
+    A function's drift measures how far its most recent durations deviate from the model.
+    """
+    unfitted: dict[str, int] = {}
+    drift: dict[str, float] = {}
+    for fit in fits:
+        if fit.reason:
+            unfitted[fit.reason] = unfitted.get(fit.reason, 0) + 1
+        elif fit.drift == fit.drift:  # not NaN
+            drift[activations.functions[fit.victim].as_py()] = round(float(fit.drift), 3)
+    return {"unfitted": unfitted, "drift": drift}
