@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import pyarrow as pa
 
 from featurestore.arrow_conversion import TEXT, TIME
-from pipeline.schemas import make_schema
+from pipeline.schemas import WINDOWS, WORKLOAD_CALLS, WORKLOADS, make_schema
 
 _STRING, _NUMBER, _FLAG = pa.string(), pa.float64(), pa.bool_()
 
@@ -137,7 +137,7 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
             *(("function_from", TIME), ("started", TIME), ("ended", TIME), ("last_seen", TIME)),
             *(("phase", _STRING), ("cpu_limit_cores", _NUMBER), ("memory_limit_bytes", _NUMBER)),
             *(("cpu_request_cores", _NUMBER), ("memory_request_bytes", _NUMBER)),
-            *(("labels", _STRING), ("other_requests", _STRING)),
+            *(("labels", _STRING), ("other_requests", _STRING), ("workload", _STRING)),
         ]
     ),
     "nodes": pa.schema(
@@ -179,6 +179,9 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
         ]
     ),
     "workflows": pa.schema([("namespace", _STRING), ("workflow", _STRING), ("seen", TIME), ("document", _STRING)]),
+    "windows": pa.schema([WINDOWS.field("node"), *(field for field in WINDOWS if field.name != "node")]),
+    "workloads": WORKLOADS,
+    "workload_calls": WORKLOAD_CALLS,
 }
 
 

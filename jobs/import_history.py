@@ -6,24 +6,25 @@ An import validates all files before it writes anything, so one invalid file lea
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import count
+from itertools import accumulate, count, pairwise
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from duckdb import DuckDBPyConnection
 
 from featurestore.registry.checkpoints import delete_orphan_files
 from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
 from featurestore.registry.snapshot_builder import publish_snapshot
-from featurestore.store import activation_staging, queries
+from featurestore.store import activation_staging, imported_pods, queries
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.ingest import IMPORT_SOURCE, ingest
 from jobs.config import Settings, client_factories
 from pipeline.collectors import nodes
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.errors import BadInput
-from pipeline.importers import openwhisk_validation, sanity_checks, table_conversion
+from pipeline.importers import openwhisk_validation, sanity_checks, table_conversion, windows
 from pipeline.importers.json_yaml_reader import read_documents
 from pipeline.objects import node_from_mapping
 from pipeline.records import Batch, Rejection
@@ -60,6 +61,7 @@ class _Parsed:
     batches: tuple[Batch, ...]
     ignored: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    node_types: pa.Table | None = None
 
 
 def import_files(
@@ -111,6 +113,13 @@ def import_files(
         ingest(store, cluster, batch, collected=at, overlap=settings.schedule.overlap, source=IMPORT_SOURCE)
         for batch in parsed.batches
     ]
+
+    def complete_pods(con: DuckDBPyConnection) -> None:
+        imported_pods.link_functions(con, cluster)
+        if parsed.node_types is not None:
+            imported_pods.add_node_types(con, cluster, parsed.node_types, at)
+
+    store.write(complete_pods)
     progress(steps, steps)
     parse_rejections = tuple(rejection for batch in parsed.batches for rejection in batch.rejected)
     store_rejections = tuple(
@@ -168,6 +177,42 @@ def _parse_activations(files: Sequence[Path], at: datetime, done: Callable[[Path
     return _Parsed(tuple(batches), _ignored_columns(imported), tuple(notes))
 
 
+def _parse_windows(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+    imported = []
+    for file in files:
+        imported.append(windows.read_windows(file))
+        done(file)
+    rows, notes = windows.combine_windows(imported)
+    if n_future := pc.sum(pc.greater(rows["time"], at)).as_py():
+        notes += (f"{n_future:,} windows start in the future and are not used for training until then",)
+    # One batch per file, so that a file of latencies and a file of usage complete each other's rows.
+    ends = list(accumulate((file.rows.num_rows for file in imported), initial=0))
+    return _Parsed(
+        tuple(Batch("windows", rows=rows[first:end]) for first, end in pairwise(ends)),
+        tuple(dict.fromkeys(name for file in imported for name in file.ignored)),
+        (*(note for file in imported for note in file.notes), *notes),
+    )
+
+
+def _parse_placements(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+    """Parse pod placements. The batch is not a complete list, so stored pods that it lacks keep running."""
+    imported, notes = list[table_conversion.ImportedTable](), list[str]()
+    for file in files:
+        imported.append(table_conversion.read_placements(file))
+        last = pc.max(imported[-1][0]["start"].cast(pa.int64())).as_py()
+        notes += [f"{file}: {note}" for note in sanity_checks.check_time_unit(last)]
+        done(file)
+    rows = pa.concat_tables([rows for rows, _ in imported])
+    typed = rows.filter(pc.is_valid(rows["node_type"]))
+    node_types = typed.group_by("node").aggregate([("node_type", "max"), ("start", "min")])
+    return _Parsed(
+        (Batch("placements", rows=table_conversion.to_placement_rows(rows, at), complete=False),),
+        _ignored_columns(imported),
+        tuple(notes),
+        node_types.rename_columns({"node_type_max": "node_type", "start_min": "started"}),
+    )
+
+
 def _parse_profiles(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
     imported = []
     for file in files:
@@ -209,6 +254,8 @@ IMPORT_KINDS: Mapping[str, Callable[[Sequence[Path], datetime, Callable[[Path], 
     "activations": _parse_activations,
     "profiles": _parse_profiles,
     "nodes": _parse_nodes,
+    "windows": _parse_windows,
+    "placements": _parse_placements,
 }
 
 

@@ -4,6 +4,7 @@ After training, it matches past placement decisions with their results and delet
 """
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from datetime import datetime
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
@@ -11,7 +12,7 @@ from importlib.metadata import PackageNotFoundError, version
 from featurestore.engines.base import Engine, Progress, no_progress
 from featurestore.engines.local import LocalEngine
 from featurestore.registry.checkpoints import delete_orphan_files
-from featurestore.store import decisions, queries, training_windows
+from featurestore.store import decisions, imported_pods, queries, training_windows
 from featurestore.store.database import Store
 from featurestore.training.config import TrainingConfig
 from featurestore.training.malloc_tuning import configure_allocator
@@ -50,7 +51,10 @@ def run_training(
         engine = LocalEngine()
     store = store or Store(settings.store.path, settings.store.deadline)
     with store.session() as session, tracing.span("learn", {"cluster": cluster, "full": full}) as set_attributes:
-        report = Trainer(session, training_config(settings), cluster, now, engine, progress).train(full=full)
+        config = training_config(settings)
+        if imported_step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
+            config = replace(config, usage_step=imported_step)
+        report = Trainer(session, config, cluster, now, engine, progress).train(full=full)
         traced_fields = ("model", "activations", "evidence", "functions", "snapshot", "held_back")
         set_attributes({name: getattr(report, name) for name in traced_fields})
         return report

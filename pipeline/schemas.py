@@ -71,6 +71,9 @@ PLACEMENTS = make_schema(
     workload=pa.string(),
 )
 
+#: Prefix of the `uid` of imported placements, which have no Kubernetes UID.
+IMPORTED_UID_PREFIX = "import:"
+
 #: One row per pod and time window. `time` is the start of the window and `seconds` its length. A collected pod is
 #: named ``namespace/name``. `node_type` is '' if unknown. `requests` and `latency_sum_s` are totals, and the other
 #: measurements are means. A null measurement is missing, not zero.

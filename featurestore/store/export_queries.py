@@ -8,7 +8,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.schemas import EXPORT_TABLES
-from featurestore.store import queries, training_windows
+from featurestore.store import imported_pods, queries, training_windows
 from pipeline.records import Window
 
 
@@ -31,11 +31,10 @@ def _read_usage(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table
     """Read pod usage samples, adding the node of the most recently started pod with the same name."""
     return queries.query_arrow(
         con,
-        """
+        f"""
         SELECT u.namespace, u.name, u.metric, u."at", u.value, p.node
         FROM (
-            FROM usage WHERE cluster = $cluster AND scope = 'pod' AND "at" >= $since AND "at" < $until
-                AND metric IN $metrics
+            FROM {imported_pods.POD_USAGE} WHERE "at" >= $since AND "at" < $until AND metric IN $metrics
         ) AS u ASOF LEFT JOIN (
             SELECT namespace, pod, node, started FROM placements WHERE cluster = $cluster AND started < $until
         ) AS p ON p.namespace = u.namespace AND p.pod = u.name AND u."at" >= p.started
@@ -52,6 +51,19 @@ def _read_usage(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table
 def _read_placements(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
     query = "SELECT * EXCLUDE (cluster) FROM placements WHERE cluster = ? AND started >= ? AND started < ?"
     return queries.query_arrow(con, query, [cluster, span.since, span.until])
+
+
+def _read_windows(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+    query = 'FROM windows WHERE cluster = ? AND "time" >= ? AND "time" < ?'
+    return queries.query_arrow(con, query, [cluster, span.since, span.until])
+
+
+def _read_workloads(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+    return queries.read_workloads(con, cluster)
+
+
+def _read_workload_calls(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+    return queries.query_arrow(con, "FROM workload_calls WHERE cluster = ?", [cluster])
 
 
 def _read_nodes(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
@@ -74,7 +86,7 @@ EXPORT_SOURCES: Mapping[str, ExportSource] = {
         'SELECT "start" FROM activations WHERE cluster = $cluster'
         " UNION ALL SELECT started FROM region_spans WHERE cluster = $cluster AND kind = 'drain'",
     ),
-    "usage": ExportSource(_read_usage, "SELECT \"at\" FROM usage WHERE cluster = $cluster AND scope = 'pod'"),
+    "usage": ExportSource(_read_usage, f'SELECT "at" FROM {imported_pods.POD_USAGE}'),
     "placements": ExportSource(
         _read_placements, "SELECT started FROM placements WHERE cluster = $cluster", always_full=True
     ),
@@ -83,6 +95,9 @@ EXPORT_SOURCES: Mapping[str, ExportSource] = {
     ),
     "declared": ExportSource(_read_declared_profiles),
     "workflows": ExportSource(_read_workflows),
+    "windows": ExportSource(_read_windows, 'SELECT "time" FROM windows WHERE cluster = $cluster'),
+    "workloads": ExportSource(_read_workloads),
+    "workload_calls": ExportSource(_read_workload_calls),
 }
 
 
@@ -105,6 +120,5 @@ def split_day(con: DuckDBPyConnection, table: str, cluster: str, day: date) -> l
     """Split one UTC day of a table into time ranges that the export can each read in one short transaction."""
     first = datetime.combine(day, time(), UTC)
     span = Window(first, datetime.max.replace(tzinfo=UTC) if day == date.max else first + timedelta(days=1))
-    return (
-        training_windows.split_window(con, table, cluster, span) if table in training_windows.LARGE_TABLES else [span]
-    )
+    is_large = table == "windows" or table in training_windows.LARGE_TABLES
+    return training_windows.split_window(con, table, cluster, span) if is_large else [span]

@@ -12,6 +12,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.store.database import Store, execute_counting
+from pipeline.schemas import IMPORTED_UID_PREFIX
 
 _FAR_FUTURE = datetime(9999, 1, 1, tzinfo=UTC)
 
@@ -247,8 +248,8 @@ class Retention:
     decisions: timedelta = timedelta(days=90)
 
 
-#: Table, deletion condition and `Retention` field. Imported activations and windows may already be old, so their age
-#: counts from the later of their start and their collection.
+#: Table, deletion condition and `Retention` field. Imported rows may already be old, so their age counts from their
+#: import.
 _RETENTION_RULES = (
     ("usage", '"at" < ?', "usage"),
     ("activations", 'greatest("start", collected) < ?', "activations"),
@@ -262,7 +263,11 @@ _RETENTION_RULES = (
     ("workloads", '"at" < ?', "placements"),
     ("workload_calls", '"at" < ?', "usage"),
     ("region_spans", "ended < ?", "activations"),
-    ("placements", "ended < ?", "placements"),
+    (
+        "placements",
+        f"if(starts_with(uid, '{IMPORTED_UID_PREFIX}') AND ended < last_seen, last_seen, ended) < ?",
+        "placements",
+    ),
     ("node_specs", "valid_to < ?", "placements"),
     ("decisions", '"at" < ?', "decisions"),
     ("decision_outcomes", '"at" < ?', "decisions"),

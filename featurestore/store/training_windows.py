@@ -18,7 +18,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.array_types import Ints
 from featurestore.arrow_conversion import encode_strings
 from featurestore.holdout_split import HOLDOUT_BLOCK_US, HOLDOUT_ONE_IN, hash_nodes, is_holdout
-from featurestore.store import queries, regions
+from featurestore.store import imported_pods, queries, regions
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from pipeline.records import Window
@@ -36,7 +36,7 @@ _Reader = Callable[[DuckDBPyConnection, str, Window], pa.Table]
 EARLIEST_TIME = datetime(200, 1, 1, tzinfo=UTC)
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_TIME_COLUMNS: Mapping[str, str] = {"activations": '"start"', "usage": '"at"'}
+_TIME_COLUMNS: Mapping[str, str] = {"activations": '"start"', "usage": '"at"', "windows": '"time"'}
 
 #: Activation columns that training reads.
 _TRAINING_COLUMNS = (
@@ -202,7 +202,14 @@ def read_activations(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.
 
 
 def _read_pod_usage(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
-    return queries.read_usage(con, cluster, "pod", span.since, span.until, TRAINING_METRICS)
+    return query_arrow(
+        con,
+        f"""
+        FROM {imported_pods.POD_USAGE} WHERE "at" >= $since AND "at" < $until AND metric IN $metrics
+        ORDER BY "at", namespace, name, metric
+        """,
+        {"cluster": cluster, "since": span.since, "until": span.until, "metrics": list(TRAINING_METRICS)},
+    )
 
 
 #: Readers of the tables that may be too large for one transaction.

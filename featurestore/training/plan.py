@@ -17,7 +17,7 @@ from featurestore.model.incremental.checkpoint import CheckpointHeader
 from featurestore.registry import checkpoints, models
 from featurestore.registry.checkpoints import Manifest
 from featurestore.registry.models import Model
-from featurestore.store import late_data_queries, queries, training_windows
+from featurestore.store import imported_pods, late_data_queries, queries, training_windows
 from featurestore.store.activation_staging import earliest_end_collected_since
 from featurestore.training.config import TrainingConfig, from_micros, to_micros
 from pipeline.records import Window
@@ -30,6 +30,7 @@ USAGE_FINAL_METRIC = "use_settled_us"
 _MAX_SOURCE_LAG = timedelta(days=1)
 #: Late activations trigger a full fit once they reach both this share of the training rows and this count.
 _MIN_LATE_SHARE, _MIN_LATE_ROWS = 0.01, 50
+_PODS_IMPORTED = "pod placements or their usage were imported"
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +148,9 @@ def plan_training(
         return plan_full_fit(con, context, config, "there is no checkpoint to continue from")
 
     header = manifest.header
+    if imported_pods.has_changed_since(con, cluster, _last_read(header, newest)):
+        # Any activation may now be attributed differently.
+        return plan_full_fit(con, replace(context, usage_since=None), config, _PODS_IMPORTED)
     late_data = _describe_late_data(con, cluster, since, header, newest)
     reason = _describe_incompatibility(context, since, header, config) or late_data
     last_full_fit = from_micros(header.fitted_at)
@@ -206,6 +210,8 @@ def describe_late_imports(con: DuckDBPyConnection, cluster: str, header: Checkpo
     Such data requires a fit from scratch. This only applies to clusters whose history comes from imports alone: their
     training window does not advance with the clock, so no scheduled refit would pick up the change.
     """
+    if imported_pods.has_changed_since(con, cluster, _last_read(header, newest)):
+        return _PODS_IMPORTED
     if is_collected(con, cluster):
         return ""
     last_end = Coverage.from_metrics(newest.metrics).last_end

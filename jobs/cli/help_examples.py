@@ -15,6 +15,8 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
     ),
     "import": (
         "import activations history.csv --cluster edge",
+        "import windows windows.parquet --cluster edge",
+        "import placements pods.csv --cluster edge",
         "import nodes nodes.yaml --cluster edge",
         "import profiles profiles.parquet --cluster edge",
     ),

@@ -228,7 +228,7 @@ def _print_reports(outcomes: "list[TrainingReport]", output: Format) -> None:
 
 def import_(
     context: typer.Context,
-    kind: Annotated[str, typer.Argument(metavar="KIND", help="activations, profiles or nodes")],
+    kind: Annotated[str, typer.Argument(metavar="KIND", help="activations, profiles, nodes, windows or placements")],
     files: Annotated[
         list[Path],
         typer.Argument(metavar="FILE...", help="CSV or Parquet; also JSON for activations; JSON or YAML for nodes"),

@@ -3,8 +3,10 @@
 Error messages name the file, the line (CSV) or row (Parquet), and the column.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +17,7 @@ import pyarrow.compute as pc
 from pipeline.errors import BadInput
 from pipeline.hive_partitions import parse_partition
 from pipeline.importers.table_reader import Bools, RawTable, is_string_type, read_table
-from pipeline.schemas import ACTIVATIONS, PROFILES
+from pipeline.schemas import ACTIVATIONS, IMPORTED_UID_PREFIX, PLACEMENTS, PROFILES, make_schema
 
 #: A validated table, and the names of the file's columns that were ignored.
 ImportedTable = tuple[pa.Table, tuple[str, ...]]
@@ -23,6 +25,9 @@ ImportedTable = tuple[pa.Table, tuple[str, ...]]
 _TIME = pa.timestamp("us", tz="UTC")
 _RFC3339 = r"^\d{4}-\d{2}-\d{2}[Tt ]\d{2}:\d{2}:\d{2}(\.\d+)?([Zz]|[+-]\d{2}:?\d{2})$"
 _NUMBER = r"^[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?$"
+_NUMBER_OR_SPECIAL = rf"(?i){_NUMBER}|^[+-]?(nan|inf|infinity)$"
+#: Ways in which exports spell a missing value.
+_MISSING_VALUES = pa.array(["NA", "N/A", "NULL", "null", "None", "\\N"])
 #: Bytes scanned at a time, chosen to fit in the CPU cache.
 _SCAN_CHUNK_BYTES = 1 << 18
 #: Control characters are rejected because they could inject terminal escape sequences.
@@ -45,16 +50,13 @@ def read_activations(file: Path) -> ImportedTable:
     Raises:
         BadInput: For the first invalid row.
     """
-    raw = read_table(file, required=("activation_id", "function", "start", "end"))
-    if "node" not in raw.table.column_names and (node := parse_partition(file, "node")) is not None:
-        raw = replace(raw, table=raw.table.append_column("node", pa.repeat(node, raw.table.num_rows)))
-    return raw.convert(_convert_activations), _unknown_columns(raw, ACTIVATIONS)
+    raw = add_partition_node(read_table(file, required=("activation_id", "function", "start", "end")))
+    return raw.convert(_convert_activations), unknown_columns(raw, ACTIVATIONS)
 
 
 def _convert_activations(raw: RawTable) -> pa.Table:
-    columns = {field.name: _CONVERTERS[str(field.type)](raw, field.name) for field in ACTIVATIONS}
-    for name in ("activation_id", "function", "start"):
-        raw.reject_rows(name, _null_mask(columns[name]), "missing")
+    columns = {field.name: convert_column(raw, field) for field in ACTIVATIONS}
+    require_values(raw, columns, ("activation_id", "function", "start"))
     raw.reject_rows("end", _to_mask(pc.less(columns["end"], columns["start"]), False), "is before the start")
     for name in ("duration_ms", "init_ms"):
         raw.reject_rows(name, _to_mask(pc.less(columns[name], 0.0), False), "is negative")
@@ -65,6 +67,50 @@ def _convert_activations(raw: RawTable) -> pa.Table:
     for name in ("version", "caused_by"):
         columns[name] = pc.fill_null(columns[name], "")
     return pa.table(columns).cast(ACTIVATIONS)
+
+
+#: The columns of a file of pod placements.
+PLACEMENT_FILE = make_schema(
+    pod=pa.string(), node=pa.string(), workload=pa.string(), start=_TIME, end=_TIME, node_type=pa.string()
+)
+
+
+def read_placements(file: Path) -> ImportedTable:
+    """Read a file that says on which node each pod ran and when. An empty end means that the pod is still running.
+
+    Returns:
+        A table with the schema `PLACEMENT_FILE`, and the names of the ignored columns.
+
+    Raises:
+        BadInput: For the first invalid row.
+    """
+    raw = read_table(file, required=("pod", "node", "workload", "start"))
+    return raw.convert(_convert_placements), unknown_columns(raw, PLACEMENT_FILE)
+
+
+def _convert_placements(raw: RawTable) -> pa.Table:
+    columns = {field.name: convert_column(raw, field) for field in PLACEMENT_FILE}
+    require_values(raw, columns, ("pod", "node", "workload", "start"))
+    raw.reject_rows("end", _to_mask(pc.less(columns["end"], columns["start"]), False), "is before the start")
+    return pa.table(columns).cast(PLACEMENT_FILE)
+
+
+def to_placement_rows(rows: pa.Table, at: datetime) -> pa.Table:
+    """Convert a `PLACEMENT_FILE` table to the schema `pipeline.schemas.PLACEMENTS`, as if it was listed at `at`.
+
+    A placement is identified by the pod's name and its start, because a StatefulSet reuses pod names.
+    """
+    start_text = rows["start"].cast(pa.int64()).cast(pa.string())
+    constants = {"namespace": "", "at": at, "named": False, "labels": "{}"}
+    columns = {
+        **{name: pa.repeat(value, rows.num_rows) for name, value in constants.items()},
+        **{name: rows[name] for name in ("pod", "node", "workload")},
+        "uid": pc.binary_join_element_wise(IMPORTED_UID_PREFIX, rows["pod"], "@", start_text, ""),
+        "started": rows["start"],
+        "ended": rows["end"],
+        "phase": pc.if_else(pc.is_null(rows["end"]), "Running", "Succeeded"),
+    }
+    return pa.table({name: columns.get(name, pa.nulls(rows.num_rows)) for name in PLACEMENTS.names}).cast(PLACEMENTS)
 
 
 def read_profiles(file: Path) -> ImportedTable:
@@ -80,11 +126,11 @@ def read_profiles(file: Path) -> ImportedTable:
     amounts = [field.name for field in PROFILES if pa.types.is_floating(field.type)]
     if not set(amounts) & set(raw.table.column_names):
         raise BadInput(f"{file}: no resource usage column; add at least one of {', '.join(amounts)}")
-    return raw.convert(_convert_profiles), _unknown_columns(raw, PROFILES)
+    return raw.convert(_convert_profiles), unknown_columns(raw, PROFILES)
 
 
 def _convert_profiles(raw: RawTable) -> pa.Table:
-    columns = {field.name: _CONVERTERS[str(field.type)](raw, field.name) for field in PROFILES}
+    columns = {field.name: convert_column(raw, field) for field in PROFILES}
     raw.reject_rows("function", _null_mask(columns["function"]), "missing")
     for field in PROFILES:
         if pa.types.is_floating(field.type):
@@ -106,14 +152,46 @@ def read_slowdowns(file: Path) -> pa.Table:
 
 
 def _convert_slowdowns(raw: RawTable) -> pa.Table:
-    columns = {field.name: _CONVERTERS[str(field.type)](raw, field.name) for field in SLOWDOWNS}
-    for name in ("victim", "aggressor"):
-        raw.reject_rows(name, _null_mask(columns[name]), "missing")
+    columns = {field.name: convert_column(raw, field) for field in SLOWDOWNS}
+    require_values(raw, columns, ("victim", "aggressor"))
     return pa.table(columns).cast(SLOWDOWNS)
 
 
-def _unknown_columns(raw: RawTable, schema: pa.Schema) -> tuple[str, ...]:
+def unknown_columns(raw: RawTable, schema: pa.Schema) -> tuple[str, ...]:
+    """Return the names of a file's columns that are not in the schema."""
     return tuple(name for name in raw.table.column_names if name not in schema.names)
+
+
+def add_partition_node(raw: RawTable) -> RawTable:
+    """Add a missing node column from a ``node=...`` directory in the file's path, as written by an export."""
+    if "node" in raw.table.column_names or (node := parse_partition(raw.file, "node")) is None:
+        return raw
+    return replace(raw, table=raw.table.append_column("node", pa.repeat(node, raw.table.num_rows)))
+
+
+def convert_column(raw: RawTable, field: pa.Field) -> pa.ChunkedArray | pa.Array:
+    """Convert a column to the field's type. A missing column is all nulls. Raises `RowError` for invalid values."""
+    return _CONVERTERS[str(field.type)](raw, field.name)
+
+
+def convert_measurement(raw: RawTable, name: str) -> pa.ChunkedArray | pa.Array:
+    """Convert a column of numbers that may be NaN, infinite or spelled as missing. Raises `RowError` for text."""
+    column = raw.column(name)
+    if column is None:
+        return pa.nulls(raw.table.num_rows, pa.float64())
+    if is_string_type(column.type):
+        with suppress(pa.ArrowInvalid):
+            return column.cast(pa.float64())
+        column = pc.if_else(pc.is_in(column, _MISSING_VALUES), pa.scalar(None, pa.string()), column)
+        is_number = _to_mask(pc.match_substring_regex(column, _NUMBER_OR_SPECIAL), True)
+        raw.reject_rows(name, ~is_number, "is not a number")
+    return _cast(raw, name, column, pa.float64())
+
+
+def require_values(raw: RawTable, columns: Mapping[str, pa.ChunkedArray | pa.Array], names: Iterable[str]) -> None:
+    """Raise `RowError` for the first null in each of the named columns."""
+    for name in names:
+        raw.reject_rows(name, _null_mask(columns[name]), "missing")
 
 
 def _string_column(raw: RawTable, name: str) -> pa.ChunkedArray | pa.Array:
