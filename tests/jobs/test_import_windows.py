@@ -10,6 +10,7 @@ from featurestore.store import imported_pods, queries, training_windows
 from featurestore.store.database import Store
 from jobs import import_history, learn
 from jobs.config import Settings, StoreSettings
+from jobs.export.parquet import export_parquet
 from pipeline.errors import BadInput
 from pipeline.records import Window
 from tests.support.stores import select
@@ -63,6 +64,17 @@ def test_parquet_gives_the_same_rows_as_csv(run_import, settings, tmp_path):
     pyarrow.parquet.write_table(pyarrow.csv.read_csv(tmp_path / "0.csv"), tmp_path / "w.parquet")
     again = import_history.import_files(settings, "windows", [tmp_path / "w.parquet"], cluster="c1", now=lambda: NOW)
     assert (again.rows, again.duplicates) == (0, 2)
+
+
+@pytest.mark.slow
+def test_exported_windows_can_be_imported(run_import, settings, store, tmp_path):
+    run_import("windows", HEADER + windows("a", 0, 15) + f"{ms(86_400)},w,b,n2,,,0.7\n")
+    export_parquet(store, tmp_path / "export")
+    files = sorted((tmp_path / "export" / "windows").rglob("*.parquet"))
+    import_history.import_files(settings, "windows", files, cluster="copy", now=lambda: NOW)
+    query = "SELECT * EXCLUDE (cluster) FROM windows WHERE cluster = '{}' ORDER BY ALL"
+    assert len(files) == 2
+    assert select(store, query.format("copy")) == select(store, query.format("c1"))
 
 
 def test_nan_and_counter_resets_are_missing_values(run_import, store):

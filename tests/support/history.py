@@ -143,6 +143,7 @@ def build_placements(where, names):
             "memory_request_bytes": pa.nulls(n, pa.float64()),
             "other_requests": pa.nulls(n, pa.string()),
             "labels": pa.array(["{}"] * n),
+            "workload": pa.nulls(n, pa.string()),
         }
     )
 

@@ -33,6 +33,8 @@ PAIR: dict[str, Any] = {
     "activations": 400,
     "window_start": NOON,
     "window_end": NOON + minutes(60),
+    "slowdown_p95": 0.8,
+    "signal": "latency",
 }
 
 

@@ -70,7 +70,7 @@ def ordered(rows: pa.Table, names: list[str]) -> list[dict[str, object]]:
     return sorted(rows.select(names).to_pylist(), key=repr)
 
 
-@pytest.mark.parametrize("table", list(EXPORT_TABLES))
+@pytest.mark.parametrize("table", ["activations", "placements", "nodes", "usage", "declared", "workflows"])
 def test_export_matches_training_window(store: Store, exported: Path, table: str) -> None:
     learned_from = training_windows.read_window(store, CLUSTER, SPAN)[table]
     result = read(exported, table)
