@@ -70,13 +70,16 @@ InterferenceScores = Callable[[dict[str, Any]], Mapping[str, float]]
 def filter_nodes(args: ExtenderArgs, plan_function: PlanFunction) -> ExtenderFilterResult:
     """Answer the Kubernetes scheduler's filter request with the nodes whose drives can hold the pod's volumes.
 
-    If that cannot be decided yet, the result has no nodes, failures or error, which makes the scheduler retry.
+    If that cannot be decided yet, the result is an error that says what the pod is waiting for. The scheduler retries
+    an error after a few seconds. A pod without feasible nodes would wait for a cluster event, for up to five minutes.
     """
     names = _node_names(args)
     try:
         plan = plan_function(args.pod, names)
     except BadInput as error:
         return ExtenderFilterResult(error=str(error))
+    if plan.status == "REQUEUE":
+        return ExtenderFilterResult(error=f"waiting for {', '.join(plan.waits)}")
     feasible = set(plan.plan)
     result = ExtenderFilterResult(failed_nodes=dict(plan.failed))
     if args.nodenames is not None:

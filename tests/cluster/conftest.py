@@ -1,7 +1,8 @@
 """Fixtures for the tests that run against a real Kubernetes API server.
 
 Set ``COLOCATION_CLUSTER_TESTS=1`` to enable them. With ``COLOCATION_DISPOSABLE_CLUSTER=1`` they use the cluster in
-``KUBECONFIG``, where they create and delete nodes and pods. Otherwise they start a local cluster for the session.
+``KUBECONFIG``, where they create and delete nodes and pods. Otherwise they start a local cluster for the session,
+in ``CLUSTER_HOME`` and on ``PORT`` and ``ETCD_PORT`` if these are set.
 """
 
 import json
@@ -18,14 +19,13 @@ import pytest
 
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support import ports
-from tests.support.cluster import Cluster, wait_scheduler
+from tests.support.cluster import Cluster
 from tests.support.installed import NAME, SYSTEM, Installation
 from tests.support.renderers import render_kustomize
 from tests.support.webhook_cluster import WebhookCluster, serving
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-OVERLAY = str(Path(__file__).parent / "kubernetes-1.20")
-TOOL = Path(os.environ.get("COLOCATION_SHARED", REPOSITORY.parent / "shared")) / "tools" / "local-cluster"
+TOOL = Path(os.environ.get("COLOCATION_SHARED", REPOSITORY.parent / "shared")) / "tools" / "cluster"
 
 
 #: Logs the completed requests of the service accounts of the installation and of stream jobs.
@@ -73,9 +73,12 @@ def control_plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlP
         return
     if not (TOOL / "up.sh").is_file():
         pytest.skip(f"no local cluster tool at {TOOL} and no disposable cluster (COLOCATION_DISPOSABLE_CLUSTER=1)")
-    home = tmp_path_factory.mktemp("cluster")
-    etcd, port = ports.free_port(neighbours=2), ports.free_port(neighbours=2)
+    home = Path(os.environ.get("CLUSTER_HOME") or tmp_path_factory.mktemp("cluster")).absolute()
+    home.mkdir(parents=True, exist_ok=True)
+    port = int(os.environ.get("PORT") or ports.free_port(neighbours=2))
+    etcd = int(os.environ.get("ETCD_PORT") or ports.free_port(neighbours=2))
     policy, audit = home / "audit-policy.json", home / "audit.log"
+    audit.unlink(missing_ok=True)
     policy.write_text(json.dumps(AUDIT_POLICY))
     arguments = f"--audit-policy-file={policy} --audit-log-path={audit}"
     environment = {
@@ -86,11 +89,10 @@ def control_plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlP
     started = subprocess.run(
         [str(TOOL / "up.sh")], env=environment, capture_output=True, text=True, timeout=600, check=False
     )
+    if started.returncode != 0:
+        output = (started.stderr or started.stdout).strip().splitlines() or ["no output"]
+        pytest.fail(f"the local cluster did not start: {output[-1]}")  # A skip could be mistaken for a pass.
     try:
-        if started.returncode != 0:
-            output = (started.stderr or started.stdout).strip().splitlines() or ["no output"]
-            pytest.fail(f"the local cluster did not start: {output[-1]}")  # A skip could be mistaken for a pass.
-        wait_scheduler(port + 1, home / "log" / "kube-scheduler.log")
         yield ControlPlane(home / "kubeconfig", etcd, home, audit)
     finally:
         subprocess.run([str(TOOL / "down.sh"), "--purge"], env=environment, timeout=120, check=False)
@@ -134,7 +136,7 @@ def cluster(kubeconfig: Path) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def documents() -> list[dict[str, Any]]:
     """All objects of an installation with every feature enabled."""
-    return render_kustomize(OVERLAY)
+    return render_kustomize("overlays/everything")
 
 
 @pytest.fixture(scope="module")

@@ -26,23 +26,14 @@ def spec(env: Disks, pod: str) -> dict[str, Any]:
 
 def wait_for_status(env: Disks, pod: str, status: str) -> dict[str, Any]:
     """Wait until the pod's reservation has this status."""
-    wait_for(lambda: touch_node(env) and spec(env, pod).get("Status") == status, 120)
+    wait_for(lambda: spec(env, pod).get("Status") == status, 120)
     return spec(env, pod)
 
 
 def wait_until_bound(env: Disks, pod: str) -> str:
     """Wait until the pod is bound."""
-    wait_for(lambda: touch_node(env) and bool(env.cluster.node_of(pod)), 120)
+    wait_for(lambda: bool(env.cluster.node_of(pod)), 120)
     return env.cluster.node_of(pod)
-
-
-_TICKS = iter(range(10**9))
-
-
-def touch_node(env: Disks) -> bool:
-    """Update a node, as a kubelet would, so that the scheduler retries pending pods."""
-    change = {"metadata": {"labels": {"nudged": str(next(_TICKS))}}}
-    return env.cluster.call("PATCH", f"{NODES}/{env.nodes[0]}", change, MERGE)[0] == 200
 
 
 def taint_state(env: Disks, node: str) -> tuple[str, str, str]:
@@ -131,7 +122,6 @@ def test_sequential_mode_reserves_one_pod_at_a_time(disks: Disks) -> None:
     statuses: dict[str, str] = {}
 
     def one_holds() -> bool:
-        touch_node(disks)
         statuses.update({pod: spec(disks, pod).get("Status", "") for pod in (first, second)})
         return sorted(statuses.values()) == ["REQUESTED", "RESERVED"]
 
@@ -147,7 +137,7 @@ def test_reservations_resume_after_the_service_is_killed(disks: Disks) -> None:
     text = "app=shop:default"
     disks.provisioner.paused = True
     pod = disks.pod("shop", app="shop", DED="true")
-    wait_for(lambda: touch_node(disks) and bool(spec(disks, pod)), 120)
+    wait_for(lambda: bool(spec(disks, pod)), 120)
     disks.kill(signal.SIGKILL)
     assert spec(disks, pod)["Status"] in ("REQUESTED", "RESERVED")
     disks.process = disks.start()

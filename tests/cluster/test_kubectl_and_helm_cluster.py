@@ -1,15 +1,8 @@
-"""Install and uninstall with `kubectl apply -k` and `helm install` on a real API server.
-
-The test server is older than the chart's `kubeVersion`, so Helm installs a copy of the chart with the beta API
-versions of CronJob and PodDisruptionBudget. Helm uses client-side apply, because the server's server-side apply does
-not default a port's protocol.
-"""
+"""Install and uninstall with `kubectl apply -k` and `helm install` on a real API server."""
 
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,13 +12,8 @@ from tests.support.installed import PATHS
 from tests.support.renderers import DEPLOY, find_program, render_chart, render_kustomize
 
 pytestmark = pytest.mark.cluster
-OVERLAY = str(Path(__file__).parent / "kubernetes-1.20")
+OVERLAY = str(DEPLOY / "kustomize" / "overlays" / "everything")
 SYSTEM = "colocation-system"
-#: API versions to replace for the older test server.
-OLD_API_VERSIONS = {
-    "apiVersion: batch/v1": "apiVersion: batch/v1beta1",
-    "apiVersion: policy/v1": "apiVersion: policy/v1beta1",
-}
 EVERYTHING = (
     *("schedule=cron", "features.disks=true", "features.diskReservations=true", "features.hosts=true"),
     *("features.regions=true", "features.regionOperators=true"),
@@ -77,20 +65,6 @@ def _finalize(cluster: Cluster, namespace: str) -> None:
     wait_for(lambda: cluster.call("GET", path)[0] == 404)
 
 
-@pytest.fixture
-def chart(tmp_path: Path) -> Path:
-    """A copy of the chart that is adapted to the test server's version."""
-    copy = tmp_path / "chart"
-    shutil.copytree(DEPLOY / "chart", copy)
-    about = (copy / "Chart.yaml").read_text()
-    assert ">=1.21.0-0" in about
-    (copy / "Chart.yaml").write_text(about.replace(">=1.21.0-0", ">=1.20.0-0"))
-    for file in (copy / "templates").glob("*.yaml"):
-        lines = file.read_text().split("\n")
-        file.write_text("\n".join(OLD_API_VERSIONS.get(line, line) for line in lines))
-    return copy
-
-
 def _crd_names(cluster: Cluster) -> set[str]:
     return {crd["metadata"]["name"] for crd in cluster.call("GET", PATHS["CustomResourceDefinition"])[1]["items"]}
 
@@ -130,7 +104,7 @@ def test_kubectl_apply_is_idempotent_and_delete_removes_everything(cluster: Clus
     wait_for(lambda: not any(_existing(cluster, documents, system).values()))
 
 
-def test_helm_uninstall_removes_everything_except_crds(cluster: Cluster, chart: Path, namespace: str) -> None:
+def test_helm_uninstall_removes_everything_except_crds(cluster: Cluster, namespace: str) -> None:
     """Helm never deletes CRDs, because that would delete their objects too."""
     documents = render_chart(*EVERYTHING, namespace=namespace)
     values = [part for value in EVERYTHING for part in ("--set", value)]
@@ -140,10 +114,9 @@ def test_helm_uninstall_removes_everything_except_crds(cluster: Cluster, chart: 
         "helm",
         "install",
         "advisor",
-        str(chart),
+        str(DEPLOY / "chart"),
         *where,
         "--create-namespace",
-        "--server-side=false",
         *values,
     )
     try:

@@ -10,7 +10,6 @@ from typing import Any
 
 import yaml
 
-from tests.support import ports
 from tests.support.cluster import MERGE, Cluster, wait_for, wait_scheduler
 from tests.support.disks import API, GIB, Object
 from tests.support.processes import terminate_process
@@ -116,14 +115,11 @@ def scheduler(
     home: Path, kubeconfig: Path, name: str, extender: str, port: int, *, ignorable: bool
 ) -> Iterator[None]:
     """Run a second scheduler that calls the extender at the given URL for every pod."""
-    insecure = f"127.0.0.1:{ports.free_port()}"
     config = {
-        "apiVersion": "kubescheduler.config.k8s.io/v1beta1",
+        "apiVersion": "kubescheduler.config.k8s.io/v1",
         "kind": "KubeSchedulerConfiguration",
         "clientConnection": {"kubeconfig": str(kubeconfig), "qps": 500, "burst": 1000},
         "leaderElection": {"leaderElect": False},
-        "healthzBindAddress": insecure,  # the default port may be in use, and `--port=0`
-        "metricsBindAddress": insecure,  # is ignored with `--config`
         "podInitialBackoffSeconds": 1,
         "podMaxBackoffSeconds": 1,
         "profiles": [{"schedulerName": name}],
@@ -143,6 +139,7 @@ def scheduler(
     file.write_text(yaml.safe_dump(config))
     authority = [f"--authentication-kubeconfig={kubeconfig}", f"--authorization-kubeconfig={kubeconfig}"]
     command = [str(home / "bin" / "kube-scheduler"), f"--config={file}", f"--secure-port={port}"]
+    command.append("--bind-address=127.0.0.1")
     with (home / f"{name}.log").open("wb") as log:
         process = subprocess.Popen([*command, *authority], stdout=log, stderr=log)
     try:

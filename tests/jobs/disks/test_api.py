@@ -107,7 +107,7 @@ def test_pods_without_volumes_pass_everywhere(client):
 
 def test_missing_claim_makes_scheduler_retry(client):
     result = client.post("/extender/filter", json={"pod": pod(claims=["later"]), "nodenames": ["worker-1"]}).json()
-    assert result == {"nodenames": []}
+    assert result == {"error": "waiting for claim default/later"}
 
 
 def test_invalid_annotation_is_filter_error(client):

@@ -98,6 +98,7 @@ def environment(tmp_path, *objects, **options: bool) -> Iterator[Environment]:
             cache.close()
 
 
+WAITING = "waiting for reservation default-web-0"
 BASE = [capacity("ac-d1", "HDDLVG", 50), capacity("ac-d2", "HDDLVG", 60, node="n2")]
 
 
@@ -105,7 +106,7 @@ def test_reservation_is_requested_decided_and_returned_to_the_scheduler(tmp_path
     manifest = pod(claims=["www-1"])
     with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 10)) as env:
         result = env.filter(manifest)
-        assert (result.nodenames, result.failed_nodes, result.error) == ([], {}, ""), "the scheduler tries again"
+        assert (result.nodenames, result.failed_nodes, result.error) == (None, {}, WAITING)
         assert env.spec("default-web-0") == {
             "Namespace": "default",
             "Status": "REQUESTED",
@@ -254,7 +255,7 @@ def test_extender_waits_for_a_new_claim(tmp_path):
         filter_nodes(ExtenderArgs(manifest, nodenames=["worker-1", "worker-2"]), patient)
         assert env.status("default-web-0") == "REQUESTED"
         gone = env.filter(pod("x-0", ["never-created"]))
-        assert (gone.nodenames, gone.error) == ([], "")
+        assert (gone.nodenames, gone.error) == (None, "waiting for claim default/never-created")
 
 
 @pytest.mark.slow
@@ -274,13 +275,13 @@ def test_annotation_errors_make_no_reservation(tmp_path):
         assert env.api.all(RESERVATIONS_PATH) == {}
 
 
-def test_create_conflict_is_not_an_error(tmp_path):
+def test_create_conflict_makes_the_pod_wait(tmp_path):
     """If another process created the reservation first, this one waits for it too."""
     manifest = pod(claims=["www-1"])
     with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 1)) as env:
         env.api.fault = lambda method, path: 409 if method == "POST" else None
         result = env.filter(manifest)
-        assert (result.nodenames, result.error) == ([], "")
+        assert (result.nodenames, result.error) == (None, WAITING)
 
 
 @pytest.mark.parametrize("status", ["CANCELLED", "SOMETHING"])
@@ -398,7 +399,7 @@ def test_concurrent_requests_create_one_reservation(tmp_path):
     manifest = pod(claims=["www-1"])
     with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 10)) as env, ThreadPoolExecutor(8) as pool:
         result = list(pool.map(lambda _: env.filter(manifest), range(16)))
-        assert all((outcome.nodenames, outcome.error) == ([], "") for outcome in result)
+        assert all((outcome.nodenames, outcome.error) == (None, WAITING) for outcome in result)
         assert len(env.api.all(RESERVATIONS_PATH)) == 1
         env.wait_for_decision("default-web-0")
         result = list(pool.map(lambda _: env.filter(manifest), range(16)))
@@ -420,7 +421,7 @@ def test_stale_cache_does_not_reset_a_decided_reservation(tmp_path):
             {**current, "kind": "AvailableCapacityReservation", "spec": {**current["spec"], "Status": "RESERVED"}},
         )
         result = filter_nodes(ExtenderArgs(manifest, nodenames=["worker-1"]), behind)
-        assert (result.nodenames, result.error, env.status("default-web-0")) == ([], "", "RESERVED")
+        assert (result.nodenames, result.error, env.status("default-web-0")) == (None, WAITING, "RESERVED")
 
 
 @pytest.mark.slow
@@ -431,6 +432,6 @@ def test_pods_with_colliding_reservation_names_do_not_share_it(tmp_path):
     with environment(tmp_path, capacity("ac-s1", "SSD", 10), first, second, *claims) as env:
         env.filter(first)
         env.wait_for_decision("default-a-0")
-        assert env.filter(second).nodenames == []
+        assert "belongs to namespace default" in env.filter(second).error
         assert env.spec("default-a-0")["Namespace"] == "default"
         assert plan_volumes(disk_parsing.parse_disk_object(second), env.cache.inventory).status == "REJECTED"
