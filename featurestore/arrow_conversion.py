@@ -85,7 +85,7 @@ def cast_null_to_string(column: pa.ChunkedArray) -> pa.ChunkedArray:
 
 def unique_strings(*columns: pa.ChunkedArray) -> pa.Array:
     """Return the sorted distinct strings that occur in the columns, without nulls or unused dictionary entries."""
-    parts = [_decode(pc.unique(column)) for column in columns if len(column)]
+    parts = [_decode(pc.unique(column)).cast(pa.string()) for column in columns if len(column)]
     strings = pc.unique(pa.chunked_array(parts, pa.string())).drop_null()
     return strings.take(pc.sort_indices(strings))
 

@@ -73,6 +73,10 @@ WINDOW_EXPLANATIONS: Mapping[str, str] = {
     "too_little_history": "it has too little history",
     "no_neighbours": "it never shared a node with another workload",
     "steady_usage": "the neighbour's usage hardly changes, so only moving a pod would show its effect",
+    "low_usage": "the neighbour uses hardly any CPU, network or disk",
+    "too_little_evidence": "the two shared a node too briefly, or the neighbour's usage changed too little",
+    "too_many_neighbours": "the workload had so many neighbours that only the busiest ones were estimated",
+    "calls": "one of the two calls the other, so their latency and usage are linked wherever they run",
 }
 
 #: The tables that are saved with a model to explain its pairs. Columns are in the store's order.

@@ -1,0 +1,213 @@
+"""Find out from time windows which workloads slow each other down.
+
+`analyze_windows` is the entry point. ``docs/explanation/window-model.md`` explains the method and its limits.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from featurestore.array_types import Floats
+from featurestore.features.windows.design import Overlaps, build_design
+from featurestore.features.windows.exposure import Activity
+from featurestore.features.windows.panel import Panel, build_panel
+from featurestore.features.windows.shared_slowness import SharedSlowness
+from featurestore.features.windows.signals import LATENCY, Signal, choose_signal
+from featurestore.model.pairs.classify import OBSERVED, SHARED_CAUSE, UNKNOWN
+from featurestore.model.windows.estimator import MapVictims, VictimEstimates, WindowModel
+from featurestore.model.windows.types import (
+    CPU_LIMIT,
+    OWN_LOAD,
+    RESOURCES,
+    SHARED_BACKEND,
+    WindowDesign,
+    WindowFit,
+    WindowOptions,
+)
+from featurestore.numeric.linalg import single_threaded_blas
+from featurestore.schemas import WINDOW_ESTIMATES, WINDOW_PAIRS, WORKLOAD_ASSESSMENTS
+
+RELATED = "related"
+
+#: A pair whose slowdown has a larger standard error is unknown, unless it interferes with `_CLEAR_PROBABILITY`.
+_MAX_ERROR, _CLEAR_PROBABILITY = 0.2, 0.9
+_DAY_S = 86_400
+
+
+@dataclass(frozen=True, slots=True)
+class WindowAnalysis:
+    """The result of `analyze_windows`. The schemas are in `featurestore.schemas`.
+
+    Attributes:
+        pairs: The estimate for each pair that shared a node (`WINDOW_ESTIMATES`).
+        window_pairs: Details on the same pairs, in the same order (`WINDOW_PAIRS`).
+        workload_assessments: One row per workload (`WORKLOAD_ASSESSMENTS`).
+    """
+
+    pairs: pa.Table
+    window_pairs: pa.Table
+    workload_assessments: pa.Table
+
+
+@dataclass(frozen=True, slots=True)
+class _Victim:
+    """Everything that is known about one assessed workload."""
+
+    signal: Signal
+    overlaps: Overlaps
+    fit: WindowFit
+    estimates: VictimEstimates
+
+
+def analyze_windows(
+    windows: pa.Table,
+    calls: Iterable[tuple[str, str]] = (),
+    options: WindowOptions | None = None,
+    *,
+    map_victims: MapVictims = map,
+) -> WindowAnalysis:
+    """Estimate how much each workload is slowed down by each workload with which it shared a node.
+
+    Args:
+        windows: Rows of `pipeline.schemas.WINDOWS` from one cluster, in any order.
+        calls: Names of workloads that call each other, as (caller, callee). Such pairs are `related`.
+        options: Hyperparameters.
+        map_victims: Applies a picklable function to one picklable design per victim. It is called twice.
+
+    Returns:
+        The estimates. Missing or insufficient data gives a reason for each workload, never an error.
+    """
+    options = options or WindowOptions()
+    panel = build_panel(windows, options.window_s)
+    if panel is None:
+        return _to_tables([], [])
+    activity = Activity(panel)
+    candidates = [choose_signal(panel, workload, options) for workload in range(len(panel.workloads))]
+    signals = {code: signal for code, (signal, is_enough) in enumerate(candidates) if signal and is_enough}
+    with single_threaded_blas():
+        victims = _fit_victims(panel, activity, signals, WindowModel(options, map_victims=map_victims))
+    related = {frozenset(call) for call in calls if call[0] != call[1]}
+    pairs = [pair for victim in victims.values() for pair in _describe_pairs(panel, activity, victim, related)]
+    assessments = [
+        _assess_workload(panel, activity, code, signal, victims.get(code))
+        for code, (signal, _) in enumerate(candidates)
+    ]
+    return _to_tables(pairs, assessments)
+
+
+def _fit_victims(
+    panel: Panel, activity: Activity, signals: Mapping[int, Signal], model: WindowModel
+) -> dict[int, _Victim]:
+    """Fit all victims twice. The residuals of the first fit show when a whole node or a shared backend was slow."""
+    model.fit(build_design(panel, activity, signal, model.options)[0] for signal in signals.values())
+    starts = {fit.victim: fit.slowdown for fit in model.fits_}
+    # In the second fit, other services explain away the part of an effect that reaches all nodes.
+    remote = {fit.victim: fit.remote_slowdowns for fit in model.fits_}
+    services = (fit for fit in model.fits_ if signals[fit.victim].name == LATENCY)
+    shared = SharedSlowness(
+        panel, activity, {fit.victim: (signals[fit.victim].rows, fit.residual) for fit in services}
+    )
+    overlaps = {}
+
+    def build_second_designs() -> Iterator[WindowDesign]:
+        for code, signal in signals.items():
+            design, overlaps[code] = build_design(panel, activity, signal, model.options, shared)
+            yield replace(design, start=starts[code])
+
+    model.fit(build_second_designs())
+    return {
+        fit.victim: _Victim(
+            signals[fit.victim], overlaps[fit.victim], replace(fit, remote_slowdowns=remote[fit.victim]), estimates
+        )
+        for fit, estimates in zip(model.fits_, model.estimate(), strict=True)
+    }
+
+
+def _describe_pairs(
+    panel: Panel, activity: Activity, victim: _Victim, related: set[frozenset[str]]
+) -> Iterator[dict[str, Any]]:
+    """Yield the columns of `WINDOW_ESTIMATES` and `WINDOW_PAIRS` for each of a victim's neighbours."""
+    overlaps, estimates, name = victim.overlaps, victim.estimates, panel.workloads[victim.fit.victim]
+    positions = {code: index for index, code in enumerate(victim.fit.likelihood.neighbours.workload.tolist())}
+    costs = _estimate_costs(panel, activity, victim)
+    for row, code in enumerate(overlaps.workload.tolist()):
+        pair = {
+            "victim": name,
+            "aggressor": panel.workloads[code],
+            "status": UNKNOWN,
+            "effective_overlaps": overlaps.exposure[row],
+            "activations": overlaps.windows[row],
+            "signal": victim.signal.name,
+            "resource": "",
+            "shared_minutes": overlaps.minutes[row],
+            "affected_share": overlaps.affected_share[row],
+            "remote_slowdown": victim.fit.remote_slowdowns.get(code),
+        }
+        index = positions.get(code)
+        if frozenset((name, panel.workloads[code])) in related:
+            yield pair | {"status": RELATED, "note": "calls"}
+        elif not activity.is_used[code].any():
+            yield pair | {"note": "low_usage"}
+        elif overlaps.is_steady[row]:
+            yield pair | {"note": "steady_usage"}
+        elif index is None:
+            yield pair | {"note": "too_many_neighbours"}
+        elif estimates.error[index] > _MAX_ERROR and estimates.probability[index] < _CLEAR_PROBABILITY:
+            yield pair | {"note": "too_little_evidence"}
+        else:
+            is_likely = estimates.probability[index] >= 0.5
+            was_measured = np.isfinite(panel.busy_usage[code]).any()
+            yield pair | {
+                "status": SHARED_CAUSE if pair["remote_slowdown"] and not is_likely else OBSERVED,
+                **{key: getattr(estimates, key)[index] for key in ("slowdown", "low", "high", "probability")},
+                "resource": RESOURCES[estimates.resource[index]] if is_likely and was_measured else "",
+                "latency_cost_s_per_day": costs[index] if victim.signal.name == LATENCY else None,
+                "note": "",
+            }
+
+
+def _estimate_costs(panel: Panel, activity: Activity, victim: _Victim) -> Floats:
+    """Return the request seconds per day that each estimated neighbour adds to a victim's latency."""
+    rows, code = victim.signal.rows, victim.fit.victim
+    nearby = activity.measure_exposure(rows)
+    position = np.searchsorted(nearby.workload, victim.fit.likelihood.neighbours.workload)
+    exposure = nearby.activity[:, len(RESOURCES) * position + victim.estimates.resource]
+    latency = panel.latency_sum[rows].astype(np.float64)
+    undisturbed = latency / (1 + exposure @ victim.estimates.slowdown)
+    lost_share = victim.estimates.slowdown * (undisturbed @ exposure) / max(latency.sum(), 1e-12)
+    costs: Floats = lost_share * panel.total_latency[code] * _DAY_S / panel.observed_s
+    return costs
+
+
+def _assess_workload(
+    panel: Panel, activity: Activity, code: int, signal: Signal | None, victim: _Victim | None
+) -> dict[str, Any]:
+    """Return one row of `WORKLOAD_ASSESSMENTS`."""
+    if victim is None:
+        reason = "too_little_history" if signal else "no_latency_signal"
+    else:
+        reason = "" if len(victim.overlaps.workload) else "no_neighbours"
+    requests = panel.total_requests[code]
+    other_slowdowns = victim.fit.other_slowdowns if victim and victim.signal.name == LATENCY else {}
+    return {
+        "workload": panel.workloads[code],
+        "signal": signal.name if signal else "",
+        "assessed": not reason,
+        "reason": reason,
+        "replicas": int(activity.replicas[code]),
+        "requests": requests,
+        "mean_latency_s": panel.total_latency[code] / requests if requests else None,
+        "window_s": panel.window_s,
+        **{f"{cause}_slowdown": other_slowdowns.get(cause) for cause in (CPU_LIMIT, OWN_LOAD, SHARED_BACKEND)},
+    }
+
+
+def _to_tables(pairs: list[dict[str, Any]], assessments: list[dict[str, Any]]) -> WindowAnalysis:
+    return WindowAnalysis(
+        pa.Table.from_pylist(pairs, WINDOW_ESTIMATES),
+        pa.Table.from_pylist(pairs, WINDOW_PAIRS),
+        pa.Table.from_pylist(assessments, WORKLOAD_ASSESSMENTS),
+    )

@@ -1,0 +1,1 @@
+"""Turn per-pod time windows into the inputs of the window model."""

@@ -1,0 +1,89 @@
+"""The noise in a latency series: a slow drift plus independent measurement noise.
+
+The drift is a first-order autoregressive process. Subtracting ``persistence`` times the previous value leaves a
+series whose covariance is tridiagonal, so its Cholesky factor (the exact Kalman filter) takes linear time.
+
+References:
+    Ansley, Biometrika 66 (1979) 59.
+"""
+
+from dataclasses import dataclass
+
+import numpy as np
+from scipy import linalg, optimize, special
+
+from featurestore.array_types import Floats, Ints
+
+#: The parameters are estimated from at most this many rows.
+_MAX_ROWS = 4_000
+#: Degrees of freedom of the Student's t distribution that keeps outliers from deciding the parameters.
+_DEGREES_OF_FREEDOM = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class NoiseModel:
+    """The correlation of the noise over time.
+
+    Attributes:
+        persistence: Correlation of the drift between consecutive windows.
+        drift_ratio: Variance of one step of the drift, divided by the variance of the measurement noise.
+    """
+
+    persistence: float
+    drift_ratio: float
+
+
+class Whitener:
+    """Transforms series so that their noise becomes independent with equal variance."""
+
+    def __init__(self, model: NoiseModel, gap: Floats, noise: Floats) -> None:
+        """Factorise the covariance.
+
+        Args:
+            model: The parameters of the noise.
+            gap: Windows since the previous row, or infinity where a new series starts, shape (n,).
+            noise: Relative variance of each row's measurement noise, shape (n,).
+        """
+        self._carry = model.persistence**gap
+        drift_variance = model.drift_ratio / (1 - model.persistence**2)
+        bands = np.zeros((2, len(gap)))
+        bands[0] = drift_variance * (1 - self._carry**2) + noise + self._carry**2 * np.roll(noise, 1)
+        bands[1, :-1] = -self._carry[1:] * noise[:-1]
+        self._factor = linalg.cholesky_banded(bands, lower=True, check_finite=False)
+
+    @property
+    def log_determinant(self) -> float:
+        """The log determinant of the covariance."""
+        return 2 * float(np.log(self._factor[0]).sum())
+
+    def apply(self, columns: Floats) -> Floats:
+        """Return the standardised one-step prediction errors of each column, shape (n, k)."""
+        differences = np.array(columns, order="F")
+        differences[1:] -= self._carry[1:, None] * differences[:-1]
+        whitened: Floats = linalg.lapack.dtbtrs(self._factor, differences, uplo="L", overwrite_b=True)[0]
+        return whitened
+
+
+def find_gaps(series: Ints, window: Ints) -> Floats:
+    """Return the number of windows since the previous row, or infinity for the first row of each series."""
+    return np.where(np.diff(series, prepend=-1) == 0, np.diff(window, prepend=0), np.inf)
+
+
+def fit_noise_model(residual: Floats, gap: Floats, noise: Floats) -> NoiseModel:
+    """Estimate the correlation of the noise by robust maximum likelihood. See `Whitener` for the arguments."""
+    residual, gap, noise = residual[:_MAX_ROWS, None], gap[:_MAX_ROWS], noise[:_MAX_ROWS]
+
+    def to_model(parameters: Floats) -> NoiseModel:
+        return NoiseModel(float(special.expit(parameters[0])), float(np.exp(parameters[1])))
+
+    def deviance(parameters: Floats) -> float:
+        whitener = Whitener(to_model(parameters), gap, noise)
+        squares = whitener.apply(residual) ** 2 + 1e-12
+        variance = np.mean(np.sqrt(squares)) ** 2
+        misfit = (_DEGREES_OF_FREEDOM + 1) * np.log1p(squares / (_DEGREES_OF_FREEDOM * variance)).sum()
+        return float(whitener.log_determinant + len(squares) * np.log(variance) + misfit)
+
+    simplex = [[2.0, -1.0], [3.0, -1.0], [2.0, -2.5]]
+    settings = {"initial_simplex": simplex, "xatol": 0.3, "fatol": 1.0, "maxfev": 40}
+    bounds = [(0.0, 5.0), (-5.0, 4.0)]
+    return to_model(optimize.minimize(deviance, simplex[0], method="Nelder-Mead", bounds=bounds, options=settings).x)

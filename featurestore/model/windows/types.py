@@ -1,0 +1,133 @@
+"""The inputs, options and results of the window model.
+
+Workloads and pods are identified by integer codes. Slowdowns are fractions: 0.25 means 25 % more latency next to one
+pod of the aggressor at its busy usage. In shapes, n is the number of the victim's rows (one per pod and window), T
+the number of windows in which it has rows, and A the number of its neighbours.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from scipy import sparse
+
+from featurestore.array_types import Floats, Ints, Mask, Singles
+
+#: The resources through whose usage a neighbour's activity is measured.
+RESOURCES = ("cpu", "network", "disk")
+
+#: Groups of covariates whose effect is reported, because it explains slowness that is no neighbour's fault.
+CPU_LIMIT, OWN_LOAD, SHARED_BACKEND = "cpu_limit", "own_load", "shared_backend"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WindowOptions:
+    """Hyperparameters of the window model. The defaults suit histories from minutes to weeks.
+
+    Attributes:
+        window_s: Length of the analysed windows in seconds. By default it is chosen from the data.
+        min_windows: A victim with fewer windows is not assessed.
+        max_rows: A victim with more rows is fitted on some of its nodes, which bounds time and memory.
+        max_neighbours: Maximum number of neighbours that are estimated for one victim.
+        interval: Probability mass of the reported interval.
+    """
+
+    window_s: float | None = None
+    min_windows: int = 15
+    max_rows: int = 40_000
+    max_neighbours: int = 80
+    interval: float = 0.90
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Neighbours:
+    """The workloads that shared a node with one victim.
+
+    Attributes:
+        workload: Workload codes, ascending, shape (A,).
+        usable: Whether the usage of each resource can reveal an effect, shape (A, 3).
+        log_usage: Log of the busy usage relative to that of a typical heavy user, shape (A, 3).
+    """
+
+    workload: Ints
+    usable: Mask
+    log_usage: Floats
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WindowDesign:
+    """The regression input for one victim. Rows are sorted by pod and then by window.
+
+    Attributes:
+        victim: Workload code of the victim.
+        response: Log of the mean latency, or of its substitute from CPU pressure, shape (n,).
+        noise: Relative variance of each response's measurement noise, shape (n,).
+        pod: Pod index, from 0, shape (n,).
+        window: Window number, shape (n,).
+        windows_per_block: Errors may be correlated in any way within blocks of this many windows.
+        misalignment: Share of an exposure's effect that may be misplaced because usage is measured imprecisely.
+        neighbours: The candidate aggressors.
+        exposure: Usage on the victim's node as a multiple of one busy pod's, shape (n, 3 A). Column ``3 a + r``
+            belongs to neighbour a and resource r.
+        covariates: Other causes of slowness by group, each of shape (n, k). Their effects cannot be negative.
+        peers: Unexplained log latency of other services, shape (T, k).
+        placebos: Activity of other workloads anywhere in the cluster, shape (T, m).
+        placebo_workload: Workload code of each placebo column, shape (m,).
+        placebo_sd: Prior standard deviation of each placebo's effect, shape (m,).
+        start: Slowdowns from which the iterations start, shape (A, 3).
+    """
+
+    victim: int
+    response: Floats
+    noise: Floats
+    pod: Ints
+    window: Ints
+    windows_per_block: int
+    misalignment: float
+    neighbours: Neighbours
+    exposure: sparse.csr_array
+    covariates: Mapping[str, Floats]
+    peers: Floats
+    placebos: Floats
+    placebo_workload: Ints
+    placebo_sd: Floats
+    start: Floats | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Likelihood:
+    """A normal approximation to the likelihood of one victim's slowdowns b: ``exp(shift'b - b'precision b / 2)``.
+
+    Attributes:
+        neighbours: The candidate aggressors.
+        precision: Shape (3 A, 3 A), in the column order of `WindowDesign.exposure`.
+        shift: Shape (3 A,).
+        inflation: Factor by which correlated errors increase the variance of each neighbour's estimate, shape (A,).
+        misalignment: See `WindowDesign`.
+    """
+
+    neighbours: Neighbours
+    precision: Singles
+    shift: Floats
+    inflation: Floats
+    misalignment: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WindowFit:
+    """One victim's regression result.
+
+    Attributes:
+        victim: Workload code of the victim.
+        likelihood: What the data says about its slowdowns.
+        slowdown: Posterior means under the default prior, shape (A, 3).
+        residual: The response without the effects of neighbours, covariates and pods, shape (n,).
+        remote_slowdowns: Clear slowdowns by workloads wherever they run, by workload code.
+        other_slowdowns: Clear slowdowns by `CPU_LIMIT`, `OWN_LOAD` and `SHARED_BACKEND`.
+    """
+
+    victim: int
+    likelihood: Likelihood
+    slowdown: Floats
+    residual: Singles
+    remote_slowdowns: Mapping[int, float]
+    other_slowdowns: Mapping[str, float]
