@@ -1,7 +1,8 @@
 apiVersion: v2
 name: colocation-advisor
-description: Learns which functions slow each other down and recommends where new pods should run.
+description: Learns which workloads slow each other down and recommends where new pods should run.
 type: application
-version: 0.1.0
+version: 0.2.0
 appVersion: 0.1.0
-kubeVersion: '>=1.21.0-0'
+kubeVersion: ">=1.29.0-0"
+keywords: [scheduling, noisy-neighbour, affinity, prometheus]

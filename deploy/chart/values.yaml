@@ -1,68 +1,114 @@
-# There is no published image; see deploy/README.md for how to build one.
-image: colocation-advisor:0.1.0
+# How the webhook treats new pods: observe (change nothing), prefer or require.
+mode: observe
 
-# Number of webhook replicas.
-replicas: 2
+prometheus:
+  # A server that scrapes cAdvisor and node-exporter.
+  url: http://prometheus.monitoring:9090
+  # Keys of `existingSecret` that hold a bearer token and a CA bundle, if the server needs them.
+  tokenKey: ""
+  caKey: ""
 
-# Size of the history volume.
-storage: 20Gi
+# Only for clusters that run OpenWhisk.
+openwhisk:
+  url: ""
+  # OpenWhisk namespaces to collect. `existingSecret` holds the API key of each one under its name.
+  namespaces: []
+  # The Kubernetes namespace of the invokers, for `features.invokerLogs`.
+  invokerNamespace: openwhisk
 
-# Source of certificates: own (built in), certManager, or none (you create the Secret colocation-advisor-tls).
+# A Secret with credentials for the data sources. Its keys become files in /etc/colocate/secrets.
+existingSecret: ""
+
+# The name under which the history is stored. A new name starts a new history.
+clusterName: cluster
+
+# Any setting from docs/reference/settings.md, merged with the chart's defaults. The first entry of `clusters` is merged
+# with the values above. The result is stored in a ConfigMap, so keep credentials in `existingSecret`.
+settings: {}
+#  advice:
+#    namespaces: {shop: prefer}
+#  clusters:
+#    - prometheus:
+#        match: cluster="production"
+
+# There is no published image. deploy/README.md explains how to build one.
+image:
+  repository: colocation-advisor
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+nameOverride: ""
+fullnameOverride: ""
+
+# The history volume. `helm uninstall` keeps it, and a new release with the same name uses it again.
+persistence:
+  # Defaults to the size of the release's existing claim, or else to 20Gi.
+  size: ""
+  # Defaults to the cluster's default class. "-" selects no class.
+  storageClass: ""
+  existingClaim: ""
+
+# Number of webhook replicas. There is always one writer.
+replicaCount: 2
+
+# Resources of the writer, which collects and trains, and of the CronJobs. docs/explanation/scale.md helps with sizing.
+resources:
+  requests: {cpu: 100m, memory: 768Mi}
+  limits: {memory: 4Gi}
+
+webhook:
+  # Avoid a CPU limit here, because throttling delays the creation of pods.
+  resources:
+    requests: {cpu: 50m, memory: 384Mi}
+    limits: {memory: 1Gi}
+
+# The controller that creates tokens and certificates.
+bootstrap:
+  resources:
+    requests: {cpu: 10m, memory: 128Mi}
+    limits: {memory: 256Mi}
+
+# These values apply to all pods.
+podAnnotations: {}
+podLabels: {}
+priorityClassName: ""
+nodeSelector: {}
+tolerations: []
+affinity: {}
+extraEnv: []
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+
+# Source of certificates: own (built in), certManager, or none (you create the Secrets NAME-tls and NAME-tokens).
 certificates: own
 
-# Require webhook clients to present a certificate from the CA in the ConfigMap colocation-advisor-client-ca.
+# Require webhook clients to present a certificate from the CA in the ConfigMap NAME-client-ca.
 clientCertificates: false
 
 # Scheduler of collection and training: builtIn (the writer) or cron (CronJobs on the writer's node).
 schedule: builtIn
 
 networkPolicies: true
+
+# Create ServiceMonitors for the Prometheus operator.
 serviceMonitor: false
 
 # Each feature adds the permissions that it needs.
 features:
+  invokerLogs: false
   disks: false
   diskReservations: false
   hosts: false
   regions: false
   regionOperators: false
-
-# colocate.toml
-settings: |
-  [store]
-  path = "/var/lib/colocate/colocation.duckdb"
-  control = "/var/lib/colocate/colocation.control.sqlite"
-  snapshot = "/var/lib/colocate/colocation.snapshot"
-  spool = "/var/lib/colocate/spool"
-
-  [advice]
-  mode = "observe"
-
-  [serve]
-  tls_cert = "/etc/colocate/tls/tls.crt"
-  tls_key = "/etc/colocate/tls/tls.key"
-  token_file = "/etc/colocate/tokens/token"
-  replica_token_file = "/etc/colocate/tokens/replica"
-  open_admission = true
-
-  # The optional features enable these and add the permissions that they need.
-  [disks]
-  collect = false
-
-  [regions]
-  follow = false
-
-  [[clusters]]
-  name = "cluster"
-
-  [clusters.kubernetes]
-
-  [clusters.prometheus]
-  url = "http://prometheus.monitoring:9090"
-
-  # [clusters.openwhisk]
-  # url = "https://openwhisk.example.org"
-  #
-  # [[clusters.openwhisk.namespaces]]
-  # name = "guest"
-  # key_file = "/etc/colocate/openwhisk/guest"

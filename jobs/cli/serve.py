@@ -68,6 +68,9 @@ def bootstrap(
     webhook: Annotated[
         str, typer.Option("--webhook", help="MutatingWebhookConfiguration that receives the CA bundle")
     ] = "",
+    secret_prefix: Annotated[
+        str, typer.Option("--secret-prefix", help="prefix of the names of the Secrets")
+    ] = "colocation-advisor",
     tokens_only: Annotated[bool, typer.Option("--tokens-only", help="create tokens but no certificates")] = False,
     once: Annotated[bool, typer.Option("--once", help="run once and exit, with code 3 if a step failed")] = False,
     every: Annotated[float, typer.Option("--every", min=1.0, help="seconds between checks")] = 43200.0,
@@ -83,7 +86,7 @@ def bootstrap(
 
     logs.configure()
     controller = CertificateController(
-        KubernetesClient(), CertificateConfig(namespace, host, webhook, tokens_only=tokens_only)
+        KubernetesClient(), CertificateConfig(namespace, host, webhook, secret_prefix, tokens_only)
     )
     if once:
         raise typer.Exit(0 if controller.reconcile() else 3)

@@ -53,6 +53,18 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
         ),
         "",
     ),
+    "workloads": FeaturePermissions(
+        lambda settings: settings.replica.writer is None,
+        (
+            *(
+                Permission("apps", name, ("get", "list"))
+                for name in ("daemonsets", "deployments", "replicasets", "statefulsets")
+            ),
+            *(Permission("batch", name, ("get", "list")) for name in ("cronjobs", "jobs")),
+            Permission("serving.knative.dev", "services", ("get", "list")),
+        ),
+        "",
+    ),
     "disks": FeaturePermissions(
         lambda settings: settings.disks.live or (settings.disks.collect and settings.replica.writer is None),
         (

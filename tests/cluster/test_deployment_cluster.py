@@ -2,7 +2,6 @@
 
 import base64
 from datetime import UTC, datetime, timedelta
-from itertools import pairwise
 from typing import Any
 
 import httpx
@@ -115,7 +114,7 @@ def test_writer_and_replica_work_with_only_their_service_account_permissions(
 def test_certificates_are_rotated_and_the_ca_bundle_stays_consistent(installation: Installation) -> None:
     """Advance the clock past the renewal times of the 90-day certificate and the 1,825-day CA."""
     arguments = installation.container("Deployment", BOOTSTRAP)["args"]
-    hosts = [value for option, value in pairwise(arguments) if option == "--host"]
+    hosts = [argument.removeprefix("--host=") for argument in arguments if argument.startswith("--host=")]
     client = KubernetesClient(kubeconfig=installation.kubeconfig(BOOTSTRAP))
 
     def reconcile_after(days: float) -> dict[str, bytes]:

@@ -104,9 +104,9 @@ def test_kubectl_apply_is_idempotent_and_delete_removes_everything(cluster: Clus
     wait_for(lambda: not any(_existing(cluster, documents, system).values()))
 
 
-def test_helm_uninstall_removes_everything_except_crds(cluster: Cluster, namespace: str) -> None:
+def test_helm_uninstall_removes_everything_except_crds_and_the_history(cluster: Cluster, namespace: str) -> None:
     """Helm never deletes CRDs, because that would delete their objects too."""
-    documents = render_chart(*EVERYTHING, namespace=namespace)
+    documents = render_chart(*EVERYTHING, namespace=namespace, release="advisor")
     values = [part for value in EVERYTHING for part in ("--set", value)]
     where = ("-n", namespace)
     _run(
@@ -127,5 +127,5 @@ def test_helm_uninstall_removes_everything_except_crds(cluster: Cluster, namespa
     finally:
         _run(cluster, "helm", "uninstall", "advisor", *where)
     left = {key for key, is_there in _existing(cluster, documents, namespace).items() if is_there}
-    assert {kind for kind, _ in left} == {"CustomResourceDefinition"}
+    assert {kind for kind, _ in left} == {"CustomResourceDefinition", "PersistentVolumeClaim"}
     assert _run(cluster, "helm", "list", "-q", *where).split() == []

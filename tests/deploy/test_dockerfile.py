@@ -11,9 +11,7 @@ import venv
 from pathlib import Path
 
 import pytest
-
-from deploy.installation import Installation
-from deploy.pods import SECURITY
+import yaml
 
 ROOT = Path(__file__).parents[2]
 DOCKERFILE = ROOT / "deploy" / "Dockerfile"
@@ -50,9 +48,12 @@ def test_copied_paths_exist_and_are_in_the_build_context() -> None:
 
 def test_user_and_image_name_match_the_manifests() -> None:
     steps = dict(_instructions())
-    assert steps["USER"] == f"{SECURITY['runAsUser']}:{SECURITY['runAsGroup']}"
+    values, chart = (
+        yaml.safe_load((ROOT / "deploy/chart" / name).read_text()) for name in ("values.yaml", "Chart.yaml")
+    )
+    assert steps["USER"] == "{runAsUser}:{runAsGroup}".format(**values["podSecurityContext"])
     assert steps["ENTRYPOINT"] == '["colocate"]'
-    assert f"-t {Installation().image} " in DOCKERFILE.read_text(encoding="utf-8")
+    assert f"-t {values['image']['repository']}:{chart['appVersion']} " in DOCKERFILE.read_text(encoding="utf-8")
 
 
 @pytest.mark.slow

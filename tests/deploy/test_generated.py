@@ -1,7 +1,6 @@
 """Check that the committed manifests are up to date, and that Kustomize and Helm render the same objects."""
 
 import importlib
-import json
 import os
 import subprocess
 from pathlib import Path
@@ -12,10 +11,8 @@ import pytest
 import yaml
 from pydantic import ValidationError
 
-from deploy.components import OPTIONAL
-from deploy.generate import DIRECTORY, GENERATED_DIRECTORIES, documents
-from deploy.kustomize import OVERLAYS
 from tests.support.renderers import DEPLOY, find_program, render_chart, render_kustomize
+from tools.render_kustomize import COMPONENTS, render_files, strip_helm_fields
 
 #: The Helm values that correspond to each Kustomize overlay.
 VALUES: dict[str, tuple[str, ...]] = {
@@ -29,14 +26,10 @@ VALUES: dict[str, tuple[str, ...]] = {
 Documents = list[dict[str, Any]]
 
 
-def test_the_committed_files_match_the_generator() -> None:
-    committed = {
-        str(path.relative_to(DIRECTORY)): path.read_text(encoding="utf-8")
-        for name in GENERATED_DIRECTORIES
-        for path in (DIRECTORY / name).rglob("*")
-        if path.is_file()
-    }
-    assert committed == documents()
+@pytest.mark.slow
+def test_the_committed_files_match_the_chart() -> None:
+    files = render_files(str(find_program("helm")))
+    assert {path: path.read_text(encoding="utf-8") for path in files} == files, "run `make manifests`"
 
 
 def _index_by_identity(objects: Documents) -> dict[tuple[str, str, str], dict[str, Any]]:
@@ -48,11 +41,11 @@ def _index_by_identity(objects: Documents) -> dict[tuple[str, str, str], dict[st
     return index
 
 
-@pytest.mark.parametrize("overlay", OVERLAYS)
+@pytest.mark.parametrize("overlay", VALUES)
 @pytest.mark.slow
 def test_helm_and_kustomize_render_the_same_objects(overlay: str) -> None:
     """The exceptions: Helm creates no namespace, and always includes all CRDs."""
-    by_helm = _index_by_identity(render_chart(*VALUES[overlay]))
+    by_helm = _index_by_identity(strip_helm_fields(render_chart(*VALUES[overlay])))
     by_kustomize = _index_by_identity(render_kustomize(f"overlays/{overlay}"))
     del by_kustomize["Namespace", "", "colocation-system"]
     crds = {key for key in by_helm if key[0] == "CustomResourceDefinition"}
@@ -67,13 +60,13 @@ _THIRD_PARTY_GROUPS = {"monitoring.coreos.com", "cert-manager.io"}
 
 def _render(variant: str) -> Documents:
     if variant == "helm":
-        return render_chart("clientCertificates=true", "serviceMonitor=true", namespace="elsewhere")
+        return render_chart("clientCertificates=true", "serviceMonitor=true", namespace="elsewhere", release="other")
     return render_kustomize(f"overlays/{variant}")
 
 
 @pytest.mark.parametrize(
     ("variant", "version"),
-    [("cert-manager", "1.37"), ("everything", "1.25"), ("everything", "1.37"), ("helm", "1.37")],
+    [("cert-manager", "1.37"), ("everything", "1.29"), ("everything", "1.37"), ("helm", "1.37")],
 )
 @pytest.mark.slow
 def test_every_object_is_valid_without_unknown_fields(variant: str, version: str) -> None:
@@ -138,11 +131,6 @@ def test_an_invalid_third_party_object_is_detected(kind: str, path: tuple[Any, .
         _model(invalid).model_validate(invalid, extra="forbid")
 
 
-def test_every_component_except_client_certificates_is_in_an_overlay() -> None:
-    used = {name for _, components in OVERLAYS.values() for name in components}
-    assert set(OPTIONAL) - used == {"client-certificates"}
-
-
 @pytest.mark.slow
 def test_helm_lint_passes() -> None:
     result = subprocess.run(
@@ -152,30 +140,6 @@ def test_helm_lint_passes() -> None:
         check=False,
     )
     assert result.returncode == 0, result.stdout
-
-
-@pytest.mark.parametrize(
-    ("setting", "expected_error"),
-    [
-        ("features.diskReservations=true", "/features/disks"),
-        ("features.regionOperators=true", "/features/regions"),
-        ("features.hosts=maybe", "/features/hosts"),
-        ("featuers.hosts=true", "featuers"),
-        ("features.gpu=true", "gpu"),
-        ("schedule=never", "/schedule"),
-        ("certificates=both", "/certificates"),
-        ("replicas=0", "/replicas"),
-        ("replicas=many", "/replicas"),
-        ("image=", "/image"),
-        ("storage=much", "/storage"),
-    ],
-)
-@pytest.mark.slow
-def test_invalid_helm_values_are_rejected_by_name(setting: str, expected_error: str) -> None:
-    command = [str(find_program("helm")), "template", "advisor", str(DEPLOY / "chart"), "--set", setting]
-    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
-    assert result.returncode != 0
-    assert expected_error in result.stderr.replace("'", "").replace(".", "/")
 
 
 def _render_custom_overlay(directory: Path, *components: str) -> subprocess.CompletedProcess[str]:
@@ -211,14 +175,13 @@ def test_conflicting_components_and_missing_dependencies_are_rejected(
 
 @pytest.mark.slow
 def test_component_dependencies_render_and_are_documented(tmp_path: Path) -> None:
-    needs = {name: component.needs for name, component in OPTIONAL.items() if component.needs}
-    assert needs == {"disk-reservations": "disks", "region-operators": "regions"}
+    needs = {"disk-reservations": "disks", "region-operators": "regions"}
     result = _render_custom_overlay(
         tmp_path, *(name for feature, needed in needs.items() for name in (needed, feature))
     )
     assert result.returncode == 0, result.stderr
     rows = {row[1].strip(" `"): row[-2].strip(" `") for row in map(_cells, _readme()) if len(row) == 6}
-    assert {name: rows[name] for name in OPTIONAL if rows.get(name)} == needs
+    assert {name: rows[name] for name in COMPONENTS if rows.get(name)} == needs
 
 
 def _readme() -> list[str]:
@@ -227,10 +190,3 @@ def _readme() -> list[str]:
 
 def _cells(line: str) -> list[str]:
     return line.split("|")
-
-
-def test_every_chart_value_has_a_schema() -> None:
-    schema = json.loads((DEPLOY / "chart" / "values.schema.json").read_text())
-    values = yaml.safe_load((DEPLOY / "chart" / "values.yaml").read_text())
-    assert set(schema["properties"]) == {*values, "global"}
-    assert set(schema["properties"]["features"]["properties"]) == set(values["features"])

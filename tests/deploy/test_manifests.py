@@ -11,11 +11,6 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from deploy import rbac
-from deploy.components import BASE, OPTIONAL, SETTINGS
-from deploy.installation import Installation
-from deploy.kustomize import OVERLAYS
-from deploy.networking import REPLICA_METRICS, monitors, webhook
 from jobs.config import Settings
 from jobs.metrics import pipeline_health
 from jobs.metrics.request_counters import ServerCounters
@@ -24,15 +19,16 @@ from pipeline.objects import parse_workflow_yaml
 from rules.recommend import recommend
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
+from tests.support.renderers import read_component
 from tests.support.scenarios import NOW, Scenario, node
 from tools.docgen import metrics
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
-INSTALL = Installation()
 COMPONENTS = {
-    "base": [document for build in BASE.values() for document in build(INSTALL)],
-    **{name: part.build(INSTALL) for name, part in OPTIONAL.items()},
+    name: read_component(name) for name in ("base", *(path.name for path in DEPLOY.glob("kustomize/components/*")))
 }
+[SETTINGS] = [item["data"]["colocate.toml"] for item in COMPONENTS["base"] if item["kind"] == "ConfigMap"]
+[WEBHOOK] = [item["webhooks"][0] for item in COMPONENTS["base"] if "webhooks" in item]
 WORKFLOW_CRD = yaml.safe_load((DEPLOY / "workflows" / "crd.yaml").read_text(encoding="utf-8"))
 FEATURES = {"disks", "disk-reservations", "hosts", "regions", "region-operators"}
 
@@ -103,8 +99,10 @@ def test_the_writer_and_the_replicas_have_read_only_roles() -> None:
     roles = {role["metadata"]["name"]: role for role in _objects("ClusterRole")}
     assert _objects("Role") == []
     resources = ("namespaces", "nodes", "pods", "services", "workflows")
-    for name in ("colocation-advisor", "colocation-advisor-webhook"):
-        assert _verbs_by_resource([roles[name]]) == dict.fromkeys(resources, READ)
+    assert _verbs_by_resource([roles["colocation-advisor-webhook"]]) == dict.fromkeys(resources, READ)
+    writer = _verbs_by_resource([roles["colocation-advisor"]])
+    assert set(writer) == {*resources, "daemonsets", "deployments", "replicasets", "statefulsets", "cronjobs", "jobs"}
+    assert all(verbs <= READ for verbs in writer.values())
     for binding in _objects("ClusterRoleBinding"):
         assert [binding["roleRef"]["name"]] == [subject["name"] for subject in binding["subjects"]]
 
@@ -151,6 +149,13 @@ def test_disks_is_the_only_feature_bound_to_the_replicas() -> None:
             assert name in ("base", "disks")
 
 
+def test_invoker_logs_can_be_read_only_in_the_namespace_of_openwhisk() -> None:
+    [role], [binding] = _objects("Role", "invoker-logs"), _objects("RoleBinding", "invoker-logs")
+    assert not _objects("ClusterRole", "invoker-logs")
+    assert role["metadata"]["namespace"] == binding["metadata"]["namespace"] == "openwhisk"
+    assert _verbs_by_resource([role]) == {"pods": {"get", "list"}, "pods/log": {"get"}}
+
+
 def test_stream_job_submitters_have_a_separate_role() -> None:
     roles = {role["metadata"]["name"] for role in _objects("ClusterRole", "hosts")}
     assert roles == {"colocation-advisor-hosts", "colocation-advisor-stream-jobs"}
@@ -162,7 +167,7 @@ def test_the_certificate_controller_is_limited_to_three_secrets_and_one_webhook(
         ["colocation-advisor-ca", "colocation-advisor-tls", "colocation-advisor-tokens"]
     ]
     assert [rule["verbs"] for rule in role["rules"] if "resourceNames" not in rule] == [["create"]]
-    assert cluster_role["rules"] == list(rbac.CA_BUNDLE)
+    assert _verbs_by_resource([cluster_role]) == {"mutatingwebhookconfigurations": {"get", "patch"}}
     assert cluster_role["rules"][0]["resourceNames"] == ["colocation-advisor"]
     assert not _objects("ClusterRole", "cert-manager"), "cert-manager fills in the CA itself"
 
@@ -185,7 +190,7 @@ def test_each_feature_config_map_enables_its_setting(feature: str, monkeypatch: 
 
 
 def test_an_unavailable_webhook_does_not_block_pods() -> None:
-    [hook] = webhook(INSTALL)["webhooks"]
+    hook = WEBHOOK
     assert hook["failurePolicy"] == "Ignore"
     assert 1 <= hook["timeoutSeconds"] <= 3
     assert hook["sideEffects"] in ("None", "NoneOnDryRun")
@@ -195,16 +200,12 @@ def test_an_unavailable_webhook_does_not_block_pods() -> None:
 
 
 def test_namespaces_are_excluded_by_name_by_label_and_in_the_settings() -> None:
-    [hook] = webhook(INSTALL)["webhooks"]
+    hook = WEBHOOK
     by_name, by_label = hook["namespaceSelector"]["matchExpressions"]
     assert {"kube-system", "colocation-system"} <= set(by_name["values"])
     assert by_label == {"key": "colocation.internal/ignore", "operator": "DoesNotExist"}
     assert hook["objectSelector"]["matchExpressions"][1] == by_label
-    for name in ("colocation-advisor", "colocation-advisor-webhook"):
-        settings = {
-            variable["name"]: variable["value"] for variable in _pod_templates()[name]["spec"]["containers"][0]["env"]
-        }
-        assert set(by_name["values"]) == set(yaml.safe_load(settings["COLOCATE_ADVICE__EXCLUDED_NAMESPACES"]))
+    assert by_name["values"] == tomllib.loads(SETTINGS)["advice"]["excluded_namespaces"]
 
 
 def test_the_default_settings_load_and_use_observe_mode() -> None:
@@ -254,6 +255,7 @@ def test_pods_pass_the_restricted_profile(name: str) -> None:
     assert pod["metadata"]["labels"]["colocation.internal/ignore"] == "true"
     spec = pod["spec"]
     assert not {"hostNetwork", "hostPID", "hostIPC", "initContainers"} & set(spec)
+    assert spec["enableServiceLinks"] is False
     assert spec["securityContext"]["runAsNonRoot"] is True
     assert spec["securityContext"]["runAsUser"] > 0
     assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
@@ -275,10 +277,7 @@ def test_replicas_are_spread_and_have_a_disruption_budget() -> None:
     assert deployment["spec"]["replicas"] == 2
     assert budget["spec"] == {"maxUnavailable": 1, "selector": {"matchLabels": labels}}
     spread = deployment["spec"]["template"]["spec"]["topologySpreadConstraints"]
-    assert [constraint["topologyKey"] for constraint in spread] == [
-        "kubernetes.io/hostname",
-        "topology.kubernetes.io/zone",
-    ]
+    assert [constraint["topologyKey"] for constraint in spread] == ["kubernetes.io/hostname"]
     assert not any("persistentVolumeClaim" in volume for volume in deployment["spec"]["template"]["spec"]["volumes"])
 
 
@@ -288,7 +287,7 @@ def test_each_service_selects_only_its_pods() -> None:
         assert selector.items() <= _pod_templates()[name]["metadata"]["labels"].items()
         others = [pod for other, pod in _pod_templates().items() if other != name]
         assert not any(selector.items() <= pod["metadata"]["labels"].items() for pod in others)
-    assert webhook(INSTALL)["webhooks"][0]["clientConfig"]["service"]["name"] in services
+    assert WEBHOOK["clientConfig"]["service"]["name"] in services
 
 
 def test_there_is_one_writer_and_cron_jobs_run_on_its_node() -> None:
@@ -300,7 +299,7 @@ def test_there_is_one_writer_and_cron_jobs_run_on_its_node() -> None:
         [term] = spec["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
         assert term["labelSelector"]["matchLabels"].items() <= labels.items()
         assert job["spec"]["concurrencyPolicy"] == "Forbid"
-    commands = [job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0]["args"][2:] for job in jobs]
+    commands = [job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0]["args"] for job in jobs]
     assert ["collect"] in commands and ["learn"] in commands
     [cron_config] = _objects("ConfigMap", "cronjobs")
     assert cron_config["data"] == {"COLOCATE_SCHEDULE__BUILT_IN": "false"}
@@ -311,7 +310,8 @@ def test_there_is_one_writer_and_cron_jobs_run_on_its_node() -> None:
 
 
 def test_every_overlay_has_exactly_one_certificate_source() -> None:
-    for _, components in OVERLAYS.values():
+    for file in DEPLOY.glob("kustomize/overlays/*/kustomization.yaml"):
+        components = [Path(path).name for path in yaml.safe_load(file.read_text())["components"]]
         assert len({"certificates", "cert-manager"} & set(components)) == 1
 
 
@@ -326,11 +326,10 @@ def test_only_per_process_metrics_are_scraped_from_replicas() -> None:
         )
         for family in families
     } | {"colocation_serving_restarts_total"}  # fmt: skip
-    allowed = re.compile("|".join(REPLICA_METRICS))
+    replica_monitor, writer_monitor = _objects("ServiceMonitor", "service-monitor")
+    allowed = re.compile(replica_monitor["spec"]["endpoints"][0]["metricRelabelings"][0]["regex"])
     assert {name for family in metrics.families() if allowed.fullmatch(name := metrics.name(family))} == per_process
     assert allowed.fullmatch("colocation_webhook_duration_seconds_bucket")
-    writer_monitor, replica_monitor = monitors(INSTALL)
-    assert replica_monitor["spec"]["endpoints"][0]["metricRelabelings"][0]["regex"] == allowed.pattern
     for monitor in (writer_monitor, replica_monitor):
         selector = monitor["spec"]["selector"]["matchLabels"]
         [service] = [

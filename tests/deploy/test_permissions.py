@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from deploy import rbac
 from jobs.doctor import kubernetes_checks
+from tests.support.renderers import read_component
 
 
 def granted_permissions(rules: Iterable[Any]) -> set[tuple[str, str, str]]:
@@ -28,14 +28,20 @@ def checked_permissions(*features: str) -> set[tuple[str, str, str]]:
     }
 
 
+def role_rules(component: str, kind: str = "ClusterRole") -> list[Any]:
+    name = "colocation-advisor" if component == "base" else f"colocation-advisor-{component}"
+    [role] = [item for item in read_component(component) if (item["kind"], item["metadata"]["name"]) == (kind, name)]
+    return list(role["rules"])
+
+
 ROLES = {
-    ("answering",): rbac.CORE,
-    ("disks",): rbac.DISKS,
-    ("disk reservations",): rbac.DISK_RESERVATIONS,
-    ("lease of disk reservations",): rbac.LEASES,
-    ("host pools",): rbac.NODE_CHANGES,
-    ("regions",): rbac.REGIONS,
-    ("region operators",): rbac.OPERATORS,
+    ("answering", "workloads"): role_rules("base"),
+    ("disks",): role_rules("disks"),
+    ("disk reservations",): role_rules("disk-reservations"),
+    ("lease of disk reservations",): role_rules("disk-reservations", "Role"),
+    ("host pools",): role_rules("hosts"),
+    ("regions",): role_rules("regions"),
+    ("region operators",): role_rules("region-operators"),
 }
 
 

@@ -129,16 +129,16 @@ class Installation:
         """Run the server of a pod on a free loopback port, without a Prometheus source."""
         root = self.mount_volumes(name)
         text = _relocate_paths(root, self._config_map_data("colocation-advisor")["colocate.toml"])
-        text = re.sub(r"\[clusters\.prometheus\]\nurl = .*\n", "", text)
-        config = root / "colocate.toml"
+        text = re.sub(r"\[clusters\.prometheus\]\n *url = .*\n", "", text)
+        config = root / "etc" / "colocate" / "settings" / "colocate.toml"
+        config.parent.mkdir(exist_ok=True)
         config.write_text(text)
         environment = self.environment(
             kind, name, root, COLOCATE_SERVE__HOST="127.0.0.1", COLOCATE_SERVE__PORT="0", **more
         )
         log = root / "log"
-        assert self.container(kind, name)["args"][2:] == ["serve"]
         with log.open("wb") as stderr:
-            command = [sys.executable, "-m", "jobs.cli", "--config", str(config), "serve"]
+            command = [sys.executable, "-m", "jobs.cli", *self.container(kind, name)["args"]]
             process = subprocess.Popen(command, env=environment, stderr=stderr, stdout=subprocess.DEVNULL)
         try:
             yield SupervisorProcess(process, log)

@@ -58,8 +58,19 @@ def render_kustomize(directory: str) -> list[dict[str, Any]]:
 
 
 @cache
-def render_chart(*values: str, namespace: str = "colocation-system") -> list[dict[str, Any]]:
+def render_chart(
+    *values: str, namespace: str = "colocation-system", release: str = "colocation-advisor"
+) -> list[dict[str, Any]]:
     """Return the objects that ``helm template`` renders with these values, including CRDs."""
     options = [part for value in values for part in ("--set", value)]
     chart = str(DEPLOY / "chart")
-    return _run(str(find_program("helm")), "template", "advisor", chart, "-n", namespace, "--include-crds", *options)
+    options += ["-n", namespace, "--include-crds", "--skip-tests"]
+    return _run(str(find_program("helm")), "template", release, chart, *options)
+
+
+@cache
+def read_component(name: str) -> list[dict[str, Any]]:
+    """Return the committed objects of a Kustomize component, or of "base", without running a program."""
+    directory = DEPLOY / "kustomize" / (name if name == "base" else f"components/{name}")
+    files = sorted(file for file in directory.glob("*.yaml") if file.stem != "kustomization")
+    return [item for file in files for item in yaml.load_all(file.read_text(encoding="utf-8"), yaml.CSafeLoader)]

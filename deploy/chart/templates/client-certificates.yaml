@@ -1,12 +1,10 @@
+{{- $name := include "advisor.fullname" . }}
 {{- if .Values.clientCertificates }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: colocation-advisor-client-certificates
-  namespace: '{{ .Release.Namespace }}'
-  labels:
-    app.kubernetes.io/name: colocation-advisor
+  {{- include "advisor.metadata" (list $ (print $name "-client-certificates")) | nindent 2 }}
 data:
   COLOCATE_SERVE__CLIENT_CA: /etc/colocate/client-ca/ca.crt
-  COLOCATE_SERVE__OPEN_ADMISSION: 'false'
+  COLOCATE_SERVE__OPEN_ADMISSION: "false"
 {{- end }}

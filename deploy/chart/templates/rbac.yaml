@@ -1,101 +1,35 @@
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: colocation-advisor
-  namespace: '{{ .Release.Namespace }}'
-  labels:
-    app.kubernetes.io/name: colocation-advisor
-automountServiceAccountToken: false
+{{- $name := include "advisor.fullname" . }}
+{{- range $account := list $name (print $name "-webhook") }}
 ---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: colocation-advisor-webhook
-  namespace: '{{ .Release.Namespace }}'
-  labels:
-    app.kubernetes.io/name: colocation-advisor
+  {{- include "advisor.metadata" (list $ $account) | nindent 2 }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: colocation-advisor
-  labels:
-    app.kubernetes.io/name: colocation-advisor
+  {{- include "advisor.clusterMetadata" (list $ $account) | nindent 2 }}
 rules:
-- apiGroups:
-  - ''
-  resources:
-  - namespaces
-  - nodes
-  - pods
-  - services
-  verbs:
-  - get
-  - list
-  - watch
-- apiGroups:
-  - wp5.physics-faas.eu
-  resources:
-  - workflows
-  verbs:
-  - get
-  - list
-  - watch
+  - apiGroups: [""]
+    resources: [namespaces, nodes, pods, services]
+    verbs: [get, list, watch]
+  - apiGroups: [wp5.physics-faas.eu]
+    resources: [workflows]
+    verbs: [get, list, watch]
+  {{- if eq $account $name }}
+  # The writer reads the owners of pods, to name their workloads and find their selectors.
+  - apiGroups: [apps]
+    resources: [daemonsets, deployments, replicasets, statefulsets]
+    verbs: [get, list]
+  - apiGroups: [batch]
+    resources: [cronjobs, jobs]
+    verbs: [get, list]
+  - apiGroups: [serving.knative.dev]
+    resources: [services]
+    verbs: [get, list]
+  {{- end }}
 ---
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: colocation-advisor
-  labels:
-    app.kubernetes.io/name: colocation-advisor
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: ClusterRole
-  name: colocation-advisor
-subjects:
-- kind: ServiceAccount
-  name: colocation-advisor
-  namespace: '{{ .Release.Namespace }}'
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: colocation-advisor-webhook
-  labels:
-    app.kubernetes.io/name: colocation-advisor
-rules:
-- apiGroups:
-  - ''
-  resources:
-  - namespaces
-  - nodes
-  - pods
-  - services
-  verbs:
-  - get
-  - list
-  - watch
-- apiGroups:
-  - wp5.physics-faas.eu
-  resources:
-  - workflows
-  verbs:
-  - get
-  - list
-  - watch
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: colocation-advisor-webhook
-  labels:
-    app.kubernetes.io/name: colocation-advisor
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: ClusterRole
-  name: colocation-advisor-webhook
-subjects:
-- kind: ServiceAccount
-  name: colocation-advisor-webhook
-  namespace: '{{ .Release.Namespace }}'
+{{ include "advisor.clusterRoleBinding" (list $ $account $account) }}
+{{- end }}

@@ -1,33 +1,13 @@
-apiVersion: v1
-kind: Service
-metadata:
-  name: colocation-advisor
-  namespace: '{{ .Release.Namespace }}'
-  labels:
-    app.kubernetes.io/name: colocation-advisor
-    app.kubernetes.io/component: writer
-spec:
-  selector:
-    app.kubernetes.io/name: colocation-advisor
-    app.kubernetes.io/component: writer
-  ports:
-  - name: https
-    port: 443
-    targetPort: https
+{{- $name := include "advisor.fullname" . }}
+{{- range $component, $service := dict "writer" $name "webhook" (print $name "-webhook") }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: colocation-advisor-webhook
-  namespace: '{{ .Release.Namespace }}'
-  labels:
-    app.kubernetes.io/name: colocation-advisor
-    app.kubernetes.io/component: webhook
+  {{- include "advisor.metadata" (list $ $service $component) | nindent 2 }}
 spec:
   selector:
-    app.kubernetes.io/name: colocation-advisor
-    app.kubernetes.io/component: webhook
+    {{- include "advisor.selectorLabels" (list $ $component) | nindent 4 }}
   ports:
-  - name: https
-    port: 443
-    targetPort: https
+    - {name: https, port: 443, targetPort: https}
+{{- end }}

@@ -1,107 +1,39 @@
-{{- if eq .Values.certificates "certManager" }}
+{{- $name := include "advisor.fullname" . }}
+# The certificate controller or cert-manager fills in the CA bundle.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata:
-  name: colocation-advisor
-  labels:
-    app.kubernetes.io/name: colocation-advisor
+  {{- include "advisor.clusterMetadata" (list $ $name) | nindent 2 }}
     app.kubernetes.io/component: webhook
+  {{- if eq .Values.certificates "certManager" }}
   annotations:
-    cert-manager.io/inject-ca-from: '{{ .Release.Namespace }}/colocation-advisor'
+    cert-manager.io/inject-ca-from: {{ .Release.Namespace }}/{{ $name }}
+  {{- end }}
 webhooks:
-- name: pods.colocation.internal
-  admissionReviewVersions:
-  - v1
-  failurePolicy: Ignore
-  timeoutSeconds: 2
-  sideEffects: NoneOnDryRun
-  reinvocationPolicy: IfNeeded
-  matchPolicy: Equivalent
-  clientConfig:
-    service:
-      name: colocation-advisor-webhook
-      namespace: '{{ .Release.Namespace }}'
-      path: /mutate
-      port: 443
-  rules:
-  - operations:
-    - CREATE
-    apiGroups:
-    - ''
-    apiVersions:
-    - v1
-    resources:
-    - pods
-    scope: Namespaced
-  namespaceSelector:
-    matchExpressions:
-    - key: kubernetes.io/metadata.name
-      operator: NotIn
-      values:
-      - kube-system
-      - kube-public
-      - kube-node-lease
-      - '{{ .Release.Namespace }}'
-    - key: colocation.internal/ignore
-      operator: DoesNotExist
-  objectSelector:
-    matchExpressions:
-    - key: app.kubernetes.io/name
-      operator: NotIn
-      values:
-      - colocation-advisor
-    - key: colocation.internal/ignore
-      operator: DoesNotExist
-{{- else }}
-apiVersion: admissionregistration.k8s.io/v1
-kind: MutatingWebhookConfiguration
-metadata:
-  name: colocation-advisor
-  labels:
-    app.kubernetes.io/name: colocation-advisor
-    app.kubernetes.io/component: webhook
-webhooks:
-- name: pods.colocation.internal
-  admissionReviewVersions:
-  - v1
-  failurePolicy: Ignore
-  timeoutSeconds: 2
-  sideEffects: NoneOnDryRun
-  reinvocationPolicy: IfNeeded
-  matchPolicy: Equivalent
-  clientConfig:
-    service:
-      name: colocation-advisor-webhook
-      namespace: '{{ .Release.Namespace }}'
-      path: /mutate
-      port: 443
-  rules:
-  - operations:
-    - CREATE
-    apiGroups:
-    - ''
-    apiVersions:
-    - v1
-    resources:
-    - pods
-    scope: Namespaced
-  namespaceSelector:
-    matchExpressions:
-    - key: kubernetes.io/metadata.name
-      operator: NotIn
-      values:
-      - kube-system
-      - kube-public
-      - kube-node-lease
-      - '{{ .Release.Namespace }}'
-    - key: colocation.internal/ignore
-      operator: DoesNotExist
-  objectSelector:
-    matchExpressions:
-    - key: app.kubernetes.io/name
-      operator: NotIn
-      values:
-      - colocation-advisor
-    - key: colocation.internal/ignore
-      operator: DoesNotExist
-{{- end }}
+  - name: pods.colocation.internal
+    admissionReviewVersions: [v1]
+    failurePolicy: Ignore
+    timeoutSeconds: 2
+    # Decisions are recorded, except those of dry runs.
+    sideEffects: NoneOnDryRun
+    # A second call for the same pod returns an empty patch.
+    reinvocationPolicy: IfNeeded
+    matchPolicy: Equivalent
+    clientConfig:
+      service: {name: {{ $name }}-webhook, namespace: {{ .Release.Namespace | quote }}, path: /mutate, port: 443}
+    rules:
+      - operations: [CREATE]
+        apiGroups: [""]
+        apiVersions: [v1]
+        resources: [pods]
+        scope: Namespaced
+    namespaceSelector:
+      matchExpressions:
+        - key: kubernetes.io/metadata.name
+          operator: NotIn
+          values: {{ include "advisor.excludedNamespaces" . }}
+        - {key: colocation.internal/ignore, operator: DoesNotExist}
+    objectSelector:
+      matchExpressions:
+        - {key: app.kubernetes.io/name, operator: NotIn, values: [{{ .Chart.Name }}]}
+        - {key: colocation.internal/ignore, operator: DoesNotExist}

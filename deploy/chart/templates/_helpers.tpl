@@ -1,0 +1,99 @@
+{{- define "advisor.name" -}}
+{{- default .Chart.Name .Values.nameOverride | trunc 63 | trimSuffix "-" }}
+{{- end }}
+
+{{/*
+"true" if this release owns a claim with the chart's name. Chart 0.1 used that name whatever the release was called.
+*/}}
+{{- define "advisor.ownsUnprefixedClaim" -}}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace .Chart.Name }}
+{{- if eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $claim) .Release.Name }}true{{ end }}
+{{- end }}
+
+{{/*
+The prefix of all object names. A release that started with chart 0.1 keeps its names, and so its Secrets and addresses.
+The limit of 41 characters leaves room for the suffix of a CronJob, whose name can have 52.
+
+Every template starts with this name, so invalid values are reported here, before they can cause an obscure error.
+*/}}
+{{- define "advisor.fullname" -}}
+{{- include "advisor.validate" . }}
+{{- $name := include "advisor.name" . }}
+{{- if .Values.fullnameOverride }}
+{{- $name = .Values.fullnameOverride }}
+{{- else if and (not .Values.nameOverride) (include "advisor.ownsUnprefixedClaim" .) }}
+{{- $name = .Chart.Name }}
+{{- else if contains $name .Release.Name }}
+{{- $name = .Release.Name }}
+{{- else }}
+{{- $name = printf "%s-%s" .Release.Name $name }}
+{{- end }}
+{{- $name | trunc 41 | trimSuffix "-" }}
+{{- end }}
+
+{{- define "advisor.claimName" -}}
+{{- if .Values.persistence.existingClaim }}
+{{- .Values.persistence.existingClaim }}
+{{- else if include "advisor.ownsUnprefixedClaim" . }}
+{{- .Chart.Name }}
+{{- else }}
+{{- include "advisor.fullname" . }}
+{{- end }}
+{{- end }}
+
+{{- define "advisor.labels" -}}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
+app.kubernetes.io/name: {{ include "advisor.name" . }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- end }}
+
+{{/*
+The labels that select the pods of a component. Takes (list ROOT COMPONENT).
+Selectors are immutable, so objects that are named as in chart 0.1 keep its selector, which has no instance.
+*/}}
+{{- define "advisor.selectorLabels" -}}
+{{- $root := first . -}}
+app.kubernetes.io/name: {{ include "advisor.name" $root }}
+{{- if ne (include "advisor.fullname" $root) $root.Chart.Name }}
+app.kubernetes.io/instance: {{ $root.Release.Name | quote }}
+{{- end }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* The name, namespace and labels of an object. Takes (list ROOT NAME) or (list ROOT NAME COMPONENT). */}}
+{{- define "advisor.metadata" -}}
+name: {{ index . 1 }}
+namespace: {{ (first .).Release.Namespace | quote }}
+labels:
+  {{- include "advisor.labels" (first .) | nindent 2 }}
+  {{- if eq (len .) 3 }}
+  app.kubernetes.io/component: {{ last . }}
+  {{- end }}
+{{- end }}
+
+{{/* The name and labels of a cluster-scoped object. Takes (list ROOT NAME). */}}
+{{- define "advisor.clusterMetadata" -}}
+name: {{ last . }}
+labels:
+  {{- include "advisor.labels" (first .) | nindent 2 }}
+{{- end }}
+
+{{- define "advisor.image" -}}
+{{- $tag := .Values.image.tag | default .Chart.AppVersion }}
+{{- .Values.image.repository }}:{{ kindIs "float64" $tag | ternary (int64 $tag) $tag }}
+{{- end }}
+
+{{/* Bind the role of the same name to service accounts. Takes (list ROOT NAME ACCOUNT...). */}}
+{{- define "advisor.clusterRoleBinding" -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  {{- include "advisor.clusterMetadata" (slice . 0 2) | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ index . 1 }}}
+subjects:
+  {{- range slice . 2 }}
+  - {kind: ServiceAccount, name: {{ . }}, namespace: {{ (first $).Release.Namespace | quote }}}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,44 @@
+{{/* Checks that values.schema.json cannot express, or not with a useful message. */}}
+{{- define "advisor.validate" -}}
+{{- $errors := list }}
+{{- if kindIs "string" .Values.image }}
+{{- $errors = append $errors "image is no longer a string: set image.repository and image.tag" }}
+{{- end }}
+{{- if hasKey .Values "storage" }}
+{{- $errors = append $errors "storage was renamed: set persistence.size" }}
+{{- end }}
+{{- if kindIs "string" .Values.settings }}
+{{- $errors = append $errors "settings is no longer TOML text: set mode, prometheus.url and clusterName, and write other settings as a YAML map (see values.yaml)" }}
+{{- end }}
+{{- if not .Values.persistence }}
+{{- $errors = append $errors "persistence is missing: if you used --reuse-values, use --reset-then-reuse-values" }}
+{{- end }}
+{{- if not $errors }}
+{{- $features := .Values.features }}
+{{- if and $features.diskReservations (not $features.disks) }}
+{{- $errors = append $errors "features.diskReservations needs features.disks=true" }}
+{{- end }}
+{{- if and $features.regionOperators (not $features.regions) }}
+{{- $errors = append $errors "features.regionOperators needs features.regions=true" }}
+{{- end }}
+{{- if and $features.invokerLogs (not (and .Values.openwhisk.url .Values.openwhisk.invokerNamespace)) }}
+{{- $errors = append $errors "features.invokerLogs needs openwhisk.url and openwhisk.invokerNamespace" }}
+{{- end }}
+{{- if ne (empty .Values.openwhisk.url) (empty .Values.openwhisk.namespaces) }}
+{{- $errors = append $errors "openwhisk.url and openwhisk.namespaces must be set together" }}
+{{- end }}
+{{- if and (or .Values.openwhisk.url .Values.prometheus.tokenKey .Values.prometheus.caKey) (not .Values.existingSecret) }}
+{{- $errors = append $errors "existingSecret must name the Secret with the keys in openwhisk.namespaces, prometheus.tokenKey or prometheus.caKey" }}
+{{- end }}
+{{- $settings := .Values.settings | default dict }}
+{{- if and (ne .Values.mode "observe") (ne .Values.mode (dig "advice" "mode" .Values.mode $settings)) }}
+{{- $errors = append $errors "mode and settings.advice.mode differ: set only mode" }}
+{{- end }}
+{{- if ne (dig "serve" "port" 8443 $settings | int) 8443 }}
+{{- $errors = append $errors "settings.serve.port cannot be changed, because the probes and Services use port 8443" }}
+{{- end }}
+{{- end }}
+{{- if $errors }}
+{{- fail (printf "invalid values: %s" (join "; " $errors)) }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,24 @@
+{{- $name := include "advisor.fullname" . }}
+{{- /*
+The serving port is open to all sources, because the API server has no portable address. Everything but the webhook
+requires a token. Egress is not restricted, because the data sources can be anywhere.
+*/}}
+{{- if .Values.networkPolicies }}
+{{- range $component := list "writer" "webhook" "bootstrap" "jobs" }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "advisor.metadata" (list $ (eq $component "writer" | ternary $name (print $name "-" $component)) $component) | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "advisor.selectorLabels" (list $ $component) | nindent 6 }}
+  policyTypes: [Ingress]
+  {{- if has $component (list "writer" "webhook") }}
+  ingress:
+    - ports:
+        - {port: 8443, protocol: TCP}
+  {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,42 @@
+{{- $name := include "advisor.fullname" . }}
+{{- if .Values.serviceMonitor }}
+{{- range $component, $service := dict "writer" $name "webhook" (print $name "-webhook") }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  {{- include "advisor.metadata" (list $ $service $component) | nindent 2 }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "advisor.selectorLabels" (list $ $component) | nindent 6 }}
+  namespaceSelector:
+    matchNames: [{{ $.Release.Namespace | quote }}]
+  endpoints:
+    - port: https
+      scheme: https
+      path: /metrics
+      interval: 30s
+      # The advisor's labels describe workloads, not the scraped pod.
+      honorLabels: true
+      authorization:
+        type: Bearer
+        credentials: {name: {{ $name }}-tokens, key: token}
+      tlsConfig:
+        serverName: {{ $service }}.{{ $.Release.Namespace }}.svc
+        ca:
+          secret: {name: {{ $name }}-tls, key: ca.crt}
+      {{- if eq $component "webhook" }}
+      # Keep only the metrics that are specific to a replica. The others duplicate the writer's.
+      metricRelabelings:
+        - action: keep
+          sourceLabels: [__name__]
+          regex: {{ join "|" (list
+            "(go|process|python)_.*"
+            "colocation_(webhook|replica|watch)_.*"
+            "colocation_snapshot_(age_seconds|created_timestamp_seconds|failing|loads_total|load_failures_total)"
+            "colocation_(decisions|decisions_dropped|rules_left_out|refusals|unauthorized_requests|serving_restarts)_total"
+          ) | quote }}
+      {{- end }}
+{{- end }}
+{{- end }}

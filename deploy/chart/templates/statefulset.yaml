@@ -1,0 +1,42 @@
+{{- $name := include "advisor.fullname" . }}
+{{- $existing := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+# The writer collects, trains and serves the API. A StatefulSet never runs two of them at once.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "advisor.metadata" (list $ $name "writer") | nindent 2 }}
+spec:
+  serviceName: {{ $name }}
+  replicas: 1
+  {{- /* With OrderedReady, a pod that fails on invalid settings is not replaced once they are fixed. The field is immutable. */}}
+  podManagementPolicy: {{ dig "spec" "podManagementPolicy" "Parallel" $existing }}
+  selector:
+    matchLabels:
+      {{- include "advisor.selectorLabels" (list . "writer") | nindent 6 }}
+  template:
+    metadata:
+      {{- include "advisor.podMetadata" (list . "writer") | nindent 6 }}
+    spec:
+      serviceAccountName: {{ $name }}
+      {{- include "advisor.podSpec" . | nindent 6 }}
+      {{- with .Values.affinity }}
+      affinity:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      terminationGracePeriodSeconds: 60
+      containers:
+        - name: writer
+          {{- include "advisor.container" . | nindent 10 }}
+          {{- include "advisor.server" . | nindent 10 }}
+          env:
+            {{- include "advisor.env" . | nindent 12 }}
+          envFrom:
+            {{- include "advisor.writerEnvFrom" . | trim | nindent 12 }}
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            {{- include "advisor.writerVolumeMounts" . | nindent 12 }}
+            {{- include "advisor.serverVolumeMounts" . | nindent 12 }}
+      volumes:
+        {{- include "advisor.writerVolumes" . | nindent 8 }}
+        {{- include "advisor.serverVolumes" . | nindent 8 }}

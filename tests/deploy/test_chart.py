@@ -1,0 +1,175 @@
+"""Check how the Helm chart turns values into objects, and which values it rejects."""
+
+import json
+import subprocess
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from jobs.config import Settings
+from tests.support.renderers import DEPLOY, find_program
+
+pytestmark = pytest.mark.slow
+CHART = DEPLOY / "chart"
+
+
+def helm_template(values: dict[str, Any], *options: str) -> subprocess.CompletedProcess[str]:
+    command = [str(find_program("helm")), "template", "advisor", str(CHART), "-n", "ops", "-f", "-", *options]
+    return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True, check=False, timeout=120)
+
+
+def render(**values: Any) -> list[dict[str, Any]]:
+    result = helm_template(values)
+    assert result.returncode == 0, result.stderr
+    return [item for item in yaml.load_all(result.stdout, yaml.CSafeLoader) if item]
+
+
+def pods(objects: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the pod or pod template of each component."""
+    templates = []
+    for item in objects:
+        spec = item.get("spec", {})
+        templates.append(
+            item if item["kind"] == "Pod" else spec.get("jobTemplate", item).get("spec", {}).get("template")
+        )
+    return {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod for pod in templates if pod}
+
+
+def settings_table(objects: list[dict[str, Any]]) -> dict[str, Any]:
+    [text] = [item["data"]["colocate.toml"] for item in objects if "colocate.toml" in item.get("data", ())]
+    return tomllib.loads(text)
+
+
+def test_the_usual_values_reach_every_pod() -> None:
+    shared = {
+        "imagePullSecrets": [{"name": "registry"}],
+        "tolerations": [{"key": "dedicated", "operator": "Exists"}],
+        "nodeSelector": {"pool": "tools"},
+        "priorityClassName": "high",
+    }
+    node_affinity = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": {}}]}
+    objects = render(
+        **shared,
+        schedule="cron",
+        image={"repository": "registry.example:5000/advisor", "tag": 20260101, "pullPolicy": "Always"},
+        affinity={"nodeAffinity": node_affinity},
+        podSecurityContext={"runAsUser": 7},
+        podAnnotations={"scrape": True},
+        extraEnv=[{"name": "TZ", "value": "UTC"}],
+        resources={"limits": {"cpu": 2}},
+    )
+    by_component = pods(objects)
+    assert set(by_component) == {"writer", "webhook", "bootstrap", "jobs", "test"}
+    for pod in by_component.values():
+        spec, [container] = pod["spec"], pod["spec"]["containers"]
+        assert shared.items() <= spec.items()
+        assert spec["affinity"]["nodeAffinity"] == node_affinity
+        assert (spec["securityContext"]["runAsUser"], spec["securityContext"]["runAsNonRoot"]) == (7, True)
+        assert pod["metadata"]["annotations"]["scrape"] == "true"
+        assert container["image"] == "registry.example:5000/advisor:20260101"
+        assert container["imagePullPolicy"] == "Always"
+        assert {"TZ", "COLOCATE_CONFIG"} <= {variable["name"] for variable in container["env"]}
+    assert by_component["writer"]["spec"]["containers"][0]["resources"]["limits"]["cpu"] == 2
+    assert by_component["test"]["spec"]["containers"][0]["args"] == ["doctor"]
+
+
+@pytest.mark.parametrize(
+    ("values", "prefix"),
+    [({}, "advisor-colocation-advisor"), ({"nameOverride": "x"}, "advisor-x"), ({"fullnameOverride": "y"}, "y")],
+)
+def test_names_and_labels_follow_the_release(values: dict[str, str], prefix: str) -> None:
+    objects = render(**values, schedule="cron", serviceMonitor=True, features={"disks": True, "hosts": True})
+    for item in objects:
+        assert item["metadata"]["name"].startswith(prefix)
+        assert item["metadata"]["labels"]["app.kubernetes.io/instance"] == "advisor"
+        if item["kind"] in ("Deployment", "StatefulSet"):
+            selector = item["spec"]["selector"]["matchLabels"]
+            assert selector["app.kubernetes.io/instance"] == "advisor"
+            assert selector.items() <= item["spec"]["template"]["metadata"]["labels"].items()
+    assert f"--secret-prefix={prefix}" in pods(objects)["bootstrap"]["spec"]["containers"][0]["args"]
+
+
+def test_settings_are_merged_with_the_defaults() -> None:
+    custom = {
+        "learn": {"activations": 3_000_000, "min_effect": 0.1, "window": None},
+        "serve": {"open_admission": False},
+        "advice": {"excluded_namespaces": ["batch"]},
+        "clusters": [{"prometheus": {"match": 'cluster="a"'}}],
+    }
+    prometheus = {"url": "https://metrics.example/prefix", "tokenKey": "token"}
+    table = settings_table(render(mode="prefer", prometheus=prometheus, existingSecret="keys", settings=custom))
+    assert repr(table["learn"]) == "{'activations': 3000000, 'min_effect': 0.1}"
+    settings = Settings(**table)
+    assert (settings.advice.mode, settings.serve.open_admission) == ("prefer", False)
+    assert {"batch", "ops", "kube-system"} <= set(settings.advice.excluded_namespaces)
+    assert settings.serve.tls_cert and settings.serve.token_file and settings.serve.replica_token_file
+    [cluster] = settings.clusters
+    assert cluster.kubernetes is not None and cluster.prometheus is not None and cluster.openwhisk is None
+    assert (cluster.prometheus.url, cluster.prometheus.match) == (prometheus["url"], 'cluster="a"')
+    assert cluster.prometheus.token_file == Path("/etc/colocate/secrets/token")
+
+
+def test_openwhisk_keys_come_from_the_secret_which_replicas_do_not_get() -> None:
+    openwhisk = {"url": "https://whisk.example", "namespaces": ["guest"]}
+    objects = render(openwhisk=openwhisk, existingSecret="keys", features={"invokerLogs": True})
+    source = Settings(**settings_table(objects)).clusters[0].openwhisk
+    assert source is not None and source.namespaces[0].key_file == Path("/etc/colocate/secrets/guest")
+    volume = {"name": "secrets", "secret": {"secretName": "keys"}}
+    assert {name for name, pod in pods(objects).items() if volume in pod["spec"]["volumes"]} == {"writer", "test"}
+
+
+@pytest.mark.parametrize(
+    "change", [{"mode": "prefer"}, {"settings": {"log": {"level": "debug"}}}, {"features": {"disks": True}}]
+)
+def test_a_change_of_settings_restarts_the_servers(change: dict[str, Any]) -> None:
+    before, again, after = pods(render()), pods(render()), pods(render(**change))
+    assert before == again
+    assert before["writer"] != after["writer"] and before["webhook"] != after["webhook"]
+
+
+def test_an_existing_claim_replaces_the_charts_own() -> None:
+    [claim] = [item for item in render(persistence={"storageClass": "fast"}) if item["kind"].endswith("Claim")]
+    assert claim["spec"]["storageClassName"] == "fast"
+    objects = render(persistence={"existingClaim": "mine"})
+    assert not [item for item in objects if item["kind"].endswith("Claim")]
+    assert pods(objects)["writer"]["spec"]["volumes"][0]["persistentVolumeClaim"] == {"claimName": "mine"}
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected_name"),
+    [
+        ("mode=always", "/mode"),
+        ("prometheus.url=prometheus:9090", "prometheus/url"),
+        ("prometheus.tokenKey=token", "existingSecret"),
+        ("features.diskReservations=true", "features/disks="),
+        ("features.regionOperators=true", "features/regions="),
+        ("features.invokerLogs=true", "openwhisk/url"),
+        ("features.hosts=maybe", "features/hosts"),
+        ("featuers.hosts=true", "featuers"),
+        ("schedule=never", "/schedule"),
+        ("replicaCount=0", "/replicaCount"),
+        ("image.pullPolicy=Sometimes", "image/pullPolicy"),
+        ("persistence.size=much", "persistence/size"),
+        ("resources.limits.memory=lots", "resources/limits/memory"),
+        ("settings.advice=prefer", "settings/advice"),
+        ("mode=prefer,settings.advice.mode=observe", "settings/advice/mode"),
+        # The forms of chart 0.1 name their replacement.
+        ("image=advisor:1", "image/repository"),
+        ("storage=50Gi", "persistence/size"),
+        ("settings=[advice]", "YAML map"),
+    ],
+)
+def test_invalid_values_are_rejected_by_name(setting: str, expected_name: str) -> None:
+    result = helm_template({}, "--set", setting)
+    assert result.returncode != 0
+    assert expected_name in result.stderr.replace(".", "/")
+
+
+def test_every_value_has_a_schema() -> None:
+    schema = json.loads((CHART / "values.schema.json").read_text())
+    values = yaml.safe_load((CHART / "values.yaml").read_text())
+    assert set(schema["properties"]) == {*values, "global", "replicas", "storage"}
+    assert set(schema["properties"]["features"]["properties"]) == set(values["features"])
