@@ -141,11 +141,12 @@ def interference() -> Dashboard:
             ),
         ),
     )
+    victims = ("colocation_pair_slowdown_ratio", "victim")
     return build_dashboard(
         "interference",
         "interference",
-        "Which functions slow down which, the evidence for it, and how well the model is calibrated.",
-        (cluster_variable(), namespace_variable(), function_variable()),
+        "Which workloads slow down which, the evidence for it, and how well the model is calibrated.",
+        (cluster_variable(), namespace_variable(*victims), function_variable(*victims)),
         ("Pairs", pairs),
         ("Over time", over_time),
         ("Calibration", calibration),

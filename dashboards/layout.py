@@ -19,6 +19,7 @@ from dashboards.panels import DATA_SOURCE
 
 _TAG: Final = "colocation"
 _ALL: Final = ".*"
+_FUNCTION_METRIC: Final = "colocation_function_activations"
 
 Section = tuple[str, Sequence[Builder[Panel]]]
 
@@ -70,13 +71,13 @@ def node_variable() -> Builder[VariableModel]:
     return query_variable("node", 'label_values(colocation_node_cpu_allocatable_cores{cluster=~"$cluster"}, node)')
 
 
-def namespace_variable() -> Builder[VariableModel]:
-    """Create the variable that selects namespaces, the first segment of function names."""
-    query = 'label_values(colocation_function_activations{cluster=~"$cluster"}, function)'
+def namespace_variable(metric: str = _FUNCTION_METRIC, label: str = "function") -> Builder[VariableModel]:
+    """Create the variable that selects namespaces, the first segment of the names in a metric's label."""
+    query = f'label_values({metric}{{cluster=~"$cluster"}}, {label})'
     return query_variable("namespace", query, regex="/^([^/]+)/")
 
 
-def function_variable() -> Builder[VariableModel]:
-    """Create the variable that selects functions of the selected clusters and namespaces."""
-    matchers = 'cluster=~"$cluster", function=~"($namespace)/.*"'
-    return query_variable("function", f"label_values(colocation_function_activations{{{matchers}}}, function)")
+def function_variable(metric: str = _FUNCTION_METRIC, label: str = "function") -> Builder[VariableModel]:
+    """Create the variable that selects the names in a metric's label, within the selected clusters and namespaces."""
+    matchers = f'cluster=~"$cluster", {label}=~"($namespace)/.*"'
+    return query_variable("function", f"label_values({metric}{{{matchers}}}, {label})")

@@ -12,10 +12,12 @@ from dashboards.overview import overview
 from dashboards.recommendations import recommendations
 from dashboards.regions import regions
 from dashboards.requirements import requirements
+from dashboards.workloads import workloads
 
 DASHBOARDS: Final[Mapping[str, Callable[[], Dashboard]]] = {
     "overview": overview,
     "interference": interference,
+    "workloads": workloads,
     "functions": functions,
     "recommendations": recommendations,
     "requirements": requirements,

@@ -67,6 +67,13 @@ WORKLOAD_ASSESSMENTS = make_schema(
     shared_backend_slowdown=_NUMBER,
 )
 
+#: The resource class of each workload, and the 90th percentile of one pod's usage. Levels are low, medium or high.
+WORKLOAD_PROFILES = make_schema(
+    workload=_STRING,
+    **dict.fromkeys(("dominant", "cpu", "memory", "network", "disk"), _STRING),
+    **dict.fromkeys(("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s"), _NUMBER),
+)
+
 #: Explanations of the codes in the `note` of `WINDOW_PAIRS` and the `reason` of `WORKLOAD_ASSESSMENTS`.
 WINDOW_EXPLANATIONS: Mapping[str, str] = {
     "no_latency_signal": "it reports neither request latency nor CPU pressure",
@@ -101,6 +108,7 @@ DETAIL_TABLES: Mapping[str, pa.Schema] = {
     ),
     "window_pairs": WINDOW_PAIRS,
     "workload_assessments": WORKLOAD_ASSESSMENTS,
+    "workload_profiles": WORKLOAD_PROFILES,
 }
 
 #: The resources that each activation used. Amounts are in base units, and times are in UTC.

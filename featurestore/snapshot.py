@@ -63,6 +63,23 @@ TABLES: Mapping[str, pa.Schema] = {
         p50_ms=pa.float64(),
         p95_ms=pa.float64(),
     ),
+    "workload_summaries": make_schema(  # Profile and assessment of every workload, including the functions.
+        cluster=_TEXT,
+        workload=pa.string(),
+        **dict.fromkeys(("dominant", "cpu", "memory", "network", "disk"), _TEXT),
+        **dict.fromkeys(("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s"), pa.float64()),
+        signal=_TEXT,  # activations, latency, cpu_pressure or ''.
+        latency_source=_TEXT,  # The detected family of latency metrics, or ''.
+        assessed=pa.bool_(),
+        reason=_TEXT,  # Why the workload was not assessed, or ''.
+        replicas=pa.int64(),
+        requests=pa.float64(),
+        mean_latency_s=pa.float64(),
+        window_s=pa.float64(),
+        cpu_limit_slowdown=pa.float64(),
+        own_load_slowdown=pa.float64(),
+        shared_backend_slowdown=pa.float64(),
+    ),
     "latencies": make_schema(
         cluster=_TEXT,
         function=_TEXT,

@@ -94,6 +94,7 @@ def training_config(settings: Settings) -> TrainingConfig:
         code_version=code_version(),
         window=settings.learn.window,
         max_activations=settings.learn.activations,
+        max_windows=settings.learn.windows,
         full_fit_interval=settings.learn.full_every,
         clock_skew=settings.learn.skew,
         usage_step=settings.schedule.step,

@@ -18,7 +18,7 @@ from pipeline.errors import BadInput
 #: Value of ``--use`` that activates the newest model and resumes automatic promotion.
 NEWEST = "newest"
 
-_PAIR_STATUSES = ("observed", "predicted", "unknown", "shared_cause")
+_PAIR_STATUSES = ("observed", "predicted", "unknown", "shared_cause", "related")
 
 #: Columns of the model list. The distances between the incremental solution and the full fit are in standard errors.
 COLUMNS = (
@@ -34,12 +34,25 @@ COLUMNS = (
         "holdout",
         "distance_typical",
         "distance_largest",
+        "related",
+        "windows",
+        "workloads",
         "cluster",
     ),
 )
 
 #: The columns shown in a human-readable table.
-DEFAULT_COLUMNS = ("number", "answers", "created", "activations", "observed", "holdout", "reason", "cluster")
+DEFAULT_COLUMNS = (
+    "number",
+    "answers",
+    "created",
+    "activations",
+    "windows",
+    "observed",
+    "holdout",
+    "reason",
+    "cluster",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,12 +77,15 @@ def list_model_rows(store: Store, clusters: Sequence[str]) -> list[dict[str, Any
 def _model_row(model: Model) -> dict[str, Any]:
     pairs: Mapping[str, int] = model.metrics.get("pairs", {})
     distance: Mapping[str, float] = model.metrics.get("distance", {})
+    windows: Mapping[str, int] = model.metrics.get("windows", {})
     metadata = {name: getattr(model, name) for name in COLUMNS if name in Model.__dataclass_fields__}
     return {
         **metadata,
         "answers": "chosen" if model.chosen else "yes" if model.promoted else "",
         **{name: model.metrics.get(name) for name in ("activations", "evidence", "functions")},
         **{name: pairs.get(name, 0) for name in _PAIR_STATUSES},
+        "windows": windows.get("rows"),
+        "workloads": windows.get("workloads"),
         "holdout": model.metrics.get("holdout", {}).get("verdict", ""),
         **{f"distance_{name}": distance.get(name) for name in ("typical", "largest")},
     }

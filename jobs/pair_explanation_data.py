@@ -1,6 +1,7 @@
-"""Gather the data that explains the estimated slowdown of one function (victim) by another (aggressor)."""
+"""Gather the data that explains the estimated slowdown of one workload (victim) by another (aggressor)."""
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
@@ -11,25 +12,34 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import to_codes, to_micros, unique_strings
 from featurestore.evaluation.pair_explanation import PairFacts, count_overlaps_by_node, explain_pair
+from featurestore.evaluation.window_explanation import WindowPairFacts, explain_window_pair
 from featurestore.holdout_split import hash_nodes, is_holdout
 from featurestore.model.types import EstimatorOptions
 from featurestore.registry import models
+from featurestore.registry.models import Model
 from featurestore.schemas import describe_unattributed
 from featurestore.snapshot import Snapshot
-from featurestore.store import activation_staging, regions
+from featurestore.store import activation_staging, queries, regions
 from featurestore.store.database import Store
 from jobs.config import Settings
 from jobs.table_listing import TABLE_SPECS, select_rows
 from pipeline.errors import BadInput
 
-_LIST_COMMANDS: Mapping[str, str] = {"function": "colocate functions", "region": "colocate regions list"}
+_LIST_COMMANDS: Mapping[str, str] = {
+    "workload": "colocate workloads",
+    "region": "colocate regions list",
+}
 
 
 def names_by_cluster(snapshot: Snapshot) -> dict[str, set[str]]:
-    """Return the names of the functions and consistent regions of each cluster."""
+    """Return the names of the functions, workloads and consistent regions of each cluster."""
     names: dict[str, set[str]] = {}
     for row in snapshot["functions"].select(["cluster", "function"]).to_pylist():
         names.setdefault(row["cluster"], set()).add(row["function"])
+    for row in snapshot["workload_summaries"].select(["cluster", "workload"]).to_pylist():
+        names.setdefault(row["cluster"], set()).add(row["workload"])
+    for row in snapshot["pairs"].group_by(["cluster", "aggressor"]).aggregate([]).to_pylist():
+        names.setdefault(row["cluster"], set()).add(row["aggressor"])
     for row in snapshot["regions"].select(["cluster", "namespace", "stream_job", "region"]).to_pylist():
         names.setdefault(row["cluster"], set()).add(
             regions.region_function_name(row["namespace"], row["stream_job"], row["region"])
@@ -38,11 +48,11 @@ def names_by_cluster(snapshot: Snapshot) -> dict[str, set[str]]:
 
 
 def require_names(names: Sequence[str], existing: Mapping[str, Collection[str]], cluster: str | None) -> None:
-    """Raise `BadInput` if a function or region does not exist in `cluster`, or in any cluster if that is None."""
+    """Raise `BadInput` if a workload or region does not exist in `cluster`, or in any cluster if that is None."""
     clusters = existing if cluster is None else (cluster,)
     for name in names:
         if not any(name in existing.get(candidate, ()) for candidate in clusters):
-            kind = "region" if name.startswith(regions.REGION_PREFIX) else "function"
+            kind = "region" if name.startswith(regions.REGION_PREFIX) else "workload"
             where = "" if cluster is None else f" in cluster {cluster}"
             raise BadInput(f"{kind} {name!r}: no such {kind}{where} ({_LIST_COMMANDS[kind]} lists them)")
 
@@ -53,6 +63,7 @@ _UNKNOWN_PAIR: Mapping[str, Any] = {
     "effective_overlaps": 0.0,
     "activations": 0,
     **dict.fromkeys(("slowdown", "low", "high", "probability", "window_start", "window_end")),
+    **dict.fromkeys(("slowdown_p95", "signal")),
 }
 
 
@@ -70,8 +81,8 @@ def explain(
     Args:
         settings: The settings that locate the store.
         snapshot: The published estimates.
-        victim: Name of a function or a consistent region.
-        aggressor: Name of a function.
+        victim: Name of a workload or a consistent region.
+        aggressor: Name of a workload.
         cluster: Only this cluster, or None for all clusters that have both functions.
         node_type: Only this node type. If it has no separate estimate, the estimate for all types is explained.
         timeout: Maximum wait for a busy store. The default is ``store.deadline``.
@@ -94,7 +105,12 @@ def explain(
         for row in _pair_rows(snapshot, victim, aggressor, name, node_type):
             one_way = victim == aggressor or victim.startswith(regions.REGION_PREFIX)
             reverse = None if one_way else _pair_rows(snapshot, aggressor, victim, name, row["node_type"])[0]
-            explanations.append(explain_pair(_gather_facts(settings, snapshot, store, row, reverse)))
+            summary = _workload_summary(snapshot, name, victim)
+            if row["signal"] is not None or summary.get("signal", "activations") != "activations":
+                facts = _gather_window_facts(settings, snapshot, store, row, reverse, summary)
+                explanations.append(explain_window_pair(facts))
+            else:
+                explanations.append(explain_pair(_gather_facts(settings, snapshot, store, row, reverse)))
     return explanations
 
 
@@ -152,6 +168,46 @@ def _gather_facts(
     )
 
 
+def _workload_summary(snapshot: Snapshot, cluster: str, workload: str) -> dict[str, Any]:
+    filters = {"cluster": cluster, "workload": workload}
+    return _first_row(select_rows(TABLE_SPECS["workloads"], snapshot, filters).to_pylist())
+
+
+def _gather_window_facts(
+    settings: Settings,
+    snapshot: Snapshot,
+    store: Store | None,
+    pair: Mapping[str, Any],
+    reverse: Mapping[str, Any] | None,
+    victim: Mapping[str, Any],
+) -> WindowPairFacts:
+    cluster = pair["cluster"]
+    name = snapshot.models.get(cluster, "")
+    facts = WindowPairFacts(pair, {"model": name}, settings.learn.min_effect, reverse, victim=victim)
+
+    def add_details(con: DuckDBPyConnection) -> WindowPairFacts:
+        saved = next((model for model in models.list_models(con, cluster) if model.model == name), None)
+        if saved is None:
+            return facts
+        details = models.read_table(
+            con, saved, "window_pairs", {role: pair[role] for role in ("victim", "aggressor")}
+        )
+        return replace(
+            facts,
+            model=_describe_model(saved),
+            details=_first_row(details.to_pylist()),
+            knows_calls=bool(queries.read_workload_calls(con, cluster)),
+        )
+
+    return facts if store is None else store.read(add_details)
+
+
+def _describe_model(saved: Model) -> dict[str, Any]:
+    names = ("model", "number", "created", "reason", "window_start", "window_end", "code_version")
+    set_aside = bool(saved.metrics.get("holdout", {}).get("aside"))
+    return {**{name: getattr(saved, name) for name in names}, "set_aside": set_aside}
+
+
 def _node_types(snapshot: Snapshot, cluster: str) -> dict[str, str]:
     """Map each node of a cluster to its type, or to "" if the type is unknown."""
     node_types: dict[str, str] = {}
@@ -179,16 +235,7 @@ def _read_model_details(con: DuckDBPyConnection, cluster: str, model: str, pair:
         return records
 
     return {
-        "model": {
-            "model": model,
-            "number": saved.number,
-            "created": saved.created,
-            "reason": saved.reason,
-            "window_start": saved.window_start,
-            "window_end": saved.window_end,
-            "code_version": saved.code_version,
-            "set_aside": bool(saved.metrics.get("holdout", {}).get("aside")),
-        },
+        "model": _describe_model(saved),
         "has_details": True,
         "evidence": _first_row(read_rows("pair_evidence", pair_filter)),
         "comparison": _first_row(read_rows("comparisons", pair_filter)),

@@ -53,12 +53,24 @@ TABLE_SPECS: Mapping[str, TableSpec] = {
             *("cpu_seconds_per_run", "memory_bytes_p95", "network_bytes_per_run", "disk_bytes_per_run"),
         ),
     ),
+    "workloads": TableSpec(
+        "workload_summaries",
+        "List workloads: resource usage classes, whether they were assessed, and slowdowns that no neighbour causes",
+        (
+            *("workload", "dominant", "cpu", "memory", "network", "disk", "signal", "assessed", "reason"),
+            *("replicas", "requests", "mean_latency_s", "window_s", "latency_source"),
+            *("cpu_limit_slowdown", "own_load_slowdown", "shared_backend_slowdown"),
+            *("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s", "cluster"),
+        ),
+        {"cluster": "cluster", "workload": "workload", "dominant": "dominant"},
+        (("cluster", "ascending"), ("workload", "ascending")),
+    ),
     "interference": TableSpec(
         "pairs",
-        "List pair estimates; a slowdown of 0.25 means 25 % longer with one continuously running aggressor",
+        "List pair estimates; a slowdown of 0.25 means 25 % longer next to one running activation or busy pod",
         (
             *("victim", "aggressor", "node_type", "status", "slowdown", "low", "high", "probability"),
-            *("effective_overlaps", "activations", "window_start", "window_end", "cluster"),
+            *("effective_overlaps", "activations", "window_start", "window_end", "slowdown_p95", "signal", "cluster"),
         ),
         {
             "cluster": "cluster",

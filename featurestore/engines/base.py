@@ -3,12 +3,15 @@
 The trainer passes a `FitRequest` to `Engine.fit` and receives a `TrainingResult`. An engine gets its input in one of
 two ways. The local engine loads `TrainingData` from the store. The Spark engine reads a Parquet export, and only asks
 the trainer for a `WindowSpec` that says which part. Both start with `preparation` and end with `result_assembly`.
+
+Latency and usage windows take a shorter path: the trainer reads them, and an engine only runs the per-victim fits
+(`Engine.map_victims`).
 """
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import pyarrow as pa
 
@@ -16,6 +19,9 @@ from featurestore.features.attribution import DEFAULT_STEP_US
 from featurestore.model.incremental.checkpoint import Checkpoint
 from featurestore.model.incremental.update import DEFAULT_MEMORY
 from featurestore.model.types import EstimatorOptions
+
+Design = TypeVar("Design")
+Fit = TypeVar("Fit")
 
 #: Receives the completed and the total amount of work.
 Progress = Callable[[int, int], None]
@@ -169,3 +175,9 @@ class Engine(Protocol):
 
     def fit(self, request: FitRequest) -> TrainingResult:
         """Train a model on the whole training window, and return it with a checkpoint for incremental training."""
+
+    def map_victims(self, fit: Callable[[Design], Fit], designs: Iterable[Design]) -> Iterator[Fit]:
+        """Apply a function to the regression inputs of each victim in parallel, and yield the results in order.
+
+        The window estimator uses this. The function must be pure, and it and its arguments must be picklable.
+        """

@@ -4,7 +4,7 @@ The stages are attribution, exposure per node, one regression per victim, and th
 result is deterministic and independent of the order of the input rows.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
@@ -13,7 +13,16 @@ import pyarrow as pa
 
 from featurestore.array_types import OPEN_END
 from featurestore.engines import output_tables
-from featurestore.engines.base import FitRequest, Progress, TrainingData, TrainingOptions, TrainingResult, no_progress
+from featurestore.engines.base import (
+    Design,
+    Fit,
+    FitRequest,
+    Progress,
+    TrainingData,
+    TrainingOptions,
+    TrainingResult,
+    no_progress,
+)
 from featurestore.engines.checkpoint_carry_over import (
     CarriedOverStats,
     extract_carried_over,
@@ -21,6 +30,7 @@ from featurestore.engines.checkpoint_carry_over import (
     linearization_points,
 )
 from featurestore.engines.fit_finalization import FullFitOutput, finalize_full_fit
+from featurestore.engines.parallel_map import map_ordered
 from featurestore.engines.preparation import prepare_data
 from featurestore.engines.time_partitions import partition_edges, summarize_partitions
 from featurestore.engines.victim_fitting import (
@@ -59,6 +69,10 @@ class LocalEngine:
         return fit_full(
             request.load_data(), request.options, request.progress, request.previous, request.save_resource_usage
         )
+
+    def map_victims(self, fit: Callable[[Design], Fit], designs: Iterable[Design]) -> Iterator[Fit]:
+        """Fit the victims in a few threads, and yield the results in order."""
+        return map_ordered(fit, iter(designs), TrainingOptions().threads)
 
 
 def fit_full(

@@ -14,6 +14,7 @@ from featurestore.evaluation import diagnostic_tables
 from featurestore.features.activation_arrays import Activations
 from featurestore.model.estimator import Estimator
 from featurestore.model.types import SparseFit
+from featurestore.schemas import RESOURCE_USAGE
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +59,19 @@ def build_result(
         prepared.attribution,
         {**count_metrics(prepared, pairs), **fit_metrics(activations, model.fits_), **metrics},
         details=diagnostic_tables.build_fit_tables(activations.functions, activations.node_types, model.fits_, table),
+    )
+
+
+def build_empty_result() -> TrainingResult:
+    """Return the result for a cluster that has no activations. It does not by itself make a new model."""
+    metrics = {"attribution": {}, "activations": 0, "functions": 0, "pairs": {}, **Coverage(0, 0).to_metrics()}
+    return TrainingResult(
+        output_tables.empty_tables(),
+        RESOURCE_USAGE.empty_table(),
+        {},
+        metrics,
+        changed=False,
+        details=diagnostic_tables.empty_detail_tables(),
     )
 
 

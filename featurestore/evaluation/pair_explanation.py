@@ -95,6 +95,8 @@ def format_verdict(pair: Row, min_effect: float) -> str:
     victim, aggressor, status, probability = (pair[name] for name in ("victim", "aggressor", "status", "probability"))
     if status == "shared_cause":
         return f"{aggressor} is not the cause of the slowdown of {victim}"
+    if status == "related":
+        return f"{victim} and {aggressor} work on the same requests, so neither is blamed"
     if status == "unknown" or probability is None:
         return f"it is not known whether {aggressor} slows down {victim}"
     probably = "" if status == "observed" else "probably "

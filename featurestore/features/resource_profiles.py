@@ -118,7 +118,9 @@ def add_node_shares(profiles: Profiles, peak_usage: Floats, specs: pa.Table, nod
 
     `profiles` and `peak_usage` come from `measure_amounts`, and the capacities from the node specifications.
     """
-    return replace(profiles, share=profiles.p50 / _capacity(specs, peak_usage, node_types)[profiles.node_type + 1])
+    return replace(
+        profiles, share=profiles.p50 / node_capacity(specs, peak_usage, node_types)[profiles.node_type + 1]
+    )
 
 
 def find_dominant_resource(share: Sequence[float] | Floats) -> str:
@@ -332,7 +334,7 @@ class _BusyTime:
         return seconds
 
 
-def _capacity(specs: pa.Table, peak_usage: Floats, node_types: pa.Array) -> Floats:
+def node_capacity(specs: pa.Table, peak_usage: Floats, node_types: pa.Array) -> Floats:
     """Return the median CPU, memory, network and disk capacity of the nodes, shape (n_node_types + 1, 4).
 
     Row 0 covers all nodes, and the other rows one node type each.

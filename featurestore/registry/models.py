@@ -5,7 +5,7 @@ Each cluster has one active (promoted) model and keeps a few recent ones. Every 
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
@@ -221,6 +221,14 @@ def read_table(
     match = "".join(f' AND "{column}" = ?' for column in filters or ())
     query = f"SELECT {columns} FROM {_MODEL_TABLES[name]} WHERE model = ? AND cluster = ?{match} ORDER BY ALL"
     return query_arrow(con, query, [model.model, model.cluster, *(filters or {}).values()])
+
+
+def read_activation_tables(con: DuckDBPyConnection, model: Model, names: Iterable[str]) -> dict[str, pa.Table]:
+    """Read tables of a saved model, leaving out the pairs that were estimated from windows."""
+    tables = {name: read_table(con, model, name) for name in names}
+    if "pairs" in tables:
+        tables["pairs"] = tables["pairs"].filter(tables["pairs"]["signal"].is_null())
+    return tables
 
 
 def _delete_models(con: DuckDBPyConnection, cluster: str, models: list[str]) -> None:

@@ -45,6 +45,24 @@ SELECT cluster, uid, namespace, pod, node, function, phase, started, cpu_request
 FROM placements WHERE ended IS NULL AND phase NOT IN ('Succeeded', 'Failed') ORDER BY cluster, node, namespace, pod
 """
 
+# A function that has activations is assessed by the activation model, even if its pods also have windows.
+_WORKLOAD_SUMMARIES = f"""
+WITH functions AS (
+    SELECT model, cluster, function AS workload, dominant, cpu, memory, network, disk, cpu_cores, memory_bytes,
+        network_bytes_per_s, disk_bytes_per_s, 'activations' AS signal, coalesce(fits.reason = '', false) AS assessed,
+        coalesce(fits.reason, 'too_little_history') AS reason, activations AS requests
+    FROM function_profiles LEFT JOIN fits USING (model, cluster, function)
+    WHERE node_type = '' AND activations > 0 AND NOT starts_with(function, '{regions.REGION_PREFIX}')
+), others AS (
+    FROM workload_profiles LEFT JOIN workload_assessments USING (model, cluster, workload)
+    ANTI JOIN functions USING (model, cluster, workload)
+)
+SELECT s.* REPLACE (coalesce(assessed, false) AS assessed), coalesce(w.latency_source, '') AS latency_source
+FROM (FROM functions UNION ALL BY NAME FROM others) AS s
+SEMI JOIN (FROM models WHERE promoted) AS m USING (model, cluster)
+LEFT JOIN workloads AS w USING (cluster, workload) ORDER BY s.cluster, s.workload
+"""
+
 _WORKFLOWS = "SELECT cluster, namespace, workflow, document FROM workflows ORDER BY cluster, namespace, workflow"
 
 _DISKS = "SELECT cluster, kind, namespace, name, document FROM disks ORDER BY ALL"
@@ -96,6 +114,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         "nodes": queries.query_arrow(con, _NODES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "placements": queries.query_arrow(con, _PLACEMENTS),
         "workflows": queries.query_arrow(con, _WORKFLOWS),
+        "workload_summaries": queries.query_arrow(con, _WORKLOAD_SUMMARIES),
         "disks": queries.query_arrow(con, _DISKS),
         "drives": queries.query_arrow(con, _DRIVES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "regions": regions.read_regions(con),

@@ -161,11 +161,11 @@ def finish_window_read(store: Store, cluster: str, partial_window: PartialWindow
             tables[name] = _compact(tables[name])
         else:
             reads = (partial(_read_slice, read, cluster, time_slice) for time_slice in partial_window.slices[name])
-            tables[name] = pa.concat_tables(_read_and_compact(store, reads)).unify_dictionaries()
+            tables[name] = pa.concat_tables(read_and_compact(store, reads)).unify_dictionaries()
     return tables
 
 
-def _read_and_compact(store: Store, reads: Iterable[Callable[[DuckDBPyConnection], pa.Table]]) -> list[pa.Table]:
+def read_and_compact(store: Store, reads: Iterable[Callable[[DuckDBPyConnection], pa.Table]]) -> list[pa.Table]:
     """Run database reads in order, while background threads sort and dictionary-encode the resulting tables.
 
     At most three tables are pending at a time.
@@ -255,6 +255,16 @@ def _compact(table: pa.Table) -> pa.Table:
     else:
         order = pa.array(np.arange(len(table), dtype=np.int32))
     return encode_strings(table).take(order)
+
+
+def has_function_data(con: DuckDBPyConnection, cluster: str) -> bool:
+    """Return whether a cluster has any input for the activation model: activations, drains or declared profiles."""
+    tables = ("activations", "region_spans", "declared_profiles")
+    [[exists]] = con.execute(
+        "SELECT " + " OR ".join(f"EXISTS (FROM {table} WHERE cluster = $cluster)" for table in tables),
+        {"cluster": cluster},
+    ).fetchall()
+    return bool(exists)
 
 
 def list_clusters(con: DuckDBPyConnection) -> list[str]:

@@ -24,6 +24,7 @@ class TrainingConfig:
         code_version: Product version. A checkpoint from another version triggers a full fit.
         window: Length of the history that a full fit covers.
         max_activations: Number of activations that one fit may hold in memory.
+        max_windows: Number of latency and usage windows that one fit may hold in memory.
         full_fit_interval: Longest time between two full fits.
         clock_skew: Tolerated difference between the clocks of different machines.
         usage_step: Interval that one usage sample covers.
@@ -43,6 +44,7 @@ class TrainingConfig:
     collection_overlap: timedelta
     min_overlaps: float
     min_effect: float
+    max_windows: int | None = None
 
     @property
     def usage_delay(self) -> timedelta:

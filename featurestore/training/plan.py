@@ -161,7 +161,7 @@ def plan_training(
 
     earliest_end = since if context.usage_since is None else min(since, context.usage_since)
     last_hour = context.window.until - timedelta(hours=1)  # always needed for the concurrency table
-    tables = {name: models.read_table(con, newest, name) for name in models.SNAPSHOT_TABLES}
+    tables = models.read_activation_tables(con, newest, models.SNAPSHOT_TABLES)
     return IncrementalPlan(
         context=context,
         since=since,

@@ -1,7 +1,7 @@
 """Decide whether a new model replaces the active one.
 
 A new model is promoted unless a user pinned the active model, or the new model is worse on the hold-out split, which
-neither of them was trained on.
+neither of them was trained on. The hold-out consists of activations, so estimates from windows are not compared.
 """
 
 import math
@@ -76,7 +76,8 @@ def load_incumbent(con: DuckDBPyConnection, cluster: str, window: Window, *, hol
     # The stored key "aside" is true if the model was trained with the hold-out split excluded.
     if not active.metrics.get("holdout", {}).get("aside"):
         return Incumbent(active, f"model {active.number} was trained without a hold-out")
-    return Incumbent(active, "", read_holdout(con, cluster, window), models.read_table(con, active, "pairs"))
+    pairs = models.read_activation_tables(con, active, ["pairs"])["pairs"]
+    return Incumbent(active, "", read_holdout(con, cluster, window), pairs)
 
 
 def decide_promotion(incumbent: Incumbent, pairs: pa.Table, *, holdout: bool) -> Promotion:

@@ -1,14 +1,17 @@
 """The summary of a training run that is shown to the user."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from featurestore.engines.base import TrainingResult
+from featurestore.evaluation.window_explanation import explain_code
 from featurestore.registry.models import Model
 from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
 from featurestore.training.plan import FullFitPlan, Plan
 from featurestore.training.promotion import Promotion
+from featurestore.training.window_training import WINDOWS_METRIC
 from pipeline.timestamp_format import format_minute
 
 
@@ -31,6 +34,9 @@ class TrainingReport:
         seconds: Duration of the fit.
         held_back: Why the model is not active: "chosen" (another is pinned) or "worse" (on the hold-out), else "".
         changed: Whether a new model was saved.
+        windows: Number of latency and usage windows that the model is based on.
+        workloads: Number of workloads in those windows.
+        assessed: How many of those workloads were assessed as victims.
     """
 
     cluster: str
@@ -47,6 +53,9 @@ class TrainingReport:
     seconds: float
     held_back: str = ""
     changed: bool = True
+    windows: int = 0
+    workloads: int = 0
+    assessed: int = 0
 
     def after_backfill(self, n_chunks: int) -> "TrainingReport":
         """Return the report with a note that the history was too long for one fit and was trained in chunks."""
@@ -67,6 +76,9 @@ def build_report(
         )
     if isinstance(plan, FullFitPlan) and plan.unexpected_cause:
         refitted = f"ran a full fit because {plan.unexpected_cause}"
+    windows = result.metrics.get(WINDOWS_METRIC, {})
+    problems = [_describe_data_problem(result)] if result.metrics["activations"] or not windows else []
+    problems += _describe_window_problems(windows, result.metrics["pairs"])
     return TrainingReport(
         cluster=plan.context.cluster,
         model=model.model,
@@ -78,10 +90,13 @@ def build_report(
         functions=result.metrics["functions"],
         pairs=result.metrics["pairs"],
         attribution=result.attribution,
-        message=_join(unchanged, refitted, _describe_data_problem(result), promotion.message),
+        message=_join(unchanged, refitted, *problems, promotion.message),
         seconds=duration.total_seconds(),
         held_back=promotion.reason,
         changed=result.changed,
+        windows=windows.get("rows", 0),
+        workloads=windows.get("workloads", 0),
+        assessed=windows.get("assessed", 0),
     )
 
 
@@ -89,11 +104,27 @@ def _join(*messages: str) -> str:
     return "; ".join(filter(None, messages))
 
 
+def _describe_window_problems(windows: Mapping[str, Any], pairs: Mapping[str, int]) -> Iterator[str]:
+    """Describe what limits the estimates from latency and usage windows, given their entry in the model's metrics."""
+    if not windows:
+        return
+    if windows["shortened"]:
+        yield f"only the newest {windows['rows']:,} windows were used; raise learn.windows to use more"
+    if pairs.get("observed"):
+        return
+    if windows["assessed"]:
+        yield "no pair of workloads can be estimated yet; colocate interference VICTIM AGGRESSOR says what is missing"
+    else:
+        by_count = sorted(windows["unassessed"].items(), key=lambda item: -item[1])
+        reasons = "; ".join(f"{count:,} because {explain_code(code)}" for code, count in by_count)
+        yield f"no workload could be assessed ({reasons}); colocate workloads lists them"
+
+
 def _describe_data_problem(result: TrainingResult) -> str:
     """Describe the most important limitation of the training data, or return "" if there is none."""
     metrics = result.metrics
     if not metrics["activations"]:
-        return "no activations in the window; collect or import some first"
+        return "no activations or windows to learn from; collect or import some first"
     if not metrics["evidence"]:
         if unattributed := describe_unattributed(result.attribution):
             return f"{unattributed}: {UNATTRIBUTED_HINT}"

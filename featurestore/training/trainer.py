@@ -1,5 +1,7 @@
 """The training sequence: plan, load, fit, validate, save, publish.
 
+A run trains on activations, on latency and usage windows (`window_training`), or on both, and saves one model.
+
 The database is only open for short transactions. Fitting works on a copy of the data, so collectors and other
 training runs can use the store in the meantime. If another run saves a checkpoint first, this run starts again.
 """
@@ -25,7 +27,7 @@ from featurestore.engines.base import (
     no_progress,
 )
 from featurestore.engines.incremental import FullFitRequired, commit_chunk, fit_increment
-from featurestore.engines.result_assembly import Coverage
+from featurestore.engines.result_assembly import Coverage, build_empty_result
 from featurestore.registry import checkpoints, models
 from featurestore.registry.checkpoints import CheckpointConflict, CheckpointDamaged, Manifest
 from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
@@ -35,6 +37,7 @@ from featurestore.schemas import DETAIL_TABLES
 from featurestore.store import queries, training_windows
 from featurestore.store.activation_staging import split_resource_usage, write_resource_usage
 from featurestore.store.database import Store
+from featurestore.training import window_training
 from featurestore.training.backfill_chunks import compact_checkpoint, next_chunk
 from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros, to_micros
 from featurestore.training.malloc_tuning import release_memory
@@ -45,6 +48,7 @@ from featurestore.training.plan import (
     IncrementalPlan,
     Plan,
     RunContext,
+    has_committed_data,
     is_collected,
     plan_full_fit,
     plan_training,
@@ -52,6 +56,7 @@ from featurestore.training.plan import (
 )
 from featurestore.training.promotion import Promotion, current_promotion, decide_promotion, load_incumbent
 from featurestore.training.report import TrainingReport, build_report
+from featurestore.training.window_training import WINDOWS_METRIC, WindowResult
 from pipeline.records import Window
 
 
@@ -64,7 +69,7 @@ class Trainer:
         config: Training settings.
         cluster: The cluster to train.
         now: Returns the current time.
-        engine: Computes full fits. Increments are small and always run in this process.
+        engine: Computes full fits and the fits on windows. Increments are small and always run in this process.
         progress: Called with the completed and total work of a full fit.
     """
 
@@ -125,12 +130,18 @@ class Trainer:
         started = self.now()
         name = _model_name(started if chunk is None else chunk.until)
         plan = self.store.read(lambda con: self._plan(con, started, full, chunk))
-        plan, result = self._fit(plan, name, started)
+        windows = self._update_windows(plan.context.newest_model, started, full=full, may_fit=chunk is None)
+        if windows.tables and not self._has_function_data(plan.context):
+            result = replace(build_empty_result(), window=windows.period)
+        else:
+            plan, result = self._fit(plan, name, started)
+        reason = _describe_fit(plan, result) if result.changed else windows.reason
+        activation_pairs, result = result.tables["pairs"], window_training.combine_results(result, windows)
         finished = self.now()
 
         self._save_resource_usage(result.resource_usage)  # validation reads the hold-out from these rows
-        promotion = self._validate(plan, result)
-        model = self._describe_model(name, started, plan, result, promotion)
+        promotion = self._validate(plan, result, activation_pairs)
+        model = self._describe_model(name, started, reason, plan, result, promotion)
         self._save(plan, result, model, promotion, finished)
         snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
 
@@ -148,6 +159,24 @@ class Trainer:
         return plan_full_fit(
             con, replace(context, usage_final_until=final_until), self.config, reason, carry_over=False
         )
+
+    def _update_windows(self, previous: Model | None, now: datetime, *, full: bool, may_fit: bool) -> WindowResult:
+        """Fit the cluster's latency and usage windows if they have changed enough, or else keep the last result."""
+        if may_fit:
+            plan = self.store.read(
+                lambda con: window_training.plan_windows(con, self.cluster, now, self.config, previous, full=full)
+            )
+            if plan is None:
+                had_windows = previous is not None and previous.metrics.get(WINDOWS_METRIC)
+                return WindowResult({}, {}, "the windows have expired" if had_windows else "")
+            if plan.reason:
+                return window_training.fit_windows(self.store, self.cluster, plan, self.engine, self.progress)
+        return self.store.read(lambda con: window_training.read_previous_result(con, previous))
+
+    def _has_function_data(self, context: RunContext) -> bool:
+        if context.manifest is not None and has_committed_data(context.manifest.header):
+            return True
+        return self.store.read(lambda con: training_windows.has_function_data(con, self.cluster))
 
     def _fit(self, plan: Plan, name: str, now: datetime) -> tuple[Plan, TrainingResult]:
         """Fit the model as planned, and refit from scratch if an incremental update turns out to be impossible.
@@ -239,15 +268,15 @@ class Trainer:
                 store.write_each(partial(write_resource_usage, cluster=self.cluster, rows=part) for part in parts)
                 store.write(partial(write_resource_usage, cluster=self.cluster, rows=last))
 
-    def _validate(self, plan: Plan, result: TrainingResult) -> Promotion:
+    def _validate(self, plan: Plan, result: TrainingResult, activation_pairs: pa.Table) -> Promotion:
         if not result.changed:
             return self.store.read(lambda con: current_promotion(con, self.cluster))
         window, holdout = _trained_window(plan, result), plan.context.holdout
         incumbent = self.store.read(lambda con: load_incumbent(con, self.cluster, window, holdout=holdout))
-        return decide_promotion(incumbent, result.tables["pairs"], holdout=holdout)
+        return decide_promotion(incumbent, activation_pairs, holdout=holdout)
 
     def _describe_model(
-        self, name: str, started: datetime, plan: Plan, result: TrainingResult, promotion: Promotion
+        self, name: str, started: datetime, reason: str, plan: Plan, result: TrainingResult, promotion: Promotion
     ) -> Model:
         window = _trained_window(plan, result)
         return Model(
@@ -257,7 +286,7 @@ class Trainer:
             window_start=window.since,
             window_end=window.until,
             code_version=self.config.code_version,
-            reason=plan.reason if isinstance(plan, FullFitPlan) else _describe_increment(plan, result),
+            reason=reason,
             promoted=promotion.promoted,
             metrics={
                 **result.metrics,
@@ -275,7 +304,7 @@ class Trainer:
             "learn",
             model.created,
             finished,
-            int(result.metrics["activations"]),
+            int(result.metrics["activations"]) + result.metrics[WINDOWS_METRIC].get("rows", 0),
             outcome=promotion.outcome,
             reason=promotion.reason,
             message=promotion.message,
@@ -319,7 +348,9 @@ def _trained_window(plan: Plan, result: TrainingResult) -> Window:
     return Window(from_micros(since), from_micros(until))
 
 
-def _describe_increment(plan: IncrementalPlan, result: TrainingResult) -> str:
+def _describe_fit(plan: Plan, result: TrainingResult) -> str:
+    if isinstance(plan, FullFitPlan):
+        return plan.reason
     n_new = Coverage.from_metrics(result.metrics).rows - plan.previous_model.coverage.rows
     if n_new > 0:
         return f"newer history: {n_new:,} more activations"

@@ -34,6 +34,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "interference guest/resize guest/train",
     ),
     "functions": ("functions", "functions --dominant disk --wide", "functions guest/resize -o json"),
+    "workloads": ("workloads", "workloads --dominant cpu --wide", "workloads shop/deployment/cart -o json"),
     "nodes": ("nodes", "nodes worker-1 -o yaml"),
     "decisions": ("decisions", "decisions --namespace guest --limit 20 -o json"),
     "bootstrap": ("bootstrap --namespace apps --host advisor.apps.svc --once",),

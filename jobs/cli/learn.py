@@ -36,6 +36,10 @@ if TYPE_CHECKING:
 VERIFY_COLUMNS = ("difference", "agrees", "cluster")
 
 
+#: The output columns of ``learn`` that describe only one kind of training data.
+_ACTIVATION_COLUMNS = ("activations", "evidence", "functions", "attribution")
+_WINDOW_COLUMNS = ("windows", "workloads", "assessed")
+
 #: Run Spark on all local cores.
 _DEFAULT_MASTER = "local[*]"
 
@@ -85,7 +89,8 @@ def learn(
 ) -> None:
     """Train a model on the history and publish a snapshot.
 
-    The snapshot holds the function profiles and the interference estimates that recommendations use.
+    The command learns from activations, from latency and usage windows, or from both. The snapshot holds the resource
+    profiles and the interference estimates that recommendations use.
 
     If the new model is worse than the active one on hold-out data, it is saved but not activated, and the exit code
     is 3. A model selected with --use stays active until you run --use newest. With --refold, the exit code is 1 if
@@ -134,7 +139,7 @@ def learn(
                 steps = track_progress(bar, f"learning {name}", "steps")
                 outcomes.append(_train_on_spark(settings, store, name, master or _DEFAULT_MASTER, tables, steps))
                 continue
-            progress = track_progress(bar, f"learning {name}", "functions")
+            progress = track_progress(bar, f"learning {name}", "workloads")
             outcomes.append(
                 learn_job.run_training(settings, name, now=utc_now, full=full, store=store, progress=progress)
             )
@@ -210,7 +215,7 @@ def _print_reports(outcomes: "list[TrainingReport]", output: Format) -> None:
     if output in (Format.json, Format.yaml):
         typer.echo(render_document(outcomes, output), nl=False)
         return
-    columns = (
+    columns: tuple[str, ...] = (
         "model",
         "snapshot",
         "activations",
@@ -219,8 +224,14 @@ def _print_reports(outcomes: "list[TrainingReport]", output: Format) -> None:
         "pairs",
         "attribution",
         "seconds",
+        *_WINDOW_COLUMNS,
         "cluster",
     )
+    if output is Format.table:  # hide the kind of data that no cluster has
+        has_windows = any(outcome.windows for outcome in outcomes)
+        has_activations = any(outcome.activations for outcome in outcomes)
+        hidden = _WINDOW_COLUMNS if not has_windows else () if has_activations else _ACTIVATION_COLUMNS
+        columns = tuple(name for name in columns if name not in hidden)
     thousands = "," if output is Format.table else ""
     rows = ({name: _format_counts(getattr(outcome, name), thousands) for name in columns} for outcome in outcomes)
     typer.echo(render_rows(columns, rows, output), nl=False)

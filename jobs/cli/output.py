@@ -33,7 +33,7 @@ _HEADERS: Final = {
     "why": "reason",
 }
 #: Fields that a table shows as signed percentages.
-_SLOWDOWN_FIELDS: Final = ("slowdown", "low", "high")
+_SLOWDOWN_FIELDS: Final = ("slowdown", "low", "high", "slowdown_p95")
 #: A table shows smaller non-zero numbers as "<0.0001".
 _SMALLEST_NUMBER = 0.0001
 #: Wrapped text is unreadable in narrower columns.

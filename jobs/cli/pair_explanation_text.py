@@ -22,13 +22,15 @@ _COVARIATE_LABELS = {
 
 
 def render_explanation(explanation: Explanation) -> str:
-    """Render a result of `featurestore.evaluation.pair_explanation.explain_pair`, with the conclusion first."""
+    """Render a result of `explain_pair` or `explain_window_pair`, with the conclusion first."""
     node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
     heading = f"Effect of {explanation['aggressor']} on {explanation['victim']}{node_type}: {explanation['status']}"
+    windows = explanation.get("windows")
     sections = [
         escape_unprintable(heading),
         wrap_text(f"Result: {explanation['verdict']}.") + "\n" + wrap_text(f"Meaning: {explanation['meaning']}."),
-        _section("Evidence", _describe_evidence(explanation)),
+        _section("Evidence", _sentences(windows["observations"]) if windows else _describe_evidence(explanation)),
+        _section("What to do", _sentences(windows["advice"]) if windows else ()),
         _render_nodes(explanation),
         _section("Checks", _describe_checks(explanation)),
         _describe_reverse(explanation["other_direction"]),
@@ -41,6 +43,10 @@ def render_explanation(explanation: Explanation) -> str:
 def _section(heading: str, items: Iterable[str]) -> str:
     body = format_list(items)
     return f"{heading}:\n{body}" if body else ""
+
+
+def _sentences(items: Iterable[str]) -> list[str]:
+    return [f"{item}." for item in items]
 
 
 def _describe_evidence(explanation: Explanation) -> Iterator[str]:

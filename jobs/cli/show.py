@@ -1,4 +1,4 @@
-"""The commands that show stored results: ``interference``, ``functions``, ``nodes`` and ``decisions``."""
+"""The commands that show stored results, such as ``interference``, ``workloads`` and ``decisions``."""
 
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated
@@ -18,7 +18,17 @@ if TYPE_CHECKING:
 #: Columns that the table of pairs shows only with ``--wide``.
 _WIDE_COLUMNS = ["effective_overlaps", "activations", "window_start", "window_end"]
 _PAIRS_LEGEND = (
-    "slowdown: extra run time of the victim while the aggressor runs on its node.\nlow, high: its 90 % interval."
+    "slowdown: extra latency of the victim while the aggressor is busy on its node.\nlow, high: its 90 % interval."
+)
+#: Legend lines for values of the columns signal and status. They are printed if the value occurs.
+_VALUE_LEGENDS = {
+    "cpu_pressure": "cpu_pressure: weaker evidence, because the victim reports no request latency.",
+    "related": "related: the two work on the same requests, so this is not counted as interference.",
+}
+#: Columns that the table of workloads shows without ``--wide``.
+_WORKLOAD_COLUMNS = (
+    *("workload", "dominant", "cpu", "memory", "network", "disk"),
+    *("signal", "assessed", "detail", "cluster"),
 )
 
 Limit = Annotated[int, typer.Option("--limit", min=1, help="maximum number of rows")]
@@ -26,14 +36,14 @@ Limit = Annotated[int, typer.Option("--limit", min=1, help="maximum number of ro
 
 def register(app: typer.Typer) -> None:
     """Add the commands of this module to the application."""
-    for command in (interference, functions, nodes, decisions):
+    for command in (interference, workloads, functions, nodes, decisions):
         app.command()(command)
 
 
 def interference(
     context: typer.Context,
-    victim: Annotated[str | None, typer.Argument(help="only this victim, the function that is slowed down")] = None,
-    aggressor: Annotated[str | None, typer.Argument(help="only this aggressor, the function that causes it")] = None,
+    victim: Annotated[str | None, typer.Argument(help="only this victim, the workload that is slowed down")] = None,
+    aggressor: Annotated[str | None, typer.Argument(help="only this aggressor, the workload that causes it")] = None,
     status: Annotated[Status | None, typer.Option(help="only pairs with this status")] = None,
     node_type: Annotated[str | None, typer.Option(help="only this node type")] = None,
     min_slowdown: Annotated[float | None, typer.Option(help="minimum slowdown; 0.25 means +25 %")] = None,
@@ -43,10 +53,11 @@ def interference(
     wide: Annotated[bool, typer.Option("--wide", help="add the amount and period of the data to the table")] = False,
     output: Output = Format.table,
 ) -> None:
-    """List which functions slow each other down.
+    """List which workloads slow each other down.
 
     The strongest pair comes first. A slowdown of +25 % (0.25 in JSON, YAML and CSV) means that the victim takes 25 %
-    longer while one activation of the aggressor runs on the same node.
+    longer while one activation of the aggressor runs on the same node. If the aggressor is not a function, it refers
+    to one pod at the 90th percentile of its usage.
 
     With both VICTIM and AGGRESSOR, the command explains the estimate for that pair, except in CSV format.
     """
@@ -64,7 +75,8 @@ def interference(
         pairs.drop_columns(_WIDE_COLUMNS) if output is Format.table and not wide else pairs, output, "interference"
     )
     if output is Format.table and len(pairs):
-        typer.echo(_PAIRS_LEGEND)
+        values = {*pairs["signal"].unique().to_pylist(), *pairs["status"].unique().to_pylist()}
+        typer.echo("\n".join([_PAIRS_LEGEND, *(line for value, line in _VALUE_LEGENDS.items() if value in values)]))
 
 
 def _explain_pair(
@@ -82,6 +94,31 @@ def _explain_pair(
         typer.echo("\n".join(map(render_explanation, explanations)), nl=False)
     else:
         typer.echo(render_document(explanations, output), nl=False)
+
+
+def workloads(
+    context: typer.Context,
+    workload: Annotated[str | None, typer.Argument(help="only this workload")] = None,
+    dominant: Annotated[Dominant | None, typer.Option(help="only workloads that mainly use this resource")] = None,
+    cluster: Cluster = None,
+    limit: Limit = 100_000,
+    wide: Annotated[bool, typer.Option("--wide", help="add the usage, the requests and the latency")] = False,
+    output: Output = Format.table,
+) -> None:
+    """List the workloads with their resource classes.
+
+    A workload is a function or the top owner of a pod, such as a Deployment. The output shows the signal from which
+    its slowdowns are estimated, why it could not be assessed, and slowdowns that are caused by its own CPU limit, its
+    own load or a shared backend. The usage is that of one pod at the 90th percentile.
+    """
+    from featurestore.evaluation.window_explanation import describe_workload
+
+    filters = {"workload": workload, "dominant": dominant, "cluster": cluster}
+    table, _ = _query(context, "workloads", filters, limit, required_names=(workload,))
+    rows = [{**row, "detail": describe_workload(row)} for row in table.to_pylist()]
+    columns = (*table.column_names[:-1], "detail", "cluster")
+    shown = _WORKLOAD_COLUMNS if output is Format.table and not wide else columns
+    typer.echo(render_rows(shown, rows, output, title="workloads"), nl=False)
 
 
 def functions(
@@ -105,6 +142,8 @@ def functions(
     mismatches = describe_declared_mismatches(profiles, snapshot["workflows"])
     # The cluster stays the last column.
     _print_table(profiles.add_column(profiles.num_columns - 1, "declared_otherwise", mismatches), output, "functions")
+    if not len(profiles) and snapshot.models and dominant is None and node_type is None:
+        warn("no OpenWhisk function to list; colocate workloads lists Deployments, Jobs and other workloads")
 
 
 def nodes(

@@ -88,6 +88,11 @@ class LearnSettings(SettingsGroup):
         ge=1,
         description="maximum activations fitted in memory at once (at least two hours); older ones are summarized",
     )
+    windows: int = Field(
+        12_000_000,
+        ge=1,
+        description="maximum pod windows fitted at once (at least one hour); older ones are left out",
+    )
     full_every: Duration = Field(
         timedelta(days=1), description="interval between full fits; updates in between are incremental"
     )

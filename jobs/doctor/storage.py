@@ -102,7 +102,11 @@ def _describe_last_run(row: Mapping[str, Any]) -> str:
     """
     if not row["outcome"]:
         return "never run"
-    volume = f"{row['rows']:,} activations" if row["source"] == "learn" else f"{row['rows_total']:,} rows in total"
+    volume = (
+        f"{row['rows']:,} activations or windows"
+        if row["source"] == "learn"
+        else f"{row['rows_total']:,} rows in total"
+    )
     return f"last run {row['outcome']}, {volume}"
 
 

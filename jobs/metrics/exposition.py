@@ -98,6 +98,7 @@ def snapshot_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     yield from model.version_metrics(snapshot)
     yield from cluster.node_metrics(snapshot)
     yield from _training_families(snapshot, limit)
+    yield from model.workload_metrics(snapshot, limit)
     yield from cluster.disk_metrics(snapshot, limit)
 
 

@@ -119,8 +119,9 @@ _PAIR_GAUGES = (
     (
         "slowdown",
         "colocation_pair_slowdown_ratio",
-        "Relative slowdown of the victim with one continuously running aggressor (strongest pairs only)",
+        "Relative slowdown of the victim next to one running activation or busy pod (strongest pairs only)",
     ),
+    ("slowdown_p95", "colocation_pair_slowdown_p95_ratio", "Relative slowdown of the victim's 95th percentile"),
     ("low", "colocation_pair_slowdown_low_ratio", "Lower bound of the slowdown's 90 % interval"),
     ("high", "colocation_pair_slowdown_high_ratio", "Upper bound of the slowdown's 90 % interval"),
     ("probability", "colocation_pair_interference_probability_ratio", "Probability that the pair interferes"),
@@ -141,15 +142,24 @@ def pair_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
 def strongest_pair_metrics(table: pa.Table, limit: int) -> Iterator[Metric]:
     """Yield gauges for the slowdown, interval and probability of the `limit` most interfering function pairs."""
     estimated = pc.is_in(table["status"].cast("string"), value_set=_ESTIMATED_STATUSES)
-    columns = [*_PAIR_LABELS, *(column for column, _, _ in _PAIR_GAUGES)]
+    columns = [*_PAIR_LABELS, "signal", *(column for column, _, _ in _PAIR_GAUGES)]
     table = table.filter(pc.and_(estimated, pc.fill_null(pc.is_finite(table["slowdown"]), False)))
     rows = list(iter_rows(table.sort_by([("slowdown", "descending")]).slice(0, limit), columns))
     yield from gauges_from_rows(_PAIR_GAUGES, _PAIR_LABELS, rows)
+    signals = InfoMetricFamily(
+        "colocation_pair_signal",
+        "For pairs estimated from windows, what was measured in the label signal; cpu_pressure is weaker evidence",
+        labels=_PAIR_LABELS,
+    )
+    for row in rows:
+        if row["signal"]:
+            signals.add_metric([row[label] or "" for label in _PAIR_LABELS], {"signal": row["signal"]})
+    yield signals
 
 
 def pair_counts(rows: Iterable[Mapping[str, Any]]) -> Metric:
     """Return a gauge of the number of (victim, aggressor) pairs by status, such as observed or unknown."""
-    family = GaugeMetricFamily("colocation_pairs", "Function pairs by status", labels=("cluster", "status"))
+    family = GaugeMetricFamily("colocation_pairs", "Pairs of workloads by status", labels=("cluster", "status"))
     for row in rows:
         family.add_metric((row["cluster"], row["status"]), row["count_all"])
     return family
@@ -222,3 +232,54 @@ def latency_quantiles(rows: Iterable[Mapping[str, Any]]) -> Metric:
             if (value := row[column]) is not None and math.isfinite(value):
                 family.add_metric((row["cluster"], row["function"], row["node_type"], quantile), value / 1000)
     return family
+
+
+_WORKLOAD_LABELS = ("cluster", "workload")
+_WORKLOAD_CLASSES = ("dominant", "cpu", "memory", "network", "disk", "signal")
+_WORKLOAD_GAUGES = (
+    ("cpu_cores", "colocation_workload_cpu_used_cores", "CPU cores used by one busy pod or running activation"),
+    ("memory_bytes", "colocation_workload_memory_used_bytes", "Memory used by one busy pod or running activation"),
+    (
+        "network_bytes_per_s",
+        "colocation_workload_network_bytes_per_second",
+        "Network throughput of one busy pod or running activation",
+    ),
+    (
+        "disk_bytes_per_s",
+        "colocation_workload_disk_bytes_per_second",
+        "Disk throughput of one busy pod or running activation",
+    ),
+)
+_OWN_CAUSES = ("cpu_limit", "own_load", "shared_backend")
+
+
+def workload_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
+    """Yield counts of the workloads, and gauges for the `limit` workloads that use the most CPU."""
+    table = snapshot["workload_summaries"]
+    counts = GaugeMetricFamily(
+        "colocation_workloads",
+        "Workloads by their signal and by the reason why they were not assessed, which is empty if they were",
+        labels=("cluster", "signal", "reason"),
+    )
+    for row in table.group_by(["cluster", "signal", "reason"]).aggregate([([], "count_all")]).to_pylist():
+        counts.add_metric((row["cluster"], row["signal"] or "", row["reason"] or ""), row["count_all"])
+    yield counts
+
+    rows = list(iter_rows(table.sort_by([("cpu_cores", "descending"), ("workload", "ascending")]).slice(0, limit)))
+    yield from gauges_from_rows(_WORKLOAD_GAUGES, _WORKLOAD_LABELS, rows)
+    classes = InfoMetricFamily(
+        "colocation_workload_class",
+        "Resource usage classes of the workload, in the labels dominant, cpu, memory, network, disk and signal",
+        labels=_WORKLOAD_LABELS,
+    )
+    own_slowdowns = GaugeMetricFamily(
+        "colocation_workload_own_slowdown_ratio",
+        "Relative slowdown that no neighbour causes; the cause is cpu_limit, own_load or shared_backend",
+        labels=(*_WORKLOAD_LABELS, "cause"),
+    )
+    for row in rows:
+        classes.add_metric((row["cluster"], row["workload"]), {name: row[name] or "" for name in _WORKLOAD_CLASSES})
+        for cause in _OWN_CAUSES:
+            if (slowdown := row[f"{cause}_slowdown"]) is not None:
+                own_slowdowns.add_metric((row["cluster"], row["workload"], cause), slowdown)
+    yield from (classes, own_slowdowns)

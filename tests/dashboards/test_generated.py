@@ -21,6 +21,7 @@ REQUIRED_METRICS = {
                  "source_errors_total", "job_runs_total"},
     "interference": {"pair_slowdown_ratio", "pair_effective_overlaps", "pairs", "model_found_ratio",
                      "model_stated_probability_ratio"},
+    "workloads": {"workloads", "workload_class_info", "workload_own_slowdown_ratio"},
     "functions": {"function_class_info", "function_cpu_used_cores", "function_latency_seconds"},
     "recommendations": {"decisions_total", "decided_pods", "decided_latency_ratio",
                         "webhook_duration_seconds_bucket", "webhook_errors_total", "webhook_rejected_total"},

@@ -5,15 +5,16 @@ statistics per group of victims. The driver holds one row per function, node or 
 about 150 bytes per activation for the concurrency of the whole cluster.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from featurestore.engines import output_tables
-from featurestore.engines.base import FitRequest, TrainingResult
+from featurestore.engines.base import Design, Fit, FitRequest, TrainingResult
 from featurestore.engines.checkpoint_carry_over import CarriedOverStats, linearization_points
 from featurestore.engines.fit_finalization import FullFitOutput, finalize_full_fit
 from featurestore.engines.preparation import PreparedData
@@ -40,6 +41,8 @@ from featurestore.schemas import ATTRIBUTION_METHODS, CERTAIN_METHODS, RESOURCE_
 
 #: Number of steps that progress is reported for.
 _N_STEPS = 3
+#: Victims per core that `SparkEngine.map_victims` submits at a time.
+_DESIGNS_PER_CORE = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +112,15 @@ class SparkEngine:
         task_info = [*(summary.task_info for summary in summaries), *victims.task_info, *partition_tasks]
         metrics = {**result.metrics, "engine": _engine_metrics(spark, task_info, retry_counts)}
         return replace(result, metrics=metrics, window=(data.since, data.until))
+
+    def map_victims(self, fit: Callable[[Design], Fit], designs: Iterable[Design]) -> Iterator[Fit]:
+        """Fit each victim in its own Spark task, and yield the results in order.
+
+        The designs are submitted in rounds, so that the driver holds only a few of them per core.
+        """
+        context, remaining = self.session.sparkContext, iter(designs)
+        while batch := list(islice(remaining, _DESIGNS_PER_CORE * context.defaultParallelism)):
+            yield from context.parallelize(batch, len(batch)).map(worker.bind_task(fit)).collect()
 
 
 def _merge_output(

@@ -1,4 +1,4 @@
-"""Routes that list snapshot tables (functions, interference, nodes, regions) as paged JSON or CSV."""
+"""Routes that list snapshot tables (functions, workloads, interference, nodes, regions) as paged JSON or CSV."""
 
 import csv
 import io

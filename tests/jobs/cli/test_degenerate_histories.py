@@ -239,7 +239,7 @@ def test_empty_window_is_reported(home: Path, capsys: pytest.CaptureFixture[str]
     (home / "profiles.csv").write_text("function,cpu_cores\nns/f0,1\nns/f1,\n", encoding="utf-8")
     _run(capsys, "import", "profiles", "profiles.csv", "--cluster", "c")
     _, err = _run(capsys, "learn")
-    assert err == "colocate: c: no activations in the window; collect or import some first\n"
+    assert err == "colocate: c: no activations or windows to learn from; collect or import some first\n"
     assert _read_csv(capsys, "interference") == []
 
 
@@ -248,7 +248,7 @@ def test_activations_in_year_1_are_outside_the_window(home: Path, capsys: pytest
     rows = [row | {"start": -62_135_596_800_000, "end": -62_135_596_799_000} for row in _history(runs=2)]
     _run(capsys, "import", "activations", _write_csv(rows, home / "runs.csv"), "--cluster", "c")
     _, err = _run(capsys, "learn")
-    assert err == "colocate: c: no activations in the window; collect or import some first\n"
+    assert err == "colocate: c: no activations or windows to learn from; collect or import some first\n"
     assert _read_csv(capsys, "interference") == []
 
 

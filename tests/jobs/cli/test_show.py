@@ -192,11 +192,11 @@ def test_unknown_pair_states_the_data_needed(config, capsys):
 )
 def test_unknown_function_is_named(config, capsys, arguments):
     file, _ = config
-    message = "function 'guest/f99': no such function"
+    message = "workload 'guest/f99': no such workload"
     assert main(["--config", str(file), *arguments]) == 2
-    assert capsys.readouterr() == ("", f"colocate: {message} (colocate functions lists them)\n")
+    assert capsys.readouterr() == ("", f"colocate: {message} (colocate workloads lists them)\n")
     assert main(["--config", str(file), *arguments, "--cluster", "c1"]) == 2
-    assert capsys.readouterr().err == f"colocate: {message} in cluster c1 (colocate functions lists them)\n"
+    assert capsys.readouterr().err == f"colocate: {message} in cluster c1 (colocate workloads lists them)\n"
 
 
 def test_known_function_may_have_no_matching_rows(config, capsys):
@@ -206,7 +206,7 @@ def test_known_function_may_have_no_matching_rows(config, capsys):
 
 COLUMNS = [
     "victim", "aggressor", "node_type", "status", "slowdown", "low", "high", "probability", "effective_overlaps",
-    "activations", "window_start", "window_end", "cluster",
+    "activations", "window_start", "window_end", "slowdown_p95", "signal", "cluster",
 ]  # fmt: skip
 
 
@@ -231,7 +231,7 @@ def test_table_fits_terminal_and_wide_adds_columns(config, capsys, monkeypatch, 
         "victim", "aggressor", "status", "slowdown", "low", "high", "probability", "cluster",
     ]  # fmt: skip
     wide = headers(run_command(capsys, file, "interference", *options, "--wide"))
-    assert wide == [name for name in COLUMNS if name != "node_type"]  # an empty column is left out
+    assert wide == [name for name in COLUMNS if name not in ("node_type", "slowdown_p95", "signal")]  # empty columns
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     lines = re.sub(r"\x1b\[[0-9;]*m", "", run_command(capsys, file, "interference", *options)).splitlines()

@@ -33,6 +33,7 @@ DOCUMENTS = {name.removesuffix(".json"): json.loads(text) for name, text in docu
 
 #: Panels that may be empty here, and why.
 MAY_BE_EMPTY = {
+    ("workloads", "Slowdowns without a neighbour"): "no recorded workload is slowed down by its own limit or load",
     ("overview", "Scheduled jobs"): "the demo collects once and runs no schedule",
     ("overview", "Job duration"): "the demo collects once and runs no schedule",
     ("recommendations", "Skipped rules"): "no rule is late or fails",

@@ -1,0 +1,90 @@
+"""Choose the period of latency and usage windows to train on, and read its rows."""
+
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import pyarrow as pa
+from duckdb import DuckDBPyConnection
+
+from featurestore.store import training_windows
+from featurestore.store.database import Store
+from featurestore.store.queries import query_arrow
+from pipeline.records import Window
+from pipeline.schemas import WINDOWS
+
+_IN_PERIOD = 'FROM windows WHERE cluster = ? AND "time" >= ? AND "time" < ?'
+_COLUMNS = ", ".join(f'"{name}"' for name in WINDOWS.names)
+
+
+def choose_period(
+    con: DuckDBPyConnection, cluster: str, now: datetime, length: timedelta, max_rows: int | None = None
+) -> Window | None:
+    """Choose the period whose windows are used for training, or return None if the cluster has no windows.
+
+    The period ends with the newest window, so that history from the past is used like current history. Windows that
+    start after `now` are ignored.
+
+    Args:
+        con: Store connection.
+        cluster: Cluster name.
+        now: Current time.
+        length: Maximum length of the period.
+        max_rows: If the period has more rows, it is shortened by whole hours from the start. The last hour is always
+            included.
+    """
+    [[newest, seconds]] = con.execute(
+        f'SELECT max("time"), arg_min(seconds, (-epoch_us("time"), seconds)) {_IN_PERIOD}',
+        [cluster, training_windows.EARLIEST_TIME, now],
+    ).fetchall()
+    if newest is None:
+        return None
+    until = newest.astimezone(UTC) + timedelta(seconds=seconds)
+    hours = con.execute(
+        f"""
+        SELECT min("time"), count(*) {_IN_PERIOD} GROUP BY epoch_us("time") // 3600000000 ORDER BY 1 DESC
+        """,
+        [cluster, min(until - length, newest), until],
+    ).fetchall()
+    since, n_rows = hours[0]
+    for first, count in hours[1:]:
+        n_rows += count
+        if max_rows is not None and n_rows > max_rows:
+            break
+        since = first
+    return Window(since.astimezone(UTC), until)
+
+
+def count_rows(con: DuckDBPyConnection, cluster: str, period: Window) -> tuple[int, datetime]:
+    """Return the number of windows in a period that has some, and when the last of them was written."""
+    [[count, last_written]] = con.execute(
+        f"SELECT count(*), max(collected) {_IN_PERIOD}", [cluster, period.since, period.until]
+    ).fetchall()
+    return int(count), last_written.astimezone(UTC)
+
+
+def count_changes(
+    con: DuckDBPyConnection, cluster: str, period: Window, written_after: datetime
+) -> tuple[int, datetime | None]:
+    """Return how many windows of a period were written after a given time, and the start of the oldest of them."""
+    [[count, oldest]] = con.execute(
+        f'SELECT count(*), min("time") {_IN_PERIOD} AND collected > ?',
+        [cluster, period.since, period.until, written_after],
+    ).fetchall()
+    return int(count), None if oldest is None else oldest.astimezone(UTC)
+
+
+def read_windows(store: Store, cluster: str, period: Window) -> pa.Table:
+    """Read the windows that start in a period, in short transactions.
+
+    Returns:
+        The columns of `pipeline.schemas.WINDOWS`, sorted by time and pod. Strings are dictionary-encoded.
+    """
+
+    def read_slice(con: DuckDBPyConnection, part: Window) -> pa.Table:
+        return query_arrow(
+            con, f'SELECT {_COLUMNS} {_IN_PERIOD} ORDER BY "time", pod', [cluster, part.since, part.until]
+        )
+
+    slices = store.read(lambda con: training_windows.split_window(con, "windows", cluster, period))
+    tables = training_windows.read_and_compact(store, (partial(read_slice, part=part) for part in slices))
+    return pa.concat_tables(tables).unify_dictionaries()

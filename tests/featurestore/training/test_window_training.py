@@ -1,0 +1,172 @@
+"""Training on latency and usage windows, alone and together with activations."""
+
+import csv
+import datetime as dt
+import io
+import json
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pytest
+
+from featurestore.engines.base import TrainingResult
+from featurestore.engines.output_tables import table_schema
+from featurestore.registry.snapshot_file import load_snapshot
+from featurestore.schemas import WINDOW_PAIRS
+from featurestore.store import window_queries
+from featurestore.store.database import Store
+from featurestore.training import window_training
+from featurestore.training.window_training import WindowResult, combine_results
+from jobs import learn
+from jobs.cli import main
+from jobs.config import Settings, StoreSettings
+from jobs.metrics.exposition import render_families, snapshot_families
+from tests.support import history
+from tests.support.history import BEGIN, ingest_rows
+from tests.support.pod_windows import CART, IDLE, REPORT, SLOWDOWN, simulate_windows
+from tests.support.stores import minutes, select
+
+HOUR = dt.timedelta(hours=1)
+
+
+@pytest.fixture
+def settings(tmp_path):
+    return Settings(store=StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot"))
+
+
+@pytest.fixture
+def store(settings):
+    return Store(settings.store.path)
+
+
+def train(settings, at):
+    return learn.run_training(settings, "c1", now=lambda: at)
+
+
+def published_pairs(settings):
+    rows = load_snapshot(settings.store.snapshot)["pairs"].to_pylist()
+    return {(row["victim"], row["aggressor"]): row for row in rows}
+
+
+def test_the_period_ends_with_the_newest_window_and_respects_the_row_limit(store):
+    windows = simulate_windows(hours=4)
+    ingest_rows(store, "windows", windows, BEGIN)
+
+    def choose(now, hours, max_rows=None):
+        period = store.read(lambda con: window_queries.choose_period(con, "c1", now, hours * HOUR, max_rows))
+        return period and ((period.since - BEGIN) / HOUR, (period.until - BEGIN) / HOUR)
+
+    next_year = BEGIN + dt.timedelta(days=365)
+    assert choose(next_year, 24) == (0, 4)
+    assert choose(next_year, 1.5) == (2.5, 4)
+    assert choose(next_year, 24, max_rows=len(windows) * 5 // 8) == (2, 4)
+    assert choose(BEGIN + 2 * HOUR, 24) == (0, 2)
+    assert choose(BEGIN - HOUR, 24) is None
+
+
+def test_an_estimate_from_activations_wins_unless_it_is_unknown():
+    def pairs(signal, **statuses):
+        rows = [{"victim": "v", "aggressor": name, "status": s, "signal": signal} for name, s in statuses.items()]
+        return pa.Table.from_pylist(rows, table_schema("pairs"))
+
+    from_activations = pairs(None, a="observed", b="unknown", c="unknown", d="predicted")
+    from_windows = pairs("latency", a="observed", b="observed", c="unknown", e="related")
+    details = pa.Table.from_pylist([{"victim": "v", "aggressor": name} for name in "abce"], WINDOW_PAIRS)
+    result = combine_results(
+        TrainingResult({"pairs": from_activations}, pa.table({}), {}, {}),
+        WindowResult({"pairs": from_windows, "window_pairs": details}, {}),
+    )
+    signals = sorted((row["aggressor"], row["signal"] or "") for row in result.tables["pairs"].to_pylist())
+    assert signals == [("a", ""), ("b", "latency"), ("c", ""), ("d", ""), ("e", "latency")]
+    assert result.details["window_pairs"]["aggressor"].to_pylist() == ["b", "e"]
+    assert result.metrics["pairs"] == {"observed": 2, "unknown": 1, "predicted": 1, "related": 1}
+
+
+@pytest.mark.slow
+def test_a_large_history_is_fitted_again_only_after_enough_new_or_any_late_data(settings, store, monkeypatch):
+    monkeypatch.setattr(window_training, "_MAX_SMALL_HISTORY", 0)
+    windows = simulate_windows(hours=6)
+
+    def add_and_train(first_minute, last_minute, at_minute):
+        time = windows["time"]
+        inside = pc.and_(
+            pc.greater_equal(time, BEGIN + minutes(first_minute)), pc.less(time, BEGIN + minutes(last_minute))
+        )
+        ingest_rows(store, "windows", windows.filter(inside), BEGIN + minutes(at_minute))
+        return train(settings, BEGIN + minutes(at_minute)).changed
+
+    assert add_and_train(1, 300, 300)
+    assert not add_and_train(1, 300, 301)
+    assert not add_and_train(300, 302, 302)  # 2 of 301 minutes
+    assert add_and_train(302, 304, 304)  # 4 of 303 minutes
+    assert add_and_train(0, 1, 305)
+
+
+@pytest.mark.slow
+def test_increments_on_activations_and_fits_on_windows_keep_each_other(settings, store):
+    simulated = history.simulate_history(hours=14)
+    history.ingest_placements(store, simulated)
+    first, second = BEGIN + 12 * HOUR, BEGIN + 13 * HOUR
+    ingest_rows(store, "activations", history.activations_ended_between(simulated, BEGIN, first), first)
+    train(settings, first)
+    functions_only = published_pairs(settings)
+
+    ingest_rows(store, "windows", simulate_windows(hours=6), first)
+    assert train(settings, first + minutes(0.001)).changed
+    both = published_pairs(settings)
+    assert {key: row for key, row in both.items() if row["signal"] is None} == functions_only
+    assert both[CART, REPORT]["probability"] > 0.9
+
+    ingest_rows(store, "activations", history.activations_ended_between(simulated, first, second), second)
+    report = train(settings, second)
+    updated = published_pairs(settings)
+    [(reason,)] = select(store, f"SELECT reason FROM models WHERE model = '{report.model}'")
+    assert reason.endswith("more activations")
+    assert updated["guest/f0", "guest/f1"]["activations"] > both["guest/f0", "guest/f1"]["activations"]
+    assert {key: row for key, row in updated.items() if row["signal"]} == {
+        key: row for key, row in both.items() if row["signal"]
+    }
+    assert select(store, "SELECT DISTINCT count(*) FROM workload_assessments GROUP BY model") == [(3,)]
+
+
+@pytest.mark.slow
+def test_commands_find_the_noisy_neighbour_in_old_imported_windows(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    simulate_windows(hours=12).drop_columns("seconds").to_pandas().to_parquet("windows.parquet")
+
+    def run(*arguments):
+        assert main(list(arguments)) == 0
+        return capsys.readouterr()
+
+    run("import", "windows", "windows.parquet", "--cluster", "shop")
+    learned = run("learn", "-o", "json")
+    [report] = json.loads(learned.out)
+    assert (report["windows"], report["workloads"], report["assessed"], learned.err) == (12 * 60 * 7, 3, 1, "")
+    assert not json.loads(run("learn", "-o", "json").out)[0]["changed"]
+
+    [pair] = csv.DictReader(io.StringIO(run("interference", "--min-probability", "0.9", "-o", "csv").out))
+    assert (pair["victim"], pair["aggressor"], pair["signal"]) == (CART, REPORT, "latency")
+    assert float(pair["slowdown"]) == pytest.approx(SLOWDOWN, abs=0.05)
+
+    [explanation] = json.loads(run("interference", CART, REPORT, "-o", "json").out)
+    assert (explanation["windows"]["resource"], explanation["windows"]["shared_minutes"]) == ("cpu", 720)
+    assert f"keep {CART} and" in run("interference", CART, REPORT).out
+    assert f"{REPORT} was not assessed" in run("interference", REPORT, CART).out
+
+    workloads = {row["workload"]: row for row in json.loads(run("workloads", "-o", "json").out)}
+    assert {name: (row["assessed"], row["reason"]) for name, row in workloads.items()} == {
+        CART: (True, ""),
+        REPORT: (False, "no_latency_signal"),
+        IDLE: (False, "no_latency_signal"),
+    }
+    assert (workloads[REPORT]["dominant"], workloads[REPORT]["cpu"], workloads[REPORT]["cpu_cores"]) == (
+        "cpu",
+        "high",
+        3,
+    )
+    assert "colocate workloads" in run("functions").err
+
+    metrics = render_families(snapshot_families(load_snapshot(Settings().store.snapshot), 10)).decode()
+    assert f'colocation_workload_cpu_used_cores{{cluster="shop",workload="{REPORT}"}} 3.0' in metrics
+    assert 'colocation_workloads{cluster="shop",reason="no_latency_signal",signal=""} 2.0' in metrics
+    assert f'colocation_pair_slowdown_ratio{{aggressor="{REPORT}"' in metrics
