@@ -25,6 +25,9 @@ UNATTRIBUTED_HINT = (
     "collect pod placements (configure [clusters.kubernetes] and run colocate collect), or import records with a node"
 )
 
+#: The `probability` of a pair from windows is the probability that its slowdown exceeds this value.
+WINDOW_MIN_EFFECT = 0.05
+
 #: The window estimator's rows for the pair table. `activations` is the number of windows that the pair shared.
 WINDOW_ESTIMATES = make_schema(
     victim=_STRING,

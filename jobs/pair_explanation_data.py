@@ -107,7 +107,7 @@ def explain(
             reverse = None if one_way else _pair_rows(snapshot, aggressor, victim, name, row["node_type"])[0]
             summary = _workload_summary(snapshot, name, victim)
             if row["signal"] is not None or summary.get("signal", "activations") != "activations":
-                facts = _gather_window_facts(settings, snapshot, store, row, reverse, summary)
+                facts = _gather_window_facts(snapshot, store, row, reverse, summary)
                 explanations.append(explain_window_pair(facts))
             else:
                 explanations.append(explain_pair(_gather_facts(settings, snapshot, store, row, reverse)))
@@ -174,7 +174,6 @@ def _workload_summary(snapshot: Snapshot, cluster: str, workload: str) -> dict[s
 
 
 def _gather_window_facts(
-    settings: Settings,
     snapshot: Snapshot,
     store: Store | None,
     pair: Mapping[str, Any],
@@ -183,7 +182,7 @@ def _gather_window_facts(
 ) -> WindowPairFacts:
     cluster = pair["cluster"]
     name = snapshot.models.get(cluster, "")
-    facts = WindowPairFacts(pair, {"model": name}, settings.learn.min_effect, reverse, victim=victim)
+    facts = WindowPairFacts(pair, {"model": name}, reverse, victim=victim)
 
     def add_details(con: DuckDBPyConnection) -> WindowPairFacts:
         saved = next((model for model in models.list_models(con, cluster) if model.model == name), None)

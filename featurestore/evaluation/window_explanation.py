@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from featurestore.evaluation.pair_explanation import UNDECIDED, Row, format_percent, format_slowdown, format_verdict
-from featurestore.schemas import WINDOW_EXPLANATIONS
+from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
 
 #: The slowdowns that are no neighbour's fault: for each column, a name for the cause and what to do about it.
 OWN_CAUSES: Mapping[str, tuple[str, str]] = {
@@ -32,7 +32,6 @@ class WindowPairFacts:
     Attributes:
         pair: The pair's row in the snapshot.
         model: The identity of the model.
-        min_effect: Smallest slowdown that counts as interference.
         reverse: The row with victim and aggressor swapped.
         details: The pair's row in the table window_pairs. It is empty if the two never shared a node.
         victim: The victim's row in the snapshot's workload summaries.
@@ -41,7 +40,6 @@ class WindowPairFacts:
 
     pair: Row
     model: Row
-    min_effect: float
     reverse: Row | None = None
     details: Row = field(default_factory=dict)
     victim: Row = field(default_factory=dict)
@@ -57,7 +55,7 @@ def explain_window_pair(facts: WindowPairFacts) -> dict[str, Any]:
     pair = facts.pair
     return {
         **pair,
-        "verdict": format_verdict(pair, facts.min_effect),
+        "verdict": format_verdict(pair, WINDOW_MIN_EFFECT),
         "meaning": _describe_estimate(facts),
         "model": dict(facts.model),
         "evidence": {
@@ -115,7 +113,7 @@ def _describe_estimate(facts: WindowPairFacts) -> str:
     estimate = (
         f"{subject} changes by {format_slowdown(pair['slowdown'])} while one busy pod of {aggressor} runs on its node"
         f" (90 % interval {format_slowdown(pair['low'])} to {format_slowdown(pair['high'])}); the probability that"
-        f" the slowdown exceeds {format_percent(facts.min_effect)} is {pair['probability']:.2f}"
+        f" the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)} is {pair['probability']:.2f}"
     )
     if pair["status"] == "shared_cause":
         return f"{victim} is also slow while {aggressor} is busy on other nodes, so they share a cause ({estimate})"
@@ -176,7 +174,7 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
     if pair["status"] != "observed" or pair["probability"] is None:
         return
     if UNDECIDED[0] < pair["probability"] < UNDECIDED[1]:
-        yield f"more time on a shared node would show whether the slowdown exceeds {format_percent(facts.min_effect)}"
+        yield f"more time together would show whether the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)}"
     if pair["signal"] == "cpu_pressure":
         yield f"CPU pressure shows only competition for CPU time; export a request latency metric from {victim}"
     if workload.get("replicas") == 1:

@@ -28,7 +28,7 @@ class StoreSettings(SettingsGroup):
     deadline: Duration = Field(
         timedelta(seconds=30), description="maximum wait while another process has the database open"
     )
-    retain_usage: Duration = Field(timedelta(days=30), description="usage older than this is deleted")
+    retain_usage: Duration = Field(timedelta(days=30), description="older usage and windows are deleted")
     retain_activations: Duration = Field(timedelta(days=30), description="activations older than this are deleted")
     retain_placements: Duration = Field(
         timedelta(days=90), description="ended placements older than this are deleted"

@@ -2,16 +2,14 @@
 
 from featurestore.evaluation.window_explanation import WindowPairFacts, describe_workload, explain_window_pair
 
-PAIR = {"victim": "cart", "aggressor": "report", "status": "observed", "signal": "latency", "slowdown": 0.4, "low": 0.3,
-        "high": 0.5, "probability": 0.99, "effective_overlaps": 50.0, "activations": 2160}  # fmt: skip
+PAIR = {"victim": "cart", "aggressor": "report", "status": "observed", "signal": "latency", "slowdown": 0.4,
+        "low": 0.3, "high": 0.5, "probability": 0.99, "effective_overlaps": 50.0, "activations": 2160}  # fmt: skip
 DETAILS = {"shared_minutes": 2160.0, "resource": "disk", "affected_share": 0.125, "latency_cost_s_per_day": 900.0}
 VICTIM = {"assessed": True, "reason": "", "signal": "latency", "replicas": 3, "window_s": 60.0}
 
 
 def explain(pair=(), details=(), victim=(), **others):
-    facts = WindowPairFacts(
-        PAIR | dict(pair), {}, 0.05, None, DETAILS | dict(details), VICTIM | dict(victim), **others
-    )
+    facts = WindowPairFacts(PAIR | dict(pair), {}, None, DETAILS | dict(details), VICTIM | dict(victim), **others)
     document = explain_window_pair(facts)
     return {**document, **{name: " | ".join(texts) for name, texts in (
         ("observations", document["windows"]["observations"]),
