@@ -80,6 +80,7 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
         "": TABLE_SPECS["interference"].columns,
         "VICTIM AGGRESSOR": "For one pair, the fields are those of `GET /v1/evidence`; see [HTTP](http.md).",
     },
+    "workloads": {"": (*TABLE_SPECS["workloads"].columns[:-1], "detail", _CLUSTER_COLUMN)},
     "functions": {"": (*_FUNCTION_COLUMNS, "declared_otherwise", _CLUSTER_COLUMN)},
     "nodes": {"": TABLE_SPECS["nodes"].columns},
     "decisions": {"": tuple(DECISION_SCHEMA.names)},

@@ -48,6 +48,7 @@ def published_pairs(settings):
     return {(row["victim"], row["aggressor"]): row for row in rows}
 
 
+@pytest.mark.slow
 def test_the_period_ends_with_the_newest_window_and_respects_the_row_limit(store):
     windows = simulate_windows(hours=4)
     ingest_rows(store, "windows", windows, BEGIN)
@@ -107,7 +108,7 @@ def test_increments_on_activations_and_fits_on_windows_keep_each_other(settings,
     simulated = history.simulate_history(hours=14)
     history.ingest_placements(store, simulated)
     first, second = BEGIN + 12 * HOUR, BEGIN + 13 * HOUR
-    ingest_rows(store, "activations", history.activations_ended_between(simulated, BEGIN, first), first)
+    ingest_rows(store, "activations", history.activations_ended_between(simulated, 0, 12), first)
     train(settings, first)
     functions_only = published_pairs(settings)
 
@@ -117,7 +118,7 @@ def test_increments_on_activations_and_fits_on_windows_keep_each_other(settings,
     assert {key: row for key, row in both.items() if row["signal"] is None} == functions_only
     assert both[CART, REPORT]["probability"] > 0.9
 
-    ingest_rows(store, "activations", history.activations_ended_between(simulated, first, second), second)
+    ingest_rows(store, "activations", history.activations_ended_between(simulated, 12, 13), second)
     report = train(settings, second)
     updated = published_pairs(settings)
     [(reason,)] = select(store, f"SELECT reason FROM models WHERE model = '{report.model}'")
