@@ -36,9 +36,9 @@ class SourceError(ColocationError):
 
 
 class TemporaryError(SourceError):
-    """A failure that a retry may resolve, after waiting at least `delay` seconds."""
+    """A failure that a retry may resolve. `delay` is the wait in seconds that the server asked for, if any."""
 
-    def __init__(self, source: str, reason: str, message: str, delay: float = 1.0) -> None:
+    def __init__(self, source: str, reason: str, message: str, delay: float | None = None) -> None:
         super().__init__(source, reason, message)
         self.delay = delay
 

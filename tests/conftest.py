@@ -13,6 +13,7 @@ import pytest
 from hypothesis import settings
 
 from featurestore.store import migrations
+from pipeline import retry
 
 # Deadlines would fail on a busy machine. CI always tries the same examples.
 settings.register_profile("steady", deadline=None, derandomize="CI" in os.environ)
@@ -100,6 +101,14 @@ def _copy_new_stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]
     migrations.create_store = copy_template
     yield
     migrations.create_store = create_store
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _retry_quickly() -> Iterator[None]:
+    """Shorten the backoff between the attempts of a failed request."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(retry, "INITIAL_BACKOFF_S", 0.002)
+        yield
 
 
 @pytest.fixture

@@ -24,12 +24,13 @@ from jobs.config import (
 )
 from jobs.config.sources import CLUSTER_NAME_PATTERN
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.clients.openwhisk import MAX_ATTEMPTS, OpenWhiskClient, read_key
+from pipeline.clients.openwhisk import OpenWhiskClient, read_key
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import activations, disks, node_usage, nodes, placements, pod_usage, regions, workflows
 from pipeline.errors import BadInput
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Window
+from pipeline.retry import MAX_ATTEMPTS
 from rules.view.policy_settings import Mode, Policy
 
 Collector = Callable[[Window, Path], Batch]
@@ -129,6 +130,7 @@ def connect_prometheus(settings: PrometheusSettings) -> PrometheusClient:
         insecure=settings.insecure,
         headers={name: value.get_secret_value() for name, value in settings.headers.items()},
         replica_labels=settings.replica_labels,
+        ignore_warnings=settings.ignore_warnings,
         timeout=settings.timeout,
     )
 

@@ -52,6 +52,9 @@ class PrometheusSettings(SettingsGroup):
         description="labels that name the node in node_exporter series, tried in order",
     )
     timeout: Duration = Field(timedelta(seconds=60), description="timeout of one request")
+    ignore_warnings: tuple[Annotated[str, Field(min_length=1)], ...] = Field(
+        (), description="parts of the server's warnings that do not mean that a response is incomplete"
+    )
     queries: dict[str, str] = Field(
         default_factory=dict,
         description="PromQL that replaces built-in queries, keyed by scope and metric (`node.cpu_cores`); "

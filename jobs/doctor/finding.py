@@ -45,6 +45,10 @@ _REMEDIES: Final[Mapping[str, str]] = {
     "not_openwhisk": _WRONG_SERVER,
     "empty": "check that the exporter is scraped and that the query's labels match, or replace the query",
     "bad_query": "correct the configured query",
+    "partial_response": "repair the store that the server names, or set prometheus.ignore_warnings if it is harmless",
+    "too_large": "raise the server's query limit, or narrow the queries with prometheus.match",
+    "proxy": "check the address and the routes of the proxy in front of the server",
+    "status_407": "add the proxy's credentials to HTTPS_PROXY, or add the server to NO_PROXY",
 }
 
 #: Overrides for Kubernetes, whose CA and credentials come from the kubeconfig.

@@ -180,7 +180,7 @@ class Operator:
     def _back_off(self, error: TemporaryError, attempt: int) -> None:
         _log.warning("API server is unavailable; retrying operator startup", error=str(error))
         pause = min(_BACKOFF_RANGE_S[1], _BACKOFF_RANGE_S[0] * 2.0 ** min(attempt, 20))
-        self._stopped.wait(max(pause, min(error.delay, _BACKOFF_RANGE_S[1])))
+        self._stopped.wait(max(pause, min(error.delay or 1.0, _BACKOFF_RANGE_S[1])))
 
     def _lead(self, job_resources: JobResources, operator_resource: OperatorResource, lease: Lease) -> bool:
         options = self.options

@@ -15,6 +15,9 @@ LogFormat = Literal["json", "console"]
 
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
+#: The messages of these libraries can quote URLs, headers and tokens. The clients report their failures instead.
+_SILENCED_LIBRARIES: Final = ("urllib3", "requests_oauthlib", "oauthlib", "google.auth", "prometheus_api_client")
+
 
 def configure(level: int = logging.INFO, log_format: LogFormat = "json") -> None:
     """Configure structlog and the standard library's logging. Libraries log only warnings and errors."""
@@ -40,6 +43,8 @@ def configure(level: int = logging.INFO, log_format: LogFormat = "json") -> None
     root = logging.getLogger()
     root.handlers = [handler]
     root.setLevel(max(level, logging.WARNING))
+    for name in _SILENCED_LIBRARIES:
+        logging.getLogger(name).setLevel(logging.CRITICAL + 1)
 
 
 def _renderers(log_format: LogFormat) -> Sequence[Processor]:

@@ -7,7 +7,8 @@ with msgspec instead of the official models, which are slow and fail for a whole
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import datetime, timedelta
 from http.client import IncompleteRead
 from pathlib import Path
@@ -17,13 +18,14 @@ from urllib.parse import urlencode, urlsplit
 import msgspec
 import urllib3
 from kubernetes.client import ApiClient
-from kubernetes.config import ConfigException
 from urllib3 import exceptions as transport
 
-from pipeline.clients.http_helpers import find_certificate_problem, parse_http_date
+from pipeline.clients.failures import Response, connection_error, not_json_error, redact, status_error
+from pipeline.clients.http_helpers import find_certificate_problem, is_header_safe, parse_http_date
 from pipeline.clients.kubeconfig import load_configuration
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Listing
+from pipeline.retry import MAX_ATTEMPTS, retry_request
 
 SOURCE = "kubernetes"
 #: Maximum number of bytes per socket read.
@@ -118,7 +120,7 @@ class HttpWatchStream:
         except JSON_ERRORS:
             raise TemporaryError(SOURCE, "not_json", f"{self._target}: received a malformed watch event") from None
         gone = status.code == 410 or status.reason in ("Expired", "Gone")
-        message = f"{self._target}: watch error {status.code or ''}: {_shorten(status.message or '')}"
+        message = f"{self._target}: watch error {status.code or ''}: {redact(status.message or '', ())}"
         raise TemporaryError(SOURCE, "gone" if gone else "watch_error", message)
 
 
@@ -154,6 +156,9 @@ class KubernetesClient:
         context: Kubeconfig context. Defaults to the current context.
         page: Number of objects per list request.
         timeout: Timeout of each request.
+        attempts: Maximum attempts per page of a list after temporary failures. Requests for single objects are
+            repeated only if the server asks for it with ``Retry-After``, because controllers retry them anyway.
+        sleep: Function that waits between attempts.
 
     Raises:
         BadInput: If the credentials cannot be loaded.
@@ -166,10 +171,14 @@ class KubernetesClient:
         context: str | None = None,
         page: int = 500,
         timeout: timedelta = timedelta(seconds=30),
+        attempts: int = MAX_ATTEMPTS,
+        sleep: Callable[[float], None] = time.sleep,
     ) -> None:
         self._kubeconfig, self._context = kubeconfig, context
         self._page_size = page
         self._timeout = timeout.total_seconds()
+        self._retry = retry_request(self._timeout, attempts, sleep)
+        self._retry_if_asked = retry_request(self._timeout, 1, sleep)
         self._lock = threading.Lock()
         self._login()
 
@@ -181,11 +190,11 @@ class KubernetesClient:
 
     def get(self, path: str, **parameters: str) -> bytes:
         """Send a GET request and return the response body."""
-        return self._read(path, parameters)
+        return self._retry_if_asked(self._read, path, parameters)
 
     def server_time(self) -> datetime | None:
         """Return the server's clock time in whole seconds, or None if it sends no ``Date`` header."""
-        response = self._open("/version", {}, read_timeout=self._timeout)
+        response = self._retry_if_asked(self._open, "/version", {}, read_timeout=self._timeout)
         response.close()  # the body may never end
         return parse_http_date(response.headers.get("Date"))
 
@@ -197,13 +206,13 @@ class KubernetesClient:
         content_type: str = "application/json",
         **parameters: str,
     ) -> bytes:
-        """Send a POST, PUT, PATCH or DELETE request without retrying, and return the response body.
+        """Send a POST, PUT, PATCH or DELETE request, and return the response body.
 
         Raises:
             SourceError: If the server rejects the request, with a reason such as ``status_409``. After any other
                 `TemporaryError`, it is unknown whether the write was applied.
         """
-        return self._read(path, parameters, _Request(method, body, content_type))
+        return self._retry_if_asked(self._read, path, parameters, _Request(method, body, content_type))
 
     def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
         """List all objects under an API path, following pagination.
@@ -252,7 +261,7 @@ class KubernetesClient:
         items: list[msgspec.Raw] = []
         parameters = {**selectors, **({"limit": str(page)} if page else {})}
         while True:
-            body = self._read(path, parameters)
+            body = self._retry(self._read, path, parameters)
             try:
                 decoded = _PAGE_DECODER.decode(body)
             except JSON_ERRORS:
@@ -268,7 +277,7 @@ class KubernetesClient:
         try:
             msgspec.json.decode(body)
         except JSON_ERRORS:
-            return PermanentError(SOURCE, "not_json", f"{self._describe(path)}: the response is not JSON")
+            return not_json_error(SOURCE, self._describe(path), body)
         return PermanentError(SOURCE, "not_a_list", f"{self._describe(path)}: the response is not a list of objects")
 
     def _read(self, path: str, parameters: dict[str, str], write: _Request | None = None) -> bytes:
@@ -295,7 +304,8 @@ class KubernetesClient:
         """Send a request and return a successful response. Reload the credentials once after HTTP 401."""
         for may_retry in (True, False):
             api = self._api
-            response = self._send(api, path, parameters, read_timeout, write or _GET)
+            credentials = self._credential_headers(api, path)
+            response = self._send(api, credentials, path, parameters, read_timeout, write or _GET)
             if response.status == 401 and may_retry:
                 response.close()
                 self._login(instead_of=api)
@@ -303,21 +313,36 @@ class KubernetesClient:
             break
         if response.status == 200 or (write is not None and 200 < response.status < 300):
             return response
-        raise self._status_error(response, path)
+        raise self._status_error(response, path, credentials)
 
-    def _send(
-        self, api: Any, path: str, parameters: dict[str, str], read_timeout: float, write: _Request
-    ) -> urllib3.BaseHTTPResponse:
-        target = self._describe(path)
-        headers = {"Accept": "application/json", "User-Agent": "colocation-advisor"}
-        if write.body is not None:
-            headers["Content-Type"] = write.content_type
+    def _credential_headers(self, api: Any, path: str) -> dict[str, str]:
+        """Return the headers that authenticate a request. An expired token is refreshed first."""
         try:
             settings: dict[str, dict[str, str]] = api.configuration.auth_settings()
-        except (ConfigException, OSError, ValueError):
-            # Refreshing an expired token failed: the token file is missing or the credential plugin failed.
-            raise PermanentError(SOURCE, "credentials", f"{target}: cannot refresh the credentials") from None
-        headers |= {setting["key"]: setting["value"] for setting in settings.values() if setting["in"] == "header"}
+        except BadInput as error:
+            raise PermanentError(SOURCE, "credentials", f"{self._describe(path)}: {error}") from None
+        except Exception:  # the errors of authentication libraries have many types, and may quote a token
+            message = f"{self._describe(path)}: cannot refresh the credentials"
+            raise PermanentError(SOURCE, "credentials", message) from None
+        headers = {entry["key"]: entry["value"].strip() for entry in settings.values() if entry["in"] == "header"}
+        if not all(map(is_header_safe, headers.values())):
+            message = f"{self._describe(path)}: the token must be one line of printable ASCII characters"
+            raise PermanentError(SOURCE, "token", message)
+        return headers
+
+    def _send(
+        self,
+        api: Any,
+        credentials: dict[str, str],
+        path: str,
+        parameters: dict[str, str],
+        read_timeout: float,
+        write: _Request,
+    ) -> urllib3.BaseHTTPResponse:
+        target = self._describe(path)
+        headers = {"Accept": "application/json", "User-Agent": "colocation-advisor", **credentials}
+        if write.body is not None:
+            headers["Content-Type"] = write.content_type
         url = f"{api.configuration.host}{path}{'?' + urlencode(parameters) if parameters else ''}"
         try:
             response: urllib3.BaseHTTPResponse = api.rest_client.pool_manager.request(
@@ -343,27 +368,24 @@ class KubernetesClient:
             body += chunk
         return body
 
-    def _status_error(self, response: urllib3.BaseHTTPResponse, path: str) -> SourceError:
+    def _status_error(
+        self, response: urllib3.BaseHTTPResponse, path: str, credentials: dict[str, str]
+    ) -> SourceError:
         """Build the error for a failure status, including the server's redacted message."""
-        status = response.status
-        try:
-            detail = _STATUS_DECODER.decode(self._read_error_body(response)).message or ""
-        except (transport.HTTPError, OSError):
-            detail = ""
-        except JSON_ERRORS:
-            detail = ""
+        body, detail = b"", ""
+        with suppress(transport.HTTPError, OSError, *JSON_ERRORS):
+            body = self._read_error_body(response)
+            detail = _STATUS_DECODER.decode(body).message or ""
         response.close()
-        for setting in self._api.configuration.auth_settings().values():
-            secret = setting["value"].rpartition(" ")[2]
-            detail = detail.replace(secret, "***") if secret else detail
-        message = f"{self._describe(path)}: status {status}{': ' + _shorten(detail) if detail else ''}"
-        if status == 410:
-            return TemporaryError(SOURCE, "gone", message, delay=0.0)
-        if status == 429 or status >= 500:
-            return TemporaryError(
-                SOURCE, f"status_{status}", message, delay=_parse_retry_after(response.headers.get("Retry-After"))
-            )
-        return PermanentError(SOURCE, f"status_{status}", message)
+        failure = Response(response.status, response.headers, body)
+        secrets = [value.rpartition(" ")[2] for value in credentials.values()]
+        login = "the credentials of the kubeconfig or service account"
+        error = status_error(SOURCE, self._describe(path), failure, detail=detail, secrets=secrets, login=login)
+        if failure.status == 410:
+            return TemporaryError(SOURCE, "gone", str(error))
+        if failure.status == 404 and failure.from_proxy:  # callers take status_404 to mean that an object is absent
+            return PermanentError(SOURCE, "proxy", str(error))
+        return error
 
     def _describe(self, path: str) -> str:
         return f"Kubernetes API {self.host}{path}"
@@ -390,10 +412,6 @@ def _selector_parameters(label: str, field: str) -> dict[str, str]:
     return {name: value for name, value in selectors.items() if value}
 
 
-def _parse_retry_after(retry_after: str | None) -> float:
-    return float(retry_after) if retry_after and retry_after.isdecimal() else 1.0
-
-
 def transport_error(error: Exception, target: str) -> TemporaryError:
     """Convert a transport exception to a `TemporaryError`, omitting its text, which may contain credentials."""
     refused = isinstance(error, transport.NewConnectionError)  # urllib3 derives this error from TimeoutError
@@ -409,9 +427,4 @@ def transport_error(error: Exception, target: str) -> TemporaryError:
         return TemporaryError(
             SOURCE, "tls", f"{target}: TLS handshake failed; check the server and client certificates"
         )
-    return TemporaryError(SOURCE, "connection", f"{target}: cannot connect")
-
-
-def _shorten(text: str) -> str:
-    """Return the first 200 characters of a server message on one line."""
-    return " ".join(text.split())[:200]
+    return connection_error(SOURCE, target, error)

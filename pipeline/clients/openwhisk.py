@@ -1,11 +1,13 @@
 """OpenWhisk client that downloads the activation records of one namespace to files."""
 
+import base64
 import math
 import os
 import ssl
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -15,22 +17,17 @@ from urllib.parse import quote
 import httpx
 import msgspec
 
+from pipeline.clients.failures import Response, connection_error, not_json_error, status_error
 from pipeline.clients.http_helpers import (
     find_certificate_problem,
-    one_line,
     parse_base_url,
     parse_http_date,
     without_credentials,
 )
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
-from pipeline.retry import retry_request
+from pipeline.retry import MAX_ATTEMPTS, retry_request
 
 SOURCE = "openwhisk"
-
-#: Maximum attempts per request, and the first retry delay, which doubles with each attempt.
-MAX_ATTEMPTS = 4
-INITIAL_BACKOFF_S = 1.0
-
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -41,6 +38,12 @@ class ApiKey:
 
     value: str = field(repr=False)
     origin: str
+    file: Path | None = None
+
+    @property
+    def encoded(self) -> str:
+        """The key as it appears in the ``Authorization`` header."""
+        return base64.b64encode(self.value.encode()).decode()
 
 
 def read_key(*, key: str | None = None, file: Path | None = None, variable: str | None = None) -> ApiKey:
@@ -65,7 +68,7 @@ def read_key(*, key: str | None = None, file: Path | None = None, variable: str 
     value = (key or "").strip()
     if ":" not in value or any(character.isspace() for character in value):
         raise BadInput(f"openwhisk key from {origin}: expected the form user:password")
-    return ApiKey(value, origin)
+    return ApiKey(value, origin, file)
 
 
 class _RecordHeader(msgspec.Struct):
@@ -83,20 +86,13 @@ class _ErrorResponse(msgspec.Struct):
     error: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class _Response:
-    status: int
-    headers: Mapping[str, str]
-    content: bytes
-
-
 class OpenWhiskClient:
     """Client for the activations of one OpenWhisk namespace. Instances implement `ActivationPages`.
 
     Args:
         url: Base URL of the API host.
         namespace: Namespace name, or ``_`` for the key's default namespace.
-        key: API key of the namespace.
+        key: API key of the namespace. If the server rejects a key from a file, the file is read again.
         page: Records per request. It is halved permanently whenever the server rejects it.
         ca_file: CA certificates for verifying the server.
         insecure: Skip certificate verification.
@@ -125,11 +121,9 @@ class OpenWhiskClient:
         self.namespace = namespace
         self._key = key
         self._limit = page
-        self._retry = retry_request(attempts, initial_s=INITIAL_BACKOFF_S, sleep=sleep)
         self._timeout = timeout.total_seconds()
-        user, _, password = key.value.partition(":")
+        self._retry = retry_request(self._timeout, attempts, sleep)
         self._http = httpx.Client(
-            auth=httpx.BasicAuth(user, password),
             verify=_tls_verification(ca_file, insecure),
             timeout=self._timeout,
             headers={"Accept": "application/json"},
@@ -230,12 +224,22 @@ class OpenWhiskClient:
         """
         while True:
             response = self._retry(self._send, {**parameters, "limit": self._limit} if limited else parameters)
-            if response.status != 400 or not limited or self._limit <= 1:
-                self._raise_for_status(response)
-                return response.content
-            self._limit //= 2
+            if response.status == 200:
+                return response.body
+            if response.status in (400, 413) and limited and self._limit > 1:
+                self._limit //= 2
+            elif response.status not in (401, 403) or not self._reload_key():
+                raise self._status_error(response)
 
-    def _send(self, parameters: Mapping[str, str | int]) -> _Response:
+    def _reload_key(self) -> bool:
+        """Read the key file again, and return whether the key has been rotated."""
+        rejected = self._key
+        if rejected.file is not None:
+            with suppress(BadInput):
+                self._key = read_key(file=rejected.file)
+        return self._key != rejected
+
+    def _send(self, parameters: Mapping[str, str | int]) -> Response:
         """Send one request. Raise `TemporaryError` if a retry may succeed."""
         where = self._describe()
         try:
@@ -249,52 +253,42 @@ class OpenWhiskClient:
                 raise PermanentError(SOURCE, problem.reason, f"{where}: {problem.hint}") from None
             if isinstance(error, (httpx.RemoteProtocolError, httpx.ReadError)):
                 raise TemporaryError(SOURCE, "half_page", f"{where}: the response was truncated") from None
-            raise TemporaryError(SOURCE, "connection", f"{where}: cannot connect") from None
+            raise connection_error(SOURCE, where, error) from None
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             raise SourceError(SOURCE, "request", f"{where}: {type(error).__name__}") from None
-        if response.status in (408, 429) or response.status >= 500:
-            raise TemporaryError(
-                SOURCE,
-                f"status_{response.status}",
-                f"{where}: status {response.status}",
-                _parse_retry_after(response.headers),
-            )
+        if response.status != 200 and isinstance(failure := self._status_error(response), TemporaryError):
+            raise failure
         return response
 
-    def _read(self, parameters: Mapping[str, str | int]) -> _Response:
+    def _read(self, parameters: Mapping[str, str | int]) -> Response:
         """Read a whole response. The timeout covers the entire body, so slow responses also time out."""
         deadline = time.monotonic() + self._timeout
         chunks: list[bytes] = []
-        with self._http.stream("GET", self._path, params=parameters) as stream:
+        auth = httpx.BasicAuth(*self._key.value.split(":", 1))
+        with self._http.stream("GET", self._path, params=parameters, auth=auth) as stream:
             for chunk in stream.iter_bytes():
                 chunks.append(chunk)
                 if time.monotonic() > deadline:
                     raise httpx.ReadTimeout("timed out while reading the response")
         self.date = parse_http_date(stream.headers.get("Date"))
-        return _Response(stream.status_code, stream.headers, b"".join(chunks))
+        return Response(stream.status_code, stream.headers, b"".join(chunks))
 
-    def _raise_for_status(self, response: _Response) -> None:
-        """Raise `PermanentError` unless the status is 200."""
-        status = response.status
-        if status == 200:
-            return
-        where = f"{self._describe()}: status {status}"
-        if status in (401, 403):
-            raise PermanentError(SOURCE, f"status_{status}", f"{where}: the key from {self._key.origin} was rejected")
-        if 300 <= status < 400:
-            raise PermanentError(SOURCE, "redirect", f"{where}: redirects are not followed; configure the final URL")
+    def _status_error(self, response: Response) -> SourceError:
         try:
-            detail = one_line(msgspec.json.decode(response.content, type=_ErrorResponse).error)
+            detail = msgspec.json.decode(response.body, type=_ErrorResponse).error
         except JSON_ERRORS:
             detail = ""
-        raise PermanentError(SOURCE, f"status_{status}", f"{where}{': ' + detail if detail else ''}")
+        key = self._key
+        secrets = (key.value, key.encoded, key.value.partition(":")[2])
+        login = f"the key from {key.origin}"
+        return status_error(SOURCE, self._describe(), response, detail=detail, secrets=secrets, login=login)
 
     def _decode_error(self, body: bytes) -> SourceError:
         if body.lstrip()[:1] in (b"[", b"{"):
             return TemporaryError(
                 SOURCE, "half_page", f"{self._describe()}: the response is truncated or not valid JSON"
             )
-        return SourceError(SOURCE, "not_json", f"{self._describe()}: the response is not JSON")
+        return not_json_error(SOURCE, self._describe(), body)
 
     def _describe(self) -> str:
         return f"{self.url} namespace {self.namespace}"
@@ -314,12 +308,6 @@ def _tls_verification(ca_file: Path | None, insecure: bool) -> ssl.SSLContext | 
 def _ceil_epoch_ms(at: datetime) -> int:
     """Convert a timestamp to epoch milliseconds, rounding up."""
     return -((_EPOCH - at) // timedelta(milliseconds=1))
-
-
-def _parse_retry_after(headers: Mapping[str, str]) -> float:
-    """Return Retry-After in seconds, or the initial backoff if the header is not a number."""
-    value = headers.get("Retry-After", "")
-    return float(value) if value.isdecimal() else INITIAL_BACKOFF_S
 
 
 def _write_page(spool: Path, body: bytes) -> Path:

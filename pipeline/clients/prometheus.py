@@ -1,13 +1,15 @@
 """Prometheus client for range and instant queries, and parsing of their results.
 
-The client wraps prometheus-api-client and disables its hidden retries, because the next collection retries anyway. It
-also replaces the library's errors, which hide the status and quote whole bodies, with a URL and a short reason.
+The client wraps prometheus-api-client. It replaces the library's retries with the policy that all clients share, and
+its errors, which hide the status and quote whole bodies, with a URL and a short reason. A result is never incomplete:
+a partial response is an error, and a range that is too large for the server is fetched in parts.
 """
 
 import io
 import math
+import re
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -19,16 +21,24 @@ import urllib3
 from prometheus_api_client.exceptions import PrometheusApiClientException
 from prometheus_api_client.prometheus_connect import PrometheusConnect
 
+from pipeline.clients.failures import (
+    Response,
+    connection_error,
+    describe_response,
+    not_json_error,
+    redact,
+    status_error,
+)
 from pipeline.clients.http_helpers import (
     CertificateProblem,
     find_certificate_problem,
     is_header_safe,
-    one_line,
     parse_base_url,
     without_credentials,
 )
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Rejection, Series
+from pipeline.retry import MAX_ATTEMPTS, retry_request
 
 SOURCE = "prometheus"
 
@@ -37,17 +47,28 @@ _CHUNK_BYTES = 1 << 16
 #: Prometheus rejects range queries with more points per series than this.
 MAX_POINTS = 11_000
 
-#: HTTP statuses after which a retry may succeed.
-_RETRYABLE_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
+#: How Prometheus, Thanos, Mimir, VictoriaMetrics and proxies say that a query needs too much data.
+_SIZE_LIMIT = re.compile(
+    r"too many (samples|points|series|chunks)|too (large|long|big)|larger than|exceed|limit.*violated"
+    r"|cannot select more than|not enough memory|resource ?exhausted",
+    re.IGNORECASE,
+)
+#: Failures that the size of the range may have caused. A query for a single step shows whether it did.
+_SPLIT_REASONS = ("too_large", "bad_query", "timeout", "half_page", "status_500", "status_502", "status_504")
+#: Prometheus comments on a query with these prefixes. They do not mean that data is missing.
+_QUERY_NOTES = ("PromQL info", "PromQL warning")
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-class _ErrorResponse(msgspec.Struct):
-    """The body of a Prometheus error response."""
+class _Envelope(msgspec.Struct, rename="camel"):
+    """The fields of a response other than its data. `is_partial` is sent by VictoriaMetrics."""
 
     status: str = ""
     error: str = ""
+    error_type: str = ""
+    warnings: list[str] | None = None
+    is_partial: bool | None = None
 
 
 class _Auth(requests.auth.AuthBase):
@@ -66,6 +87,8 @@ class _Auth(requests.auth.AuthBase):
                 raise PermanentError(
                     SOURCE, "token_file", f"{self._token_file}: cannot read the bearer token"
                 ) from None
+            if not token:
+                raise PermanentError(SOURCE, "token", f"{self._token_file}: the token file is empty")
             if not is_header_safe(token):
                 raise PermanentError(
                     SOURCE, "token", f"{self._token_file}: the token must be one line of printable ASCII characters"
@@ -116,6 +139,9 @@ class PrometheusClient:
         headers: Additional request headers.
         replica_labels: Labels that distinguish replicas of the same series.
         timeout: Timeout of each request.
+        ignore_warnings: Warnings that contain one of these strings do not mark a response as partial.
+        attempts: Maximum attempts per request after temporary failures.
+        sleep: Function that waits between attempts.
 
     Raises:
         BadInput: If the URL is invalid or `ca_file` does not exist.
@@ -134,6 +160,9 @@ class PrometheusClient:
         headers: Mapping[str, str] | None = None,
         replica_labels: Sequence[str] = ("replica", "prometheus_replica", "__replica__"),
         timeout: timedelta = timedelta(seconds=60),
+        ignore_warnings: Sequence[str] = (),
+        attempts: int = MAX_ATTEMPTS,
+        sleep: Callable[[float], None] = time.sleep,
     ) -> None:
         parts = parse_base_url("prometheus.url", url)
         if ca_file is not None and not ca_file.is_file():
@@ -141,6 +170,13 @@ class PrometheusClient:
         self.url = without_credentials(parts)
         self._replica_labels = tuple(replica_labels)
         self._rejections: list[Rejection] = []
+        self._harmless_warnings = (*_QUERY_NOTES, *ignore_warnings)
+        self._secrets = (password or "", *(headers or {}).values())
+        self._login = f"the token in {token_file}" if token_file else "the credentials and the tenant header"
+        self._retry = retry_request(timeout.total_seconds(), attempts, sleep)
+        self._retry_if_asked = retry_request(timeout.total_seconds(), 1, sleep)
+        #: Number of steps per request, for the queries that the server has rejected as too large.
+        self._max_steps: dict[str, int] = {}
         session = requests.Session()
         session.verify = str(ca_file) if ca_file is not None and not insecure else not insecure
         session.auth = _Auth(token, token_file, None if username is None else (username, password or ""))
@@ -158,23 +194,41 @@ class PrometheusClient:
     def __call__(self, promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]:
         """Evaluate a query at every multiple of `step` in [since, until].
 
-        `step` must be a whole number of seconds. Ranges of more than `MAX_POINTS` points are split into several
-        requests. Replicas are merged, and the series are sorted by their labels.
+        `step` must be a whole number of seconds. Ranges of more than `MAX_POINTS` points, and ranges that the server
+        cannot handle, are split into several requests. Replicas are merged, and the series are sorted by labels.
+
+        Raises:
+            SourceError: If any part fails. The reason is ``partial_response`` if the server reports missing data,
+                and ``too_large`` if it rejects even a single step for its size.
         """
         parts: list[Series] = []
         for start, end in split_range(since, until, step):
-            parts += self._run_query(
-                lambda start=start, end=end: self._connect.custom_query_range(
-                    promql, start, end, str(int(step.total_seconds()))
-                )
-            )
+            parts += self._query_in_parts(promql, start, end, step)
         return merge_replicas(parts, self._replica_labels)
+
+    def _query_in_parts(self, promql: str, start: datetime, end: datetime, step: timedelta) -> Iterator[Series]:
+        """Query a closed range, and halve the size of the requests whenever their size makes them fail."""
+
+        def query(steps: int) -> list[Series]:
+            last, seconds = start + (steps - 1) * step, str(int(step.total_seconds()))
+            return self._run_query(lambda: self._connect.custom_query_range(promql, start, last, seconds))
+
+        while start <= end:
+            steps = min((end - start) // step + 1, self._max_steps.get(promql, MAX_POINTS))
+            try:
+                yield from self._retry(query, steps)
+            except SourceError as error:
+                if steps == 1 or error.reason not in _SPLIT_REASONS:
+                    raise
+                yield from self._retry_if_asked(query, 1)
+                self._max_steps[promql], steps = steps // 2, 1
+            start += steps * step
 
     def instant(self, promql: str, at: datetime | None = None) -> list[Series]:
         """Evaluate a query at one time, by default the server's current time."""
         params = {} if at is None else {"time": repr(at.timestamp())}
         return merge_replicas(
-            self._run_query(lambda: self._connect.custom_query(promql, params)), self._replica_labels
+            self._retry(self._run_query, lambda: self._connect.custom_query(promql, params)), self._replica_labels
         )
 
     def server_time(self) -> datetime | None:
@@ -199,6 +253,8 @@ class PrometheusClient:
         except requests.exceptions.SSLError as error:
             problem = find_certificate_problem(error) or CertificateProblem("tls", "TLS handshake failed")
             raise PermanentError(SOURCE, problem.reason, f"{self.url}: {problem.hint}") from None
+        except requests.exceptions.ConnectTimeout:
+            raise TemporaryError(SOURCE, "connection", f"{self.url}: connection timed out") from None
         except requests.exceptions.Timeout:
             raise TemporaryError(SOURCE, "timeout", f"{self.url}: request timed out") from None
         except requests.exceptions.JSONDecodeError:
@@ -210,7 +266,9 @@ class PrometheusClient:
         except requests.exceptions.ConnectionError as error:
             if error.args and isinstance(error.args[0], urllib3.exceptions.ReadTimeoutError):
                 raise TemporaryError(SOURCE, "timeout", f"{self.url}: timed out while reading the response") from None
-            raise TemporaryError(SOURCE, "connection", f"{self.url}: cannot connect") from None
+            if error.args and isinstance(error.args[0], urllib3.exceptions.ProtocolError):
+                raise TemporaryError(SOURCE, "half_page", f"{self.url}: the connection was lost") from None
+            raise connection_error(SOURCE, self.url, error) from None
         except (requests.exceptions.RequestException, PrometheusApiClientException) as error:
             raise SourceError(SOURCE, "request", f"{self.url}: {type(error).__name__}") from None
         except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
@@ -221,30 +279,38 @@ class PrometheusClient:
         return series
 
     def _check_response(self, response: requests.Response, *_: object, **__: object) -> None:
-        """Raise for a response without data, before the library turns it into an unclear error."""
-        status, body = response.status_code, response.content
-        detail = ""
-        if status != 200 or len(body) < 65_536:
-            try:
-                failure = msgspec.json.decode(body, type=_ErrorResponse)
-                detail = one_line(failure.error or failure.status) if failure.status == "error" else ""
-            except JSON_ERRORS:
-                pass
-        where = f"{self.url}: status {status}{': ' + detail if detail else ''}"
-        if 300 <= status < 400:
-            raise PermanentError(SOURCE, "redirect", f"{where}: redirects are not followed; configure the final URL")
-        if status in _RETRYABLE_STATUSES:
-            raise TemporaryError(SOURCE, f"status_{status}", where)
-        if status in (400, 422):
-            raise PermanentError(SOURCE, "bad_query", where)
-        if status in (401, 403):
-            raise PermanentError(SOURCE, f"status_{status}", f"{where}: authentication failed; check the credentials")
-        if status != 200:
-            raise PermanentError(SOURCE, f"status_{status}", f"{where}: no Prometheus query API at this URL")
-        if detail:
-            raise SourceError(SOURCE, "error", where)
-        if not body.lstrip().startswith(b"{"):
-            raise SourceError(SOURCE, "not_json", f"{self.url}: the response is not JSON")
+        """Raise for a failed or partial response. The library would hide the cause, and it drops warnings."""
+        reply = Response(response.status_code, response.headers, response.content)
+        try:
+            envelope = msgspec.json.decode(reply.body, type=_Envelope)
+        except JSON_ERRORS:
+            envelope = _Envelope()
+        secrets = (*self._secrets, str(response.request.headers.get("Authorization", "")).rpartition(" ")[2])
+        if reply.status != 200 or envelope.status == "error":
+            raise self._response_error(reply, envelope, secrets)
+        if not reply.body[:256].lstrip().startswith(b"{"):
+            raise not_json_error(SOURCE, self.url, reply.body)
+        warnings = [
+            text for text in envelope.warnings or () if not any(part in text for part in self._harmless_warnings)
+        ]
+        if warnings or envelope.is_partial:
+            cause = redact(warnings[0], secrets) if warnings else "some storage nodes did not answer (isPartial)"
+            raise SourceError(SOURCE, "partial_response", f"{self.url}: the response is incomplete: {cause}")
+
+    def _response_error(self, reply: Response, envelope: _Envelope, secrets: Sequence[str]) -> SourceError:
+        message = f"{self.url}: {describe_response(reply, envelope.error, secrets)}"
+        explanation = envelope.error or reply.body[:1000].decode(errors="replace")
+        if reply.status == 413 or (reply.status in (200, 400, 422) and _SIZE_LIMIT.search(explanation)):
+            return PermanentError(SOURCE, "too_large", message)
+        if envelope.error_type == "timeout":
+            return TemporaryError(SOURCE, "timeout", message)
+        if reply.status in (400, 422) and not reply.is_html:
+            return PermanentError(SOURCE, "bad_query", message)
+        if reply.status == 404:
+            return PermanentError(SOURCE, "status_404", f"{message} (no Prometheus query API at this URL)")
+        if reply.status == 200:
+            return SourceError(SOURCE, "error", message)
+        return status_error(SOURCE, self.url, reply, detail=envelope.error, secrets=secrets, login=self._login)
 
 
 def split_range(since: datetime, until: datetime, step: timedelta) -> Iterator[tuple[datetime, datetime]]:

@@ -240,7 +240,7 @@ class Watcher:
         self._on_error(error)
         initial, limit = self._backoff
         delay = min(limit, initial * 2.0 ** min(self._failures - 1, 30))
-        retry_after = error.delay if isinstance(error, TemporaryError) and error.reason != "gone" else 0.0
+        retry_after = (error.delay or 0.0) if isinstance(error, TemporaryError) else 0.0
         self._stop.wait(max(delay * (0.5 + 0.5 * self._jitter()), min(retry_after, limit)))
 
 

@@ -10,7 +10,6 @@ import pytest
 
 from featurestore.store.database import Store
 from jobs.demo.fake_openwhisk import Fault
-from pipeline.clients import openwhisk
 from tests.support.fake_cluster import KEY, FakeCluster, fake_cluster
 from tests.support.http_server import Reply
 from tests.support.kube_server import HTML, status
@@ -123,10 +122,7 @@ def test_api_server_failure_affects_only_its_objects(cluster: FakeCluster, fault
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["error", "html", "half", "hang", "forbidden"])
-def test_openwhisk_failure_affects_only_activations(
-    tmp_path: Path, fault: Fault, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(openwhisk, "INITIAL_BACKOFF_S", 0.05)
+def test_openwhisk_failure_affects_only_activations(tmp_path: Path, fault: Fault) -> None:
     with fake_cluster(
         tmp_path, faults=[fault] * 200, openwhisk_timeout="0.5s" if fault == "hang" else "3s"
     ) as cluster:

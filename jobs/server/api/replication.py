@@ -61,7 +61,9 @@ def create_router(settings: StoreSettings) -> Router:
         try:
             return receive_decisions(settings.spool, body)
         except TemporaryError as error:
-            raise ServiceUnavailableException(str(error), headers={"Retry-After": f"{error.delay:.0f}"}) from None
+            raise ServiceUnavailableException(
+                str(error), headers={"Retry-After": f"{error.delay or 1:.0f}"}
+            ) from None
         except BadInput as error:
             # The writer's spool is unusable. After a 4xx status the replica would discard its decisions.
             raise ServiceUnavailableException(str(error)) from None

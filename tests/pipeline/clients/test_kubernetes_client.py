@@ -32,7 +32,7 @@ def server() -> Iterator[KubeServer]:
 def connect(server: KubeServer, tmp_path: Path) -> Connect:
     def make(page: int = 10, timeout: float = 5.0, token: str | None = None) -> KubernetesClient:
         config = server.kubeconfig(tmp_path, token)
-        return KubernetesClient(kubeconfig=config, page=page, timeout=timedelta(seconds=timeout))
+        return KubernetesClient(kubeconfig=config, page=page, timeout=timedelta(seconds=timeout), attempts=1)
 
     return make
 
@@ -92,7 +92,7 @@ def test_gives_up_after_three_expired_lists(server: KubeServer, connect: Connect
         ((200, b"", "application/json"), PermanentError, "not_json"),
         ((200, b"[" * 100_000 + b"]" * 100_000, "application/json"), PermanentError, "not_json"),
         ((200, b'{"items": [{]}', "application/json"), PermanentError, "not_json"),
-        ((302, b"", "text/html"), PermanentError, "status_302"),
+        ((302, b"", "text/html"), PermanentError, "redirect"),
         (status(403, 'nodes is forbidden: User "x" cannot list', "Forbidden"), PermanentError, "status_403"),
         (status(404), PermanentError, "status_404"),
         (status(429), TemporaryError, "status_429"),

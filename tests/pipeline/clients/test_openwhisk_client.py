@@ -11,10 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobs.demo.fake_openwhisk import FakeOpenWhisk, Fault, LateRecords
-from pipeline.clients.openwhisk import MAX_ATTEMPTS, ApiKey, OpenWhiskClient, read_key
+from pipeline.clients.openwhisk import ApiKey, OpenWhiskClient, read_key
 from pipeline.collectors import activations
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Window
+from pipeline.retry import MAX_ATTEMPTS
 from tests.support.activations import activation, read_back
 from tests.support.certificate import make_certificate
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
@@ -142,7 +143,7 @@ def test_error_names_namespace_and_url_but_not_key(faults, kind, reason, tmp_pat
     assert "guest" in str(error)
     assert "\n" not in str(error)
     assert "hunter2" not in str(error)
-    assert len(waits) == (MAX_ATTEMPTS - 1 if kind is TemporaryError else 0)
+    assert len(waits) == (1 if reason == "timeout" else MAX_ATTEMPTS - 1 if kind is TemporaryError else 0)
     assert waits == sorted(waits) and all(wait > 0 for wait in waits)
 
 

@@ -3,6 +3,7 @@
 import json
 import math
 from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -148,8 +149,8 @@ FAULTS = [
     (Reply("not yours", 403), PermanentError, "status_403"),
     (Reply("404 page", 404), PermanentError, "status_404"),
     (Reply("", 302, {"Location": "https://login.invalid/?next=secret"}), PermanentError, "redirect"),
-    (Reply("<html><body>Log in</body></html>"), SourceError, "not_json"),
-    (Reply(""), SourceError, "not_json"),
+    (Reply("<html><body>Log in</body></html>"), PermanentError, "not_json"),
+    (Reply(""), PermanentError, "not_json"),
     (Reply('{"status":"error","error":"query timed out"}'), SourceError, "error"),
     (Reply('{"status":"success","data":{"result":[{"metric":{}'), SourceError, "half_page"),
     (Reply(EMPTY + " " * 1000, cut=30), TemporaryError, "half_page"),
@@ -170,9 +171,10 @@ def test_error_names_url_but_no_secret(fault, kind, reason):
             url.replace("http://", "http://me:hunter2@"),
             headers={"X-Key": "s3cret"},
             timeout=timedelta(seconds=1 if reason == "timeout" else 30),
+            attempts=1,
         )
         with pytest.raises(SourceError) as caught:
-            client("up", T0, T0 + STEP, STEP)
+            client("up", T0, T0, STEP)
     error = caught.value
     assert (type(error), error.source, error.reason) == (kind, "prometheus", reason)
     assert url in str(error)
@@ -193,11 +195,45 @@ def test_unreachable_server_is_temporary_error():
     assert caught.value.reason == "connection"
 
 
-def test_does_not_retry():
-    count = []
-    with pytest.raises(TemporaryError):
-        run_query(lambda _: count.append(1) or Reply("x", 503))
-    assert len(count) == 1
+@pytest.mark.parametrize(
+    ("extra", "partial"),
+    [
+        ({"warnings": ["PromQL info: metric might not be a counter", "a store did not answer"]}, True),
+        ({"isPartial": True}, True),
+        ({"isPartial": False, "warnings": None, "infos": ["anything"]}, False),
+        ({"warnings": ["PromQL warning: mix of histograms and floats", "old store is gone"]}, False),
+    ],
+)
+def test_partial_response_is_an_error_but_notes_on_the_query_are_not(extra, partial):
+    reply = Reply(json.dumps(json.loads(EMPTY) | extra))
+    with pytest.raises(SourceError, match="incomplete") if partial else nullcontext():
+        run_query(lambda _: reply, ignore_warnings=["old store"])
+
+
+@pytest.mark.parametrize(
+    "rejection",
+    [
+        Reply("response larger than the max", 413),
+        Reply('{"status":"error","error":"the query exceeded the maximum number of chunks"}', 422),
+        Reply('{"status":"error","error":"a limit that nobody has heard of"}', 400),
+        Reply('{"status":"error","errorType":"timeout","error":"query timed out"}', 503),
+        Reply("<html>Gateway Time-out</html>", 504),
+    ],
+)
+def test_range_that_is_too_large_is_fetched_in_parts(rejection):
+    def reply(request: ReceivedRequest) -> Reply:
+        times = range(int(request.query["start"]), int(request.query["end"]) + 1)
+        return rejection if len(times) > 7 else Reply(matrix({"metric": {}, "values": [[t, t] for t in times]}))
+
+    with serve_http(reply) as url:
+        [series] = PrometheusClient(url)("t", at(0), at(35), timedelta(seconds=1))
+    assert series.values.tolist() == list(range(36))
+
+
+def test_single_step_that_is_too_large_is_an_error():
+    with pytest.raises(PermanentError) as caught:
+        run_query(lambda _: Reply("", 413))
+    assert caught.value.reason == "too_large"
 
 
 def test_basic_login_bearer_token_and_headers_are_sent():
