@@ -1,14 +1,15 @@
 """The collection job, which queries every configured source and writes the results to the store.
 
 Sources are collected independently, so a failing source does not affect the others. The job is idempotent and can run
-concurrently with itself, because each watermark advances in the same transaction as its rows.
+concurrently with itself, because each watermark advances in the same transaction as its rows. A range that a source
+does not deliver completely is recorded as a gap, and later collections retry it.
 """
 
 import fcntl
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -17,19 +18,21 @@ from pathlib import Path
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import decision_spool, ingest, queries
+from featurestore.store import decision_spool, gaps, ingest, queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import IngestResult
 from jobs.config import ClusterSettings, Settings
-from jobs.config.client_factories import SOURCES, Source, configured_sources
+from jobs.config.client_factories import SOURCES, Collector, Source, configured_sources
 from jobs.runtime import tracing
 from pipeline.errors import BadInput, ColocationError, SourceError
-from pipeline.records import Batch, Window
+from pipeline.records import Batch, Gap, Window
 
 _log = structlog.get_logger(__name__)
 
 #: Sources mostly wait for remote servers, so several are collected in parallel.
 _MAX_CONCURRENT_SOURCES = 8
+#: Usage is matched with the nodes and pods that these sources store, so it is collected after them.
+_BEFORE_USAGE = ("nodes", "placements")
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,13 +103,22 @@ def run(
         raise BadInput(f"clusters: no cluster is configured to collect {', '.join(only)}")
     with ThreadPoolExecutor(_MAX_CONCURRENT_SOURCES) as pool:
 
-        def collect_one(item: tuple[ClusterSettings, Source]) -> CollectionResult:
-            outcome = _collect_traced(settings, item[0].name, item[1], store, now)
+        def collect_one(cluster: str, source: Source, after: list[Future[CollectionResult]]) -> CollectionResult:
+            wait(after)
+            outcome = _collect_traced(settings, cluster, source, store, now)
             progress(outcome)
             return outcome
 
         started = now()
-        outcomes = list(pool.map(collect_one, work))
+        futures: list[Future[CollectionResult]] = []
+        for cluster, source in work:
+            after = [
+                future
+                for future, (other, earlier) in zip(futures, work, strict=False)
+                if other is cluster and source.name == "usage" and earlier.name in _BEFORE_USAGE
+            ]
+            futures.append(pool.submit(collect_one, cluster.name, source, after))
+        outcomes = [future.result() for future in futures]
     _record_runs(store, outcomes, started, now())
     decision_spool.flush_spool(store, settings.store.spool)  # in case no supervisor is running
     return outcomes
@@ -132,6 +144,30 @@ def plan_windows(
         until = min(since + slice_, now)
         yield Window(since, until)
         since = until
+
+
+def plan_retries(
+    open_gaps: Sequence[gaps.StoredGap], before: datetime, overlap: timedelta, slice_: timedelta
+) -> list[Window]:
+    """Cover the gaps, up to the time `before`, with windows of at most `slice_` that start `overlap` earlier.
+
+    `open_gaps` must be sorted by time. The range that has waited longest for a retry comes first, so that one that
+    always fails does not block the others.
+    """
+    ranges: list[tuple[datetime, Window]] = []
+    for gap in open_gaps:
+        if gap.since > before:
+            break
+        tried, since, until = gap.last_tried, gap.since - overlap, min(gap.until, before)
+        if ranges and since <= ranges[-1][1].until and until - ranges[-1][1].since <= slice_:
+            earlier, merged = ranges.pop()
+            tried, since = min(tried, earlier), merged.since
+        ranges.append((tried, Window(since, until)))
+    return [
+        window
+        for _, span in sorted(ranges, key=lambda item: item[0])
+        for window in plan_windows(span.since, span.until, slice_, timedelta(0), slice_)
+    ]
 
 
 def _select_clusters(settings: Settings, names: Sequence[str]) -> list[ClusterSettings]:
@@ -162,24 +198,7 @@ def _collect_source(
     report = _SourceReport(source.skip_reason)
     try:
         with page_directory(settings.store.spool, source.name) as spool, source.open_collector() as collector:
-            windows = list(_windows_to_collect(settings, cluster, source, store, started))
-            for window in windows:
-                batch = collector(window, spool)
-                report.add_batch(batch, last=window is windows[-1])
-                report.add_ingested(
-                    ingest.ingest(
-                        store,
-                        cluster,
-                        batch,
-                        collected=started,
-                        overlap=settings.schedule.overlap,
-                        source=source.name,
-                    )
-                )
-                for path in batch.files:
-                    path.unlink(missing_ok=True)
-                if batch.failures and batch.watermark is None:
-                    break  # the next collection resumes here, so no window is skipped
+            _SourceCollection(settings, cluster, source, store, started, collector, spool, report).run()
     except SourceError as error:
         report.add_failure(error.reason, str(error))
     except ColocationError as error:
@@ -219,13 +238,101 @@ class _SourceReport:
         elif batch.rejected and not self.message:
             self.message = f"{batch.rejected[0].what}: {batch.rejected[0].why}"
 
+    def add_gap(self, message: str) -> None:
+        if self.outcome == "ok":
+            self.message = f"{message}; the gap will be retried"
+
     def add_ingested(self, written: IngestResult) -> None:
         self.rows += written.rows
         self.duplicates += written.duplicates
         self.rejected += written.rejected
+        if self.outcome == "failed" and self.rows:
+            self.outcome = "partial"
 
     def add_failure(self, reason: str, message: str) -> None:
         self.outcome, self.reason, self.message = "partial" if self.rows else "failed", reason, message
+
+
+@dataclass(frozen=True, slots=True)
+class _SourceCollection:
+    """One collection from one source: first the time since the last collection, and then the open gaps."""
+
+    settings: Settings
+    cluster: str
+    source: Source
+    store: Store
+    started: datetime
+    collector: Collector
+    spool: Path
+    report: _SourceReport
+
+    @property
+    def key(self) -> gaps.SourceKey:
+        return self.cluster, self.source.name, self.source.scope
+
+    def run(self) -> None:
+        if self.source.slice is None:
+            self._ingest(self.collector(Window(self.started, self.started), self.spool), None, last=True)
+            return
+        schedule = self.settings.schedule
+        progress, open_gaps = self.store.read(
+            lambda con: (gaps.read_progress(con, self.key), gaps.read_open_gaps(con, self.key))
+        )
+        windows = list(
+            plan_windows(progress, self.started, schedule.first_window, schedule.overlap, self.source.slice)
+        )
+        for window in windows:
+            failure = self._collect(window, last=window is windows[-1])
+            if failure is not None and failure.affects_all_queries:
+                return
+        before = windows[0].since if windows else self.started
+        for window in plan_retries(open_gaps, before, schedule.overlap, self.source.slice):
+            if self._collect(window, last=False) is not None:
+                return  # the next collection starts with another gap
+        if remaining := self.store.read(lambda con: gaps.read_open_gaps(con, self.key)):
+            self.store.write(lambda con: gaps.drop_leading_gaps(con, self.key))
+            remaining = self.store.read(lambda con: gaps.read_open_gaps(con, self.key))
+        if remaining:
+            self.report.add_gap(remaining[-1].message)
+
+    def _collect(self, window: Window, *, last: bool) -> SourceError | None:
+        """Collect and store one window. Return the error if a request failed, which makes the window a gap."""
+        try:
+            batch = self.collector(window, self.spool)
+        except SourceError as error:
+            if error.source == "store":
+                raise
+            self.report.add_failure(error.reason, str(error))
+            failed = self._failed_attempt(window, error)
+            self.store.write(lambda con: gaps.record_attempt(con, self.key, failed))
+            return error
+        if batch.watermark is not None:
+            reached = Window(window.since, batch.watermark)
+            attempt = gaps.Attempt(reached, batch.gaps, self.started, self.settings.schedule.retry_gaps_for)
+            self._ingest(batch, attempt, last=last)
+            return None
+        failure = next((failure for failure in reversed(batch.failures) if failure.reason != "empty"), None)
+        self._ingest(batch, self._failed_attempt(window, failure) if failure else None, last=last)
+        return failure
+
+    def _failed_attempt(self, window: Window, error: SourceError) -> gaps.Attempt:
+        gap = Gap(window.since, window.until, error.reason, str(error))
+        return gaps.Attempt(window, [gap], self.started, self.settings.schedule.retry_gaps_for)
+
+    def _ingest(self, batch: Batch, attempt: gaps.Attempt | None, *, last: bool) -> None:
+        self.report.add_batch(batch, last=last)
+        written = ingest.ingest(
+            self.store,
+            self.cluster,
+            batch,
+            collected=self.started,
+            overlap=self.settings.schedule.overlap,
+            source=self.source.name,
+            attempt=attempt,
+        )
+        self.report.add_ingested(written)
+        for path in batch.files:
+            path.unlink(missing_ok=True)
 
 
 def _record_runs(store: Store, outcomes: Sequence[CollectionResult], started: datetime, finished: datetime) -> None:
@@ -253,17 +360,6 @@ def _record_runs(store: Store, outcomes: Sequence[CollectionResult], started: da
 
     if runs:
         store.write(record)
-
-
-def _windows_to_collect(
-    settings: Settings, cluster: str, source: Source, store: Store, now: datetime
-) -> Iterator[Window]:
-    if source.slice is None:
-        yield Window(now, now)
-        return
-    schedule = settings.schedule
-    watermark = store.read(lambda con: queries.read_watermark(con, cluster, source.name, source.scope))
-    yield from plan_windows(watermark, now, schedule.first_window, schedule.overlap, source.slice)
 
 
 def utc_now() -> datetime:

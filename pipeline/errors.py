@@ -34,6 +34,11 @@ class SourceError(ColocationError):
         self.source = source
         self.reason = reason
 
+    @property
+    def affects_all_queries(self) -> bool:
+        """Whether other requests to the source would fail in the same way, so that there is no point in trying."""
+        return self.reason not in ("bad_query", "empty", "error", "partial_response", "too_large")
+
 
 class TemporaryError(SourceError):
     """A failure that a retry may resolve. `delay` is the wait in seconds that the server asked for, if any."""

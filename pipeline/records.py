@@ -54,6 +54,7 @@ class Node(msgspec.Struct, frozen=True):
     disk_type: str = ""
     network_bytes_per_s: float | None = None
     kernel: str | None = None
+    created: datetime | None = None
 
 
 class Requirement(msgspec.Struct, frozen=True, gc=False):
@@ -213,6 +214,30 @@ class Window:
     until: datetime
 
 
+#: Reasons for a gap where the source answered but had no data: none at all, or none for some running pods.
+NO_DATA_REASONS: Final = ("empty", "missing_usage")
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """A time range [since, until) that a source did not deliver completely, with an error code and a description."""
+
+    since: datetime
+    until: datetime
+    reason: str
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class NodeAddress:
+    """A name or address that a node had from `since` until at most `until`. None means no known limit."""
+
+    address: str
+    node: str
+    since: datetime | None = None
+    until: datetime | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class Rejection:
     """An invalid object, time series or record that was skipped.
@@ -237,6 +262,7 @@ class Batch:
         scope: Part of the source that the watermark applies to, such as an OpenWhisk namespace.
         failures: Requests that failed while the rest succeeded. They make the job run partial.
         complete: Whether the rows are a full list, so that missing objects were deleted. False for watch events.
+        gaps: Ranges for which successful requests returned too little data. They are collected again.
     """
 
     table: str
@@ -247,6 +273,7 @@ class Batch:
     scope: str = ""
     failures: tuple[SourceError, ...] = ()
     complete: bool = True
+    gaps: tuple[Gap, ...] = ()
 
 
 #: Path to the pod template for each workload kind. The pod specification is under ``spec`` in the template.

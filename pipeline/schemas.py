@@ -38,6 +38,7 @@ NODES = make_schema(
     capacity=pa.string(),
     allocatable=pa.string(),
     kernel=pa.string(),
+    created=TIME,
 )
 
 #: One row per finite sample. `scope` is a key of `METRICS`.

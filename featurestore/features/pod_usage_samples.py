@@ -61,6 +61,8 @@ def build_pod_samples(placements: pa.Table, usage: pa.Table | None, step: int) -
     time = to_micros(usage["at"])[row]
     last_sample = np.minimum(to_micros(placements["ended"]), OPEN_END - step) + step
     alive = (time > to_micros(placements["started"].cast(TIME))[pod]) & (time <= last_sample[pod])
+    # A step in which a name passed to a new pod mixes the usage of both, so neither gets it.
+    alive &= np.bincount(row[alive], minlength=usage.num_rows)[row] == 1
     row, pod, time = row[alive], pod[alive], time[alive]
 
     order = np.lexsort((row, time, pod))

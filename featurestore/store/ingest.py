@@ -20,7 +20,7 @@ import pyarrow.compute as pc
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import activation_staging, queries, upserts
+from featurestore.store import activation_staging, gaps, queries, upserts
 from featurestore.store.database import (
     YIELD_DELAY_S,
     StagedBatch,
@@ -80,6 +80,7 @@ def ingest(
     overlap: timedelta,
     source: str = "",
     started: datetime | None = None,
+    attempt: gaps.Attempt | None = None,
 ) -> IngestResult:
     """Write a batch to the store. Ingesting the same batch again changes nothing.
 
@@ -95,6 +96,7 @@ def ingest(
         overlap: How far before the watermark collections read again. Older rows are counted as late.
         source: Source name for the watermark and the job run. Defaults to the table name.
         started: If set, record a job run from this time to `collected`.
+        attempt: The collected window and its gaps. If set, it determines the watermark.
 
     Raises:
         BadInput: If a file is not a list of records, or the store is invalid.
@@ -103,7 +105,9 @@ def ingest(
     source = source or batch.table
 
     def finish(con: DuckDBPyConnection, result: IngestResult) -> IngestResult:
-        if batch.watermark is not None:
+        if attempt is not None:
+            gaps.record_attempt(con, (cluster, source, batch.scope), attempt)
+        elif batch.watermark is not None:
             queries.advance_watermark(con, cluster, source, batch.scope, batch.watermark)
         if started is not None:
             rejected = result.rejected + len(batch.rejected)

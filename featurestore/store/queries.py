@@ -12,6 +12,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.store.database import Store, execute_counting
+from pipeline.records import NodeAddress
 from pipeline.schemas import IMPORTED_UID_PREFIX
 
 _FAR_FUTURE = datetime(9999, 1, 1, tzinfo=UTC)
@@ -139,6 +140,47 @@ def read_node_addresses(con: DuckDBPyConnection, cluster: str) -> dict[str, str]
         "SELECT node, addresses FROM node_specs WHERE cluster = ? AND valid_to IS NULL ORDER BY node", [cluster]
     ).fetchall()
     return {address: node for node, text in rows for address in json.loads(text).values()}
+
+
+def read_address_history(con: DuckDBPyConnection, cluster: str, since: datetime) -> list[NodeAddress]:
+    """Return the names and addresses of the nodes that existed at or after `since`, and when each node had them.
+
+    A node is assumed to have had its first known addresses since it was created.
+    """
+    rows = con.execute(
+        """
+        SELECT node, addresses, valid_to,
+            CASE WHEN valid_from = min(valid_from) OVER (PARTITION BY node, uid) THEN created ELSE valid_from END
+        FROM node_specs WHERE cluster = ? QUALIFY coalesce(valid_to, ?) > ? ORDER BY node, valid_from
+        """,
+        [cluster, _FAR_FUTURE, since],
+    ).fetchall()
+    return [
+        NodeAddress(address, node, start, end)
+        for node, text, end, start in rows
+        for address in dict.fromkeys((node, *json.loads(text).values()))
+    ]
+
+
+def read_running_pods(
+    con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime
+) -> list[tuple[str, str, str, datetime, datetime | None]]:
+    """Return the pods that were seen running in [since, until), except on nodes that were not ready in that time.
+
+    Each tuple has the namespace, name, node, start, and the last time at which a pod that has ended was running.
+    """
+    return con.execute(
+        """
+        SELECT namespace, pod, node, started, CASE WHEN ended IS NOT NULL THEN least(ended, last_seen) END AS last
+        FROM placements
+        WHERE cluster = $cluster AND phase = 'Running' AND started < $until AND coalesce(last, $until) > $since
+            AND node NOT IN (
+                SELECT node FROM node_specs
+                WHERE cluster = $cluster AND NOT ready AND coalesce(valid_to, $until) > $since
+            )
+        """,
+        {"cluster": cluster, "since": since, "until": until},
+    ).fetchall()
 
 
 def read_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: str = "") -> datetime | None:
@@ -271,6 +313,7 @@ _RETENTION_RULES = (
     ("node_specs", "valid_to < ?", "placements"),
     ("decisions", '"at" < ?', "decisions"),
     ("decision_outcomes", '"at" < ?', "decisions"),
+    ("gaps", "until < ?", "usage"),
     ("runs", "finished < ?", "decisions"),
 )
 

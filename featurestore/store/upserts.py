@@ -104,7 +104,7 @@ def _split_object_names(labels: Iterable[str]) -> pa.Table:
 
 _NODE_COLUMNS = (
     "uid, node_type, ready, schedulable, cpu_cores, memory_bytes, pods, gpu_count, gpu_model, disk_type,"
-    " network_bytes_per_s, labels, taints, addresses, conditions, capacity, allocatable, kernel"
+    " network_bytes_per_s, labels, taints, addresses, conditions, capacity, allocatable, kernel, created"
 )
 
 
@@ -195,6 +195,17 @@ FROM listed LEFT JOIN (SELECT * FROM placements WHERE cluster = $cluster) AS p O
 
 _LIFETIME_COLUMNS = f"function, function_from, workload, started, ended, {_LATEST_COLUMNS}"
 
+# A name is reused only after its pod is gone, so a pod has ended by the time its successor starts.
+_END_REPLACED_PODS = """
+UPDATE placements SET ended = successors.started FROM (
+    SELECT old.uid, min(lives.started) AS started
+    FROM placements AS old JOIN lives ON lives.namespace = old.namespace AND lives.pod = old.pod
+    WHERE old.cluster = $cluster AND lives.fresh AND lives.uid <> old.uid AND lives.started > old.started
+    GROUP BY old.uid
+) AS successors
+WHERE cluster = $cluster AND placements.uid = successors.uid AND (ended IS NULL OR ended > successors.started)
+"""
+
 
 def merge_placements(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     """Update the stored lifetimes of pods from a collected Kubernetes pod list. Return the number of changes.
@@ -241,6 +252,7 @@ def merge_placements(con: DuckDBPyConnection, batch: StagedBatch) -> int:
             """,
             values | {"at": batch.at},
         )
+    con.execute(_END_REPLACED_PODS, values)
     return rows
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from featurestore.snapshot import Snapshot
-from featurestore.store import queries
+from featurestore.store import gaps, queries
 from featurestore.store.database import Store
 from jobs.config import (
     ClusterSettings,
@@ -26,7 +26,17 @@ from jobs.config.sources import CLUSTER_NAME_PATTERN
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.openwhisk import OpenWhiskClient, read_key
 from pipeline.clients.prometheus import PrometheusClient
-from pipeline.collectors import activations, disks, node_usage, nodes, placements, pod_usage, regions, workflows
+from pipeline.collectors import (
+    activations,
+    disks,
+    missing_usage,
+    node_usage,
+    nodes,
+    placements,
+    pod_usage,
+    regions,
+    workflows,
+)
 from pipeline.errors import BadInput
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Window
@@ -225,13 +235,13 @@ def _kubernetes_source(
     yield lambda window, spool: collect(client, settings, window.until, store, cluster)
 
 
-_UsageCollector = Callable[[PrometheusClient, PrometheusSettings, Window, timedelta, Mapping[str, str]], Batch]
+_UsageCollector = Callable[[PrometheusClient, PrometheusSettings, Window, timedelta, Store, str], Batch]
 
 
 def _with_node_addresses(collect: Callable[..., Batch]) -> _UsageCollector:
     """Wrap a collector of node_exporter metrics so that it has the common signature of usage collectors.
 
-    The wrapper passes on the node addresses and label names that map each Prometheus series to a node.
+    The wrapper maps each Prometheus sample to the node that had its name or address at the time.
     """
 
     def usage(
@@ -239,15 +249,17 @@ def _with_node_addresses(collect: Callable[..., Batch]) -> _UsageCollector:
         settings: PrometheusSettings,
         window: Window,
         step: timedelta,
-        addresses: Mapping[str, str],
+        store: Store,
+        cluster: str,
     ) -> Batch:
+        history = store.read(lambda con: queries.read_address_history(con, cluster, window.since))
         return collect(
-            client,
+            node_usage.resolve_addresses(client, history, settings.node_label),
             window,
             step=step,
             queries=settings.queries,
             match=settings.match,
-            addresses=addresses,
+            addresses={entry.node: entry.node for entry in history},
             node_labels=settings.node_label,
         )
 
@@ -259,9 +271,31 @@ def _collect_pod_usage(
     settings: PrometheusSettings,
     window: Window,
     step: timedelta,
-    addresses: Mapping[str, str],
+    store: Store,
+    cluster: str,
 ) -> Batch:
-    return pod_usage.collect_pod_usage(client, window, step=step, queries=settings.queries, match=settings.match)
+    """Collect the usage of pods, and report a gap for the steps in which a running pod has none."""
+    batch = pod_usage.collect_pod_usage(client, window, step=step, queries=settings.queries, match=settings.match)
+    if batch.rows is None or batch.watermark is None or not expects_usage_of_all_pods(settings):
+        return batch
+    running, lost_until = store.read(
+        lambda con: (
+            queries.read_running_pods(con, cluster, window.since, window.until),
+            gaps.read_lost_until(con, (cluster, "usage", batch.scope)),
+        )
+    )
+    pods = [missing_usage.RunningPod(*row) for row in running]
+    missing = missing_usage.find_pods_without_usage(batch.rows, pods, window, step, reported_until=lost_until)
+    if missing is None:
+        return batch
+    found = missing_usage.to_gaps(missing.steps, window, step, "missing_usage", missing.describe())
+    return replace(batch, gaps=(*batch.gaps, *found))
+
+
+def expects_usage_of_all_pods(settings: PrometheusSettings) -> bool:
+    """Return False if the settings disable the CPU usage of pods, or restrict it to some namespaces or pods."""
+    restricted = re.search(r"\b(namespace|pod|container)\s*[=!]", settings.match)
+    return not restricted and bool(settings.queries.get("pod.cpu_cores", "built-in").strip())
 
 
 #: Usage collectors by scope.
@@ -278,10 +312,9 @@ def _usage_source(
 ) -> Iterator[Collector]:
     client = connect_prometheus(settings)
     try:
-        addresses = store.read(lambda con: queries.read_node_addresses(con, cluster))
 
         def collector(window: Window, spool: Path) -> Batch:
-            batch = collect(client, settings, window, step, addresses)
+            batch = collect(client, settings, window, step, store, cluster)
             return replace(batch, rejected=batch.rejected + client.pop_rejections())
 
         yield collector

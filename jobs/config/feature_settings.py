@@ -69,6 +69,9 @@ class ScheduleSettings(SettingsGroup):
     overlap: Duration = Field(
         timedelta(minutes=10), description="how far before the watermark each collection starts, to pick up late data"
     )
+    retry_gaps_for: Duration = Field(
+        timedelta(hours=3), description="how long a range for which a source has no data is retried"
+    )
     first_window: Duration = Field(timedelta(hours=24), description="how far back the first collection reads")
     step: Duration = Field(timedelta(minutes=5), description="step of usage series")
     job_limit: Duration = Field(timedelta(minutes=10), description="timeout of one scheduled job")

@@ -14,7 +14,7 @@ import structlog
 from featurestore.store import queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, Settings, StoreSettings, client_factories
-from jobs.doctor import endpoint_checks, kubernetes_checks, storage
+from jobs.doctor import endpoint_checks, kubernetes_checks, storage, usage_checks
 from jobs.doctor.endpoint_checks import T, call_with_timeout
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
 from pipeline.collectors import node_usage, nodes, placements, pod_usage, regions, workflows
@@ -55,8 +55,9 @@ def run_checks(settings: Settings, now: datetime, clock: endpoint_checks.Clock =
     file_findings = list(storage.check_files(settings, now))
     yield from file_findings
     for cluster in settings.clusters:
+        seen = usage_checks.Observations()
         for source, check in _SOURCE_CHECKS.items():
-            yield from _run_guarded(cluster.name, source, partial(check, settings, cluster, now, clock))
+            yield from _run_guarded(cluster.name, source, partial(check, settings, cluster, now, clock, seen))
     yield from endpoint_checks.check_peers(settings.replica, settings.trace)
     if not settings.clusters and settings.replica.writer is None:
         cluster_findings = _run_guarded("", "settings", partial(storage.check_without_clusters, settings.store))
@@ -79,7 +80,11 @@ def _run_guarded(cluster: str, source: str, check: Callable[[], Iterator[Finding
 
 
 def _check_kubernetes(
-    settings: Settings, cluster: ClusterSettings, now: datetime, clock: endpoint_checks.Clock
+    settings: Settings,
+    cluster: ClusterSettings,
+    now: datetime,
+    clock: endpoint_checks.Clock,
+    seen: usage_checks.Observations,
 ) -> Iterator[Finding]:
     source_settings = cluster.kubernetes
     if source_settings is None:
@@ -114,7 +119,7 @@ def _check_kubernetes(
         ("workflows", lambda: workflows.collect(client.list, now)),
         *([("regions", lambda: regions.collect(client.list, now))] if settings.regions.follow else []),
     ):
-        yield from _check_listing(cluster.name, name, check, signs)
+        yield from _check_listing(cluster.name, name, partial(seen.keep, check), signs)
     yield from kubernetes_checks.check_namespace_modes(client.list, cluster.name, settings.advice.label_prefix)
     yield from kubernetes_checks.check_permissions(client, cluster.name, settings)
     yield from endpoint_checks.check_clock(cluster.name, "kubernetes", reading, settings.learn.skew)
@@ -219,7 +224,11 @@ def _distinct_strings(column: pa.ChunkedArray) -> set[str]:
 
 
 def _check_prometheus(
-    settings: Settings, cluster: ClusterSettings, now: datetime, clock: endpoint_checks.Clock
+    settings: Settings,
+    cluster: ClusterSettings,
+    now: datetime,
+    clock: endpoint_checks.Clock,
+    seen: usage_checks.Observations,
 ) -> Iterator[Finding]:
     source_settings = cluster.prometheus
     if source_settings is None:
@@ -248,8 +257,10 @@ def _check_prometheus(
         )
         yield from endpoint_checks.check_metrics(cluster.name, "node", collect_nodes)
         yield from endpoint_checks.check_metrics(
-            cluster.name, "pod", partial(pod_usage.collect_pod_usage, client, window, **common)
+            cluster.name, "pod", partial(seen.keep, partial(pod_usage.collect_pod_usage, client, window, **common))
         )
+        if client_factories.expects_usage_of_all_pods(source_settings):
+            yield from usage_checks.check_running_pods(cluster.name, seen, window, step)
     finally:
         client.close()
 
@@ -263,7 +274,11 @@ def _probe(source: str, timeout: timedelta, url: str, request: Callable[[], T]) 
 
 
 def _check_openwhisk(
-    settings: Settings, cluster: ClusterSettings, now: datetime, clock: endpoint_checks.Clock
+    settings: Settings,
+    cluster: ClusterSettings,
+    now: datetime,
+    clock: endpoint_checks.Clock,
+    seen: usage_checks.Observations,
 ) -> Iterator[Finding]:
     source_settings = cluster.openwhisk
     if source_settings is None:
@@ -283,21 +298,15 @@ def _check_openwhisk(
                 raise  # a host-level error affects all namespaces
             yield Finding(cluster.name, "openwhisk", check, "failed", str(error), suggest_fix(reason))
             continue
-        fix = "" if count else "if functions did run, see the clock check below"
-        yield Finding(
-            cluster.name,
-            "openwhisk",
-            check,
-            "ok" if count else "warning",
-            f"{count:,} activations in the last hour",
-            fix,
-        )
+        yield usage_checks.check_activations(cluster.name, namespace.name, count, seen)
         if namespace is source_settings.namespaces[0] and date is not None:
             reading = endpoint_checks.ClockReading(before, date, after, _HTTP_DATE_RESOLUTION)
             yield from endpoint_checks.check_clock(cluster.name, "openwhisk", reading, settings.learn.skew)
 
 
-_Check = Callable[[Settings, ClusterSettings, datetime, endpoint_checks.Clock], Iterator[Finding]]
+_Check = Callable[
+    [Settings, ClusterSettings, datetime, endpoint_checks.Clock, usage_checks.Observations], Iterator[Finding]
+]
 
 _SOURCE_CHECKS: dict[str, _Check] = {
     "kubernetes": _check_kubernetes,

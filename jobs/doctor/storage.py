@@ -8,10 +8,10 @@ from typing import Any
 
 from featurestore.registry import snapshot_file
 from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
-from featurestore.store import queries, training_windows
+from featurestore.store import gaps, queries, training_windows
 from featurestore.store.database import Store
 from jobs.config import Settings, StoreSettings
-from jobs.doctor.finding import Finding, Verdict
+from jobs.doctor.finding import Finding, Verdict, suggest_fix
 from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
 from pipeline.timestamp_format import format_minute
 
@@ -78,6 +78,16 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[Finding]:
         if row["watermark"] is not None:
             message += f", collected up to {format_minute(row['watermark'])} UTC"
         yield Finding(row["cluster"], row["source"], "history", verdict, message, _history_fix(row, verdict))
+    for gap in store.read(gaps.summarize_gaps):
+        if not gap.lost or now - gap.until < settings.learn.window:
+            yield _describe_gap(gap)
+
+
+def _describe_gap(gap: gaps.GapSummary) -> Finding:
+    ranges = f"{gap.count:,} gap{'' if gap.count == 1 else 's'} of {_format_age(timedelta(seconds=gap.seconds))}"
+    period = f"between {format_minute(gap.since)} and {format_minute(gap.until)} UTC"
+    message = f"{ranges} {period}, {'given up' if gap.lost else 'retried by each collection'}: {gap.message}"
+    return Finding(gap.cluster, gap.source, f"gaps {gap.scope}".strip(), "warning", message, suggest_fix(gap.reason))
 
 
 def _check_snapshot(settings: Settings, now: datetime, snapshot_fix: str) -> Iterator[Finding]:

@@ -85,6 +85,7 @@ class MetricsExporter:
         yield from pipeline_health.watch_metrics([*self._get_watches(), *(status.watches if status else ())], now)
         if status is not None:
             yield from pipeline_health.scheduler_metrics(status)
+            yield from pipeline_health.gap_metrics(status.gaps)
             yield from decision_outcomes.outcome_metrics(status.outcomes)
             if status.writer is not None:
                 yield from pipeline_health.replica_metrics(status.writer, now)

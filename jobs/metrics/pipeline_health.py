@@ -7,6 +7,7 @@ from datetime import datetime
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
+from featurestore.store.gaps import GapSummary
 from jobs.runtime.status_files import SourceHealth, Status, WatchStatus, WriterStatus
 
 _SOURCE_LABELS = ("cluster", "source")
@@ -65,6 +66,24 @@ def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metri
         if entry.outcome not in ("", "ok"):
             failing.add_metric((*labels, entry.reason or entry.outcome), 1)
     yield from (success, attempt, rows, errors, rejected, lag, failing, not_promoted)
+
+
+def gap_metrics(gaps: Iterable[GapSummary]) -> Iterator[Metric]:
+    """Yield the number and length of the time ranges that each source did not deliver completely."""
+    label_names = (*_SOURCE_LABELS, "scope", "reason", "state")
+    count = GaugeMetricFamily(
+        "colocation_source_gaps",
+        "Time ranges with missing data that are still retried (state open) or were given up (state lost)",
+        labels=label_names,
+    )
+    seconds = GaugeMetricFamily(
+        "colocation_source_gap_seconds", "Total length of the time ranges with missing data", labels=label_names
+    )
+    for gap in gaps:
+        labels = (gap.cluster, gap.source, gap.scope, gap.reason, "lost" if gap.lost else "open")
+        count.add_metric(labels, gap.count)
+        seconds.add_metric(labels, gap.seconds)
+    yield from (count, seconds)
 
 
 #: Prometheus reserves the label "job" for scrape targets.

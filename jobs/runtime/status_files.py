@@ -9,6 +9,7 @@ import msgspec
 import pyarrow as pa
 
 from featurestore.snapshot import TABLES, Snapshot
+from featurestore.store.gaps import GapSummary
 from pipeline.file_io import atomic_write
 
 #: File names in the supervisor's shared directory.
@@ -116,6 +117,7 @@ class Status(msgspec.Struct):
     flush_errors: int = 0
     outcomes: list[OutcomeStatus] = msgspec.field(default_factory=list)
     writer: WriterStatus | None = None
+    gaps: list[GapSummary] = msgspec.field(default_factory=list)
 
 
 _decoder = msgspec.json.Decoder(Status)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import structlog
 
-from featurestore.store import decision_spool, decisions, queries
+from featurestore.store import decision_spool, decisions, gaps, queries
 from featurestore.store.database import Store
 from jobs.config import Settings, served_cluster_name
 from jobs.regions.operator_deployer import RegionServices
@@ -158,6 +158,7 @@ class _Supervisor:
         """Publish source health right after a collection, without waiting for the next snapshot."""
         try:
             self._status_writer.set_source_health(health_from_table(self._store.read(queries.read_source_health)))
+            self._status_writer.set_gaps(self._store.read(gaps.summarize_gaps))
         except Exception as error:
             _log.warning("failed to read source health", error=f"{type(error).__name__}: {error}")
 
@@ -165,7 +166,10 @@ class _Supervisor:
         if self._store.path.exists():
             # Outcomes change slowly, so skip this read if the store is busy instead of delaying a shutdown.
             with contextlib.suppress(TemporaryError):
-                outcomes = Store(self._store.path, _STORE_TIMEOUT).read(decisions.summarize_outcomes)
+                outcomes, missing = Store(self._store.path, _STORE_TIMEOUT).read(
+                    lambda con: (decisions.summarize_outcomes(con), gaps.summarize_gaps(con))
+                )
+                self._status_writer.set_gaps(missing)
                 self._status_writer.set_outcomes([status_files.OutcomeStatus(**row) for row in outcomes.to_pylist()])
 
     def _flush_decisions(self) -> None:

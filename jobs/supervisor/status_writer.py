@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from threading import Lock
 
+from featurestore.store.gaps import GapSummary
 from jobs.runtime import status_files
 from jobs.supervisor.processes import ExitStatus
 
@@ -73,6 +74,13 @@ class StatusWriter:
         with self._lock:
             if outcomes != self._status.outcomes:
                 self._status.outcomes = outcomes
+                self._write()
+
+    def set_gaps(self, gaps: list[GapSummary]) -> None:
+        """Update the summary of the time ranges that the sources did not deliver."""
+        with self._lock:
+            if gaps != self._status.gaps:
+                self._status.gaps = gaps
                 self._write()
 
     def set_watches(self, watches: list[status_files.WatchStatus]) -> None:

@@ -5,8 +5,10 @@ excluded, because the kernel would count their bytes twice.
 """
 
 import re
-from collections.abc import Mapping, Sequence
-from datetime import timedelta
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+
+import numpy as np
 
 from pipeline.collectors.usage_query_runner import (
     VIRTUAL_BLOCK_DEVICES,
@@ -15,7 +17,7 @@ from pipeline.collectors.usage_query_runner import (
     collect_usage,
 )
 from pipeline.errors import BadInput
-from pipeline.records import Batch, Labels, Rejection, Window
+from pipeline.records import Batch, Labels, NodeAddress, Rejection, Series, Window
 from pipeline.source_interfaces import RangeQuery
 
 
@@ -130,6 +132,42 @@ def identify_node(
     if addresses:
         return Rejection(f"node usage series of {instance}", "does not match the name or address of any known node")
     return "", host
+
+
+def resolve_addresses(query: RangeQuery, history: Sequence[NodeAddress], node_labels: Sequence[str]) -> RangeQuery:
+    """Wrap a range query, so that each sample is labelled with the node that had the series' address at that time.
+
+    Clouds give the address of a deleted node to a new one, so one series can describe several nodes in turn. Samples
+    whose address belonged to no node, or to several at once, keep their labels.
+    """
+    names = {entry.node for entry in history}
+    holders: dict[str, list[NodeAddress]] = {}
+    for entry in sorted(history, key=lambda entry: entry.since.timestamp() if entry.since else -np.inf):
+        holders.setdefault(entry.address, []).append(entry)
+
+    def split(series: Series) -> Iterator[Series]:
+        label = next((label for label in node_labels if series.labels.get(label)), "")
+        host = _strip_port(series.labels.get(label, ""))
+        if host in names or host not in holders:
+            yield series
+            return
+        owner, shared = np.full(len(series.times), "", object), np.zeros(len(series.times), bool)
+        current = np.zeros(len(series.times), bool)
+        for entry in holders[host]:  # an end is only an upper bound, so a later holder takes precedence
+            held = series.times > (entry.since.timestamp() if entry.since else -np.inf)
+            held &= series.times <= (entry.until.timestamp() if entry.until else np.inf)
+            shared |= held & current
+            current |= held & (entry.until is None)
+            owner[held] = entry.node
+        owner[shared] = ""
+        for node in dict.fromkeys(owner):
+            labels = {**series.labels, label: node} if node else series.labels
+            yield Series(labels, series.times[owner == node], series.values[owner == node])
+
+    def resolved(promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]:
+        return [part for series in query(promql, since, until, step) for part in split(series)]
+
+    return resolved
 
 
 def _strip_port(instance: str) -> str:

@@ -51,4 +51,5 @@ def node_row(node: Node, at: datetime) -> tuple[object, ...]:
         canonical_json(node.capacity),
         canonical_json(node.allocatable),
         node.kernel,
+        node.created,
     )

@@ -11,8 +11,9 @@ from datetime import timedelta
 import numpy as np
 import pyarrow as pa
 
+from pipeline.collectors.missing_usage import find_empty_steps, list_steps, to_gaps
 from pipeline.errors import BadInput, PermanentError, SourceError
-from pipeline.records import Batch, Labels, Rejection, Series, Window
+from pipeline.records import Batch, Gap, Labels, Rejection, Series, Window
 from pipeline.schemas import METRICS, USAGE
 from pipeline.source_interfaces import RangeQuery
 
@@ -28,11 +29,6 @@ VIRTUAL_BLOCK_DEVICES = (
     "(/dev/)?(dm-.*|mapper/.*|md.*|loop.*|z?ram.*|sr.*|fd.*|nbd.*|drbd.*|bcache.*|(s|h|v|xv)d[a-z]+[0-9]+"
     "|(nvme[0-9]+n[0-9]+|mmcblk[0-9]+)p[0-9]+|nvme[0-9]+c[0-9]+n[0-9]+)"
 )
-
-_UNREACHABLE_REASONS = ("connection", "timeout")
-
-#: Failures after which the watermark advances, so that they cannot block the collection of later windows.
-_FINAL_REASONS = ("bad_query", "empty")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +58,8 @@ def collect_usage(
     """Query each metric at every multiple of `step` in a window.
 
     Only finite values become rows. If two series describe the same subject, the larger value is used. Failed queries
-    and empty required metrics are listed in `Batch.failures`. The watermark does not advance if a retry could return
-    more data. Querying stops as soon as the server is unreachable.
+    and empty required metrics are listed in `Batch.failures`. The batch has no watermark if a query failed. Steps
+    without any sample of a required metric are listed in `Batch.gaps`. Querying stops once the server itself fails.
 
     Args:
         query: Function that runs a range query.
@@ -87,6 +83,7 @@ def collect_usage(
         "$by": ", ".join(by),
     }
     failures: list[SourceError] = []
+    gaps: list[Gap] = []
     any_succeeded = False
     rejected: dict[Rejection, None] = {}
     tables: list[pa.Table] = []
@@ -97,14 +94,17 @@ def collect_usage(
             series = query(promql, window.since, until, step)
         except SourceError as error:
             failures.append(error)
-            if error.reason in _UNREACHABLE_REASONS:
+            if error.affects_all_queries:
                 break
             continue
         any_succeeded = True
         table = _series_to_rows(scope, metric, series, identify, rejected)
+        if required:
+            empty = find_empty_steps(table, window, step)
+            gaps += to_gaps(empty, window, step, "empty", f"no samples of {scope}.{metric}")
         if table.num_rows:
             tables.append(table)
-        elif required and _has_steps(window, step):
+        elif required and len(list_steps(window, step)):
             problem = (
                 "the query returned no usable samples; check that the metric is scraped and has the required labels"
             )
@@ -112,7 +112,7 @@ def collect_usage(
     if failures and not any_succeeded:
         raise failures[0]
     rows = pa.concat_tables(tables) if tables else USAGE.empty_table()
-    advance = all(failure.reason in _FINAL_REASONS for failure in failures)
+    advance = all(failure.reason == "empty" for failure in failures)
     return Batch(
         "usage",
         rows=rows,
@@ -120,6 +120,7 @@ def collect_usage(
         watermark=window.until if advance else None,
         scope=scope,
         failures=tuple(failures),
+        gaps=tuple(gaps),
     )
 
 
@@ -142,12 +143,6 @@ def _effective_queries(
         promql = queries.get(f"{scope}.{name}", metric.promql)
         if promql.strip():
             yield name, promql, metric.required
-
-
-def _has_steps(window: Window, step: timedelta) -> bool:
-    seconds = step.total_seconds()
-    first = -(-window.since.timestamp() // seconds) * seconds
-    return first < window.until.timestamp()
 
 
 def _series_to_rows(

@@ -78,7 +78,9 @@ def _to_record(node: api_structs.WireNode, bandwidth_label: str, disk_label: str
     addresses: dict[str, str] = {}
     for entry in status.addresses or ():
         if entry.type and entry.address:
-            addresses.setdefault(entry.type, entry.address)
+            # A dual-stack node has several addresses of one type. Further ones are keyed like InternalIP/2.
+            number = sum(key.partition("/")[0] == entry.type for key in addresses) + 1
+            addresses[entry.type if number == 1 else f"{entry.type}/{number}"] = entry.address
     gpu_model = _first_label(labels, _GPU_MODEL_LABELS)
     disk_type = labels.get(disk_label, "")
     info = status.node_info or api_structs.NodeInfo()
@@ -96,6 +98,7 @@ def _to_record(node: api_structs.WireNode, bandwidth_label: str, disk_label: str
         schedulable=not spec.unschedulable,
         ready=conditions.get("Ready") == "True",
         gpu_count=_count_gpus(allocatable),
+        created=api_structs.to_utc(meta.creation_timestamp),
         gpu_model=gpu_model,
         disk_type=disk_type,
         network_bytes_per_s=bandwidth,

@@ -169,6 +169,7 @@ def build_node_specs(nodes):
             "taints": pa.array(["[]"] * nodes),
             "allocatable": pa.array(["{}"] * nodes),
             "kernel": pa.nulls(nodes, pa.string()),
+            "created": pa.nulls(nodes, TIME),
         }
     )
 

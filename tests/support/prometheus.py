@@ -25,7 +25,12 @@ needs_prometheus = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {',
 
 @contextmanager
 def start_prometheus(
-    history: Path | None = None, scrape: Sequence[str] = (), *, interval: str = "1s"
+    history: Path | None = None,
+    scrape: Sequence[str] = (),
+    *,
+    interval: str = "1s",
+    flags: Sequence[str] = (),
+    config: str = "",
 ) -> Iterator[str]:
     """Run Prometheus for the duration of the context and yield its URL.
 
@@ -33,6 +38,8 @@ def start_prometheus(
         history: An OpenMetrics file to load first.
         scrape: URLs to scrape, each as a separate job.
         interval: The scrape interval.
+        flags: Further command-line flags.
+        config: Further top-level sections of the configuration file.
     """
     with tempfile.TemporaryDirectory(prefix="prometheus-") as name:
         home = Path(name)
@@ -40,7 +47,7 @@ def start_prometheus(
         data.mkdir()
         if history is not None:
             _run("promtool", "tsdb", "create-blocks-from", "openmetrics", str(history), str(data))
-        (home / "prometheus.yml").write_text(_config(scrape, interval), encoding="utf-8")
+        (home / "prometheus.yml").write_text(_config(scrape, interval) + config, encoding="utf-8")
         for attempt in range(3):  # Another process may take the port before Prometheus binds it.
             port = ports.free_port()
             url = f"http://127.0.0.1:{port}"
@@ -53,6 +60,7 @@ def start_prometheus(
                     "--storage.tsdb.retention.time=100y",
                     f"--web.listen-address=127.0.0.1:{port}",
                     "--log.level=warn",
+                    *flags,
                 ],
                 stdout=log,
                 stderr=log,

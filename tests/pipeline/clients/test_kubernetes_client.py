@@ -292,7 +292,7 @@ class TestCredentials:
         path.write_text(path.read_text().replace("http://", "http://user:s3cret@"))
         client = KubernetesClient(kubeconfig=path)
         assert client.host == server.url
-        server.script = [status(500)]
+        server.script = [status(403)]
         with pytest.raises(SourceError) as caught:
             client.list(NODES)
         assert "s3cret" not in str(caught.value)

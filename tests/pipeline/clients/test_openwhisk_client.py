@@ -123,7 +123,7 @@ FAULTS: list[tuple[list[Fault | None], type[SourceError], str]] = [
     (["busy"] * MAX_ATTEMPTS, TemporaryError, "status_429"),
     (["half"] * MAX_ATTEMPTS, TemporaryError, "half_page"),
     (["hang"] * MAX_ATTEMPTS, TemporaryError, "timeout"),
-    (["html"], SourceError, "not_json"),
+    (["html"], PermanentError, "not_json"),
     (["forbidden"], PermanentError, "status_403"),
     ([None, *["error"] * MAX_ATTEMPTS], TemporaryError, "status_500"),
 ]

@@ -62,7 +62,9 @@ def recorder() -> Recorder:
 
 @pytest.fixture
 def watcher(server: KubeServer, recorder: Recorder, tmp_path: Path) -> Iterator[Watcher]:
-    client = KubernetesClient(kubeconfig=server.kubeconfig(tmp_path), page=1, timeout=timedelta(seconds=5))
+    client = KubernetesClient(
+        kubeconfig=server.kubeconfig(tmp_path), page=1, timeout=timedelta(seconds=5), attempts=1
+    )
     instance = Watcher(
         client,
         NODES,
@@ -134,7 +136,9 @@ def test_relists_after_version_expires(server: KubeServer, recorder: Recorder, w
 
 def test_retries_failed_list_without_partial_replace(server: KubeServer, recorder: Recorder, tmp_path: Path) -> None:
     server.script = [status(500), None, "half", (200, b"<html>", "text/html"), None, status(403)]
-    client = KubernetesClient(kubeconfig=server.kubeconfig(tmp_path), page=1, timeout=timedelta(seconds=5))
+    client = KubernetesClient(
+        kubeconfig=server.kubeconfig(tmp_path), page=1, timeout=timedelta(seconds=5), attempts=1
+    )
     watcher = Watcher(
         client,
         NODES,

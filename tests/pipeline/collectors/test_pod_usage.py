@@ -68,6 +68,23 @@ def history(path: Path) -> Path:
     for identity, alive in (("/one", lambda s: s < 150), ("/two", lambda s: s >= 150)):
         labels = {"namespace": "shop", "pod": "replaced", "container": "c", "id": identity}
         metrics.add(MEMORY, lambda s, alive=alive: 40 if alive(s) else None, **labels)
+    # twice: cAdvisor's total and its two CPUs, the kubelet's /metrics/resource, and a second cgroup path as in kind
+    for rate, labels in (
+        (0.5, {"id": "/kubepods/pod1/cri-containerd-0a1b.scope", "cpu": "total"}),
+        (0.25, {"id": "/kubepods/pod1/cri-containerd-0a1b.scope", "cpu": "cpu00"}),
+        (0.25, {"id": "/kubepods/pod1/cri-containerd-0a1b.scope", "cpu": "cpu01"}),
+        (0.5, {"id": "/docker/ffff/kubepods/pod1/0a1b", "cpu": "total"}),
+        (0.5, {"metrics_path": "/metrics/resource"}),
+    ):
+        metrics.add(CPU, linear_counter(rate), namespace="shop", pod="twice", container="c", **labels)
+    # bare: only the pod's own cgroup, scraped twice; sandbox: only the pause container, which is not the pod's usage
+    for job in ("a", "b"):
+        metrics.add(CPU, linear_counter(0.5), namespace="shop", pod="bare", id="/bare", job=job)
+        metrics.add(MEMORY, lambda _: 30, namespace="shop", pod="bare", id="/bare", job=job)
+    metrics.add(CPU, linear_counter(0.001), namespace="shop", pod="sandbox", id="/s/1", image="pause")
+    # host: on the host network, so eth0 carries the traffic of all pods
+    for interface in ("eth0", "cni0"):
+        metrics.add(RECEIVED, linear_counter(7000), namespace="shop", pod="host", interface=interface)
     # non-finite values
     metrics.add(MEMORY, lambda _: math.nan, namespace="shop", pod="odd", container="nan", id="/odd/nan")
     metrics.add(MEMORY, lambda _: math.inf, namespace="shop", pod="endless", container="inf", id="/odd/inf")
@@ -103,6 +120,9 @@ CONSTANT = {
     ("legacy", "cpu_cores"): 0.5,
     ("both", "cpu_cores"): 0.5,
     ("dual", "cpu_cores"): 0.25,
+    ("twice", "cpu_cores"): 0.5,
+    ("bare", "cpu_cores"): 0.5,
+    ("bare", "memory_bytes"): 30.0,
     ("web", "memory_bytes"): 150.0,
     ("legacy", "memory_bytes"): 70.0,
     ("replaced", "memory_bytes"): 40.0,
