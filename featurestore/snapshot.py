@@ -143,6 +143,9 @@ TABLES: Mapping[str, pa.Schema] = {
         running=pa.float64(),
         pods=pa.float64(),  # Null if unknown.
     ),
+    "selectors": make_schema(  # Each top owner's LabelSelector as JSON, without revision hashes. Null if unknown.
+        cluster=_TEXT, workload=pa.string(), selector=pa.string()
+    ),
     "workflows": make_schema(cluster=_TEXT, namespace=_TEXT, workflow=pa.string(), document=pa.string()),
     "disks": make_schema(  # records of `pipeline.disk_records` as JSON
         cluster=_TEXT, kind=_TEXT, namespace=_TEXT, name=pa.string(), document=pa.string()

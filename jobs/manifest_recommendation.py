@@ -1,5 +1,6 @@
 """Compute and format the recommendation for one manifest, for ``colocate recommend`` and the demo."""
 
+from dataclasses import replace
 from datetime import datetime
 from uuid import uuid4
 
@@ -14,13 +15,13 @@ from pipeline import objects
 from rules.disks.volume_requests import PodVolumes
 from rules.framework.score_scaling import format_score
 from rules.hosts.pod_rules import HostRules, StreamJobRules
-from rules.recommend import Recommendation, recommend
+from rules.recommend import Evaluation, Recommendation, evaluate
 from rules.request_builder import build_request
 from rules.view.policy_settings import Policy
 from rules.view.view import load_view
 
 
-def recommend_manifest(
+def evaluate_manifest(
     source: Manifest | PodInput,
     snapshot: Snapshot,
     policy: Policy,
@@ -30,7 +31,8 @@ def recommend_manifest(
     at: datetime,
     hosts: HostRules | None = None,
     symmetric: bool = False,
-) -> Recommendation:
+    static: bool = False,
+) -> Evaluation:
     """Run the placement rules for the pod in a manifest.
 
     Args:
@@ -42,6 +44,7 @@ def recommend_manifest(
         at: The current time.
         hosts: Host constraints of the submitted stream jobs.
         symmetric: Whether to respect the disk anti-affinity of pods that are already running.
+        static: Whether the terms go into the manifest, and so must not depend on free disks or the ranking of nodes.
 
     Raises:
         BadInput: If a field of the pod is malformed.
@@ -55,7 +58,9 @@ def recommend_manifest(
     view = view.with_input(StreamJobRules(hosts or {}))
     pod_namespace = namespace or manifest.namespace
     request = build_request(manifest.pod, record, view, namespace=pod_namespace, cluster=cluster, policy=policy)
-    if len(snapshot["disks"]):
+    if static:
+        request = replace(request, static=True)
+    elif len(snapshot["disks"]):
         volumes = (
             source.pod if isinstance(source, PodInput) else inputs.parse_pod_with_claims(manifest.pod, pod_namespace)
         )
@@ -64,7 +69,16 @@ def recommend_manifest(
                 snapshot, cluster, source.extra_objects if isinstance(source, PodInput) else ()
             )
             request = request.with_input(PodVolumes(volumes, disks, symmetric))
-    return recommend(request, view, policy, decision=str(uuid4()), at=at, runner=ThreadedRunner())
+    return evaluate(request, view, policy, decision=str(uuid4()), at=at, runner=ThreadedRunner())
+
+
+def explain_patch(evaluation: Evaluation) -> list[str]:
+    """Return what the reader of a Kustomize patch should know: why it is missing, or what it leaves out."""
+    rules = ("no_term", "stale", "left_alone", "unsatisfiable", "autoscaler", "spreading", "preferred_only")
+    notes = [reason.sentence for reason in evaluation.to_recommendation().reasons if reason.rule in rules]
+    if evaluation.terms:
+        return notes
+    return [f"no patch: {note}" for note in notes or ["no other workload is known to interfere with it"]]
 
 
 def format_recommendation(recommendation: Recommendation) -> str:

@@ -4,7 +4,7 @@
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
@@ -16,13 +16,27 @@ import numpy.typing as npt
 
 from rules.affinity.json_patch import json_patch
 from rules.affinity.merge import collect_additions, merge_into_pod
-from rules.affinity.node_terms import is_implied, limit_required_terms, name_best_nodes
+from rules.affinity.node_terms import is_implied, limit_required_terms, name_best_nodes, uses_node_names
 from rules.affinity.ranking_terms import encode_ranking
-from rules.affinity.recommendation_warnings import general_reasons, skipped_rule_reasons
+from rules.affinity.recommendation_warnings import (
+    general_reasons,
+    named_node_reasons,
+    skipped_rule_reasons,
+    uses_karpenter,
+)
+from rules.affinity.replica_spreading import (
+    current_weights,
+    default_spreading,
+    find_spreading,
+    replica_selector,
+    spreading_terms,
+    static_weights,
+)
 from rules.framework.advice import (
     Advice,
     EncodedTerm,
     PodFields,
+    PodTerm,
     PreferredNodeTerm,
     Reason,
     RequiredNodeSet,
@@ -32,12 +46,13 @@ from rules.framework.advice import (
 )
 from rules.framework.request import Request
 from rules.framework.result_combination import Combined, combine, combine_shared
-from rules.framework.score_scaling import to_display_score
+from rules.framework.score_scaling import PERCENT, to_display_score
 from rules.hosts.pod_rules import PodRules
 from rules.hpa.plugin import IntentInput
 from rules.plugins.pod_affinity_filter import NAME as POD_AFFINITY_RULE
+from rules.plugins.pod_affinity_filter import labels_exclude_nodes
 from rules.registry import RULES
-from rules.runner_interface import RuleRunner, SkipCause, run_sequentially
+from rules.runner_interface import RuleResults, RuleRunner, SkipCause, run_sequentially
 from rules.view.policy_settings import Mode, Policy
 from rules.view.view import View
 
@@ -79,7 +94,7 @@ class Recommendation:
         outcome: One of patched, unchanged and left_alone.
         cause: Why the recommendation is limited: the reason for skipping the pod, or one of stale, other_cluster,
             unsatisfiable, hpa_conflict and unknown_value. Empty otherwise.
-        function: The pod's function, or empty if it is unknown.
+        function: The pod's function or other workload, or empty if it is unknown.
         namespace: The pod's namespace.
         pod: The pod's name.
     """
@@ -108,6 +123,7 @@ class Evaluation:
     """The result of running the rules, before explanations are rendered.
 
     Attributes:
+        decision: The decision ID.
         request: The evaluated request.
         view: The nodes, pods and interference model that the rules read.
         policy: The policy that the rules read.
@@ -122,8 +138,11 @@ class Evaluation:
         requirements_unmet: Whether a user-specified requirement excludes every remaining node.
         top_nodes: Indices of the nodes on which the pod is expected, best first.
         skipped_rules: The cause for each rule that was skipped.
+        terms: The terms that the patch adds.
+        notes: Explanations of the choice of terms.
     """
 
+    decision: str
     request: Request
     view: View
     policy: Policy
@@ -138,14 +157,24 @@ class Evaluation:
     requirements_unmet: bool = False
     top_nodes: npt.NDArray[np.intp] = field(default_factory=lambda: _NO_NODES)
     skipped_rules: Mapping[str, SkipCause] = field(default_factory=dict)
+    terms: tuple[ResolvedTerm, ...] = ()
+    notes: tuple[Reason, ...] = ()
 
-    def to_recommendation(self, decision: str) -> Recommendation:
-        """Render the ranked nodes and the explanations. Pass the same decision ID as to `evaluate`."""
+    @property
+    def requires_learned_terms(self) -> bool:
+        """Whether the patch has required terms that rest on the model, and so on the present state of the nodes."""
+        return self.combined is not None and any(
+            RULES[name].category == "learned" and name not in self.combined.relaxed and advice.candidates is not None
+            for name, advice in self.advice_by_rule.items()
+        )
+
+    def to_recommendation(self) -> Recommendation:
+        """Render the ranked nodes and the explanations."""
         affinity, patch = _PLAIN_JSON_DECODER.decode(msgspec.json.encode((self.affinity, self.patch)))
         request = self.request
         intents, stream_job = request.inputs.get(IntentInput), request.inputs.get(PodRules)
         return Recommendation(
-            decision=decision,
+            decision=self.decision,
             snapshot=self.view.version,
             mode=request.mode,
             satisfiable=self.satisfiable,
@@ -177,6 +206,9 @@ class Evaluation:
         for advice in self.advice_by_rule.values():
             if not self.requirements_unmet or RULES[advice.rule].category != "learned":
                 yield from advice.reasons()
+        yield from self.notes
+        if any(_is_required(term) and uses_node_names(term) for term in self.terms):
+            yield from named_node_reasons(self.view)
 
     def _rank_nodes(self) -> tuple[RankedNode, ...]:
         if self.combined is None:
@@ -211,7 +243,7 @@ def recommend(
     runner: RuleRunner = run_sequentially,
 ) -> Recommendation:
     """Return the full recommendation for a pod. The arguments are those of `evaluate`."""
-    return evaluate(request, view, policy, decision=decision, at=at, runner=runner).to_recommendation(decision)
+    return evaluate(request, view, policy, decision=decision, at=at, runner=runner).to_recommendation()
 
 
 def evaluate(
@@ -237,72 +269,199 @@ def evaluate(
     """
     intents = request.inputs.get(IntentInput)
     if request.skip_reason or (intents is not None and intents.conflict):
-        return Evaluation(
-            request=request,
-            view=view,
-            policy=policy,
-            outcome="left_alone" if request.skip_reason else "unchanged",
-            cause=request.skip_reason or "hpa_conflict",
-            affinity=request.pod.affinity,
-        )
+        return _skip(request, view, policy, decision)
 
     stale = is_stale(view, policy, at or view.at)
-    results = runner(_bind_rules(request, view, policy, stale=stale))
-    advice_by_rule = results.advice_by_rule
-    combined = _combine_advice(advice_by_rule, view, policy)
-    satisfiable = bool(combined.order.size) or not len(view.nodes)
-
-    labels_optional = request.add_labels and not any(group.required for group in request.constraints.groups)
-    if POD_AFFINITY_RULE in combined.emptied_by and labels_optional:
-        # The anti-affinity of running pods may match the labels that we add. Try again without them.
-        unlabelled = evaluate(
-            replace(request, add_labels=False), view, policy, decision=decision, at=at, runner=runner
-        )
-        if unlabelled.satisfiable:
-            return unlabelled
-
-    requirements_unmet = any(RULES[name].category == "user_specified" for name in combined.emptied_by)
-    terms = [
-        term
-        for name, advice in advice_by_rule.items()
-        if not requirements_unmet or RULES[name].category == "user_specified"
-        for term in (advice.fallback_terms if name in combined.relaxed else advice.terms)
-        if not stale or _is_required(term)
-    ]
-    resolved = list(_resolve_terms(terms, request, advice_by_rule, combined, view, policy))
-    top_nodes = _NO_NODES
-    if satisfiable and not stale:
-        ranking = encode_ranking(view.nodes, combined, policy)
-        resolved += ranking.terms
-        top_nodes = ranking.top
-
-    original = _mutable_fields(request.pod.manifest)
-    merged = merge_into_pod(
-        original,
-        collect_additions(resolved, request.advisor_labels(policy)),
-        prefix=policy.label_prefix,
-        decision=decision,
-        expected=",".join(view.nodes.names[node] for node in top_nodes[:MAX_EXPECTED_NODES].tolist()),
-        raw=True,
-    )
-    intent_patch = () if intents is None else intents.operations
-    patch = () if request.mode == "observe" else (*intent_patch, *json_patch(original, merged))
+    request, results = _run_rules(request, view, policy, runner, stale=stale)
+    plan = _plan_terms(request, results, view, policy, stale=stale)
+    affinity, patch = _build_patch(request, plan, view, policy, decision)
     return Evaluation(
+        decision=decision,
         request=request,
         view=view,
         policy=policy,
         outcome="patched" if patch else "unchanged",
-        cause=_cause(request, satisfiable=satisfiable, stale=stale),
-        affinity=(merged.get("spec") or {}).get("affinity") or {},
+        cause=_cause(request, satisfiable=results.satisfiable, stale=stale),
+        affinity=affinity,
         patch=patch,
-        satisfiable=satisfiable,
-        advice_by_rule=advice_by_rule,
-        combined=combined,
+        satisfiable=results.satisfiable,
+        advice_by_rule=results.advice_by_rule,
+        combined=results.combined,
         stale=stale,
-        requirements_unmet=requirements_unmet,
-        top_nodes=top_nodes,
+        requirements_unmet=results.requirements_unmet,
+        top_nodes=plan.top_nodes,
         skipped_rules=results.skipped,
+        terms=plan.terms,
+        notes=(*results.notes, *plan.notes),
     )
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _RuleOutcome:
+    """The advice of all rules for one pod, and its combination. The attributes are as in `Evaluation`."""
+
+    advice_by_rule: Mapping[str, Advice]
+    combined: Combined
+    skipped: Mapping[str, SkipCause]
+    notes: tuple[Reason, ...]
+
+    @property
+    def satisfiable(self) -> bool:
+        """Whether a node remains. Without any data about nodes, the pod is given the benefit of the doubt."""
+        return bool(self.combined.order.size) or not self.combined.allowed.size
+
+    @property
+    def requirements_unmet(self) -> bool:
+        return any(RULES[name].category == "user_specified" for name in self.combined.emptied_by)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _TermPlan:
+    """The terms to add to a pod, the nodes on which it is then expected, and explanations."""
+
+    terms: tuple[ResolvedTerm, ...]
+    top_nodes: npt.NDArray[np.intp]
+    notes: tuple[Reason, ...] = ()
+
+
+def _skip(request: Request, view: View, policy: Policy, decision: str) -> Evaluation:
+    """Return the result for a pod that is never changed, or whose hardware intents contradict it."""
+    return Evaluation(
+        decision=decision,
+        request=request,
+        view=view,
+        policy=policy,
+        outcome="left_alone" if request.skip_reason else "unchanged",
+        cause=request.skip_reason or "hpa_conflict",
+        affinity=request.pod.affinity,
+    )
+
+
+def _run_rules(
+    request: Request, view: View, policy: Policy, runner: RuleRunner, *, stale: bool
+) -> tuple[Request, _RuleOutcome]:
+    """Run the rules and combine their advice.
+
+    The required anti-affinity of running pods may match the labels that the patch adds. If that could leave the pod
+    without a node, the returned request has no such labels.
+    """
+
+    def run(variant: Request) -> _RuleOutcome:
+        results = runner(_bind_rules(variant, view, policy, stale=stale))
+        advice_by_rule, notes = _relax_unsafe_terms(variant, results)
+        return _RuleOutcome(advice_by_rule, _combine_advice(advice_by_rule, view, policy), results.skipped, notes)
+
+    labels_optional = request.add_labels and not any(group.required for group in request.constraints.groups)
+    if labels_optional and request.pod.unmodelled and labels_exclude_nodes(request, view, policy):
+        request, labels_optional = replace(request, add_labels=False), False
+    outcome = run(request)
+    if labels_optional and POD_AFFINITY_RULE in outcome.combined.emptied_by:
+        unlabelled = replace(request, add_labels=False)
+        if (retried := run(unlabelled)).satisfiable:
+            return unlabelled, retried
+    return request, outcome
+
+
+def _relax_unsafe_terms(request: Request, results: RuleResults) -> tuple[Mapping[str, Advice], tuple[Reason, ...]]:
+    """Replace learned required terms by preferred ones, unless the advisor knows all nodes that the pod can use."""
+    filtering = {
+        name: advice
+        for name, advice in results.advice_by_rule.items()
+        if RULES[name].category == "learned" and advice.candidates is not None
+    }
+    if not filtering:
+        return results.advice_by_rule, ()
+    if request.static:
+        cause = "a manifest outlives the present state of the cluster"
+    elif request.pod.unmodelled:
+        cause = f"the pod has {' and '.join(request.pod.unmodelled)}, which may exclude the remaining nodes"
+    elif any(group.required for group in request.constraints.groups):
+        cause = "the workflow ties the pod to other pods, which may exclude the remaining nodes"
+    elif any(RULES[name].category in ("scheduler_check", "user_specified") for name in results.skipped):
+        cause = "a rule that filters nodes was skipped"
+    else:
+        return results.advice_by_rule, ()
+    relaxed = {
+        name: replace(advice, candidates=None, terms=advice.fallback_terms) for name, advice in filtering.items()
+    }
+    note = Reason("preferred_only", f"the mode is require, but the learned terms are only preferred: {cause}")
+    return {**results.advice_by_rule, **relaxed}, (note,)
+
+
+def _plan_terms(request: Request, outcome: _RuleOutcome, view: View, policy: Policy, *, stale: bool) -> _TermPlan:
+    """Choose the terms of the patch: those of the rules, followed by those that steer the pod among the nodes."""
+    proposed = [
+        term
+        for name, advice in outcome.advice_by_rule.items()
+        if not outcome.requirements_unmet or RULES[name].category == "user_specified"
+        for term in (advice.fallback_terms if name in outcome.combined.relaxed else advice.terms)
+        if not stale or _is_required(term)
+    ]
+    terms = tuple(_resolve_terms(proposed, request, outcome, view, policy))
+    steering = _TermPlan((), _NO_NODES)
+    if outcome.satisfiable and not stale:
+        steering = _steer(request, outcome, terms, view, policy)
+    terms += steering.terms
+    if uses_karpenter(view.nodes):  # Before version 1.5, it adds no node for a pod that merely prefers a node name.
+        terms = tuple(term for term in terms if _is_required(term) or not uses_node_names(term))
+    return replace(steering, terms=terms)
+
+
+def _steer(
+    request: Request, outcome: _RuleOutcome, terms: Sequence[ResolvedTerm], view: View, policy: Policy
+) -> _TermPlan:
+    """Return the terms that express the ranking of the nodes, or those that keep the pod's replicas spread.
+
+    Only a function's pod that is not one of several replicas gets the ranking. All replicas would get the same
+    preference for the same nodes, and a ranking in a manifest would soon be out of date.
+    """
+    combined, pod = outcome.combined, request.pod
+    selector = view.snapshot.workloads.selectors.get(request.identity.name)
+    if selector is None and pod.owner_kind:
+        selector = replica_selector(pod.labels, policy.label_prefix)
+    spreadings = find_spreading(pod.manifest, default_spreading(pod.owner_kind, selector), policy.label_prefix)
+    if request.identity.is_function and not spreadings and not request.static:
+        ranking = encode_ranking(view.nodes, combined, policy)
+        return _TermPlan(ranking.terms, ranking.top)
+
+    scores = combined.sorted_scores
+    top_nodes = combined.order[: np.count_nonzero(scores >= scores.max(initial=0.0) - PERCENT)]
+    by_rule = [advice.penalties() for advice in outcome.advice_by_rule.values()] if spreadings else []
+    penalties = [penalty for penalty in by_rule if penalty is not None]
+    if not penalties:
+        return _TermPlan((), top_nodes)
+    weights = current_weights(spreadings, np.sum(penalties, axis=0), combined.allowed, view.nodes)
+    if request.static:
+        lasting = static_weights(spreadings, _heaviest_anti_affinity(terms), len(combined.order) or None)
+        weights = list(map(max, weights, lasting))
+    message = "anti-affinity among the replicas keeps them spread, even if some must share a node with an aggressor"
+    notes = (Reason("spreading", message),) if any(weights) else ()
+    return _TermPlan(tuple(spreading_terms(spreadings, weights)), top_nodes, notes)
+
+
+def _heaviest_anti_affinity(terms: Iterable[ResolvedTerm]) -> int:
+    encoded = (term.encoded if isinstance(term, PodTerm) else term for term in terms)
+    preferred = (term for term in encoded if isinstance(term, EncodedTerm) and term.target == "anti_preferred")
+    return max((term.json["weight"] for term in preferred), default=0)
+
+
+def _build_patch(
+    request: Request, plan: _TermPlan, view: View, policy: Policy, decision: str
+) -> tuple[Mapping[str, Any], tuple[Mapping[str, Any], ...]]:
+    """Merge the terms into the pod. Return its resulting affinity, and the JSON patch that the mode allows."""
+    original = _mutable_fields(request.pod.manifest)
+    merged = merge_into_pod(
+        original,
+        collect_additions(plan.terms, request.advisor_labels(policy)),
+        prefix=None if request.static else policy.label_prefix,
+        decision=decision,
+        expected=",".join(view.nodes.names[node] for node in plan.top_nodes[:MAX_EXPECTED_NODES].tolist()),
+        raw=True,
+    )
+    intents = request.inputs.get(IntentInput)
+    intent_patch = () if intents is None else intents.operations
+    patch = () if request.mode == "observe" else (*intent_patch, *json_patch(original, merged))
+    return (merged.get("spec") or {}).get("affinity") or {}, patch
 
 
 def _bind_rules(request: Request, view: View, policy: Policy, *, stale: bool) -> dict[str, Callable[[], Advice]]:
@@ -331,21 +490,19 @@ def _cause(request: Request, *, satisfiable: bool, stale: bool) -> str:
 
 
 def _resolve_terms(
-    terms: Iterable[Term],
-    request: Request,
-    advice_by_rule: Mapping[str, Advice],
-    combined: Combined,
-    view: View,
-    policy: Policy,
+    terms: Iterable[Term], request: Request, outcome: _RuleOutcome, view: View, policy: Policy
 ) -> Iterator[ResolvedTerm]:
     """Turn the affinity terms that the rules propose into terms that can be written into the pod.
 
     A required set of nodes becomes a list of the names of its best nodes, and the number of required node affinity
-    terms is limited.
+    terms is limited. All nodes of the set are named if the pod might be unable to use the best ones.
     """
+    best, limit = outcome.combined.order, policy.max_named_nodes
+    if request.pod.unmodelled or request.static:
+        best, limit = np.arange(len(view.nodes)), len(view.nodes)
     user_filters = {
         name: advice.candidates
-        for name, advice in advice_by_rule.items()
+        for name, advice in outcome.advice_by_rule.items()
         if RULES[name].category == "user_specified" and advice.candidates is not None
     }
     node_affinity = request.pod.affinity.get("nodeAffinity") or {}
@@ -357,9 +514,9 @@ def _resolve_terms(
             yield term
         elif not is_implied(term, view.nodes, user_filters.get("own"), node_affinity):
             masks = (candidates.mask() for candidates in user_filters.values())
-            required.append(name_best_nodes(term, view.nodes, combined.order, masks, policy.max_named_nodes))
+            required.append(name_best_nodes(term, view.nodes, best, masks, limit))
     unique = tuple(dict.fromkeys(required))
-    yield from limit_required_terms(unique, view.nodes, combined.order, policy.max_named_nodes)
+    yield from limit_required_terms(unique, view.nodes, best, limit)
 
 
 def _combine_advice(advice_by_rule: Mapping[str, Advice], view: View, policy: Policy) -> Combined:

@@ -63,6 +63,11 @@ SEMI JOIN (FROM models WHERE promoted) AS m USING (model, cluster)
 LEFT JOIN workloads AS w USING (cluster, workload) ORDER BY s.cluster, s.workload
 """
 
+_SELECTORS = """
+SELECT cluster, workload, selector FROM workloads
+WHERE workload = concat_ws('/', namespace, lower(kind), name) ORDER BY cluster, workload
+"""
+
 _WORKFLOWS = "SELECT cluster, namespace, workflow, document FROM workflows ORDER BY cluster, namespace, workflow"
 
 _DISKS = "SELECT cluster, kind, namespace, name, document FROM disks ORDER BY ALL"
@@ -113,6 +118,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
     raw_tables = {
         "nodes": queries.query_arrow(con, _NODES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "placements": queries.query_arrow(con, _PLACEMENTS),
+        "selectors": queries.query_arrow(con, _SELECTORS),
         "workflows": queries.query_arrow(con, _WORKFLOWS),
         "workload_summaries": queries.query_arrow(con, _WORKLOAD_SUMMARIES),
         "disks": queries.query_arrow(con, _DISKS),

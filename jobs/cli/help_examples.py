@@ -25,6 +25,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
     "recommend": (
         "recommend -f pod.yaml",
         "recommend -f deployment.yaml --mode require -o patch",
+        "recommend -f deployment.yaml -o kustomize",
         "recommend -f - -n guest -o json",
     ),
     "interference": (

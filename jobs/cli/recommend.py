@@ -12,17 +12,19 @@ from pipeline.file_io import read_stdin
 from rules.view.policy_settings import Mode
 
 if TYPE_CHECKING:
-    from rules.recommend import Recommendation
+    from jobs.runtime.manifest_pods import Manifest
+    from rules.recommend import Evaluation, Recommendation
 
 
 class RecommendationFormat(StrEnum):
-    """The values of ``--output``: the usual formats and the JSON patch."""
+    """The values of ``--output``: the usual formats, the JSON patch and the Kustomize patch."""
 
     table = "table"
     json = "json"
     yaml = "yaml"
     csv = "csv"
     patch = "patch"
+    kustomize = "kustomize"
 
 
 def register(app: typer.Typer) -> None:
@@ -44,19 +46,21 @@ def recommend(
     ] = None,
     output: Annotated[
         RecommendationFormat,
-        typer.Option("--output", "-o", help="output format; csv lists the nodes, patch prints the JSON patch"),
+        typer.Option("--output", "-o", help="output format; csv lists the nodes, patch and kustomize print a patch"),
     ] = RecommendationFormat.table,
 ) -> None:
     """Rank the nodes for a new pod and explain the ranking.
 
-    Use -o yaml to see the recommended affinity, or -o patch to see the JSON patch that the webhook would apply. Exits
-    with code 1 if no node meets the pod's requirements.
+    Use -o yaml to see the recommended affinity, or -o patch to see the JSON patch that the webhook would apply. Use
+    -o kustomize to get a patch for the manifest itself, which needs no webhook.
+
+    Exits with code 1 if no node meets the pod's requirements.
     """
     from featurestore.store.control_store import ControlStore
     from jobs.config import client_factories
     from jobs.disks.inputs import read_pods
     from jobs.hosts import job_store
-    from jobs.manifest_recommendation import recommend_manifest
+    from jobs.manifest_recommendation import evaluate_manifest
 
     settings = read_settings(context)
     pods = read_pods(file, read_stdin() if str(file) == "-" else None, namespace=namespace)
@@ -64,8 +68,8 @@ def recommend(
     cluster = select_cluster(cluster, settings, snapshot)
     policy = client_factories.build_policy(settings, cluster, mode=mode or "prefer")
     hosts = job_store.load_host_rules(ControlStore(settings.store.control, settings.store.deadline), cluster)
-    recommendations = [
-        recommend_manifest(
+    evaluations = [
+        evaluate_manifest(
             pod,
             snapshot,
             policy,
@@ -74,11 +78,31 @@ def recommend(
             at=utc_now(),
             hosts=hosts,
             symmetric=settings.disks.symmetric,
+            static=output is RecommendationFormat.kustomize,
         )
         for pod in pods
     ]
-    typer.echo(_render([pod.manifest.name for pod in pods], recommendations, output), nl=False)
-    raise typer.Exit(EXIT_OK if all(result.satisfiable for result in recommendations) else EXIT_NEGATIVE)
+    if output is RecommendationFormat.kustomize:
+        _print_kustomize([pod.manifest for pod in pods], evaluations)
+    else:
+        recommendations = [evaluation.to_recommendation() for evaluation in evaluations]
+        typer.echo(_render([pod.manifest.name for pod in pods], recommendations, output), nl=False)
+    raise typer.Exit(EXIT_OK if all(result.satisfiable for result in evaluations) else EXIT_NEGATIVE)
+
+
+def _print_kustomize(manifests: list["Manifest"], evaluations: list["Evaluation"]) -> None:
+    """Print one YAML document per manifest that gets a patch. Explanations go to standard error."""
+    from jobs.manifest_recommendation import explain_patch
+    from jobs.runtime.json_conversion import escape_unprintable
+    from rules.gitops import build_manifest_patch
+
+    documents = []
+    for manifest, evaluation in zip(manifests, evaluations, strict=True):
+        if patch := build_manifest_patch(manifest.target, evaluation):
+            documents.append(render_document(patch, Format.yaml))
+        for note in explain_patch(evaluation):
+            typer.echo(escape_unprintable(f"{manifest.kind} {manifest.target['metadata']['name']}: {note}"), err=True)
+    typer.echo("---\n".join(documents), nl=False)
 
 
 def _render(names: list[str], recommendations: list["Recommendation"], output: RecommendationFormat) -> str:

@@ -15,7 +15,7 @@ from jobs.demo import output
 from jobs.demo.recording import Recording, load_recording
 from jobs.demo.replay_environment import CLUSTER, collection_time, replay
 from jobs.demo.results import DemoResult, compare_pairs, strongest_pair
-from jobs.manifest_recommendation import recommend_manifest
+from jobs.manifest_recommendation import evaluate_manifest
 from jobs.runtime import listen_socket
 from jobs.runtime.manifest_pods import Manifest
 
@@ -70,7 +70,9 @@ def run_pipeline(recording: Recording, settings: config.Settings) -> DemoResult:
     strongest = strongest_pair(pairs)
     pod = new_pod(strongest.evidence.victim if strongest is not None else min(recording.manifest["functions"]))
     manifest = Manifest("Pod", pod["metadata"]["name"], "openwhisk", (), pod)
-    recommendation = recommend_manifest(manifest, snapshot, policy, cluster=CLUSTER, namespace=None, at=now)
+    recommendation = evaluate_manifest(
+        manifest, snapshot, policy, cluster=CLUSTER, namespace=None, at=now
+    ).to_recommendation()
     return DemoResult(recording, collection, snapshot, policy, pairs, recommendation)
 
 

@@ -11,7 +11,7 @@ import msgspec
 import pyarrow.compute as pc
 
 from featurestore.snapshot import Snapshot
-from jobs.runtime.manifest_pods import Manifest, read_manifests
+from jobs.runtime.manifest_pods import Manifest, find_template_path, read_manifests
 from pipeline.disk_records import (
     Capacity,
     Claim,
@@ -83,12 +83,12 @@ def read_pods(file: Path, text: str | None = None, *, namespace: str | None = No
     """
     parsed = read_documents(file, text)
     objects = list(_iter_objects(file, parsed))
-    companions = [_in_namespace(entry, namespace) for entry in objects if entry.get("kind") in _COMPANION_KINDS]
+    companions = [_in_namespace(entry, namespace) for entry in objects if _is_companion(entry)]
     for entry in companions:
         _parse_object(file, entry)
     inputs: list[PodInput] = []
     for entry in objects:
-        if entry.get("kind") in _COMPANION_KINDS:
+        if _is_companion(entry):
             continue
         for manifest in read_manifests(file, msgspec.json.encode(entry).decode()):
             pod = dict(_in_namespace({**manifest.pod, "kind": "Pod"}, namespace))
@@ -115,6 +115,10 @@ def read_state_directory(directory: Path) -> list[Mapping[str, Any]]:
     if not files:
         raise BadInput(f"{directory}: contains no {', '.join(_SUFFIXES)} file")
     return [entry for file in files for entry in _read_objects(file)]
+
+
+def _is_companion(manifest: Mapping[str, Any]) -> bool:
+    return manifest.get("kind") in _COMPANION_KINDS and find_template_path(manifest) is None  # not a Knative Service
 
 
 def _in_namespace(manifest: Mapping[str, Any], namespace: str | None) -> Mapping[str, Any]:

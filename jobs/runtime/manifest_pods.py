@@ -1,7 +1,7 @@
 """Extract pods from manifest files: Pod objects, and the pod templates of workloads."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -9,16 +9,30 @@ from pipeline.errors import BadInput
 from pipeline.importers.json_yaml_reader import read_documents
 from pipeline.records import POD_TEMPLATE_PATHS
 
+#: The API group and kind of custom resources that have a pod template at ``spec.template``.
+_CUSTOM_WORKLOADS = (("serving.knative.dev", "Service"), ("argoproj.io", "Rollout"))
+
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """A pod from a manifest. `path` is the key path of its template in the document, and is empty for a Pod."""
+    """A pod from a manifest.
+
+    `path` is the key path of its template in the document, and is empty for a Pod. `target` holds the fields that
+    identify the document in a patch: its API version, kind, name and, if it has one, namespace.
+    """
 
     kind: str
     name: str
     namespace: str
     path: tuple[str, ...]
     pod: Mapping[str, Any]
+    target: Mapping[str, Any] = field(default_factory=dict)
+
+
+def find_template_path(document: Mapping[str, Any]) -> tuple[str, ...] | None:
+    """Return the key path of a workload's pod template, or None if the object is not a workload."""
+    group, kind = str(document.get("apiVersion")).partition("/")[0], str(document.get("kind"))
+    return ("spec", "template") if (group, kind) in _CUSTOM_WORKLOADS else POD_TEMPLATE_PATHS.get(kind)
 
 
 def read_manifests(file: Path, text: str | None = None) -> Iterator[Manifest]:
@@ -53,13 +67,13 @@ def _extract_pods(file: Path, document: object) -> Iterator[Manifest]:
         yield from _extract_pods(file, request.get("object"))
     elif kind == "Pod":
         yield _build_manifest(file, document, "Pod", (), document)
-    elif kind in POD_TEMPLATE_PATHS:
+    elif path := find_template_path(document):
         template: object = document
-        for step in POD_TEMPLATE_PATHS[str(kind)]:
+        for step in path:
             template = template.get(step) if isinstance(template, Mapping) else None
         if not isinstance(template, Mapping):
-            raise BadInput(f"{file}: {kind} has no {'.'.join(POD_TEMPLATE_PATHS[str(kind)])}")
-        yield _build_manifest(file, document, str(kind), POD_TEMPLATE_PATHS[str(kind)], template)
+            raise BadInput(f"{file}: {kind} has no {'.'.join(path)}")
+        yield _build_manifest(file, document, str(kind), path, template)
     else:
         description = "no kind" if kind is None else f"kind {str(kind)[:60]!r}"
         raise BadInput(f"{file}: {description}: neither a Pod nor a workload with a pod template")
@@ -76,14 +90,17 @@ def _build_manifest(
         raise BadInput(f"{file}: {kind}: {'.'.join((*path, 'spec'))}: missing or not a mapping")
     name = str(inner.get("name") or outer.get("name") or outer.get("generateName") or "")
     namespace = str(inner.get("namespace") or outer.get("namespace") or "default")
+    object_name = str(outer.get("name") or name)
     metadata = {**inner, "name": name, "namespace": namespace}
     if path and not inner.get("ownerReferences"):
         owner = {
             "apiVersion": document.get("apiVersion", "v1"),
             "kind": kind,
-            "name": name,
+            "name": object_name,
             "controller": True,
             "uid": "",
         }
         metadata["ownerReferences"] = [owner]
-    return Manifest(kind, name, namespace, path, {**pod, "metadata": metadata})
+    identity = {"name": object_name} | ({"namespace": outer["namespace"]} if outer.get("namespace") else {})
+    target = {"apiVersion": document.get("apiVersion", "v1"), "kind": kind, "metadata": identity}
+    return Manifest(kind, name, namespace, path, {**pod, "metadata": metadata}, target)

@@ -238,8 +238,6 @@ def _set_field(parent: Json, key: str, value: Json) -> None:
         parent[key] = value
 
 
-_REQUIRED_REPEATED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
-_PREFERRED_REPEATED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 _VOLATILE_PATHS: Final = ("/spec/affinity", "/metadata/annotations")
 
 
@@ -249,7 +247,8 @@ def still_has_applied_terms(
     """Return whether a pod that the webhook has already patched needs no new patch.
 
     The pod must still have every term in its ``applied`` annotation. A new patch may differ in preferred terms and in
-    pod affinity, which follow the changing cluster, but not in required node affinity, labels or other fields.
+    pod affinity, which follow the changing cluster, but not in required node affinity, labels or other fields. It
+    also must not drop required anti-affinity, which another webhook's change may have made unsafe.
 
     Args:
         pod: The pod as JSON.
@@ -264,15 +263,21 @@ def still_has_applied_terms(
     current = (pod.get("spec") or {}).get("affinity") or {}
     if _required_node_affinity(current) != _required_node_affinity(affinity):
         return False
+    if not set(_required_anti_affinity(current)) <= set(_required_anti_affinity(affinity)):
+        return False
     present = {
         fingerprint(term)
         for kind in ("nodeAffinity", "podAffinity", "podAntiAffinity")
-        for strength in (_REQUIRED_REPEATED, _PREFERRED_REPEATED)
-        if (kind, strength) != ("nodeAffinity", _REQUIRED_REPEATED)
+        for strength in (_REQUIRED, _PREFERRED)
+        if (kind, strength) != ("nodeAffinity", _REQUIRED)
         for term in (current.get(kind) or {}).get(strength) or []
     }
     return present.issuperset(applied.split(","))
 
 
+def _required_anti_affinity(affinity: Mapping[str, Any]) -> list[str]:
+    return [fingerprint(term) for term in (affinity.get("podAntiAffinity") or {}).get(_REQUIRED) or []]
+
+
 def _required_node_affinity(affinity: Mapping[str, Any]) -> object:
-    return (affinity.get("nodeAffinity") or {}).get(_REQUIRED_REPEATED)
+    return (affinity.get("nodeAffinity") or {}).get(_REQUIRED)

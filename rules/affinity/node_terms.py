@@ -4,6 +4,7 @@ A label that separates the set from the other nodes is preferred. Otherwise the 
 there are too many, only the best ones are.
 """
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import prod
 from typing import Any, Final
@@ -13,13 +14,19 @@ import numpy.typing as npt
 
 from featurestore.array_types import Ids, Mask
 from rules.affinity.node_selector_matching import expressions_mask
-from rules.framework.advice import Expression, Operator, RequiredNodeSet, RequiredNodeTerm
+from rules.framework.advice import Expression, Operator, PreferredNodeTerm, RequiredNodeSet, RequiredNodeTerm, Term
 from rules.framework.result_combination import Candidates
 from rules.view.node_arrays import LabelColumn, Nodes
 
 HOSTNAME: Final = "kubernetes.io/hostname"
 #: A label with more values than this identifies single nodes, not categories of nodes.
 _MAX_CATEGORY_VALUES: Final = 64
+#: Labels that say where a node is, such as ``topology.kubernetes.io/zone`` or ``topology.gke.io/zone``. They
+#: may coincide with a set of nodes, but they would also match future nodes, and would work against spreading.
+_LOCATION_LABEL: Final = re.compile(
+    r"(^|[./])topology[./]|^failure-domain|(^|[-_./])((availability|sub)?zone|region|az)($|[-_.])",
+    re.IGNORECASE,
+)
 #: Maximum number of labels that are combined to describe one set.
 _MAX_COVER_LABELS: Final = 3
 #: Number of nodes from each side on which a label is tested first. Most labels fail on this sample.
@@ -107,14 +114,16 @@ def cover_with_labels(nodes: Nodes, wanted: Mask, rest: Mask) -> tuple[list[tupl
 
 
 def _category_labels(nodes: Nodes) -> tuple[tuple[str, ...], Ids]:
-    """Return the node labels that have few distinct values, and so can select groups of nodes.
+    """Return the node labels that have few distinct values, and so can select kinds of nodes.
 
     The result is their sorted keys, and each node's integer-encoded value of each, with shape (n_labels, n_nodes).
     """
     keys = tuple(
         key
         for key in sorted(nodes.labels)
-        if key != HOSTNAME and len(nodes.labels[key].values) <= _MAX_CATEGORY_VALUES
+        if key != HOSTNAME
+        and len(nodes.labels[key].values) <= _MAX_CATEGORY_VALUES
+        and not _LOCATION_LABEL.search(key)
     )
     codes = np.array([nodes.labels[key].codes for key in keys], dtype=np.int32).reshape(len(keys), len(nodes))
     return keys, codes
@@ -220,6 +229,15 @@ def is_implied(
     for expressions in node_set.alternatives:
         unacceptable &= ~expressions_mask(nodes, expressions)
     return not (allowed.mask() & unacceptable).any()
+
+
+def uses_node_names(term: Term) -> bool:
+    """Return whether a term selects nodes by name, which a node autoscaler cannot satisfy with a new node."""
+    if isinstance(term, RequiredNodeTerm):
+        expressions = tuple(expression for alternative in term.alternatives for expression in alternative)
+    else:
+        expressions = term.expressions if isinstance(term, PreferredNodeTerm) else ()
+    return isinstance(term, RequiredNodeSet) or any(entry.field or entry.key == HOSTNAME for entry in expressions)
 
 
 def _names_nodes(term: Mapping[str, Any]) -> bool:

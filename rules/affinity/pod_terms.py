@@ -1,4 +1,4 @@
-"""Builds pod affinity and anti-affinity terms that select the pods of given functions.
+"""Builds pod affinity and anti-affinity terms that select the pods of given functions or other workloads.
 
 The webhook adds its function label when a pod is created. OpenWhisk adds ``openwhisk/action`` only after it has
 initialised the pod. Each constraint therefore needs a term for each label. The preferred term for OpenWhisk's label
@@ -14,9 +14,35 @@ from rules.framework.advice import Expression, PodTerm
 from rules.view.function_arrays import action_of, namespace_of
 from rules.view.labels import is_valid_label_value, label_value
 from rules.view.policy_settings import Policy
+from rules.view.workloads import LabelSelector
 
 #: OpenWhisk namespaces, and the actions to select in them.
 _NamespaceActions = tuple[tuple[str, ...], set[str]]
+
+
+def harm_to_weight(slowdown: float) -> int:
+    """Convert an expected slowdown to the weight of a preferred term: the percentage of speed that is lost.
+
+    The weight is 15 for a slowdown of 18 %, 50 for 100 % and 85 for 571 %. It never reaches the limit of 100, so a
+    more harmful aggressor always counts more.
+    """
+    harm = max(slowdown, 0.0)
+    return max(round(100.0 * harm / (1.0 + harm)), 1)
+
+
+def workload_term(workload: str, selector: LabelSelector, pod_namespace: str, weight: int, policy: Policy) -> PodTerm:
+    """Return preferred anti-affinity to the pods of a workload, naming its namespace if that is another one."""
+    namespace = namespace_of(workload)
+    other_namespace = "" if namespace == pod_namespace else namespace
+    return PodTerm.avoiding(selector, policy.topology_key, weight, namespace=other_namespace)
+
+
+def explain_missing_selector(workload: str) -> str:
+    """Explain why no term avoids a workload whose selector is unknown."""
+    return (
+        f"no term avoids {workload}, because the Kubernetes API provided no label selector for it; "
+        "check that its owner exists, that its pods have labels, and that the advisor may list the owner"
+    )
 
 
 def function_label_values(functions: Iterable[str]) -> tuple[str, ...]:

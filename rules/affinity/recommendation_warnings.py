@@ -9,6 +9,7 @@ from rules.framework.advice import Reason
 from rules.framework.request import Request
 from rules.framework.result_combination import Combined
 from rules.runner_interface import SkipCause
+from rules.view.node_arrays import Nodes
 from rules.view.view import View
 
 
@@ -54,11 +55,14 @@ def general_reasons(request: Request, view: View, combined: Combined, stale: boo
     identity = request.identity
     workflow = f"workflow {identity.workflow_name}"
     if identity.name:
-        yield Reason("identity", f"function {identity.name}, identified by the pod's {identity.named_by}")
+        kind = "function" if identity.is_function else "workload"
+        yield Reason("identity", f"{kind} {identity.name}, identified by the pod's {identity.named_by}")
+    elif not identity.is_function:
+        yield Reason("identity", "the pod's workload is not known to slow another one down or to be slowed down")
     if identity.ambiguous:
         yield Reason("identity", f"the function is ambiguous: it could be {' or '.join(identity.ambiguous)}")
     if not request.add_labels:
-        message = "the advisor's labels are not added, because the anti-affinity of running pods would leave no node"
+        message = "the advisor's labels are not added, because the anti-affinity of running pods could leave no node"
         yield Reason("unlabelled", message)
     if identity.workflow_missing:
         message = f"{workflow} was not found or cannot be read; run colocate doctor to list unreadable workflows"
@@ -82,6 +86,21 @@ def general_reasons(request: Request, view: View, combined: Combined, stale: boo
     elif combined.relaxed:
         rules = ", ".join(combined.relaxed)
         yield Reason("too_few", f"requiring {rules} would leave too few nodes, so it is only preferred")
+
+
+def named_node_reasons(view: View) -> Iterator[Reason]:
+    """Warn that an autoscaler, if the cluster has one, cannot help a pod whose required terms name nodes."""
+    if autoscalers := _autoscalers(view):
+        message = (
+            f"a required term lists nodes by name, so {' and '.join(autoscalers)} will not add a node for this pod; "
+            "give the suitable nodes a common label in their node pool, or request the resource in the pod"
+        )
+        yield Reason("autoscaler", message)
+
+
+def uses_karpenter(nodes: Nodes) -> bool:
+    """Return whether Karpenter manages any of the nodes."""
+    return nodes.memo.get_or_compute("karpenter", lambda: "Karpenter" in detect_autoscalers(nodes.labels, (), ()))
 
 
 def skipped_rule_reasons(skipped: Mapping[str, SkipCause]) -> Iterator[Reason]:

@@ -4,15 +4,16 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from featurestore.array_types import Mask
+from featurestore.array_types import Floats, Mask
 from rules.framework.result_combination import Candidates, Scores, SparseScores
 from rules.view.function_arrays import Evidence
+from rules.view.workloads import LabelSelector
 
 Operator = Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt"]
 
@@ -89,11 +90,13 @@ class PodTerm:
 
     Attributes:
         anti: Whether this is anti-affinity.
-        expressions: The label selector.
+        expressions: The label selector's ``matchExpressions``.
         topology_key: The node label that defines a topology domain.
         weight: The weight of a preferred term, or None for a required term.
         all_namespaces: Whether the term matches pods in all namespaces. The default is the pod's own namespace.
         namespace: One other namespace in which the term matches pods.
+        labels: The label selector's ``matchLabels``.
+        match_label_keys: Labels in which the selected pods must agree with the pod itself.
     """
 
     anti: bool
@@ -102,12 +105,35 @@ class PodTerm:
     weight: int | None
     all_namespaces: bool = False
     namespace: str = ""
+    labels: tuple[tuple[str, str], ...] = ()
+    match_label_keys: tuple[str, ...] = ()
+
+    @classmethod
+    def avoiding(
+        cls,
+        selector: LabelSelector,
+        topology_key: str,
+        weight: int,
+        *,
+        namespace: str = "",
+        keys: tuple[str, ...] = (),
+    ) -> "PodTerm":
+        """Create preferred anti-affinity to the pods that a selector matches. `keys` sets `match_label_keys`."""
+        expressions = tuple(
+            Expression(entry.key, cast(Operator, entry.operator), entry.values) for entry in selector.requirements
+        )
+        return cls(True, expressions, topology_key, weight, False, namespace, selector.labels, keys)
 
     @property
     def encoded(self) -> "EncodedTerm":
         """The term in Kubernetes' JSON format."""
         target = ("anti" if self.anti else "pod") + ("_required" if self.weight is None else "_preferred")
-        term: Json = {"labelSelector": {"matchExpressions": [expression.json for expression in self.expressions]}}
+        selector: Json = {"matchLabels": dict(self.labels)} if self.labels else {}
+        if self.expressions or not self.labels:
+            selector["matchExpressions"] = [expression.json for expression in self.expressions]
+        term: Json = {"labelSelector": selector}
+        if self.match_label_keys:
+            term["matchLabelKeys"] = list(self.match_label_keys)
         if self.namespace:
             term["namespaces"] = [self.namespace]
         elif self.all_namespaces:
@@ -163,6 +189,13 @@ def fingerprint(term: Json) -> str:
     return _digest(_canonical_json(term))
 
 
+def user_terms(pod: Mapping[str, Any], kind: str, strength: str, label_prefix: str) -> list[Json]:
+    """Return the terms in a pod's ``spec.affinity[kind][strength]``, except those that the advisor added earlier."""
+    terms: list[Json] = (((pod.get("spec") or {}).get("affinity") or {}).get(kind) or {}).get(strength) or []
+    applied = ((pod.get("metadata") or {}).get("annotations") or {}).get(f"{label_prefix}/applied")
+    return [term for term in terms if fingerprint(term) not in applied.split(",")] if applied else terms
+
+
 def _canonical_json(term: Json) -> bytes:
     return msgspec.json.encode(term, order="deterministic")
 
@@ -215,6 +248,8 @@ class Advice:
         hard: If False, `candidates` is ignored when it would leave too few nodes.
         fallback_terms: Replaces `terms` if `candidates` is ignored.
         details: Returns the rule's own section of the recommendation.
+        penalties: Returns, for each node, the sum of the weights of the rule's learned anti-affinity terms over the
+            pods on it, or None if there are no such terms.
     """
 
     rule: str
@@ -226,6 +261,7 @@ class Advice:
     hard: bool = True
     fallback_terms: tuple[Term, ...] = ()
     details: Callable[[], Mapping[str, Any] | None] = lambda: None
+    penalties: Callable[[], Floats | None] = lambda: None
 
 
 @lru_cache(maxsize=64)

@@ -1,4 +1,4 @@
-"""Identifies the function of a new pod from its workflow, labels, name or owner, in that order."""
+"""Identifies the function of a new pod from its workflow, labels, name or owner, or else its workload."""
 
 import re
 from dataclasses import dataclass, replace
@@ -13,6 +13,8 @@ from rules.view.view import View
 #: The suffix that a Deployment adds to its ReplicaSets, or a CronJob to its Jobs.
 _OWNER_SUFFIX = re.compile(r"-(?:[bcdfghjklmnpqrstvwxz2456789]{5,10}|[0-9]{6,})")
 _OPENWHISK_POD_NAME = re.compile(r".+-[0-9]+-[a-z0-9]+-([a-z0-9]+)")
+#: OpenWhisk sets this label when it creates a pod. It adds the action's name only after the pod is scheduled.
+OPENWHISK_POD_LABEL = "user-action-pod"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,7 +23,8 @@ class Identity:
 
     Attributes:
         function: The function's index in the view, or -1 if the view does not contain it.
-        name: The function's name, or empty if it is unknown.
+        name: The name of the function or other workload, or empty if it is unknown.
+        is_function: Whether the pod runs a function, even if it is not known which one.
         named_by: Source of the name: ``workflow``, ``annotation``, ``labels``, ``name`` or ``owner``.
         ambiguous: The matching functions, if there are several. None of them is chosen.
         workflow_name: Value of the pod's ``workflow`` annotation.
@@ -31,6 +34,7 @@ class Identity:
 
     function: int = -1
     name: str = ""
+    is_function: bool = True
     named_by: str = ""
     ambiguous: tuple[str, ...] = ()
     workflow_name: str = ""
@@ -60,12 +64,13 @@ def identify(pod: Pod, view: View, namespace: str, policy: Policy) -> Identity:
             _identify_by_labels(pod, view.functions, policy)
             or _identify_by_pod_name(pod, view.functions)
             or _identify_by_owner(pod, namespace, view.functions)
-            or Identity()
+            or _identify_workload(pod, namespace, view)
+            or Identity(is_function=workflow is not None or _is_openwhisk_pod(pod))
         )
         action = None
     if not workflow_name:
         return identity
-    if workflow is not None and action is None and identity.name:
+    if workflow is not None and action is None and identity.name and identity.is_function:
         bare_name = action_of(identity.name)
         action = next((other for other in workflow.actions if action_of(other.name) == bare_name), None)
     return replace(identity, workflow_name=workflow_name, workflow=workflow, action=action)
@@ -102,8 +107,24 @@ def _identify_by_owner(pod: Pod, namespace: str, functions: Functions) -> Identi
     parent = _OWNER_SUFFIX.sub("", pod.owner_name) if pod.owner_kind in ("ReplicaSet", "Job") else pod.owner_name
     for name in (f"{namespace}/{pod.owner_name}", f"{namespace}/{parent}", pod.owner_name, parent):
         if name in functions.index:
-            return Identity(function=functions.index[name], name=name, named_by="owner")
+            index = functions.index[name]
+            return Identity(function=index, name=name, is_function=not functions.is_workload[index], named_by="owner")
     return None
+
+
+def _identify_workload(pod: Pod, namespace: str, view: View) -> Identity | None:
+    name = view.snapshot.workloads.find(namespace, pod.name, pod.labels, pod.owner_kind, pod.owner_name)
+    if not name:
+        return None
+    source = "owner" if pod.owner_kind else "labels"
+    return Identity(function=view.functions.index[name], name=name, is_function=False, named_by=source)
+
+
+def _is_openwhisk_pod(pod: Pod) -> bool:
+    """Return whether a pod has OpenWhisk's label, or a name of the form that its invoker generates."""
+    if OPENWHISK_POD_LABEL in pod.labels:
+        return True
+    return pod.name.startswith("wsk") and _OPENWHISK_POD_NAME.fullmatch(pod.name) is not None
 
 
 def _from_matches(matches: tuple[int, ...], functions: Functions, named_by: str, fallback_name: str = "") -> Identity:

@@ -23,13 +23,19 @@ def format_slowdown(slowdown: float) -> str:
     return f"{percent:+.1f}".removesuffix(".0") + " %"
 
 
-def describe_evidence(evidence: Evidence) -> str:
-    """Describe in one sentence how much one function slows another, and the data that supports it."""
+def describe_evidence(evidence: Evidence, *, per_pod: bool = False) -> str:
+    """Describe in one sentence how much one workload slows another, and the data that supports it.
+
+    `per_pod` is set if the aggressor is not a function, so that the slowdown refers to one of its pods.
+    """
+    unit = "busy pod" if per_pod else "concurrent activation"
     node_types = f"node type {evidence.node_type}" if evidence.node_type else "all node types"
     source = "predicted from similar functions" if evidence.status == "predicted" else "observed"
+    if evidence.signal == "cpu_pressure":
+        source += " in CPU pressure only, which is weaker evidence than latency"
     slowdown, low, high = (f"{100 * value:+.0f} %" for value in (evidence.slowdown, evidence.low, evidence.high))
     return (
-        f"{evidence.aggressor} slows {evidence.victim} by {slowdown} per concurrent activation "
+        f"{evidence.aggressor} slows {evidence.victim} by {slowdown} per {unit} "
         f"({source}; interval {low} to {high}, probability {evidence.probability:.2f}, "
         f"{evidence.effective_overlaps:,.0f} effective overlaps, on {node_types}"
         f"{_describe_window(evidence.window_start, evidence.window_end)})"
@@ -49,7 +55,8 @@ def explain_preferred_only(rule: str, request: Request, has_terms: bool, has_req
         return
     if request.constraints.strict:
         cause = (
-            "no pair was confidently observed on all node types with a victim of goal Performance and importance High"
+            "no pair was confidently observed in the latency of two functions on all node types, with a victim of "
+            "goal Performance and importance High, and with a node that remains for the aggressor"
         )
     else:
         cause = "no workflow gives the function goal Performance and importance High"

@@ -37,9 +37,18 @@ class _NodeAffinity(_Schema):
     preferred_during_scheduling_ignored_during_execution: list[_NodePreference] | None = None
 
 
+class _PodTerm(_Schema):
+    topology_key: str | None = None
+    match_label_keys: list[str] | None = None
+
+
+class _PodPreference(_Schema):
+    pod_affinity_term: _PodTerm | None = None
+
+
 class _PodAffinity(_Schema):
     required_during_scheduling_ignored_during_execution: list[dict[str, Any]] | None = None
-    preferred_during_scheduling_ignored_during_execution: list[dict[str, Any]] | None = None
+    preferred_during_scheduling_ignored_during_execution: list[_PodPreference] | None = None
 
 
 class _Affinity(_Schema):
@@ -55,7 +64,14 @@ class _Toleration(_Schema):
     effect: str | None = None
 
 
+class _Container(_Schema):
+    ports: list[dict[str, Any]] | None = None
+
+
 class _Spec(_Schema):
+    containers: list[_Container] | None = None
+    init_containers: list[_Container] | None = None
+    volumes: list[dict[str, Any]] | None = None
     affinity: _Affinity | None = None
     node_selector: dict[str, str] | None = None
     node_name: str | None = None

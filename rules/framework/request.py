@@ -9,6 +9,7 @@ from msgspec import structs
 from pipeline.records import Action, Labels, Pod, PodSelection, SpreadConstraint, Workflow
 from rules.framework.function_identity import Identity, identify
 from rules.framework.pod_schema import validate_pod_schema
+from rules.framework.scheduler_model import find_unmodelled_constraints
 from rules.framework.workflow_annotations import ActionGroup, find_action_groups
 from rules.view.function_arrays import (
     HIGH,
@@ -76,6 +77,8 @@ class PendingPod:
         pod_affinity: The pod's required affinity to other pods.
         pod_anti_affinity: The pod's required anti-affinity to other pods.
         spread: The pod's hard topology spread constraints.
+        owner_kind: The kind of the pod's controller, or an empty string.
+        unmodelled: Descriptions of the pod's constraints that may exclude nodes without the advisor's knowledge.
     """
 
     manifest: Mapping[str, Any]
@@ -87,6 +90,8 @@ class PendingPod:
     pod_affinity: tuple[PodSelection, ...]
     pod_anti_affinity: tuple[PodSelection, ...]
     spread: tuple[SpreadConstraint, ...]
+    owner_kind: str
+    unmodelled: tuple[str, ...]
 
     @property
     def spec(self) -> Mapping[str, Any]:
@@ -146,6 +151,7 @@ class Request:
         skip_reason: Why no rule applies to the pod, or an empty string.
         invalid_values: One warning for each invalid value in the pod's or the workflow's annotations.
         add_labels: Whether the patch adds the advisor's function and workflow labels.
+        static: Whether the result goes into a manifest. Its terms must then stay valid while nodes and pods change.
         inputs: Data that only one plugin reads, such as the pod's volumes.
     """
 
@@ -157,6 +163,7 @@ class Request:
     skip_reason: SkipReason = ""
     invalid_values: tuple[str, ...] = ()
     add_labels: bool = True
+    static: bool = False
     inputs: PluginInputs = field(default_factory=PluginInputs)
 
     def with_input(self, value: object) -> "Request":
@@ -168,10 +175,11 @@ class Request:
 
         A label mapped to None is removed from the pod, so that the pod's author cannot forge it.
         """
+        function = self.identity.name if self.identity.is_function else ""
         workflow = self.identity.workflow_name.rpartition("/")[2]
         return {
             policy.key(key): label_value(name) if name and self.add_labels else None
-            for key, name in (("function", self.identity.name), ("workflow", workflow))
+            for key, name in (("function", function), ("workflow", workflow))
         }
 
     def skip_message(self) -> str:
@@ -202,6 +210,8 @@ def parse_request(
             pod_affinity=_rebase_namespace(record.affinity, record.namespace, namespace),
             pod_anti_affinity=_rebase_namespace(record.anti_affinity, record.namespace, namespace),
             spread=record.spread,
+            owner_kind=record.owner_kind,
+            unmodelled=find_unmodelled_constraints(manifest, policy.label_prefix),
         ),
         identity=identity,
         constraints=_workflow_constraints(identity, cluster),

@@ -11,18 +11,28 @@ aggressor).
 
 Every activation counts equally, by its relative slowdown. One activation of the pod slows many short activations of
 a co-runner, or only part of a long one, so the cost of a victim is scaled by the ratio of their median durations.
+
+Other workloads, such as Deployments, are treated like functions whose pods are always busy. Terms select them by
+their owner's selector, and are never required.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
 from pipeline.records import Labels
-from rules.affinity.pod_terms import anti_affinity_terms, bare_action_values
+from rules.affinity.pod_terms import (
+    anti_affinity_terms,
+    bare_action_values,
+    explain_missing_selector,
+    harm_to_weight,
+    workload_term,
+)
 from rules.framework.advice import Advice, EncodedTerm, NodeMetric, PodTerm, Reason, Term, empty_advice
 from rules.framework.message_formatting import (
     describe_evidence,
@@ -35,7 +45,8 @@ from rules.framework.result_combination import Candidates, Indices, SparseScores
 from rules.framework.score_scaling import grades_to_scores
 from rules.plugins.co_runner_lookup import FunctionPairs, get_co_runners, get_pairs
 from rules.plugins.node_type_factors import get_node_type_factors
-from rules.view.function_arrays import ABSENT_NODE_TYPE, ALL_NODE_TYPES, MEDIUM
+from rules.plugins.required_anti_affinity import allowed_nodes, leaves_node_for
+from rules.view.function_arrays import ABSENT_NODE_TYPE, ALL_NODE_TYPES, MEDIUM, namespace_of
 from rules.view.labels import is_hashed
 from rules.view.pod_groups import Label
 from rules.view.policy_settings import Policy
@@ -46,6 +57,12 @@ NAME = "interference"
 #: With more pods or nodes than this, the rule adds as few terms as possible. kube-scheduler compares every preferred
 #: term with every running pod, which takes about 0.6 microseconds per comparison.
 _LARGE_CLUSTER: Final = 250
+
+#: Functions share a term unless their weights differ by this factor, and up to this number of weights is used.
+_WEIGHT_RATIO: Final = 1.2
+_MAX_WEIGHTS: Final = 5
+_LARGE_CLUSTER_WEIGHT_RATIO: Final = 2.0
+_LARGE_CLUSTER_MAX_WEIGHTS: Final = 2
 
 #: A smaller cost does not change a score.
 _NEGLIGIBLE: Final = 0.0005
@@ -81,12 +98,14 @@ class InterferenceProfile:
         pairs: The slowdown estimates (pairs) in which the function is the victim or the aggressor.
         weighted_cost: Each pair's cost, weighted by the victim's importance and the ratio of durations.
         confident: The pairs that produce terms and explanations, most costly first.
+        weights: The weight of the anti-affinity to each function or workload that the terms can select.
         terms: The preferred anti-affinity terms, each with the action name labels that it selects, if any.
     """
 
     pairs: FunctionPairs
     weighted_cost: Floats
     confident: tuple[ConfidentPair, ...]
+    weights: Mapping[int, int]
     terms: tuple[tuple[EncodedTerm, frozenset[Label]], ...]
 
 
@@ -110,18 +129,22 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
             [view.functions.names[other] for other in excluded],
             policy,
             weight=None,
-            all_namespaces=request.pod.namespace in policy.across_namespaces,
+            all_namespaces=_may_cross_namespaces(request, policy),
             function_exists=view.functions.index.__contains__,
         )
-        remaining = [pair for pair in profile.confident if pair.other not in excluded]
+        remaining = {other: weight for other, weight in profile.weights.items() if other not in excluded}
         terms = (*required, *_useful_terms(_preferred_terms(request, view, remaining, policy), view, policy))
-        candidates = Candidates.from_mask(~_domains_with(view, excluded, policy.topology_key))
+        candidates = Candidates.from_mask(allowed_nodes(excluded, required, request, view, policy))
 
     def reasons() -> Iterator[Reason]:
         for pair in profile.confident:
             evidence = view.pairs.evidence(pair.row)
-            yield Reason(NAME, describe_evidence(evidence), evidence)
-        yield from explain_preferred_only(NAME, request, bool(profile.confident), bool(excluded))
+            per_pod = evidence.aggressor in view.snapshot.workloads.names
+            yield Reason(NAME, describe_evidence(evidence, per_pod=per_pod), evidence)
+        for other in dict.fromkeys(pair.other for pair in profile.confident):
+            if obstacle := _explain_unselectable(other, request, view, policy):
+                yield Reason("no_term", obstacle)
+        yield from explain_preferred_only(NAME, request, bool(profile.weights), bool(excluded))
 
     return Advice(
         NAME,
@@ -132,6 +155,7 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
         node_metrics=lambda nodes: _node_metrics(function, view, profile, nodes),
         hard=False,
         fallback_terms=preferred,
+        penalties=lambda: _penalties(profile.weights, function, view, policy),
     )
 
 
@@ -140,7 +164,9 @@ def get_profile(request: Request, view: View, policy: Policy) -> InterferencePro
     key = (
         request.identity.function,
         request.constraints.importance,
-        request.pod.namespace in policy.across_namespaces,
+        _may_cross_namespaces(request, policy),
+        request.static,
+        request.pod.namespace if view.snapshot.workloads.names else None,
         policy.pair_terms_key,
         _is_large_cluster(view),
     )
@@ -183,27 +209,31 @@ def _build_profile(request: Request, view: View, policy: Policy) -> Interference
         ConfidentPair(int(pairs.rows[i]), float(cost[i]), int(pairs.other[i]))
         for i in np.flatnonzero(_is_confident(view, pairs, policy))
     ]
-    confident = sorted(confident, key=lambda pair: (-pair.cost, pair.row))[: policy.max_pairs]
+    confident.sort(key=lambda pair: (-pair.cost, pair.row))
+    selectable = (pair for pair in confident if not _explain_unselectable(pair.other, request, view, policy))
+    weights = _weights(list(selectable)[: policy.max_pairs], view)
     weighted_cost = cost * _duration_ratios(view, pairs, function)
     weighted_cost[as_victim][pairs.other[as_victim] == function] *= 2.0  # Two pods of one function slow each other.
     return InterferenceProfile(
         pairs=pairs,
         weighted_cost=weighted_cost,
-        confident=tuple(confident),
-        terms=_preferred_terms(request, view, confident, policy),
+        confident=tuple(confident[: policy.max_pairs]),
+        weights=weights,
+        terms=_preferred_terms(request, view, weights, policy),
     )
 
 
 def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
     """Return a mask of the slowdown estimates that are certain and large enough to justify anti-affinity.
 
-    Estimates for a node type that the cluster no longer has are excluded.
+    Estimates for a node type that the cluster no longer has are excluded. The minimum number of overlaps counts
+    activations, so it does not apply to estimates from time windows.
     """
     table, rows = view.pairs, pairs.rows
     confident: Mask = (
         (table.probability[rows] >= policy.probability)
         & (table.slowdown[rows] >= policy.min_slowdown)
-        & (~table.observed[rows] | (table.overlaps[rows] >= policy.min_overlaps))
+        & (~table.observed[rows] | (table.signal_of[rows] > 0) | (table.overlaps[rows] >= policy.min_overlaps))
         & (table.type_of[rows] != ABSENT_NODE_TYPE)
     )
     return confident
@@ -222,52 +252,97 @@ def _functions_to_exclude(request: Request, view: View, pairs: FunctionPairs, po
     """Return the functions that the pod must avoid through required, not merely preferred, anti-affinity.
 
     A required term applies on every node, so the slowdown must have been observed and must hold for all node types.
-    The victim must have declared the goal Performance and the importance High.
+    It must not rest on CPU pressure. The victim must have declared the goal Performance and the importance High.
+    The term also keeps later pods of the other function away, so a node must remain for them.
     """
     if request.mode != "require" or not request.constraints.strict:
         return []
     all_types = (view.pairs.type_of[pairs.rows] == ALL_NODE_TYPES) | (len(view.nodes.types) == 1)
     strict_victim = (np.arange(len(pairs.rows)) < pairs.victim_count) | view.functions.strict[pairs.other]
     selected = _is_confident(view, pairs, policy) & view.pairs.observed[pairs.rows] & all_types & strict_victim
-    return sorted(set(pairs.other[selected].tolist()))
+    from_latency = np.array([signal != "cpu_pressure" for signal in view.pairs.signals])
+    selected &= from_latency[view.pairs.signal_of[pairs.rows]] & ~view.functions.is_workload[pairs.other]
+    others = sorted(set(pairs.other[selected].tolist()))
+    return [other for other in others if leaves_node_for(other, request, view, policy)]
 
 
-def _domains_with(view: View, functions: Iterable[int], topology_key: str) -> Mask:
-    """Return a mask of the nodes whose topology domain has a pod of one of the functions."""
-    occupied = np.zeros(len(view.nodes), dtype=np.bool_)
-    for function in functions:
-        occupied[view.pods.running.for_function(function).node] = True
-    return view.nodes.expand_to_domains(topology_key, occupied)
+def _may_cross_namespaces(request: Request, policy: Policy) -> bool:
+    return request.pod.namespace in policy.across_namespaces
+
+
+def _explain_unselectable(other: int, request: Request, view: View, policy: Policy) -> str:
+    """Return why no term can select the pods of a function or workload, or an empty string if one can."""
+    if not view.functions.is_workload[other]:
+        return ""
+    name, namespace = view.functions.names[other], request.pod.namespace
+    if name not in view.snapshot.workloads.selectors:
+        return explain_missing_selector(name)
+    # Whoever commits a static patch can review the namespaces that it names.
+    if namespace_of(name) != namespace and not request.static and not _may_cross_namespaces(request, policy):
+        return (
+            f"no term avoids {name}, because it is in another namespace; add {namespace} to advice.across_namespaces"
+        )
+    return ""
+
+
+def _weights(pairs: Iterable[ConfidentPair], view: View) -> dict[int, int]:
+    """Return the weight of the anti-affinity to each function or workload, from its cost in both directions.
+
+    Each workload needs its own term. Functions of similar cost get their mean weight, so that they can share one.
+    """
+    costs: dict[int, float] = defaultdict(float)
+    for pair in pairs:
+        costs[pair.other] += pair.cost
+    weights = {other: harm_to_weight(cost) for other, cost in costs.items()}
+    functions = sorted((other for other in weights if not view.functions.is_workload[other]), key=weights.__getitem__)
+    large = _is_large_cluster(view)
+    min_ratio = _LARGE_CLUSTER_WEIGHT_RATIO if large else _WEIGHT_RATIO
+    ratios = {cut: weights[upper] / weights[lower] for cut, (lower, upper) in enumerate(pairwise(functions), start=1)}
+    widest = sorted((cut for cut in ratios if ratios[cut] >= min_ratio), key=lambda cut: -ratios[cut])
+    cuts = sorted(widest[: (_LARGE_CLUSTER_MAX_WEIGHTS if large else _MAX_WEIGHTS) - 1])
+    for start, end in pairwise((0, *cuts, len(functions)) if functions else ()):
+        group = functions[start:end]
+        weights |= dict.fromkeys(group, round(sum(weights[other] for other in group) / len(group)))
+    return weights
 
 
 def _preferred_terms(
-    request: Request, view: View, pairs: Sequence[ConfidentPair], policy: Policy
+    request: Request, view: View, weights: Mapping[int, int], policy: Policy
 ) -> tuple[tuple[EncodedTerm, frozenset[Label]], ...]:
-    """Build preferred anti-affinity with the weight 50 or 100, by each function's cost in both directions.
-
-    Every further weight would need more terms. In a large cluster, all functions get one weight, by their mean cost.
-    """
-    large = _is_large_cluster(view)
-    costs: dict[int, float] = {}
-    for pair in pairs:
-        costs[pair.other] = costs.get(pair.other, 0.0) + pair.cost
-    if costs and large:
-        costs = dict.fromkeys(costs, sum(costs.values()) / len(costs))
-    by_weight: dict[int, list[str]] = {}
-    for other, cost in costs.items():
-        by_weight.setdefault(100 if cost > 0.5 else 50, []).append(view.functions.names[other])
-    return tuple(
-        (term.encoded, _term_labels(term, bare_action_values(names), policy))
-        for weight, names in sorted(by_weight.items(), reverse=True)
-        for term in anti_affinity_terms(
+    """Build the preferred anti-affinity terms: first against workloads, then against functions, heaviest first."""
+    terms: list[tuple[EncodedTerm, frozenset[Label]]] = []
+    functions: dict[int, list[str]] = defaultdict(list)
+    for other, weight in sorted(weights.items(), key=lambda item: -item[1]):
+        name = view.functions.names[other]
+        if view.functions.is_workload[other]:
+            term = workload_term(name, view.snapshot.workloads.selectors[name], request.pod.namespace, weight, policy)
+            terms.append((term.encoded, frozenset()))
+        else:
+            functions[weight].append(name)
+    for weight, names in functions.items():
+        selecting = anti_affinity_terms(
             names,
             policy,
             weight=weight,
-            all_namespaces=request.pod.namespace in policy.across_namespaces,
+            all_namespaces=_may_cross_namespaces(request, policy),
             function_exists=view.functions.index.__contains__,
-            split_bare=large,
+            split_bare=_is_large_cluster(view),
         )
-    )
+        terms += ((term.encoded, _term_labels(term, bare_action_values(names), policy)) for term in selecting)
+    return tuple(terms)
+
+
+def _penalties(weights: Mapping[int, int], function: int, view: View, policy: Policy) -> Floats | None:
+    """Sum the weights of the terms over the pods in each node's topology domain, except the function's own pods."""
+    others = {other: weight for other, weight in weights.items() if other != function}
+    if not others:
+        return None
+    penalties = np.zeros(len(view.nodes))
+    for other, weight in others.items():
+        pods = view.pods.running.for_function(other)
+        penalties[pods.node] += weight * pods.pods
+    domains = view.nodes.domains(policy.topology_key) + 1  # Nodes without the label get 0, and no penalty.
+    return np.where(domains > 0, np.bincount(domains, penalties)[domains], 0.0)
 
 
 def _term_labels(term: PodTerm, bare_actions: tuple[str, ...], policy: Policy) -> frozenset[Label]:

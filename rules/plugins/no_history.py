@@ -32,7 +32,7 @@ def has_history(function: int, view: View) -> bool:
 
 def score_no_history(request: Request, view: View, policy: Policy) -> Advice:
     """For a function with no history, prefer empty nodes, then nodes whose functions use other resources than it."""
-    if has_history(request.identity.function, view):
+    if not request.identity.is_function or has_history(request.identity.function, view):
         return empty_advice(NAME)
     levels = _usage_levels(request, view)
     demand = np.array([levels.get(resource, 1) / 2.0 for resource in RESOURCES])
@@ -48,7 +48,15 @@ def score_no_history(request: Request, view: View, policy: Policy) -> Advice:
         terms=_isolation_terms(request, policy),
         reasons=lambda: (Reason(NAME, message),),
         node_metrics=lambda nodes: (_pod_count_metric(pod_counts[nodes]),),
+        penalties=lambda: _WEIGHT * _without_own_pods(pod_counts, request.identity.function, view),
     )
+
+
+def _without_own_pods(pod_counts: Floats, function: int, view: View) -> Floats:
+    if function < 0:
+        return pod_counts
+    own = view.pods.running.for_function(function)
+    return pod_counts - np.bincount(own.node, own.pods, len(pod_counts))
 
 
 def _usage_levels(request: Request, view: View) -> dict[str, int]:
@@ -62,8 +70,9 @@ def _usage_levels(request: Request, view: View) -> dict[str, int]:
 def _score_nodes(view: View, demand: Floats) -> tuple[Floats, Floats]:
     """Return each node's number of function pods, and a score that falls as they compete for the same resources."""
     function, entries = view.pods.running.flatten()
-    pod_counts = np.bincount(entries.node, entries.pods, len(view.nodes)).astype(np.float64)
-    overlap = _demands_of(view.functions)[function] @ demand
+    is_function = ~view.functions.is_workload[function]
+    pod_counts = np.bincount(entries.node, entries.pods * is_function, len(view.nodes)).astype(np.float64)
+    overlap = (_demands_of(view.functions)[function] @ demand) * is_function
     contention = np.bincount(entries.node, entries.concurrency * overlap, len(view.nodes))
     return pod_counts, grades_to_scores("interference", np.where(pod_counts == 0, 1.0, 0.99 / (1.0 + contention)))
 

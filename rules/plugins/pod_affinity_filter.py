@@ -11,6 +11,7 @@ No term is added, because the scheduler checks all of this itself.
 """
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 import numpy as np
 
@@ -38,7 +39,7 @@ def filter_pod_affinity(request: Request, view: View, policy: Policy) -> Advice:
     checks = {
         "the pod's affinity to other pods": _affinity_mask(pod, labels, view),
         "the pod's anti-affinity": _anti_affinity_mask(pod, view),
-        "the anti-affinity of running pods": _existing_anti_affinity_mask(pod, labels, view),
+        "the anti-affinity of running pods": accepted_by_running_pods(pod.namespace, labels, view),
         "the pod's topology spread": _spread_mask(request, labels, view, policy),
     }
     reasons = [
@@ -55,6 +56,17 @@ def labels_at_scheduling(request: Request, policy: Policy) -> Labels:
     """Return the labels that the pod will have after the patch."""
     labels = {**request.pod.labels, **request.advisor_labels(policy)}
     return {key: value for key, value in labels.items() if value is not None}
+
+
+def labels_exclude_nodes(request: Request, view: View, policy: Policy) -> bool:
+    """Return whether the advisor's labels would expose the pod to the required anti-affinity of running pods."""
+    if not view.pods.groups.index.anti_affinity_keys:
+        return False
+    labelled, unlabelled = (
+        accepted_by_running_pods(request.pod.namespace, labels_at_scheduling(variant, policy), view)
+        for variant in (request, replace(request, add_labels=False))
+    )
+    return bool((unlabelled & ~labelled).any())
 
 
 def _affinity_mask(pod: PendingPod, labels: Labels, view: View) -> Mask:
@@ -82,12 +94,13 @@ def _anti_affinity_mask(pod: PendingPod, view: View) -> Mask:
     return allowed
 
 
-def _existing_anti_affinity_mask(pod: PendingPod, labels: Labels, view: View) -> Mask:
+def accepted_by_running_pods(namespace: str, labels: Labels, view: View) -> Mask:
+    """Return a mask of the nodes on which no running pod's required anti-affinity rejects a pod with these labels."""
     allowed = np.ones(len(view.nodes), dtype=np.bool_)
     groups = view.pods.groups
     relevant_labels = tuple(sorted((key, labels[key]) for key in groups.index.anti_affinity_keys if key in labels))
     by_topology_key = groups.index.memo.get_or_compute(
-        ("rejecting", pod.namespace, relevant_labels), lambda: _groups_rejecting(pod.namespace, labels, groups.index)
+        ("rejecting", namespace, relevant_labels), lambda: _groups_rejecting(namespace, labels, groups.index)
     )
     for topology_key, rejecting in by_topology_key.items():
         counts = groups.count_by_node(rejecting, len(view.nodes))

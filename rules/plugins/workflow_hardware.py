@@ -11,11 +11,12 @@ node must have:
 A key or a value that is not valid in a label is replaced by its hash (`rules.view.labels.label_value`).
 
 Node affinity cannot test an amount. The nodes that have it are therefore selected by one label, by several labels, or
-by name. If there are too many names, only the best nodes are named.
+by name. If there are too many names, only the best nodes are named. If Karpenter manages the nodes, their instance
+types are tried first, because it can create a node of a given type, but not one of a given name.
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -24,7 +25,8 @@ import numpy as np
 
 from featurestore.array_types import Mask
 from pipeline.objects.quantity import parse_quantity
-from rules.affinity.node_terms import HOSTNAME, cover_with_labels, describe_nodes
+from rules.affinity.node_terms import cover_with_labels, describe_nodes, uses_node_names
+from rules.affinity.recommendation_warnings import uses_karpenter
 from rules.framework.advice import (
     Advice,
     Expression,
@@ -47,6 +49,7 @@ _PREFERRED_WEIGHT: Final = 50
 _YES: Final = ("yes", "true", "1", "present")
 _NO: Final = ("no", "false", "absent")
 _MEGABYTE: Final = 2**20
+_INSTANCE_TYPE: Final = "node.kubernetes.io/instance-type"
 
 #: Maximum number of names in a term that lists all matching nodes. The scheduler may read each name for every node.
 _MAX_NAMED_NODES: Final = 200
@@ -60,7 +63,7 @@ class ResourceMatch:
         description: The resource and its value, for explanations.
         mask: The nodes that have the resource.
         terms: Terms that together require the resource.
-        amounts: If the terms name nodes, the resource requests that would make the terms unnecessary.
+        amounts: If the terms name nodes or instance types, the requests that would make the terms unnecessary.
     """
 
     description: str
@@ -161,7 +164,10 @@ def _match_present(nodes: Nodes, key: str, label: str, spellings: tuple[str, ...
     by_amount_only = _nodes_with_amount(nodes, minimums) & ~mask
     mask |= by_amount_only
     undescribed = None
-    if by_amount_only.any():
+    by_type = _describe_by_instance_type(nodes, by_amount_only, ~mask, minimums)
+    if by_type is not None:
+        alternatives.append((by_type,))
+    elif by_amount_only.any():
         descriptions, undescribed = _describe_nodes(nodes, by_amount_only, ~mask)
         alternatives += descriptions
     if not mask.any():
@@ -173,7 +179,23 @@ def _match_present(nodes: Nodes, key: str, label: str, spellings: tuple[str, ...
     options = tuple(alternatives)
     term = RequiredNodeTerm(options) if undescribed is None else RequiredNodeSet(undescribed, options)
     description = key if value is True else f"{key} {_to_string(value)}"
-    return ResourceMatch(description, mask, (term,), minimums if _uses_node_names(term) else {})
+    return ResourceMatch(description, mask, (term,), minimums if by_type or uses_node_names(term) else {})
+
+
+def _describe_by_instance_type(
+    nodes: Nodes, wanted: Mask, excluded: Mask, resources: Iterable[str]
+) -> Expression | None:
+    """Select the wanted nodes by their instance types, if Karpenter manages the cluster and the types are decisive.
+
+    A node of such a type that reports none of the resource does not count as a contradiction. It has the hardware,
+    and its device plugin has not registered yet.
+    """
+    column = nodes.labels.get(_INSTANCE_TYPE)
+    if column is None or not wanted.any() or (column.codes[wanted] < 0).any() or not uses_karpenter(nodes):
+        return None
+    types = tuple(sorted(column.values[code] for code in np.unique(column.codes[wanted]).tolist()))
+    has_too_little = excluded & _nodes_with_amount(nodes, dict.fromkeys(resources, 0.0))
+    return None if (column.isin(types) & has_too_little).any() else Expression(_INSTANCE_TYPE, "In", types)
 
 
 def _describe_nodes(nodes: Nodes, wanted: Mask, excluded: Mask) -> tuple[list[tuple[Expression, ...]], Mask | None]:
@@ -204,7 +226,11 @@ def _match_absent(nodes: Nodes, key: str, label: str, spellings: tuple[str, ...]
     with_amount = _nodes_with_amount(nodes, _minimum_amounts(nodes, key, True)) & mask
     node_sets: list[RequiredNodeSet] = []
     if with_amount.any():
-        description = describe_nodes(nodes, mask & ~with_amount, mask, _MAX_NAMED_NODES)
+        if by_type := _describe_by_instance_type(nodes, with_amount, mask & ~with_amount, ()):
+            with_amount = nodes.labels[_INSTANCE_TYPE].isin(by_type.values) & mask
+            description: tuple[Expression, ...] | None = (Expression(_INSTANCE_TYPE, "NotIn", by_type.values),)
+        else:
+            description = describe_nodes(nodes, mask & ~with_amount, mask, _MAX_NAMED_NODES)
         expressions.extend(description or ())
         mask = mask & ~with_amount
         if description is None and mask.any():
@@ -252,9 +278,3 @@ def _nodes_with_amount(nodes: Nodes, minimums: Mapping[str, float]) -> Mask:
     for resource, minimum in minimums.items():
         mask |= (nodes.allocatable[resource] >= minimum) & (nodes.allocatable[resource] > 0)
     return mask
-
-
-def _uses_node_names(term: RequiredNodeTerm | RequiredNodeSet) -> bool:
-    return isinstance(term, RequiredNodeSet) or any(
-        expression.key == HOSTNAME for alternative in term.alternatives for expression in alternative
-    )

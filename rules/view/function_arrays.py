@@ -96,6 +96,9 @@ def _first_annotation_value(workflow: Workflow, key: str) -> str:
 class Functions:
     """The functions of one cluster. Every array has one entry per function, in the order of `names`.
 
+    Other workloads that the model knows are listed too, so that the same rules apply to them. The lookups by action
+    and by pod name omit them.
+
     Attributes:
         names: The functions in the snapshot, followed by functions that only have running pods.
         index: Maps each name to its position.
@@ -109,6 +112,7 @@ class Functions:
         importance: `HIGH`, `MEDIUM` or `LOW`.
         strict: Whether the function has goal Performance and importance High.
         hashes: The function's contribution to the hash that identifies the set of functions on a node.
+        is_workload: Whether the entry is a workload other than a function, such as a Deployment.
     """
 
     names: Sequence[str]
@@ -123,6 +127,7 @@ class Functions:
     importance: npt.NDArray[np.int8]
     strict: Mask
     hashes: Hashes
+    is_workload: Mask
 
     def __len__(self) -> int:
         return len(self.names)
@@ -144,23 +149,28 @@ def index_functions(
     activations: Ints,
     p50: Floats,
     workflows: Iterable[Workflow],
+    is_workload: Mask,
 ) -> Functions:
     """Build the table of functions from their resource usage arrays, adding name lookups and declared importance."""
-    by_action = group_indices(map(action_of, names))
+    functions = [None if other else name for name, other in zip(names, is_workload.tolist(), strict=True)]
+    by_action = group_indices(name and action_of(name) for name in functions)
+    hashes = hash_functions(names)
+    hashes[is_workload] = 0  # Past durations are stored by the set of co-running functions only.
     importance, strict = _importance_columns(len(names), by_action, workflows)
     return Functions(
         names=names,
         index={name: position for position, name in enumerate(names)},
         name_index=name_index,
         by_action=by_action,
-        by_pod_suffix=group_indices(None if "/" in name else mangle(name) for name in names),
+        by_pod_suffix=group_indices(None if name is None or "/" in name else mangle(name) for name in functions),
         levels=levels,
         dominant=dominant,
         activations=activations,
         p50=p50,
         importance=importance,
         strict=strict,
-        hashes=hash_functions(names),
+        hashes=hashes,
+        is_workload=is_workload,
     )
 
 
@@ -183,6 +193,7 @@ def with_unlearned(functions: Functions, names: Iterable[str], workflows: Iterab
         activations=np.concatenate((functions.activations, np.zeros(len(new), dtype=np.int64))),
         p50=np.concatenate((functions.p50, np.full(len(new), np.nan))),
         workflows=workflows,
+        is_workload=np.concatenate((functions.is_workload, np.zeros(len(new), dtype=np.bool_))),
     )
 
 
@@ -316,7 +327,8 @@ def _median_by_type(type_of: Ids, values: Floats, selected: Mask, n_types: int) 
 class Evidence(msgspec.Struct, frozen=True, gc=False):
     """The estimated slowdown of one function (the victim) by another (the aggressor), with its supporting data.
 
-    A slowdown of 0.25 means 25 % longer. An empty node type means all node types.
+    A slowdown of 0.25 means 25 % longer. An empty node type means all node types. `signal` is ``latency`` or
+    ``cpu_pressure`` for an estimate from time windows, and empty for one from activations.
     """
 
     victim: str
@@ -330,6 +342,7 @@ class Evidence(msgspec.Struct, frozen=True, gc=False):
     node_type: str
     window_start: datetime | None
     window_end: datetime | None
+    signal: str = ""
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -343,9 +356,11 @@ class Pairs:
         type_names: The node type names that `type_name` indexes.
         type_of: Index into the view's node types, or `ALL_NODE_TYPES` or `ABSENT_NODE_TYPE`.
         status: The status names that `status_of` indexes.
+        signals: The signal names that `signal_of` indexes. The first is empty, for estimates from activations.
         window_start: Start of the training window in epoch microseconds, or `MISSING_TIME`.
         window_end: End of the training window, likewise.
         usable: Whether the pair is observed or predicted, with a finite slowdown and probability.
+        observed: Whether the two were seen on the same node.
         victim_start: The first row of each victim.
         by_aggressor: The rows, ordered by aggressor.
         aggressor_start: The first position of each aggressor in `by_aggressor`.
@@ -360,6 +375,8 @@ class Pairs:
     type_name: Ids
     status: tuple[str, ...]
     status_of: Ids
+    signals: tuple[str, ...]
+    signal_of: Ids
     slowdown: Floats
     low: Floats
     high: Floats
@@ -424,6 +441,7 @@ class Pairs:
             node_type=self.type_names[self.type_name[row]],
             window_start=_to_datetime(int(self.window_start[row])),
             window_end=_to_datetime(int(self.window_end[row])),
+            signal=self.signals[self.signal_of[row]],
         )
 
 

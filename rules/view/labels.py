@@ -35,6 +35,9 @@ _MAX_CACHED_LABELS: Final = 100_000
 #: Returns whether the webhook overwrites its labels on a pod, given the pod's namespace and mode annotation.
 OverwritesLabels = Callable[[str, str | None], bool]
 
+#: Returns a pod's workload or an empty string, given its namespace, name, labels, and its owner's kind and name.
+WorkloadLookup = Callable[[str, str, Labels, str, str], str]
+
 
 def is_valid_label_value(value: str) -> bool:
     """Return whether a string is a valid label value. The empty string is valid."""
@@ -102,16 +105,22 @@ def is_prewarm_pod(name: str) -> bool:
 
 
 class FunctionResolver:
-    """Finds the function of a running pod from its labels or its name.
+    """Finds the function of a running pod from its labels or its name, or else its workload.
 
     Anyone who creates a pod can set the advisor's function label. The label is therefore trusted only if the webhook
     overwrites it in the pod's namespace and mode, and the pod carries a decision ID.
     """
 
     def __init__(
-        self, functions: Functions, function_labels: tuple[str, str], label_prefix: str, overwritten: OverwritesLabels
+        self,
+        functions: Functions,
+        function_labels: tuple[str, str],
+        label_prefix: str,
+        overwritten: OverwritesLabels,
+        find_workload: WorkloadLookup,
     ) -> None:
-        self._names = functions.names
+        self._names = [name for name, other in zip(functions.names, functions.is_workload, strict=True) if not other]
+        self._find_workload = find_workload
         self._name_index = functions.name_index
         self._by_function_value = {label_value(name): index for index, name in enumerate(self._names)}
         self._by_action_value = group_indices(label_value(action_of(name)) for name in self._names)
@@ -123,12 +132,14 @@ class FunctionResolver:
         self._cache: dict[tuple[str, str], str] = {}
 
     def function_of(self, pod: Pod) -> str:
-        """Return a pod's function from its labels, or else from its name. Return an empty string if unknown."""
+        """Return a pod's function from its labels or its name, or else its workload, or an empty string."""
         labels = pod.labels
         if self._function_label in labels and not self._has_trusted_decision(pod):
             labels = {key: value for key, value in labels.items() if key != self._function_label}
         function = self.function_from_labels(labels, pod.namespace, pod.annotations.get(self._mode_key))
-        return (self._name_index.function_for_pod(pod.name) or "") if function is None else function
+        if function is None:
+            function = self._name_index.function_for_pod(pod.name)
+        return function or self._find_workload(pod.namespace, pod.name, labels, pod.owner_kind, pod.owner_name)
 
     def function_from_labels(self, labels: Labels, namespace: str, mode: str | None = None) -> str | None:
         """Return the function named by OpenWhisk's labels, or else by the advisor's function label.

@@ -1,7 +1,8 @@
 """The pods on each node: their total requests, their number per function, and their estimated concurrency.
 
 Concurrency is the mean number of activations that run at once. A pair's slowdown is per concurrent activation of the
-aggressor, so the rules weight co-located pods by their concurrency.
+aggressor, so the rules weight co-located pods by their concurrency. If the aggressor is another workload, the
+slowdown is per pod, so each of its pods has a concurrency of one.
 """
 
 from collections.abc import Iterable, Mapping
@@ -225,10 +226,11 @@ class PodColumns:
         }
         return Requested(requests, np.bincount(node, minlength=n_nodes + 1)[:n_nodes].astype(np.float64))
 
-    def count_running(self, n_nodes: int, n_functions: int, measured: Concurrency | None) -> RunningPods:
+    def count_running(self, n_nodes: int, is_workload: Mask, measured: Concurrency | None) -> RunningPods:
         """Count each function's pods on each node, and estimate their concurrency.
 
-        Without any measurements, every pod is assumed to run one activation at all times.
+        Without any measurements, every pod is assumed to run one activation at all times. `is_workload` has one entry
+        per function, and marks the other workloads, whose pods always count as one.
         """
         rows = np.flatnonzero((self.node >= 0) & (self.function >= 0))
         width = max(n_nodes, 1)
@@ -240,8 +242,9 @@ class PodColumns:
         new_pods = np.bincount(entry[self.is_new[rows]], minlength=len(keys)).astype(np.int32)
         concurrency = pods.astype(np.float64)
         if measured is not None:
-            concurrency = _estimate_concurrency(function, node, pods, new_pods, width, measured)
-        start = np.searchsorted(function, np.arange(n_functions + 1))
+            estimated = _estimate_concurrency(function, node, pods, new_pods, width, measured)
+            concurrency = np.where(is_workload[function], concurrency, estimated)
+        start = np.searchsorted(function, np.arange(len(is_workload) + 1))
         return RunningPods(start, FunctionPods(node.astype(np.int32), pods, new_pods, concurrency))
 
 

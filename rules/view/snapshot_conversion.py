@@ -33,6 +33,7 @@ from rules.view.memo import Memo
 from rules.view.node_arrays import Nodes
 from rules.view.pod_groups import PodGroups, group_pod_rows
 from rules.view.running_pods import Concurrency, PodColumns, to_scheduler_units
+from rules.view.workloads import KINDS, LabelSelector, Workloads, parse_workload_name
 
 _LABELS = msgspec.json.Decoder(dict[str, str])
 _AMOUNTS = msgspec.json.Decoder(dict[str, float])
@@ -122,6 +123,43 @@ def fill_placement_functions(
     return table.set_column(table.column_names.index("function"), "function", pa.array(functions, pa.string()))
 
 
+def fill_placement_workloads(table: pa.Table, workloads: Workloads) -> pa.Table:
+    """Set the function of each remaining pod in the snapshot's table of pods to its workload, if that is known."""
+    missing = np.flatnonzero(_is_empty(table["function"]))
+    if not workloads.names or not missing.size:
+        return table
+    functions = table["function"].cast(pa.string()).to_numpy()
+    pods = iter_rows(table.take(missing), ("namespace", "pod", "labels", "workload"))
+    for row, pod in zip(missing.tolist(), pods, strict=True):
+        if pod["workload"] in workloads.names:
+            functions[row] = pod["workload"]
+        elif not pod["workload"]:
+            functions[row] = workloads.find(pod["namespace"], pod["pod"], _LABELS.decode(pod["labels"] or "{}"))
+    return table.set_column(table.column_names.index("function"), "function", pa.array(functions, pa.string()))
+
+
+def read_workloads(tables: Mapping[str, pa.Table]) -> Workloads:
+    """Return the workloads in the snapshot's pairs that are not functions, with their selectors.
+
+    The Kubernetes API lists most of them. Imported ones are recognized by the kind in their name, or because they
+    have estimates from time windows and no activations.
+    """
+    pairs, profiles = tables["pairs"], tables["functions"]
+
+    def members(rows: pa.Table) -> set[str]:
+        return set(unique_strings(rows["victim"], rows["aggressor"]).to_pylist())
+
+    names = members(pairs)
+    listed = dict(zip(*(tables["selectors"][column].to_pylist() for column in ("workload", "selector")), strict=True))
+    imported = members(pairs.select(("victim", "aggressor")).filter(pa.array(~_is_empty(pairs["signal"]))))
+    imported |= {name for name in names if (parsed := parse_workload_name(name)) and parsed.kind in KINDS.values()}
+    imported -= set(profiles["function"].filter(pa.array(to_ints(profiles["activations"], 0) > 0)).to_pylist())
+    names &= imported | listed.keys()
+    names -= set(unique_strings(tables["placements"]["function"]).to_pylist())
+    selectors = {name: selector for name in names if (selector := LabelSelector.parse(listed.get(name)))}
+    return Workloads(frozenset(names), selectors)
+
+
 def find_unlearned_functions(placements: pa.Table, functions: Mapping[str, int]) -> list[str]:
     """Return the functions that have pods in the snapshot but are not in the model."""
     return [name for name in unique_strings(placements["function"]).to_pylist() if name and name not in functions]
@@ -182,7 +220,7 @@ def read_concurrency(table: pa.Table, nodes: Sequence[str], functions: Sequence[
     return Concurrency(start, node[order], to_floats(table["running"])[order], to_floats(table["pods"])[order])
 
 
-def read_functions(tables: Mapping[str, pa.Table], workflows: Iterable[Workflow]) -> Functions:
+def read_functions(tables: Mapping[str, pa.Table], workflows: Iterable[Workflow], workloads: Workloads) -> Functions:
     """Collect the name, resource usage profile and importance of every function in the snapshot's tables.
 
     A function's profile comes from its row for all node types, or else from the row of its first node type.
@@ -205,12 +243,13 @@ def read_functions(tables: Mapping[str, pa.Table], workflows: Iterable[Workflow]
     activations[profiled], p50[profiled] = to_ints(table["activations"], 0)[rows], to_floats(table["p50_ms"])[rows]
     return index_functions(
         names,
-        name_index=FunctionIndex(names),
+        name_index=FunctionIndex(name for name in names if name not in workloads.names),
         levels=levels,
         dominant=dominant,
         activations=activations,
         p50=p50,
         workflows=workflows,
+        is_workload=np.array([name in workloads.names for name in names], dtype=np.bool_),
     )
 
 
@@ -278,6 +317,7 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
     type_names, type_name = _factorize(table["node_type"])
     statuses, status_of = _factorize(table["status"])
     status_of = status_of[order]
+    signals, signal_of = _factorize(table["signal"])
     slowdown, probability = to_floats(table["slowdown"])[order], to_floats(table["probability"])[order]
     usable_status = np.array([status in _USABLE_STATUSES for status in statuses])[status_of]
     by_aggressor = np.argsort(aggressor, kind="stable")
@@ -290,6 +330,8 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
         type_name=type_name[order],
         status=statuses,
         status_of=status_of,
+        signals=signals,
+        signal_of=signal_of[order],
         slowdown=slowdown,
         low=to_floats(table["low"])[order],
         high=to_floats(table["high"])[order],

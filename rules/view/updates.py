@@ -128,7 +128,9 @@ def _update_running(view: View, functions: Functions, deltas: Iterable[_PodDelta
     old = view.pods.running
     if not by_function:
         return old
-    changed = {function: _update_function(view, function, group) for function, group in by_function.items()}
+    changed = {
+        function: _update_function(view, functions, function, group) for function, group in by_function.items()
+    }
     running = RunningPods(old.start, old.entries, {**old.changed, **changed})
     if len(running.changed) <= _MAX_CHANGED_FUNCTIONS:
         return running
@@ -136,7 +138,7 @@ def _update_running(view: View, functions: Functions, deltas: Iterable[_PodDelta
     return RunningPods(np.searchsorted(function, np.arange(len(functions) + 1)), entries)
 
 
-def _update_function(view: View, function: int, deltas: Iterable[_PodDelta]) -> FunctionPods:
+def _update_function(view: View, functions: Functions, function: int, deltas: Iterable[_PodDelta]) -> FunctionPods:
     old = view.pods.running.for_function(function)
     counts = dict(zip(old.node.tolist(), zip(old.pods.tolist(), old.new_pods.tolist(), strict=True), strict=True))
     for delta in deltas:
@@ -145,5 +147,6 @@ def _update_function(view: View, function: int, deltas: Iterable[_PodDelta]) -> 
         counts[node] = (pods + delta.sign, new_pods + delta.sign * delta.is_new)
     rows = sorted((node, pods, new_pods) for node, (pods, new_pods) in counts.items() if pods > 0)
     columns = [np.array([row[column] for row in rows], dtype=np.int32) for column in range(3)]
-    measured = None if view.pods.concurrency is None else view.pods.concurrency.for_function(function)
+    concurrency = view.pods.concurrency
+    measured = None if concurrency is None or functions.is_workload[function] else concurrency.for_function(function)
     return build_function_pods(columns[0], columns[1], columns[2], measured)

@@ -26,6 +26,7 @@ from rules.view.plugin_inputs import PluginInputs
 from rules.view.pod_groups import NamespaceLabels, PodGroups, group_pods, with_namespace_labels
 from rules.view.policy_settings import Policy
 from rules.view.running_pods import AssumedPod, Concurrency, PodColumns, Requested, RunningPods, append_requests
+from rules.view.workloads import Workloads
 
 #: The selectors of Services, by namespace and name.
 Services = Mapping[tuple[str, str], Mapping[str, str]]
@@ -48,6 +49,7 @@ class SnapshotIndex:
         functions: The functions in the snapshot.
         pairs: The slowdown estimates by victim and aggressor, not yet linked to the current node types.
         workflows: The workflows, by namespace and name.
+        workloads: The other workloads among `functions`, and their selectors.
         resolver: Finds the function of a running pod.
         tables: The cluster's rows of the snapshot's tables.
     """
@@ -58,6 +60,7 @@ class SnapshotIndex:
     functions: Functions
     pairs: Pairs
     workflows: Mapping[tuple[str, str], Workflow]
+    workloads: Workloads
     resolver: FunctionResolver
     tables: Mapping[str, pa.Table]
 
@@ -185,11 +188,11 @@ def index_snapshot(
     """
     tables = snapshot_conversion.select_cluster(snapshot, cluster)
     workflows = MappingProxyType(snapshot_conversion.read_workflows(tables["workflows"]))
-    functions = snapshot_conversion.read_functions(tables, workflows.values())
-    resolver = FunctionResolver(functions, function_labels, label_prefix, overwritten)
-    tables["placements"] = snapshot_conversion.fill_placement_functions(
-        tables["placements"], resolver.function_from_labels
-    )
+    workloads = snapshot_conversion.read_workloads(tables)
+    functions = snapshot_conversion.read_functions(tables, workflows.values(), workloads)
+    resolver = FunctionResolver(functions, function_labels, label_prefix, overwritten, workloads.find)
+    placements = snapshot_conversion.fill_placement_functions(tables["placements"], resolver.function_from_labels)
+    tables["placements"] = snapshot_conversion.fill_placement_workloads(placements, workloads)
     return SnapshotIndex(
         cluster=cluster,
         version=snapshot.version,
@@ -197,6 +200,7 @@ def index_snapshot(
         functions=functions,
         pairs=snapshot_conversion.read_pairs(tables["pairs"], functions.names),
         workflows=workflows,
+        workloads=workloads,
         resolver=resolver,
         tables=tables,
     )
@@ -266,7 +270,7 @@ def build_view(
     concurrency = snapshot_conversion.read_concurrency(tables["busyness"], node_table.names, index.functions.names)
     latency = snapshot_conversion.read_latency_tables(tables, index.functions.names, node_table)
     requested = columns.sum_requests(len(node_table))
-    running = columns.count_running(len(node_table), len(functions), concurrency)
+    running = columns.count_running(len(node_table), functions.is_workload, concurrency)
     return View(
         snapshot=index,
         at=at,

@@ -78,6 +78,27 @@ def running_pod(
     )
 
 
+def replica(workload: str, spec: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return a new pod of the Deployment ``namespace/deployment/name``, which has the label ``app: name``."""
+    namespace, _, name = workload.split("/")
+    owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": f"{name}-5d9c7b", "uid": "u", "controller": True}
+    labels = {"app": name, "pod-template-hash": "5d9c7b"}
+    metadata = {
+        "generateName": f"{name}-5d9c7b-",
+        "namespace": namespace,
+        "labels": labels,
+        "ownerReferences": [owner],
+    }
+    return {"metadata": metadata, "spec": {"containers": [{"name": "main", "image": "x"}], **(spec or {})}}
+
+
+def running_replica(workload: str, where: str, number: int = 0) -> Pod:
+    """Return a running pod of a Deployment on a node. See `replica`."""
+    record = pod_from_mapping(replica(workload))
+    name = f"{record.name}{where}-{number}"
+    return msgspec.structs.replace(record, name=name, uid=name, node=where, phase="Running")
+
+
 @dataclass
 class Scenario:
     """The content of a snapshot and of the watched cluster ``c1``."""
@@ -98,6 +119,7 @@ class Scenario:
     services: dict[tuple[str, str], Mapping[str, str]] = field(default_factory=dict)
     namespace_labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)  # namespace -> its labels
     functions: tuple[str, ...] = ()  # functions that have history but no other data
+    selectors: Mapping[str, Mapping[str, Any] | None] = field(default_factory=dict)  # workload -> LabelSelector
     assumed_pods: tuple[AssumedPod, ...] = ()
     age: timedelta = timedelta(minutes=5)
 
@@ -144,6 +166,10 @@ class Scenario:
             "workflows": [
                 _row("workflows", namespace=read.namespace, workflow=read.name, document=_json(read))
                 for read in map(workflow_from_mapping, self.workflows)
+            ],
+            "selectors": [
+                _row("selectors", workload=name, selector=None if selector is None else _json(selector))
+                for name, selector in self.selectors.items()
             ],
             "health": [],
         }  # fmt: skip

@@ -120,7 +120,7 @@ class Decider:
         advisor = self._advisor
         view = advisor.state.current.view
         evaluation = advisor.evaluate(_decode_pod(review.object), review.namespace, view, decision=review.uid, at=at)
-        recommendation, pod = evaluation.to_recommendation(review.uid), evaluation.request.pod
+        recommendation, pod = evaluation.to_recommendation(), evaluation.request.pod
         if reinvoked and still_has_applied_terms(
             pod.manifest, recommendation.affinity, recommendation.patch, advisor.policy.label_prefix
         ):

@@ -18,8 +18,9 @@ from msgspec import UNSET, UnsetType
 from jobs.server.webhook.admission_review import encode_patch
 from pipeline.objects import EPOCH
 from pipeline.records import Pod
+from rules.affinity.replica_spreading import replica_selector
 from rules.framework.function_identity import identify
-from rules.framework.request import MIRROR_ANNOTATION, services_used_by
+from rules.framework.request import MIRROR_ANNOTATION
 from rules.hosts.label_keys import JOB_LABEL, LABEL_PREFIX
 from rules.hpa.plugin import ConsumerIndex
 from rules.recommend import Evaluation
@@ -47,6 +48,7 @@ _MIN_PODS: Final = 40
 _ABSENT: Final = msgspec.Raw(b"")
 
 _RESOURCES: Final = attrgetter("resources")
+_PORTS: Final = attrgetter("ports")
 
 #: Everything besides the view and the policy that a response depends on.
 CacheKey = tuple[object, ...]
@@ -91,6 +93,8 @@ class CachedResponse:
         best = evaluation.top_nodes[:_MAX_ASSUMED_NODES].tolist() if evaluation.outcome == "patched" else []
         self._nodes = [self.view.nodes.names[node] for node in best]
         self._max_pods = max(len(best) * _PODS_PER_NODE, _MIN_PODS) if len(best) >= _MANY_NODES else len(best)
+        if evaluation.requires_learned_terms:
+            self._max_pods = 1  # The next pod may find no node left.
         self._timer = timer
         self._evaluation: Evaluation | None = evaluation
         self._document = b""
@@ -128,7 +132,7 @@ class CachedResponse:
         with self._render_lock:
             if self._evaluation is not None:
                 with self._timer:
-                    fields = msgspec.to_builtins(self._evaluation.to_recommendation(DECISION_PLACEHOLDER))
+                    fields = msgspec.to_builtins(self._evaluation.to_recommendation())
                     del fields["namespace"], fields["pod"]
                     self._document = msgspec.json.encode(fields)
                 self._evaluation = None  # It holds several arrays with one entry per node.
@@ -186,6 +190,7 @@ class _Metadata(msgspec.Struct, rename="camel"):
 class _Container(msgspec.Struct):
     name: str | None = None
     resources: msgspec.Raw = _ABSENT
+    ports: msgspec.Raw = _ABSENT
 
 
 class _Spec(msgspec.Struct, rename="camel"):
@@ -198,7 +203,12 @@ class _Spec(msgspec.Struct, rename="camel"):
     overhead: msgspec.Raw = _ABSENT
     resources: msgspec.Raw = _ABSENT
     topology_spread_constraints: msgspec.Raw = _ABSENT
-    volumes: msgspec.Raw = _ABSENT
+    volumes: list[dict[str, msgspec.Raw]] | None = None
+    host_network: msgspec.Raw = _ABSENT
+    resource_claims: msgspec.Raw = _ABSENT
+    scheduler_name: msgspec.Raw = _ABSENT
+    scheduling_gates: msgspec.Raw = _ABSENT
+    runtime_class_name: msgspec.Raw = _ABSENT
 
 
 class PodKeyFields(msgspec.Struct):
@@ -223,8 +233,7 @@ class PodKeyFields(msgspec.Struct):
     @property
     def has_claims(self) -> bool:
         """Whether the pod mounts a persistent volume claim or an ephemeral volume."""
-        volumes = bytes(self.spec.volumes)
-        return b'"persistentVolumeClaim"' in volumes or b'"ephemeral"' in volumes
+        return any("persistentVolumeClaim" in volume or "ephemeral" in volume for volume in self.spec.volumes or ())
 
 
 decode_key_fields = msgspec.json.Decoder(PodKeyFields).decode
@@ -275,12 +284,12 @@ def build_cache_key(pod: PodKeyFields, namespace: str, view: View, policy: Polic
     action = labels.get(names.action_label)
     if action and names.identity_annotations.isdisjoint(annotations):
         # OpenWhisk's two labels alone determine the identity.
-        identity, uses_services = view.memo.get_or_compute(
+        identity, uses_namespace, advised = view.memo.get_or_compute(
             ("identity", labels.get(names.namespace_label), action),
             lambda: _identity_key(pod, namespace, view, policy),
         )
     else:
-        identity, uses_services = _identity_key(pod, namespace, view, policy)
+        identity, uses_namespace, advised = _identity_key(pod, namespace, view, policy)
     has_action_label = names.action_label in labels
 
     # Few pods have any of these four parts, so a cheap test guards each of them.
@@ -303,17 +312,28 @@ def build_cache_key(pod: PodKeyFields, namespace: str, view: View, policy: Polic
         spec.init_containers,
         spec.overhead,
         spec.resources,
+        spec.host_network,
+        spec.resource_claims,
+        spec.scheduler_name,
+        spec.scheduling_gates,
+        spec.runtime_class_name,
         *map(_RESOURCES, spec.containers or ()),
+        *map(_PORTS, spec.containers or ()),
     )
+    owner_kind = pod.owner.kind
     return (
         identity,
-        pod.owner.kind,
+        owner_kind,
+        # Without the owner's selector, the labels select the pod's replicas.
+        replica_selector(labels, policy.label_prefix) if owner_kind and advised else None,
+        # Only the types of volumes matter. Their names are often random.
+        frozenset().union(*spec.volumes) if spec.volumes else None,
         True if spec.node_name else spec.node_name,
         not has_action_label and is_prewarm_pod(pod.name),
         has_action_label,
         policy.namespaces.get(namespace),
         namespace in policy.across_namespaces,
-        namespace if uses_services or namespace in policy.excluded_namespaces else None,
+        namespace if uses_namespace or namespace in policy.excluded_namespaces else None,
         # The patch depends on whether each map is null, absent or present.
         None if metadata.labels is None else metadata.labels is UNSET,
         None if metadata.annotations is None else metadata.annotations is UNSET,
@@ -338,10 +358,10 @@ def build_intent_key(pod: PodKeyFields, namespace: str, intents: ConsumerIndex) 
     return (intents.version, consumers, containers) if consumers else ()
 
 
-def _identity_key(pod: PodKeyFields, namespace: str, view: View, policy: Policy) -> tuple[CacheKey, bool]:
-    """Return the part of the webhook's cache key that says which OpenWhisk function and workflow a pod belongs to.
+def _identity_key(pod: PodKeyFields, namespace: str, view: View, policy: Policy) -> tuple[CacheKey, bool, bool]:
+    """Return the part of the webhook's cache key that says which function or workload and workflow a pod belongs to.
 
-    Also return whether the workflow lists services that this function uses.
+    Also return whether the pod's terms depend on its namespace, and whether it can get learned terms.
     """
     record = Pod(
         namespace="",
@@ -363,13 +383,16 @@ def _identity_key(pod: PodKeyFields, namespace: str, view: View, policy: Policy)
     key = (
         identity.function,
         identity.name,
+        identity.is_function,
         identity.named_by,
         identity.ambiguous,
         identity.workflow_name,
         id(workflow),
         id(action),
     )
-    return key, workflow is not None and action is not None and bool(services_used_by(workflow, action))
+    advised = identity.is_function or identity.function >= 0
+    # A workflow's services and required terms are relative to the pod's namespace, as are terms against workloads.
+    return key, workflow is not None or (advised and bool(view.snapshot.workloads.names)), advised
 
 
 def _selected_labels(

@@ -15,7 +15,7 @@ from featurestore.store.ingest import ingest
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
 from jobs.disks.inputs import inventory_from_snapshot, read_pods, with_objects
-from jobs.manifest_recommendation import recommend_manifest
+from jobs.manifest_recommendation import evaluate_manifest
 from jobs.runtime.manifest_pods import read_manifests
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import disks
@@ -300,7 +300,7 @@ def snapshot_with(*objects):
 
 def recommended(pod_input, snapshot, **more):
     more = {"cluster": "c1", "namespace": None, "at": WORLDS_NOW, **more}
-    return recommend_manifest(pod_input, snapshot, Policy(mode="prefer"), **more)
+    return evaluate_manifest(pod_input, snapshot, Policy(mode="prefer"), **more).to_recommendation()
 
 
 def test_a_recommendation_counts_the_disks_that_were_collected(tmp_path):

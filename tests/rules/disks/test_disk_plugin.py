@@ -76,10 +76,9 @@ def test_require_mode_adds_the_nodes_to_the_pods_own_term():
     assert term["matchExpressions"] == [{"key": "zone", "operator": "Exists"}, *by_name("B", "D")["matchExpressions"]]
 
 
-def test_term_uses_a_label_if_one_identifies_the_nodes():
+def test_term_names_the_nodes_even_if_a_zone_happens_to_match():
     answer = advise(mounting("data"), state({"A": 50, "B": 50, "C": 5, "D": 5}, TEN))
-    expected = {"matchExpressions": [{"key": "zone", "operator": "In", "values": ["z1"]}]}
-    assert node_terms(answer, PREFERRED)[0] == {"weight": 100, "preference": expected}
+    assert node_terms(answer, PREFERRED)[0] == {"weight": 100, "preference": by_name("A", "B")}
 
 
 @pytest.mark.parametrize("mode", ["prefer", "require"])

@@ -176,7 +176,7 @@ def test_workflow_annotations_apply_to_its_actions():
         (named_pod("x", labels={"app.kubernetes.io/name": "colocation-advisor"}), "own"),
         (named_pod("x-invoker-00-7-prewarm-nodejs14"), "prewarm"),
         (named_pod("x-invoker-00-7-prewarm-nodejs14", labels={"openwhisk/action": "hello"}), ""),
-        (named_pod("x"), ""),
+        (named_pod("x", labels={"user-action-pod": "true"}), ""),
     ],
 )  # fmt: skip
 def test_skip_reasons(manifest, reason):

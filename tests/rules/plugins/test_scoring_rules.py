@@ -482,15 +482,20 @@ def test_small_slowdowns_add_up():
 
 
 @pytest.mark.parametrize(
-    ("n_pods", "weights"), [(250, {"costly": 100, "cheap": 50}), (251, {"costly": 100, "cheap": 100})]
+    ("n_pods", "cheap", "weights"),
+    [
+        (250, 0.5, {"costly": 47, "cheap": 33}),
+        (251, 0.5, {"costly": 40, "cheap": 40}),
+        (251, 0.2, {"costly": 47, "cheap": 17}),
+    ],
 )
-def test_large_cluster_uses_one_weight_for_all_pairs(n_pods, weights):
-    """The mean cost of 0.9 and 0.2 is above 0.5, which gives the weight 100."""
+def test_large_cluster_uses_one_weight_for_similar_pairs(n_pods, cheap, weights):
+    """A weight is 100 * slowdown / (1 + slowdown), and a shared one is the mean."""
     scenario = Scenario(
         [node("A"), node("B")],
         pods=[running_pod("bystander", "A", number, cpu=0.0, memory=0.0) for number in range(n_pods)],
         slowdowns={("hello", name): {"slowdown": slowdown, "probability": 1.0} for name, slowdown in
-                   (("costly", 0.9), ("cheap", 0.2))},
+                   (("costly", 0.9), ("cheap", cheap))},
     )  # fmt: skip
     actual = {}
     for term in anti(scenario.advise(pod("hello")), PREFERRED):

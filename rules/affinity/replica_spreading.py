@@ -1,0 +1,188 @@
+"""Keeps the advisor's anti-affinity from concentrating a workload's replicas on a few nodes or in one zone.
+
+kube-scheduler scales the inter-pod affinity score to its full range, however small the weights are. A single
+preferred term therefore outweighs topology spreading, and every replica goes to the nodes that the term favours.
+
+The remedy is a second term in the same score: anti-affinity among the replicas. Its weight is just high enough that
+
+- the second replica does not join the first one, and
+- a favoured node or zone gets at most ``maxSkew`` more replicas than another one.
+
+No term is needed if there are enough favoured nodes, because the scheduler then spreads the replicas over them.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+
+from featurestore.array_types import Floats, Mask
+from pipeline.objects.workloads import REVISION_LABELS
+from pipeline.records import Labels
+from rules.affinity.node_terms import HOSTNAME
+from rules.framework.advice import PodTerm, user_terms
+from rules.view.node_arrays import Nodes
+from rules.view.workloads import LabelSelector
+
+ZONE: Final = "topology.kubernetes.io/zone"
+
+#: The ``maxSkew`` of kube-scheduler's built-in default constraints.
+_DEFAULT_MAX_SKEW: Final[Mapping[str, int]] = {HOSTNAME: 3, ZONE: 5}
+#: Like the default constraints, a term counts only the replicas of the pod's own revision.
+_REVISION_KEYS: Final = ("pod-template-hash", "rollouts-pod-template-hash")
+#: Kinds whose pods the scheduler spreads by default, and the kinds that create those. Service is Knative's.
+_REPLICATED_KINDS: Final = frozenset(
+    {"ReplicaSet", "ReplicationController", "StatefulSet", "Deployment", "Rollout", "Service"}
+)
+#: Labels that differ between the pods of one workload.
+_PER_POD_LABELS: Final = REVISION_LABELS | {"statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/pod-index"}
+
+_MAX_WEIGHT: Final = 100
+#: A weight above `_MAX_WEIGHT` takes several terms, but no more than this.
+_MAX_TERMS: Final = 6
+_PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
+
+
+@dataclass(frozen=True, slots=True)
+class Spreading:
+    """One way in which a pod's replicas should be spread.
+
+    Attributes:
+        selector: Selects the replicas.
+        match_label_keys: Labels in which the replicas must also agree with the pod.
+        topology_key: The node label whose values are the domains.
+        max_skew: The accepted difference in the number of replicas between two domains.
+        declared: Whether the pod asks for it, as opposed to the scheduler's default.
+    """
+
+    selector: LabelSelector
+    match_label_keys: tuple[str, ...]
+    topology_key: str
+    max_skew: int
+    declared: bool
+
+
+def default_spreading(owner_kind: str, selector: LabelSelector | None) -> tuple[Spreading, ...]:
+    """Return the scheduler's default spreading over nodes and zones for the pods of an owner of this kind."""
+    if selector is None or owner_kind not in _REPLICATED_KINDS:
+        return ()
+    return tuple(Spreading(selector, _REVISION_KEYS, key, skew, False) for key, skew in _DEFAULT_MAX_SKEW.items())
+
+
+def replica_selector(labels: Labels, label_prefix: str) -> LabelSelector | None:
+    """Return a selector for a pod's replicas from its labels, for use if its owner's selector is unknown."""
+    shared = {
+        key: value
+        for key, value in labels.items()
+        if key not in _PER_POD_LABELS and not key.startswith(f"{label_prefix}/")
+    }
+    return LabelSelector.parse({"matchLabels": shared})
+
+
+def find_spreading(pod: Mapping[str, Any], defaults: Sequence[Spreading], label_prefix: str) -> list[Spreading]:
+    """Return the preferred spreading of a pod's replicas, with nodes before larger domains.
+
+    A pod declares spreading with a topology spread constraint, or with preferred anti-affinity to itself. A default
+    applies to each other topology key. Required constraints are omitted, because no preference can defeat them.
+    """
+    labels = (pod.get("metadata") or {}).get("labels") or {}
+    by_key: dict[str, Spreading | None] = {default.topology_key: default for default in defaults}
+    for entry in user_terms(pod, "podAntiAffinity", _PREFERRED, label_prefix):
+        term = entry.get("podAffinityTerm") or {}
+        from_gitops_patch = tuple(term.get("matchLabelKeys") or ()) == _REVISION_KEYS
+        if not from_gitops_patch and (spreading := _parse_declared(term, labels)):
+            by_key[spreading.topology_key] = spreading
+    constraints = (pod.get("spec") or {}).get("topologySpreadConstraints") or ()
+    for constraint in sorted(constraints, key=lambda entry: entry.get("whenUnsatisfiable") == "ScheduleAnyway"):
+        if spreading := _parse_declared(constraint, labels):
+            preferred = constraint.get("whenUnsatisfiable") == "ScheduleAnyway"
+            by_key[spreading.topology_key] = spreading if preferred else None
+    return sorted(filter(None, by_key.values()), key=lambda spreading: spreading.topology_key != HOSTNAME)
+
+
+def _parse_declared(rule: Mapping[str, Any], labels: Labels) -> Spreading | None:
+    """Parse a topology spread constraint or an anti-affinity term. Return None unless it selects the pod itself."""
+    selector = LabelSelector.parse(rule.get("labelSelector"))
+    if selector is None or not selector.matches(labels) or not rule.get("topologyKey"):
+        return None
+    match_label_keys = tuple(rule.get("matchLabelKeys") or ())
+    return Spreading(selector, match_label_keys, rule["topologyKey"], max(rule.get("maxSkew") or 1, 1), True)
+
+
+def current_weights(spreadings: Sequence[Spreading], penalties: Floats, allowed: Mask, nodes: Nodes) -> list[int]:
+    """Compute the weight that each spreading needs in the cluster as it is now. Zero means that no term is needed.
+
+    Args:
+        spreadings: The result of `find_spreading`.
+        penalties: The sum of the weights of the advisor's terms over the pods on each node, shape (n_nodes,).
+        allowed: The nodes on which the pod can run, same shape.
+        nodes: The nodes.
+    """
+    weights: list[int] = []
+    for spreading in spreadings:
+        # The scheduler also applies the terms of running pods to the new pod, which may double a penalty.
+        costs = 2.0 * _lowest_by_domain(spreading.topology_key, penalties, allowed, nodes)
+        if len(costs) < 2:
+            weights.append(0)
+            continue
+        # By default, the better half of the nodes is enough for spreading.
+        by_half = spreading.topology_key == HOSTNAME and not spreading.declared
+        gap = costs[(len(costs) - 1) // 2 if by_half else -1] - costs[0]
+        if spreading.declared:
+            gap += 2 * sum(weights)  # The terms for smaller domains must not defeat it either.
+        weights.append(max(_weight(costs[1] - costs[0], 1), _weight(gap, spreading.max_skew)))
+    return weights
+
+
+def static_weights(spreadings: Sequence[Spreading], penalty: int, n_nodes: int | None) -> list[int]:
+    """Compute the weight of each spreading for a patch that must keep working while pods move.
+
+    Args:
+        spreadings: The result of `find_spreading`.
+        penalty: The largest weight among the patch's other terms.
+        n_nodes: The number of nodes on which the pods can run, or None if it is unknown.
+    """
+    weights = []
+    for spreading in spreadings:
+        if spreading.declared:
+            # A zone that has a free node costs nothing, so only a node's skew is certain to be at risk.
+            at_risk = spreading.topology_key == HOSTNAME
+            weights.append(_weight(2 * penalty if at_risk else penalty + 2 * sum(weights), spreading.max_skew))
+        elif spreading.topology_key != HOSTNAME:
+            weights.append(0)
+        else:
+            # With two nodes, avoiding one of them would leave nothing to spread over.
+            weights.append(_weight(2 * penalty, 1) if n_nodes == 2 else _weight(penalty, spreading.max_skew))
+    return weights
+
+
+def spreading_terms(spreadings: Sequence[Spreading], weights: Sequence[int]) -> Iterator[PodTerm]:
+    """Yield preferred anti-affinity terms among the replicas whose weights add up to the given ones."""
+    for spreading, total in zip(spreadings, weights, strict=True):
+        # The API server rejects a key that occurs both in the selector and in matchLabelKeys.
+        keys = tuple(key for key in spreading.match_label_keys if key not in spreading.selector.keys)
+        # Equal terms would be merged, so each has another weight.
+        for limit in range(_MAX_WEIGHT, _MAX_WEIGHT - _MAX_TERMS, -1):
+            if total > 0:
+                yield PodTerm.avoiding(spreading.selector, spreading.topology_key, min(total, limit), keys=keys)
+            total -= limit
+
+
+def _weight(gap: float, max_skew: int) -> int:
+    """Return the weight at which `max_skew` replicas, but no fewer, outweigh a difference in cost.
+
+    Each replica counts twice, through its own term and through that of the new pod.
+    """
+    return int(gap / (2 * max_skew - 1)) + 1 if gap > 0 else 0
+
+
+def _lowest_by_domain(topology_key: str, penalties: Floats, allowed: Mask, nodes: Nodes) -> Floats:
+    """Return the lowest penalty among the allowed nodes of each topology domain, in ascending order."""
+    if topology_key == HOSTNAME:
+        return np.sort(penalties[allowed])
+    domains = nodes.domains(topology_key)
+    counted = allowed & (domains >= 0)
+    lowest = np.full(int(domains.max(initial=-1)) + 1, np.inf)
+    np.minimum.at(lowest, domains[counted], penalties[counted])
+    return np.sort(lowest[np.isfinite(lowest)])

@@ -1,0 +1,59 @@
+"""The limits of the advisor's model of kube-scheduler.
+
+A learned term may be required only if the advisor knows that the pod still has a node. It models these filter plugins
+of kube-scheduler 1.34: NodeUnschedulable, NodeName, TaintToleration, NodeAffinity, NodeResourcesFit, and the required
+anti-affinity of running pods in InterPodAffinity. This module detects the pods that use anything else.
+
+The pod's own required inter-pod affinity and topology spread are modelled well enough to rank nodes. They are listed
+here as well, because they depend on replicas that are admitted but not yet bound.
+
+The webhook's cache key (``jobs/server/webhook/response_cache.py``) must cover every field that is read here.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from rules.framework.advice import user_terms
+
+#: Fields of a volume that no filter plugin reads. Any other volume source concerns VolumeBinding, VolumeZone,
+#: VolumeRestrictions or NodeVolumeLimits, or is unknown.
+_NEUTRAL_VOLUME_FIELDS: Final = frozenset(
+    {"name", "configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "image", "nfs"}
+)
+_REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
+
+
+def find_unmodelled_constraints(pod: Mapping[str, Any], label_prefix: str) -> tuple[str, ...]:
+    """Describe each scheduling constraint of a pod that may exclude nodes without the advisor's knowledge.
+
+    Args:
+        pod: The pod as JSON, checked by `rules.framework.pod_schema.validate_pod_schema`.
+        label_prefix: Prefix of the advisor's annotations, which identify the terms that it added earlier.
+
+    Returns:
+        Phrases such as "a host port". The result is empty if the advisor models all of the pod's constraints.
+    """
+    return tuple(_find(pod, pod.get("spec") or {}, label_prefix))
+
+
+def _find(pod: Mapping[str, Any], spec: Mapping[str, Any], label_prefix: str) -> Iterator[str]:
+    containers = (*(spec.get("containers") or ()), *(spec.get("initContainers") or ()))
+    # With hostNetwork, the API server copies each containerPort to hostPort.
+    ports = (port for container in containers for port in container.get("ports") or ())
+    if any(spec.get("hostNetwork") or port.get("hostPort") for port in ports):
+        yield "a host port"
+    if any(not _NEUTRAL_VOLUME_FIELDS.issuperset(volume) for volume in spec.get("volumes") or ()):
+        yield "a volume that may be tied to nodes"
+    if spec.get("resourceClaims"):
+        yield "a resource claim"
+    if spec.get("schedulerName") not in (None, "", "default-scheduler"):
+        yield "another scheduler"
+    if spec.get("schedulingGates"):
+        yield "a scheduling gate"
+    if spec.get("runtimeClassName"):
+        yield "a runtime class"
+    if any(user_terms(pod, kind, _REQUIRED, label_prefix) for kind in ("podAffinity", "podAntiAffinity")):
+        yield "required affinity or anti-affinity to other pods"
+    spread = spec.get("topologySpreadConstraints") or ()
+    if any(constraint.get("whenUnsatisfiable") != "ScheduleAnyway" for constraint in spread):
+        yield "a required topology spread constraint"

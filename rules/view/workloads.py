@@ -1,0 +1,102 @@
+"""The workloads that are not functions: their label selectors, and the lookup of a pod's workload.
+
+The rules index such a workload like a function, under its name ``namespace/kind/name``. They select its pods with its
+owner's selector instead of a function label.
+"""
+
+from collections.abc import Container, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+
+from pipeline.objects import api_structs
+from pipeline.objects.workloads import Workload, identify_workload
+from pipeline.records import Labels, Requirement
+from rules.view.pod_groups import matches_requirement
+
+#: The usual kinds of workloads as the API spells them, by their spelling in a workload's name.
+KINDS: Final[Mapping[str, str]] = {
+    kind.lower(): kind
+    for kind in (
+        *("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "ReplicationController", "Job", "CronJob", "Pod"),
+        *("Service", "Rollout"),  # Knative and Argo Rollouts
+    )
+}
+
+
+@dataclass(frozen=True, slots=True)
+class LabelSelector:
+    """A Kubernetes label selector: its ``matchLabels`` as sorted pairs, and its ``matchExpressions``."""
+
+    labels: tuple[tuple[str, str], ...] = ()
+    requirements: tuple[Requirement, ...] = ()
+
+    @classmethod
+    def parse(cls, selector: str | Mapping[str, Any] | None) -> "LabelSelector | None":
+        """Parse a selector from JSON text or a mapping. Return None if it is missing, malformed or empty."""
+        try:
+            decoded = msgspec.json.decode(selector) if isinstance(selector, str) else selector
+            wire = msgspec.convert(decoded, api_structs.Selector)
+        except msgspec.MsgspecError:
+            return None
+        labels = tuple(sorted((wire.match_labels or {}).items()))
+        requirements = tuple(
+            Requirement(entry.key, entry.operator, tuple(entry.values or ()))
+            for entry in wire.match_expressions or ()
+        )
+        return cls(labels, requirements) if labels or requirements else None
+
+    @property
+    def keys(self) -> frozenset[str]:
+        """The label keys that the selector reads."""
+        return frozenset((*(key for key, _ in self.labels), *(entry.key for entry in self.requirements)))
+
+    def matches(self, labels: Labels) -> bool:
+        """Return whether the selector matches a pod with these labels."""
+        return all(labels.get(key) == value for key, value in self.labels) and all(
+            matches_requirement(requirement, labels) for requirement in self.requirements
+        )
+
+
+def parse_workload_name(name: str) -> Workload | None:
+    """Split ``namespace/kind/name``. Return None for another form. An unusual kind stays in lower case."""
+    parts = name.split("/")
+    return Workload(parts[0], KINDS.get(parts[1], parts[1]), parts[2]) if len(parts) == 3 else None
+
+
+class Workloads:
+    """The workloads that the model knows, other than functions.
+
+    Attributes:
+        names: The workloads' names.
+        selectors: The selector of each workload for which the Kubernetes API provided one.
+    """
+
+    def __init__(self, names: frozenset[str], selectors: Mapping[str, LabelSelector]) -> None:
+        self.names = names
+        self.selectors = selectors
+        self._by_label: dict[tuple[str, str, str], list[str]] = {}
+        for name, selector in selectors.items():
+            if selector.labels:
+                self._by_label.setdefault((name.partition("/")[0], *selector.labels[0]), []).append(name)
+
+    def find(self, namespace: str, pod: str, labels: Labels, owner_kind: str = "", owner_name: str = "") -> str:
+        """Return the known workload of a pod, or an empty string.
+
+        The name follows from the pod's owner. Selectors decide if the pod has no owner, or if the top owner is a
+        custom resource, which the pod does not name.
+        """
+        if not self.names:
+            return ""
+        name = identify_workload(namespace, pod, labels, owner_kind, owner_name).key
+        if name in self.names:
+            return name
+        excluded_kinds: Container[str] = KINDS if owner_kind else ()
+        matches = [
+            candidate
+            for key, value in labels.items()
+            for candidate in self._by_label.get((namespace, key, value), ())
+            if candidate.split("/")[1] not in excluded_kinds and self.selectors[candidate].matches(labels)
+        ]
+        return matches[0] if len(matches) == 1 else ""
