@@ -1,0 +1,130 @@
+"""Compute the plot data of a model's findings from the stored history.
+
+The plots are saved with the model and published in the snapshot, so that a server can show them without the database.
+"""
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from functools import partial
+from typing import Final
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+from duckdb import DuckDBPyConnection
+
+from featurestore.arrow_conversion import to_floats, to_ints
+from featurestore.evaluation.findings import Finding
+from featurestore.evaluation.pair_plots import Activations, PairPlot, build_activation_plot, build_plot
+from featurestore.store.queries import query_arrow
+
+#: Number of findings, from the top, that get a plot.
+MAX_PLOTS: Final = 200
+#: Pairs of functions are plotted from this many of the latest activations, so that training stays fast.
+_MAX_ACTIVATIONS: Final = 50_000
+#: Pairs per query. This bounds the memory that the query needs.
+_PAIRS_PER_QUERY: Final = 25
+
+_WINDOW_SERIES = """
+WITH pairs AS (
+    SELECT unnest(range(len($victims))) AS pair, unnest($victims) AS victim, unnest($aggressors) AS aggressor,
+        unnest($signals) AS signal, unnest($resources) AS resource
+), nodes AS (
+    SELECT workload, node, floor(epoch("time") / seconds) * seconds AS start, count(*) AS pods,
+        sum(requests) FILTER (latency_sum_s IS NOT NULL) AS requests,
+        sum(latency_sum_s) FILTER (requests > 0) AS latency_sum_s,
+        count(cpu_pressure) AS pressure_count, sum(cpu_pressure) AS pressure_sum,
+        sum(cpu_cores) AS cpu, sum(network_bytes_per_s) AS network, sum(disk_bytes_per_s) AS disk
+    FROM windows
+    WHERE cluster = $cluster AND "time" >= $since AND "time" < $until AND workload IN (
+        SELECT victim FROM pairs UNION SELECT aggressor FROM pairs
+    )
+    GROUP BY ALL
+), joined AS (
+    SELECT pair, v.start, coalesce(a.pods > (victim = aggressor)::INTEGER, false) AS together,
+        if(signal = 'latency', v.latency_sum_s, v.pressure_sum) AS total,
+        if(signal = 'latency', v.requests, v.pressure_count) AS weight,
+        CASE resource WHEN 'network' THEN a.network WHEN 'disk' THEN a.disk ELSE a.cpu END AS usage
+    FROM pairs JOIN nodes AS v ON v.workload = victim
+    LEFT JOIN nodes AS a ON a.workload = aggressor AND a.node = v.node AND a.start = v.start
+)
+SELECT pair, start,
+    sum(total) FILTER (together) / nullif(sum(weight) FILTER (together), 0) AS together,
+    sum(total) FILTER (NOT together) / nullif(sum(weight) FILTER (NOT together), 0) AS elsewhere,
+    avg(usage) FILTER (together) AS usage
+FROM joined GROUP BY pair, start ORDER BY pair, start
+"""
+
+_ACTIVATIONS = """
+SELECT list_position($functions, function) AS function, (hash(node) >> 1)::BIGINT AS node, epoch("start") AS "start",
+    epoch("end") AS "end", latency_ms / 1000 AS latency_s
+FROM (
+    SELECT function, node, "start", "end", latency_ms FROM activation_use
+    WHERE cluster = $cluster AND "start" >= $since AND "start" < $until AND node IS NOT NULL AND "end" IS NOT NULL
+        AND latency_ms IS NOT NULL
+    ORDER BY "start" DESC LIMIT $limit
+)
+"""
+
+
+def build_plot_table(
+    con: DuckDBPyConnection,
+    cluster: str,
+    since: datetime,
+    until: datetime,
+    window_findings: Sequence[Finding],
+    function_findings: Sequence[Finding],
+) -> pa.Table:
+    """Return the model table ``pair_plots``: victim, aggressor and a `PairPlot` as JSON.
+
+    Args:
+        con: Connection to the store.
+        cluster: The model's cluster.
+        since: Start of the plotted period.
+        until: End of the plotted period.
+        window_findings: The findings that were estimated from windows.
+        function_findings: The findings that were estimated from activations.
+    """
+    read = partial(_query, con, {"cluster": cluster, "since": since, "until": until})
+    plots = [*_plot_functions(read, function_findings)]
+    for first in range(0, len(window_findings), _PAIRS_PER_QUERY):
+        plots += _plot_windows(read, window_findings[first : first + _PAIRS_PER_QUERY])
+    rows = [
+        {"victim": finding.victim, "aggressor": finding.aggressor, "document": msgspec.json.encode(plot).decode()}
+        for finding, plot in plots
+        if plot is not None
+    ]
+    return pa.Table.from_pylist(rows, pa.schema(dict.fromkeys(("victim", "aggressor", "document"), pa.string())))
+
+
+def _query(con: DuckDBPyConnection, period: dict[str, object], query: str, **values: object) -> pa.Table:
+    return query_arrow(con, query, period | values)
+
+
+def _plot_windows(read: "partial[pa.Table]", findings: Sequence[Finding]) -> Iterator[tuple[Finding, PairPlot | None]]:
+    table = read(
+        _WINDOW_SERIES,
+        **{f"{name}s": [getattr(row, name) for row in findings] for name in ("victim", "aggressor", "signal", "resource")},
+    )
+    bounds = np.searchsorted(to_ints(table["pair"], -1), np.arange(len(findings) + 1))
+    columns = [to_floats(table[name]) for name in ("start", "together", "elsewhere", "usage")]
+    for finding, first, last in zip(findings, bounds, bounds[1:], strict=False):
+        yield finding, build_plot(finding.signal, finding.resource or "cpu", *(each[first:last] for each in columns))
+
+
+def _plot_functions(
+    read: "partial[pa.Table]", findings: Sequence[Finding]
+) -> Iterator[tuple[Finding, PairPlot | None]]:
+    if not findings:
+        return
+    names = sorted({name for finding in findings for name in (finding.victim, finding.aggressor)})
+    table = read(_ACTIVATIONS, functions=names, limit=_MAX_ACTIVATIONS)
+    function, node = to_ints(table["function"], 0), to_ints(table["node"], 0)
+    start, end, latency_s = (to_floats(table[name]) for name in ("start", "end", "latency_s"))
+    activations = {}
+    for position, name in enumerate(names, 1):
+        rows = np.flatnonzero(function == position)
+        activations[name] = Activations(start[rows], end[rows], node[rows], latency_s[rows])
+    for finding in findings:
+        victim, aggressor = activations[finding.victim], activations[finding.aggressor]
+        yield finding, build_activation_plot(victim, aggressor, same=finding.victim == finding.aggressor)

@@ -1,0 +1,242 @@
+"""Render findings as HTML: a fragment for the web UI, and the self-contained report of ``colocate scan``."""
+
+import base64
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from importlib import resources
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from featurestore.evaluation.findings import Finding, Findings, Neighbours, format_change, shorten_names
+from featurestore.evaluation.pair_plots import PairPlot
+from jobs.report import wording
+from jobs.report.markup import element, to_html
+from jobs.report.plots import render_plot
+
+Plots = Mapping[tuple[str, str], PairPlot]
+Names = Mapping[str, str]
+
+#: The report lists at most this many findings, and as many rows in each other table.
+MAX_ROWS: Final = 200
+_MAX_NAMES: Final = 30
+_MAX_NAMES_IN_CARD: Final = 8
+_VERDICTS: Final = {"suspected": "Suspected", "cleared": "Cleared", "unknown": "Unknown"}
+_ACTIONS: Final = {
+    "anti_affinity": "Keep apart",
+    "spread_replicas": "Spread replicas",
+    "limit_aggressor": "Limit the aggressor",
+    "add_node": "Add a node",
+}
+
+
+def read_style_sheet() -> str:
+    """Return the style sheet of the findings, which also defines the colour themes of the web UI."""
+    return resources.files("jobs.report").joinpath("findings.css").read_text(encoding="utf-8")
+
+
+def render_report(findings: Findings, plots: Plots, source: str) -> str:
+    """Render a complete HTML document without scripts, whose security policy forbids all network requests.
+
+    Args:
+        findings: The findings to show.
+        plots: Plot data by victim and aggressor.
+        source: Where the data came from, for the subtitle. It must not contain credentials.
+    """
+    style = read_style_sheet()
+    digest = base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()
+    policy = f"default-src 'none'; style-src 'sha256-{digest}'; base-uri 'none'; form-action 'none'"
+    body = element(
+        "body",
+        "report",
+        element("header", "", element("h1", "", "Noisy neighbour report"), element("p", "quiet", source)),
+        element("main", "", _findings(findings, plots, MAX_ROWS, level=2)),
+        element("footer", "quiet", "Written by colocate scan, a command of Co-location Advisor."),
+    )
+    return (
+        '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">\n'
+        f'<meta http-equiv="Content-Security-Policy" content="{policy}">\n'
+        '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
+        f"<title>Noisy neighbour report</title>\n<style>{style}</style></head>\n{to_html(body)}</html>\n"
+    )
+
+
+def render_fragment(findings: Findings, plots: Plots, limit: int) -> str:
+    """Render the findings for the web UI, with at most `limit` noisy neighbours."""
+    return to_html(_findings(findings, plots, limit, level=3))
+
+
+def _findings(findings: Findings, plots: Plots, limit: int, level: int) -> Element:
+    """Build all sections. `level` is the level of their headings."""
+    names, heading = shorten_names(findings), f"h{level}"
+    shown = findings.findings[:limit]
+    neighbours: dict[str, list[Neighbours]] = {}
+    for group in findings.neighbours:
+        neighbours.setdefault(group.victim, []).append(group)
+    parts = [element("p", "result", wording.describe_result(findings)), _scope(findings)]
+    if shown:
+        parts += [_ranking(shown, len(findings.findings), names), element("p", "help", wording.COLUMN_HELP)]
+    parts += (
+        _card(finding, plots.get((finding.victim, finding.aggressor)), neighbours.get(finding.victim, ()), names, heading)
+        for finding in shown
+    )
+    if findings.other_causes:
+        parts += [element(heading, "part", "Slow for other reasons"), _other_causes(findings.other_causes, names)]
+    if neighbours:
+        parts += [element(heading, "part", "Other neighbours"), _neighbours(findings, neighbours, names)]
+    if findings.not_assessed:
+        parts += [element(heading, "part", "Not assessed"), *_not_assessed(findings, names)]
+    if findings.notes:
+        notes = element("ul", "notes", *(element("li", "", note) for note in findings.notes))
+        parts += [element(heading, "part", "Missing data and limitations"), notes]
+    return element("div", "findings", *parts)
+
+
+def _scope(findings: Findings) -> Element:
+    parts = [f"{findings.assessed:,} of {wording.count_noun(findings.workloads, 'workload')} assessed"]
+    if findings.since is not None and findings.until is not None:
+        parts.append(wording.format_period(findings.since, findings.until))
+    return element("p", "quiet", " · ".join(parts))
+
+
+def _name(workload: str, names: Names) -> Element:
+    return element("span", "name", names[workload], title=workload)
+
+
+def _table(label: str, headers: Sequence[str], rows: Iterable[Sequence[Element | str]], total: int = 0) -> Element:
+    """Build a table. A header that starts with "#" marks a numeric column, and `total` counts omitted rows too."""
+    classes = ["number" if header.startswith("#") else "" for header in headers]
+    head = (element("th", kind, text.lstrip("#"), scope="col") for kind, text in zip(classes, headers, strict=True))
+    body = [element("tr", "", *map(element, ["td"] * len(row), classes, row)) for row in rows]
+    table = element(
+        "table",
+        "",
+        element("caption", "", f"The first {len(body):,} of {total:,}") if total > len(body) else None,
+        element("thead", "", element("tr", "", *head)),
+        element("tbody", "", *body),
+    )
+    return element("div", "scroll", table, role="region", aria_label=label, tabindex=0)
+
+
+def _ranking(shown: Sequence[Finding], total: int, names: Names) -> Element:
+    scale = max(max(finding.high or 0.0, finding.slowdown or 0.0, 0.01) for finding in shown)
+    rows = (
+        (
+            element("a", "", str(finding.rank), href=f"#finding-{finding.rank}"),
+            _name(finding.victim, names),
+            _name(finding.aggressor, names),
+            element("strong", "", format_change(finding.slowdown)),
+            element("span", "range", _interval_bar(finding, scale), wording.format_interval(finding)),
+            wording.format_share(finding.affected_share),
+            wording.format_cost(finding),
+            element("span", "", _ACTIONS[finding.action], *_badges(finding)),
+        )
+        for finding in shown
+    )
+    headers = ("#Rank", "Victim", "Aggressor", "#Slowdown", "90 % interval", "#Affected", "#Time lost", "What to do")
+    return _table("Noisy neighbours, ranked by the latency that they cost", headers, rows, total)
+
+
+def _interval_bar(finding: Finding, scale: float) -> Element:
+    low, middle, high = (
+        f"{100 * max(0.0, value or 0.0) / scale:.1f}%" for value in (finding.low, finding.slowdown, finding.high)
+    )
+    return element(
+        "svg",
+        "interval",
+        element("line", "grid", x1=0, x2="100%", y1=6, y2=6),
+        element("line", "together", x1=low, x2=high, y1=6, y2=6),
+        element("circle", "", cx=middle, cy=6, r=3.5),
+        aria_hidden="true",
+    )
+
+
+def _badges(finding: Finding) -> Iterator[Element]:
+    if finding.signal == "cpu_pressure":
+        yield element("span", "badge", "weaker evidence")
+    if finding.remote_slowdown is not None:
+        yield element("span", "badge", "crosses nodes")
+
+
+def _card(
+    finding: Finding, plot: PairPlot | None, neighbours: Sequence[Neighbours], names: Names, heading: str
+) -> Element:
+    title = element(
+        heading,
+        "",
+        element("span", "rank", str(finding.rank)),
+        " ",
+        element("span", "name", finding.aggressor),
+        element("span", "verb", " slows down "),
+        element("span", "name", finding.victim),
+        *_badges(finding),
+    )
+    figures = (
+        (format_change(finding.slowdown), f"slowdown (90 % interval {wording.format_interval(finding)})"),
+        (wording.format_share(finding.affected_share), "of requests affected"),
+        (wording.format_cost(finding), "lost"),
+    )
+    facts = (element("span", "", element("strong", "", value), f" {text}") for value, text in figures if value != "-")
+    cleared = [names[name] for group in neighbours if group.verdict == "cleared" for name in group.workloads]
+    return element(
+        "article",
+        "finding",
+        title,
+        element("p", "figures", *facts),
+        element("p", "quiet", "No plot was saved for this finding.")
+        if plot is None
+        else render_plot(plot, names[finding.victim], names[finding.aggressor]),
+        element("p", "", element("strong", "", "What to do: "), finding.advice),
+        element("p", "quiet", f"Cleared for this victim: {wording.join_names(cleared, _MAX_NAMES_IN_CARD)}.")
+        if cleared
+        else None,
+        id=f"finding-{finding.rank}",
+    )
+
+
+def _other_causes(causes: Sequence[Finding], names: Names) -> Element:
+    rows = (
+        (
+            _name(finding.victim, names),
+            wording.capitalize(f"{wording.CAUSES[finding.cause]} {names[finding.related]}".rstrip()),
+            format_change(finding.slowdown),
+            element("span", "", finding.advice, *_badges(finding)),
+        )
+        for finding in causes[:MAX_ROWS]
+    )
+    return _table("Slowdowns without a noisy neighbour", ("Workload", "Cause", "#Slowdown", "What to do"), rows, len(causes))
+
+
+def _neighbours(findings: Findings, by_victim: Mapping[str, Sequence[Neighbours]], names: Names) -> Element:
+    def cell(groups: Sequence[Neighbours], verdict: str) -> Element:
+        lines = (
+            element(
+                "p",
+                "",
+                wording.join_names([names[name] for name in group.workloads], _MAX_NAMES),
+                element("span", "quiet", f" ({group.explanation})") if verdict == "unknown" else None,
+            )
+            for group in groups
+            if group.verdict == verdict
+        )
+        return element("div", "", *lines)
+
+    rows = (
+        (_name(victim, names), *(cell(groups, verdict) for verdict in _VERDICTS))
+        for victim, groups in list(by_victim.items())[:MAX_ROWS]
+    )
+    counts = ", ".join(f"{findings.count_pairs(verdict):,} {verdict}" for verdict in _VERDICTS)
+    return element(
+        "details",
+        "",
+        element("summary", "", f"Other pairs that shared a node: {counts}"),
+        _table("Verdicts on the other neighbours", ("Victim", *_VERDICTS.values()), rows, len(by_victim)),
+    )
+
+
+def _not_assessed(findings: Findings, names: Names) -> Iterator[Element]:
+    yield element("p", "help", "These workloads were not assessed as victims. They can still be named as aggressors.")
+    rows = (
+        (wording.capitalize(why), f"{len(group):,}", wording.join_names([names[name] for name in group], MAX_ROWS))
+        for why, group in wording.group_not_assessed(findings)
+    )
+    yield _table("Workloads that were not assessed", ("Reason", "#Count", "Workloads"), rows)

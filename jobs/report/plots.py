@@ -1,0 +1,157 @@
+"""Draw the plot of a finding as inline SVG: the victim's latency above, and the aggressor's usage below.
+
+Horizontal positions are percentages, so a plot fills any width while its text keeps its size. Colours come from
+``findings.css``.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from featurestore.evaluation.pair_plots import PairPlot, Series
+from jobs.report.markup import element
+from jobs.report.wording import format_duration
+
+#: Vertical layout in pixels: (top, height) of the two panels, and the baseline of the time labels.
+_SIGNAL_PANEL, _USAGE_PANEL, _TIME_LABELS_Y = (8, 124), (150, 48), 215
+#: Width of a panel's own coordinate system, which is stretched to the available width.
+_WIDTH: Final = 1000
+_TIME_STEPS_S: Final = (10, 30, 60, 120, 300, 600, 900, 1800, *(3600 * hours for hours in (1, 2, 3, 6, 12, 24, 48)))
+_MAX_TIME_LABELS: Final = 6
+_USAGE_NAMES: Final = {
+    "cpu": "CPU usage",
+    "network": "network traffic",
+    "disk": "disk traffic",
+    "activations": "overlapping activations",
+}
+
+Values = Sequence[float | None]
+
+
+def render_plot(plot: PairPlot, victim: str, aggressor: str) -> Element:
+    """Return a figure with a legend, the overview and, for a long history, the close-up."""
+    signal = "Latency" if plot.signal == "latency" else "CPU pressure"
+    usage = _USAGE_NAMES.get(plot.resource, "usage")
+    has_elsewhere = any(value is not None for value in plot.overview.elsewhere)
+    legend = element(
+        "figcaption",
+        "key",
+        element("span", "together", f"{signal} next to {aggressor}"),
+        element("span", "elsewhere", f"{signal} elsewhere") if has_elsewhere else None,
+        element("span", "usage", f"{aggressor}: {usage}"),
+    )
+    description = f"{signal} of {victim} next to {aggressor} and elsewhere, above the aggressor's {usage}"
+    views = [("", plot.overview)]
+    if plot.close_up is not None:
+        views = [
+            ("Close-up, where the aggressor's usage varies most", plot.close_up),
+            ("Whole period, at the aggressor's busiest and quietest moments", plot.overview),
+        ]
+    charts = (
+        element("div", "", element("p", "quiet", title) if title else None, _chart(plot, series, description))
+        for title, series in views
+    )
+    return element("figure", "plot", legend, element("div", "charts", *charts))
+
+
+def _chart(plot: PairPlot, series: Series, description: str) -> Element:
+    first, last = series.times[0], series.times[-1]
+    format_signal = format_duration if plot.signal == "latency" else lambda share: f"{100 * share:g} %"
+    signals = {"elsewhere": series.elsewhere, "together": series.together}
+    return element(
+        "svg",
+        "chart",
+        *_time_axis(first, last),
+        *_panel(series, signals, _SIGNAL_PANEL, format_signal, ticks=(0, 0.5, 1)),
+        *_panel(series, {"usage": series.usage}, _USAGE_PANEL, _usage_format(plot.resource), ticks=(0, 1)),
+        role="img",
+        aria_label=description,
+        height=_TIME_LABELS_Y + 5,
+    )
+
+
+def _panel(
+    series: Series,
+    lines: dict[str, Values],
+    box: tuple[int, int],
+    format_value: Callable[[float], str],
+    ticks: Sequence[float],
+) -> Iterator[Element]:
+    top, height = box
+    maximum = _axis_maximum(list(lines.values()))
+    for share in ticks:
+        y = round(top + height * (1 - share))
+        yield element("line", "grid", x1=0, x2="100%", y1=y, y2=y)
+        yield element("text", "value", format_value(share * maximum) if share else "0", x=-6, y=y + 4)
+    paths = []
+    for name, values in lines.items():
+        runs = list(_runs(series, values, maximum, height))
+        if name == "usage":
+            outlines = (f"M{run[0][0]} {height}L{_points(run)}V{height}" for run in runs)
+            paths.append(element("path", name, d="".join(outlines)))
+            continue
+        paths.append(element("path", name, d="".join(f"M{_points(run)}" for run in runs if len(run) > 1)))
+        if dots := "".join(f"M{_points(run)}h.01" for run in runs if len(run) == 1):
+            paths.append(element("path", f"{name} dots", d=dots))
+    view_box = f"0 0 {_WIDTH} {height}"
+    yield element("svg", "", *paths, y=top, width="100%", height=height, viewBox=view_box, preserveAspectRatio="none")
+
+
+def _runs(series: Series, values: Values, maximum: float, height: int) -> Iterator[list[tuple[float, float]]]:
+    """Yield the coordinates of each stretch of consecutive values. Values above the axis are drawn at its top."""
+    first, span = series.times[0], series.times[-1] - series.times[0]
+    run: list[tuple[float, float]] = []
+    previous = first
+    for time, value in zip(series.times, values, strict=True):
+        if run and (value is None or time - previous > series.max_gap_s):
+            yield run
+            run = []
+        if value is not None:
+            share = min(1.0, max(0.0, value / maximum))
+            run.append((round(_WIDTH * (time - first) / span, 1), round(height * (1 - share), 1)))
+        previous = time
+    if run:
+        yield run
+
+
+def _points(run: Sequence[tuple[float, float]]) -> str:
+    return " ".join(f"{x:g} {y:g}" for x, y in run)
+
+
+def _axis_maximum(lines: Sequence[Values]) -> float:
+    """Return a round upper end for an axis. A few extreme values do not flatten the rest."""
+    top = 0.0
+    for values in lines:
+        if present := sorted(value for value in values if value is not None and value > 0):
+            top = max(top, min(present[-1], 1.5 * present[math.ceil(0.97 * len(present)) - 1]))
+    if not top:
+        return 1.0
+    power = 10.0 ** math.floor(math.log10(top))
+    return next(step * power for step in (1, 1.2, 1.6, 2, 3, 4, 5, 6, 8, 10, 12) if step * power >= top)
+
+
+def _usage_format(resource: str) -> Callable[[float], str]:
+    def format_usage(value: float) -> str:
+        if resource == "cpu":
+            return f"{value:g} {'core' if value == 1 else 'cores'}"
+        if resource == "activations":
+            return f"{value:g}"
+        power = min(3, max(0, math.floor(math.log10(value) / 3)))
+        return f"{value / 1000**power:g} {('B', 'kB', 'MB', 'GB')[power]}/s"
+
+    return format_usage
+
+
+def _time_axis(first: float, last: float) -> Iterator[Element]:
+    span = last - first
+    days = 86_400 * math.ceil(span / _MAX_TIME_LABELS / 86_400)
+    step = next((step for step in _TIME_STEPS_S if span / step <= _MAX_TIME_LABELS), days)
+    for number, seconds in enumerate(range(math.ceil(first / step) * step, math.floor(last) + 1, step)):
+        at = datetime.fromtimestamp(seconds, UTC)
+        day, clock = f"{at:%b} {at.day}", f"{at:%H:%M:%S}" if step < 60 else f"{at:%H:%M}"
+        label = day if seconds % 86_400 == 0 else f"{day} {clock}" if number == 0 else clock
+        x = f"{100 * (seconds - first) / span:.2f}%"
+        yield element("line", "grid", x1=x, x2=x, y1=_SIGNAL_PANEL[0], y2=sum(_USAGE_PANEL) + 4)
+        yield element("text", "time", label, x=x, y=_TIME_LABELS_Y)

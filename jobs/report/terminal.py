@@ -1,0 +1,153 @@
+"""Render findings as a short summary for a terminal of 100 columns."""
+
+import io
+import shutil
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from rich.console import Console, RenderableType
+from rich.padding import Padding
+from rich.table import Table
+from rich.text import Text
+
+from featurestore.evaluation.findings import Finding, Findings, format_change, shorten_names
+from jobs.report import wording
+from jobs.runtime.json_conversion import escape_unprintable
+
+DEFAULT_LIMIT: Final = 10
+_MIN_WIDTH, _MAX_WIDTH = 72, 100
+_MAX_NAMES: Final = 5
+
+Names = Mapping[str, str]
+
+
+def render_summary(findings: Findings, limit: int = DEFAULT_LIMIT) -> str:
+    """Render the findings, with at most `limit` entries per section. Only a terminal gets colours."""
+    is_terminal = sys.stdout.isatty()
+    width = min(_MAX_WIDTH, max(_MIN_WIDTH, shutil.get_terminal_size().columns)) if is_terminal else _MAX_WIDTH
+    buffer = io.StringIO()
+    console = Console(file=buffer, width=width, force_terminal=is_terminal)
+    for part in _sections(findings, limit):
+        console.print(part)
+    return "".join(f"{line.rstrip()}\n" for line in buffer.getvalue().replace("\u00a0", " ").splitlines())
+
+
+def _sections(findings: Findings, limit: int) -> Iterator[RenderableType]:
+    names = shorten_names(findings)
+    yield _text(wording.describe_result(findings), "bold")
+    if findings.since is not None and findings.until is not None and findings.workloads:
+        assessed = f"{findings.assessed:,} of {wording.count_noun(findings.workloads, 'workload')}"
+        yield _text(f"Assessed {assessed}, {wording.format_period(findings.since, findings.until)}.", "dim")
+    if shown := findings.findings[:limit]:
+        yield Padding(_ranking(shown, names), (1, 0, 0, 0), expand=False)
+        if (omitted := len(findings.findings) - limit) > 0:
+            yield _text(f"... and {omitted:,} more; use --limit, --html or -o csv to see them.", "dim")
+        yield Padding(_text(wording.COLUMN_HELP, "dim"), (1, 0, 0, 0))
+    yield from _section("What to do", _advice(shown))
+    yield from _section("Slow for other reasons", _other_causes(findings.other_causes, names, limit))
+    yield from _section("Other neighbours", _neighbours(findings, names))
+    not_assessed = [
+        (f"{len(group):,}", f"{wording.capitalize(why)}: {_join(group, names)}")
+        for why, group in wording.group_not_assessed(findings)
+    ]
+    yield from _section("Not assessed as victims", not_assessed)
+    yield from _section("Missing data and limitations", [("-", note) for note in findings.notes])
+
+
+def _text(text: str, style: str = "") -> Text:
+    return Text(escape_unprintable(text).replace(" %", "\u00a0%"), style, overflow="fold")
+
+
+def _join(workloads: Sequence[str], names: Names) -> str:
+    return wording.join_names([names[name] for name in workloads], _MAX_NAMES)
+
+
+def _section(title: str, rows: Sequence[tuple[str, str]]) -> Iterator[RenderableType]:
+    """Yield a heading and rows of a label and wrapped text, or nothing if there are no rows."""
+    if rows:
+        grid = Table.grid(padding=(0, 2))
+        grid.add_column(max_width=30, overflow="fold")
+        grid.add_column(overflow="fold")
+        for label, text in rows:
+            grid.add_row(_text(label, "cyan"), _text(text))
+        yield Padding(_text(title, "bold"), (1, 0, 0, 0))
+        yield Padding(grid, (0, 0, 0, 2))
+
+
+def _ranking(shown: Sequence[Finding], names: Names) -> Table:
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    table.add_column("#", justify="right", no_wrap=True)
+    for header in ("Victim", "Aggressor"):
+        table.add_column(header, overflow="fold")
+    for header in ("Slowdown", "90 % interval", "Affected", "Time lost"):
+        table.add_column(header, justify="right", no_wrap=True)
+    for finding in shown:
+        table.add_row(
+            str(finding.rank),
+            _text(names[finding.victim]),
+            _text(names[finding.aggressor]),
+            _text(format_change(finding.slowdown), "bold red" if (finding.slowdown or 0.0) >= 0.25 else "yellow"),
+            wording.format_interval(finding),
+            wording.format_share(finding.affected_share),
+            wording.format_cost(finding) if finding.signal == "latency" else "CPU pressure",
+        )
+    return table
+
+
+def _advice(shown: Sequence[Finding]) -> list[tuple[str, str]]:
+    """Return each distinct advice once, with the ranks that it applies to."""
+    ranks: dict[str, list[int]] = {}
+    for finding in shown:
+        ranks.setdefault(finding.advice, []).append(finding.rank or 0)
+    return [(_format_ranks(numbers), advice) for advice, numbers in ranks.items()]
+
+
+def _format_ranks(ranks: Sequence[int]) -> str:
+    """Format ascending ranks with ranges: "1-3, 5"."""
+    starts = [rank for rank in ranks if rank - 1 not in ranks]
+    ends = [rank for rank in ranks if rank + 1 not in ranks]
+    return ", ".join(str(start) if start == end else f"{start}-{end}" for start, end in zip(starts, ends, strict=True))
+
+
+def _other_causes(causes: Sequence[Finding], names: Names, limit: int) -> list[tuple[str, str]]:
+    """Return one row per cause, which lists the workloads and gives the advice once."""
+    by_cause: dict[str, list[Finding]] = {}
+    for finding in causes:
+        by_cause.setdefault(finding.cause, []).append(finding)
+    rows = []
+    for cause, group in by_cause.items():
+        entries = [
+            names[finding.victim]
+            + (f" with {names[finding.related]}" if finding.related else "")
+            + ("" if finding.slowdown is None else f" ({format_change(finding.slowdown)})")
+            for finding in group
+        ]
+        label = cause.replace("_", " ").replace("cpu", "CPU")
+        rows.append((label, f"{wording.join_names(entries, max(1, limit // 2))}. {group[0].advice}"))
+    return rows
+
+
+def _neighbours(findings: Findings, names: Names) -> list[tuple[str, str]]:
+    rows = []
+    suspects = [
+        f"{names[name]} for {names[group.victim]}"
+        for group in findings.neighbours
+        if group.verdict == "suspected"
+        for name in group.workloads
+    ]
+    if suspects:
+        rows.append(("suspected", f"{wording.join_names(suspects, 3)}. More history is needed to be sure."))
+    if cleared := findings.count_pairs("cleared"):
+        doubtful = {finding.aggressor for finding in findings.findings}
+        candidates: set[str] = set()
+        for group in findings.neighbours:
+            (candidates if group.verdict == "cleared" else doubtful).update(group.workloads)
+        harmless = sorted(candidates - doubtful)
+        everywhere = f" Harmless to every assessed neighbour: {_join(harmless, names)}." if harmless else ""
+        rows.append(("cleared", f"{wording.count_noun(cleared, 'pair')} shared a node without a slowdown.{everywhere}"))
+    unknown: dict[str, int] = {}
+    for group in findings.neighbours:
+        if group.verdict == "unknown":
+            unknown[group.explanation] = unknown.get(group.explanation, 0) + len(group.workloads)
+    return rows + [("unknown", f"{wording.count_noun(count, 'pair')}: {why}.") for why, count in unknown.items()]
