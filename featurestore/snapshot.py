@@ -121,6 +121,29 @@ TABLES: Mapping[str, pa.Schema] = {
         slowdown_p95=pa.float64(),  # Slowdown of the 95th percentile. Null if it was not estimated.
         signal=_TEXT,  # For estimates from windows, latency or cpu_pressure. Null for those from activations.
     ),
+    "window_pairs": make_schema(  # The columns of `featurestore.schemas.WINDOW_PAIRS` that findings need.
+        cluster=_TEXT,
+        victim=_TEXT,
+        aggressor=_TEXT,
+        resource=_TEXT,
+        affected_share=pa.float64(),
+        latency_cost_s_per_day=pa.float64(),
+        remote_slowdown=pa.float64(),
+        note=_TEXT,
+    ),
+    "workload_assessments": make_schema(  # Likewise for `featurestore.schemas.WORKLOAD_ASSESSMENTS`.
+        cluster=_TEXT,
+        workload=pa.string(),
+        signal=_TEXT,
+        assessed=pa.bool_(),
+        reason=_TEXT,
+        cpu_limit_slowdown=pa.float64(),
+        own_load_slowdown=pa.float64(),
+        shared_backend_slowdown=pa.float64(),
+    ),
+    "pair_plots": make_schema(  # A `featurestore.evaluation.pair_plots.PairPlot` as JSON for each top finding.
+        cluster=_TEXT, victim=_TEXT, aggressor=_TEXT, document=pa.string()
+    ),
     "placements": make_schema(
         cluster=_TEXT,
         uid=pa.string(),

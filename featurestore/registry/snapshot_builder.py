@@ -179,7 +179,7 @@ def _read_model_table(
     Consistent regions of stream jobs are modelled like functions. They are omitted here, except as the victim of a
     pair.
     """
-    function = "aggressor" if name == "pairs" else "function"
+    function = next(column for column in ("aggressor", "function", "workload") if column in TABLES[name].names)
     columns = ", ".join(f'p."{column}"' for column in TABLES[name].names)
     return queries.query_arrow(
         con,

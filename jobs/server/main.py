@@ -38,7 +38,7 @@ from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status_files import WatchStatus
 from jobs.runtime.tls import create_tls_context
-from jobs.server.api import decisions, health_and_metrics, recommendations, replication, tables, ui
+from jobs.server.api import decisions, findings, health_and_metrics, recommendations, replication, tables, ui
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy
 from jobs.server.connection_balancing import BalancingServer, ConnectionCounts
@@ -204,8 +204,9 @@ class Worker:
             decisions.create_router(self._decision_log, self.decision_queue, self._snapshot, clusters),
             ui.create_static_router(),
             ui.create_data_router(
-                self._snapshot, clusters, self._directory, explain_pair, settings.advice.stale_after
+                self._snapshot, clusters, self._directory, explain_pair, settings.advice.stale_after, intervals
             ),
+            findings.create_router(self._snapshot, clusters, settings.advice.stale_after + settings.schedule.learn),
             replication.create_router(settings.store),
             health_and_metrics.create_router(
                 self._metrics, partial(get_readiness, self.state, self.cluster_cache, starting_until)

@@ -30,7 +30,7 @@ from jobs.hpa.intent_store import IntentStore
 from jobs.metrics.exposition import MetricsExporter
 from jobs.runtime.http_errors import ASGIApp
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
-from jobs.server.api import decisions, health_and_metrics, recommendations, replication, tables, ui
+from jobs.server.api import decisions, findings, health_and_metrics, recommendations, replication, tables, ui
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy, Token
 from jobs.server.middleware import trace_decisions
@@ -153,7 +153,8 @@ class FakeBackend:
             tables.create_router(get_snapshot, configured, self._directory),
             decisions.create_router(decision_log, self, get_snapshot, configured),
             ui.create_static_router(),
-            ui.create_data_router(get_snapshot, configured, self._directory, explain, stale_after),
+            ui.create_data_router(get_snapshot, configured, self._directory, explain, stale_after, {}),
+            findings.create_router(get_snapshot, configured, stale_after),
             replication.create_router(store or self.store),
             health_and_metrics.create_router(self.metrics, lambda: Readiness("ready", self.snapshot.version, False)),
             hosts_api.create_router(self.hosts, self.counters.record_feature_rejection),

@@ -16,6 +16,7 @@ from litestar.params import FromPath
 
 from featurestore.snapshot import Snapshot
 from jobs.config.client_factories import require_known_cluster
+from jobs.report.html import read_style_sheet
 from jobs.runtime.digest_headers import etag_matches, sha256_bytes
 from jobs.runtime.filter_validation import parse_count
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
@@ -73,6 +74,7 @@ def create_static_router() -> Router:
         for file in resources.files("jobs.server.api").joinpath("static").iterdir()
         if PurePath(file.name).suffix in _MEDIA_TYPES
     }
+    files["findings.css"] = read_style_sheet().encode()
     digests = {name: sha256_bytes(content)[:32] for name, content in files.items()}
 
     def respond(request: HttpRequest, name: str) -> Response[Any]:
@@ -106,6 +108,7 @@ def create_data_router(
     directory: Path | None,
     explain: Explain,
     stale_after: timedelta,
+    source_intervals: Mapping[str, timedelta],
 ) -> Router:
     """Create the routes that supply the UI's data.
 
@@ -115,6 +118,7 @@ def create_data_router(
         directory: The supervisor's shared directory, which has fresher source health than the snapshot.
         explain: Explains a pair. It raises `SourceError` if the store cannot be read.
         stale_after: Age at which a snapshot counts as stale.
+        source_intervals: How often each source is collected. Its data is stale `stale_after` later.
     """
     heat_maps = _HeatMapCache()
     # An explanation reads many activations. Run one at a time to keep the webhook responsive.
@@ -134,7 +138,7 @@ def create_data_router(
         read_query(request)  # Rejects all parameters.
         snapshot = get_snapshot()
         health = latest_health(snapshot, read_shared_status(directory))
-        return build_sources_report(snapshot, health, stale_after, datetime.now(UTC))
+        return build_sources_report(snapshot, health, stale_after, datetime.now(UTC), source_intervals)
 
     @get(
         "/v1/loads",

@@ -1,7 +1,7 @@
 """Pure functions that compute the web UI's data from a snapshot: source health, node loads and the heat map."""
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
@@ -17,7 +17,11 @@ from pipeline.errors import BadInput
 
 
 class Source(msgspec.Struct, frozen=True):
-    """Health of one data source. `staleness_s` is the age of its newest data in seconds, or null without data."""
+    """Health of one data source.
+
+    `staleness_s` is the age of its newest data in seconds, or null without data. `stale` says that newer data is
+    overdue, whatever the outcome of the last collection.
+    """
 
     source: str
     outcome: str
@@ -26,6 +30,7 @@ class Source(msgspec.Struct, frozen=True):
     last_attempt: datetime | None
     watermark: datetime | None
     staleness_s: float | None
+    stale: bool
     refused: int
     rows_total: int
     errors_total: int
@@ -76,7 +81,7 @@ def build_heat_map(snapshot: Snapshot, cluster: str | None, search: str, size: i
     Raises:
         BadInput: If `cluster` is None and the snapshot has several clusters.
     """
-    cluster = _resolve_cluster(snapshot, cluster)
+    cluster = resolve_cluster(snapshot, cluster)
     table = snapshot["pairs"].select(list(TABLE_SPECS["interference"].columns))
     table = decode_dictionaries(table.filter(pc.equal(table["cluster"].cast(pa.string()), cluster)))
     table = table.filter(pc.equal(pc.fill_null(table["node_type"], ""), ""))
@@ -101,7 +106,8 @@ def build_heat_map(snapshot: Snapshot, cluster: str | None, search: str, size: i
     )
 
 
-def _resolve_cluster(snapshot: Snapshot, cluster: str | None) -> str:
+def resolve_cluster(snapshot: Snapshot, cluster: str | None) -> str:
+    """Return the named cluster or else the only one. Raise `BadInput` if there are several and none is named."""
     clusters = snapshot.clusters
     if cluster is None and len(clusters) > 1:
         raise BadInput(f"cluster: parameter is required; choose one of {', '.join(clusters)}")
@@ -212,9 +218,12 @@ def _filter_nodes(table: pa.Table, wanted: pa.Array) -> pa.Table:
 
 
 def build_sources_report(
-    snapshot: Snapshot, health: Iterable[SourceHealth], stale_after: timedelta, now: datetime
+    snapshot: Snapshot, health: Iterable[SourceHealth], stale_after: timedelta, now: datetime, intervals: Mapping[str, timedelta]
 ) -> Sources:
-    """Describe the snapshot and the health of each source at the time `now`."""
+    """Describe the snapshot and the health of each source at the time `now`.
+
+    A source is stale if its data is older than its collection interval in `intervals` plus `stale_after`.
+    """
     items = [
         Source(
             source=entry.source,
@@ -223,7 +232,8 @@ def build_sources_report(
             last_success=_to_datetime(entry.last_success),
             last_attempt=_to_datetime(entry.last_attempt),
             watermark=_to_datetime(entry.watermark),
-            staleness_s=_staleness(entry, now),
+            staleness_s=(age_s := _staleness(entry, now)),
+            stale=(age_s or 0.0) > (intervals.get(entry.source, timedelta(0)) + stale_after).total_seconds(),
             refused=entry.refused,
             rows_total=entry.rows_total,
             errors_total=entry.errors_total,

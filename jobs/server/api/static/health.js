@@ -4,17 +4,18 @@ import { get } from "./api.js";
 import { byId, h, reconcile, setText } from "./dom.js";
 import { count, duration, time } from "./format.js";
 
-const MARKS = { ok: "●", partial: "▲", failed: "✖", timeout: "✖" };
-const KINDS = { ok: "good", partial: "fair" };
+const MARKS = { ok: "●", stale: "▲", partial: "▲", failed: "✖", timeout: "✖" };
+const KINDS = { ok: "good", stale: "fair", partial: "fair" };
 
 const state = (source) => {
-  const outcome = source.outcome || "never run";
-  const kind = KINDS[source.outcome] ?? (source.outcome ? "bad" : "none");
+  // An old success says nothing about the present.
+  const outcome = source.stale && source.outcome === "ok" ? "stale" : source.outcome || "never run";
+  const kind = KINDS[outcome] ?? (source.outcome ? "bad" : "none");
   const reason = source.reason && source.reason !== source.outcome ? `: ${source.reason.replaceAll("_", " ")}` : "";
   return h(
     "span",
     { class: `state ${kind}` },
-    h("span", { "aria-hidden": "true", class: "mark" }, MARKS[source.outcome] ?? "○"),
+    h("span", { "aria-hidden": "true", class: "mark" }, MARKS[outcome] ?? "○"),
     ` ${outcome}${reason}`,
   );
 };
@@ -44,6 +45,8 @@ function summary(report) {
   const succeeded = `${report.total - failing.length} of ${report.total} sources succeeded in their latest collection`;
   const failures = failing.map((item) => `${item.source} ${item.outcome}`).join(", ");
   parts.push(`. ${succeeded}${failures ? `; ${failures}` : ""}.`);
+  const stale = report.items.filter((item) => item.stale).length;
+  if (stale) parts.push(h("strong", { class: "fair" }, ` ${stale} ${stale === 1 ? "has" : "have"} stale data.`));
   return parts;
 }
 

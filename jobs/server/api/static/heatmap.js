@@ -27,7 +27,7 @@ function cellText(cell) {
   if (!hasEstimate(cell)) return "?";
   const number = formatPercent(100 * cell.slowdown);
   if (cell.status === "predicted") return `(${number})`;
-  return cell.status === "shared_cause" ? `~${number}` : number;
+  return ["shared_cause", "related"].includes(cell.status) ? `~${number}` : number;
 }
 
 function cellLabel(victim, aggressor, cell) {
@@ -125,7 +125,7 @@ function grid(map, onSelect) {
 
 function summary(map, search) {
   if (!map.victims.length) {
-    return search ? `No pair contains a function matching “${search}”.` : "No pairs have been estimated yet.";
+    return search ? `No pair contains a workload matching “${search}”.` : "No pairs have been estimated yet.";
   }
   const part = (names, total, role) =>
     names.length < total

@@ -5,6 +5,7 @@ import * as recommend from "./recommend.js";
 import * as decisions from "./decisions.js";
 import { byId, h, showMessage, debounce } from "./dom.js";
 import * as evidence from "./evidence.js";
+import * as findings from "./findings.js";
 import { timeZoneNote } from "./format.js";
 import * as health from "./health.js";
 import * as heatmap from "./heatmap.js";
@@ -45,6 +46,7 @@ function updateClusters(clusters) {
 const explain = (victim, aggressor, cell) => evidence.show(cluster(), victim, aggressor, cell).catch(showError);
 
 const SECTIONS = {
+  findings: () => findings.refresh(cluster()),
   nodes: () => nodes.refresh(cluster()),
   pairs: () => heatmap.refresh(cluster(), explain),
   decisions: () => decisions.refresh(cluster()),
@@ -80,8 +82,13 @@ function listen() {
   byId("refresh").addEventListener("click", refresh);
   byId("cluster").addEventListener("change", () => {
     evidence.close();
+    findings.resetLimit();
     nodes.resetLimit();
     refresh();
+  });
+  byId("findings-more").addEventListener("click", () => {
+    findings.raiseLimit();
+    refreshSection("findings")();
   });
   byId("nodes-search").addEventListener("input", nodes.resetLimit);
   byId("nodes-search").addEventListener("input", debounce(refreshSection("nodes")));

@@ -12,6 +12,7 @@ from jobs.server.auth import Token
 from tests.support.service import FakeBackend, serve_app
 
 FILES = {item.name: item for item in resources.files("jobs.server.api").joinpath("static").iterdir()}
+FILES["findings.css"] = resources.files("jobs.report").joinpath("findings.css")
 
 
 @pytest.fixture(scope="module")
