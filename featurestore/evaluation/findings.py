@@ -1,7 +1,7 @@
 """Turn a trained model into findings: who slows down whom, what it costs, and what to do about it.
 
-`colocate scan`, its HTML report and the web UI all show the `Findings` that `build_findings` returns. This module does
-no input or output.
+`colocate scan`, its HTML report and the web UI all show the `Findings` that `build_findings` returns. This module
+does no input or output.
 """
 
 from collections import Counter
@@ -30,8 +30,8 @@ _MIN_REMOTE_SLOWDOWN: Final = 0.05
 _DAY_S: Final = 86_400.0
 
 NO_CALLS_NOTE: Final = (
-    "No service mesh metrics show which workloads call each other. A workload that waits for a busy callee on its node"
-    " looks like that callee's victim, so check whether a victim calls its aggressor before you separate them."
+    "No service mesh metrics show which workloads call each other. A workload that waits for a busy callee on its"
+    " node looks like that callee's victim, so check whether a victim calls its aggressor before you separate them."
 )
 
 _EXPLANATIONS: Final = {
@@ -49,7 +49,7 @@ _OWN_CAUSES: Final = {
     "own_load": ("add_replicas", "It is slower when its own request rate is high. Add replicas or scale up earlier."),
     "shared_backend": (
         "check_backend",
-        "It is slower on all nodes at once. Look at the databases and services that it calls; moving it will not help.",
+        "It is slower on all nodes at once. Check the databases and services that it calls. Moving it will not help.",
     ),
 }
 _RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
@@ -156,7 +156,8 @@ def build_findings(snapshot: Snapshot, cluster: str, *, nodes: int | None = None
         cluster: The cluster to describe.
         nodes: Number of nodes in the cluster. By default, those in the snapshot are counted.
     """
-    tables = {name: _select_cluster(snapshot, name, cluster) for name in FINDING_TABLES}
+    names = ("pairs", "window_pairs", "workload_assessments", "functions", "base_times")
+    tables = {name: _select_cluster(snapshot, name, cluster) for name in names}
     if nodes is None:
         nodes = _select_cluster(snapshot, "nodes", cluster).num_rows
     pairs = _join_pairs(tables)
@@ -187,13 +188,8 @@ def build_findings(snapshot: Snapshot, cluster: str, *, nodes: int | None = None
     )
 
 
-#: The tables of a model from which findings are built.
-FINDING_TABLES: Final = ("pairs", "window_pairs", "workload_assessments", "functions", "base_times")
-
-
-def rank_neighbours(snapshot: Snapshot, cluster: str) -> list[Finding]:
-    """Return only the noisy neighbours of `build_findings`."""
-    tables = {name: _select_cluster(snapshot, name, cluster) for name in FINDING_TABLES}
+def rank_neighbours(tables: Mapping[str, pa.Table]) -> list[Finding]:
+    """Return only the noisy neighbours, given a model's pairs, window_pairs, functions and base_times."""
     return _rank(_join_pairs(tables), tables, single_node=False)
 
 
@@ -244,7 +240,13 @@ def _select_cluster(snapshot: Snapshot, name: str, cluster: str) -> pa.Table:
 def _join_pairs(tables: Mapping[str, pa.Table]) -> pa.Table:
     """Return the estimates over all node types, with the window estimator's details where there are any."""
     pairs = tables["pairs"].filter(pc.equal(pc.fill_null(tables["pairs"]["node_type"], ""), ""))
-    return pairs.join(tables["window_pairs"], ["victim", "aggressor"], join_type="left outer", use_threads=False)
+    keys, details = (
+        ["victim", "aggressor"],
+        ["resource", "affected_share", "latency_cost_s_per_day", "remote_slowdown"],
+    )
+    return pairs.join(
+        tables["window_pairs"].select([*keys, *details, "note"]), keys, join_type="left outer", use_threads=False
+    )
 
 
 def _function_profiles(tables: Mapping[str, pa.Table]) -> dict[str, Row]:

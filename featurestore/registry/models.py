@@ -28,8 +28,14 @@ SNAPSHOT_TABLES: Mapping[str, str] = {
     "company": "company",
 }
 
+#: All tables of a model that the snapshot holds: those above, and those that only the findings need.
+PUBLISHED_TABLES: Mapping[str, str] = {
+    **SNAPSHOT_TABLES,
+    **{name: name for name in ("window_pairs", "workload_assessments", "pair_plots")},
+}
+
 #: Store table for every table of a model, including diagnostics.
-_MODEL_TABLES: Mapping[str, str] = {**SNAPSHOT_TABLES, **{name: name for name in DETAIL_TABLES}}
+_MODEL_TABLES: Mapping[str, str] = {**PUBLISHED_TABLES, **{name: name for name in DETAIL_TABLES}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +108,7 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
             model.chosen and activate,
         ],
     )
-    _insert_tables(con, model.cluster, model.model, tables)
+    insert_tables(con, model.cluster, model.model, tables)
     expired = con.execute(
         "SELECT model FROM models WHERE cluster = ? AND NOT promoted ORDER BY number DESC OFFSET ?",
         [model.cluster, max(0, keep - 1)],
@@ -110,7 +116,7 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
     _delete_models(con, model.cluster, [name for (name,) in expired])
 
 
-def _insert_tables(con: DuckDBPyConnection, cluster: str, model: str, tables: Mapping[str, pa.Table]) -> None:
+def insert_tables(con: DuckDBPyConnection, cluster: str, model: str, tables: Mapping[str, pa.Table]) -> None:
     """Insert a trained model's result tables, such as its pair estimates, into the database."""
     for name, rows in tables.items():
         columns = [column for column in rows.column_names if column != "cluster"]

@@ -13,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.registry.models import SNAPSHOT_TABLES
+from featurestore.registry.models import PUBLISHED_TABLES
 from featurestore.registry.snapshot_file import write_snapshot
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import queries, regions
@@ -125,7 +125,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         "drives": queries.query_arrow(con, _DRIVES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "regions": regions.read_regions(con),
         "health": queries.read_source_health(con),
-        **{name: _read_model_table(con, name, store_table) for name, store_table in SNAPSHOT_TABLES.items()},
+        **{name: _read_model_table(con, name, store_table) for name, store_table in PUBLISHED_TABLES.items()},
     }
     tables = {name: raw_tables[name].select(schema.names).cast(schema) for name, schema in TABLES.items()}
     return Snapshot(
@@ -151,7 +151,7 @@ def build_model_snapshot(con: DuckDBPyConnection, cluster: str, model: str) -> S
     metrics = json.loads(text)
     raw_tables = {
         name: _read_model_table(con, name, store_table, condition, parameters)
-        for name, store_table in SNAPSHOT_TABLES.items()
+        for name, store_table in PUBLISHED_TABLES.items()
     }
     return Snapshot(
         version=model,

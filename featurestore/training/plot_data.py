@@ -3,8 +3,7 @@
 The plots are saved with the model and published in the snapshot, so that a server can show them without the database.
 """
 
-from collections.abc import Iterator, Sequence
-from datetime import datetime
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -14,9 +13,16 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import to_floats, to_ints
-from featurestore.evaluation.findings import Finding
+from featurestore.evaluation.findings import MIN_PROBABILITY, Finding, rank_neighbours
 from featurestore.evaluation.pair_plots import Activations, PairPlot, build_activation_plot, build_plot
+from featurestore.registry import models
+from featurestore.registry.models import Model
+from featurestore.snapshot import iter_rows
+from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
+
+#: Runs a query on the model's cluster and period, with further parameters.
+_Read = Callable[[str, Mapping[str, object]], pa.Table]
 
 #: Number of findings, from the top, that get a plot.
 MAX_PLOTS: Final = 200
@@ -60,65 +66,62 @@ SELECT list_position($functions, function) AS function, (hash(node) >> 1)::BIGIN
     epoch("end") AS "end", latency_ms / 1000 AS latency_s
 FROM (
     SELECT function, node, "start", "end", latency_ms FROM activation_use
-    WHERE cluster = $cluster AND "start" >= $since AND "start" < $until AND node IS NOT NULL AND "end" IS NOT NULL
+    WHERE cluster = $cluster AND "start" >= $since AND "start" <= $until AND node IS NOT NULL AND "end" IS NOT NULL
         AND latency_ms IS NOT NULL
     ORDER BY "start" DESC LIMIT $limit
 )
 """
 
 
-def build_plot_table(
-    con: DuckDBPyConnection,
-    cluster: str,
-    since: datetime,
-    until: datetime,
-    window_findings: Sequence[Finding],
-    function_findings: Sequence[Finding],
-) -> pa.Table:
-    """Return the model table ``pair_plots``: victim, aggressor and a `PairPlot` as JSON.
+def save_plots(store: Store, model: Model) -> None:
+    """Compute the plots of a saved model's top findings, and add them to the model as the table ``pair_plots``."""
+    if model.window_start is None or model.window_end is None:
+        return
+    tables = store.read(partial(_read_finding_tables, model=model))
+    from_windows = {(row["victim"], row["aggressor"]) for row in iter_rows(tables["pairs"]) if row["signal"]}
+    findings = rank_neighbours(tables)[:MAX_PLOTS]
+    workloads = [finding for finding in findings if (finding.victim, finding.aggressor) in from_windows]
+    functions = [finding for finding in findings if (finding.victim, finding.aggressor) not in from_windows]
 
-    Args:
-        con: Connection to the store.
-        cluster: The model's cluster.
-        since: Start of the plotted period.
-        until: End of the plotted period.
-        window_findings: The findings that were estimated from windows.
-        function_findings: The findings that were estimated from activations.
-    """
-    read = partial(_query, con, {"cluster": cluster, "since": since, "until": until})
-    plots = [*_plot_functions(read, function_findings)]
-    for first in range(0, len(window_findings), _PAIRS_PER_QUERY):
-        plots += _plot_windows(read, window_findings[first : first + _PAIRS_PER_QUERY])
+    def read(query: str, values: Mapping[str, object]) -> pa.Table:
+        period = {"cluster": model.cluster, "since": model.window_start, "until": model.window_end}
+        return store.read(lambda con: query_arrow(con, query, {**period, **values}))
+
+    plots = [*_plot_functions(read, functions)]
+    for first in range(0, len(workloads), _PAIRS_PER_QUERY):
+        plots += _plot_windows(read, workloads[first : first + _PAIRS_PER_QUERY])
     rows = [
         {"victim": finding.victim, "aggressor": finding.aggressor, "document": msgspec.json.encode(plot).decode()}
         for finding, plot in plots
         if plot is not None
     ]
-    return pa.Table.from_pylist(rows, pa.schema(dict.fromkeys(("victim", "aggressor", "document"), pa.string())))
+    if rows:
+        table = pa.Table.from_pylist(rows)
+        store.write(lambda con: models.insert_tables(con, model.cluster, model.model, {"pair_plots": table}))
 
 
-def _query(con: DuckDBPyConnection, period: dict[str, object], query: str, **values: object) -> pa.Table:
-    return query_arrow(con, query, period | values)
+def _read_finding_tables(con: DuckDBPyConnection, model: Model) -> dict[str, pa.Table]:
+    query = "SELECT * FROM pairs WHERE cluster = ? AND model = ? AND status = 'observed' AND probability >= ?"
+    return {
+        "pairs": query_arrow(con, query, [model.cluster, model.model, MIN_PROBABILITY]),
+        **{name: models.read_table(con, model, name) for name in ("window_pairs", "functions", "base_times")},
+    }
 
 
-def _plot_windows(read: "partial[pa.Table]", findings: Sequence[Finding]) -> Iterator[tuple[Finding, PairPlot | None]]:
-    table = read(
-        _WINDOW_SERIES,
-        **{f"{name}s": [getattr(row, name) for row in findings] for name in ("victim", "aggressor", "signal", "resource")},
-    )
+def _plot_windows(read: _Read, findings: Sequence[Finding]) -> Iterator[tuple[Finding, PairPlot | None]]:
+    fields = ("victim", "aggressor", "signal", "resource")
+    table = read(_WINDOW_SERIES, {f"{name}s": [getattr(finding, name) for finding in findings] for name in fields})
     bounds = np.searchsorted(to_ints(table["pair"], -1), np.arange(len(findings) + 1))
     columns = [to_floats(table[name]) for name in ("start", "together", "elsewhere", "usage")]
     for finding, first, last in zip(findings, bounds, bounds[1:], strict=False):
         yield finding, build_plot(finding.signal, finding.resource or "cpu", *(each[first:last] for each in columns))
 
 
-def _plot_functions(
-    read: "partial[pa.Table]", findings: Sequence[Finding]
-) -> Iterator[tuple[Finding, PairPlot | None]]:
+def _plot_functions(read: _Read, findings: Sequence[Finding]) -> Iterator[tuple[Finding, PairPlot | None]]:
     if not findings:
         return
     names = sorted({name for finding in findings for name in (finding.victim, finding.aggressor)})
-    table = read(_ACTIVATIONS, functions=names, limit=_MAX_ACTIVATIONS)
+    table = read(_ACTIVATIONS, {"functions": names, "limit": _MAX_ACTIVATIONS})
     function, node = to_ints(table["function"], 0), to_ints(table["node"], 0)
     start, end, latency_s = (to_floats(table[name]) for name in ("start", "end", "latency_s"))
     activations = {}

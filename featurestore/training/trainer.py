@@ -54,6 +54,7 @@ from featurestore.training.plan import (
     plan_training,
     stored_usage_final_until,
 )
+from featurestore.training.plot_data import save_plots
 from featurestore.training.promotion import Promotion, current_promotion, decide_promotion, load_incumbent
 from featurestore.training.report import TrainingReport, build_report
 from featurestore.training.window_training import WINDOWS_METRIC, WindowResult
@@ -143,6 +144,8 @@ class Trainer:
         promotion = self._validate(plan, result, activation_pairs)
         model = self._describe_model(name, started, reason, plan, result, promotion)
         self._save(plan, result, model, promotion, finished)
+        if result.changed and chunk is None:
+            save_plots(self.store, model)
         snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
 
         current_model = model if result.changed else plan.context.newest_model or model

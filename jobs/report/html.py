@@ -76,7 +76,13 @@ def _findings(findings: Findings, plots: Plots, limit: int, level: int) -> Eleme
     if shown:
         parts += [_ranking(shown, len(findings.findings), names), element("p", "help", wording.COLUMN_HELP)]
     parts += (
-        _card(finding, plots.get((finding.victim, finding.aggressor)), neighbours.get(finding.victim, ()), names, heading)
+        _card(
+            finding,
+            plots.get((finding.victim, finding.aggressor)),
+            neighbours.get(finding.victim, ()),
+            names,
+            heading,
+        )
         for finding in shown
     )
     if findings.other_causes:
@@ -203,7 +209,9 @@ def _other_causes(causes: Sequence[Finding], names: Names) -> Element:
         )
         for finding in causes[:MAX_ROWS]
     )
-    return _table("Slowdowns without a noisy neighbour", ("Workload", "Cause", "#Slowdown", "What to do"), rows, len(causes))
+    return _table(
+        "Slowdowns without a noisy neighbour", ("Workload", "Cause", "#Slowdown", "What to do"), rows, len(causes)
+    )
 
 
 def _neighbours(findings: Findings, by_victim: Mapping[str, Sequence[Neighbours]], names: Names) -> Element:

@@ -107,7 +107,9 @@ def _format_ranks(ranks: Sequence[int]) -> str:
     """Format ascending ranks with ranges: "1-3, 5"."""
     starts = [rank for rank in ranks if rank - 1 not in ranks]
     ends = [rank for rank in ranks if rank + 1 not in ranks]
-    return ", ".join(str(start) if start == end else f"{start}-{end}" for start, end in zip(starts, ends, strict=True))
+    return ", ".join(
+        str(start) if start == end else f"{start}-{end}" for start, end in zip(starts, ends, strict=True)
+    )
 
 
 def _other_causes(causes: Sequence[Finding], names: Names, limit: int) -> list[tuple[str, str]]:
@@ -145,7 +147,9 @@ def _neighbours(findings: Findings, names: Names) -> list[tuple[str, str]]:
             (candidates if group.verdict == "cleared" else doubtful).update(group.workloads)
         harmless = sorted(candidates - doubtful)
         everywhere = f" Harmless to every assessed neighbour: {_join(harmless, names)}." if harmless else ""
-        rows.append(("cleared", f"{wording.count_noun(cleared, 'pair')} shared a node without a slowdown.{everywhere}"))
+        rows.append(
+            ("cleared", f"{wording.count_noun(cleared, 'pair')} shared a node without a slowdown.{everywhere}")
+        )
     unknown: dict[str, int] = {}
     for group in findings.neighbours:
         if group.verdict == "unknown":

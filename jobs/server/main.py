@@ -10,6 +10,7 @@ import socket
 import sys
 import time
 from collections.abc import Sequence
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
@@ -197,6 +198,7 @@ class Worker:
         settings = self._settings
         clusters = client_factories.configured_clusters(settings)
         explain_pair = partial(explain, settings, timeout=STORE_TIMEOUT)
+        intervals = {name: value for name, value in settings.schedule if isinstance(value, timedelta)}
         starting_until = 0.0 if settings.replica.writer is None else time.monotonic() + _FIRST_SNAPSHOT_TIMEOUT_S
         return [
             recommendations.create_router(advisor.recommend),

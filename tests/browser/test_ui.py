@@ -43,7 +43,14 @@ def page(tab: BrowserTab) -> Page:
 
 
 def wait_until_loaded(page: Page) -> None:
-    for part in ("#sources tr", "#node-rows tr", "#map tbody tr", "#decision-rows tr", "#region-rows tr"):
+    for part in (
+        "#findings .finding",
+        "#sources tr",
+        "#node-rows tr",
+        "#map tbody tr",
+        "#decision-rows tr",
+        "#region-rows tr",
+    ):
         expect(page.locator(part).first).to_be_visible()
 
 
@@ -67,7 +74,7 @@ def test_health_shows_latest_result_of_each_source(demo: Demo, tab: BrowserTab) 
     )
     assert set(shown) == {source for source, *_ in last}
     for source, outcome, finished, number in last:
-        word = "✖ failed: timeout" if outcome == "failed" else "● ok"
+        word = "✖ failed: timeout" if outcome == "failed" else "▲ stale"  # The recording is months old.
         assert (shown[source][1], shown[source][5], shown[source][6]) == (word, local_time(finished), f"{number:,}")
     marks = dict(rows(demo, 'SELECT source, min("at") FROM watermarks GROUP BY source'))
     assert {source: row[4] for source, row in shown.items()} == {
@@ -75,7 +82,22 @@ def test_health_shows_latest_result_of_each_source(demo: Demo, tab: BrowserTab) 
     }
     summary = tab.page.inner_text("#snapshot")
     succeeded = f"{len(shown) - 1} of {len(shown)} sources succeeded in their latest collection"
-    assert f"{succeeded}; workflows failed." in summary
+    assert f"{succeeded}; workflows failed. {len(shown) - 1} have stale data." in summary
+
+
+def test_page_opens_with_the_most_costly_findings_and_their_plots(demo: Demo, tab: BrowserTab) -> None:
+    page = tab.page
+    assert page.locator("main h2").first.inner_text() == "Findings"
+    expect(page.locator("#findings-stale")).to_contain_text("Stale")
+    stored = rows(demo, "SELECT victim, aggressor, slowdown FROM pairs JOIN models USING (cluster, model)"
+                        " WHERE promoted AND status = 'observed' AND probability >= 0.9")  # fmt: skip
+    slowdowns = {(victim, aggressor): f"+{round(100 * slowdown)} %" for victim, aggressor, slowdown in stored}
+    shown = tab.texts("#findings .scroll:first-of-type tbody tr")[:5]
+    assert [row[0] for row in shown] == list("12345")
+    assert [row[3] for row in shown] == [slowdowns[row[1], row[2]] for row in shown]
+    expect(page.locator("#findings .finding .plot")).to_have_count(5)
+    page.click("#findings-more")
+    expect(page.locator("#findings .finding .plot")).to_have_count(min(20, len(stored)))
 
 
 def test_times_show_utc_on_hover(demo: Demo, page: Page) -> None:
@@ -330,7 +352,7 @@ def test_keyboard_navigation(demo: Demo, tab: BrowserTab, chromium: Browser) -> 
         assert fresh.focused() == "Skip to content"
         page.keyboard.press("Enter")
         page.keyboard.press("Tab")
-        assert fresh.focused() == "Table of sources"
+        assert fresh.focused() == "Noisy neighbours, ranked by the latency that they cost"
         stops = []
         while fresh.focused() != "Recommend" and len(stops) < 100:
             page.keyboard.press("Tab")
@@ -389,6 +411,7 @@ def save_screenshots(page: Page, scheme: str) -> None:
     """Save the screenshots for the README and docs/ if `COLOCATION_PICTURES` is set."""
     if PICTURES:
         page.set_viewport_size({"width": 1200, "height": 700})
-        page.evaluate("document.getElementById('interference').scrollIntoView()")
-        page.screenshot(path=Path(PICTURES) / f"page-{scheme}.png")
+        page.evaluate("scrollTo(0, 0)")
+        clip = {"x": 0, "y": 0, "width": 1200, "height": 880}
+        page.screenshot(path=Path(PICTURES) / f"page-{scheme}.png", clip=clip, full_page=True)
         page.locator("#regions").screenshot(path=Path(PICTURES) / f"regions-{scheme}.png")

@@ -90,6 +90,7 @@ def test_markup_in_names_is_escaped(chromium: Browser) -> None:
         expect(page.locator("#recommendation .reasons li")).to_contain_text(HOSTILE)
         assert page.locator("#node-rows th").inner_text() == HOSTILE
         assert page.locator("#sources th").inner_text() == HOSTILE
+        expect(page.locator("#findings .finding .name")).to_have_text([HOSTILE, HOSTILE])
         assert page.evaluate("window.taken") is None
         assert page.locator("body img, body script").count() == 0
         assert (tab.errors, tab.external_requests) == ([], [])

@@ -87,7 +87,9 @@ def create_router(
     def get_findings(request: HttpRequest) -> ClusterFindings:
         cluster, entry = load(read_query(request))
         fields = msgspec.structs.asdict(entry.findings)
-        return ClusterFindings(snapshot=entry.snapshot.version, cluster=cluster, stale=is_stale(entry.findings), **fields)
+        return ClusterFindings(
+            snapshot=entry.snapshot.version, cluster=cluster, stale=is_stale(entry.findings), **fields
+        )
 
     @get(
         "/v1/findings-view",
@@ -106,4 +108,6 @@ def create_router(
         return FindingsView(snapshot.version, len(findings.findings), is_stale(findings), age_s(findings), html)
 
     view_parameters = {**_CLUSTER_PARAMETER, "limit": "Maximum number of noisy neighbours"}
-    return Router("/", route_handlers=[with_query(get_findings, _CLUSTER_PARAMETER), with_query(get_view, view_parameters)])
+    return Router(
+        "/", route_handlers=[with_query(get_findings, _CLUSTER_PARAMETER), with_query(get_view, view_parameters)]
+    )

@@ -218,7 +218,11 @@ def _filter_nodes(table: pa.Table, wanted: pa.Array) -> pa.Table:
 
 
 def build_sources_report(
-    snapshot: Snapshot, health: Iterable[SourceHealth], stale_after: timedelta, now: datetime, intervals: Mapping[str, timedelta]
+    snapshot: Snapshot,
+    health: Iterable[SourceHealth],
+    stale_after: timedelta,
+    now: datetime,
+    intervals: Mapping[str, timedelta],
 ) -> Sources:
     """Describe the snapshot and the health of each source at the time `now`.
 

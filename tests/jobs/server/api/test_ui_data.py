@@ -12,7 +12,9 @@ import pytest
 
 from featurestore.snapshot import Snapshot
 from jobs.runtime import status_files
+from jobs.server.api.ui_data import build_sources_report
 from pipeline.errors import BadInput, TemporaryError
+from tests.support import sample_findings
 from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_app
 from tests.support.snapshots import snapshot
 
@@ -99,6 +101,27 @@ def test_sources_report_snapshot_and_data_age(client: httpx.Client) -> None:
 def test_staleness_follows_the_setting() -> None:
     with serve_app(FakeBackend(SNAPSHOT).app(stale_after=timedelta(days=36500))) as url:
         assert httpx.get(f"{url}/v1/sources").json()["stale"] is False
+
+
+def test_source_is_stale_only_after_its_own_interval() -> None:
+    """Nodes were listed an hour before the snapshot, and usage ends five minutes before it."""
+    health = status_files.latest_health(SNAPSHOT, None)
+    intervals = {"nodes": timedelta(days=1), "usage": timedelta(minutes=5)}
+    for later, expected in ((timedelta(minutes=59), [False, False]), (timedelta(minutes=61), [False, True]),
+                            (timedelta(hours=25), [True, True])):  # fmt: skip
+        report = build_sources_report(SNAPSHOT, health, timedelta(hours=1), AT + later, intervals)
+        assert [source.stale for source in report.items] == expected
+
+
+def test_findings_are_served_as_data_and_as_html() -> None:
+    with serve_app(FakeBackend(sample_findings.build_snapshot()).app()) as url, httpx.Client(base_url=url) as client:
+        body = _json(client, "/v1/findings")
+        assert (body["cluster"], body["stale"], body["assessed"]) == ("c1", True, 3)
+        assert [finding["slowdown"] for finding in body["findings"]] == [0.3, 0.8, 0.9]
+        view = _json(client, "/v1/findings-view?limit=2")
+        assert (view["total"], view["html"].count("<article")) == (3, 2)
+        assert _json(client, "/v1/findings-view")["html"].count("<article") == 3
+        assert client.get("/v1/findings?cluster=other").status_code == 400
 
 
 def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
