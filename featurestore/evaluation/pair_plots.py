@@ -132,10 +132,11 @@ def _most_varied_rows(usage: Floats) -> Ints:
     """Return the `CLOSE_UP_POINTS` consecutive rows in which the usage has the largest variance."""
     variance = np.lib.stride_tricks.sliding_window_view(usage, CLOSE_UP_POINTS).var(axis=1)
     # All excerpts that contain a whole burst are nearly equal. The middle one has the burst in its centre.
-    start = end = int(np.argmax(variance >= 0.98 * variance.max()))
-    while end + 1 < len(variance) and variance[end + 1] >= 0.98 * variance.max():
-        end += 1
-    return np.arange(CLOSE_UP_POINTS) + (start + end) // 2
+    starts, ends = (
+        np.flatnonzero(np.diff(variance >= 0.98 * variance.max(), prepend=False, append=False)).reshape(-1, 2).T
+    )
+    longest = np.argmax(ends - starts)
+    return np.arange(CLOSE_UP_POINTS) + int(starts[longest] + ends[longest] - 1) // 2
 
 
 def _round(values: Floats) -> list[float | None]:

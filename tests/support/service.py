@@ -154,7 +154,7 @@ class FakeBackend:
             decisions.create_router(decision_log, self, get_snapshot, configured),
             ui.create_static_router(),
             ui.create_data_router(get_snapshot, configured, self._directory, explain, stale_after, {}),
-            findings.create_router(get_snapshot, configured, stale_after),
+            findings.create_router(get_snapshot, configured, timedelta(minutes=15)),
             replication.create_router(store or self.store),
             health_and_metrics.create_router(self.metrics, lambda: Readiness("ready", self.snapshot.version, False)),
             hosts_api.create_router(self.hosts, self.counters.record_feature_rejection),

@@ -13,7 +13,7 @@ from jobs.config.client_factories import require_known_cluster
 from jobs.report.html import MAX_ROWS, Plots, render_fragment
 from jobs.runtime.filter_validation import parse_count
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
-from jobs.server.api.ui_data import resolve_cluster
+from jobs.server.api.ui_data import MAX_DATA_DELAY, resolve_cluster
 
 _DEFAULT_LIMIT: Final = 5
 _CLUSTER_PARAMETER: Final = {"cluster": "Required if there are several clusters"}
@@ -47,14 +47,14 @@ class _Entry(NamedTuple):
 
 
 def create_router(
-    get_snapshot: Callable[[], Snapshot], configured_clusters: Collection[str], stale_after: timedelta
+    get_snapshot: Callable[[], Snapshot], configured_clusters: Collection[str], learn_interval: timedelta
 ) -> Router:
     """Create the routes ``/v1/findings`` and ``/v1/findings-view``.
 
     Args:
         get_snapshot: Returns the current snapshot.
         configured_clusters: Clusters that are valid even if the snapshot has no data for them.
-        stale_after: Age of the newest analysed data at which findings count as stale.
+        learn_interval: How often the model is updated. This determines when findings are stale.
     """
     # Every open UI polls for the same findings, and building them reads the whole pair table.
     cache: dict[str, _Entry] = {}
@@ -76,7 +76,7 @@ def create_router(
         return None if findings.until is None else max(0.0, (datetime.now(UTC) - findings.until).total_seconds())
 
     def is_stale(findings: Findings) -> bool:
-        return (age_s(findings) or 0.0) > stale_after.total_seconds()
+        return (age_s(findings) or 0.0) > (learn_interval + MAX_DATA_DELAY).total_seconds()
 
     @get(
         "/v1/findings",

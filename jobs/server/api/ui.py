@@ -118,7 +118,7 @@ def create_data_router(
         directory: The supervisor's shared directory, which has fresher source health than the snapshot.
         explain: Explains a pair. It raises `SourceError` if the store cannot be read.
         stale_after: Age at which a snapshot counts as stale.
-        source_intervals: How often each source is collected. Its data is stale `stale_after` later.
+        source_intervals: How often each source is collected.
     """
     heat_maps = _HeatMapCache()
     # An explanation reads many activations. Run one at a time to keep the webhook responsive.

@@ -15,6 +15,9 @@ from jobs.server.api.tables import json_rows
 from jobs.table_listing import TABLE_SPECS, decode_dictionaries
 from pipeline.errors import BadInput
 
+#: Data is stale once its next collection or training run is overdue by this much.
+MAX_DATA_DELAY: Final = timedelta(hours=1)
+
 
 class Source(msgspec.Struct, frozen=True):
     """Health of one data source.
@@ -226,7 +229,7 @@ def build_sources_report(
 ) -> Sources:
     """Describe the snapshot and the health of each source at the time `now`.
 
-    A source is stale if its data is older than its collection interval in `intervals` plus `stale_after`.
+    A source is stale if its data is older than its collection interval in `intervals` plus `MAX_DATA_DELAY`.
     """
     items = [
         Source(
@@ -237,7 +240,7 @@ def build_sources_report(
             last_attempt=_to_datetime(entry.last_attempt),
             watermark=_to_datetime(entry.watermark),
             staleness_s=(age_s := _staleness(entry, now)),
-            stale=(age_s or 0.0) > (intervals.get(entry.source, timedelta(0)) + stale_after).total_seconds(),
+            stale=(age_s or 0.0) > (intervals.get(entry.source, timedelta(0)) + MAX_DATA_DELAY).total_seconds(),
             refused=entry.refused,
             rows_total=entry.rows_total,
             errors_total=entry.errors_total,
