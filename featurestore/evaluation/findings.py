@@ -38,6 +38,7 @@ _EXPLANATIONS: Final = {
     "no_effect": "it shared a node with the victim and did not slow it down",
     "likely": "a slowdown is more likely than not, but more history is needed to be sure",
     "inconclusive": "the data neither shows nor rules out a slowdown",
+    "calls": "one calls the other, so they are busy at the same time and neither is blamed",
     "too_few_overlaps": "the two rarely ran together",
     "cpu_pressure_only": "it does not raise the victim's CPU pressure, but other harm would only show in latency",
     **WINDOW_EXPLANATIONS,
@@ -52,6 +53,10 @@ _OWN_CAUSES: Final = {
         "It is slower on all nodes at once. Check the databases and services that it calls. Moving it will not help.",
     ),
 }
+_SHARED_CAUSE_ADVICE: Final = (
+    "It is slower while the other workload is busy on any node, so moving it will not help. Look for a disk, network"
+    " link or backend that both use."
+)
 _RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
 
 
@@ -60,8 +65,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         rank: Position among the noisy neighbours, from 1. None for other causes.
-        cause: ``neighbour``, or one of ``cpu_limit``, ``own_load``, ``shared_backend``, ``related`` and
-            ``shared_cause``, for which no neighbour is to blame.
+        cause: ``neighbour``, or one of ``cpu_limit``, ``own_load``, ``shared_backend`` and ``shared_cause``,
+            for which no neighbour is to blame.
         victim: The workload that is slow.
         aggressor: The noisy neighbour, or "" for other causes.
         slowdown: Slowdown next to one busy pod of the aggressor, or one running activation of a function.
@@ -73,9 +78,9 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         signal: What was measured on the victim: ``latency``, or ``cpu_pressure``, which is weaker evidence.
         resource: The aggressor's usage that explains the slowdown: ``cpu``, ``network``, ``disk`` or "".
         remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
-        related: For the causes ``related`` and ``shared_cause``, the workload whose activity coincides.
+        related: For the cause ``shared_cause``, the workload whose activity coincides.
         action: Code of the advice: ``anti_affinity``, ``spread_replicas``, ``limit_aggressor``, ``add_node``,
-            ``raise_cpu_limit``, ``add_replicas``, ``check_backend``, ``check_calls`` or ``none``.
+            ``raise_cpu_limit``, ``add_replicas`` or ``check_backend``.
         advice: What to do, in sentences.
     """
 
@@ -100,7 +105,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 class Neighbours(msgspec.Struct, frozen=True):
     """The neighbours of a victim that are not findings and have the same verdict for the same reason.
 
-    The verdict is ``cleared``, ``suspected`` or ``unknown``. `reason` is a code, and `explanation` its meaning.
+    The verdict is ``cleared``, ``suspected``, ``related`` (one calls the other) or ``unknown``. `reason` is a code,
+    and `explanation` its meaning.
     """
 
     victim: str
@@ -144,7 +150,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str] = []
 
     def count_pairs(self, verdict: str) -> int:
-        """Return the number of pairs that are ``cleared``, ``suspected`` or ``unknown``."""
+        """Return the number of pairs that have a verdict of `Neighbours`."""
         return sum(len(group.workloads) for group in self.neighbours if group.verdict == verdict)
 
 
@@ -169,10 +175,11 @@ def build_findings(snapshot: Snapshot, cluster: str, *, nodes: int | None = None
         if not row["assessed"] and row["workload"] not in functions
     ]
     findings = _rank(pairs, tables, single_node=nodes == 1)
-    other_causes = [*_own_causes(assessments), *_indirect_causes(pairs)]
+    other_causes = [*_own_causes(assessments), *_shared_causes(pairs)]
+    neighbours = _group_neighbours(pairs, {entry.workload for entry in not_assessed})
     n_workloads = len(functions | {row["workload"] for row in assessments})
     calls_known = bool(snapshot.learning.get(cluster, {}).get("windows", {}).get("calls")) or any(
-        finding.cause == "related" for finding in other_causes
+        group.verdict == "related" for group in neighbours
     )
     needs_calls = any(finding.signal == "latency" and finding.victim not in functions for finding in findings)
     return Findings(
@@ -182,7 +189,7 @@ def build_findings(snapshot: Snapshot, cluster: str, *, nodes: int | None = None
         assessed=n_workloads - len(not_assessed),
         findings=findings,
         other_causes=sorted(other_causes, key=lambda finding: (-(finding.slowdown or 0.0), finding.victim)),
-        neighbours=_group_neighbours(pairs, {entry.workload for entry in not_assessed}),
+        neighbours=neighbours,
         not_assessed=not_assessed,
         notes=[NO_CALLS_NOTE] if needs_calls and not calls_known else [],
     )
@@ -339,36 +346,30 @@ def _own_causes(assessments: list[dict[str, Any]]) -> Iterator[Finding]:
                 )
 
 
-def _is_indirect(pairs: pa.Table) -> pa.ChunkedArray:
-    return pc.is_in(pairs["status"], pa.array(["related", "shared_cause"]))
-
-
-def _indirect_causes(pairs: pa.Table) -> Iterator[Finding]:
-    """Yield the pairs whose latency and usage rise together for another reason than sharing a node."""
-    for row in iter_rows(pairs.filter(_is_indirect(pairs))):
-        if row["status"] == "related":
-            action = "check_calls"
-            advice = "One calls the other, so they are busy and slow together. Moving them apart is unlikely to help."
-        else:
-            action = "none"
-            advice = "It is also slow when the other workload is busy on other nodes. Look for what the two share."
+def _shared_causes(pairs: pa.Table) -> Iterator[Finding]:
+    """Yield the pairs whose latency and usage rise together whether or not they share a node."""
+    for row in iter_rows(pairs.filter(pc.equal(pairs["status"], "shared_cause"))):
         yield Finding(
-            cause=row["status"],
+            cause="shared_cause",
+            victim=row["victim"],
             related=row["aggressor"],
+            slowdown=row["remote_slowdown"],
             signal=row["signal"] or "latency",
-            action=action,
-            advice=advice,
-            **{name: row[name] for name in ("victim", "slowdown", "low", "high")},
+            action="check_backend",
+            advice=_SHARED_CAUSE_ADVICE,
         )
 
 
 def _group_neighbours(pairs: pa.Table, not_assessed: set[str]) -> list[Neighbours]:
     """Group the pairs that shared a node and are not findings by victim, verdict and reason."""
-    shared = pc.and_(pc.fill_null(pc.greater(pairs["activations"], 0), False), pc.invert(_is_indirect(pairs)))
+    shared = pc.and_(
+        pc.fill_null(pc.greater(pairs["activations"], 0), False), pc.not_equal(pairs["status"], "shared_cause")
+    )
     pairs = pairs.filter(pc.and_not(shared, _is_finding(pairs)))
     probability = pc.if_else(pc.equal(pairs["status"], "observed"), pairs["probability"], None)
     harmless = pc.less_equal(probability, _CLEARED_UP_TO)
     cases = {  # The first case that holds is the reason.
+        "calls": pc.equal(pairs["status"], "related"),
         "cpu_pressure_only": pc.and_(harmless, pc.equal(pairs["signal"], "cpu_pressure")),
         "no_effect": harmless,
         "likely": pc.greater_equal(probability, _SUSPECTED_FROM),
@@ -385,7 +386,7 @@ def _group_neighbours(pairs: pa.Table, not_assessed: set[str]) -> list[Neighbour
         .aggregate([("aggressor", "list")])
         .sort_by([("victim", "ascending"), ("reason", "ascending")])
     )
-    verdicts = {"no_effect": "cleared", "likely": "suspected"}
+    verdicts = {"no_effect": "cleared", "likely": "suspected", "calls": "related"}
     return [
         Neighbours(
             row["victim"],

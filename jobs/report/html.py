@@ -20,7 +20,7 @@ Names = Mapping[str, str]
 MAX_ROWS: Final = 200
 _MAX_NAMES: Final = 30
 _MAX_NAMES_IN_CARD: Final = 8
-_VERDICTS: Final = {"suspected": "Suspected", "cleared": "Cleared", "unknown": "Unknown"}
+_VERDICTS: Final = {"suspected": "Suspected", "cleared": "Cleared", "related": "Related", "unknown": "Unknown"}
 _ACTIONS: Final = {
     "anti_affinity": "Keep apart",
     "spread_replicas": "Spread replicas",
@@ -221,23 +221,24 @@ def _neighbours(findings: Findings, by_victim: Mapping[str, Sequence[Neighbours]
                 "p",
                 "",
                 wording.join_names([names[name] for name in group.workloads], _MAX_NAMES),
-                element("span", "quiet", f" ({group.explanation})") if verdict == "unknown" else None,
+                element("span", "quiet", f" ({group.explanation})") if verdict in ("related", "unknown") else None,
             )
             for group in groups
             if group.verdict == verdict
         )
         return element("div", "", *lines)
 
+    verdicts = {verdict: title for verdict, title in _VERDICTS.items() if findings.count_pairs(verdict)}
     rows = (
-        (_name(victim, names), *(cell(groups, verdict) for verdict in _VERDICTS))
+        (_name(victim, names), *(cell(groups, verdict) for verdict in verdicts))
         for victim, groups in list(by_victim.items())[:MAX_ROWS]
     )
-    counts = ", ".join(f"{findings.count_pairs(verdict):,} {verdict}" for verdict in _VERDICTS)
+    counts = ", ".join(f"{findings.count_pairs(verdict):,} {verdict}" for verdict in verdicts)
     return element(
         "details",
         "",
         element("summary", "", f"Other pairs that shared a node: {counts}"),
-        _table("Verdicts on the other neighbours", ("Victim", *_VERDICTS.values()), rows, len(by_victim)),
+        _table("Verdicts on the other neighbours", ("Victim", *verdicts.values()), rows, len(by_victim)),
     )
 
 

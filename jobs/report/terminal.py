@@ -3,6 +3,7 @@
 import io
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
@@ -150,8 +151,10 @@ def _neighbours(findings: Findings, names: Names) -> list[tuple[str, str]]:
         rows.append(
             ("cleared", f"{wording.count_noun(cleared, 'pair')} shared a node without a slowdown.{everywhere}")
         )
-    unknown: dict[str, int] = {}
+    counts: Counter[tuple[str, str]] = Counter()
     for group in findings.neighbours:
-        if group.verdict == "unknown":
-            unknown[group.explanation] = unknown.get(group.explanation, 0) + len(group.workloads)
-    return rows + [("unknown", f"{wording.count_noun(count, 'pair')}: {why}.") for why, count in unknown.items()]
+        if group.verdict in ("related", "unknown"):
+            counts[group.verdict, group.explanation] += len(group.workloads)
+    return rows + [
+        (verdict, f"{wording.count_noun(count, 'pair')}: {why}.") for (verdict, why), count in sorted(counts.items())
+    ]

@@ -11,7 +11,6 @@ CAUSES: Final = {
     "cpu_limit": "its own CPU limit",
     "own_load": "its own load",
     "shared_backend": "a shared backend",
-    "related": "calls to or from",
     "shared_cause": "a cause shared with",
 }
 

@@ -82,7 +82,7 @@ def test_health_shows_latest_result_of_each_source(demo: Demo, tab: BrowserTab) 
     }
     summary = tab.page.inner_text("#snapshot")
     succeeded = f"{len(shown) - 1} of {len(shown)} sources succeeded in their latest collection"
-    assert f"{succeeded}; workflows failed. {len(shown) - 1} have stale data." in summary
+    assert f"{succeeded}; workflows failed. {len(shown)} have stale data." in summary
 
 
 def test_page_opens_with_the_most_costly_findings_and_their_plots(demo: Demo, tab: BrowserTab) -> None:

@@ -33,7 +33,7 @@ def test_neighbours_are_ranked_by_cost_with_cpu_pressure_last() -> None:
 def test_other_causes_blame_no_neighbour() -> None:
     assert [(each.victim, each.action, each.aggressor, each.related) for each in FINDINGS.other_causes] == [
         (CART, "raise_cpu_limit", "", ""),
-        (WEB, "check_calls", "", CART),
+        (CART, "check_backend", "", CACHE),
         (WEB, "add_replicas", "", ""),
         (CART, "check_backend", "", ""),
     ]
@@ -45,6 +45,7 @@ def test_only_latency_evidence_clears_a_neighbour() -> None:
         (WEB, LOGS): ("cleared", "no_effect"),
         (WEB, BACKUP): ("suspected", "likely"),
         (WEB, CACHE): ("unknown", "steady_usage"),
+        (WEB, CART): ("related", "calls"),
         (CART, ENCODE): ("unknown", "inconclusive"),
         (CACHE, ENCODE): ("unknown", "cpu_pressure_only"),
     }
