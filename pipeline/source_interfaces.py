@@ -24,6 +24,14 @@ class RangeQuery(Protocol):
         ...
 
 
+class MetricsSource(RangeQuery, Protocol):
+    """Interface for Prometheus range queries and instant queries."""
+
+    def instant(self, promql: str, at: datetime | None = None) -> list[Series]:
+        """Evaluate a PromQL expression at one time. A range selector returns raw samples."""
+        ...
+
+
 class ActivationPages(Protocol):
     """Interface for downloading OpenWhisk activation records."""
 

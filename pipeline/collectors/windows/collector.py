@@ -1,0 +1,278 @@
+"""Reads the windows of all pods in a period, together with their workloads and the calls between them."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from pipeline.collectors.kubernetes_helpers import rows_to_table
+from pipeline.collectors.usage_query_runner import VIRTUAL_BLOCK_DEVICES, VIRTUAL_INTERFACES
+from pipeline.collectors.windows import survey as metrics
+from pipeline.collectors.windows.counters import (
+    Aggregation,
+    Counter,
+    Floats,
+    Grid,
+    WindowReader,
+    WindowValues,
+    build_selector,
+    to_datetime,
+)
+from pipeline.collectors.windows.pod_history import IDENTITY_LABELS, KnownCluster, PodHistory
+from pipeline.collectors.windows.survey import LatencySignal, QueryOptions, Survey
+from pipeline.collectors.workloads import PodName, workload_row
+from pipeline.records import Batch
+from pipeline.schemas import TIME, WINDOWS, WORKLOAD_CALLS, WORKLOADS
+from pipeline.source_interfaces import MetricsSource
+
+#: Values of each window by column of `WINDOWS`.
+_Columns = dict[str, Floats]
+
+_VALUE_COLUMNS: Final = (
+    *("requests", "latency_sum_s", "cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s"),
+    *("throttled_ratio", "cpu_pressure"),
+)
+
+#: Labels that tell apart several scrapes of the same pod.
+_TARGET_LABELS: Final = ("job", "instance", "service", "prometheus")
+
+#: A workload's preferred latency metric is skipped if it counts less than this share of another one's requests.
+_MIN_REQUEST_SHARE: Final = 0.2
+
+
+class _UsageColumn(NamedTuple):
+    """How a column is computed from one or two of cAdvisor's metrics."""
+
+    metrics: tuple[str, ...]
+    matchers: str = ""
+    combine: Literal["add", "divide"] = "add"
+    prefers_pod_series: bool = False
+
+
+_USAGE_COLUMNS: Final = {
+    "cpu_cores": _UsageColumn((metrics.CPU,)),
+    "memory_bytes": _UsageColumn((metrics.MEMORY,)),
+    "network_bytes_per_s": _UsageColumn(metrics.NETWORK, f'interface!~"{VIRTUAL_INTERFACES}"', prefers_pod_series=True),
+    "disk_bytes_per_s": _UsageColumn(metrics.DISK, f'device!~"{VIRTUAL_BLOCK_DEVICES}"'),
+    "throttled_ratio": _UsageColumn(metrics.THROTTLING, combine="divide"),
+    "cpu_pressure": _UsageColumn((metrics.PRESSURE,), prefers_pod_series=True),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class CollectedWindows:
+    """The data of one period.
+
+    Attributes:
+        windows: Rows of `WINDOWS`.
+        workloads: Rows of `WORKLOADS`.
+        calls: Rows of `WORKLOAD_CALLS`.
+        latency_sources: Name of the latency metric of each workload that has one.
+        guessed_pods: Pods whose workload was guessed from their name.
+        unmatched_families: Latency metrics that have requests, none of which could be assigned to a pod on a node.
+    """
+
+    windows: pa.Table
+    workloads: pa.Table
+    calls: pa.Table
+    latency_sources: Mapping[str, str]
+    guessed_pods: frozenset[PodName]
+    unmatched_families: frozenset[str]
+
+    def to_batches(self) -> list[Batch]:
+        """Return the rows as batches for the store, with the windows last."""
+        tables = {"workloads": self.workloads, "workload_calls": self.calls, "windows": self.windows}
+        return [Batch(name, rows, complete=False) for name, rows in tables.items() if rows.num_rows]
+
+
+def collect_windows(
+    source: MetricsSource,
+    grid: Grid,
+    survey: Survey,
+    options: QueryOptions,
+    known: KnownCluster,
+    latency_sources: Mapping[str, str],
+) -> CollectedWindows:
+    """Read the windows of all pods. The queries are sent one at a time.
+
+    Args:
+        source: The Prometheus server.
+        grid: The windows to read: one of the grids from `Survey.split_for_queries`.
+        survey: What the server has.
+        options: What to read.
+        known: What other sources say about the cluster.
+        latency_sources: The latency metric that was used for each workload so far. It is kept while it has data,
+            because a change of the metric would look like a change in latency.
+
+    Raises:
+        SourceError: If a query fails.
+    """
+    history = PodHistory(source, grid, survey, options, known)
+    usage = _read_usage(WindowReader(source, grid, survey.interval_s), survey, options, history)
+    namespaces = defaultdict[str, list[str]](list)
+    for namespace, name in usage:
+        namespaces[name].append(namespace)
+
+    candidates = defaultdict[str, dict[str, dict[PodName, _Columns]]](dict)
+    with_requests, matched = set[str](), set[str]()
+    for signal in survey.latency:
+        family = signal.family.name
+        for pod, columns in _read_latency(WindowReader(source, grid, signal.interval_s), signal, options, history):
+            if np.nansum(columns["requests"]) > 0:
+                with_requests.add(family)
+            if pod is not None and not pod[0] and len(namespaces[pod[1]]) == 1:
+                pod = (namespaces[pod[1]][0], pod[1])
+            if pod is None or not (pod in usage or history.find_node(pod)):
+                continue
+            matched.add(family)
+            # A second scrape of the pod only fills the gaps of the first.
+            first = candidates[history.find_workload(pod)].setdefault(family, {}).setdefault(pod, columns)
+            missing = np.isnan(first["requests"])
+            for column, values in columns.items():
+                first[column][missing] = values[missing]
+
+    custom = [family.name for family in options.families]
+    sources = {name: _choose_family(found, custom, latency_sources.get(name)) for name, found in candidates.items()}
+    latency = {pod: columns for name, family in sources.items() for pod, columns in candidates[name][family].items()}
+    windows = _build_table(grid, usage, latency, history, known.node_types)
+    at = to_datetime(grid.end)
+    calls = [(caller, callee, at) for caller, callee in sorted(history.read_calls())]
+    workloads = [
+        workload_row(workload, known.objects.selectors.get(workload), sources.get(name, ""), at)
+        for name, workload in sorted(history.workloads.items())
+    ]
+    return CollectedWindows(
+        windows,
+        rows_to_table(WORKLOADS, workloads),
+        rows_to_table(WORKLOAD_CALLS, list(calls)),
+        sources,
+        frozenset(history.guessed),
+        frozenset(with_requests - matched),
+    )
+
+
+def _read_usage(
+    reader: WindowReader, survey: Survey, options: QueryOptions, history: PodHistory
+) -> dict[PodName, dict[str, _Columns]]:
+    """Read the usage of each pod on each node. A StatefulSet reuses a pod's name on another node."""
+    node_labels = tuple(dict.fromkeys((*options.node_labels, "instance")))
+    readings: list[tuple[str, PodName, str, str, Floats]] = []
+    for column in _USAGE_COLUMNS:
+        for key, values in _read_usage_column(reader, column, survey, options.match, node_labels).items():
+            labels = dict(key)
+            pod = (labels.get("namespace", ""), labels.get("pod", ""))
+            unusable = (
+                np.isnan(values).all()
+                or (column == "network_bytes_per_s" and pod in history.host_network)
+                or (column == "cpu_pressure" and not np.nansum(values))  # the node's kernel does not measure it
+            )
+            label = next((label for label in node_labels if label in labels), "instance")
+            if not unusable:
+                readings.append((column, pod, label, labels.get(label, ""), values))
+    names = history.name_nodes({(pod, host) for _, pod, label, host, _ in readings if label == "instance" and host})
+    usage: dict[PodName, dict[str, _Columns]] = {}
+    for column, pod, label, host, values in readings:
+        if node := (names.get(host) if label == "instance" else host) or history.find_node(pod):
+            columns = usage.setdefault(pod, {}).setdefault(node, {})
+            first = columns.get(column, values)
+            columns[column] = np.where(np.isnan(first), values, first)
+    return usage
+
+
+def _read_usage_column(
+    reader: WindowReader, column: str, survey: Survey, match: str, node_labels: tuple[str, ...]
+) -> WindowValues:
+    """Read one column per pod and scrape target, from either the containers or the pod's own cgroup, never both."""
+    definition = _USAGE_COLUMNS[column]
+    names = [name for name in definition.metrics if name in survey.series]
+    incomplete = definition.combine == "divide" and len(names) < 2
+    if not names or incomplete or (column == "cpu_pressure" and not survey.has_pressure):
+        return {}
+    per_pod = names[0] in survey.per_pod if definition.prefers_pod_series else names[0] not in survey.per_container
+    level = 'container=~"|POD"' if per_pod else 'container!~"|POD"'
+    selectors = [build_selector(name, match, 'pod!=""', level, definition.matchers) for name in names]
+    pod = ("namespace", "pod", *node_labels)
+    # The maximum counts a container once if it was restarted or is scraped twice, and ignores the idle sandbox.
+    parts = ("interface", "device") if per_pod else ("container", "interface", "device")
+    aggregations = [Aggregation("max", (*pod, *parts)), Aggregation("max" if column == "cpu_pressure" else "sum", pod)]
+    if column == "memory_bytes":
+        return reader.read_means(selectors[0], aggregations)
+    rates = reader.read_rates([Counter(selector) for selector in selectors], aggregations, definition.combine)
+    if column in ("throttled_ratio", "cpu_pressure"):
+        return {key: np.minimum(values, 1.0) for key, values in rates.items()}
+    return rates
+
+
+def _read_latency(
+    reader: WindowReader, signal: LatencySignal, options: QueryOptions, history: PodHistory
+) -> Iterator[tuple[PodName | None, _Columns]]:
+    """Yield the pod, requests and latency of each scrape target, starting with the one that has the most requests."""
+    per_target = [Aggregation("sum", (*IDENTITY_LABELS, *_TARGET_LABELS, *options.replica_labels))]
+    counts, totals = (reader.read_rates([counter], per_target) for counter in (signal.count, signal.total))
+    for key in sorted(counts.keys() & totals.keys(), key=lambda key: (-np.nansum(counts[key]), key)):
+        requests = counts[key] * reader.grid.seconds
+        latency = totals[key] * reader.grid.seconds * signal.family.unit_s
+        missing = np.isnan(requests) | np.isnan(latency)
+        latency[requests == 0] = 0.0
+        requests[missing] = latency[missing] = np.nan
+        if not missing.all():
+            yield history.find_reporting_pod(dict(key)), {"requests": requests, "latency_sum_s": latency}
+
+
+def _choose_family(found: Mapping[str, Mapping[PodName, _Columns]], custom: list[str], previous: str | None) -> str:
+    """Choose one latency metric for all pods of a workload. `found` is in order of preference."""
+    requests = {name: sum(np.nansum(pod["requests"]) for pod in pods.values()) for name, pods in found.items()}
+    enough = [name for name in found if requests[name] >= _MIN_REQUEST_SHARE * max(requests.values())]
+    return next(name for name in (*custom, *([previous] if previous in enough else []), *enough) if name in found)
+
+
+def _build_table(
+    grid: Grid,
+    usage: Mapping[PodName, Mapping[str, _Columns]],
+    latency: Mapping[PodName, _Columns],
+    history: PodHistory,
+    node_types: Mapping[str, str],
+) -> pa.Table:
+    """Build one row for each pod and window in which anything was measured."""
+    missing = np.full(len(grid), np.nan)
+    subjects: list[tuple[str, str, str, str]] = []
+    positions, blocks = [], []
+    for pod in sorted(usage.keys() | latency.keys()):
+        by_node = usage.get(pod) or {history.find_node(pod): {}}
+        node_index = _assign_nodes(list(by_node.values()), len(grid))
+        for index, (node, columns) in enumerate(by_node.items()):
+            merged = {**columns, **latency.get(pod, {})}
+            block = np.stack([merged.get(column, missing) for column in _VALUE_COLUMNS])
+            rows = np.flatnonzero((node_index == index) & ~np.isnan(block).all(axis=0))
+            subjects.append((history.find_workload(pod), "/".join(pod), node, node_types.get(node, "")))
+            positions.append(rows)
+            blocks.append(block[:, rows])
+    if not subjects:
+        return WINDOWS.empty_table()
+    position, values = np.concatenate(positions), np.concatenate(blocks, axis=1)
+    subject = pa.array(np.repeat(np.arange(len(subjects)), [len(rows) for rows in positions]))
+    arrays = {
+        "time": pa.array((grid.start + position.astype(np.int64) * grid.seconds) * 1_000_000, TIME),
+        "seconds": pa.array(np.full(len(position), grid.seconds)),
+    }
+    for column, strings in zip(("workload", "pod", "node", "node_type"), zip(*subjects, strict=True), strict=True):
+        arrays[column] = pa.array(strings, pa.string()).take(subject)
+    for column, numbers in zip(_VALUE_COLUMNS, values, strict=True):
+        arrays[column] = pa.array(numbers, mask=np.isnan(numbers))
+    return pa.table(arrays).select(WINDOWS.names).cast(WINDOWS)
+
+
+def _assign_nodes(by_node: list[_Columns], windows: int) -> np.ndarray[tuple[int, ...], np.dtype[np.intp]]:
+    """Return the index of a pod's node in each window: the node that reports the most CPU usage, or else the last."""
+    if len(by_node) == 1:
+        return np.zeros(windows, np.intp)
+    activity = np.full((len(by_node), windows), -1.0)
+    for index, columns in enumerate(by_node):
+        activity[index, ~np.isnan(np.stack(list(columns.values()))).all(axis=0)] = 0.0
+        activity[index] = np.fmax(activity[index], columns.get("cpu_cores", np.nan) + 1.0)
+    reported = activity.max(axis=0) >= 0
+    latest = np.maximum.accumulate(np.where(reported, np.arange(windows), reported.argmax()))
+    return np.asarray(activity.argmax(axis=0)[latest])

@@ -1,0 +1,248 @@
+"""Rates of Prometheus counters in fixed windows, without the lag of ``rate()``.
+
+cAdvisor samples each container every 10 to 20 s at times of its own, and each application is scraped at yet another
+time. ``rate(x[40s])`` describes a period that ends at the last sample, so it lags by an amount that differs between
+series. A burst of usage and the latency that it causes would then fall into different windows.
+
+Short windows are therefore computed from raw samples, which are interpolated linearly at the window boundaries. If a
+window holds several samples, the server computes ``rate()`` over a range that is centred on the window and one sampling
+interval longer. That rate runs between the samples nearest to the boundaries, and the response is much smaller.
+"""
+
+import math
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Final, Literal, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from pipeline.records import Series
+from pipeline.source_interfaces import MetricsSource
+
+Floats = npt.NDArray[np.float64]
+
+#: Sorted label names and values.
+LabelKey = tuple[tuple[str, str], ...]
+
+#: One value per window for each set of labels. NaN means missing.
+WindowValues = dict[LabelKey, Floats]
+
+_SELECTOR: Final = re.compile(r'[a-zA-Z_:][\w:]*\s*(\{(?:[^{}"]|"(?:[^"\\]|\\.)*")*\})?')
+
+#: Windows shorter than this are always computed from raw samples.
+MIN_SERVER_WINDOW_S: Final = 60
+
+#: A counter that falls to no less than this share of its value was not reset. Two replicas of Prometheus that scrape
+#: at almost the same time can record their samples in the wrong order.
+_REORDERED_SHARE: Final = 0.9
+
+
+def to_datetime(epoch_s: float) -> datetime:
+    """Convert epoch seconds to a time in UTC."""
+    return datetime.fromtimestamp(epoch_s, UTC)
+
+
+@dataclass(frozen=True, slots=True)
+class Grid:
+    """Consecutive windows of `seconds` each, from `start` to `end` in epoch seconds. Both are multiples of `seconds`."""
+
+    start: int
+    end: int
+    seconds: int
+
+    @classmethod
+    def within(cls, since: float, until: float, seconds: int) -> "Grid":
+        """Return the whole windows between two times in epoch seconds. There may be none."""
+        start = math.ceil(since / seconds) * seconds
+        return cls(start, max(start, math.floor(until / seconds) * seconds), seconds)
+
+    def __len__(self) -> int:
+        return (self.end - self.start) // self.seconds
+
+    def split(self, max_seconds: float) -> Iterator["Grid"]:
+        """Split into consecutive grids that are at most `max_seconds` long, but have at least one window."""
+        length = max(1, int(max_seconds // self.seconds)) * self.seconds
+        for start in range(self.start, self.end, length):
+            yield Grid(start, min(start + length, self.end), self.seconds)
+
+
+class Counter(NamedTuple):
+    """PromQL for cumulative counters.
+
+    Attributes:
+        promql: A series selector, or any other expression that returns cumulative values.
+        function: For a native histogram, ``histogram_count`` or ``histogram_sum``.
+    """
+
+    promql: str
+    function: str = ""
+
+    @property
+    def is_selector(self) -> bool:
+        """Whether `promql` selects stored series, whose samples have their original timestamps."""
+        return _SELECTOR.fullmatch(self.promql.strip()) is not None
+
+
+class Aggregation(NamedTuple):
+    """A PromQL aggregation, such as ``sum by (namespace, pod)``."""
+
+    operator: Literal["sum", "max"]
+    labels: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class WindowReader:
+    """Reads one value per window and series.
+
+    Attributes:
+        source: The Prometheus server.
+        grid: The windows.
+        interval_s: Typical time between two samples of a series.
+    """
+
+    source: MetricsSource
+    grid: Grid
+    interval_s: int
+
+    def read_rates(
+        self,
+        counters: Sequence[Counter],
+        aggregations: Sequence[Aggregation],
+        combine: Literal["add", "divide"] = "add",
+    ) -> WindowValues:
+        """Return the increase per second of counters in each window.
+
+        Args:
+            counters: One counter, or two whose aggregated rates are combined.
+            aggregations: Applied in order to the rates of each counter.
+            combine: How two counters are combined. Zero divided by zero is zero.
+
+        Raises:
+            SourceError: If a query fails.
+        """
+        if not uses_raw_samples(self.grid.seconds, self.interval_s):
+            first, *others = (_aggregate_promql(self._rate_promql(counter), aggregations) for counter in counters)
+            for other in others:
+                first += f" + {other}" if combine == "add" else f" / clamp_min({other}, 1e-9)"
+            return self._query_windows(first)
+        rates, *other_rates = (_aggregate(self._interpolate(counter), aggregations) for counter in counters)
+        for second in other_rates:
+            rates = {
+                key: values + second[key] if combine == "add" else values / np.maximum(second[key], 1e-9)
+                for key, values in rates.items()
+                if key in second
+            }
+        return rates
+
+    def read_means(self, selector: str, aggregations: Sequence[Aggregation]) -> WindowValues:
+        """Return the mean of a gauge in each window. Raises `SourceError` if the query fails."""
+        return self._query_windows(_aggregate_promql(f"avg_over_time({selector}{self._range()})", aggregations))
+
+    def _range(self, *, subquery: bool = False) -> str:
+        """Return a range that is centred on a window, when evaluated `_steps_ahead` steps after the window's start."""
+        seconds, padding = self.grid.seconds, self.interval_s + 1
+        # The steps of a subquery see samples that are half an interval old on average.
+        overhang = padding if subquery else padding // 2
+        resolution = f":{self.interval_s}s" if subquery else ""
+        return f"[{seconds + padding}s{resolution}] offset {(self._steps_ahead - 1) * seconds - overhang}s"
+
+    @property
+    def _steps_ahead(self) -> int:
+        # Evaluating at a later step avoids a negative offset, which some servers reject.
+        return 2 + (self.interval_s + 1) // self.grid.seconds
+
+    def _rate_promql(self, counter: Counter) -> str:
+        if not counter.is_selector:
+            return f"rate(({counter.promql}){self._range(subquery=True)})"
+        rate = f"rate({counter.promql}{self._range()})"
+        return f"{counter.function}({rate})" if counter.function else rate
+
+    def _query_windows(self, promql: str) -> WindowValues:
+        grid = self.grid
+        first = grid.start + self._steps_ahead * grid.seconds
+        last = first + (len(grid) - 1) * grid.seconds
+        result: WindowValues = {}
+        for series in self.source(promql, to_datetime(first), to_datetime(last), timedelta(seconds=grid.seconds)):
+            index = np.rint((series.times - first) / grid.seconds).astype(np.intp)
+            valid = (index >= 0) & (index < len(grid)) & np.isfinite(series.values) & (series.values >= 0)
+            values = np.full(len(grid), np.nan)
+            values[index[valid]] = series.values[valid]
+            result[tuple(sorted(series.labels.items()))] = values
+        return result
+
+    def _interpolate(self, counter: Counter) -> Iterator[tuple[LabelKey, Floats]]:
+        max_gap = max(45, math.ceil(2.5 * self.interval_s))
+        span = self.grid.end - self.grid.start + 2 * max_gap
+        if counter.is_selector and not counter.function:
+            promql, lag = f"{counter.promql}[{span}s]", 0.0
+        else:
+            promql, lag = f"{counter.function}({counter.promql})[{span}s:{self.interval_s}s]", self.interval_s / 2
+        for series in self.source.instant(promql, to_datetime(self.grid.end + max_gap)):
+            shifted = Series(series.labels, series.times - lag, series.values)
+            yield tuple(sorted(series.labels.items())), interpolate_rates(shifted, self.grid, max_gap)
+
+
+def uses_raw_samples(window_s: int, interval_s: int) -> bool:
+    """Return whether windows of this length are too short for the server's ``rate()``."""
+    return window_s < max(MIN_SERVER_WINDOW_S, 2 * interval_s)
+
+
+def interpolate_rates(series: Series, grid: Grid, max_gap_s: float) -> Floats:
+    """Compute a counter's increase per second in each window, assuming a constant rate between two samples.
+
+    Args:
+        series: Raw samples of the counter. After a reset, it is assumed to have started from zero.
+        grid: The windows.
+        max_gap_s: The time between two samples that are further apart counts as unobserved.
+
+    Returns:
+        The rate in the observed part of each window, shape (n_windows,). It is NaN if less than half was observed.
+    """
+    finite = np.isfinite(series.values)
+    times, values = series.times[finite], series.values[finite]
+    reordered = np.flatnonzero((values[1:] < values[:-1]) & (values[1:] >= _REORDERED_SHARE * values[:-1])) + 1
+    times, values = np.delete(times, reordered), np.delete(values, reordered)
+    if len(times) < 2:
+        return np.full(len(grid), np.nan)
+    durations, increases = np.diff(times), np.diff(values)
+    increases = np.where(values[1:] < _REORDERED_SHARE * values[:-1], values[1:], increases).clip(min=0)
+    observed = durations <= max_gap_s
+    boundaries = np.arange(grid.start, grid.end + 1, grid.seconds)
+
+    def per_window(amounts: Floats) -> Floats:
+        return np.diff(np.interp(boundaries, times, np.concatenate([[0.0], np.cumsum(amounts * observed)])))
+
+    seconds = per_window(durations)
+    rates = per_window(increases) / np.where(seconds >= grid.seconds / 2, seconds, np.nan)
+    # The rounding error of the sums depends on where the query started. Without it, reading twice gives equal rows.
+    return rates.astype(np.float32).astype(np.float64)
+
+
+def _aggregate_promql(promql: str, aggregations: Sequence[Aggregation]) -> str:
+    for operator, labels in aggregations:
+        promql = f"{operator} by ({', '.join(labels)}) ({promql})"
+    return promql
+
+
+def _aggregate(series: Iterable[tuple[LabelKey, Floats]], aggregations: Sequence[Aggregation]) -> WindowValues:
+    """Aggregate as PromQL does: a window is missing only if it is missing in all series of a group."""
+    for operator, labels in aggregations:
+        groups: WindowValues = {}
+        for key, values in series:
+            group = tuple(label for label in key if label[0] in labels)
+            if (total := groups.get(group)) is None:
+                groups[group] = values
+            elif operator == "max":
+                groups[group] = np.fmax(total, values)
+            else:
+                groups[group] = np.where(np.isnan(total), values, total + np.nan_to_num(values))
+        series = groups.items()
+    return dict(series)
+
+
+def build_selector(metric: str, *matchers: str) -> str:
+    """Build a series selector from a metric name and label matchers, ignoring empty matchers."""
+    return f"{metric}{{{','.join(filter(None, (matcher.strip(', ') for matcher in matchers)))}}}"

@@ -1,0 +1,206 @@
+"""The workloads and nodes of the pods that appear in Prometheus, and the calls between workloads."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from pipeline.collectors.windows.counters import Grid, build_selector, to_datetime
+from pipeline.collectors.windows.survey import ISTIO_CALLS, LINKERD_CALLS, NETWORK, OWNER_RULE, QueryOptions, Survey
+from pipeline.collectors.workloads import ClusterObjects, PodName
+from pipeline.function_names import FunctionIndex
+from pipeline.objects.workloads import Workload, guess_workload, identify_workload
+from pipeline.records import Labels
+from pipeline.source_interfaces import MetricsSource
+
+#: Labels that name a pod and its namespace. ``pod`` comes last, because it names the scraped pod, which may be an
+#: agent that reports on other pods.
+_POD_LABELS: Final = ("k8s_pod_name", "exported_pod", "pod_name", "kubernetes_pod_name", "pod")
+_NAMESPACE_LABELS: Final = (
+    *("k8s_namespace_name", "exported_namespace", "namespace_name", "kubernetes_namespace", "namespace"),
+)
+IDENTITY_LABELS: Final = (*_POD_LABELS, *_NAMESPACE_LABELS)
+
+#: A pod that sees one of these interfaces is on the host network.
+_HOST_INTERFACES: Final = "(cni|cbr|docker)[0-9]+|(veth|cali|cilium_|lxc|flannel|azv|gke|kube-).*|eni[0-9a-f]+"
+
+#: Kinds by the ``workload_type`` of the recording rule.
+_KINDS: Final = {
+    kind.lower(): kind for kind in ("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "Job", "CronJob")
+} | {"barepod": "", "staticpod": ""}
+
+
+@dataclass(frozen=True, slots=True)
+class KnownCluster:
+    """What is known about a cluster from sources other than Prometheus.
+
+    Attributes:
+        objects: The current pods and owners from the Kubernetes API.
+        pod_workloads: Workload names of pods that were seen earlier.
+        functions: OpenWhisk functions, whose pods are recognised by name.
+        node_addresses: Node names by address.
+        node_types: Hardware types by node name.
+    """
+
+    objects: ClusterObjects = field(default_factory=ClusterObjects)
+    pod_workloads: Mapping[PodName, str] = field(default_factory=dict)
+    functions: FunctionIndex = field(default_factory=FunctionIndex)
+    node_addresses: Mapping[str, str] = field(default_factory=dict)
+    node_types: Mapping[str, str] = field(default_factory=dict)
+
+
+def pod_from_labels(labels: Labels) -> PodName | None:
+    """Return the pod that a series describes, or None if it has no pod label. The namespace may be empty."""
+    name = next((labels[label] for label in _POD_LABELS if labels.get(label)), "")
+    namespace = next((labels[label] for label in _NAMESPACE_LABELS if labels.get(label)), "")
+    return (namespace, name) if name else None
+
+
+class PodHistory:
+    """Facts about the pods of one period, from kube-state-metrics and other metadata series.
+
+    Attributes:
+        host_network: Pods whose network series show the traffic of the whole node.
+        guessed: Pods whose workload had to be guessed from their name.
+        workloads: The workloads that `find_workload` has returned, by name, except functions.
+
+    Raises:
+        SourceError: If a query fails.
+    """
+
+    def __init__(
+        self, source: MetricsSource, grid: Grid, survey: Survey, options: QueryOptions, known: KnownCluster
+    ) -> None:
+        self._source, self._grid, self._survey, self._options, self._known = source, grid, survey, options, known
+        self.guessed: set[PodName] = set()
+        self.workloads: dict[str, Workload] = {}
+        self.host_network = {name for name, pod in known.objects.pods.items() if pod.host_network}
+        self.host_network.update(pod for pod, _ in self._list_pods(NETWORK[0], (), f'interface=~"{_HOST_INTERFACES}"'))
+        self._nodes = defaultdict[PodName, set[str]](set)
+        for pod, labels in self._list_pods("kube_pod_info", ("node", "exported_node", "host_network")):
+            if node := labels.get("exported_node") or labels.get("node"):
+                self._nodes[pod].add(node)
+            if labels.get("host_network") == "true":
+                self.host_network.add(pod)
+        self._owned = self._read_owners()
+        self._by_name = {
+            (workload.namespace, workload.name): workload
+            for workload in sorted({*self._owned.values(), *known.objects.selectors})
+        }
+        self._targets = defaultdict[tuple[str, str], set[PodName]](set)
+        for pod, labels in self._list_pods("target_info", ("job", "instance"), 'k8s_pod_name!=""'):
+            self._targets[labels.get("job", ""), labels.get("instance", "")].add(pod)
+
+    def find_workload(self, pod: PodName) -> str:
+        """Return the name of a pod's function or workload."""
+        namespace, name = pod
+        current, stored = self._known.objects.pods.get(pod), self._known.pod_workloads.get(pod)
+        workload = current.workload if current else self._owned.get(pod)
+        if workload is None or workload.kind == "Pod":  # the pods of functions have no owner
+            function = (current.function if current else None) or self._known.functions.function_for_pod(name)
+            if function:
+                return function
+            guess = workload or guess_workload(namespace, name, self._by_name)
+            if stored and stored != guess.key:
+                return stored
+            if workload is None and guess not in self._known.objects.selectors:
+                self.guessed.add(pod)
+            workload = guess
+        self.workloads[workload.key] = workload
+        return workload.key
+
+    def find_node(self, pod: PodName) -> str:
+        """Return the only node on which a pod is known to have run, or an empty string."""
+        nodes = self._nodes.get(pod, set())
+        if nodes:
+            return next(iter(nodes)) if len(nodes) == 1 else ""
+        current = self._known.objects.pods.get(pod)
+        return current.node if current else ""
+
+    def name_nodes(self, hosts: Iterable[tuple[PodName, str]]) -> dict[str, str]:
+        """Map the addresses of kubelets to node names, given the pods that each address reported."""
+        votes = defaultdict[str, Counter[str]](Counter)
+        for pod, address in sorted(hosts):
+            votes[address].update(filter(None, [self.find_node(pod)]))
+        names = {}
+        for address, nodes in votes.items():
+            host, _, port = address.rpartition(":")
+            host = host.strip("[]") if host and port.isdecimal() else address
+            names[address] = self._known.node_addresses.get(host) or (nodes.most_common(1)[0][0] if nodes else host)
+        return names
+
+    def find_reporting_pod(self, labels: Labels) -> PodName | None:
+        """Return the pod that a latency series describes. OpenTelemetry may name it only in ``target_info``."""
+        pods = self._targets.get((labels.get("job", ""), labels.get("instance", "")), set())
+        if len(pods) == 1 and "k8s_pod_name" not in labels:
+            return next(iter(pods))
+        return pod_from_labels(labels)
+
+    def read_calls(self) -> set[tuple[str, str]]:
+        """Return the callers and callees that Istio or Linkerd reports among `workloads`."""
+        by_name = {(workload.namespace, workload.name): key for key, workload in self.workloads.items()}
+
+        def find(namespace: str, name: str) -> str | None:
+            revision = identify_workload(namespace, "", {}, "Deployment", name)  # Knative has a Deployment for each
+            return by_name.get((namespace, name)) or by_name.get((namespace, revision.name))
+
+        calls: set[tuple[str | None, str | None]] = set()
+        ends = ("source_workload", "destination_workload")
+        for labels in self._list(ISTIO_CALLS, (*ends, *(f"{end}_namespace" for end in ends))):
+            caller, callee = (find(labels.get(f"{end}_namespace", ""), labels.get(end, "")) for end in ends)
+            calls.add((caller, callee))
+        owners = ("deployment", "statefulset", "daemonset", "cronjob")
+        by = (*IDENTITY_LABELS, "dst_namespace", *owners, *(f"dst_{kind}" for kind in owners))
+        for labels in self._list(LINKERD_CALLS, by, 'direction="outbound"'):
+            source, target = (
+                next((labels[prefix + kind] for kind in owners if prefix + kind in labels), "")
+                for prefix in ("", "dst_")
+            )
+            pod = pod_from_labels(labels)
+            caller = self.find_workload(pod) if pod else find(labels.get("namespace", ""), source)
+            calls.add((caller, find(labels.get("dst_namespace", ""), target)))
+        return {(caller, callee) for caller, callee in calls if caller and callee and caller != callee}
+
+    def _read_owners(self) -> dict[PodName, Workload]:
+        if "kube_pod_owner" not in self._survey.series:
+            return {
+                pod: identify_workload(*pod, {}, _KINDS.get(kind, kind), labels.get("workload", ""))
+                for pod, labels in self._list_pods(OWNER_RULE, ("workload", "workload_type"))
+                for kind in [labels.get("workload_type", "")]
+            }
+        by, controller = ("owner_kind", "owner_name"), 'owner_is_controller!="false"'
+        owners = dict(self._known.objects.owners)
+        for metric, kind, label in (
+            ("kube_replicaset_owner", "ReplicaSet", "replicaset"),
+            ("kube_job_owner", "Job", "job_name"),
+        ):
+            for labels in self._list((metric,), ("namespace", "exported_namespace", label, *by), controller):
+                namespace = labels.get("exported_namespace") or labels.get("namespace", "")
+                owner = Workload(namespace, *_owner(labels))
+                owners[Workload(namespace, kind, labels.get(label, ""))] = owner if owner.kind else None
+        return {
+            pod: identify_workload(*pod, {}, *_owner(labels), owners)
+            for pod, labels in self._list_pods("kube_pod_owner", by, controller)
+        }
+
+    def _list_pods(self, metric: str, by: Sequence[str], matchers: str = "") -> Iterator[tuple[PodName, Labels]]:
+        for labels in self._list((metric,), (*IDENTITY_LABELS, *by), matchers):
+            if pod := pod_from_labels(labels):
+                yield pod, labels
+
+    def _list(self, metrics: Sequence[str], by: Sequence[str], matchers: str = "") -> list[Labels]:
+        """Return the distinct labels during the period of the first of `metrics` that exists."""
+        metric = next((name for name in metrics if name in self._survey.series), None)
+        if metric is None:
+            return []
+        selector = build_selector(metric, self._options.match, matchers)
+        margin_s = 300  # the metadata of a short-lived pod may be scraped before or after its usage
+        span = self._grid.end - self._grid.start + 2 * margin_s
+        promql = f"count by ({', '.join(by)}) (last_over_time({selector}[{span}s]))"
+        return [series.labels for series in self._source.instant(promql, to_datetime(self._grid.end + margin_s))]
+
+
+def _owner(labels: Labels) -> tuple[str, str]:
+    """Return the owner's kind and name. Older versions of kube-state-metrics write ``<none>`` for no owner."""
+    kind = labels.get("owner_kind", "")
+    return ("", "") if kind in ("", "<none>") else (kind, labels.get("owner_name", ""))

@@ -1,0 +1,158 @@
+"""Collector for workloads and their label selectors, from the Kubernetes API."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from pipeline.collectors import placements
+from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
+from pipeline.errors import SourceError
+from pipeline.function_names import FunctionIndex
+from pipeline.objects import api_structs, parse_pod
+from pipeline.objects.workloads import Workload, identify_workload, stable_selector, workload_of_pod
+from pipeline.records import Batch, Rejection
+from pipeline.schemas import WORKLOADS
+from pipeline.source_interfaces import ListObjects
+
+#: The namespace and name of a pod.
+PodName = tuple[str, str]
+
+#: API paths by kind. Owners come before the kinds that they own.
+OWNER_PATHS: Final = {
+    "Deployment": "/apis/apps/v1/deployments",
+    "StatefulSet": "/apis/apps/v1/statefulsets",
+    "DaemonSet": "/apis/apps/v1/daemonsets",
+    "CronJob": "/apis/batch/v1/cronjobs",
+    "ReplicaSet": "/apis/apps/v1/replicasets",
+    "Job": "/apis/batch/v1/jobs",
+}
+
+
+class CurrentPod(NamedTuple):
+    """A pod that exists now. `function` is its OpenWhisk function, if any."""
+
+    workload: Workload
+    node: str
+    host_network: bool = False
+    function: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterObjects:
+    """The workloads and pods of a cluster.
+
+    Attributes:
+        selectors: The label selector of each workload as JSON, or None if no label identifies its pods.
+        owners: The controller of each ReplicaSet and Job.
+        pods: The pods that are bound to a node.
+        rejected: Malformed objects.
+        failures: Lists that could not be read, for example for lack of permission.
+    """
+
+    selectors: Mapping[Workload, str | None] = field(default_factory=dict)
+    owners: Mapping[Workload, Workload | None] = field(default_factory=dict)
+    pods: Mapping[PodName, CurrentPod] = field(default_factory=dict)
+    rejected: tuple[Rejection, ...] = ()
+    failures: tuple[SourceError, ...] = ()
+
+
+class _OwnerObject(msgspec.Struct):
+    metadata: api_structs.Meta
+    spec: dict[str, Any] | None = None
+
+
+class _Network(msgspec.Struct, rename="camel"):
+    host_network: bool | None = None
+
+
+class _PodNetwork(msgspec.Struct):
+    spec: _Network | None = None
+
+
+_OWNER_DECODER: Final = msgspec.json.Decoder(_OwnerObject)
+_NETWORK_DECODER: Final = msgspec.json.Decoder(_PodNetwork)
+
+
+def collect(list_objects: ListObjects, at: datetime) -> Batch:
+    """List the workloads and their selectors. Raises `SourceError` if the API server is unreachable."""
+    objects = read_objects(list_objects, with_pods=False)
+    rows = [workload_row(workload, selector, "", at) for workload, selector in sorted(objects.selectors.items())]
+    return Batch(
+        "workloads",
+        rows_to_table(WORKLOADS, rows),
+        rejected=objects.rejected,
+        watermark=at,
+        failures=objects.failures,
+        complete=False,
+    )
+
+
+def workload_row(workload: Workload, selector: str | None, latency_source: str, at: datetime) -> tuple[object, ...]:
+    """Return a row of `pipeline.schemas.WORKLOADS`."""
+    return workload.key, workload.namespace, workload.kind, workload.name, selector, latency_source, at
+
+
+def read_objects(
+    list_objects: ListObjects,
+    *,
+    with_pods: bool = True,
+    function_labels: tuple[str, str] = placements.FUNCTION_LABELS,
+    functions: FunctionIndex | None = None,
+) -> ClusterObjects:
+    """Read the objects that own pods, and optionally the pods.
+
+    Args:
+        list_objects: Function that lists Kubernetes objects.
+        with_pods: Whether to read the pods too.
+        function_labels: Labels that contain a function's namespace and action.
+        functions: Known functions, used to identify unlabelled pods by their names.
+
+    Raises:
+        SourceError: If a list fails for another reason than a missing permission or an unknown kind.
+    """
+    selectors: dict[Workload, str | None] = {}
+    owners: dict[Workload, Workload | None] = {}
+    rejected: list[Rejection] = []
+    failures: list[SourceError] = []
+    index = functions or FunctionIndex()
+
+    def list_permitted(path: str, field_selector: str = "") -> tuple[msgspec.Raw, ...]:
+        try:
+            return list_objects(path, field_selector=field_selector).items
+        except SourceError as error:
+            if error.reason == "status_403":
+                failures.append(error)
+            elif error.reason != "status_404":
+                raise
+            return ()
+
+    def add_owner(kind: str, item: msgspec.Raw) -> None:
+        owner = api_structs.decode(_OWNER_DECODER, kind, item)
+        meta = owner.metadata
+        namespace, name = meta.namespace or "", meta.name or ""
+        if kind in ("ReplicaSet", "Job"):
+            controller = next((entry for entry in meta.owner_references or () if entry.controller), None)
+            owners[Workload(namespace, kind, name)] = (
+                Workload(namespace, controller.kind or "", controller.name or "") if controller else None
+            )
+        workload = identify_workload(namespace, name, meta.labels or {"": ""}, kind, name, owners)
+        # A ReplicaSet has its owner's selector plus a hash. A Job's selector says nothing about other runs.
+        selector = stable_selector(workload, owner.spec or {}) if kind != "Job" or workload.kind == kind else None
+        selectors.setdefault(workload, canonical_json(selector) if selector else None)
+
+    def parse_current_pod(item: msgspec.Raw) -> tuple[PodName, CurrentPod]:
+        pod = parse_pod(item)
+        network = api_structs.decode(_NETWORK_DECODER, "pod", item).spec or _Network()
+        function, _ = placements.identify_function(pod, function_labels, index)
+        current = CurrentPod(workload_of_pod(pod, owners), pod.node, bool(network.host_network), function)
+        return (pod.namespace, pod.name), current
+
+    for kind, path in OWNER_PATHS.items():
+        rejected += parse_items(path.rpartition("/")[2], list_permitted(path), partial(add_owner, kind))[1]
+    items = list_permitted(placements.PATH, "spec.nodeName!=") if with_pods else ()
+    pods, rejected_pods = parse_items("pods", items, parse_current_pod)
+    return ClusterObjects(selectors, owners, dict(pods), (*rejected, *rejected_pods), tuple(failures))
