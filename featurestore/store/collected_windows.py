@@ -1,0 +1,60 @@
+"""What the collector of windows needs to know about earlier collections, and trimming of stored windows."""
+
+from datetime import UTC, datetime
+
+from duckdb import DuckDBPyConnection
+
+
+def read_pod_workloads(con: DuckDBPyConnection, cluster: str, since: datetime) -> dict[tuple[str, str], str]:
+    """Return the function or workload of each pod that existed after `since`, by namespace and name."""
+    rows = con.execute(
+        """
+        SELECT namespace, pod, arg_max(workload, (from_api, seen)) FROM (
+            SELECT namespace, pod, coalesce(function, workload) AS workload, true AS from_api, last_seen AS seen
+            FROM placements WHERE cluster = $cluster AND coalesce(ended, $since) >= $since
+            UNION ALL
+            SELECT split_part(pod, '/', 1), split_part(pod, '/', 2), arg_max(workload, "time"), false, max("time")
+            FROM windows WHERE cluster = $cluster AND "time" >= $since GROUP BY pod
+        ) WHERE workload IS NOT NULL GROUP BY ALL
+        """,
+        {"cluster": cluster, "since": since},
+    ).fetchall()
+    return {(namespace, pod): workload for namespace, pod, workload in rows}
+
+
+def read_latency_sources(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:
+    """Return the name of the latency metric of each workload that has one."""
+    query = "SELECT workload, latency_source FROM workloads WHERE cluster = ? AND latency_source <> ''"
+    return dict(con.execute(query, [cluster]).fetchall())
+
+
+def read_node_types(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:
+    """Return the latest known hardware type of each node."""
+    query = "SELECT node, arg_max(node_type, valid_from) FROM node_specs WHERE cluster = ? GROUP BY node"
+    return dict(con.execute(query, [cluster]).fetchall())
+
+
+def read_first_window(con: DuckDBPyConnection, cluster: str) -> datetime | None:
+    """Return the start of the oldest stored window, or None if there is none."""
+    [[first]] = con.execute('SELECT min("time") FROM windows WHERE cluster = ?', [cluster]).fetchall()
+    return None if first is None else first.astimezone(UTC)
+
+
+def read_ends_by_length(con: DuckDBPyConnection, cluster: str, since: datetime) -> dict[int, float]:
+    """Return the end of the last window after `since` in epoch seconds, for each window length in seconds."""
+    rows = con.execute(
+        'SELECT seconds, epoch(max("time")) + seconds FROM windows WHERE cluster = ? AND "time" >= ? GROUP BY 1',
+        [cluster, since],
+    ).fetchall()
+    return {int(seconds): float(end) for seconds, end in rows}
+
+
+def keep_only_period(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> None:
+    """Delete the windows that do not start in [since, until), and the workloads that then have no window."""
+    con.execute('DELETE FROM windows WHERE cluster = ? AND ("time" < ? OR "time" >= ?)', [cluster, since, until])
+    remaining = "(SELECT DISTINCT workload FROM windows WHERE cluster = $cluster)"
+    con.execute(f"DELETE FROM workloads WHERE cluster = $cluster AND workload NOT IN {remaining}", {"cluster": cluster})
+    con.execute(
+        f"DELETE FROM workload_calls WHERE cluster = $cluster AND (caller NOT IN {remaining} OR callee NOT IN {remaining})",
+        {"cluster": cluster},
+    )

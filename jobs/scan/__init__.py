@@ -1,0 +1,1 @@
+"""``colocate scan``: a read-only analysis of a cluster's recent history, without configuration."""

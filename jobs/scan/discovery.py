@@ -1,0 +1,145 @@
+"""Finds Prometheus among a cluster's Services, and connects to it through the API server's service proxy."""
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from datetime import datetime
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from pipeline.clients.kubernetes import KubernetesClient
+from pipeline.clients.prometheus import PrometheusClient
+from pipeline.collectors.windows.survey import CPU
+from pipeline.errors import JSON_ERRORS, BadInput, SourceError
+from pipeline.objects.api_structs import Meta
+from pipeline.retry import MAX_ATTEMPTS
+from pipeline.source_interfaces import ListObjects
+
+#: Patterns for a Service's name or application label, in order of preference, with the path of the query API.
+_SERVERS: Final = (
+    (re.compile(r"(.*-)?prometheus(-(server|k8s|operated))?"), ""),
+    (re.compile(r"(.*-)?thanos-quer(y|ier)(-frontend)?"), ""),
+    (re.compile(r"vmsingle(-.*)?|(.*-)?victoria-metrics-single(-server)?"), ""),
+    (re.compile(r"vmselect(-.*)?|.*-vmselect"), "/select/0/prometheus"),
+    (re.compile(r"(.*-)?mimir-query-frontend"), "/prometheus"),
+)
+#: Charts give their application label to these other components too.
+_OTHER_COMPONENTS: Final = re.compile("exporter|alertmanager|pushgateway|operator$|state-metrics|adapter|grafana")
+_PORT_NAMES: Final = ("http-web", "web", "http", "http-metrics", "https")
+_MAX_CANDIDATES: Final = 8
+
+
+class _Port(msgspec.Struct):
+    port: int
+    name: str = ""
+
+
+class _Spec(msgspec.Struct):
+    ports: list[_Port] | None = None
+
+
+class _Service(msgspec.Struct):
+    metadata: Meta
+    spec: _Spec | None = None
+
+
+class Candidate(NamedTuple):
+    """A Service that may offer the Prometheus query API, and its path on the API server. A low `rank` is better."""
+
+    rank: int
+    name: str
+    proxy_path: str
+
+
+def list_candidates(list_objects: ListObjects) -> Iterator[Candidate]:
+    """Yield the Services whose name or labels suggest a Prometheus server. Raises `SourceError` if the list fails."""
+    for item in list_objects("/api/v1/services").items:
+        try:
+            service = msgspec.json.decode(item, type=_Service)
+        except JSON_ERRORS:
+            continue
+        meta, ports = service.metadata, (service.spec or _Spec()).ports
+        name, labels = meta.name or "", meta.labels or {}
+        if not ports or _OTHER_COMPONENTS.search(name):
+            continue
+        names = (name, labels.get("app.kubernetes.io/name", ""), labels.get("app", ""))
+        port = next((port for wanted in _PORT_NAMES for port in ports if port.name == wanted), None)
+        port = port or next((port for port in ports if port.port == 9090), ports[0])
+        target = f"{'https:' if port.name == 'https' else ''}{name}:{port.port}"
+        for rank, (pattern, prefix) in enumerate(_SERVERS):
+            if any(map(pattern.fullmatch, names)):
+                path = f"/api/v1/namespaces/{meta.namespace}/services/{target}/proxy{prefix}"
+                yield Candidate(rank, f"{meta.namespace}/{name}", path)
+                break
+
+
+def discover_prometheus(
+    kubernetes: KubernetesClient, headers: dict[str, str], at: datetime
+) -> tuple[PrometheusClient, str]:
+    """Connect to the first Prometheus in the cluster that has cAdvisor's metrics, or else to the first that answers.
+
+    Args:
+        kubernetes: The cluster's API server.
+        headers: Additional request headers.
+        at: Time at which to look for the metrics.
+
+    Returns:
+        The client, and the Service as ``namespace/name``.
+
+    Raises:
+        BadInput: If no Service is found or none answers.
+    """
+    advice = "pass its address with --prometheus URL"
+    try:
+        candidates = sorted(list_candidates(kubernetes.list))[:_MAX_CANDIDATES]
+    except SourceError as error:
+        raise BadInput(f"cannot search for Prometheus: {error}; {advice}") from None
+    if not candidates:
+        raise BadInput(f"no Service at {kubernetes.host} looks like Prometheus; {advice}")
+    answering: list[Candidate] = []
+    failures: list[str] = []
+    connect = _proxy_connector(kubernetes, headers)
+    for candidate in candidates:
+        try:
+            with closing(connect(candidate, 1)) as client:
+                has_usage = bool(client.instant(f"count({CPU})", at))
+        except SourceError as error:
+            denied = error.reason == "status_403"
+            failures.append(f"{candidate.name}: {'permission to get services/proxy is missing' if denied else error}")
+            continue
+        answering.insert(0 if has_usage else len(answering), candidate)
+        if has_usage:
+            break
+    if not answering:
+        raise BadInput(
+            f"cannot reach Prometheus through the API server ({failures[0]}); {advice}, for example after"
+            " kubectl port-forward"
+        )
+    return connect(answering[0], MAX_ATTEMPTS), answering[0].name
+
+
+def _proxy_connector(
+    kubernetes: KubernetesClient, headers: dict[str, str]
+) -> Callable[[Candidate, int], PrometheusClient]:
+    """Return a function that connects to a Service with the credentials of the kubeconfig."""
+    configuration = kubernetes.configuration
+
+    def read_token() -> str:
+        # This call renews a token that has expired.
+        values = [setting["value"] for setting in configuration.auth_settings().values()]
+        return str(values[0]).rpartition(" ")[2] if values else ""
+
+    def connect(candidate: Candidate, attempts: int) -> PrometheusClient:
+        return PrometheusClient(
+            configuration.host.rstrip("/") + candidate.proxy_path,
+            token=read_token,
+            ca_file=Path(configuration.ssl_ca_cert) if configuration.ssl_ca_cert else None,
+            client_certificate=(configuration.cert_file, configuration.key_file) if configuration.cert_file else None,
+            insecure=not configuration.verify_ssl,
+            headers=headers,
+            attempts=attempts,
+        )
+
+    return connect

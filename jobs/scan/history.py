@@ -1,0 +1,440 @@
+"""Reads the history that ``colocate scan`` analyses into a private cache. Nothing is written to the cluster.
+
+The cache has one directory for each combination of server, tenant and query options, named after their hash. It holds
+a store and a small state file, and neither contains credentials.
+"""
+
+import fcntl
+import hashlib
+import os
+import re
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from duckdb import DuckDBPyConnection
+
+from featurestore.store import collected_windows, ingest
+from featurestore.store.database import Store
+from jobs.scan.discovery import discover_prometheus
+from jobs.window_collection import SCRAPE_DELAY, read_known_cluster
+from pipeline.clients.http_helpers import is_header_safe, parse_base_url
+from pipeline.clients.kubernetes import KubernetesClient
+from pipeline.clients.prometheus import PrometheusClient
+from pipeline.collectors import nodes, workloads
+from pipeline.collectors.kubernetes_helpers import rows_to_table
+from pipeline.collectors.windows import survey as surveys
+from pipeline.collectors.windows.collector import collect_windows
+from pipeline.collectors.windows.counters import Grid, to_datetime
+from pipeline.collectors.windows.latency_families import define_family
+from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length, survey_server
+from pipeline.errors import JSON_ERRORS, BadInput, ColocationError, CorruptFileError
+from pipeline.records import Batch
+from pipeline.schemas import WORKLOADS
+from pipeline.source_interfaces import MetricsSource
+
+#: Name of the cluster in the cached store.
+CLUSTER: Final = "default"
+
+MAX_DAYS: Final = 366
+
+#: Raise this number when the meaning of cached rows changes.
+_CACHE_VERSION: Final = 1
+#: Samples may arrive this late, so the next scan reads the most recent windows again.
+_LATE_SAMPLES_S: Final = 300
+_KUBERNETES_TIMEOUT: Final = timedelta(seconds=15)
+
+#: Called with the seconds of history that have been read, and the total.
+Progress = Callable[[int, int], None]
+
+
+@dataclass(frozen=True, slots=True)
+class ScanOptions:
+    """Where and what to read.
+
+    Attributes:
+        url: Address of Prometheus. If None, it is found and reached through the Kubernetes API.
+        kubeconfig: Kubeconfig file. With a `url`, the Kubernetes API is optional and adds owners and selectors.
+        context: Kubeconfig context.
+        token_file: File with a bearer token for Prometheus.
+        ca_file: CA certificates for verifying Prometheus.
+        tenant: Value of the ``X-Scope-OrgID`` header.
+        days: Length of the period.
+        until: End of the period. Defaults to now.
+        namespaces: Namespaces of the victims. All namespaces are read, because a neighbour can be in any of them.
+        match: Label matchers that select one cluster's series.
+        latency_metrics: The user's own histograms or summaries, each a name with optional matchers.
+        cache_directory: Defaults to `default_cache_directory`.
+    """
+
+    url: str | None = None
+    kubeconfig: Path | None = None
+    context: str | None = None
+    token_file: Path | None = None
+    ca_file: Path | None = None
+    tenant: str | None = None
+    days: float = 7.0
+    until: datetime | None = None
+    namespaces: Sequence[str] = ()
+    match: str = ""
+    latency_metrics: Sequence[str] = ()
+    cache_directory: Path | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ScanHistory:
+    """The history of one cluster.
+
+    Attributes:
+        store: Holds exactly the windows of the period, with their workloads and calls.
+        cluster: Name of the cluster in the store.
+        source: The URL of Prometheus or the name of its Service, without credentials.
+        since: Start of the first window. It is later than requested if Prometheus has less history.
+        until: End of the last window.
+        window_s: Length of the windows in seconds.
+        windows: Number of windows of all pods. If it is 0, the first note says why.
+        notes: Sentences that say what is missing.
+    """
+
+    store: Store
+    cluster: str
+    source: str
+    since: datetime
+    until: datetime
+    window_s: int
+    windows: int
+    notes: tuple[str, ...]
+
+
+class _CacheState(msgspec.Struct):
+    """The period in epoch seconds that the cached store covers completely, and what was found while reading it."""
+
+    window_s: int
+    since: int
+    until: int
+    resolution_s: int
+    samples_per_pod_second: float
+    guessed_pods: set[str] = set()
+    unmatched_families: set[str] = set()
+    clusters: set[str] = set()
+
+
+@dataclass(frozen=True, slots=True)
+class _ClusterView:
+    """What the Kubernetes API returned. `problem` says why it returned nothing."""
+
+    objects: workloads.ClusterObjects = field(default_factory=workloads.ClusterObjects)
+    nodes: Batch | None = None
+    problem: str = ""
+
+
+def default_cache_directory() -> Path:
+    """Return the directory for scans in the user's cache, following the XDG Base Directory Specification."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "colocate" / "scan"  # noqa: PTH111
+
+
+def read_history(
+    options: ScanOptions, progress: Progress = lambda done, total: None, *, now: datetime | None = None
+) -> ScanHistory:
+    """Read a cluster's windows from Prometheus, except those that an earlier scan has cached.
+
+    For a fixed `options.until` in the past and an empty cache, the requests are the same in every run.
+
+    Raises:
+        BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
+        SourceError: If a query fails. What was read before remains in the cache.
+    """
+    now = now or datetime.now(UTC)
+    queries = _validate(options)
+    end = min(options.until or now, now - SCRAPE_DELAY)
+    since, until = min(options.until or now, now).timestamp() - round(options.days * 86_400), end.timestamp()
+    headers = {"X-Scope-OrgID": options.tenant} if options.tenant else {}
+    if options.url is None:
+        try:
+            kubernetes = _connect_kubernetes(options)
+        except BadInput as error:
+            problem = str(error).partition(" (set ")[0]
+            raise BadInput(f"{problem}; pass --prometheus URL, or set KUBECONFIG to find Prometheus") from None
+        client, source = discover_prometheus(kubernetes, headers, end)
+    else:
+        client = PrometheusClient(options.url, token_file=options.token_file, ca_file=options.ca_file, headers=headers)
+        source = client.url
+    key = hashlib.sha256(repr((_CACHE_VERSION, client.url, options.tenant, queries)).encode()).hexdigest()[:16]
+    with closing(client), _lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
+        cache = _Cache(directory, client, queries, now)
+        grids = cache.plan(since, until)
+        view = _read_cluster(options, now)
+        cache.fill(grids, view, progress)
+        return cache.describe(source, since, until, view, options.namespaces)
+
+
+def _validate(options: ScanOptions) -> QueryOptions:
+    if not 0 < options.days <= MAX_DAYS:
+        raise BadInput(f"--days: must be above 0 and at most {MAX_DAYS}")
+    if options.until is not None and options.until.timestamp() < MAX_DAYS * 86_400:
+        raise BadInput("--until: must be after 1970")
+    if options.tenant and not (is_header_safe(options.tenant) and options.tenant == options.tenant.strip()):
+        raise BadInput("--tenant: must consist of printable ASCII characters")
+    for option, path in (("--token-file", options.token_file), ("--ca-file", options.ca_file)):
+        if path is not None and options.url is None:
+            raise BadInput(f"{option}: needs --prometheus URL; the API server is reached with the kubeconfig")
+        if path is not None and not path.is_file():
+            raise BadInput(f"{option}: {path}: no such file")
+    if options.url is not None and parse_base_url("--prometheus", options.url).username is not None:
+        raise BadInput("--prometheus: the URL must not contain credentials; use --token-file")
+    try:
+        return QueryOptions(options.match, tuple(define_family(metric) for metric in options.latency_metrics))
+    except BadInput as error:
+        raise BadInput(f"--latency-metric: {error}") from None
+
+
+def _connect_kubernetes(options: ScanOptions) -> KubernetesClient:
+    return KubernetesClient(kubeconfig=options.kubeconfig, context=options.context, timeout=_KUBERNETES_TIMEOUT)
+
+
+def _read_cluster(options: ScanOptions, now: datetime) -> _ClusterView:
+    """Read owners, pods and nodes. Only a kubeconfig or context that the user named has to work."""
+    try:
+        client = _connect_kubernetes(options)
+    except BadInput:
+        if options.kubeconfig or options.context:
+            raise
+        return _ClusterView(problem="no usable kubeconfig was found")
+    try:
+        view = _ClusterView(workloads.read_objects(client.list))
+    except ColocationError as error:
+        return _ClusterView(problem=str(error))
+    try:
+        return replace(view, nodes=nodes.collect(client.list, now))
+    except ColocationError:  # nodes add only their hardware types
+        return view
+
+
+@contextmanager
+def _lock_cache(root: Path, key: str) -> Iterator[Path]:
+    """Yield a directory that only its owner can enter, once no other scan is writing to it."""
+    directory = root / key
+    try:
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory.mkdir(mode=0o700, exist_ok=True)
+        if directory.is_symlink() or directory.stat().st_uid != os.geteuid():
+            raise BadInput(f"cache directory {directory}: is a link or belongs to another user; delete it")
+        directory.chmod(0o700)
+        handle = os.open(directory, os.O_RDONLY)
+        try:
+            fcntl.flock(handle, fcntl.LOCK_EX)
+            yield directory
+        finally:
+            os.close(handle)
+            for path in directory.iterdir():
+                path.chmod(0o700 if path.is_dir() else 0o600)
+    except OSError as error:
+        raise BadInput(f"cache directory {root}: {error.strerror}; set XDG_CACHE_HOME to a writable one") from None
+
+
+class _Cache:
+    """The cached store of one Prometheus server. Call `plan`, `fill` and `describe` in this order."""
+
+    def __init__(self, directory: Path, source: MetricsSource, queries: QueryOptions, now: datetime) -> None:
+        self._directory, self._source, self._queries, self._now = directory, source, queries, now
+        self._store = Store(directory / "history.duckdb")
+        self._state_file = directory / "state.json"
+        self._state = _CacheState(0, 0, 0, 0, 0.0)
+
+    def plan(self, since: float, until: float) -> list[tuple[Grid, Survey]]:
+        """Choose the window length, drop what lies outside the period, and return the parts that are missing."""
+        try:
+            state = msgspec.json.decode(self._state_file.read_bytes(), type=_CacheState)
+            if self._store.path.exists() and (missing := self._plan_extension(state, since, until)) is not None:
+                return missing
+        except (FileNotFoundError, CorruptFileError, *JSON_ERRORS):
+            pass
+        survey = survey_server(self._source, since, until, self._queries)
+        for path in self._directory.iterdir():
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        seconds = choose_window_length(survey.pod_seconds, survey.resolution_s, survey.samples_per_pod_second)
+        grid = Grid.within(since, until, seconds)
+        self._state = _CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
+        return [(grid, survey)]
+
+    def _plan_extension(self, state: _CacheState, since: float, until: float) -> list[tuple[Grid, Survey]] | None:
+        """Return the parts before and after the cached period, or None if the cached windows are of no use."""
+        wanted = Grid.within(since, until, state.window_s)
+        state.since, state.until = max(state.since, wanted.start), min(state.until, wanted.end)
+        if state.since >= state.until:
+            return None
+        kept = (CLUSTER, to_datetime(state.since), to_datetime(state.until))
+        query = 'SELECT count(*) FROM windows WHERE cluster = ? AND "time" >= ? AND "time" < ?'
+        [[rows]] = self._store.read(lambda con: con.execute(query, kept).fetchall())
+        if not rows:
+            return None
+        grids = (replace(wanted, start=state.until), replace(wanted, end=state.since))
+        missing = [(grid, survey_server(self._source, grid.start, grid.end, self._queries)) for grid in grids if grid]
+        pod_seconds = rows * state.window_s + sum(survey.pod_seconds for _, survey in missing)
+        # The margin keeps the cache when the amount of data is close to a threshold.
+        shortest, longest = (
+            choose_window_length(pod_seconds * margin, state.resolution_s, state.samples_per_pod_second)
+            for margin in (2 / 3, 3 / 2)
+        )
+        if not shortest <= state.window_s <= longest:
+            return None
+        self._state = state
+        self._save_state()
+        self._store.write(lambda con: collected_windows.keep_only_period(con, *kept))
+        return missing
+
+    def fill(self, grids: Sequence[tuple[Grid, Survey]], view: _ClusterView, progress: Progress) -> None:
+        """Read the missing parts. An interrupted scan resumes after the last part that was stored."""
+        state, store = self._state, self._store
+        if view.nodes is not None:
+            self._ingest(view.nodes)
+        known = store.read(lambda con: read_known_cluster(con, CLUSTER, to_datetime(state.since), view.objects))
+        sources = store.read(lambda con: collected_windows.read_latency_sources(con, CLUSTER))
+        complete_until = (self._now.timestamp() - _LATE_SAMPLES_S) // state.window_s * state.window_s
+        done, total = 0, sum(part.end - part.start for grid, survey in grids for part in survey.split_for_queries(grid))
+        progress(done, total)
+        for grid, survey in grids:
+            state.clusters |= survey.clusters
+            for part in collect_windows(self._source, grid, survey, self._queries, known, sources):
+                for batch in (*part.build_workload_batches(), Batch("windows", part.windows)):
+                    self._ingest(batch)
+                state.guessed_pods.update("/".join(pod) for pod in part.guessed_pods)
+                state.unmatched_families |= part.unmatched_families
+                state.until = max(state.until, int(min(part.grid.end, complete_until)))
+                self._save_state()
+                done += part.grid.end - part.grid.start
+                progress(done, total)
+            state.since = min(state.since, grid.start)
+            state.until = max(state.until, int(min(grid.end, complete_until)))
+            self._save_state()
+
+    def describe(
+        self, source: str, since: float, until: float, view: _ClusterView, namespaces: Sequence[str]
+    ) -> ScanHistory:
+        """Store the current selectors, and summarise the cached period."""
+        summary = self._store.read(_summarise)
+        # A kubeconfig that leads to another cluster must not supply the selectors.
+        if view.objects.pods and summary.pods and summary.pods.isdisjoint(map("/".join, view.objects.pods)):
+            current_nodes = {pod.node for pod in view.objects.pods.values()}
+            if summary.nodes.isdisjoint(current_nodes):
+                view = _ClusterView(problem="the kubeconfig leads to a cluster with other pods and nodes")
+        rows = [
+            workloads.workload_row(workload, selector, "", self._now)
+            for workload, selector in view.objects.selectors.items()
+            if workload.key in summary.workloads
+        ]
+        self._ingest(Batch("workloads", rows_to_table(WORKLOADS, rows), complete=False))
+        first, last = summary.first or since, summary.last or until
+        notes = _list_notes(summary, self._state, view, (since, until), namespaces)
+        return ScanHistory(
+            self._store,
+            CLUSTER,
+            source,
+            to_datetime(first),
+            to_datetime(last),
+            self._state.window_s,
+            summary.windows,
+            tuple(notes),
+        )
+
+    def _ingest(self, batch: Batch) -> None:
+        ingest.ingest(self._store, CLUSTER, batch, collected=self._now, overlap=timedelta(0))
+
+    def _save_state(self) -> None:
+        temporary = self._state_file.with_suffix(".tmp")
+        temporary.write_bytes(msgspec.json.encode(self._state))
+        temporary.replace(self._state_file)
+
+
+@dataclass(frozen=True, slots=True)
+class _Summary:
+    """What the stored windows contain. Times are in epoch seconds, and `periods` counts distinct start times."""
+
+    windows: int
+    periods: int
+    first: float | None
+    last: float | None
+    has_latency: bool
+    has_pressure: bool
+    has_disk: bool
+    pods: frozenset[str]
+    nodes: frozenset[str]
+    workloads: frozenset[str]
+
+
+def _summarise(con: DuckDBPyConnection) -> _Summary:
+    [[*numbers, pods, node_names, workload_names]] = con.execute(
+        """
+        SELECT count(*), count(DISTINCT "time"), epoch(min("time")), epoch(max("time")) + max(seconds),
+            coalesce(max(requests), 0) > 0, count(cpu_pressure) > 0, count(disk_bytes_per_s) > 0,
+            (SELECT list(pod) FROM (SELECT DISTINCT pod FROM windows)),
+            (SELECT list(node) FROM (SELECT DISTINCT node FROM windows)),
+            (SELECT list(workload) FROM (SELECT DISTINCT workload FROM windows))
+        FROM windows
+        """
+    ).fetchall()
+    windows, periods, first, last, has_latency, has_pressure, has_disk = numbers
+    pods, node_names, workload_names = (frozenset(names or ()) for names in (pods, node_names, workload_names))
+    return _Summary(windows, periods, first, last, has_latency, has_pressure, has_disk, pods, node_names, workload_names)
+
+
+def _list_notes(
+    summary: _Summary, state: _CacheState, view: _ClusterView, period: tuple[float, float], namespaces: Sequence[str]
+) -> Iterator[str]:
+    """Say what is missing from the history, and what follows from that."""
+    if summary.first is None or summary.last is None:
+        since, until = (f"{to_datetime(at):%Y-%m-%d %H:%M}" for at in period)
+        yield (
+            f"Prometheus has no CPU usage of pods ({surveys.CPU}) from {since} to {until} UTC. Check the period, the"
+            " tenant, and that Prometheus scrapes the kubelets' /metrics/cadvisor."
+        )
+        return
+    if len(state.clusters) > 1:
+        yield (
+            f"Prometheus holds several clusters, whose pods and nodes are confused if they have equal names. Select one"
+            f" with --match 'cluster=\"{min(state.clusters)}\"'."
+        )
+    if not summary.has_latency:
+        consequence = (
+            "The results rest on CPU pressure, which is weaker evidence and shows only competition for CPU time."
+            if summary.has_pressure
+            else "CPU pressure is missing or always zero too (it needs cgroup v2), so no slowdown can be measured."
+        )
+        yield f"No latency metric was found. {consequence} Name a histogram of your own with --latency-metric."
+    for family in sorted(state.unmatched_families):
+        yield f"The latency metric {family} was not used, because its series have no labels that name a running pod."
+    observed, requested = summary.periods * state.window_s, period[1] - period[0]
+    if observed < 0.9 * requested - 2 * state.window_s:
+        yield (
+            f"Prometheus has data for {_format_span(observed)} of the {_format_span(requested)} requested. Small or"
+            " rare slowdowns may be missed."
+        )
+    if len(summary.nodes) == 1:
+        yield "All pods ran on one node, so no replica elsewhere serves as a comparison, and no pod can be moved."
+    if not summary.has_disk:
+        yield "Prometheus has no disk usage per pod, so a neighbour that only uses the disk may be missed."
+    if guessed := len(state.guessed_pods & summary.pods):
+        yield (
+            f"The workloads of {guessed:,} of {len(summary.pods):,} pods were guessed from their names, because"
+            " neither kube-state-metrics nor the Kubernetes API knows their owners."
+        )
+    if view.problem:
+        yield f"The Kubernetes API was not used ({view.problem}). Patches need label selectors from it."
+    elif view.objects.failures:
+        kinds = sorted({match for error in view.objects.failures for match in re.findall(r"/v1/(\w+)", str(error))})
+        yield f"Permission to list {', '.join(kinds)} in all namespaces is missing, so some selectors are unknown."
+    present = {pod.partition("/")[0] for pod in summary.pods}
+    for namespace in sorted(set(namespaces) - present):
+        yield f"No pod ran in the namespace {namespace} during the period."
+
+
+def _format_span(seconds: float) -> str:
+    for unit, length in (("days", 86_400), ("hours", 3_600)):
+        if seconds >= 1.99 * length:
+            return f"{round(seconds / length, 1):g} {unit}"
+    return f"{seconds / 60:.0f} minutes"
