@@ -24,6 +24,7 @@ from featurestore.store.ingest import IngestResult
 from jobs.config import ClusterSettings, Settings
 from jobs.config.client_factories import SOURCES, Collector, Source, configured_sources
 from jobs.runtime import tracing
+from jobs.window_collection import configured_window_sources
 from pipeline.errors import BadInput, ColocationError, SourceError
 from pipeline.records import Batch, Gap, Window
 
@@ -96,7 +97,8 @@ def run(
     work = [
         (cluster, source)
         for cluster in selected
-        for source in configured_sources(settings, cluster, store)
+        for list_sources in (configured_sources, configured_window_sources)
+        for source in list_sources(settings, cluster, store)
         if not only or source.name in only
     ]
     if only and not work:

@@ -109,7 +109,9 @@ class _ScheduledCollector:
                 collected_windows.read_latency_sources(con, cluster),
             )
         )
-        history = min(max(until - (first or until), self._settings.schedule.first_window), self._settings.learn.window)
+        history = min(
+            max(until - (first or until), self._settings.schedule.first_window), self._settings.learn.window
+        )
         seconds = choose_window_length(
             survey.peak_pods * history.total_seconds(), survey.resolution_s, survey.samples_per_pod_second
         )
@@ -119,7 +121,9 @@ class _ScheduledCollector:
         elif seconds < previous <= 2.5 * seconds:  # do not alternate between two lengths
             seconds = previous
         # Collections overlap in time, but windows of different lengths must not.
-        start = max([since.timestamp() // seconds * seconds, *(end for length, end in ends.items() if length != seconds)])
+        start = max(
+            [since.timestamp() // seconds * seconds, *(end for length, end in ends.items() if length != seconds)]
+        )
 
         tables, unmatched = [WINDOWS.empty_table()], set[str]()
         known = replace(known, functions=self._functions)

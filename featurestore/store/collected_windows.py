@@ -53,7 +53,9 @@ def keep_only_period(con: DuckDBPyConnection, cluster: str, since: datetime, unt
     """Delete the windows that do not start in [since, until), and the workloads that then have no window."""
     con.execute('DELETE FROM windows WHERE cluster = ? AND ("time" < ? OR "time" >= ?)', [cluster, since, until])
     remaining = "(SELECT DISTINCT workload FROM windows WHERE cluster = $cluster)"
-    con.execute(f"DELETE FROM workloads WHERE cluster = $cluster AND workload NOT IN {remaining}", {"cluster": cluster})
+    con.execute(
+        f"DELETE FROM workloads WHERE cluster = $cluster AND workload NOT IN {remaining}", {"cluster": cluster}
+    )
     con.execute(
         f"DELETE FROM workload_calls WHERE cluster = $cluster AND (caller NOT IN {remaining} OR callee NOT IN {remaining})",
         {"cluster": cluster},

@@ -21,7 +21,8 @@ def collect(
     sources: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="SOURCE", help="nodes, workflows, placements, disks, regions, usage, activations; default: all"
+            metavar="SOURCE",
+            help="nodes, workflows, placements, workloads, disks, regions, usage, activations, windows; default: all",
         ),
     ] = None,
     cluster: Clusters = None,

@@ -36,6 +36,7 @@ from pipeline.collectors import (
     pod_usage,
     regions,
     workflows,
+    workloads,
 )
 from pipeline.errors import BadInput
 from pipeline.function_names import FunctionIndex
@@ -66,7 +67,7 @@ class Source:
 
 
 #: All sources of ``colocate collect``. They run concurrently, and some read what others stored earlier.
-SOURCES = ("nodes", "workflows", "placements", "disks", "regions", "usage", "activations")
+SOURCES = ("nodes", "workflows", "placements", "workloads", "disks", "regions", "usage", "activations", "windows")
 
 #: Maximum time range per transaction.
 _USAGE_SLICE = timedelta(hours=6)
@@ -74,7 +75,7 @@ _ACTIVATIONS_SLICE = timedelta(hours=1)
 
 
 def configured_sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[Source]:
-    """Yield a cluster's configured sources, in the order of `SOURCES`.
+    """Yield a cluster's configured sources in the order of `SOURCES`, except ``windows`` (`jobs.window_collection`).
 
     No server is contacted until a source's `open_collector` is entered.
     """
@@ -205,6 +206,12 @@ def _collect_workflows(
     return workflows.collect(client.list, at)
 
 
+def _collect_workloads(
+    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
+) -> Batch:
+    return workloads.collect(client.list, at)
+
+
 def _collect_disks(
     client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
 ) -> Batch:
@@ -222,6 +229,7 @@ _KUBERNETES_COLLECTORS: Mapping[str, _KubernetesCollector] = {
     "nodes": _collect_nodes,
     "workflows": _collect_workflows,
     "placements": _collect_placements,
+    "workloads": _collect_workloads,
     "disks": _collect_disks,
     "regions": _collect_regions,
 }

@@ -54,6 +54,8 @@ class ScheduleSettings(SettingsGroup):
         True, description="collect and learn while serving; set to false if cron runs these commands"
     )
     usage: Duration = Field(timedelta(minutes=5), description="how often usage is collected")
+    windows: Duration = Field(timedelta(minutes=5), description="how often latency and usage windows are collected")
+    workloads: Duration = Field(timedelta(minutes=5), description="how often workloads and selectors are listed")
     activations: Duration = Field(timedelta(minutes=5), description="how often activations are collected")
     placements: Duration = Field(
         timedelta(minutes=5), description="how often placements are listed; changes are watched while serving"

@@ -1,11 +1,13 @@
 """Settings for data sources: clusters and their Kubernetes API, Prometheus and OpenWhisk endpoints."""
 
 from datetime import timedelta
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field, SecretStr, model_validator
 
 from jobs.config.field_types import BearerToken, Duration, File, Headers, SettingsGroup, base_url_validator
+from pipeline.errors import BadInput
+from pipeline.latency_families import LatencyFamily, define_family
 
 
 class KubernetesSettings(SettingsGroup):
@@ -26,6 +28,30 @@ class KubernetesSettings(SettingsGroup):
         ("openwhisk/namespace", "openwhisk/action"),
         description="pod labels that hold the function's namespace and action",
     )
+
+
+class LatencyMetricSettings(SettingsGroup):
+    """A latency metric of your own. Its series need labels that name the pod and its namespace."""
+
+    metric: str = Field("", description="histogram or summary, optionally with label matchers")
+    count: str = Field("", description="instead of metric: PromQL for the cumulative number of requests")
+    sum: str = Field("", description="instead of metric: PromQL for their cumulative latency")
+    unit: Literal["s", "ms", "us", "ns"] | None = Field(
+        None, description="unit of the latency; default: the suffix of the metric's name, else s"
+    )
+    name: str = Field("", description="name in reports; default: the metric's name")
+
+    def to_family(self) -> LatencyFamily:
+        """Return the definition that the collector uses."""
+        return define_family(self.metric, count=self.count, total=self.sum, unit=self.unit or "", name=self.name)
+
+    @model_validator(mode="after")
+    def _check_definition(self) -> "LatencyMetricSettings":
+        try:
+            self.to_family()
+        except BadInput as error:
+            raise ValueError(str(error)) from None
+        return self
 
 
 class PrometheusSettings(SettingsGroup):
@@ -61,6 +87,13 @@ class PrometheusSettings(SettingsGroup):
         "`$step`, `$match` and `$by` are substituted; an empty query disables the metric",
     )
     match: str = Field("", description='label matchers that select the series of this cluster, such as cluster="c1"')
+    windows: bool = Field(True, description="collect each pod's latency and usage in short windows")
+    window_seconds: int | None = Field(
+        None, ge=5, le=300, description="length of these windows; default: chosen from the amount of data"
+    )
+    latency: list[LatencyMetricSettings] = Field(
+        default_factory=list, description="latency metrics to use in preference to those that are detected"
+    )
 
     @model_validator(mode="after")
     def _check_credentials(self) -> "PrometheusSettings":

@@ -42,6 +42,7 @@ kubeconfig = {kubeconfig}
 
 [clusters.prometheus]
 url = "{prometheus}"
+windows = false
 
 [clusters.openwhisk]
 url = "{openwhisk}"

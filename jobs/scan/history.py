@@ -31,9 +31,9 @@ from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.windows import survey as surveys
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
-from pipeline.collectors.windows.latency_families import define_family
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length, survey_server
 from pipeline.errors import JSON_ERRORS, BadInput, ColocationError, CorruptFileError
+from pipeline.latency_families import define_family
 from pipeline.records import Batch
 from pipeline.schemas import WORKLOADS
 from pipeline.source_interfaces import MetricsSource
@@ -162,7 +162,9 @@ def read_history(
             raise BadInput(f"{problem}; pass --prometheus URL, or set KUBECONFIG to find Prometheus") from None
         client, source = discover_prometheus(kubernetes, headers, end)
     else:
-        client = PrometheusClient(options.url, token_file=options.token_file, ca_file=options.ca_file, headers=headers)
+        client = PrometheusClient(
+            options.url, token_file=options.token_file, ca_file=options.ca_file, headers=headers
+        )
         source = client.url
     key = hashlib.sha256(repr((_CACHE_VERSION, client.url, options.tenant, queries)).encode()).hexdigest()[:16]
     with closing(client), _lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
@@ -296,7 +298,10 @@ class _Cache:
         known = store.read(lambda con: read_known_cluster(con, CLUSTER, to_datetime(state.since), view.objects))
         sources = store.read(lambda con: collected_windows.read_latency_sources(con, CLUSTER))
         complete_until = (self._now.timestamp() - _LATE_SAMPLES_S) // state.window_s * state.window_s
-        done, total = 0, sum(part.end - part.start for grid, survey in grids for part in survey.split_for_queries(grid))
+        done, total = (
+            0,
+            sum(part.end - part.start for grid, survey in grids for part in survey.split_for_queries(grid)),
+        )
         progress(done, total)
         for grid, survey in grids:
             state.clusters |= survey.clusters
@@ -380,7 +385,9 @@ def _summarise(con: DuckDBPyConnection) -> _Summary:
     ).fetchall()
     windows, periods, first, last, has_latency, has_pressure, has_disk = numbers
     pods, node_names, workload_names = (frozenset(names or ()) for names in (pods, node_names, workload_names))
-    return _Summary(windows, periods, first, last, has_latency, has_pressure, has_disk, pods, node_names, workload_names)
+    return _Summary(
+        windows, periods, first, last, has_latency, has_pressure, has_disk, pods, node_names, workload_names
+    )
 
 
 def _list_notes(

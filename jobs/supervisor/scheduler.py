@@ -138,11 +138,14 @@ def plan_jobs(settings: Settings, config_path: Path | None) -> list[ScheduledJob
             "nodes": schedule.nodes,
             "workflows": schedule.workflows,
             "placements": schedule.placements,
+            "workloads": schedule.workloads,
         }
         if settings.disks.collect:
             intervals["disks"] = schedule.disks
     if any(cluster.prometheus is not None for cluster in settings.clusters):
         intervals["usage"] = schedule.usage
+    if any(cluster.prometheus is not None and cluster.prometheus.windows for cluster in settings.clusters):
+        intervals["windows"] = schedule.windows
     if any(cluster.openwhisk is not None for cluster in settings.clusters):
         intervals["activations"] = schedule.activations
     if not intervals:

@@ -7,6 +7,7 @@ import msgspec
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.function_names import FunctionIndex
 from pipeline.objects import parse_pod
+from pipeline.objects.workloads import workload_of_pod
 from pipeline.records import Batch, Pod
 from pipeline.schemas import PLACEMENTS
 from pipeline.source_interfaces import ListObjects
@@ -76,7 +77,7 @@ def placement_row(
         canonical_json(others) if others else None,
         canonical_json(pod.labels),
         None,
-        None,
+        function or workload_of_pod(pod).key,
     )
 
 

@@ -139,7 +139,7 @@ def read_objects(
             owners[Workload(namespace, kind, name)] = (
                 Workload(namespace, controller.kind or "", controller.name or "") if controller else None
             )
-        workload = identify_workload(namespace, name, meta.labels or {"": ""}, kind, name, owners)
+        workload = identify_workload(namespace, name, meta.labels or {}, kind, name, owners)
         # A ReplicaSet has its owner's selector plus a hash. A Job's selector says nothing about other runs.
         selector = stable_selector(workload, owner.spec or {}) if kind != "Job" or workload.kind == kind else None
         selectors.setdefault(workload, canonical_json(selector) if selector else None)

@@ -13,28 +13,23 @@ from pipeline.collectors.usage_query_runner import VIRTUAL_BLOCK_DEVICES, VIRTUA
 from pipeline.collectors.windows import survey as metrics
 from pipeline.collectors.windows.counters import (
     Aggregation,
-    Counter,
     Floats,
     Grid,
     WindowReader,
     WindowValues,
-    build_selector,
     to_datetime,
 )
 from pipeline.collectors.windows.pod_history import IDENTITY_LABELS, KnownCluster, PodHistory
 from pipeline.collectors.windows.survey import LatencySignal, QueryOptions, Survey
 from pipeline.collectors.workloads import PodName, workload_row
+from pipeline.errors import SourceError
+from pipeline.promql import Counter, build_selector
 from pipeline.records import Batch
-from pipeline.schemas import TIME, WINDOWS, WORKLOAD_CALLS, WORKLOADS
+from pipeline.schemas import TIME, WINDOW_MEASUREMENTS, WINDOWS, WORKLOAD_CALLS, WORKLOADS
 from pipeline.source_interfaces import MetricsSource
 
 #: Values of each window by column of `WINDOWS`.
 _Columns = dict[str, Floats]
-
-_VALUE_COLUMNS: Final = (
-    *("requests", "latency_sum_s", "cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s"),
-    *("throttled_ratio", "cpu_pressure"),
-)
 
 #: Labels that tell apart several scrapes of the same pod.
 _TARGET_LABELS: Final = ("job", "instance", "service", "prometheus")
@@ -55,7 +50,9 @@ class _UsageColumn(NamedTuple):
 _USAGE_COLUMNS: Final = {
     "cpu_cores": _UsageColumn((metrics.CPU,)),
     "memory_bytes": _UsageColumn((metrics.MEMORY,)),
-    "network_bytes_per_s": _UsageColumn(metrics.NETWORK, f'interface!~"{VIRTUAL_INTERFACES}"', prefers_pod_series=True),
+    "network_bytes_per_s": _UsageColumn(
+        metrics.NETWORK, f'interface!~"{VIRTUAL_INTERFACES}"', prefers_pod_series=True
+    ),
     "disk_bytes_per_s": _UsageColumn(metrics.DISK, f'device!~"{VIRTUAL_BLOCK_DEVICES}"'),
     "throttled_ratio": _UsageColumn(metrics.THROTTLING, combine="divide"),
     "cpu_pressure": _UsageColumn((metrics.PRESSURE,), prefers_pod_series=True),
@@ -67,6 +64,7 @@ class CollectedWindows:
     """The data of one period.
 
     Attributes:
+        grid: The period.
         windows: Rows of `WINDOWS`.
         workloads: Rows of `WORKLOADS`.
         calls: Rows of `WORKLOAD_CALLS`.
@@ -75,6 +73,7 @@ class CollectedWindows:
         unmatched_families: Latency metrics that have requests, none of which could be assigned to a pod on a node.
     """
 
+    grid: Grid
     windows: pa.Table
     workloads: pa.Table
     calls: pa.Table
@@ -82,9 +81,9 @@ class CollectedWindows:
     guessed_pods: frozenset[PodName]
     unmatched_families: frozenset[str]
 
-    def to_batches(self) -> list[Batch]:
-        """Return the rows as batches for the store, with the windows last."""
-        tables = {"workloads": self.workloads, "workload_calls": self.calls, "windows": self.windows}
+    def build_workload_batches(self) -> list[Batch]:
+        """Return the workloads and their calls as batches for the store."""
+        tables = {"workloads": self.workloads, "workload_calls": self.calls}
         return [Batch(name, rows, complete=False) for name, rows in tables.items() if rows.num_rows]
 
 
@@ -95,12 +94,12 @@ def collect_windows(
     options: QueryOptions,
     known: KnownCluster,
     latency_sources: Mapping[str, str],
-) -> CollectedWindows:
-    """Read the windows of all pods. The queries are sent one at a time.
+) -> Iterator[CollectedWindows]:
+    """Read the windows of all pods in consecutive parts of limited size. The queries are sent one at a time.
 
     Args:
         source: The Prometheus server.
-        grid: The windows to read: one of the grids from `Survey.split_for_queries`.
+        grid: The windows to read.
         survey: What the server has.
         options: What to read.
         known: What other sources say about the cluster.
@@ -110,6 +109,30 @@ def collect_windows(
     Raises:
         SourceError: If a query fails.
     """
+    sources = dict(latency_sources)
+    pending = survey.split_for_queries(grid)[::-1]
+    while pending:
+        part = pending.pop()
+        try:
+            collected = _collect_part(source, part, survey, options, known, sources)
+        except SourceError as error:
+            # The client splits range queries itself, but it cannot split a request for raw samples.
+            if error.reason != "too_large" or len(part) == 1:
+                raise
+            pending += list(part.split((len(part) + 1) // 2 * part.seconds))[::-1]
+            continue
+        sources.update(collected.latency_sources)
+        yield collected
+
+
+def _collect_part(
+    source: MetricsSource,
+    grid: Grid,
+    survey: Survey,
+    options: QueryOptions,
+    known: KnownCluster,
+    latency_sources: Mapping[str, str],
+) -> CollectedWindows:
     history = PodHistory(source, grid, survey, options, known)
     usage = _read_usage(WindowReader(source, grid, survey.interval_s), survey, options, history)
     namespaces = defaultdict[str, list[str]](list)
@@ -145,6 +168,7 @@ def collect_windows(
         for name, workload in sorted(history.workloads.items())
     ]
     return CollectedWindows(
+        grid,
         windows,
         rows_to_table(WORKLOADS, workloads),
         rows_to_table(WORKLOAD_CALLS, list(calls)),
@@ -197,7 +221,10 @@ def _read_usage_column(
     pod = ("namespace", "pod", *node_labels)
     # The maximum counts a container once if it was restarted or is scraped twice, and ignores the idle sandbox.
     parts = ("interface", "device") if per_pod else ("container", "interface", "device")
-    aggregations = [Aggregation("max", (*pod, *parts)), Aggregation("max" if column == "cpu_pressure" else "sum", pod)]
+    aggregations = [
+        Aggregation("max", (*pod, *parts)),
+        Aggregation("max" if column == "cpu_pressure" else "sum", pod),
+    ]
     if column == "memory_bytes":
         return reader.read_means(selectors[0], aggregations)
     rates = reader.read_rates([Counter(selector) for selector in selectors], aggregations, definition.combine)
@@ -245,7 +272,7 @@ def _build_table(
         node_index = _assign_nodes(list(by_node.values()), len(grid))
         for index, (node, columns) in enumerate(by_node.items()):
             merged = {**columns, **latency.get(pod, {})}
-            block = np.stack([merged.get(column, missing) for column in _VALUE_COLUMNS])
+            block = np.stack([merged.get(column, missing) for column in WINDOW_MEASUREMENTS])
             rows = np.flatnonzero((node_index == index) & ~np.isnan(block).all(axis=0))
             subjects.append((history.find_workload(pod), "/".join(pod), node, node_types.get(node, "")))
             positions.append(rows)
@@ -260,7 +287,7 @@ def _build_table(
     }
     for column, strings in zip(("workload", "pod", "node", "node_type"), zip(*subjects, strict=True), strict=True):
         arrays[column] = pa.array(strings, pa.string()).take(subject)
-    for column, numbers in zip(_VALUE_COLUMNS, values, strict=True):
+    for column, numbers in zip(WINDOW_MEASUREMENTS, values, strict=True):
         arrays[column] = pa.array(numbers, mask=np.isnan(numbers))
     return pa.table(arrays).select(WINDOWS.names).cast(WINDOWS)
 

@@ -10,7 +10,6 @@ interval longer. That rate runs between the samples nearest to the boundaries, a
 """
 
 import math
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -19,6 +18,7 @@ from typing import Final, Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from pipeline.promql import Counter
 from pipeline.records import Series
 from pipeline.source_interfaces import MetricsSource
 
@@ -29,8 +29,6 @@ LabelKey = tuple[tuple[str, str], ...]
 
 #: One value per window for each set of labels. NaN means missing.
 WindowValues = dict[LabelKey, Floats]
-
-_SELECTOR: Final = re.compile(r'[a-zA-Z_:][\w:]*\s*(\{(?:[^{}"]|"(?:[^"\\]|\\.)*")*\})?')
 
 #: Windows shorter than this are always computed from raw samples.
 MIN_SERVER_WINDOW_S: Final = 60
@@ -67,23 +65,6 @@ class Grid:
         length = max(1, int(max_seconds // self.seconds)) * self.seconds
         for start in range(self.start, self.end, length):
             yield Grid(start, min(start + length, self.end), self.seconds)
-
-
-class Counter(NamedTuple):
-    """PromQL for cumulative counters.
-
-    Attributes:
-        promql: A series selector, or any other expression that returns cumulative values.
-        function: For a native histogram, ``histogram_count`` or ``histogram_sum``.
-    """
-
-    promql: str
-    function: str = ""
-
-    @property
-    def is_selector(self) -> bool:
-        """Whether `promql` selects stored series, whose samples have their original timestamps."""
-        return _SELECTOR.fullmatch(self.promql.strip()) is not None
 
 
 class Aggregation(NamedTuple):
@@ -241,8 +222,3 @@ def _aggregate(series: Iterable[tuple[LabelKey, Floats]], aggregations: Sequence
                 groups[group] = np.where(np.isnan(total), values, total + np.nan_to_num(values))
         series = groups.items()
     return dict(series)
-
-
-def build_selector(metric: str, *matchers: str) -> str:
-    """Build a series selector from a metric name and label matchers, ignoring empty matchers."""
-    return f"{metric}{{{','.join(filter(None, (matcher.strip(', ') for matcher in matchers)))}}}"

@@ -5,11 +5,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from pipeline.collectors.windows.counters import Grid, build_selector, to_datetime
+from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.survey import ISTIO_CALLS, LINKERD_CALLS, NETWORK, OWNER_RULE, QueryOptions, Survey
 from pipeline.collectors.workloads import ClusterObjects, PodName
 from pipeline.function_names import FunctionIndex
 from pipeline.objects.workloads import Workload, guess_workload, identify_workload
+from pipeline.promql import build_selector
 from pipeline.records import Labels
 from pipeline.source_interfaces import MetricsSource
 
@@ -75,7 +76,9 @@ class PodHistory:
         self.guessed: set[PodName] = set()
         self.workloads: dict[str, Workload] = {}
         self.host_network = {name for name, pod in known.objects.pods.items() if pod.host_network}
-        self.host_network.update(pod for pod, _ in self._list_pods(NETWORK[0], (), f'interface=~"{_HOST_INTERFACES}"'))
+        self.host_network.update(
+            pod for pod, _ in self._list_pods(NETWORK[0], (), f'interface=~"{_HOST_INTERFACES}"')
+        )
         self._nodes = defaultdict[PodName, set[str]](set)
         for pod, labels in self._list_pods("kube_pod_info", ("node", "exported_node", "host_network")):
             if node := labels.get("exported_node") or labels.get("node"):

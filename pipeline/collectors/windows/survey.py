@@ -11,14 +11,13 @@ import numpy as np
 
 from pipeline.collectors.windows.counters import (
     MIN_SERVER_WINDOW_S,
-    Counter,
     Grid,
-    build_selector,
     to_datetime,
     uses_raw_samples,
 )
-from pipeline.collectors.windows.latency_families import LATENCY_FAMILIES, LatencyFamily
 from pipeline.errors import SourceError
+from pipeline.latency_families import LATENCY_FAMILIES, LatencyFamily
+from pipeline.promql import Counter, build_selector
 from pipeline.source_interfaces import MetricsSource
 
 CPU: Final = "container_cpu_usage_seconds_total"
@@ -132,6 +131,8 @@ class Survey:
         def samples_per_s(series: int, interval_s: int) -> float:
             return series / (interval_s if uses_raw_samples(grid.seconds, interval_s) else grid.seconds)
 
+        if not self.peak_pods:
+            return []
         busiest = max(
             samples_per_s(max(self.series.get(metric, 1) for metric in _CADVISOR), self.interval_s),
             *(samples_per_s(signal.series, signal.interval_s) for signal in self.latency),

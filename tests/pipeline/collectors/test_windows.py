@@ -1,0 +1,186 @@
+"""Windows that are read from a real Prometheus equal the values that its history was generated from."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import datetime, timedelta
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+from pipeline.clients.prometheus import PrometheusClient
+from pipeline.collectors.windows.collector import CollectedWindows, collect_windows
+from pipeline.collectors.windows.counters import Grid, interpolate_rates
+from pipeline.collectors.windows.pod_history import KnownCluster
+from pipeline.collectors.windows.survey import QueryOptions, choose_window_length, survey_server
+from pipeline.errors import BadInput, PermanentError, SourceError
+from pipeline.latency_families import define_family
+from pipeline.records import Series
+from pipeline.source_interfaces import MetricsSource
+from tests.support.prometheus import needs_prometheus, start_prometheus
+from tests.support.service_metrics import (
+    END,
+    FAMILY_EXAMPLES,
+    HOG,
+    OTHER_WEB,
+    START,
+    WEB,
+    busy_seconds,
+    write_history,
+)
+
+DAY = 86_400
+NAN = float("nan")
+
+
+@pytest.mark.parametrize(
+    ("samples", "expected"),
+    [
+        ({5: 0, 15: 10, 25: 40, 35: 40}, [1, 2, 1.5, 0]),
+        ({0: 100, 10: 110, 20: 5, 30: 15, 40: 25}, [1, 0.5, 1, 1]),  # reset
+        ({0: 100, 10: 110, 11: 109, 20: 120, 40: 140}, [1, 1, 1, 1]),  # two replicas in the wrong order
+        ({0: 0, 10: 10, 36: 900, 40: 904}, [1, NAN, NAN, NAN]),  # gap
+        ({12: 3}, [NAN] * 4),
+    ],
+)
+def test_interpolates_counters_at_window_boundaries(samples: dict[int, int], expected: list[float]) -> None:
+    series = Series({}, np.array(list(samples), float), np.array(list(samples.values()), float))
+    np.testing.assert_allclose(interpolate_rates(series, Grid(0, 40, 10), max_gap_s=25), expected)
+
+
+@pytest.mark.parametrize(
+    ("pods", "seconds", "interval", "expected"),
+    [(20, 1200, 15, 15), (20, 1200, 30, 30), (20, 1200, 60, 60), (160, 7 * DAY, 15, 60), (5000, 7 * DAY, 15, 300)],
+)
+def test_windows_grow_with_the_interval_and_the_volume(pods: int, seconds: int, interval: int, expected: int) -> None:
+    assert choose_window_length(pods * seconds, interval, 10 / interval) == expected
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{}, {"metric": "sum(x)"}, {"count": "x"}, {"count": "rate(x_count[1m])", "total": "rate(x_sum[1m])"}],
+)
+def test_rejects_latency_definitions_that_are_not_counters(arguments: dict[str, str]) -> None:
+    with pytest.raises(BadInput):
+        define_family(**arguments)
+
+
+def _collect(source: MetricsSource, seconds: int, options: QueryOptions) -> list[CollectedWindows]:
+    survey = survey_server(source, START.timestamp(), END.timestamp(), options)
+    grid = Grid.within(START.timestamp(), END.timestamp(), seconds)
+    return list(collect_windows(source, grid, survey, options, KnownCluster(), {}))
+
+
+def _frame(parts: list[CollectedWindows]) -> pd.DataFrame:
+    frame = pa.concat_tables(part.windows for part in parts).to_pandas()
+    frame["at"] = (frame["time"] - START).dt.total_seconds()
+    return frame.set_index(["pod", "at"]).sort_index()  # type: ignore[no-any-return]
+
+
+@pytest.mark.slow
+@needs_prometheus
+class TestRealPrometheus:
+    @pytest.fixture(scope="class")
+    def client(self, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrometheusClient]:
+        history = tmp_path_factory.mktemp("windows") / "history.txt"
+        write_history(history)
+        with start_prometheus(history) as url, closing(PrometheusClient(url)) as client:
+            yield client
+
+    @pytest.fixture(scope="class", params=[15, 60], ids=["raw samples", "server rates"])
+    def parts(self, request: pytest.FixtureRequest, client: PrometheusClient) -> list[CollectedWindows]:
+        mailer = define_family('mail_send_milliseconds{queue="fast"}', name="mailer")
+        return _collect(client, request.param, QueryOptions(families=(mailer,)))
+
+    def test_usage_and_latency_are_aligned_with_the_bursts(self, parts: list[CollectedWindows]) -> None:
+        frame, seconds = _frame(parts), parts[0].grid.seconds
+        web = frame.loc[WEB]
+        for measured in (frame.loc[HOG]["cpu_cores"], web["latency_sum_s"] / web["requests"]):
+            correlations = {
+                lag: np.corrcoef(
+                    measured, [busy_seconds(at + lag + seconds) - busy_seconds(at + lag) for at in measured.index]
+                )[0, 1]
+                for lag in range(-20, 21, 2)
+            }
+            assert correlations[0] > 0.9
+            assert abs(max(correlations, key=correlations.__getitem__)) <= 4
+        assert frame.loc[HOG]["cpu_cores"].sum() * seconds == pytest.approx(busy_seconds(1800), rel=0.05)
+
+    def test_counts_duplicate_series_once(self, parts: list[CollectedWindows]) -> None:
+        frame = _frame(parts)
+        assert frame.index.is_unique
+        expected = {
+            "cpu_cores": 0.25,
+            "memory_bytes": 1e8,
+            "network_bytes_per_s": 4000,
+            "throttled_ratio": 0.1,
+            "cpu_pressure": 0.3,
+            "requests": 10 * parts[0].grid.seconds,
+        }
+        assert frame.loc[WEB][list(expected)].median().to_dict() == pytest.approx(expected, rel=1e-3)
+        assert frame.loc[HOG]["disk_bytes_per_s"].median() == pytest.approx(500, rel=1e-3)
+
+    def test_a_restart_causes_no_spike(self, parts: list[CollectedWindows]) -> None:
+        other = _frame(parts).loc[OTHER_WEB]
+        assert other["cpu_cores"].max() == pytest.approx(0.2, rel=1e-3)
+        np.testing.assert_allclose((other["latency_sum_s"] / other["requests"]).dropna(), 0.02, rtol=1e-3)
+
+    def test_missing_is_not_zero(self, parts: list[CollectedWindows]) -> None:
+        frame = _frame(parts)
+        assert frame.loc[OTHER_WEB][["cpu_pressure", "throttled_ratio", "disk_bytes_per_s"]].isna().all(axis=None)
+        assert frame.loc["kube-system/agent-x2x7k"]["network_bytes_per_s"].isna().all()  # the host's traffic
+        assert frame.loc["shop/gap"].loc[660:780].empty
+        assert list(frame.loc["shop/brief"]["cpu_cores"].dropna().index) == [1200]
+        assert frame.loc["shop/brief"].index.max() < 1260  # Prometheus shows a dead pod for five more minutes
+
+    def test_a_reused_pod_name_moves_to_the_new_node(self, parts: list[CollectedWindows]) -> None:
+        database = _frame(parts).loc["shop/db-0"]
+        for period, node, cores in ((slice(0, 780), "n1", 0.5), (slice(960, 1700), "n2", 0.7)):
+            assert set(database.loc[period]["node"]) == {node}
+            assert database.loc[period]["cpu_cores"].median() == pytest.approx(cores, rel=1e-3)
+
+    def test_detects_each_latency_family_without_probes_and_failures(self, parts: list[CollectedWindows]) -> None:
+        frame = _frame(parts)
+        for name in FAMILY_EXAMPLES:
+            pod = frame.loc[f"shop/{name}-0"]
+            assert parts[0].latency_sources[f"shop/statefulset/{name}"] == name
+            assert pod["requests"].median() == pytest.approx(4 * parts[0].grid.seconds, rel=1e-3), name
+            assert pod["latency_sum_s"].sum() / pod["requests"].sum() == pytest.approx(0.05, rel=1e-3), name
+        assert parts[0].unmatched_families == {"opentelemetry-http-legacy"}
+
+    def test_reads_owners_and_calls(self, parts: list[CollectedWindows]) -> None:
+        assert set(_frame(parts).loc[HOG]["workload"]) == {"batch/scaledjob/encoder"}
+        assert tuple(HOG.split("/")) not in parts[0].guessed_pods
+        assert tuple(WEB.split("/")) in parts[0].guessed_pods
+        assert {(call["caller"], call["callee"]) for call in parts[0].calls.to_pylist()} == {
+            ("shop/deployment/web", "shop/statefulset/istio"),
+            ("shop/statefulset/linkerd", "shop/statefulset/db"),
+        }
+
+    @pytest.mark.parametrize("seconds", [15, 60])
+    def test_reads_the_users_expressions(self, client: PrometheusClient, seconds: int) -> None:
+        count, total = (f"sum by (namespace, pod) (mail_send_milliseconds_{part})" for part in ("count", "sum"))
+        options = QueryOptions(families=(define_family(count=count, total=total, unit="ms"),))
+        mailer = _frame(_collect(client, seconds, options)).loc["shop/mailer-0"]
+        assert mailer["requests"].median() == pytest.approx(5 * seconds, rel=1e-3)
+        assert mailer["latency_sum_s"].median() == pytest.approx(5.2 * seconds, rel=1e-3)
+
+    def test_an_invalid_expression_is_named(self, client: PrometheusClient) -> None:
+        with pytest.raises(SourceError, match="latency metric mine"):
+            _collect(client, 15, QueryOptions(families=(define_family(count="sum(", total="x", name="mine"),)))
+
+    def test_splits_a_period_that_is_too_large_for_the_server(self, client: PrometheusClient) -> None:
+        class Limited:
+            def __call__(self, promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]:
+                return client(promql, since, until, step)
+
+            def instant(self, promql: str, at: datetime | None = None) -> list[Series]:
+                series = client.instant(promql, at)
+                if any(entry.times[-1] - entry.times[0] > 1200 for entry in series):
+                    raise PermanentError("prometheus", "too_large", "too many samples")
+                return series
+
+        parts = _collect(Limited(), 15, QueryOptions())
+        assert len(parts) == 2
+        pd.testing.assert_frame_equal(_frame(parts), _frame(_collect(client, 15, QueryOptions())), atol=1e-6)
