@@ -12,8 +12,8 @@ from pipeline.errors import BadInput
 from pipeline.promql import Counter, build_selector
 
 _PROBE_PATHS = (
-    "(?i)(.*[/ ])?_?(health|healthz|healthy|health[-_]?check|livez?|liveness|readyz?|readiness|startupz|ping|metrics)/?"
-    "|/(actuator|health|healthz|q|-)(/.*)?"
+    "(?i)(.*[/ ])?_?(health|healthz|healthy|health[-_]?check|livez?|liveness|readyz?|readiness"
+    "|startupz|ping|metrics)/?|/(actuator|health|healthz|q|-)(/.*)?"
 )
 #: Errors often return early, and a switch of protocols (101) lasts as long as its connection. Envoy reports 0 if
 #: there was no response.
@@ -139,9 +139,7 @@ def define_family(
         return LatencyFamily(name or "custom", unit_s=_UNITS_S[unit or "s"], count_promql=count, sum_promql=total)
     parsed = _METRIC.fullmatch(metric.strip())
     if parsed is None or not Counter(metric).is_selector:
-        raise BadInput(
-            'expected the name of a histogram or summary, such as job_seconds or job_seconds{queue="mail"}'
-        )
+        raise BadInput('expected the name of a histogram or summary, such as job_seconds{queue="mail"}')
     suffix = parsed[1].rpartition("_")[2]
     unit_s = _UNITS_S.get(unit or _UNIT_SUFFIXES.get(suffix, suffix), 1.0)
     return LatencyFamily(name or parsed[1], parsed[1], parsed[2] or "", unit_s)

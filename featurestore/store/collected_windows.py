@@ -57,6 +57,7 @@ def keep_only_period(con: DuckDBPyConnection, cluster: str, since: datetime, unt
         f"DELETE FROM workloads WHERE cluster = $cluster AND workload NOT IN {remaining}", {"cluster": cluster}
     )
     con.execute(
-        f"DELETE FROM workload_calls WHERE cluster = $cluster AND (caller NOT IN {remaining} OR callee NOT IN {remaining})",
+        "DELETE FROM workload_calls WHERE cluster = $cluster"
+        f" AND (caller NOT IN {remaining} OR callee NOT IN {remaining})",
         {"cluster": cluster},
     )

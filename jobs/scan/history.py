@@ -403,8 +403,8 @@ def _list_notes(
         return
     if len(state.clusters) > 1:
         yield (
-            f"Prometheus holds several clusters, whose pods and nodes are confused if they have equal names. Select one"
-            f" with --match 'cluster=\"{min(state.clusters)}\"'."
+            "Prometheus holds several clusters, whose pods and nodes are confused if they have equal names."
+            f" Select one with --match 'cluster=\"{min(state.clusters)}\"'."
         )
     if not summary.has_latency:
         consequence = (

@@ -5,8 +5,8 @@ time. ``rate(x[40s])`` describes a period that ends at the last sample, so it la
 series. A burst of usage and the latency that it causes would then fall into different windows.
 
 Short windows are therefore computed from raw samples, which are interpolated linearly at the window boundaries. If a
-window holds several samples, the server computes ``rate()`` over a range that is centred on the window and one sampling
-interval longer. That rate runs between the samples nearest to the boundaries, and the response is much smaller.
+window holds several samples, the server computes ``rate()`` over a range that is centred on the window and one
+sampling interval longer. That rate runs between the samples nearest to the boundaries, and needs a smaller response.
 """
 
 import math
@@ -45,7 +45,7 @@ def to_datetime(epoch_s: float) -> datetime:
 
 @dataclass(frozen=True, slots=True)
 class Grid:
-    """Consecutive windows of `seconds` each, from `start` to `end` in epoch seconds. Both are multiples of `seconds`."""
+    """Consecutive windows from `start` to `end`, in epoch seconds. Both are multiples of the length, `seconds`."""
 
     start: int
     end: int
@@ -123,7 +123,7 @@ class WindowReader:
         return self._query_windows(_aggregate_promql(f"avg_over_time({selector}{self._range()})", aggregations))
 
     def _range(self, *, subquery: bool = False) -> str:
-        """Return a range that is centred on a window, when evaluated `_steps_ahead` steps after the window's start."""
+        """Return a range that is centred on the window that starts `_steps_ahead` steps before the evaluation."""
         seconds, padding = self.grid.seconds, self.interval_s + 1
         # The steps of a subquery see samples that are half an interval old on average.
         overhang = padding if subquery else padding // 2

@@ -41,6 +41,7 @@ _METADATA: Final = (
 _LOOKBACK_S: Final = 300
 _MAX_PROBES: Final = 6
 _DEFAULT_INTERVAL_S: Final = 15
+_USUAL_INTERVALS_S: Final = (5, 10, 15, 20, 30, 45, 60, 120, 300)
 
 #: Possible window lengths in seconds.
 WINDOW_LENGTHS_S: Final = (15, 30, 60, 120, 300)
@@ -263,7 +264,8 @@ def _measure_interval(source: MetricsSource, counter: Counter, at: float) -> int
         promql = f"quantile(0.5, (idelta({samples}) > 0) / irate({samples}))"
     else:
         promql = f"300 / (max(changes({counter.function}({counter.promql})[5m:5s])) > 3)"
-    return max(5, round(_query_number(source, promql, at) or _DEFAULT_INTERVAL_S))
+    measured = _query_number(source, promql, at) or _DEFAULT_INTERVAL_S
+    return min(_USUAL_INTERVALS_S, key=lambda usual: abs(usual - measured))
 
 
 def _query_number(source: MetricsSource, promql: str, at: float, *, optional: bool = False) -> float:

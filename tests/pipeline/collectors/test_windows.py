@@ -78,21 +78,23 @@ def _frame(parts: list[CollectedWindows]) -> pd.DataFrame:
     return frame.set_index(["pod", "at"]).sort_index()  # type: ignore[no-any-return]
 
 
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrometheusClient]:
+    history = tmp_path_factory.mktemp("windows") / "history.txt"
+    write_history(history)
+    with start_prometheus(history) as url, closing(PrometheusClient(url)) as client:
+        yield client
+
+
+@pytest.fixture(scope="module", params=[15, 60], ids=["raw samples", "server rates"])
+def parts(request: pytest.FixtureRequest, client: PrometheusClient) -> list[CollectedWindows]:
+    mailer = define_family('mail_send_milliseconds{queue="fast"}', name="mailer")
+    return _collect(client, request.param, QueryOptions(families=(mailer,)))
+
+
 @pytest.mark.slow
 @needs_prometheus
 class TestRealPrometheus:
-    @pytest.fixture(scope="class")
-    def client(self, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrometheusClient]:
-        history = tmp_path_factory.mktemp("windows") / "history.txt"
-        write_history(history)
-        with start_prometheus(history) as url, closing(PrometheusClient(url)) as client:
-            yield client
-
-    @pytest.fixture(scope="class", params=[15, 60], ids=["raw samples", "server rates"])
-    def parts(self, request: pytest.FixtureRequest, client: PrometheusClient) -> list[CollectedWindows]:
-        mailer = define_family('mail_send_milliseconds{queue="fast"}', name="mailer")
-        return _collect(client, request.param, QueryOptions(families=(mailer,)))
-
     def test_usage_and_latency_are_aligned_with_the_bursts(self, parts: list[CollectedWindows]) -> None:
         frame, seconds = _frame(parts), parts[0].grid.seconds
         web = frame.loc[WEB]
