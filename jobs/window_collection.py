@@ -104,7 +104,7 @@ class _ScheduledCollector:
         first, ends, known, sources = store.read(
             lambda con: (
                 collected_windows.read_first_window(con, cluster),
-                collected_windows.read_ends_by_length(con, cluster, since - 2 * _LONGEST_WINDOW),
+                collected_windows.read_ends_by_length(con, cluster, since - 2 * _LONGEST_WINDOW, until),
                 read_known_cluster(con, cluster, since, self._objects),
                 collected_windows.read_latency_sources(con, cluster),
             )

@@ -40,11 +40,12 @@ def read_first_window(con: DuckDBPyConnection, cluster: str) -> datetime | None:
     return None if first is None else first.astimezone(UTC)
 
 
-def read_ends_by_length(con: DuckDBPyConnection, cluster: str, since: datetime) -> dict[int, float]:
-    """Return the end of the last window after `since` in epoch seconds, for each window length in seconds."""
+def read_ends_by_length(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> dict[int, float]:
+    """Return the end of the last window in [since, until) in epoch seconds, for each window length in seconds."""
     rows = con.execute(
-        'SELECT seconds, epoch(max("time")) + seconds FROM windows WHERE cluster = ? AND "time" >= ? GROUP BY 1',
-        [cluster, since],
+        'SELECT seconds, epoch(max("time")) + seconds FROM windows'
+        ' WHERE cluster = ? AND "time" >= ? AND "time" < ? GROUP BY 1',
+        [cluster, since, until],
     ).fetchall()
     return {int(seconds): float(end) for seconds, end in rows}
 
