@@ -32,7 +32,7 @@ _log = structlog.get_logger(__name__)
 
 #: Sources mostly wait for remote servers, so several are collected in parallel.
 _MAX_CONCURRENT_SOURCES = 8
-#: Usage is matched with the nodes and pods that these sources store, so it is collected after them.
+#: Usage and windows are matched with the nodes and pods that these sources store, so they are collected later.
 _BEFORE_USAGE = ("nodes", "placements")
 
 
@@ -117,7 +117,7 @@ def run(
             after = [
                 future
                 for future, (other, earlier) in zip(futures, work, strict=False)
-                if other is cluster and source.name == "usage" and earlier.name in _BEFORE_USAGE
+                if other is cluster and source.name in ("usage", "windows") and earlier.name in _BEFORE_USAGE
             ]
             futures.append(pool.submit(collect_one, cluster.name, source, after))
         outcomes = [future.result() for future in futures]

@@ -14,10 +14,10 @@ import structlog
 from featurestore.store import queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, Settings, StoreSettings, client_factories
-from jobs.doctor import endpoint_checks, kubernetes_checks, storage, usage_checks
+from jobs.doctor import endpoint_checks, kubernetes_checks, learnability, storage, usage_checks
 from jobs.doctor.endpoint_checks import T, call_with_timeout
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
-from pipeline.collectors import node_usage, nodes, placements, pod_usage, regions, workflows
+from pipeline.collectors import node_usage, nodes, placements, pod_usage, regions, workflows, workloads
 from pipeline.errors import ColocationError, SourceError, TemporaryError
 from pipeline.records import Batch, Window
 from rules.affinity.recommendation_warnings import AUTOSCALER_WARNING, detect_autoscalers
@@ -47,11 +47,19 @@ def _utc_now() -> datetime:
 def run_checks(settings: Settings, now: datetime, clock: endpoint_checks.Clock = _utc_now) -> Iterator[Finding]:
     """Check the files and all configured sources. An unreachable source does not affect other checks.
 
+    The last findings are the verdicts on what can be learned in each cluster.
+
     Args:
         settings: The loaded settings.
         now: Reference time for data freshness and queries.
         clock: Local clock, which is compared with each server's clock.
     """
+    findings = list(_check_everything(settings, now, clock))
+    yield from findings
+    yield from learnability.give_verdicts(settings, findings)
+
+
+def _check_everything(settings: Settings, now: datetime, clock: endpoint_checks.Clock) -> Iterator[Finding]:
     file_findings = list(storage.check_files(settings, now))
     yield from file_findings
     for cluster in settings.clusters:
@@ -119,7 +127,10 @@ def _check_kubernetes(
         ("workflows", lambda: workflows.collect(client.list, now)),
         *([("regions", lambda: regions.collect(client.list, now))] if settings.regions.follow else []),
     ):
-        yield from _check_listing(cluster.name, name, partial(seen.keep, check), signs)
+        for finding in _check_listing(cluster.name, name, partial(seen.keep, check), signs):
+            if finding.check != "function labels" or cluster.openwhisk is not None:
+                yield finding
+    yield _check_owners(cluster.name, partial(workloads.collect, client.list, now))
     yield from kubernetes_checks.check_namespace_modes(client.list, cluster.name, settings.advice.label_prefix)
     yield from kubernetes_checks.check_permissions(client, cluster.name, settings)
     yield from endpoint_checks.check_clock(cluster.name, "kubernetes", reading, settings.learn.skew)
@@ -131,6 +142,20 @@ def _check_kubernetes(
             else "start with advice.mode set to observe"
         )
         yield Finding(cluster.name, "kubernetes", "node autoscaler", "warning", message, fix)
+
+
+def _check_owners(cluster: str, collect: Callable[[], Batch]) -> Finding:
+    """Check that the owners of pods can be listed. Without their selectors, no pod can be kept away from them."""
+    try:
+        batch = collect()
+    except SourceError as error:
+        batch = Batch("workloads", failures=(error,))
+    if not batch.failures:
+        message = f"{batch.rows.num_rows if batch.rows is not None else 0} found{_describe_unreadable(batch)}"
+        return Finding(cluster, "kubernetes", "list workloads", "ok", message)
+    failure, kinds = batch.failures[0], ", ".join(f"{kind}s" for kind in workloads.OWNER_PATHS)
+    fix = f"allow this account to list {kinds}" if failure.reason == "status_403" else suggest_fix(failure.reason)
+    return Finding(cluster, "kubernetes", "list workloads", "failed", str(failure), fix)
 
 
 @dataclass(slots=True)
@@ -261,6 +286,7 @@ def _check_prometheus(
         )
         if client_factories.expects_usage_of_all_pods(source_settings):
             yield from usage_checks.check_running_pods(cluster.name, seen, window, step)
+        yield from learnability.check_signals(cluster.name, client, source_settings, now)
     finally:
         client.close()
 
@@ -282,7 +308,7 @@ def _check_openwhisk(
 ) -> Iterator[Finding]:
     source_settings = cluster.openwhisk
     if source_settings is None:
-        yield Finding(cluster.name, "openwhisk", "settings", "warning", "not configured", "add [clusters.openwhisk]")
+        yield Finding(cluster.name, "openwhisk", "settings", "ok", "not configured; it is optional")
         return
     for namespace in source_settings.namespaces:
         check = f"namespace {namespace.name}"

@@ -9,9 +9,10 @@ from threading import Thread
 from typing import Final, NamedTuple, TypeVar
 
 import httpx
+import pyarrow.compute as pc
 
 from jobs.config import ReplicaSettings, TraceSettings
-from jobs.doctor.finding import Finding, Verdict, suggest_fix
+from jobs.doctor.finding import PRESSURE_FIX, Finding, Verdict, suggest_fix
 from jobs.runtime import tracing
 from jobs.runtime.digest_headers import REPLICATION_PREFIX
 from jobs.supervisor.replica_sync import connect_to_writer
@@ -55,7 +56,12 @@ def check_metrics(cluster: str, scope: str, collect: Callable[[], Batch]) -> Ite
         yield Finding(cluster, "prometheus", f"{scope} usage", "failed", str(error), fix)
         return
     counts = {}
+    has_pressure = False
     if batch.rows is not None:
+        # Memory or I/O pressure alone can be zero on a quiet cluster. All three are zero if they are not measured.
+        has_pressure = bool(
+            batch.rows.filter(pc.ends_with(pc.field("metric"), "_pressure") & (pc.field("value") > 0))
+        )
         grouped = batch.rows.group_by("metric").aggregate([("name", "count_distinct")])
         counts = dict(zip(grouped["metric"].to_pylist(), grouped["name_count_distinct"].to_pylist(), strict=True))
     for failure in batch.failures:
@@ -67,7 +73,10 @@ def check_metrics(cluster: str, scope: str, collect: Callable[[], Batch]) -> Ite
         count, required = counts.get(metric, 0), _METRICS_BY_SCOPE[scope][metric].required
         verdict: Verdict = "ok" if count else "failed" if required else "warning"
         fix = "" if count else suggest_fix("empty") if required else _OPTIONAL_METRIC_FIX
-        yield Finding(cluster, "prometheus", f"{scope}.{metric}", verdict, f"found for {count} {scope}s", fix)
+        message = f"found for {count} {scope}s"
+        if count and metric.endswith("_pressure") and not has_pressure:
+            verdict, message, fix = "warning", f"{message}, but always zero", PRESSURE_FIX
+        yield Finding(cluster, "prometheus", f"{scope}.{metric}", verdict, message, fix)
     if batch.rejected:
         first = batch.rejected[0]
         yield Finding(

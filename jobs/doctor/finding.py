@@ -19,6 +19,8 @@ class Finding:
     fix: str = ""
 
 
+PRESSURE_FIX: Final = "optional: pressure needs cgroup v2, a kernel with psi=1, and for pods Kubernetes 1.34"
+
 _WRONG_SERVER: Final = "check the address: the server there is not the expected API"
 _REDIRECTED: Final = "use the address that the server redirects to"
 

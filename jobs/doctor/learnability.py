@@ -10,7 +10,7 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
-from jobs.doctor.finding import Finding
+from jobs.doctor.finding import PRESSURE_FIX, Finding
 from jobs.window_collection import build_query_options
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid
@@ -32,7 +32,9 @@ _ADD_LATENCY: Final = (
 )
 
 
-def check_signals(cluster: str, source: MetricsSource, settings: PrometheusSettings, now: datetime) -> Iterator[Finding]:
+def check_signals(
+    cluster: str, source: MetricsSource, settings: PrometheusSettings, now: datetime
+) -> Iterator[Finding]:
     """Read the last few windows as a collection would, and report which signals of a slowdown they contain.
 
     Raises:
@@ -57,7 +59,10 @@ def check_signals(cluster: str, source: MetricsSource, settings: PrometheusSetti
     else:
         yield Finding(cluster, "prometheus", _LATENCY_CHECK, "warning", "no latency metric of any pod", _ADD_LATENCY)
     for name in sorted(unmatched):
-        message, fix = "its series name no running pod", "add the labels namespace and pod in the scrape configuration"
+        message, fix = (
+            "its series name no running pod",
+            "add the labels namespace and pod in the scrape configuration",
+        )
         yield Finding(cluster, "prometheus", f"latency: {name}", "warning", message, fix)
     found = {signal.family.name for signal in survey.latency}
     for family in options.families:
@@ -70,8 +75,7 @@ def check_signals(cluster: str, source: MetricsSource, settings: PrometheusSetti
         yield Finding(cluster, "prometheus", _PRESSURE_CHECK, "ok", message)
     else:
         message = "the series exist, but are always zero" if PRESSURE in survey.series else "no series"
-        fix = "optional: it needs Kubernetes 1.34, cgroup v2 and a kernel with pressure stall information (psi=1)"
-        yield Finding(cluster, "prometheus", _PRESSURE_CHECK, "warning", message, fix)
+        yield Finding(cluster, "prometheus", _PRESSURE_CHECK, "warning", message, PRESSURE_FIX)
 
 
 def give_verdicts(settings: Settings, findings: Sequence[Finding]) -> Iterator[Finding]:

@@ -196,7 +196,9 @@ def _validate(options: ScanOptions) -> QueryOptions:
 
 
 def _connect_kubernetes(options: ScanOptions) -> KubernetesClient:
-    return KubernetesClient(kubeconfig=options.kubeconfig, context=options.context, timeout=_KUBERNETES_TIMEOUT)
+    return KubernetesClient(
+        kubeconfig=options.kubeconfig, context=options.context, timeout=_KUBERNETES_TIMEOUT, attempts=2
+    )
 
 
 def _read_cluster(options: ScanOptions, now: datetime) -> _ClusterView:

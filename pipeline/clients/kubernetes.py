@@ -188,6 +188,11 @@ class KubernetesClient:
         parts = urlsplit(str(self._api.configuration.host))
         return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
 
+    @property
+    def configuration(self) -> Any:
+        """The official client's configuration, which holds the address, the TLS files and the credentials."""
+        return self._api.configuration
+
     def get(self, path: str, **parameters: str) -> bytes:
         """Send a GET request and return the response body."""
         return self._retry_if_asked(self._read, path, parameters)

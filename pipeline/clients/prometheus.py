@@ -16,10 +16,12 @@ from typing import Any
 
 import msgspec
 import numpy as np
+import pyarrow as pa
 import requests
 import urllib3
 from prometheus_api_client.exceptions import PrometheusApiClientException
 from prometheus_api_client.prometheus_connect import PrometheusConnect
+from pyarrow import csv
 
 from pipeline.clients.failures import (
     Response,
@@ -43,6 +45,7 @@ from pipeline.retry import MAX_ATTEMPTS, retry_request
 SOURCE = "prometheus"
 
 _CHUNK_BYTES = 1 << 16
+_LARGE_RESPONSE_BYTES = 1 << 16
 
 #: Prometheus rejects range queries with more points per series than this.
 MAX_POINTS = 11_000
@@ -74,12 +77,14 @@ class _Envelope(msgspec.Struct, rename="camel"):
 class _Auth(requests.auth.AuthBase):
     """Adds credentials to each request. Its presence also stops ``~/.netrc`` from overriding them."""
 
-    def __init__(self, token: str | None, token_file: Path | None, user: tuple[str, str] | None) -> None:
+    def __init__(
+        self, token: str | Callable[[], str] | None, token_file: Path | None, user: tuple[str, str] | None
+    ) -> None:
         self._token, self._token_file = token, token_file
         self._basic = requests.auth.HTTPBasicAuth(*(part.encode() for part in user)) if user else None
 
     def __call__(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
-        token = self._token
+        token = self._token() if callable(self._token) else self._token
         if self._token_file is not None:
             try:
                 token = self._token_file.read_text(encoding="utf-8").strip()
@@ -130,11 +135,12 @@ class PrometheusClient:
 
     Args:
         url: Base URL of the server.
-        token: Bearer token.
+        token: Bearer token, or a function that returns the current one.
         token_file: File with a bearer token, which is read again for each request.
         username: User name for basic authentication.
         password: Password for basic authentication.
         ca_file: CA certificates for verifying the server.
+        client_certificate: Paths of a client certificate and its key.
         insecure: Skip certificate verification.
         headers: Additional request headers.
         replica_labels: Labels that distinguish replicas of the same series.
@@ -151,11 +157,12 @@ class PrometheusClient:
         self,
         url: str,
         *,
-        token: str | None = None,
+        token: str | Callable[[], str] | None = None,
         token_file: Path | None = None,
         username: str | None = None,
         password: str | None = None,
         ca_file: Path | None = None,
+        client_certificate: tuple[str, str] | None = None,
         insecure: bool = False,
         headers: Mapping[str, str] | None = None,
         replica_labels: Sequence[str] = ("replica", "prometheus_replica", "__replica__"),
@@ -179,6 +186,7 @@ class PrometheusClient:
         self._max_steps: dict[str, int] = {}
         session = requests.Session()
         session.verify = str(ca_file) if ca_file is not None and not insecure else not insecure
+        session.cert = client_certificate
         session.auth = _Auth(token, token_file, None if username is None else (username, password or ""))
         session.hooks["response"] = [self._check_response]
         if insecure:
@@ -296,6 +304,8 @@ class PrometheusClient:
         if warnings or envelope.is_partial:
             cause = redact(warnings[0], secrets) if warnings else "some storage nodes did not answer (isPartial)"
             raise SourceError(SOURCE, "partial_response", f"{self.url}: the response is incomplete: {cause}")
+        if len(reply.body) >= _LARGE_RESPONSE_BYTES and (matrix := decode_matrix(reply.body)) is not None:
+            response.json = lambda **_: {"data": {"result": matrix}}  # type: ignore[method-assign]
 
     def _response_error(self, reply: Response, envelope: _Envelope, secrets: Sequence[str]) -> SourceError:
         message = f"{self.url}: {describe_response(reply, envelope.error, secrets)}"
@@ -327,6 +337,45 @@ def split_range(since: datetime, until: datetime, step: timedelta) -> Iterator[t
         yield _EPOCH + start * step, _EPOCH + min(start + MAX_POINTS - 1, last) * step
 
 
+class _RawSeries(msgspec.Struct, forbid_unknown_fields=True):
+    metric: dict[str, str]
+    values: msgspec.Raw
+
+
+class _RawMatrix(msgspec.Struct):
+    result: list[_RawSeries]
+
+
+class _RawResponse(msgspec.Struct):
+    data: _RawMatrix
+
+
+def decode_matrix(body: bytes) -> list[Series] | None:
+    """Decode a response with many samples without creating a Python object for each, which is several times faster.
+
+    Returns:
+        The series, or None if the response is anything other than a matrix of float samples.
+    """
+    try:
+        result = msgspec.json.decode(body, type=_RawResponse).data.result
+        texts = [bytes(series.values) for series in result]
+        # The samples [[1,"2"],[3,"4"]] become one number per line.
+        lines = b",".join(texts).translate(bytes.maketrans(b",", b"\n"), b'[]"+ \t\r\n')
+        table = csv.read_csv(
+            pa.BufferReader(lines),
+            csv.ReadOptions(column_names=["number"], use_threads=False),
+            convert_options=csv.ConvertOptions(column_types={"number": pa.float64()}, null_values=[]),
+        )
+    except (*JSON_ERRORS, pa.ArrowInvalid):
+        return None
+    numbers = table["number"].to_numpy()
+    counts = [text.count(b"[") - 1 for text in texts]
+    if min(counts) < 1 or 2 * sum(counts) != len(numbers):
+        return None
+    parts = np.split(numbers, 2 * np.cumsum(counts)[:-1])
+    return [Series(series.metric, part[::2], part[1::2]) for series, part in zip(result, parts, strict=True)]
+
+
 def parse_series(result: Sequence[Any]) -> tuple[list[Series], list[Rejection]]:
     """Parse the ``data.result`` of a vector, matrix or scalar response.
 
@@ -336,6 +385,8 @@ def parse_series(result: Sequence[Any]) -> tuple[list[Series], list[Rejection]]:
     Raises:
         ValueError, TypeError, LookupError: If the result has an unexpected structure.
     """
+    if result and isinstance(result[0], Series):  # from `decode_matrix`
+        return list(result), []
     if len(result) == 2 and not isinstance(result[0], Mapping):
         return [_single_series({}, [result])], []
     labelled: list[dict[str, str]] = []

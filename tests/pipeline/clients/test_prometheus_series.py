@@ -1,5 +1,6 @@
 """Property tests of merging replica series, against a brute-force reference."""
 
+import json
 import math
 
 import numpy as np
@@ -7,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline.clients.prometheus import merge_replicas
+from pipeline.clients.prometheus import decode_matrix, merge_replicas, parse_series
 from pipeline.records import Series
 
 VALUES = st.sampled_from([0.0, 1.0, 2.5, math.nan, math.inf, -math.inf])
@@ -53,3 +54,20 @@ def test_result_does_not_depend_on_input_order(orders):
         assert result.labels == other.labels
         assert np.array_equal(result.times, other.times)
         assert np.array_equal(result.values, other.values, equal_nan=True)
+
+
+def test_fast_decoding_agrees_with_the_general_parser() -> None:
+    result = [
+        {"metric": {"pod": 'a"],['}, "values": [[1.5, "2e+06"], [2, "NaN"], [3, "+Inf"], [4, "-Inf"]]},
+        {"metric": {}, "values": [[1772445600.123, "-0.1"]]},
+    ]
+    decoded = decode_matrix(json.dumps({"data": {"result": result}}, indent=1).encode())
+    assert decoded is not None
+    for fast, general in zip(decoded, parse_series(result)[0], strict=True):
+        assert fast.labels == general.labels
+        np.testing.assert_array_equal([fast.times, fast.values], [general.times, general.values])
+
+
+@pytest.mark.parametrize("samples", [{"values": []}, {"values": [[1, "x"]]}, {"values": [[1]]}, {"histograms": []}])
+def test_fast_decoding_leaves_other_responses_to_the_general_parser(samples: dict[str, object]) -> None:
+    assert decode_matrix(json.dumps({"data": {"result": [{"metric": {}, **samples}]}}).encode()) is None
