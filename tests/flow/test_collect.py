@@ -48,7 +48,7 @@ def test_the_second_collection_adds_nothing(cluster: FakeCluster) -> None:
     assert counts["activations"] == counts["distinct"] == 500
     assert set(outcomes(first.stdout)) == {
         "nodes", "workflows", "placements", "disks", "regions", "usage/node", "usage/pod", "usage/drive",
-        "activations/guest",
+        "activations/guest", "workloads", "windows",
     }  # fmt: skip
     second = cluster.colocate("collect", "nodes", "placements", "activations", "-o", "json")
     assert second.returncode == 0, second.stderr
@@ -95,7 +95,8 @@ def test_prometheus_failure_affects_only_usage(cluster: FakeCluster, fault: Repl
     result = cluster.colocate("collect", "-o", "json")
     assert result.returncode == 3
     by_source = outcomes(result.stdout)
-    assert {name for name, row in by_source.items() if row["outcome"] != "ok"} == {"usage/node", "usage/pod"}
+    expected = {"usage/node", "usage/pod"} | (set() if reason == "empty" else {"windows"})
+    assert {name for name, row in by_source.items() if row["outcome"] != "ok"} == expected
     assert by_source["usage/pod"]["reason"] == reason
     assert count_rows(cluster)["activations"] == 500
     assert "Traceback" not in result.stderr
@@ -136,7 +137,8 @@ def test_openwhisk_failure_affects_only_activations(tmp_path: Path, fault: Fault
         assert "Traceback" not in result.stderr
         doctor = cluster.colocate("doctor", "-o", "json")
         assert doctor.returncode == 3
-        assert {row["source"] for row in json.loads(doctor.stdout) if row["verdict"] == "failed"} == {"openwhisk"}
+        failed = {row["source"] for row in json.loads(doctor.stdout) if row["verdict"] == "failed"}
+        assert failed == {"openwhisk", "learning"}, "activations are this cluster's only signal"
 
 
 def test_wrong_key_is_reported_but_not_printed(tmp_path: Path) -> None:

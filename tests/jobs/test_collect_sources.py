@@ -11,7 +11,7 @@ from jobs import collect
 from jobs.config import Settings, client_factories
 from jobs.supervisor.scheduler import plan_jobs
 
-ALL = {"nodes", "workflows", "placements", "disks", "regions"}
+ALL = {"nodes", "workflows", "placements", "workloads", "disks", "regions"}
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_cluster_without_drives_skips_drive_usage_in_one_step(tmp_path: Path) ->
     store = Counting(tmp_path / "s.duckdb", timedelta(seconds=1))
     store.write(lambda con: queries.advance_watermark(con, "c1", "usage", "drive", now - timedelta(days=30)))
     writes.clear()
-    results = collect.run(settings, now=lambda: now, store=store)
+    results = collect.run(settings, now=lambda: now, only=["usage"], store=store)
     assert [(result.scope, result.outcome) for result in results] == [
         ("node", "failed"),
         ("pod", "failed"),

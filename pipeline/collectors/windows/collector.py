@@ -66,7 +66,7 @@ class CollectedWindows:
     Attributes:
         grid: The period.
         windows: Rows of `WINDOWS`.
-        workloads: Rows of `WORKLOADS`.
+        workloads: Rows of `WORKLOADS`, without selectors.
         calls: Rows of `WORKLOAD_CALLS`.
         latency_sources: Name of the latency metric of each workload that has one.
         guessed_pods: Pods whose workload was guessed from their name.
@@ -164,7 +164,7 @@ def _collect_part(
     at = to_datetime(grid.end)
     calls = [(caller, callee, at) for caller, callee in sorted(history.read_calls())]
     workloads = [
-        workload_row(workload, known.objects.selectors.get(workload), sources.get(name, ""), at)
+        workload_row(workload, None, sources.get(name, ""), at)
         for name, workload in sorted(history.workloads.items())
     ]
     return CollectedWindows(
