@@ -153,6 +153,7 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
             *(("phase", _STRING), ("cpu_limit_cores", _NUMBER), ("memory_limit_bytes", _NUMBER)),
             *(("cpu_request_cores", _NUMBER), ("memory_request_bytes", _NUMBER)),
             *(("labels", _STRING), ("other_requests", _STRING), ("workload", _STRING)),
+            ("anti_affinity", _STRING),
         ]
     ),
     "nodes": pa.schema(

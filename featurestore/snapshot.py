@@ -156,6 +156,7 @@ TABLES: Mapping[str, pa.Schema] = {
         cpu_request_cores=pa.float64(),
         memory_request_bytes=pa.float64(),
         other_requests=pa.string(),  # JSON object of requests other than CPU and memory, or null.
+        anti_affinity=_TEXT,  # Required terms as a JSON list of `pipeline.records.PodSelection`, or null.
         labels=pa.string(),
         workload=_TEXT,  # The pod's top owner. Null if unknown.
     ),

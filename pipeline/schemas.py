@@ -67,6 +67,7 @@ PLACEMENTS = make_schema(
     cpu_request_cores=pa.float64(),
     memory_request_bytes=pa.float64(),
     other_requests=pa.string(),
+    anti_affinity=pa.string(),  # The required terms as a JSON list of `PodSelection`, or null if there are none.
     labels=pa.string(),
     function_from=TIME,
     workload=pa.string(),

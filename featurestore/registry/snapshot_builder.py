@@ -41,7 +41,7 @@ WHERE valid_to IS NULL ORDER BY s.cluster, s.node
 
 _PLACEMENTS = """
 SELECT cluster, uid, namespace, pod, node, function, phase, started, cpu_request_cores, memory_request_bytes,
-    other_requests, labels, workload
+    other_requests, anti_affinity, labels, workload
 FROM placements WHERE ended IS NULL AND phase NOT IN ('Succeeded', 'Failed') ORDER BY cluster, node, namespace, pod
 """
 

@@ -75,6 +75,7 @@ def placement_row(
         pod.requests.get("cpu"),
         pod.requests.get("memory"),
         canonical_json(others) if others else None,
+        msgspec.json.encode(pod.anti_affinity).decode() if pod.anti_affinity else None,
         canonical_json(pod.labels),
         None,
         function or workload_of_pod(pod).key,

@@ -124,6 +124,7 @@ class Condition(_Wire, frozen=True):
 
     type: str | None = None
     status: str | None = None
+    reason: str | None = None
     last_transition_time: datetime | None = None
 
 
@@ -140,9 +141,12 @@ class ContainerState(_Wire, frozen=True):
 
 
 class ContainerStatus(_Wire, frozen=True):
-    """An entry of ``status.containerStatuses``."""
+    """An entry of ``status.containerStatuses`` or ``status.initContainerStatuses``."""
 
+    name: str | None = None
     state: ContainerState | None = None
+    resources: Resources | None = None
+    allocated_resources: Amounts = None
 
 
 class PodStatus(_Wire, frozen=True):
@@ -151,6 +155,7 @@ class PodStatus(_Wire, frozen=True):
     phase: str | None = None
     start_time: datetime | None = None
     container_statuses: list[ContainerStatus] | None = None
+    init_container_statuses: list[ContainerStatus] | None = None
     conditions: list[Condition] | None = None
 
 

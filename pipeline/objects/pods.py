@@ -1,6 +1,6 @@
 """Parsing of pods: effective resource requests, owner, lifetime and required scheduling constraints."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -8,13 +8,13 @@ import msgspec
 
 from pipeline.errors import BadInput
 from pipeline.objects import api_structs
+from pipeline.objects.pod_resources import total_limits, total_requests
 from pipeline.records import Labels, Pod, PodSelection, Requirement, SpreadConstraint
 
 #: Value of `Pod.created` for a pod that does not exist yet, such as a manifest or a pod under admission.
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 _DECODER = msgspec.json.Decoder(api_structs.WirePod)
-_NO_RESOURCES = api_structs.Resources()
 
 
 def parse_pod(raw: bytes | msgspec.Raw) -> Pod:
@@ -33,8 +33,8 @@ def _to_record(pod: api_structs.WirePod) -> Pod:
     status = pod.status or api_structs.PodStatus()
     namespace, name = meta.namespace or "", meta.name or meta.generate_name or ""
     try:
-        requests = _requests(spec)
-        limits = _limits(spec)
+        requests = total_requests(spec, status)
+        limits = total_limits(spec)
     except BadInput as error:
         raise BadInput(f"pod {namespace}/{name}: {error}") from None
     phase = status.phase or "Pending"
@@ -81,78 +81,6 @@ def _end_time(status: api_structs.PodStatus) -> datetime | None:
     ]
     changes = [entry.last_transition_time for entry in status.conditions or () if entry.last_transition_time]
     return api_structs.to_utc(max(finished or changes, default=None))
-
-
-def _requests(spec: api_structs.PodSpec) -> dict[str, float]:
-    """Compute the effective requests. A container's limit is the default for its missing request."""
-    pod_level = (spec.resources or _NO_RESOURCES).requests
-    total = _effective_total(spec, _container_requests)
-    if pod_level:
-        total.update(api_structs.parse_amounts("spec.resources.requests", pod_level))
-    return _add(total, api_structs.parse_amounts("spec.overhead", spec.overhead))
-
-
-def _limits(spec: api_structs.PodSpec) -> dict[str, float]:
-    """Compute the effective limits, omitting resources that at least one container does not limit."""
-    per_container = [_container_limits("spec.containers", entry) for entry in spec.containers or ()]
-    bounded = set.intersection(*(set(entry) for entry in per_container)) if per_container else set()
-    total = {name: amount for name, amount in _effective_total(spec, _container_limits).items() if name in bounded}
-    total.update(api_structs.parse_amounts("spec.resources.limits", (spec.resources or _NO_RESOURCES).limits))
-    overhead = api_structs.parse_amounts("spec.overhead", spec.overhead)
-    return _add(total, {name: amount for name, amount in overhead.items() if name in total})
-
-
-def _container_requests(where: str, container: api_structs.Container) -> dict[str, float]:
-    resources = container.resources
-    if resources is None:
-        return {}
-    field = f"{where}[{container.name}].resources"
-    return {
-        **api_structs.parse_amounts(f"{field}.limits", resources.limits),
-        **api_structs.parse_amounts(f"{field}.requests", resources.requests),
-    }
-
-
-def _container_limits(where: str, container: api_structs.Container) -> dict[str, float]:
-    if container.resources is None:
-        return {}
-    return api_structs.parse_amounts(f"{where}[{container.name}].resources.limits", container.resources.limits)
-
-
-def _effective_total(
-    spec: api_structs.PodSpec, amounts_of: Callable[[str, api_structs.Container], dict[str, float]]
-) -> dict[str, float]:
-    """Total a pod's requests or limits: the larger of its containers' sum and the peak of its init containers.
-
-    A sidecar is an init container with restartPolicy Always. It keeps running once started, so it adds to later init
-    containers and to the regular containers (KEP-753).
-    """
-    running: dict[str, float] = {}
-    for container in spec.containers or ():
-        _add(running, amounts_of("spec.containers", container))
-    if not spec.init_containers:
-        return running
-    sidecars: dict[str, float] = {}
-    peak: dict[str, float] = {}
-    for container in spec.init_containers:
-        amounts = amounts_of("spec.initContainers", container)
-        if container.restart_policy == "Always":
-            _add(sidecars, amounts)
-            step = sidecars
-        else:
-            step = _add(dict(amounts), sidecars)
-        for name, amount in step.items():
-            peak[name] = max(peak.get(name, 0.0), amount)
-    _add(running, sidecars)
-    for name, amount in peak.items():
-        running[name] = max(running.get(name, 0.0), amount)
-    return running
-
-
-def _add(total: dict[str, float], more: Mapping[str, float]) -> dict[str, float]:
-    for name, amount in more.items():
-        total[name] = total.get(name, 0.0) + amount
-    return total
 
 
 def parse_required_affinity(

@@ -9,6 +9,7 @@ from typing import Any, Final
 import numpy as np
 
 from featurestore.array_types import Mask
+from pipeline.objects import pod_from_mapping
 from rules.affinity.json_patch import json_patch
 from rules.affinity.node_selector_matching import selector_mask
 from rules.framework.advice import Advice, Reason, empty_advice
@@ -219,15 +220,10 @@ def _grant_optional(
 
 def _effective_requests(request: Request, requirements: PodRequirements) -> dict[str, float]:
     """Return the pod's total requests after the requirements are applied."""
-    total = {name: to_scheduler_units(name, amount) for name, amount in request.pod.requests.items()}
-    for container in manifest_mutation.iter_containers(request.pod.spec):
-        current = {
-            **manifest_mutation.container_resources(container, "limits"),
-            **manifest_mutation.container_resources(container, "requests"),
-        }
-        for resource, (required, _) in requirements.containers.get(str(container.get("name")), {}).items():
-            total[resource] = total.get(resource, 0.0) + required - current.get(resource, 0)
-    return total
+    spec = dict(request.pod.spec)
+    manifest_mutation.mutate_pod_spec(spec, requirements)
+    requests = {"pods": 1.0, **pod_from_mapping({"spec": spec}).requests}
+    return {name: to_scheduler_units(name, amount) for name, amount in requests.items() if amount > 0}
 
 
 def filter_hardware_intents(request: Request, view: View, policy: Policy) -> Advice:

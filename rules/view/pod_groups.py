@@ -185,24 +185,33 @@ def group_pods(pods: Iterable[Pod], nodes: Mapping[str, int]) -> PodGroups:
 
 
 def group_pod_rows(
-    namespaces: tuple[Sequence[str], Ids], label_sets: tuple[Sequence[Labels], Ids], node: Ids
+    namespaces: tuple[Sequence[str], Ids],
+    label_sets: tuple[Sequence[Labels], Ids],
+    anti_affinity: tuple[Sequence[tuple[PodSelection, ...]], Ids],
+    node: Ids,
 ) -> PodGroups:
-    """Count pods per node, grouped by namespace and labels, from arrays that describe pods without anti-affinity.
+    """Count pods per node, grouped by namespace, labels and anti-affinity, from arrays that describe the pods.
 
     Args:
         namespaces: The distinct namespaces, and each pod's position among them.
         label_sets: The distinct sets of labels, and each pod's position among them.
+        anti_affinity: The distinct lists of required anti-affinity terms, and each pod's position among them.
         node: Each pod's node index. Pods with -1 are ignored.
     """
     rows = np.flatnonzero(node >= 0)
-    width = max(len(label_sets[0]), 1)
-    keys, group = np.unique(namespaces[1][rows].astype(np.int64) * width + label_sets[1][rows], return_inverse=True)
-    groups = [(namespaces[0][key // width], label_sets[0][key % width]) for key in keys.tolist()]
+    shape = tuple(max(len(distinct), 1) for distinct in (namespaces[0], label_sets[0], anti_affinity[0]))
+    cells = np.ravel_multi_index((namespaces[1][rows], label_sets[1][rows], anti_affinity[1][rows]), shape)
+    keys, group = np.unique(cells, return_inverse=True)
+    groups = [
+        (namespaces[0][namespace], label_sets[0][labels], anti_affinity[0][terms])
+        for namespace, labels, terms in zip(*(part.tolist() for part in np.unravel_index(keys, shape)), strict=True)
+    ]
     index = GroupIndex(
-        namespaces=tuple(namespace for namespace, _ in groups),
-        labels=tuple(labels for _, labels in groups),
-        anti_affinity=((),) * len(groups),
-        ids={(namespace, frozenset(labels.items()), ()): i for i, (namespace, labels) in enumerate(groups)},
+        namespaces=tuple(namespace for namespace, _, _ in groups),
+        labels=tuple(labels for _, labels, _ in groups),
+        anti_affinity=tuple(terms for _, _, terms in groups),
+        ids={(name, frozenset(labels.items()), terms): i for i, (name, labels, terms) in enumerate(groups)},
+        anti_affinity_keys=_anti_affinity_keys(anti_affinity[0]),
     )
     return PodGroups(index, group.astype(np.int32), node[rows], np.ones(len(rows), dtype=np.int32))
 

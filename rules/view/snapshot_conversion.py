@@ -13,7 +13,7 @@ from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_ints, unique_strings
 from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
 from pipeline.function_names import FunctionIndex
-from pipeline.records import Node, Taint, Workflow
+from pipeline.records import Node, PodSelection, Taint, Workflow
 from rules.view.function_arrays import (
     ABSENT_NODE_TYPE,
     ALL_NODE_TYPES,
@@ -38,6 +38,7 @@ from rules.view.workloads import KINDS, LabelSelector, Workloads, parse_workload
 _LABELS = msgspec.json.Decoder(dict[str, str])
 _AMOUNTS = msgspec.json.Decoder(dict[str, float])
 _TAINTS = msgspec.json.Decoder(tuple[Taint, ...])
+_SELECTIONS = msgspec.json.Decoder(tuple[PodSelection, ...])
 _WORKFLOW = msgspec.json.Decoder(Workflow)
 
 _NODE_COLUMNS: Final = (
@@ -197,11 +198,18 @@ def read_other_requests(column: pa.ChunkedArray) -> dict[str, tuple[Ints, Floats
 
 
 def read_pod_groups(placements: pa.Table, nodes: Sequence[str]) -> PodGroups:
-    """Group the snapshot's pods by namespace and labels. The snapshot does not record their anti-affinity."""
+    """Group the snapshot's pods by namespace, labels and required anti-affinity."""
     table = _drop_terminal_pods(placements)
     documents, codes = _factorize(table["labels"])
     label_sets = [_LABELS.decode(document or "{}") for document in documents]
-    return group_pod_rows(_factorize(table["namespace"]), (label_sets, codes), _lookup(table["node"], nodes))
+    term_lists, term_codes = _factorize(table["anti_affinity"])
+    anti_affinity = [_SELECTIONS.decode(document or "[]") for document in term_lists]
+    return group_pod_rows(
+        _factorize(table["namespace"]),
+        (label_sets, codes),
+        (anti_affinity, term_codes),
+        _lookup(table["node"], nodes),
+    )
 
 
 def _drop_terminal_pods(placements: pa.Table) -> pa.Table:

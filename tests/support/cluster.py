@@ -145,7 +145,7 @@ class Cluster:
 
         def delete(path: str) -> None:
             self.call("DELETE", f"{path}?gracePeriodSeconds=0", {"gracePeriodSeconds": 0})
-            if "/persistentvolumeclaims/" in path:  # no controller removes the protection finalizer
+            if "/persistentvolume" in path or "/resourceclaims/" in path:  # no controller removes their finalizers
                 self.call("PATCH", path, {"metadata": {"finalizers": None}}, MERGE)
 
         with ThreadPoolExecutor(8) as pool:

@@ -142,6 +142,7 @@ def build_placements(where, names):
             "cpu_request_cores": pa.nulls(n, pa.float64()),
             "memory_request_bytes": pa.nulls(n, pa.float64()),
             "other_requests": pa.nulls(n, pa.string()),
+            "anti_affinity": pa.nulls(n, pa.string()),
             "labels": pa.array(["{}"] * n),
             "workload": pa.nulls(n, pa.string()),
         }

@@ -236,6 +236,7 @@ def _placement(record: Pod) -> dict[str, Any]:
         cpu_request_cores=record.requests.get("cpu"),
         memory_request_bytes=record.requests.get("memory"),
         other_requests=_json({k: v for k, v in record.requests.items() if k not in ("cpu", "memory")}),
+        anti_affinity=_json(record.anti_affinity) if record.anti_affinity else None,
         labels=_json(record.labels),
     )
 

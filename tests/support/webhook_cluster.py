@@ -16,6 +16,7 @@ import httpx
 import yaml
 
 from featurestore.registry import snapshot_file
+from featurestore.snapshot import Snapshot
 from pipeline.collectors import workflows
 from tests.support.certificate import make_certificate
 from tests.support.cluster import Cluster, wait_for
@@ -97,11 +98,11 @@ class WebhookCluster:
 
 
 @contextmanager
-def serving(cluster: Cluster, tmp_path: Path) -> Iterator[WebhookCluster]:
+def serving(cluster: Cluster, tmp_path: Path, snapshot: Snapshot | None = None) -> Iterator[WebhookCluster]:
     """Run the service with its files in `tmp_path`, registered as a webhook of the cluster."""
     _define_workflows(cluster)
     certificate, key = make_certificate(tmp_path)
-    snapshot_file.write_snapshot(make_sample_snapshot(version="first"), tmp_path / "snapshot")
+    snapshot_file.write_snapshot(snapshot or make_sample_snapshot(version="first"), tmp_path / "snapshot")
     config = tmp_path / "colocate.toml"
     config.write_text(
         f"[store]\ncontrol = '{tmp_path / 'control'}'\npath = '{tmp_path / 'db'}'\n"

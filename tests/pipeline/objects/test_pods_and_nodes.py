@@ -78,6 +78,37 @@ class TestRequests:
         pod = pod_with(containers=[container({"cpu": "1", "memory": "1Gi"})], resources={"requests": {"cpu": "4"}})
         assert pod.requests == {"cpu": 4.0, "memory": GI}
 
+    def test_pod_level_limit_is_the_default_if_no_container_has_a_request(self) -> None:
+        limits = {"cpu": "4", "memory": "2Gi", "hugepages-2Mi": "8Mi"}
+        pod = pod_with(containers=[container({"cpu": "1"}, {"hugepages-2Mi": "2Mi"})], resources={"limits": limits})
+        assert pod.requests == {"cpu": 1.0, "memory": 2 * GI, "hugepages-2Mi": 8 * 2.0**20}
+
+    def test_each_container_is_rounded_up_to_millicores(self) -> None:
+        assert pod_with(containers=[container({"cpu": "0.0001"})] * 2).requests == {"cpu": 0.002}
+
+    @pytest.mark.parametrize(
+        ("spec", "allocated", "actual", "reason", "expected"),
+        [
+            ("1", "3500m", "3500m", None, 3.5),
+            ("1", "1", "3", None, 3.0),
+            ("1", "4", "2", "Deferred", 4.0),
+            ("64", "1", "1", "Deferred", 64.0),
+            ("64", "1", "1", "Infeasible", 1.0),
+        ],
+    )
+    @pytest.mark.parametrize("sidecar", [False, True])
+    def test_resized_container_holds_its_largest_feasible_request(
+        self, spec: str, allocated: str, actual: str, reason: str | None, expected: float, sidecar: bool
+    ) -> None:
+        reported = {"name": "c", "allocatedResources": {"cpu": allocated}, "resources": {"requests": {"cpu": actual}}}
+        status = {
+            "initContainerStatuses" if sidecar else "containerStatuses": [reported],
+            "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}] if reason else [],
+        }
+        containers = [container({"cpu": spec}, restartPolicy="Always" if sidecar else None)]
+        pod = {"spec": {"initContainers" if sidecar else "containers": containers}, "status": status}
+        assert objects.pod_from_mapping(pod).requests == {"cpu": expected}
+
     def test_unlimited_container_removes_pod_limit(self) -> None:
         pod = pod_with(containers=[container(limits={"cpu": "1", "memory": "1Gi"}), container(limits={"cpu": "1"})])
         assert pod.limits == {"cpu": 2.0}

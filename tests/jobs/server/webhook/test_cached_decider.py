@@ -31,7 +31,17 @@ from rules.view.policy_settings import Policy
 from rules.view.updates import Changes, apply_changes
 from rules.view.view import load_view
 from tests.support.metrics import InspectableCounters
-from tests.support.scenarios import NOW, Scenario, critical_action, make_workflow, node, running_pod, workflow_pod
+from tests.support.scenarios import (
+    NOW,
+    Scenario,
+    critical_action,
+    make_workflow,
+    node,
+    replica,
+    running_pod,
+    running_replica,
+    workflow_pod,
+)
 from tests.support.scenarios import pod as new_pod
 from tests.support.service import FixedState
 from tests.support.service import review as reviewed
@@ -198,6 +208,60 @@ def test_api_request_defaults_to_the_only_cluster_in_the_snapshot():
     several.current = replace(several.current, snapshot=replace(SCENARIO.snapshot(), clusters=("c1", "c2")))
     with pytest.raises(BadInput, match=r"several clusters; specify one of c1, c2$"):
         Advisor(several, POLICY, now=lambda: NOW, served=ServedCluster("default", explicit=False)).recommend(body)
+
+
+def test_pods_that_differ_in_a_scheduling_constraint_or_a_workload_do_not_share_a_response():
+    web, hog = "shop/deployment/web", "shop/deployment/hog"
+    scenario = Scenario(
+        [node("n0"), node("n1")],
+        pods=[running_pod("guest/batch", "n0"), running_replica(hog, "n0")],
+        slowdowns={("guest/hello", "guest/batch"): 0.8, ("guest/hello", hog): 0.3, (web, hog): 0.8},
+        workflows=[make_workflow(critical_action("hello"))],
+        selectors={hog: {"matchLabels": {"app": "hog"}}},
+    )
+    policy, state = Policy(mode="require"), FixedState(scenario)
+    decider = Decider(Advisor(state, policy, deadline=60.0, now=lambda: NOW), AssumedPods())
+    port = {"name": "c", "ports": [{"containerPort": 80}]}
+    specs = [
+        {},
+        {"containers": [port]},
+        {"containers": [port], "hostNetwork": True},
+        {"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]},
+        {"volumes": [{"name": "v", "emptyDir": {}}]},
+        {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]},
+        {"resourceClaims": [{"name": "d"}]},
+        {"schedulerName": "other"},
+        {"schedulingGates": [{"name": "g"}]},
+        {"runtimeClassName": "vm"},
+    ]
+    relabelled = replica(web)
+    relabelled["metadata"]["labels"]["track"] = "canary"
+    pods = [
+        *(workflow_pod("hello", spec=spec) for spec in specs),
+        *(new_pod("guest/hello", namespace=namespace) for namespace in ("shop", "ow")),
+        *(replica(name) for name in (web, hog, "other/deployment/web")),
+        relabelled,
+    ]
+    for number, pod in enumerate(pods):
+        review = make_review(pod, pod["metadata"]["namespace"], number)
+        patch = decode_patch(decider.decide(review, NOW, dry_run=True).encode_response(review.uid))
+        expected = recommend(scenario.request(pod, policy), state.current.view, policy, decision=review.uid)
+        assert patch == list(expected.patch), pod
+
+
+def test_burst_gets_no_more_required_terms_than_the_remaining_nodes_can_hold():
+    """Five nodes without the aggressor hold one pod each."""
+    scenario = Scenario(
+        [node(f"n{number}", cpu=1 if number else 8) for number in range(6)],
+        pods=[running_pod("guest/batch", "n0")],
+        slowdowns={("guest/hello", "guest/batch"): 0.8},
+        workflows=[make_workflow(critical_action("hello"))],
+    )
+    decider = Decider(Advisor(FixedState(scenario), Policy(mode="require"), now=lambda: NOW), AssumedPods())
+    pod = workflow_pod("hello", requests={"cpu": "1"})
+    results = [decider.decide(make_review(pod, "ow", number), NOW, dry_run=False) for number in range(7)]
+    required = ["requiredDuring" in str(decode_patch(result.encode_response("u"))) for result in results]
+    assert required == [True] * 5 + [False] * 2
 
 
 def test_burst_of_fifty_pods_is_spread():
