@@ -19,6 +19,7 @@ BENCHMARKS = {
     "ingestion": "collection.ingestion",
     "cycle": "collection.cycle",
     "retention": "collection.retention",
+    "scan": "collection.scan",
     "webhook": "serving.webhook",
     "interference": "interference.accuracy",
     "demo_slowdowns": "interference.demo_slowdowns",

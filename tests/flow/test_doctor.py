@@ -86,7 +86,7 @@ def test_permissions_are_checked_only_for_enabled_features(cluster: FakeCluster)
     off = run_doctor(cluster, disks=DiskSettings(collect=False), regions=RegionsSettings(follow=False))
     checked = [{check for _, check in findings if check.startswith("permissions: ")} for findings in (on, off)]
     assert checked[0] == {f"permissions: {name}" for name in kubernetes_checks.FEATURE_PERMISSIONS}
-    assert checked[1] == {"permissions: answering"}
+    assert checked[1] == {"permissions: answering", "permissions: workloads"}
     assert on["kubernetes", "permissions: lease of disk reservations"].said == "3 of 3 granted in namespace storage"
 
 

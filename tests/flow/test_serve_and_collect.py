@@ -101,7 +101,9 @@ def test_failing_source_appears_in_metrics_and_doctor(environment: tuple[FakeClu
         assert metric(port, "colocation_source_errors_total", cluster="edge", source="nodes") == 0
     doctor = cluster.colocate("doctor", "-o", "json")
     assert doctor.returncode == 3
-    failed = [finding for finding in json.loads(doctor.stdout) if finding["verdict"] == "failed"]
+    *checks, verdict = json.loads(doctor.stdout)
+    assert "prometheus" in verdict["fix"]
+    failed = [finding for finding in checks if finding["verdict"] == "failed"]
     assert failed
     assert {finding["source"] for finding in failed} == {"prometheus"}
     assert all("500" in finding["said"] and finding["fix"] for finding in failed)

@@ -31,6 +31,8 @@ def start_prometheus(
     interval: str = "1s",
     flags: Sequence[str] = (),
     config: str = "",
+    blocks: Path | None = None,
+    query_log: Path | None = None,
 ) -> Iterator[str]:
     """Run Prometheus for the duration of the context and yield its URL.
 
@@ -40,14 +42,16 @@ def start_prometheus(
         interval: The scrape interval.
         flags: Further command-line flags.
         config: Further top-level sections of the configuration file.
+        blocks: An existing data directory to use.
+        query_log: A file to which Prometheus appends each query as JSON.
     """
     with tempfile.TemporaryDirectory(prefix="prometheus-") as name:
         home = Path(name)
-        data = home / "data"
-        data.mkdir()
+        data = blocks or home / "data"
+        data.mkdir(exist_ok=True)
         if history is not None:
             _run("promtool", "tsdb", "create-blocks-from", "openmetrics", str(history), str(data))
-        (home / "prometheus.yml").write_text(_config(scrape, interval) + config, encoding="utf-8")
+        (home / "prometheus.yml").write_text(_config(scrape, interval, query_log) + config, encoding="utf-8")
         for attempt in range(3):  # Another process may take the port before Prometheus binds it.
             port = ports.free_port()
             url = f"http://127.0.0.1:{port}"
@@ -81,8 +85,10 @@ def _run(*command: str) -> None:
         raise RuntimeError(f"{' '.join(command[:4])}: {result.stdout[-500:]}{result.stderr[-1500:]}")
 
 
-def _config(scrape: Sequence[str], interval: str) -> str:
-    lines = ["global:", f"  scrape_interval: {interval}", f"  scrape_timeout: {interval}", "scrape_configs:"]
+def _config(scrape: Sequence[str], interval: str, query_log: Path | None) -> str:
+    lines = ["global:", f"  scrape_interval: {interval}", f"  scrape_timeout: {interval}"]
+    lines += [f"  query_log_file: '{query_log}'"] if query_log else []
+    lines += ["scrape_configs:"]
     for number, url in enumerate(scrape):
         parts = urlsplit(url)
         lines += [

@@ -162,7 +162,7 @@ headers = {{Authorization = "s3cret"}}
     findings: dict[str, list[Finding]] = {}
     for item in check_runner.run_checks(config.load_settings(file), datetime.now(UTC)):
         assert "s3cret" not in f"{item.said}{item.fix}"
-        if item.verdict != "ok" and item.source != "store":
+        if item.verdict != "ok" and item.source not in ("store", "learning"):
             findings.setdefault(item.source, []).append(item)
     return findings
 
