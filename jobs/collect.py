@@ -277,8 +277,12 @@ class _SourceCollection:
             self._ingest(self.collector(Window(self.started, self.started), self.spool), None, last=True)
             return
         schedule = self.settings.schedule
-        progress, open_gaps = self.store.read(
-            lambda con: (gaps.read_progress(con, self.key), gaps.read_open_gaps(con, self.key))
+        watermark, progress, open_gaps = self.store.read(
+            lambda con: (
+                queries.read_watermark(con, *self.key),
+                gaps.read_progress(con, self.key),
+                gaps.read_open_gaps(con, self.key),
+            )
         )
         windows = list(
             plan_windows(progress, self.started, schedule.first_window, schedule.overlap, self.source.slice)
@@ -288,7 +292,8 @@ class _SourceCollection:
             if failure is not None and failure.affects_all_queries:
                 return
         before = windows[0].since if windows else self.started
-        for window in plan_retries(open_gaps, before, schedule.overlap, self.source.slice):
+        overlap = schedule.overlap if watermark else timedelta(0)  # stay within the first collection's range
+        for window in plan_retries(open_gaps, before, overlap, self.source.slice):
             if self._collect(window, last=False) is not None:
                 return  # the next collection starts with another gap
         if remaining := self.store.read(lambda con: gaps.read_open_gaps(con, self.key)):

@@ -264,8 +264,11 @@ def _ignored_columns(tables: Sequence[tuple[pa.Table, tuple[str, ...]]]) -> tupl
 
 
 def _read_node_objects(file: Path) -> Iterator[Mapping[str, Any]]:
-    """Yield the nodes in a file's documents and lists. A document of another kind is an error."""
-    for document in read_documents(file):
+    """Yield the nodes in a file's documents and lists. Other kinds are an error only if there is nothing else."""
+    documents = read_documents(file)
+    kinds = [document.get("kind") if isinstance(document, Mapping) else None for document in documents]
+    has_nodes = any(kind in ("Node", *_NODE_LIST_KINDS) for kind in kinds)
+    for document in documents:
         if not isinstance(document, Mapping):
             raise BadInput(f"{file}: does not contain a Kubernetes object")
         kind = document.get("kind")
@@ -280,7 +283,7 @@ def _read_node_objects(file: Path) -> Iterator[Mapping[str, Any]]:
             yield document
         elif kind is None:
             raise BadInput(f"{file}: expected a node, got a pod")
-        else:
+        elif not has_nodes:
             raise BadInput(f"{file}: expected kind Node, got kind {kind}")
 
 

@@ -3,8 +3,9 @@
 DuckDB's JSON reader converts OpenWhisk records to columns as follows:
 
 * The function is the ``path`` annotation, or else ``namespace/name``.
-* The status code comes from ``response.statusCode``, the top-level ``statusCode``, the status text or
-  ``success``, in that order, and defaults to -1. A result that contains an ``error`` turns code 0 into 1.
+* The status code is the first failure that ``response.statusCode``, the top-level ``statusCode`` or the status text
+  reports, because ``wsk`` prints 0 for a code that the server omitted. Without one, a result that contains an
+  ``error`` gives 1. A record that reports neither failure nor success gives -1.
 * Sequences, conductors and triggers have no container and are marked as composite. A trigger is a record
   without an end, a kind or limits.
 * OpenWhisk stops an activation at its timeout. An end later than twice the timeout plus one minute is
@@ -28,6 +29,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.schemas import RESOURCE_USAGE
 from featurestore.store.queries import query_arrow
 from pipeline.errors import JSON_ERRORS, BadInput
+from pipeline.importers.wsk_output import is_wsk_output, read_wsk_records
 from pipeline.records import Rejection
 
 #: Verdict for a valid record that is not a workload.
@@ -76,14 +78,14 @@ SELECT activationId AS activation_id, coalesce(path, namespace || '/' || nullif(
         ELSE -9e18::BIGINT END AS end_us,
     CASE WHEN NOT endless OR duration > 0 THEN duration END AS duration_ms,
     TRY_CAST(init AS DOUBLE) AS init_ms, TRY_CAST(wait AS DOUBLE) AS wait_ms,
-    CASE
-        WHEN response.result.error IS NOT NULL AND coalesce(response.statusCode, statusCode, 0) = 0 THEN 1
-        ELSE coalesce(response.statusCode, statusCode, CASE response.status
-            WHEN 'success' THEN 0 WHEN 'application error' THEN 1
-            WHEN 'action developer error' THEN 2 WHEN 'developer error' THEN 2
+    coalesce(
+        nullif(response.statusCode, 0), nullif(statusCode, 0),
+        CASE replace(lower(response.status), '_', ' ')
+            WHEN 'application error' THEN 1 WHEN 'action developer error' THEN 2 WHEN 'developer error' THEN 2
             WHEN 'whisk internal error' THEN 3 WHEN 'whisk error' THEN 3 END,
-            CASE WHEN response.success THEN 0 END)
-    END AS status_code,
+        CASE WHEN response.result.error IS NOT NULL THEN 1 END,
+        response.statusCode, statusCode, CASE WHEN response.status = 'success' OR response.success THEN 0 END
+    ) AS status_code,
     TRY_CAST(l[1] AS INTEGER) AS memory_mb, TRY_CAST(l[2] AS BIGINT) AS timeout_ms,
     TRY_CAST(l[3] AS INTEGER) AS concurrency,
     coalesce(kind = 'sequence', false) OR conductor OR (endless AND kind IS NULL AND limits IS NULL) AS composite,
@@ -133,9 +135,9 @@ def _staging_query(records: str) -> str:
 def stage_files(con: DuckDBPyConnection, files: Sequence[Path]) -> None:
     """Load files of OpenWhisk records into the temporary table ``staged``, in order.
 
-    A file contains an array of records, one record per line, or a single record. The table has the columns of
-    `pipeline.schemas.ACTIVATIONS` plus ``verdict``, which is null for a valid record, `HEALTH_CHECK_VERDICT`, or the
-    reason for rejection.
+    A file contains an array of records, one record per line, a single record, or the output of ``wsk``. The table has
+    the columns of `pipeline.schemas.ACTIVATIONS` plus ``verdict``, which is null for a valid record,
+    `HEALTH_CHECK_VERDICT`, or the reason for rejection.
 
     Raises:
         BadInput: If a file cannot be split into records, for example because it is truncated.
@@ -224,6 +226,8 @@ def _salvage(con: DuckDBPyConnection, files: Sequence[Path], lines: Path) -> tup
 
 def _split_records(file: Path) -> Iterable[str]:
     """Split a JSON file of activations into one string per record. Invalid UTF-8 spoils only the affected record."""
+    if is_wsk_output(file):
+        return [record for _, record in read_wsk_records(file)]
     text = file.read_bytes().removeprefix(_BOM).decode("utf-8", "surrogateescape")
     if not text.strip():
         return []

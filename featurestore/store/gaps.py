@@ -80,6 +80,9 @@ def record_attempt(con: DuckDBPyConnection, key: SourceKey, attempt: Attempt) ->
     remaining = [
         replace(gap, since=since, until=until) for gap in retried for since, until in _subtract(gap, [window])
     ]
+    if progress is not None and progress < window.since:
+        message = "the store was restored or repaired during a collection"
+        remaining.append(StoredGap(progress, window.since, "damaged_store", message, attempt.at, attempt.at))
     for index, gap in enumerate(attempt.gaps):
         for since, until in _subtract(gap, attempt.gaps[:index]):
             for before in (*retried, unseen):

@@ -5,7 +5,16 @@ from typing import Annotated
 
 import typer
 
-from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, Cluster, Output, read_settings, read_snapshot, select_cluster
+from jobs.cli.common import (
+    EXIT_NEGATIVE,
+    EXIT_OK,
+    Cluster,
+    Output,
+    read_settings,
+    read_snapshot,
+    select_cluster,
+    warn,
+)
 from jobs.cli.output import Format, render_document, render_rows
 from pipeline.errors import BadInput
 from pipeline.file_io import read_stdin
@@ -48,7 +57,7 @@ def plan(
     from jobs.disks.plan_output import plan_document, plan_rows
     from rules.disks.plan import plan_volumes
 
-    pods = inputs.read_pods(file, read_stdin() if str(file) == "-" else None)
+    pods = inputs.read_pods(file, read_stdin() if str(file) == "-" else None, note=warn)
     if state is not None:
         objects = inputs.read_state_directory(state)
         inventories = [inputs.inventory_from_objects([*pod.extra_objects, *objects]) for pod in pods]

@@ -6,7 +6,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, Cluster, read_settings, read_snapshot, select_cluster, utc_now
+from jobs.cli.common import (
+    EXIT_NEGATIVE,
+    EXIT_OK,
+    Cluster,
+    read_settings,
+    read_snapshot,
+    select_cluster,
+    utc_now,
+    warn,
+)
 from jobs.cli.output import Format, render_document, render_rows
 from pipeline.file_io import read_stdin
 from rules.view.policy_settings import Mode
@@ -63,7 +72,7 @@ def recommend(
     from jobs.manifest_recommendation import evaluate_manifest
 
     settings = read_settings(context)
-    pods = read_pods(file, read_stdin() if str(file) == "-" else None, namespace=namespace)
+    pods = read_pods(file, read_stdin() if str(file) == "-" else None, namespace=namespace, note=warn)
     snapshot = read_snapshot(settings)
     cluster = select_cluster(cluster, settings, snapshot)
     policy = client_factories.build_policy(settings, cluster, mode=mode or "prefer")

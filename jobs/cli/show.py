@@ -1,14 +1,16 @@
 """The commands that show stored results, such as ``interference``, ``workloads`` and ``decisions``."""
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from jobs.cli.common import Cluster, Output, read_settings, read_snapshot, require_cluster, warn
 from jobs.cli.output import Format, render_document, render_rows
 from jobs.runtime.filter_validation import Dominant, Status
+from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import BadInput
+from pipeline.timestamp_format import format_minute
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -142,8 +144,39 @@ def functions(
     mismatches = describe_declared_mismatches(profiles, snapshot["workflows"])
     # The cluster stays the last column.
     _print_table(profiles.add_column(profiles.num_columns - 1, "declared_otherwise", mismatches), output, "functions")
+    for note in _explain_missing_percentiles(profiles.to_pylist(), snapshot):
+        _print_note(note, output)
     if not len(profiles) and snapshot.models and dominant is None and node_type is None:
         warn("no OpenWhisk function to list; colocate workloads lists Deployments, Jobs and other workloads")
+
+
+def _explain_missing_percentiles(rows: Sequence[Mapping[str, Any]], snapshot: "Snapshot") -> Iterator[str]:
+    from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
+
+    blank = [row for row in rows if row["p50_ms"] is None]
+    if idle := [row for row in blank if not row["activations"]]:
+        yield f"No p50_ms or p95_ms for {_list_functions(idle)}: the training window has no activations to measure."
+    if unusable := [row for row in blank if row["activations"]]:
+        yield (
+            f"No p50_ms or p95_ms for {_list_functions(unusable)}: percentiles use only activations that succeeded,"
+            " have an end time and ran on a known node, and there are none."
+        )
+        for cluster in sorted({row["cluster"] for row in unusable}):
+            if unattributed := describe_unattributed(snapshot.attribution.get(cluster, {})):
+                yield f"In cluster {cluster}, {unattributed}; {UNATTRIBUTED_HINT}."
+
+
+def _list_functions(rows: Sequence[Mapping[str, Any]]) -> str:
+    names = sorted({row["function"] for row in rows})
+    return ", ".join(names[:3]) + (f" and {len(names) - 3:,} more" if len(names) > 3 else "")
+
+
+def _print_note(note: str, output: Format) -> None:
+    """Print a note below a table, or on standard error if a program reads the output."""
+    if output is Format.table:
+        typer.echo(wrap_text(note))
+    else:
+        warn(note)
 
 
 def nodes(
@@ -154,9 +187,46 @@ def nodes(
     limit: Limit = 100_000,
     output: Output = Format.table,
 ) -> None:
-    """List the nodes with their capacity and latest usage."""
-    table, _ = _query(context, "nodes", {"node": node, "node_type": node_type, "cluster": cluster}, limit)
-    _print_table(table, output, "nodes")
+    """List the nodes with their capacity and usage, as of the last run of colocate learn."""
+    table, snapshot = _query(context, "nodes", {"node": node, "node_type": node_type, "cluster": cluster}, limit)
+    if output is Format.table and len(table):
+        rows = [_summarize_node(row) for row in table.to_pylist()]
+        typer.echo(render_rows(list(rows[0]), rows, output, title="nodes"), nl=False)
+    else:
+        _print_table(table, output, "nodes")
+    if snapshot.clusters:
+        _print_note(
+            f"State as of {format_minute(snapshot.created)} UTC, when colocate learn last published the snapshot."
+            " To refresh it, run colocate collect and then colocate learn.",
+            output,
+        )
+
+
+def _summarize_node(row: Mapping[str, Any]) -> dict[str, object]:
+    """Convert a node's row to table cells with units, with a status in the style of kubectl."""
+
+    def used(amount: float | None, total: float | None, text: Callable[[float], str]) -> str | None:
+        return None if amount is None else text(amount) + (f" ({amount / total:.0%})" if total else "")
+
+    def gibibytes(amount: float) -> str:
+        return f"{amount / 2**30:,.1f} GiB"
+
+    cores, memory, speed = row["cpu_cores"], row["memory_bytes"], row["network_bytes_per_s"]
+    return {
+        "node": row["node"],
+        "status": ("Ready" if row["ready"] else "NotReady") + ("" if row["schedulable"] else ",SchedulingDisabled"),
+        "cores": cores,
+        "cores used": used(row["cpu_used_cores"], cores, "{:.2f}".format),
+        "memory": None if memory is None else gibibytes(memory),
+        "memory used": used(row["memory_used_bytes"], memory, gibibytes),
+        "max pods": row["pods"],
+        "gpus": f"{row['gpu_count']} {row['gpu_model'] or ''}".strip() if row["gpu_count"] else None,
+        "disk": row["disk_type"],
+        "network": None if speed is None else f"{speed * 8 / 1e9:.3g} Gbit/s",
+        "node type": row["node_type"],
+        "usage measured": row["used_at"],
+        "cluster": row["cluster"],
+    }
 
 
 def decisions(

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import tomllib
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -105,6 +106,17 @@ _MAX_FILE_BYTES: Final = 1 << 20
 
 #: Environment variables with the prefix that are not settings.
 _NOT_SETTINGS = frozenset({"COLOCATE_CONFIG", "COLOCATE_LOGGED"})
+#: The variables that Kubernetes injects for each Service, here for one whose name starts with "colocate".
+_SERVICE_LINK = re.compile(
+    r"COLOCATE(_+[A-Z0-9]+)*?_(SERVICE_HOST|SERVICE_PORT(_[A-Z0-9_]+)?|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)"
+)
+
+
+def _is_service_link(variable: str, value: str) -> bool:
+    """Return whether Kubernetes derived a variable from a Service. NAME_PORT holds a URL such as tcp://IP:443."""
+    if variable.endswith("_PORT") and value.startswith(("tcp://", "udp://", "sctp://")):
+        return True
+    return _SERVICE_LINK.fullmatch(variable) is not None
 
 
 def load_settings(path: Path | None) -> Settings:
@@ -130,8 +142,10 @@ def load_settings(path: Path | None) -> Settings:
         except RecursionError:
             raise BadInput(f"{file}: nested too deeply") from None
     prefixes = {f"COLOCATE_{name.upper()}" for name in Settings.model_fields}
-    for variable in os.environ:
+    for variable, value in os.environ.items():
         upper = variable.upper()
+        if _is_service_link(upper, value):
+            continue
         if upper.startswith("COLOCATE_") and upper not in _NOT_SETTINGS and upper.split("__")[0] not in prefixes:
             raise BadInput(f"environment variable {variable}: unknown setting")
     try:

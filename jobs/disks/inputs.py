@@ -1,7 +1,7 @@
 """Load what is needed to place volumes on drives: the pods, and an index of storage objects (the inventory)."""
 
 from collections import ChainMap
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
@@ -11,7 +11,7 @@ import msgspec
 import pyarrow.compute as pc
 
 from featurestore.snapshot import Snapshot
-from jobs.runtime.manifest_pods import Manifest, find_template_path, read_manifests
+from jobs.runtime.manifest_pods import Manifest, describe_kinds, find_template_path, is_other_kind, read_manifests
 from pipeline.disk_records import (
     Capacity,
     Claim,
@@ -70,13 +70,16 @@ class PodInput:
     extra_objects: tuple[Mapping[str, Any], ...]
 
 
-def read_pods(file: Path, text: str | None = None, *, namespace: str | None = None) -> list[PodInput]:
+def read_pods(
+    file: Path, text: str | None = None, *, namespace: str | None = None, note: Callable[[str], None] = lambda _: None
+) -> list[PodInput]:
     """Read the pods in a file. A StatefulSet yields its first replica with the claims of its templates.
 
     Args:
         file: The file, also used in error messages.
         text: The file's content, if it has already been read.
         namespace: Overrides the namespace of the pods and claims.
+        note: Receives a message if objects of other kinds were skipped.
 
     Raises:
         BadInput: If the file is invalid or contains no pod.
@@ -88,7 +91,7 @@ def read_pods(file: Path, text: str | None = None, *, namespace: str | None = No
         _parse_object(file, entry)
     inputs: list[PodInput] = []
     for entry in objects:
-        if _is_companion(entry):
+        if is_other_kind(entry):
             continue
         for manifest in read_manifests(file, msgspec.json.encode(entry).decode()):
             pod = dict(_in_namespace({**manifest.pod, "kind": "Pod"}, namespace))
@@ -98,8 +101,11 @@ def read_pods(file: Path, text: str | None = None, *, namespace: str | None = No
             record = _parse_object(file, pod)
             if isinstance(record, DiskPod):
                 inputs.append(PodInput(manifest, record, (*companions, *claims)))
+    others = [entry for entry in objects if is_other_kind(entry)]
     if not inputs:
-        raise BadInput(f"{file}: no pod or workload in it")
+        raise BadInput(f"{file}: no pod or workload in it" + (f", only {describe_kinds(others)}" if others else ""))
+    if skipped := [entry for entry in others if not _is_companion(entry)]:
+        note(f"{file}: skipped objects that are not pods or supported workloads: {describe_kinds(skipped)}")
     return inputs
 
 

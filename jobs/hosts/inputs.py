@@ -10,6 +10,7 @@ import msgspec
 import structlog
 from msgspec import structs
 
+from jobs.runtime.manifest_pods import describe_kinds
 from pipeline import objects
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import JSON_ERRORS, BadInput
@@ -52,12 +53,17 @@ def parse_cluster_state(manifests: Iterable[Mapping[str, Any]], source: str) -> 
     """
     nodes: list[HostNode] = []
     pods: list[StreamPod] = []
+    others: list[Mapping[str, Any]] = []
     try:
         for manifest in manifests:
             if _is_pod(manifest):
                 pods += _parse_stream_pod(manifest)
-            else:
+            elif manifest.get("kind") in (None, "Node"):
                 nodes.append(_parse_node(manifest))
+            else:
+                others.append(manifest)
+        if others and not nodes:
+            raise BadInput(f"no Node in it, only {describe_kinds(others)}")
     except BadInput as error:
         raise BadInput(f"{source}: {error}") from None
     counts = Counter(host.node.name for host in nodes)

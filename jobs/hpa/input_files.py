@@ -103,9 +103,10 @@ def _check_parent(item: str, body: Mapping[str, Any], items: Mapping[str, Any], 
 
 
 def read_nodes(file: Path) -> tuple[list[Node], list[Pod]]:
-    """Read Node and Pod objects from a file. Raises `BadInput` naming the file and the object."""
+    """Read the Nodes and Pods in a file, skipping other kinds. Raises `BadInput` naming the file and the object."""
     nodes: list[Node] = []
     pods: list[Pod] = []
+    others: list[Mapping[str, Any]] = []
     for document in read_documents(file):
         for manifest in iter_objects(document):
             kind = manifest.get("kind")
@@ -115,9 +116,11 @@ def read_nodes(file: Path) -> tuple[list[Node], list[Pod]]:
                 elif kind in ("Node", None):
                     nodes.append(objects.node_from_mapping(manifest))
                 else:
-                    raise BadInput(f"kind {kind!r}: neither a Node nor a Pod")
+                    others.append(manifest)
             except BadInput as error:
                 raise BadInput(f"{file}: {error}") from None
+    if others and not nodes:
+        raise BadInput(f"{file}: kind {others[0].get('kind')!r}: neither a Node nor a Pod")
     return nodes, pods
 
 

@@ -1,6 +1,7 @@
 """Extract pods from manifest files: Pod objects, and the pod templates of workloads."""
 
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -50,6 +51,27 @@ def read_manifests(file: Path, text: str | None = None) -> Iterator[Manifest]:
     """
     for document in read_documents(file, text):
         yield from _extract_pods(file, document)
+
+
+def is_other_kind(document: Mapping[str, Any]) -> bool:
+    """Return whether an object has a kind that holds no pod, such as a Service or a ConfigMap.
+
+    This includes custom resources that share the name of a built-in workload but have no pod template, such as
+    Volcano's Job.
+    """
+    kind = document.get("kind")
+    if not isinstance(kind, str) or kind in ("Pod", "AdmissionReview"):
+        return False
+    spec = document.get("spec")
+    is_custom = "." in str(document.get("apiVersion")).partition("/")[0]
+    has_template = isinstance(spec, Mapping) and ("template" in spec or "jobTemplate" in spec)
+    return not find_template_path(document) or (is_custom and not has_template)
+
+
+def describe_kinds(documents: Iterable[Mapping[str, Any]]) -> str:
+    """List the kinds of some objects with their counts, such as ``ConfigMap (2), Service``."""
+    counts = Counter(str(document.get("kind"))[:60] for document in documents)
+    return ", ".join(f"{kind} ({count})" if count > 1 else kind for kind, count in sorted(counts.items()))
 
 
 def _extract_pods(file: Path, document: object) -> Iterator[Manifest]:

@@ -8,19 +8,20 @@ from typing import Final
 import msgspec
 
 from pipeline.errors import JSON_ERRORS, BadInput
+from pipeline.importers.wsk_output import is_wsk_output, read_wsk_records
 
 _BOM: Final = b"\xef\xbb\xbf"
 
 
 def looks_like_json(file: Path) -> bool:
-    """Return whether the file begins with a JSON array or object."""
+    """Return whether the file begins with a JSON array or object, or is the output of ``wsk``."""
     with file.open("rb") as content:
         head = content.read(4096).removeprefix(_BOM).lstrip()
-    return head[:1] in (b"[", b"{")
+    return head[:1] in (b"[", b"{") or is_wsk_output(file)
 
 
 def validate_records(file: Path) -> int | None:
-    """Check that a file is a JSON document or JSON Lines, and that it contains activation records.
+    """Check that a file is JSON, JSON Lines or the output of ``wsk``, and that it contains activation records.
 
     Returns:
         The latest start time in epoch microseconds, or None if no record has a numeric start.
@@ -28,6 +29,8 @@ def validate_records(file: Path) -> int | None:
     Raises:
         BadInput: If the file is invalid. The message names the line or record.
     """
+    if is_wsk_output(file):
+        return _scan_records(file, ((line, text.encode()) for line, text in read_wsk_records(file)))
     try:
         with file.open("rb") as lines:
             return _scan_records(file, enumerate(lines, 1))

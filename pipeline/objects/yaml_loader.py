@@ -73,6 +73,9 @@ _MAX_EXPANDED_VALUES: Final = 20_000_000
 _MAX_TAG_DIRECTIVES: Final = 100
 
 
+_FREE_FORM_KINDS = ("ConfigMap", "Secret", "CustomResourceDefinition")
+
+
 class StrictLoader(yaml.CSafeLoader):
     """Safe YAML loader that requires keys to be unique strings."""
 
@@ -80,6 +83,7 @@ class StrictLoader(yaml.CSafeLoader):
         super().__init__(stream)
         # Mappings with a merge key. Once flattened, they may legitimately repeat a key.
         self._merged: dict[int, yaml.MappingNode] = {}
+        self._convert_keys = False
 
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
         """Check the keys of a mapping, then resolve its merge keys."""
@@ -87,12 +91,20 @@ class StrictLoader(yaml.CSafeLoader):
             self._check_keys(node)
         super().flatten_mapping(node)
 
+    def construct_document(self, node: yaml.Node) -> Any:
+        """Build a document. As in kubectl, keys such as port numbers become strings in kinds with free-form data."""
+        pairs = node.value if isinstance(node, yaml.MappingNode) else ()
+        self._convert_keys = any(key.value == "kind" and kind.value in _FREE_FORM_KINDS for key, kind in pairs)
+        return super().construct_document(node)
+
     def _check_keys(self, node: yaml.MappingNode) -> None:
         seen: set[str] = set()
         for key, _ in node.value:
             if key.tag == "tag:yaml.org,2002:merge":
                 self._merged[id(node)] = node
             elif isinstance(key, yaml.ScalarNode):
+                if self._convert_keys:
+                    key.tag = "tag:yaml.org,2002:str"
                 if key.tag != "tag:yaml.org,2002:str":  # such as on, yes and 1
                     problem = f"the key {key.value} must be a string; put it in quotes"
                     raise yaml.constructor.ConstructorError(None, None, problem, key.start_mark)
@@ -104,6 +116,8 @@ class StrictLoader(yaml.CSafeLoader):
 
 
 use_kubernetes_scalars(StrictLoader)
+# PyYAML has no constructor for a bare "=", which occurs in the enumerations of widely used CRDs.
+StrictLoader.add_constructor("tag:yaml.org,2002:value", StrictLoader.construct_yaml_str)
 
 
 def check_directives(text: str | bytes) -> None:

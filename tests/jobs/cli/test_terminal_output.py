@@ -41,7 +41,7 @@ def test_invalid_manifest_prints_one_line_without_snapshot(
     assert main(["recommend", "-f", "a\nb.yaml"]) == 2
     captured = capsys.readouterr()
     assert captured.out == ""
-    assert captured.err == "colocate: a\\nb.yaml: kind 'Node': neither a Pod nor a workload with a pod template\n"
+    assert captured.err == "colocate: a\\nb.yaml: no pod or workload in it, only Node\n"
 
 
 def test_times_are_utc_with_seconds() -> None:
