@@ -6,7 +6,7 @@ from dashboards.layout import build_dashboard, cluster_variable, function_variab
 from dashboards.panels import Query, heat_map_panel, merge_replicas, stat_panel, table_panel, time_series_panel
 
 _CLUSTER = 'cluster=~"$cluster"'
-_VICTIMS = f'{_CLUSTER}, victim=~"($namespace)/.*", victim=~"$function"'
+_VICTIMS = f'{_CLUSTER}, victim=~"($namespace)(/.*)?", victim=~"$function"'
 _OBSERVED, _PREDICTED = ', status="observed"', ', status="predicted"'
 _DRIFT = merge_replicas(f'abs(colocation_function_drift{{{_CLUSTER}, function=~"$function"}})', "cluster", "function")
 _PAIR = "{{victim}} slowed by {{aggressor}}"

@@ -79,5 +79,5 @@ def namespace_variable(metric: str = _FUNCTION_METRIC, label: str = "function") 
 
 def function_variable(metric: str = _FUNCTION_METRIC, label: str = "function") -> Builder[VariableModel]:
     """Create the variable that selects the names in a metric's label, within the selected clusters and namespaces."""
-    matchers = f'cluster=~"$cluster", {label}=~"($namespace)/.*"'
+    matchers = f'cluster=~"$cluster", {label}=~"($namespace)(/.*)?"'
     return query_variable("function", f"label_values({metric}{{{matchers}}}, {label})")

@@ -10,7 +10,8 @@ from typing import Any
 from featurestore.evaluation.pair_explanation import UNDECIDED, Row, format_percent, format_slowdown, format_verdict
 from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
 
-#: The slowdowns that are no neighbour's fault: for each column, a name for the cause and what to do about it.
+#: The slowdowns that are no neighbour's fault: for each column, a name for the cause and what to do about it. They
+#: refer to the worst tenth of a workload's windows.
 OWN_CAUSES: Mapping[str, tuple[str, str]] = {
     "cpu_limit_slowdown": ("its own CPU limit", "raise or remove the limit"),
     "own_load_slowdown": ("its own request load", "add replicas"),
@@ -85,7 +86,7 @@ def describe_workload(workload: Row) -> str:
     """Say why a workload was not assessed, or which slowdowns are no neighbour's fault. Otherwise return ""."""
     if not workload["assessed"]:
         return f"not assessed: {explain_code(workload['reason'])}" if workload["reason"] else ""
-    notes = [f"{format_slowdown(size)} from {cause}: {advice}" for size, cause, advice in _own_causes(workload)]
+    notes = [f"up to {format_slowdown(size)} from {cause}: {advice}" for size, cause, advice in _own_causes(workload)]
     return "; ".join([*notes, *(["weaker evidence"] if workload["signal"] == "cpu_pressure" else [])])
 
 
@@ -150,14 +151,18 @@ def _give_advice(facts: WindowPairFacts) -> Iterator[str]:
     pair = facts.pair
     victim, aggressor = pair["victim"], pair["aggressor"]
     if _interferes(pair):
-        yield f"keep {victim} and {aggressor} on different nodes; colocate recommend writes the anti-affinity"
+        apart = f"the replicas of {victim}" if victim == aggressor else f"{victim} and {aggressor}"
+        yield f"keep {apart} on different nodes; colocate recommend writes the anti-affinity"
     if (remote := facts.details.get("remote_slowdown") or 0.0) >= _MIN_REMOTE_SLOWDOWN:
         yield (
             f"replicas on other nodes also slow down by {format_slowdown(remote)} while {aggressor} is busy, which"
             " moving a pod will not remove; look for a shared disk or backend"
         )
     for size, cause, advice in _own_causes(facts.victim):
-        yield f"{victim} is slowed down by {cause} ({format_slowdown(size)}), which is no neighbour's fault; {advice}"
+        yield (
+            f"in its worst periods, {victim} is slowed down by {cause} ({format_slowdown(size)}), which is no"
+            f" neighbour's fault; {advice}"
+        )
 
 
 def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
@@ -179,7 +184,7 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
         yield f"CPU pressure shows only competition for CPU time; export a request latency metric from {victim}"
     if workload.get("replicas") == 1:
         yield f"{victim} has one replica; a second one on another node would give a direct comparison"
-    if _interferes(pair) and not facts.knows_calls:
+    if _interferes(pair) and victim != aggressor and not facts.knows_calls:
         yield (
             f"no service mesh metrics show which workloads call each other; if {victim} calls {aggressor}, it may"
             " only be waiting for its responses"

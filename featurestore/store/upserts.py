@@ -448,7 +448,7 @@ def split_samples(con: DuckDBPyConnection, table: str) -> Iterator[SampleRange]:
     time = _TIME_COLUMNS[table]
     ranges = con.execute(
         f"SELECT min(rowid), max(rowid), min({time}), max({time}) FROM listed GROUP BY rowid // ? ORDER BY 1",
-        [SAMPLES_PER_TRANSACTION],
+        [SAMPLES_PER_TRANSACTION // (2 if table == "windows" else 1)],  # windows have twice as many columns
     ).fetchall()
     return (SampleRange(*row) for row in ranges)
 

@@ -32,12 +32,12 @@ def choose_period(
         max_rows: If the period has more rows, it is shortened by whole hours from the start. The last hour is always
             included.
     """
-    [[newest, seconds]] = con.execute(
-        f'SELECT max("time"), arg_min(seconds, (-epoch_us("time"), seconds)) {_IN_PERIOD}',
-        [cluster, training_windows.EARLIEST_TIME, now],
-    ).fetchall()
+    query = f'SELECT max("time") {_IN_PERIOD}'
+    [[newest]] = con.execute(query, [cluster, training_windows.EARLIEST_TIME, now]).fetchall()
     if newest is None:
         return None
+    query = 'SELECT min(seconds) FROM windows WHERE cluster = ? AND "time" = ?'
+    [[seconds]] = con.execute(query, [cluster, newest]).fetchall()
     until = newest.astimezone(UTC) + timedelta(seconds=seconds)
     hours = con.execute(
         f"""

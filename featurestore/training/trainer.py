@@ -282,6 +282,9 @@ class Trainer:
         self, name: str, started: datetime, reason: str, plan: Plan, result: TrainingResult, promotion: Promotion
     ) -> Model:
         window = _trained_window(plan, result)
+        if windows := result.metrics[WINDOWS_METRIC]:  # imported windows may cover another period than activations
+            since, until = from_micros(windows["since"]), from_micros(windows["until"])
+            window = Window(min(since, window.since), max(until, window.until))
         return Model(
             model=name,
             cluster=self.cluster,

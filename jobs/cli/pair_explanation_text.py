@@ -29,8 +29,8 @@ def render_explanation(explanation: Explanation) -> str:
     sections = [
         escape_unprintable(heading),
         wrap_text(f"Result: {explanation['verdict']}.") + "\n" + wrap_text(f"Meaning: {explanation['meaning']}."),
-        _section("Evidence", _sentences(windows["observations"]) if windows else _describe_evidence(explanation)),
-        _section("What to do", _sentences(windows["advice"]) if windows else ()),
+        _section("Evidence", windows["observations"] if windows else _describe_evidence(explanation)),
+        _section("What to do", windows["advice"] if windows else ()),
         _render_nodes(explanation),
         _section("Checks", _describe_checks(explanation)),
         _describe_reverse(explanation["other_direction"]),
@@ -43,10 +43,6 @@ def render_explanation(explanation: Explanation) -> str:
 def _section(heading: str, items: Iterable[str]) -> str:
     body = format_list(items)
     return f"{heading}:\n{body}" if body else ""
-
-
-def _sentences(items: Iterable[str]) -> list[str]:
-    return [f"{item}." for item in items]
 
 
 def _describe_evidence(explanation: Explanation) -> Iterator[str]:

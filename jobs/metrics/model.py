@@ -274,7 +274,7 @@ def workload_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     )
     own_slowdowns = GaugeMetricFamily(
         "colocation_workload_own_slowdown_ratio",
-        "Relative slowdown that no neighbour causes; the cause is cpu_limit, own_load or shared_backend",
+        "Relative slowdown in the worst tenth of the time from cpu_limit, own_load or shared_backend",
         labels=(*_WORKLOAD_LABELS, "cause"),
     )
     for row in rows:

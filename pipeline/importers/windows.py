@@ -24,6 +24,7 @@ _Ints = npt.NDArray[np.int64]
 _DEFAULT_SECONDS = 60.0
 #: Longer windows hide most bursts.
 _MAX_USEFUL_SECONDS = 300.0
+_MAX_SECONDS = 86_400.0
 #: A pod has its own window length only if this many of its windows follow each other at that spacing.
 _MIN_SPACINGS = 10
 
@@ -116,8 +117,8 @@ def _convert(raw: RawTable) -> pa.Table:
         for field in WINDOWS
     }
     table_conversion.require_values(raw, columns, ("time", "workload", "pod", "node"))
-    is_empty = np.asarray(pc.fill_null(pc.less_equal(columns["seconds"], 0.0), False))
-    raw.reject_rows("seconds", is_empty, "must be positive")
+    seconds = np.asarray(columns["seconds"])
+    raw.reject_rows("seconds", (seconds <= 0) | (seconds > _MAX_SECONDS), "must be positive and at most a day")
     columns["node_type"] = pc.fill_null(columns["node_type"], "")
     return pa.table(columns).cast(WINDOWS)
 

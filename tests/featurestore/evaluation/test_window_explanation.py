@@ -39,6 +39,6 @@ def test_related_and_harmless_pairs_get_no_advice_to_move():
 
 def test_causes_that_are_no_neighbour_come_with_their_own_advice():
     throttled = VICTIM | {"cpu_limit_slowdown": 0.8}
-    assert describe_workload(throttled) == "+80 % from its own CPU limit: raise or remove the limit"
+    assert describe_workload(throttled) == "up to +80 % from its own CPU limit: raise or remove the limit"
     assert "raise or remove the limit" in explain({"probability": 0.01}, victim=throttled)["advice"]
     assert "+20 %" in explain(details={"remote_slowdown": 0.2})["advice"]

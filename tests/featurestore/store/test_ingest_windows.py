@@ -20,7 +20,7 @@ def window(minute, **values):
 
 
 def test_a_window_is_stored_once_and_missing_values_do_not_overwrite_it(store, monkeypatch):
-    monkeypatch.setattr(upserts, "SAMPLES_PER_TRANSACTION", 2)
+    monkeypatch.setattr(upserts, "SAMPLES_PER_TRANSACTION", 4)
     batch = [window(2, cpu_cores=0.3), window(0, cpu_cores=0.1), window(1, cpu_cores=0.2), window(3, node=None)]
     first, again = put(store, "windows", *batch), put(store, "windows", *batch, at=NOON + minutes(5))
     assert (first.rows, first.rejected, again.rows, again.duplicates) == (3, 1, 0, 3)

@@ -200,7 +200,7 @@ def test_training_reports_activations_instead_of_total_rows(tmp_path: Path, monk
 
     store.write(write)
     findings = _verdicts(settings)
-    assert findings["edge", "learn", "history"][1] == "last run ok, 1,500 activations"
+    assert findings["edge", "learn", "history"][1] == "last run ok, 1,500 activations or windows"
     assert findings["edge", "placements", "history"][1] == "last run ok, 3,000 rows in total"
 
 

@@ -10,6 +10,11 @@ let pendingRequest = null;
 const fact = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, ...value));
 const paragraph = (name, content) => (content ? h("p", {}, h("strong", {}, `${name}: `), sentence(content)) : null);
 
+function section(heading, items) {
+  if (!items?.length) return null;
+  return h("div", {}, h("h4", {}, heading), h("ul", {}, items.map((item) => h("li", {}, sentence(item)))));
+}
+
 function estimate(fit) {
   if (fit.slowdown === null) return null;
   const beyond = fit.beyond_chance;
@@ -27,8 +32,8 @@ function figures(explanation) {
     fact("Slowdown", percent(explanation.slowdown, true)),
     fact("90% interval", interval(explanation.low, explanation.high)),
     fact("Probability", explanation.probability === null ? "–" : explanation.probability.toFixed(2)),
-    fact("Effective overlaps", count(evidence.effective_overlaps)),
-    fact("Overlapping activations", `${count(evidence.activations)}${total}`),
+    explanation.windows ? null : fact("Effective overlaps", count(evidence.effective_overlaps)),
+    fact(explanation.windows ? "Shared windows" : "Overlapping activations", `${count(evidence.activations)}${total}`),
     evidence.alone === null ? null : fact("Activations that ran alone", count(evidence.alone)),
     estimate(explanation.estimate),
     explanation.window_start ? fact("Data from", time(explanation.window_start)) : null,
@@ -58,19 +63,24 @@ function reversePair(row) {
 
 const CLASSES = ["cpu", "memory", "network", "disk"];
 
-/** Describe the resource usage of a function across all node types. */
+/** Describe the resource usage of a function or another workload across all node types. */
 function profile(name, rows) {
   const [row] = rows;
   if (!row) return h("li", {}, `${name}: no profile`);
   const classes = CLASSES.map((item) => `${item} ${row[item] || "unknown"}`).join(", ");
-  const time = row.p50_ms === null ? "" : `; median duration ${milliseconds(row.p50_ms)}`;
+  const time = (row.p50_ms ?? null) === null ? "" : `; median duration ${milliseconds(row.p50_ms)}`;
   const dominant = row.dominant ? `; dominant: ${row.dominant}` : "";
-  return h("li", {}, `${name}: ${classes}${dominant}${time} (${row.source || "unknown"}).`);
+  return h("li", {}, `${name}: ${classes}${dominant}${time} (${row.workload ? "measured" : row.source || "unknown"}).`);
+}
+
+async function readProfile(cluster, name, signal) {
+  const functions = await get("v1/functions", { function: name, cluster }, signal);
+  return functions.items.length ? functions : get("v1/workloads", { workload: name, cluster }, signal);
 }
 
 async function profiles(cluster, names, signal) {
   const unique = [...new Set(names)];
-  const response = await Promise.all(unique.map((name) => get("v1/functions", { function: name, cluster }, signal)));
+  const response = await Promise.all(unique.map((name) => readProfile(cluster, name, signal)));
   const rows = unique.map((name, index) => profile(name, response[index].items));
   return h("div", {}, h("h4", {}, "Resource usage"), h("ul", {}, rows));
 }
@@ -80,20 +90,15 @@ function renderExplanation(explanation) {
     explanation.verdict ? h("p", { class: "meaning" }, sentence(`Summary: ${explanation.verdict}`)) : null,
     h("p", { class: "meaning" }, sentence(explanation.meaning)),
     figures(explanation),
+    section("Evidence", explanation.windows?.observations),
+    section("What to do", explanation.windows?.advice),
     nodeTable(explanation),
     paragraph("Placebo test", explanation.placebo?.meaning),
     paragraph("Naive estimate", explanation.naive?.meaning),
     paragraph("Covariates and their effect on duration", formatEntries(explanation.controls, (value) => percent(value))),
     paragraph("Baseline duration by node type", formatEntries(explanation.base_ms, milliseconds)),
     paragraph("Reverse direction", reversePair(explanation.other_direction)),
-    explanation.missing.length
-      ? h(
-          "div",
-          {},
-          h("h4", {}, "How to improve this estimate"),
-          h("ul", {}, explanation.missing.map((item) => h("li", {}, sentence(item)))),
-        )
-      : null,
+    section("How to improve this estimate", explanation.missing),
     explanation.model?.model ? h("p", { class: "quiet" }, "Model ", h("code", {}, explanation.model.model), ".") : null,
   ].filter((item) => item !== null);
 }

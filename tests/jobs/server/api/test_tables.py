@@ -53,7 +53,7 @@ def test_interference_csv_columns(client: httpx.Client) -> None:
     response = client.get("/v1/interference?format=csv")
     assert response.text.splitlines()[0] == (
         "victim,aggressor,node_type,status,slowdown,low,high,probability,effective_overlaps,activations,"
-        "window_start,window_end,cluster"
+        "window_start,window_end,slowdown_p95,signal,cluster"
     )
     strongest = _rows(response)[0]
     assert (strongest["victim"], strongest["slowdown"], strongest["cluster"]) == ("a", "0.25", "c1")
