@@ -5,7 +5,7 @@ does no input or output.
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final
 
@@ -38,7 +38,6 @@ _EXPLANATIONS: Final = {
     "no_effect": "it shared a node with the victim and did not slow it down",
     "likely": "a slowdown is more likely than not, but more history is needed to be sure",
     "inconclusive": "the data neither shows nor rules out a slowdown",
-    "calls": "one calls the other, so they are busy at the same time and neither is blamed",
     "too_few_overlaps": "the two rarely ran together",
     "cpu_pressure_only": "it does not raise the victim's CPU pressure, but other harm would only show in latency",
     **WINDOW_EXPLANATIONS,
@@ -154,16 +153,23 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         return sum(len(group.workloads) for group in self.neighbours if group.verdict == verdict)
 
 
-def build_findings(snapshot: Snapshot, cluster: str, *, nodes: int | None = None) -> Findings:
+def build_findings(
+    snapshot: Snapshot, cluster: str, *, nodes: int | None = None, namespaces: Collection[str] = ()
+) -> Findings:
     """Build the findings of a cluster from the model in a snapshot.
 
     Args:
         snapshot: Holds the model's tables.
         cluster: The cluster to describe.
         nodes: Number of nodes in the cluster. By default, those in the snapshot are counted.
+        namespaces: If any are given, only the workloads in them are reported as victims.
     """
     names = ("pairs", "window_pairs", "workload_assessments", "functions", "base_times")
     tables = {name: _select_cluster(snapshot, name, cluster) for name in names}
+    if namespaces:
+        for name, column in (("pairs", "victim"), ("workload_assessments", "workload"), ("functions", "function")):
+            namespace = pc.list_element(pc.split_pattern(tables[name][column], "/"), 0)
+            tables[name] = tables[name].filter(pc.is_in(namespace, pa.array(list(namespaces))))
     if nodes is None:
         nodes = _select_cluster(snapshot, "nodes", cluster).num_rows
     pairs = _join_pairs(tables)

@@ -202,6 +202,8 @@ def _training_metrics(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]
     probability, and ``found`` its observed frequency.
     """
     flat = {name: dict(metrics[name]) for name in ("drift", "distance") if metrics.get(name)}
+    if calls := metrics.get("windows", {}).get("calls"):  # the number of known calls between workloads
+        flat["windows"] = {"calls": calls}
     for status, status_metrics in metrics.get("calibration", {}).items():
         if status_metrics.get("error") is not None:
             flat.setdefault("calibration_error", {})[status] = status_metrics["error"]

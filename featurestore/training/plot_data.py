@@ -20,6 +20,7 @@ from featurestore.registry.models import Model
 from featurestore.snapshot import iter_rows
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
+from pipeline.records import Window
 
 #: Runs a query on the model's cluster and period, with further parameters.
 _Read = Callable[[str, Mapping[str, object]], pa.Table]
@@ -83,21 +84,37 @@ def save_plots(store: Store, model: Model) -> None:
     workloads = [finding for finding in findings if (finding.victim, finding.aggressor) in from_windows]
     functions = [finding for finding in findings if (finding.victim, finding.aggressor) not in from_windows]
 
-    def read(query: str, values: Mapping[str, object]) -> pa.Table:
-        period = {"cluster": model.cluster, "since": model.window_start, "until": model.window_end}
-        return store.read(lambda con: query_arrow(con, query, {**period, **values}))
-
-    plots = [*_plot_functions(read, functions)]
-    for first in range(0, len(workloads), _PAIRS_PER_QUERY):
-        plots += _plot_windows(read, workloads[first : first + _PAIRS_PER_QUERY])
+    plots = build_plots(store, model.cluster, Window(model.window_start, model.window_end), workloads, functions)
     rows = [
-        {"victim": finding.victim, "aggressor": finding.aggressor, "document": msgspec.json.encode(plot).decode()}
-        for finding, plot in plots
-        if plot is not None
+        {"victim": victim, "aggressor": aggressor, "document": msgspec.json.encode(plot).decode()}
+        for (victim, aggressor), plot in plots.items()
     ]
     if rows:
         table = pa.Table.from_pylist(rows)
         store.write(lambda con: models.insert_tables(con, model.cluster, model.model, {"pair_plots": table}))
+
+
+def build_plots(
+    store: Store, cluster: str, period: Window, workloads: Sequence[Finding], functions: Sequence[Finding] = ()
+) -> dict[tuple[str, str], PairPlot]:
+    """Return the plots of findings by victim and aggressor. Findings with too little stored history get none.
+
+    Args:
+        store: Holds the history.
+        cluster: The cluster of the findings.
+        period: The period to plot.
+        workloads: Findings that were estimated from windows.
+        functions: Findings that were estimated from activations.
+    """
+
+    def read(query: str, values: Mapping[str, object]) -> pa.Table:
+        scope = {"cluster": cluster, "since": period.since, "until": period.until}
+        return store.read(lambda con: query_arrow(con, query, {**scope, **values}))
+
+    plots = [*_plot_functions(read, functions)]
+    for first in range(0, len(workloads), _PAIRS_PER_QUERY):
+        plots += _plot_windows(read, workloads[first : first + _PAIRS_PER_QUERY])
+    return {(finding.victim, finding.aggressor): plot for finding, plot in plots if plot is not None}
 
 
 def _read_finding_tables(con: DuckDBPyConnection, model: Model) -> dict[str, pa.Table]:

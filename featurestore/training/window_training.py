@@ -100,6 +100,7 @@ def plan_windows(
     settings = repr((config.code_version, config.window, config.max_windows, calls))
     metrics = {
         "rows": n_rows,
+        "calls": len(calls),
         "since": to_micros(period.since),
         "until": to_micros(period.until),
         "shortened": period != window_queries.choose_period(con, cluster, now, config.window),

@@ -5,6 +5,12 @@ from typing import Any
 
 #: Example arguments by command name.
 EXAMPLES: Mapping[str, tuple[str, ...]] = {
+    "scan": (
+        "scan",
+        "scan --prometheus http://localhost:9090 --html report.html",
+        "scan --days 2 --namespace shop --patches patches",
+        "scan --prometheus https://mimir/prometheus --tenant a -o json",
+    ),
     "collect": ("collect", "collect nodes placements --cluster edge", "collect usage -o json"),
     "learn": (
         "learn",

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.cli import collect, disks, export, hosts, hpa, learn, recommend, regions, serve, show, simulate
+from jobs.cli import collect, disks, export, hosts, hpa, learn, recommend, regions, scan, serve, show, simulate
 from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
 from jobs.cli.help_examples import add_examples, walk_commands
 from pipeline.errors import ColocationError, TemporaryError
@@ -24,13 +24,13 @@ _EXIT_INTERRUPTED = 130
 
 app = typer.Typer(
     name=_PROGRAM,
-    help="Learn which functions slow each other down on a node, and recommend where new pods should run.",
+    help="Find out which workloads slow each other down on a node, and recommend where new pods should run.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,  # Importing rich would double the time that --help takes.
     context_settings={"help_option_names": _HELP_OPTIONS},
 )
-for _module in (collect, learn, recommend, show, serve, simulate, regions, hpa, disks, hosts, export):
+for _module in (scan, collect, learn, recommend, show, serve, simulate, regions, hpa, disks, hosts, export):
     _module.register(app)
 
 

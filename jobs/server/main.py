@@ -208,7 +208,7 @@ class Worker:
             ui.create_data_router(
                 self._snapshot, clusters, self._directory, explain_pair, settings.advice.stale_after, intervals
             ),
-            findings.create_router(self._snapshot, clusters, settings.schedule.learn),
+            findings.create_router(self._snapshot, clusters, max(settings.schedule.learn, settings.learn.full_every)),
             replication.create_router(settings.store),
             health_and_metrics.create_router(
                 self._metrics, partial(get_readiness, self.state, self.cluster_cache, starting_until)

@@ -7,6 +7,7 @@ from typing import Any
 
 import typer
 
+from featurestore.evaluation.findings import Findings
 from featurestore.training.report import TrainingReport
 from jobs import collect as collection
 from jobs import import_history, model_activation
@@ -16,6 +17,7 @@ from jobs.cli.main import app
 from jobs.cli.regions import REQUEST_COLUMNS
 from jobs.doctor.finding import Finding
 from jobs.regions import cli_client, job_file_submission
+from jobs.scan.analysis import CSV_COLUMNS
 from jobs.simulation import run
 from jobs.simulation.run import Outcome
 from jobs.table_listing import DECISION_SCHEMA, TABLE_SPECS
@@ -65,6 +67,7 @@ def _field_names(dataclass: type) -> tuple[str, ...]:
 
 #: The JSON fields, or a description of the output, by command and by the option that selects it ("" for the default).
 OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
+    "scan": {"": Findings.__struct_fields__, "-o csv": CSV_COLUMNS},
     "collect": {"": _field_names(collection.CollectionResult)},
     "learn": {
         "": _field_names(TrainingReport),

@@ -54,7 +54,7 @@ def create_router(
     Args:
         get_snapshot: Returns the current snapshot.
         configured_clusters: Clusters that are valid even if the snapshot has no data for them.
-        learn_interval: How often the model is updated. This determines when findings are stale.
+        learn_interval: Longest time between two updates of the model. This determines when findings are stale.
     """
     # Every open UI polls for the same findings, and building them reads the whole pair table.
     cache: dict[str, _Entry] = {}

@@ -1,0 +1,134 @@
+"""The ``scan`` command."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from jobs.cli.common import (
+    EXIT_OK,
+    EXIT_PARTIAL,
+    Output,
+    parse_time,
+    progress_bar,
+    report,
+    track_progress,
+    warn,
+)
+from jobs.cli.output import Format, render_document, render_rows
+
+
+def register(app: typer.Typer) -> None:
+    """Add the command of this module to the application."""
+    app.command()(scan)
+
+
+def scan(
+    prometheus: Annotated[
+        str | None,
+        typer.Option("--prometheus", metavar="URL", help="address of Prometheus; default: find it in the cluster"),
+    ] = None,
+    days: Annotated[float, typer.Option("--days", help="length of the period; fractions are allowed")] = 7.0,
+    until: Annotated[
+        str | None, typer.Option("--until", metavar="TIME", help="end of the period (RFC 3339); default: now")
+    ] = None,
+    namespace: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--namespace", "-n", metavar="NS", help="report only victims in this namespace; may be repeated"
+        ),
+    ] = None,
+    html: Annotated[
+        Path | None, typer.Option("--html", metavar="FILE", help="write a self-contained report with plots")
+    ] = None,
+    patches: Annotated[
+        Path | None, typer.Option("--patches", metavar="DIR", help="write a Kustomize patch for each victim")
+    ] = None,
+    limit: Annotated[int, typer.Option("--limit", min=1, help="number of findings in the table")] = 10,
+    output: Output = Format.table,
+    kubeconfig: Annotated[
+        Path | None, typer.Option("--kubeconfig", metavar="FILE", help="default: $KUBECONFIG, or ~/.kube/config")
+    ] = None,
+    context: Annotated[str | None, typer.Option("--context", metavar="NAME", help="kubeconfig context")] = None,
+    token_file: Annotated[
+        Path | None, typer.Option("--token-file", metavar="FILE", help="bearer token for Prometheus")
+    ] = None,
+    ca_file: Annotated[
+        Path | None, typer.Option("--ca-file", metavar="FILE", help="CA certificates for verifying Prometheus")
+    ] = None,
+    tenant: Annotated[
+        str | None, typer.Option("--tenant", metavar="ID", help="X-Scope-OrgID header for Mimir or Cortex")
+    ] = None,
+    match: Annotated[
+        str, typer.Option("--match", metavar="MATCHERS", help='select one cluster\'s series, such as cluster="prod"')
+    ] = "",
+    latency_metric: Annotated[
+        list[str] | None,
+        typer.Option("--latency-metric", metavar="NAME", help="your own histogram or summary; may be repeated"),
+    ] = None,
+    cache_dir: Annotated[
+        Path | None, typer.Option("--cache-dir", metavar="DIR", help="default: ~/.cache/colocate/scan")
+    ] = None,
+) -> None:
+    """Find noisy neighbours in Prometheus's history.
+
+    The command ranks the workloads that slow each other down by the latency that they cost, and says what to do. It
+    also lists the workloads that it could not assess. It only reads from the cluster, and ignores the settings file.
+
+    The exit code is 0 whether or not there are findings. It is 3 if Prometheus is unavailable, or if --patches could
+    not write a patch for a victim that needs one.
+    """
+    from jobs.report.terminal import render_summary
+    from jobs.scan import output_files
+    from jobs.scan.analysis import CSV_COLUMNS, run_scan
+    from jobs.scan.history import ScanOptions
+
+    options = ScanOptions(
+        url=prometheus,
+        kubeconfig=kubeconfig,
+        context=context,
+        token_file=token_file,
+        ca_file=ca_file,
+        tenant=tenant,
+        days=days,
+        until=parse_time("--until", until),
+        namespaces=tuple(namespace or ()),
+        match=match,
+        latency_metrics=tuple(latency_metric or ()),
+        cache_directory=cache_dir,
+    )
+    output_files.check_destinations(html, patches)
+    with progress_bar() as bar:
+        result = run_scan(options, lambda task, unit: track_progress(bar, task, unit))
+    findings = result.findings
+
+    # The files come first, because a reader such as `head` may close standard output.
+    if html is not None:
+        output_files.write_report(result, html)
+    written = None if patches is None else output_files.write_patches(result, patches)
+
+    if output is Format.table:
+        typer.echo(render_summary(findings, limit), nl=False)
+    elif output is Format.csv:
+        rows = (
+            {name: getattr(row, name) for name in CSV_COLUMNS} for row in findings.findings + findings.other_causes
+        )
+        typer.echo(render_rows(CSV_COLUMNS, rows, output), nl=False)
+        if findings.not_assessed:
+            warn(f"{len(findings.not_assessed):,} of {findings.workloads:,} workloads were not assessed; see -o json")
+        for note in findings.notes:
+            warn(note)
+    else:
+        typer.echo(render_document(findings, output), nl=False)
+
+    if output is Format.table and (html or patches or findings.findings):
+        report("")
+    if html is not None:
+        report(f"Wrote the report to {html}.")
+    if written is not None:
+        report(f"Wrote {len(written.files):,} {'patch' if len(written.files) == 1 else 'patches'} to {patches}.")
+        for problem in written.problems:
+            warn(problem)
+    if output is Format.table and findings.findings and html is None and patches is None:
+        report("Add --html report.html for plots, or --patches DIR for anti-affinity patches.")
+    raise typer.Exit(EXIT_PARTIAL if written is not None and written.problems else EXIT_OK)
