@@ -30,7 +30,7 @@ MAX_PLOTS: Final = 200
 #: Pairs of functions are plotted from this many of the latest activations, so that training stays fast.
 _MAX_ACTIVATIONS: Final = 50_000
 #: Pairs per query. This bounds the memory that the query needs.
-_PAIRS_PER_QUERY: Final = 25
+_PAIRS_PER_QUERY: Final = 100
 
 _WINDOW_SERIES = """
 WITH pairs AS (

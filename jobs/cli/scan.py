@@ -24,6 +24,7 @@ def register(app: typer.Typer) -> None:
 
 
 def scan(
+    command: typer.Context,
     prometheus: Annotated[
         str | None,
         typer.Option("--prometheus", metavar="URL", help="address of Prometheus; default: find it in the cluster"),
@@ -79,10 +80,13 @@ def scan(
     not write a patch for a victim that needs one.
     """
     from jobs.report.terminal import render_summary
+    from jobs.runtime import logs
     from jobs.scan import output_files
     from jobs.scan.analysis import CSV_COLUMNS, run_scan
     from jobs.scan.history import ScanOptions
 
+    if not command.find_root().params.get("verbose"):
+        logs.configure(logs.LEVELS["error"])  # Retries and slow transactions in the private cache need no action.
     options = ScanOptions(
         url=prometheus,
         kubeconfig=kubeconfig,

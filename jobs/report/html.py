@@ -18,6 +18,7 @@ Names = Mapping[str, str]
 
 #: The report lists at most this many findings, and as many rows in each other table.
 MAX_ROWS: Final = 200
+_TOP_ROWS: Final = 10
 _MAX_NAMES: Final = 30
 _MAX_NAMES_IN_CARD: Final = 8
 _VERDICTS: Final = {"suspected": "Suspected", "cleared": "Cleared", "related": "Related", "unknown": "Unknown"}
@@ -74,7 +75,7 @@ def _findings(findings: Findings, plots: Plots, limit: int, level: int) -> Eleme
         neighbours.setdefault(group.victim, []).append(group)
     parts = [element("p", "result", wording.describe_result(findings)), _scope(findings)]
     if shown:
-        parts += [_ranking(shown, len(findings.findings), names), element("p", "help", wording.COLUMN_HELP)]
+        parts += [*_ranking(shown, len(findings.findings), names), element("p", "help", wording.COLUMN_HELP)]
     parts += (
         _card(
             finding,
@@ -123,9 +124,10 @@ def _table(label: str, headers: Sequence[str], rows: Iterable[Sequence[Element |
     return element("div", "scroll", table, role="region", aria_label=label, tabindex=0)
 
 
-def _ranking(shown: Sequence[Finding], total: int, names: Names) -> Element:
+def _ranking(shown: Sequence[Finding], total: int, names: Names) -> Iterator[Element]:
+    """Yield the table of the top findings, and a collapsed table of the rest, so that the first plot stays near."""
     scale = max(max(finding.high or 0.0, finding.slowdown or 0.0, 0.01) for finding in shown)
-    rows = (
+    rows = [
         (
             element("a", "", str(finding.rank), href=f"#finding-{finding.rank}"),
             _name(finding.victim, names),
@@ -137,9 +139,13 @@ def _ranking(shown: Sequence[Finding], total: int, names: Names) -> Element:
             element("span", "", _ACTIONS[finding.action], *_badges(finding)),
         )
         for finding in shown
-    )
+    ]
     headers = ("#Rank", "Victim", "Aggressor", "#Slowdown", "90 % interval", "#Affected", "#Time lost", "What to do")
-    return _table("Noisy neighbours, ranked by the latency that they cost", headers, rows, total)
+    top, rest = rows[:_TOP_ROWS], rows[_TOP_ROWS:]
+    yield _table("Noisy neighbours, ranked by the latency that they cost", headers, top, 0 if rest else total)
+    if rest:
+        summary = f"Findings {len(top) + 1} to {len(rows)}" + (f" of {total:,}" if total > len(rows) else "")
+        yield element("details", "more", element("summary", "", summary), _table(summary, headers, rest))
 
 
 def _interval_bar(finding: Finding, scale: float) -> Element:
@@ -236,7 +242,7 @@ def _neighbours(findings: Findings, by_victim: Mapping[str, Sequence[Neighbours]
     counts = ", ".join(f"{findings.count_pairs(verdict):,} {verdict}" for verdict in verdicts)
     return element(
         "details",
-        "",
+        "verdicts",
         element("summary", "", f"Other pairs that shared a node: {counts}"),
         _table("Verdicts on the other neighbours", ("Victim", *verdicts.values()), rows, len(by_victim)),
     )

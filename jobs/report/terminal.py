@@ -19,6 +19,8 @@ from jobs.runtime.json_conversion import escape_unprintable
 DEFAULT_LIMIT: Final = 10
 _MIN_WIDTH, _MAX_WIDTH = 72, 100
 _MAX_NAMES: Final = 5
+#: Stands for a space until the text is wrapped, because Rich also breaks lines at a no-break space.
+_UNBREAKABLE_SPACE: Final = "\ue000"
 
 Names = Mapping[str, str]
 
@@ -31,7 +33,7 @@ def render_summary(findings: Findings, limit: int = DEFAULT_LIMIT) -> str:
     console = Console(file=buffer, width=width, force_terminal=is_terminal)
     for part in _sections(findings, limit):
         console.print(part)
-    return "".join(f"{line.rstrip()}\n" for line in buffer.getvalue().replace("\u00a0", " ").splitlines())
+    return "".join(f"{line.rstrip()}\n" for line in buffer.getvalue().replace(_UNBREAKABLE_SPACE, " ").splitlines())
 
 
 def _sections(findings: Findings, limit: int) -> Iterator[RenderableType]:
@@ -57,7 +59,7 @@ def _sections(findings: Findings, limit: int) -> Iterator[RenderableType]:
 
 
 def _text(text: str, style: str = "") -> Text:
-    return Text(escape_unprintable(text).replace(" %", "\u00a0%"), style, overflow="fold")
+    return Text(escape_unprintable(text).replace(" %", f"{_UNBREAKABLE_SPACE}%"), style, overflow="fold")
 
 
 def _join(workloads: Sequence[str], names: Names) -> str:
@@ -134,13 +136,13 @@ def _other_causes(causes: Sequence[Finding], names: Names, limit: int) -> list[t
 def _neighbours(findings: Findings, names: Names) -> list[tuple[str, str]]:
     rows = []
     suspects = [
-        f"{names[name]} for {names[group.victim]}"
+        f"{names[name]} may slow down {names[group.victim]}"
         for group in findings.neighbours
         if group.verdict == "suspected"
         for name in group.workloads
     ]
     if suspects:
-        rows.append(("suspected", f"{wording.join_names(suspects, 3)}. More history is needed to be sure."))
+        rows.append(("suspected", f"{wording.join_names(suspects, 2)}. More history is needed to be sure."))
     if cleared := findings.count_pairs("cleared"):
         doubtful = {finding.aggressor for finding in findings.findings}
         candidates: set[str] = set()
@@ -155,6 +157,7 @@ def _neighbours(findings: Findings, names: Names) -> list[tuple[str, str]]:
     for group in findings.neighbours:
         if group.verdict in ("related", "unknown"):
             counts[group.verdict, group.explanation] += len(group.workloads)
-    return rows + [
-        (verdict, f"{wording.count_noun(count, 'pair')}: {why}.") for (verdict, why), count in sorted(counts.items())
-    ]
+    for (verdict, why), count in sorted(counts.items(), key=lambda item: (item[0][0], -item[1])):
+        label = "" if verdict in dict(rows) else verdict
+        rows.append((label, f"{wording.count_noun(count, 'pair')}: {why}."))
+    return rows

@@ -27,7 +27,7 @@ def count_noun(count: int, noun: str) -> str:
 
 def format_duration(seconds: float) -> str:
     """Format a duration in one unit: "850 ms", "42 s", "20 min", "2.1 h", "7 d"."""
-    for unit, length, limit in (("ms", 0.001, 1), ("s", 1, 120), ("min", 60, 7200), ("h", 3600, 172_800)):
+    for unit, length, limit in (("ms", 0.001, 1), ("s", 1, 100), ("min", 60, 6000), ("h", 3600, 172_800)):
         if seconds < limit:
             return f"{_two_digits(seconds / length)} {unit}"
     return f"{_two_digits(seconds / 86_400)} d"

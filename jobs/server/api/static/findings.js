@@ -20,10 +20,10 @@ export async function refresh(cluster) {
   if (view.html === drawn) return;
   drawn = view.html;
   const body = byId("findings-body");
-  const wasOpen = Boolean(body.querySelector("details[open]"));
+  const open = [...body.querySelectorAll("details[open]")].map((details) => details.className);
   // The server escapes all names. In addition, the page's security policy blocks inline scripts and styles.
   body.replaceChildren(...new DOMParser().parseFromString(view.html, "text/html").body.children);
-  body.querySelector("details")?.toggleAttribute("open", wasOpen);
+  for (const details of body.querySelectorAll("details")) details.open = open.includes(details.className);
 }
 
 export const resetLimit = () => {
