@@ -9,7 +9,6 @@ from typing import Final
 
 import msgspec
 from duckdb import DuckDBPyConnection
-from jobs.scan.history import ScanHistory, ScanOptions, read_history
 
 from featurestore.engines.base import Progress, no_progress
 from featurestore.engines.local import LocalEngine
@@ -21,6 +20,7 @@ from featurestore.training.plot_data import MAX_PLOTS, build_plots
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
 from jobs.learn import training_config
+from jobs.scan.history import ScanHistory, ScanOptions, read_history
 from pipeline.records import Window
 
 #: The columns of ``scan -o csv``.
