@@ -1,21 +1,45 @@
 # docker build -f deploy/Dockerfile -t colocation-advisor:0.1.0 .
-FROM python:3.11-slim AS build
+# The stages are ordered so that a change to the code does not install the dependencies again.
+FROM python:3.11-slim AS requirements
 WORKDIR /src
-COPY pyproject.toml README.md CHANGELOG.md ARCHITECTURE.md ./
+COPY pyproject.toml ./
+RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
+print(*project['dependencies'], *project['optional-dependencies']['otel'], sep='\n')" > requirements.txt
+
+FROM python:3.11-slim AS dependencies
+WORKDIR /src
+# binutils is only used in this stage, and Debian does not keep old versions.
+# hadolint ignore=DL3008
+RUN apt-get update && apt-get install -y --no-install-recommends binutils && rm -rf /var/lib/apt/lists/* \
+    && python -m venv /opt/installer && python -m venv --without-pip /opt/colocate
+COPY --from=requirements /src/requirements.txt ./
+COPY constraints.txt deploy/image/prune.sh ./
+RUN /opt/installer/bin/pip --python /opt/colocate/bin/python install --no-cache-dir --no-compile \
+        --constraint constraints.txt --requirement requirements.txt \
+    && bash prune.sh /opt/colocate/lib/python3.11/site-packages
+
+FROM dependencies AS application
+COPY pyproject.toml README.md ./
 COPY pipeline pipeline
 COPY featurestore featurestore
 COPY rules rules
 COPY jobs jobs
-RUN python -m venv /opt/colocate \
-    && /opt/colocate/bin/pip install --no-cache-dir '.[otel]'
+RUN /opt/installer/bin/pip --python /opt/colocate/bin/python install --no-cache-dir --no-compile --no-deps --root /application .
 
 FROM python:3.11-slim
-COPY --from=build /opt/colocate /opt/colocate
-# The root file system is read-only: the build compiles the bytecode, and the JIT cache goes to /tmp.
+COPY --from=dependencies /opt/colocate /opt/colocate
+COPY --from=application /application /
+COPY deploy/image/warm_up.py /opt/colocate/
+# Kernels are compiled for a generic CPU, because the nodes may differ from the machine that builds the image.
 ENV PATH=/opt/colocate/bin:$PATH \
+    PYTHONPYCACHEPREFIX=/opt/colocate/cache/python \
+    NUMBA_CPU_NAME=generic
+RUN NUMBA_CACHE_DIR=/opt/colocate/cache/numba python /opt/colocate/warm_up.py && chmod -R a+rX /opt/colocate/cache
+# Numba only uses a writable cache, so the first process that needs the kernels copies them to /tmp.
+ENV COLOCATION_PRECOMPILED_KERNELS=/opt/colocate/cache/numba \
+    NUMBA_CACHE_DIR=/tmp/numba \
     PYTHONDONTWRITEBYTECODE=1 \
     PYTHONUNBUFFERED=1 \
-    NUMBA_CACHE_DIR=/tmp/numba \
     HOME=/tmp
 WORKDIR /var/lib/colocate
 USER 10001:10001

@@ -8,7 +8,6 @@ Latency and usage windows take a shorter path: the trainer reads them, and an en
 (`Engine.map_victims`).
 """
 
-import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
@@ -19,6 +18,7 @@ from featurestore.features.attribution import DEFAULT_STEP_US
 from featurestore.model.incremental.checkpoint import Checkpoint
 from featurestore.model.incremental.update import DEFAULT_MEMORY
 from featurestore.model.types import EstimatorOptions
+from pipeline.cpu_limit import available_cpus
 
 Design = TypeVar("Design")
 Fit = TypeVar("Fit")
@@ -81,7 +81,7 @@ class TrainingOptions:
     skew_us: int = 1_000_000
     step_us: int = DEFAULT_STEP_US
     usage_since_us: int | None = None
-    threads: int = min(4, os.cpu_count() or 1)
+    threads: int = min(4, available_cpus())
     memory: float = DEFAULT_MEMORY
     holdout: bool = False
     max_partition_rows: int = 2_000_000

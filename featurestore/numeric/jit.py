@@ -1,12 +1,27 @@
 """The decorator that compiles JIT kernels with Numba."""
 
+import contextlib
+import os
+import shutil
+import tempfile
 from collections.abc import Callable
+from pathlib import Path
 from typing import ParamSpec, TypeVar, cast
 
 from numba import njit
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
+
+
+def _copy_precompiled_kernels() -> None:
+    """Start Numba's cache as a copy of the kernels in the container image, because Numba ignores a read-only cache."""
+    source, cache = os.environ.get("COLOCATION_PRECOMPILED_KERNELS"), os.environ.get("NUMBA_CACHE_DIR")
+    if not source or not cache or Path(cache).exists():
+        return
+    # The rename is atomic. If it fails, another process was faster, or the kernels are compiled as usual.
+    with contextlib.suppress(OSError), tempfile.TemporaryDirectory(dir=Path(cache).parent) as staging:
+        shutil.copytree(source, Path(staging, "kernels")).rename(cache)
 
 
 def jit(function: Callable[_P, _R]) -> Callable[_P, _R]:
@@ -18,6 +33,7 @@ def jit(function: Callable[_P, _R]) -> Callable[_P, _R]:
     Every kernel delays the first run after an installation. Use one only where NumPy or SciPy would be several times
     slower, write it as scalar loops, and always call it with the same argument types.
     """
+    _copy_precompiled_kernels()
     try:
         return cast(Callable[_P, _R], njit(function, cache=True, nogil=True, error_model="numpy"))
     except RuntimeError:  # Numba found no writable cache directory.

@@ -20,6 +20,7 @@ import structlog
 from duckdb import DuckDBPyConnection
 
 from featurestore.store import migrations
+from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput, ColocationError, CorruptFileError, PermanentError, TemporaryError
 from pipeline.retry import retry_while_locked
 
@@ -44,7 +45,7 @@ _FILE_LOCKS_GUARD = threading.Lock()
 
 
 #: Default number of DuckDB threads per connection.
-_DEFAULT_THREADS = min(4, os.cpu_count() or 1)
+_DEFAULT_THREADS = min(4, available_cpus())
 
 #: Setting the limit, even to the same value, makes DuckDB return cached memory to the operating system.
 _SET_MEMORY_LIMIT = "SET memory_limit = '1GB'"

@@ -6,10 +6,11 @@ Both functions do nothing where the C library is not glibc.
 import contextlib
 import ctypes
 import gc
-import os
 from functools import cache
 
 import pyarrow as pa
+
+from pipeline.cpu_limit import available_cpus
 
 #: Parameter numbers of glibc's ``mallopt``.
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8
@@ -24,7 +25,7 @@ _LOW_MEMORY_SETTINGS = {
     # Keep enough at the top of the heap that it does not shrink and grow again for every victim.
     _M_TRIM_THRESHOLD: 64 * _MIB,
     _M_TOP_PAD: 128 * 1024,
-    _M_ARENA_MAX: os.cpu_count() or 1,
+    _M_ARENA_MAX: available_cpus(),
 }
 # Each victim reuses the memory of the previous one, so that the kernel does not have to clear new pages.
 _LARGE_FIT_SETTINGS = {_M_MMAP_THRESHOLD: 32 * _MIB, _M_TRIM_THRESHOLD: 512 * _MIB, _M_TOP_PAD: 64 * _MIB}

@@ -11,6 +11,7 @@ import typer
 from jobs.cli import collect, disks, export, hosts, hpa, learn, recommend, regions, scan, serve, show, simulate
 from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
 from jobs.cli.help_examples import add_examples, walk_commands
+from pipeline.cpu_limit import limit_thread_pools
 from pipeline.errors import ColocationError, TemporaryError
 
 #: Click's UsageError. It is looked up by name because newer versions of Typer bundle their own copy of Click.
@@ -74,6 +75,7 @@ def _with_logging(callback: Callable[..., object], verbose: bool) -> Callable[..
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code. Errors that the user can fix are printed as one line."""
+    limit_thread_pools()
     try:
         _reopen_closed_streams()
         command = add_examples(typer.main.get_command(app))

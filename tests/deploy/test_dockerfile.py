@@ -1,13 +1,9 @@
-"""Lint the Dockerfile, and run those of its steps that need no image builder."""
+"""Lint the Dockerfile. The end-to-end test builds and runs the image."""
 
-import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
-import sysconfig
-import venv
 from pathlib import Path
 
 import pytest
@@ -54,53 +50,3 @@ def test_user_and_image_name_match_the_manifests() -> None:
     assert steps["USER"] == "{runAsUser}:{runAsGroup}".format(**values["podSecurityContext"])
     assert steps["ENTRYPOINT"] == '["colocate"]'
     assert f"-t {values['image']['repository']}:{chart['appVersion']} " in DOCKERFILE.read_text(encoding="utf-8")
-
-
-@pytest.mark.slow
-def test_the_installed_program_runs_without_writing_to_its_installation(tmp_path: Path) -> None:
-    """Run the install step on the copied files only. Dependencies come from the test's environment."""
-    [run] = [rest for name, rest in _instructions() if name == "RUN"]
-    make, _, install = run.partition(" && ")
-    assert (make, install) == (
-        "python -m venv /opt/colocate",
-        "/opt/colocate/bin/pip install --no-cache-dir '.[otel]'",
-    )
-    source = tmp_path / "src"
-    source.mkdir()
-    for sources, target in _copy_instructions():
-        for item in sources:
-            origin = ROOT / item
-            destination = source / (origin.name if target == "./" else target)
-            if origin.is_dir():
-                shutil.copytree(origin, destination, ignore=shutil.ignore_patterns("__pycache__"))
-            else:
-                shutil.copy(origin, destination)
-    root = tmp_path / "opt"
-    venv.create(root, with_pip=False)
-    result = subprocess.run(
-        [sys.executable, "-m", "pip", "--python", root, "install", "--quiet", "--no-deps", *shlex.split(install)[2:]],
-        cwd=source, capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    assert result.returncode == 0, result.stderr
-    [packages] = (root / "lib").glob("*/site-packages")
-    (packages / "others.pth").write_text(sysconfig.get_paths()["purelib"] + "\n")
-    shutil.rmtree(source)
-    env_instruction = next(rest for name, rest in _instructions() if name == "ENV")
-    environment = dict(item.partition("=")[::2] for item in shlex.split(env_instruction))
-    assert environment["PATH"].startswith("/opt/colocate/bin:")
-    scratch = tmp_path / "scratch"
-    scratch.mkdir()
-    environment |= {"PATH": os.environ["PATH"], "HOME": str(scratch), "NUMBA_CACHE_DIR": str(scratch)}
-    before = sorted(root.rglob("*"))
-    help_result = subprocess.run(
-        [root / "bin" / "colocate", "bootstrap", "--help"],
-        env=environment, cwd=scratch, capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    assert help_result.returncode == 0, help_result.stderr
-    assert "renew" in help_result.stdout
-    import_result = subprocess.run(
-        [root / "bin" / "python", "-c", "import jobs.supervisor.replica_sync as r; print(r.__file__)"],
-        env=environment, cwd=scratch, capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    assert Path(import_result.stdout.strip()).is_relative_to(root), import_result
-    assert sorted(root.rglob("*")) == before, "the program wrote to its installation directory"

@@ -12,10 +12,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from pipeline.cpu_limit import THREAD_VARIABLES
 from pipeline.errors import BadInput, PermanentError
-
-#: Each task gets one core, so numerical libraries must not start threads of their own.
-_THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMBA_NUM_THREADS")
 
 _SETTINGS = {
     "spark.sql.session.timeZone": "UTC",
@@ -35,7 +33,7 @@ _SETTINGS = {
     # Let a worker reuse freed memory for the next victim.
     "spark.executorEnv.MALLOC_MMAP_THRESHOLD_": str(32 * 1024**2),
     "spark.executorEnv.MALLOC_TRIM_THRESHOLD_": str(256 * 1024**2),
-    **{f"spark.executorEnv.{name}": "1" for name in _THREAD_VARIABLES},
+    **{f"spark.executorEnv.{name}": "1" for name in THREAD_VARIABLES},
 }
 
 

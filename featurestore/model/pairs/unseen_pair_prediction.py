@@ -11,7 +11,6 @@ measured pair, both predict without its own measurements, so that the prediction
 The trees are seeded, so predictions are deterministic.
 """
 
-import os
 from dataclasses import dataclass
 
 import numpy as np
@@ -21,6 +20,7 @@ from sklearn.ensemble import ExtraTreesRegressor
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.model.pairs.ordered_probit import fit_ordered_probit, harm_probability
 from featurestore.model.types import PairEvidence, PairPredictions
+from pipeline.cpu_limit import available_cpus
 
 #: With fewer informative pairs, nothing is predicted.
 _MIN_PAIRS = 40
@@ -32,7 +32,7 @@ _BATCH_PAIRS = 20_000
 #: Prior standard deviations of the coefficient groups: victim effects, aggressor effects, victim slopes, the victim's
 #: profile, the aggressor's profile, products of the same resource, and products of all resources.
 _GROUP_SD = np.array([0.8, 0.3, 0.7, 0.2, 0.4, 0.6, 0.1])
-_THREADS = min(4, os.cpu_count() or 1)
+_THREADS = min(4, available_cpus())
 #: Candidate weights of the trees in the blend.
 _TREE_WEIGHTS = np.linspace(0.0, 0.5, 6)
 

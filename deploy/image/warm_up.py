@@ -1,0 +1,40 @@
+"""Fill the image's caches of bytecode and JIT kernels, so that a new pod compiles nothing.
+
+The script imports every module and runs the main commands on the demo's recording. That also checks the installation.
+"""
+
+import importlib
+import pkgutil
+import subprocess
+import tempfile
+
+PACKAGES = ("pipeline", "featurestore", "rules", "jobs")
+#: Libraries that the advisor imports only inside functions.
+LAZY_IMPORTS = (
+    "opentelemetry.exporter.otlp.proto.http.trace_exporter",
+    "opentelemetry.sdk.trace",
+    "ortools.sat.python.cp_model",
+    "uvicorn.protocols.http.httptools_impl",
+)
+
+
+def import_modules() -> None:
+    """Import all modules except the entry points and those that need Spark."""
+    for package in PACKAGES:
+        for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
+            if "spark" not in module.name and not module.name.endswith("__main__"):
+                importlib.import_module(module.name)
+    for name in LAZY_IMPORTS:
+        importlib.import_module(name)
+
+
+def run_commands() -> None:
+    """Collect, train and replay, which calls every kernel."""
+    with tempfile.TemporaryDirectory() as directory:
+        for command in (f"demo --directory {directory}", "simulate", "export parquet tables"):
+            subprocess.run(["colocate", *command.split()], cwd=directory, stdout=subprocess.DEVNULL, check=True)
+
+
+if __name__ == "__main__":
+    import_modules()
+    run_commands()
