@@ -26,15 +26,23 @@ COPY rules rules
 COPY jobs jobs
 RUN /opt/installer/bin/pip --python /opt/colocate/bin/python install --no-cache-dir --no-compile --no-deps --root /application .
 
-FROM python:3.11-slim
+# Deleting files makes an image smaller only if what remains is copied into a new one.
+FROM python:3.11-slim AS system
+RUN rm -rf /usr/bin/perl* /usr/lib/*/perl-base /usr/lib/*/gconv /usr/lib/apt /usr/lib/*/libapt* /usr/bin/apt* /var/cache/* \
+    /usr/local/bin/pip* /usr/local/lib/python3.11/ensurepip /usr/local/lib/python3.11/site-packages/*
+
+FROM scratch
+COPY --from=system / /
 COPY --from=dependencies /opt/colocate /opt/colocate
 COPY --from=application /application /
 COPY deploy/image/warm_up.py /opt/colocate/
 # Kernels are compiled for a generic CPU, because the nodes may differ from the machine that builds the image.
-ENV PATH=/opt/colocate/bin:$PATH \
+ENV PATH=/opt/colocate/bin:/usr/local/bin:/usr/bin:/bin \
+    LANG=C.UTF-8 \
     PYTHONPYCACHEPREFIX=/opt/colocate/cache/python \
     NUMBA_CPU_NAME=generic
-RUN NUMBA_CACHE_DIR=/opt/colocate/cache/numba python /opt/colocate/warm_up.py && chmod -R a+rX /opt/colocate/cache
+RUN NUMBA_CACHE_DIR=/opt/colocate/cache/numba PYTHONNODEBUGRANGES=1 python /opt/colocate/warm_up.py \
+    && chmod -R a+rX /opt/colocate/cache
 # Numba only uses a writable cache, so the first process that needs the kernels copies them to /tmp.
 ENV COLOCATION_PRECOMPILED_KERNELS=/opt/colocate/cache/numba \
     NUMBA_CACHE_DIR=/tmp/numba \

@@ -25,7 +25,7 @@ SHARED = Path(os.environ.get("COLOCATION_SHARED", REPOSITORY.parent / "shared"))
 #: Tests with one of these markers or fixtures, or in one of these directories, need more than Python and make.
 _SLOW_MARKERS = {"cluster", "prometheus", "spark", "wheel"}
 _SLOW_FIXTURES = {"external_inputs"}
-_SLOW_DIRECTORIES = [REPOSITORY / "tests" / name for name in ("browser", "cluster", "spark")]
+_SLOW_DIRECTORIES = [REPOSITORY / "tests" / name for name in ("browser", "cluster", "e2e", "spark")]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

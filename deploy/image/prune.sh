@@ -16,5 +16,18 @@ rm -f pyarrow/*flight* pyarrow/libarrow_{s3,gcs,azure}.so* pyarrow/_{s3fs,gcsfs,
 rm -rf kubernetes/aio
 find kubernetes/client/api kubernetes/client/models -name '*.py' ! -name __init__.py -delete
 
-# Symbol tables. Libraries in *.libs were rewritten by auditwheel, and strip can corrupt those.
-find pyarrow llvmlite cryptography -type f -name '*.so*' -size +2M -exec strip --strip-unneeded {} +
+# Only litestar's generator of examples needs Faker, and only the removed kubernetes.aio needs aiohttp.
+rm -rf faker aiohttp
+
+# Other solvers than CP-SAT, and SciPy's readers of foreign file formats.
+rm -rf ortools/{constraint_solver,graph,linear_solver,math_opt,pdlp,set_cover} scipy/io
+
+# Symbol tables. NumPy's and SciPy's OpenBLAS are left alone, because strip corrupts them.
+find pyarrow llvmlite cryptography ortools scipy sklearn pandas -type f -name '*.so*' -size +1M \
+  -exec strip --strip-unneeded {} +
+
+# The largest packages keep their bytecode instead of their source. Tracebacks still show files and line numbers.
+for package in numpy pandas scipy sklearn; do
+  python -X no_debug_ranges -m compileall -q -b "$PWD/$package"
+  find "$package" -name '*.py' -delete
+done

@@ -15,7 +15,7 @@ _R = TypeVar("_R")
 
 
 def _copy_precompiled_kernels() -> None:
-    """Start Numba's cache as a copy of the kernels in the container image, because Numba ignores a read-only cache."""
+    """Fill Numba's cache with the kernels from the container image. Numba would ignore a read-only cache."""
     source, cache = os.environ.get("COLOCATION_PRECOMPILED_KERNELS"), os.environ.get("NUMBA_CACHE_DIR")
     if not source or not cache or Path(cache).exists():
         return

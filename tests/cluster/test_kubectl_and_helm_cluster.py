@@ -1,8 +1,10 @@
 """Install and uninstall with `kubectl apply -k` and `helm install` on a real API server."""
 
+import json
 import os
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -129,3 +131,50 @@ def test_helm_uninstall_removes_everything_except_crds_and_the_history(cluster: 
     left = {key for key, is_there in _existing(cluster, documents, namespace).items() if is_there}
     assert {kind for kind, _ in left} == {"CustomResourceDefinition", "PersistentVolumeClaim"}
     assert _run(cluster, "helm", "list", "-q", *where).split() == []
+
+
+def _writer_claim(cluster: Cluster, namespace: str) -> dict[str, Any]:
+    """Return the claim that the only writer in a namespace mounts. It must not be terminating."""
+    [writer] = cluster.call("GET", PATHS["StatefulSet"].replace(SYSTEM, namespace))[1]["items"]
+    name = writer["spec"]["template"]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"]
+    status, claim = cluster.call("GET", f"{PATHS['PersistentVolumeClaim'].replace(SYSTEM, namespace)}/{name}")
+    assert status == 200 and "deletionTimestamp" not in claim["metadata"], claim
+    return dict(claim)
+
+
+@pytest.mark.parametrize(
+    ("release", "value"),
+    [
+        ("advisor", "mode=prefer"),
+        ("colocation-advisor", "persistence.existingClaim=colocation-advisor"),
+        ("advisor", "fullnameOverride=renamed"),
+    ],
+)
+def test_the_history_survives_an_upgrade_from_the_first_chart_and_a_reinstallation(
+    cluster: Cluster, namespace: str, release: str, value: str
+) -> None:
+    def helm(command: str, *arguments: str) -> str:
+        return _run(cluster, "helm", command, release, *arguments, "-n", namespace)
+
+    chart = str(DEPLOY / "chart")
+    helm("install", str(Path(__file__).parent / "chart-0.1"), "--create-namespace", "--set", "storage=50Gi")
+    try:
+        [old] = cluster.call("GET", PATHS["PersistentVolumeClaim"].replace(SYSTEM, namespace))[1]["items"]
+        for options, advice in (
+            ((), "set persistence.size"),
+            (("--reuse-values",), "set image.repository"),
+            (("--set", "persistence.existingClaim=other"), "would delete the claim"),
+            (("--set", "persistence.storageClass=other"), "cannot be changed"),
+        ):
+            with pytest.raises(AssertionError, match=advice):
+                helm("upgrade", chart, *options)
+        assert len(json.loads(helm("history", "-o", "json"))) == 1, "a rejected upgrade changes nothing"
+
+        helm("upgrade", chart, "--set", value)
+        claim = _writer_claim(cluster, namespace)
+        assert (claim["metadata"]["uid"], claim["spec"]) == (old["metadata"]["uid"], old["spec"])
+        helm("uninstall")
+        helm("install", chart, "--set", value)
+        assert _writer_claim(cluster, namespace)["metadata"]["uid"] == old["metadata"]["uid"]
+    finally:
+        helm("uninstall", "--ignore-not-found")

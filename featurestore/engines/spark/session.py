@@ -33,6 +33,7 @@ _SETTINGS = {
     # Let a worker reuse freed memory for the next victim.
     "spark.executorEnv.MALLOC_MMAP_THRESHOLD_": str(32 * 1024**2),
     "spark.executorEnv.MALLOC_TRIM_THRESHOLD_": str(256 * 1024**2),
+    # Each task gets one core, so numerical libraries must not start threads of their own.
     **{f"spark.executorEnv.{name}": "1" for name in THREAD_VARIABLES},
 }
 

@@ -1,0 +1,50 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [demo test, test-slow, test-spark]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      # The runner already has Chromium, OpenSSL and Java 17.
+      - name: Install Prometheus
+        if: matrix.target == 'test-slow'
+        run: sudo apt-get update && sudo apt-get install -y --no-install-recommends prometheus
+      - run: make ${{ matrix.target }}
+
+  e2e:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: helm/kind-action@v1
+        with:
+          cluster_name: kind
+          config: tests/e2e/kind.yaml
+          version: v0.30.0
+          node_image: kindest/node:v1.34.0
+      - run: make e2e
+        env:
+          COLOCATION_DISPOSABLE_CLUSTER: "1"
