@@ -225,13 +225,16 @@ def test_install_upgrade_and_reinstall(chart_options: list[str]) -> None:
 
 
 def check_port_forward() -> None:
-    port = ports.free_port()
+    token = kubectl("get", "secret", f"{RELEASE}-tokens", "-o", "go-template={{.data.token | base64decode}}")
+    port, headers = ports.free_port(), {"Authorization": f"Bearer {token}"}
     command = [str(find_program("kubectl")), "-n", SYSTEM, "port-forward", WRITER, f"{port}:8443"]
     with terminating(process := subprocess.Popen(command, stdout=subprocess.PIPE)):
         assert process.stdout is not None and b"Forwarding" in process.stdout.readline()
         context = ssl._create_unverified_context()  # The certificate is not for localhost.
-        with urllib.request.urlopen(f"https://127.0.0.1:{port}/", context=context, timeout=60) as response:
-            assert b"<html" in response.read()
+        for path, content in (("/", b"<html"), ("/openapi.json", b"/v1/decisions")):
+            request = urllib.request.Request(f"https://127.0.0.1:{port}{path}", headers=headers)
+            with urllib.request.urlopen(request, context=context, timeout=60) as response:
+                assert content in response.read()
 
 
 def check_invalid_settings(chart_options: list[str]) -> None:
