@@ -32,6 +32,7 @@ RUN rm -rf /usr/bin/perl* /usr/lib/*/perl-base /usr/lib/*/gconv /usr/lib/apt /us
     /usr/local/bin/pip* /usr/local/lib/python3.11/ensurepip /usr/local/lib/python3.11/site-packages/*
 
 FROM scratch
+# hadolint ignore=DL3067
 COPY --from=system / /
 COPY --from=dependencies /opt/colocate /opt/colocate
 COPY --from=application /application /

@@ -15,6 +15,9 @@ spec:
   {{- if not $suffix }}
   serviceName: colocation-advisor
   {{- end }}
+  {{- if eq $component "bootstrap" }}
+  strategy: {type: Recreate}
+  {{- end }}
   selector: {matchLabels: {{ $labels }}}
   template:
     metadata: {labels: {{ $labels }}}
