@@ -1,0 +1,153 @@
+"""The recorded workloads, the times at which the batch workers are busy, and their Kubernetes manifests."""
+
+import json
+import random
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from tools.service_recorder import container
+
+SERVICE_NAMESPACE, BATCH_NAMESPACE = "shop", "batch"
+
+#: Start and end in epoch seconds.
+Interval = tuple[float, float]
+
+#: Length of one slot of the measurement, in seconds.
+SLOT_S = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """An HTTP service that runs one of `container.TASKS` per request."""
+
+    name: str
+    task: str
+    replicas: int
+    requests_per_s: float  # for each replica
+
+
+@dataclass(frozen=True, slots=True)
+class BatchWorker:
+    """A single pod that repeats one of `container.TASKS` in bursts, with a pause after each repetition."""
+
+    name: str
+    task: str
+    pause_s: float
+
+
+SERVICES = (
+    Service("checkout", "hash", 2, 3),
+    Service("search", "scan", 2, 3),
+    Service("orders", "commit", 2, 3),
+    Service("payments", "wait", 2, 2),
+    Service("catalog", "json", 1, 4),
+    Service("thumbnails", "compress", 1, 3),
+)
+BATCH_WORKERS = (
+    BatchWorker("video-encoder", "compress", 0),
+    BatchWorker("report-builder", "copy", 0.004),
+    BatchWorker("log-shipper", "send", 0.1),
+    BatchWorker("backup", "write", 0.05),
+)
+
+
+def draw_bursts(rng: random.Random, period: Interval) -> list[Interval]:
+    """Draw bursts of 10 to 40 s that fill about a quarter of a period."""
+    bursts = []
+    start = period[0] + rng.uniform(0, 60)
+    while (end := start + rng.uniform(10, 40)) < period[1] - 5:
+        bursts.append((round(start, 1), round(end, 1)))
+        start = end + 15 + rng.expovariate(1 / 55)
+    return bursts
+
+
+def draw_slots(rng: random.Random, period: Interval) -> list[tuple[float, str]]:
+    """Divide a period into slots, and draw the only batch worker that is busy in each.
+
+    Returns:
+        The start of each slot and the worker's name, or "" for a slot in which all workers are idle.
+    """
+    block = [worker.name for worker in BATCH_WORKERS] + ["", ""]
+    blocks = int((period[1] - period[0]) / SLOT_S / len(block))
+    names = [name for _ in range(blocks) for name in rng.sample(block, len(block))]
+    return [(period[0] + index * SLOT_S, name) for index, name in enumerate(names)]
+
+
+def build_manifests(
+    image: str, nodes: Sequence[str], bursts: Mapping[str, Sequence[Interval]]
+) -> list[dict[str, Any]]:
+    """Build all objects of the scenario.
+
+    Replicas spread over the nodes. Workloads with one pod are assigned to the nodes in turn.
+
+    Args:
+        image: An image with Python 3.11 or later.
+        nodes: Names of the nodes.
+        bursts: The intervals in which each batch worker is busy.
+    """
+    program = Path(container.__file__).read_text(encoding="utf-8")
+    objects: list[dict[str, Any]] = []
+    for namespace in (SERVICE_NAMESPACE, BATCH_NAMESPACE):
+        objects.append({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
+        metadata = {"name": "program", "namespace": namespace}
+        objects.append({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"main.py": program}})
+    for index, service in enumerate(SERVICES):
+        node = nodes[index % len(nodes)] if service.replicas == 1 else None
+        arguments = ("service", {"task": service.task})
+        objects.append(_deployment(SERVICE_NAMESPACE, service.name, image, arguments, node, service.replicas))
+        objects.append(
+            {
+                "apiVersion": "v1",
+                "kind": "Service",
+                "metadata": {"name": service.name, "namespace": SERVICE_NAMESPACE},
+                "spec": {"clusterIP": "None", "selector": {"app": service.name}},
+            }
+        )
+    for index, worker in enumerate(BATCH_WORKERS):
+        parameters = {"task": worker.task, "pause_s": worker.pause_s, "bursts": bursts[worker.name]}
+        objects.append(
+            _deployment(BATCH_NAMESPACE, worker.name, image, ("batch", parameters), nodes[index % len(nodes)])
+        )
+    rates = {service.name: service.replicas * service.requests_per_s for service in SERVICES}
+    objects.append(_deployment(SERVICE_NAMESPACE, "load-generator", image, ("load", {"rates": rates}), nodes[0]))
+    return objects
+
+
+def _deployment(
+    namespace: str,
+    name: str,
+    image: str,
+    arguments: tuple[str, Mapping[str, object]],
+    node: str | None,
+    replicas: int = 1,
+) -> dict[str, Any]:
+    role, parameters = arguments
+    selector = {"matchLabels": {"app": name}}
+    hostname = "kubernetes.io/hostname"
+    spread = {"maxSkew": 1, "topologyKey": hostname, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": selector}
+    scrape = {"prometheus.io/scrape": "true", "prometheus.io/port": str(container.PORT)}
+    main = {
+        "name": "main",
+        "image": image,
+        "command": ["python3", "/program/main.py", role, json.dumps(parameters)],
+        "env": [{"name": "NODE_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}}],
+        "resources": {"requests": {"cpu": "50m", "memory": "64Mi"}},
+        "volumeMounts": [{"name": "program", "mountPath": "/program"}, {"name": "data", "mountPath": "/data"}],
+    }
+    template = {
+        "metadata": {"labels": {"app": name}, "annotations": scrape if role == "service" else {}},
+        "spec": {
+            "containers": [main],
+            "volumes": [{"name": "program", "configMap": {"name": "program"}}, {"name": "data", "emptyDir": {}}],
+            "terminationGracePeriodSeconds": 1,
+            **({"nodeSelector": {hostname: node}} if node else {"topologySpreadConstraints": [spread]}),
+        },
+    }
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": name, "namespace": namespace},
+        "spec": {"replicas": replicas, "selector": selector, "template": template},
+    }
