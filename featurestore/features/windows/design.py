@@ -7,13 +7,11 @@ from scipy import sparse
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.features.windows.exposure import Activity, NodeExposure
-from featurestore.features.windows.panel import Panel
+from featurestore.features.windows.panel import HEAVY_USAGE, Panel
 from featurestore.features.windows.shared_slowness import SharedSlowness
 from featurestore.features.windows.signals import LATENCY, Signal
 from featurestore.model.windows.types import CPU_LIMIT, OWN_LOAD, RESOURCES, Neighbours, WindowDesign, WindowOptions
 
-#: The busy usage of a typical heavy user of CPU (cores), network and disk (bytes per second).
-_HEAVY_USAGE = np.array([0.5, 2e7, 1e7])
 #: An exposure is steady if it varies less than this within the victim's pods, in multiples of the busy usage.
 _MIN_VARIATION = 0.08
 #: A neighbour is busy from this activity on.
@@ -80,7 +78,7 @@ def build_design(
     overlaps = _summarize_overlaps(panel, activity, signal, nearby, varies)
 
     with np.errstate(divide="ignore"):
-        log_usage = np.nan_to_num(np.log(panel.busy_usage[nearby.workload] / _HEAVY_USAGE).clip(-5, 2))
+        log_usage = np.nan_to_num(np.log(panel.busy_usage[nearby.workload] / list(HEAVY_USAGE.values())).clip(-5, 2))
     importance = overlaps.exposure * np.exp(log_usage).max(axis=1) * ~overlaps.is_steady
     chosen = np.sort(np.argsort(-importance, kind="stable")[: options.max_neighbours])
     chosen = chosen[importance[chosen] > 0]

@@ -11,6 +11,8 @@ from featurestore.model.windows.types import RESOURCES
 
 #: Activity is capped at this multiple of the busy usage, so that one faulty sample cannot decide a fit.
 _MAX_ACTIVITY = 4.0
+#: Waiting grows faster than the usage of a shared resource, so the activity is the relative usage to this power.
+_CURVATURE = 1.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +66,7 @@ class Activity:
             activity = np.minimum(panel.usage[rows, resource] / panel.busy_usage[workload, resource], _MAX_ACTIVITY)
             is_missing = np.isnan(activity)
             activity[is_missing] = 1.0 if is_missing.all() else activity[~is_missing].mean()
-            self.per_row[rows, resource] = activity * presence
+            self.per_row[rows, resource] = activity**_CURVATURE * presence
         mean_activity = self.per_row[rows].sum(axis=1) / max(len(used), 1)
         self.cluster_activity[workload] = np.bincount(window, mean_activity, panel.n_windows)
         self.cluster_pods[workload] = pods = np.bincount(window, presence, panel.n_windows)

@@ -9,8 +9,8 @@ from featurestore.array_types import Floats, Ids, Ints, Mask, Singles
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
 from featurestore.numeric.quantiles import grouped_quantiles
 
-#: The usage columns, in the order of `featurestore.model.windows.types.RESOURCES`.
-USAGE_COLUMNS = ("cpu_cores", "network_bytes_per_s", "disk_bytes_per_s")
+#: The usage columns in the order of `featurestore.model.windows.types.RESOURCES`, and a typical heavy user's usage.
+HEAVY_USAGE = {"cpu_cores": 0.5, "network_bytes_per_s": 2e7, "disk_bytes_per_s": 1e7}
 #: A workload whose busy usage of a resource is below this hardly uses it.
 _MIN_USAGE = np.array([0.01, 1e5, 1e5])
 
@@ -20,6 +20,8 @@ _MAX_WINDOW_S = 300.0
 _MIN_WINDOW_S = 10.0
 #: Windows are lengthened while this many remain, and while they keep this share of the variance of CPU usage.
 _ENOUGH_WINDOWS, _MIN_VARIANCE_KEPT = 250, 0.75
+#: The longest delay of the usage that is corrected, and how many standard errors its evidence must have.
+_MAX_DELAY_S, _MIN_DELAY_Z = 150.0, 3.5
 #: Up to this many consecutive missing windows of a pod are missed scrapes. In a longer gap the pod is absent.
 _MAX_MISSED_WINDOWS = 2
 #: Longer gaps in the whole history are shortened to this many windows.
@@ -105,6 +107,23 @@ class _StoredRows:
         values[~((values >= 0) & (values < 1e30))] = np.nan
         return values.astype(np.float32)[self.index]
 
+    def read_delayed(self, name: str, delay_s: float) -> Singles:
+        """Return the values that each pod reported `delay_s` later, by linear interpolation."""
+        values = self.read(name)
+        if not delay_s:
+            return values
+        # One time axis on which the pods follow each other.
+        axis = self.time - self.time.min() + self.pod * (np.ptp(self.time) + 1)
+        first = np.flatnonzero(np.diff(self.pod, prepend=-1))
+        start, end = axis[first][self.pod], np.maximum.reduceat(axis, first)[self.pod]
+        return np.interp(np.clip(axis + delay_s, start, end), axis, values).astype(np.float32)
+
+    def sum_by_node(self, values: Floats | Singles, window: Ids) -> Floats:
+        """Sum values, skipping NaN, shape (n_nodes, n_windows)."""
+        shape = (int(self.node.max()) + 1, int(window.max()) + 1)
+        cells = np.ravel_multi_index((self.node, window), shape)
+        return np.bincount(cells, np.nan_to_num(values), shape[0] * shape[1]).reshape(shape)
+
 
 def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | None:
     """Sum stored windows to windows of one length.
@@ -120,7 +139,9 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
     stored = _sort_rows(windows, names)
     if not len(stored.index):
         return None
-    window_s = window_s or _choose_window_length(stored)
+    stored_s = _find_stored_length(stored)
+    window_s = window_s or _choose_window_length(stored, stored_s)
+    delay_s = _estimate_usage_delay(stored, stored_s)
     window = _number_windows(stored.time, window_s)
     is_first = (np.diff(stored.pod, prepend=-1) != 0) | (np.diff(window, prepend=-1) != 0)
     first = np.flatnonzero(is_first)
@@ -132,9 +153,9 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         with np.errstate(invalid="ignore"):
             return total(values * stored.seconds) / total(np.isfinite(values) * stored.seconds)
 
-    usage, busy_usage = np.empty((len(first), len(USAGE_COLUMNS)), np.float32), []
-    for resource, name in enumerate(USAGE_COLUMNS):
-        values = stored.read(name)
+    usage, busy_usage = np.empty((len(first), len(HEAVY_USAGE)), np.float32), []
+    for resource, name in enumerate(HEAVY_USAGE):
+        values = stored.read_delayed(name, delay_s)
         usage[:, resource] = mean(values)
         busy_usage.append(_find_busy_usage(stored.workload, values, len(names), _MIN_USAGE[resource]))
 
@@ -160,8 +181,8 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         latency_sum=total(latency_sum * (has_latency & is_warm)),
         request_rate=mean(requests / stored.seconds),
         usage=usage,
-        throttled=np.minimum(mean(stored.read("throttled_ratio")), 1),
-        pressure=mean(np.where(is_warm, stored.read("cpu_pressure"), np.nan)),
+        throttled=np.minimum(mean(stored.read_delayed("throttled_ratio", delay_s)), 1),
+        pressure=mean(np.where(is_warm, stored.read_delayed("cpu_pressure", delay_s), np.nan)),
         busy_usage=np.column_stack(busy_usage),
         total_requests=np.bincount(stored.workload[has_latency], requests[has_latency], len(names)).astype(float),
         total_latency=np.bincount(stored.workload[has_latency], latency_sum[has_latency], len(names)).astype(float),
@@ -193,24 +214,56 @@ def _sort_rows(windows: pa.Table, names: pa.Array) -> _StoredRows:
     return _StoredRows(windows, index, workload[index], node[index], pod, middle, seconds[index])
 
 
-def _choose_window_length(stored: _StoredRows) -> float:
+def _find_stored_length(stored: _StoredRows) -> float:
+    """Return the length of the stored windows. If it varies, return the longest that covers much of the time."""
+    lengths, counts = np.unique(stored.seconds, return_counts=True)
+    covered = lengths * counts
+    return float(lengths[covered >= 0.2 * covered.max()].max())
+
+
+def _estimate_usage_delay(stored: _StoredRows, base: float) -> float:
+    """Return the seconds by which usage is reported later than latency, or 0 unless the data shows a delay clearly.
+
+    A query such as ``rate(x[40s])`` lags by half of its range. The delay is the peak of the cross-correlation between
+    the changes in a node's latency and in its usage.
+    """
+    if base > _MAX_DELAY_S:
+        return 0.0
+    window = _number_windows(stored.time, base)
+    with np.errstate(divide="ignore", invalid="ignore"):
+        latency = np.log(stored.read("latency_sum_s") / stored.read("requests"))
+    step = int(np.ceil(_MIN_WINDOW_S / base))
+
+    def sum_changes(values: Singles, limit: float) -> Floats:
+        changes = np.where(np.isfinite(values), values, np.nan)
+        changes = (changes - np.roll(changes, step)) * (stored.pod == np.roll(stored.pod, step))
+        return stored.sum_by_node(changes.clip(-limit, limit), window)
+
+    latency_changes = sum_changes(latency, 1.0)
+    usage_changes = sum_changes(sum(np.nan_to_num(stored.read(name)) / heavy for name, heavy in HEAVY_USAGE.items()), 2.0)
+    reach = int(np.ceil(min(_MAX_DELAY_S / base, 12)))
+    lags = np.arange(-reach, reach + 1)
+    covariance = np.array([np.vdot(latency_changes, np.roll(usage_changes, -lag, axis=1)) for lag in lags])
+    error = np.sqrt(step * np.mean(latency_changes**2) * np.sum(usage_changes**2))
+    peak = int(covariance[1:-1].argmax()) + 1
+    before, top, after = covariance[peak - 1 : peak + 2]
+    if top <= max(before, after, _MIN_DELAY_Z * error) or covariance[reach] > 0.8 * top:
+        return 0.0
+    return float(base * (lags[peak] + (after - before) / (4 * top - 2 * before - 2 * after)))
+
+
+def _choose_window_length(stored: _StoredRows, base: float) -> float:
     """Return the longest multiple of the stored length that keeps most of the variation in the nodes' CPU usage.
 
     Longer windows average out noise and timing errors and are faster to fit, but must be shorter than the bursts.
     """
-    lengths, counts = np.unique(stored.seconds, return_counts=True)
-    # The stored length can differ between periods. Use the longest one that covers a substantial share of the time.
-    covered = lengths * counts
-    base = float(lengths[covered >= 0.2 * covered.max()].max())
     shortest = int(np.ceil(_MIN_WINDOW_S / base))
     window = _number_windows(stored.time, base)
     n_windows = int(window.max()) + 1
     longest = min(int(_MAX_WINDOW_S / base), n_windows // _ENOUGH_WINDOWS)
     if longest <= shortest:
         return base * shortest
-    cells = stored.node.astype(np.int64) * n_windows + window
-    cpu_seconds = np.nan_to_num(stored.read("cpu_cores")) * stored.seconds
-    node_cpu = np.bincount(cells, cpu_seconds, (stored.node.max() + 1) * n_windows).reshape(-1, n_windows)
+    node_cpu = stored.sum_by_node(stored.read("cpu_cores") * stored.seconds, window)
 
     def variance_within(multiple: int) -> float:
         groups = node_cpu[:, : n_windows // multiple * multiple].reshape(-1, multiple)

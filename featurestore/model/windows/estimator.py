@@ -17,6 +17,8 @@ MapVictims: TypeAlias = Callable[[Callable[[WindowDesign], WindowFit], Iterable[
 
 #: The prior and the evidence improve each other, and have converged after this many rounds.
 _PRIOR_ROUNDS = 2
+#: The slowdown at the busy usage is extrapolated from other usage levels, with about this relative error.
+_MIN_RELATIVE_ERROR = 0.15
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +71,7 @@ class WindowModel:
         tail, estimates = (1 - self.options.interval) / 2, []
         for likelihood, prior in zip(likelihoods, priors, strict=True):
             posterior = infer_slowdowns(likelihood, prior)
-            median, low, high = posterior.quantiles((0.5, tail, 1 - tail), likelihood.misalignment)
+            median, low, high = posterior.quantiles((0.5, tail, 1 - tail), max(likelihood.misalignment, _MIN_RELATIVE_ERROR))
             resource = posterior.mean.argmax(axis=1)
             error = np.where(likelihood.neighbours.usable, posterior.error, np.inf).min(axis=1)
             estimates.append(VictimEstimates(median, low, high, posterior.probability, resource, error))

@@ -48,11 +48,13 @@ _HUBER = 1.5
 #: Prior standard deviation of a covariate's effect on the log latency.
 _COVARIATE_SD = 1.0
 #: The noise of a log latency is assumed to be at least this large.
-_MIN_NOISE_SD = 0.002
+_MIN_NOISE_SD = 0.02
 #: A comparison needs this many degrees of freedom to estimate its noise.
 _MIN_DEGREES_OF_FREEDOM = 8
 #: A neighbour's variance inflation is shrunk towards the victim's average with the weight of this many blocks.
 _PRIOR_BLOCKS = 8.0
+#: An effect in a single block of time can be a coincidence, so its variance is inflated by 1 plus this.
+_EPISODE_PENALTY = 1.0
 #: An effect other than a neighbour's is reported if it is this large, and this many standard errors above zero.
 _MIN_CLEAR_EFFECT, _MIN_CLEAR_Z = 0.05, 4.0
 
@@ -289,7 +291,7 @@ def _estimate_inflation(estimates: list[_Estimate], usable: Mask) -> Floats:
     blocks = expected**2 / (information**2).sum(axis=0) * (expected > 1e-3)
     average = np.sum(blocks * observed / expected) / max(blocks.sum(), 1.0)
     inflation: Floats = (blocks * observed / expected + _PRIOR_BLOCKS * average) / (blocks + _PRIOR_BLOCKS)
-    return np.maximum(inflation, 1.0)
+    return np.maximum(inflation, 1.0) * (1 + _EPISODE_PENALTY / np.maximum(blocks, 1.0))
 
 
 def _find_remote_slowdowns(design: WindowDesign, over_time: _Estimate) -> Mapping[int, float]:
