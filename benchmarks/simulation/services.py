@@ -170,7 +170,9 @@ class _Simulation:
         columns = {
             "requests": self._sum_windows(requests),
             "latency_sum_s": self._sum_windows(latency * self.rng.gamma(2.0 * requests, 0.5)),
-            **{name: unit * self._sample(part) for (name, unit), part in zip(_RESOURCES.values(), usage, strict=True)},
+            **{
+                name: unit * self._sample(part) for (name, unit), part in zip(_RESOURCES.values(), usage, strict=True)
+            },
             "throttled_ratio": self._sample(throttled),
         }
         calls = [(self.names[caller], self.names[callee]) for caller, callee in self.calls]
@@ -255,7 +257,9 @@ class _Simulation:
     def _add_waiting(self, stretch: Floats, alive: Mask, bursts: Mask) -> Floats:
         """Return the mean latency in seconds, including noise and the waits for the backend and for callees."""
         count = len(self.names)
-        latency = stretch * (self.rng.lognormal(-3.5, 0.5, (count, 1)) * self._wobble(count, 3_600, 0.05))[self.workload]
+        latency = (
+            stretch * (self.rng.lognormal(-3.5, 0.5, (count, 1)) * self._wobble(count, 3_600, 0.05))[self.workload]
+        )
         latency *= self._wobble(len(latency), 3_600, 0.04) * self._wobble(len(latency), 1, 0.04)
         # The first job loads the backend, wherever it runs.
         backend = 0.5 * self._switch(1, 1_500, 0.1)[0] + 0.3 * bursts[self.slot_kind == "job"][:1].sum(axis=0)

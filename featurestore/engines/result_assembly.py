@@ -36,7 +36,7 @@ class Coverage:
 
 def build_result(
     prepared: PreparedData,
-    model: Estimator[Any],
+    model: Estimator[Any, SparseFit],
     span: tuple[int | None, int | None],
     tables: Mapping[str, pa.Table],
     metrics: Mapping[str, Any],

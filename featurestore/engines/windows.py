@@ -10,21 +10,20 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from featurestore.array_types import Floats
+from featurestore.array_types import Floats, Ints
 from featurestore.features.windows.design import Overlaps, build_design
 from featurestore.features.windows.exposure import Activity
 from featurestore.features.windows.panel import Panel, build_panel
 from featurestore.features.windows.shared_slowness import SharedSlowness
 from featurestore.features.windows.signals import LATENCY, Signal, choose_signal
 from featurestore.model.pairs.classify import OBSERVED, SHARED_CAUSE, UNKNOWN
-from featurestore.model.windows.estimator import MapVictims, VictimEstimates, WindowModel
+from featurestore.model.windows.estimator import MapVictims, WindowModel, WindowPairTable
 from featurestore.model.windows.types import (
     CPU_LIMIT,
     OWN_LOAD,
     RESOURCES,
     SHARED_BACKEND,
     WindowDesign,
-    WindowFit,
     WindowOptions,
 )
 from featurestore.numeric.linalg import single_threaded_blas
@@ -32,8 +31,6 @@ from featurestore.schemas import WINDOW_ESTIMATES, WINDOW_PAIRS, WORKLOAD_ASSESS
 
 RELATED = "related"
 
-#: A pair whose slowdown has a larger standard error is unknown, unless it interferes with `_CLEAR_PROBABILITY`.
-_MAX_ERROR, _CLEAR_PROBABILITY = 0.2, 0.9
 _DAY_S = 86_400
 
 
@@ -54,12 +51,13 @@ class WindowAnalysis:
 
 @dataclass(frozen=True, slots=True)
 class _Victim:
-    """Everything that is known about one assessed workload."""
+    """An assessed workload. See `WindowFit` for the slowdowns."""
 
+    code: int
     signal: Signal
     overlaps: Overlaps
-    fit: WindowFit
-    estimates: VictimEstimates
+    remote_slowdowns: Mapping[int, float]
+    other_slowdowns: Mapping[str, float]
 
 
 def analyze_windows(
@@ -87,10 +85,12 @@ def analyze_windows(
     activity = Activity(panel)
     candidates = [choose_signal(panel, workload, options) for workload in range(len(panel.workloads))]
     signals = {code: signal for code, (signal, is_enough) in enumerate(candidates) if signal and is_enough}
+    model = WindowModel(options, map_victims=map_victims)
     with single_threaded_blas():
-        victims = _fit_victims(panel, activity, signals, WindowModel(options, map_victims=map_victims))
+        victims = _fit_victims(panel, activity, signals, model)
+        table = model.predict()
     related = {frozenset(call) for call in calls if call[0] != call[1]}
-    pairs = [pair for victim in victims.values() for pair in _describe_pairs(panel, activity, victim, related)]
+    pairs = [pair for victim in victims.values() for pair in _describe_pairs(panel, activity, victim, table, related)]
     assessments = [
         _assess_workload(panel, activity, code, signal, victims.get(code))
         for code, (signal, _) in enumerate(candidates)
@@ -105,10 +105,15 @@ def _fit_victims(
     model.fit(build_design(panel, activity, signal, model.options)[0] for signal in signals.values())
     starts = {fit.victim: fit.slowdown for fit in model.fits_}
     # In the second fit, other services explain away the part of an effect that reaches all nodes.
-    remote = {fit.victim: fit.remote_slowdowns for fit in model.fits_}
-    services = (fit for fit in model.fits_ if signals[fit.victim].name == LATENCY)
+    remote_slowdowns = {fit.victim: fit.remote_slowdowns for fit in model.fits_}
     shared = SharedSlowness(
-        panel, activity, {fit.victim: (signals[fit.victim].rows, fit.residual) for fit in services}
+        panel,
+        activity,
+        {
+            fit.victim: (signals[fit.victim].rows, fit.residual)
+            for fit in model.fits_
+            if signals[fit.victim].name == LATENCY
+        },
     )
     overlaps = {}
 
@@ -120,65 +125,66 @@ def _fit_victims(
     model.fit(build_second_designs())
     return {
         fit.victim: _Victim(
-            signals[fit.victim], overlaps[fit.victim], replace(fit, remote_slowdowns=remote[fit.victim]), estimates
+            fit.victim, signals[fit.victim], overlaps[fit.victim], remote_slowdowns[fit.victim], fit.other_slowdowns
         )
-        for fit, estimates in zip(model.fits_, model.estimate(), strict=True)
+        for fit in model.fits_
     }
 
 
 def _describe_pairs(
-    panel: Panel, activity: Activity, victim: _Victim, related: set[frozenset[str]]
+    panel: Panel, activity: Activity, victim: _Victim, table: WindowPairTable, related: set[frozenset[str]]
 ) -> Iterator[dict[str, Any]]:
     """Yield the columns of `WINDOW_ESTIMATES` and `WINDOW_PAIRS` for each of a victim's neighbours."""
-    overlaps, estimates, name = victim.overlaps, victim.estimates, panel.workloads[victim.fit.victim]
-    positions = {code: index for index, code in enumerate(victim.fit.likelihood.neighbours.workload.tolist())}
-    costs = _estimate_costs(panel, activity, victim)
-    for row, code in enumerate(overlaps.workload.tolist()):
+    overlaps, name = victim.overlaps, panel.workloads[victim.code]
+    rows = np.arange(*np.searchsorted(table.victim, [victim.code, victim.code + 1]))
+    row_of = dict(zip(table.aggressor[rows].tolist(), rows.tolist(), strict=True))
+    costs = dict(zip(row_of, _estimate_costs(panel, activity, victim, table, rows), strict=True))
+    for index, code in enumerate(overlaps.workload.tolist()):
         pair = {
             "victim": name,
             "aggressor": panel.workloads[code],
             "status": UNKNOWN,
-            "effective_overlaps": overlaps.exposure[row],
-            "activations": overlaps.windows[row],
+            "effective_overlaps": overlaps.exposure[index],
+            "activations": overlaps.windows[index],
             "signal": victim.signal.name,
             "resource": "",
-            "shared_minutes": overlaps.minutes[row],
-            "affected_share": overlaps.affected_share[row],
-            "remote_slowdown": victim.fit.remote_slowdowns.get(code),
+            "shared_minutes": overlaps.minutes[index],
+            "affected_share": overlaps.affected_share[index],
+            "remote_slowdown": victim.remote_slowdowns.get(code),
         }
-        index = positions.get(code)
+        row = row_of.get(code)
         if frozenset((name, panel.workloads[code])) in related:
-            yield pair | {"status": RELATED, "note": "calls"}
+            yield pair | {"status": RELATED, "note": "calls", "remote_slowdown": None}
         elif not activity.is_used[code].any():
             yield pair | {"note": "low_usage"}
-        elif overlaps.is_steady[row]:
+        elif overlaps.is_steady[index]:
             yield pair | {"note": "steady_usage"}
-        elif index is None:
+        elif row is None:
             yield pair | {"note": "too_many_neighbours"}
-        elif estimates.error[index] > _MAX_ERROR and estimates.probability[index] < _CLEAR_PROBABILITY:
+        elif table.status[row] == UNKNOWN:
             yield pair | {"note": "too_little_evidence"}
         else:
-            is_likely = estimates.probability[index] >= 0.5
+            is_likely = table.probability[row] >= 0.5
             was_measured = np.isfinite(panel.busy_usage[code]).any()
             yield pair | {
                 "status": SHARED_CAUSE if pair["remote_slowdown"] and not is_likely else OBSERVED,
-                **{key: getattr(estimates, key)[index] for key in ("slowdown", "low", "high", "probability")},
-                "resource": RESOURCES[estimates.resource[index]] if is_likely and was_measured else "",
-                "latency_cost_s_per_day": costs[index] if victim.signal.name == LATENCY else None,
+                **{key: getattr(table, key)[row] for key in ("slowdown", "low", "high", "probability")},
+                "resource": RESOURCES[table.resource[row]] if is_likely and was_measured else "",
+                "latency_cost_s_per_day": costs[code] if victim.signal.name == LATENCY else None,
                 "note": "",
             }
 
 
-def _estimate_costs(panel: Panel, activity: Activity, victim: _Victim) -> Floats:
-    """Return the request seconds per day that each estimated neighbour adds to a victim's latency."""
-    rows, code = victim.signal.rows, victim.fit.victim
-    nearby = activity.measure_exposure(rows)
-    position = np.searchsorted(nearby.workload, victim.fit.likelihood.neighbours.workload)
-    exposure = nearby.activity[:, len(RESOURCES) * position + victim.estimates.resource]
-    latency = panel.latency_sum[rows].astype(np.float64)
-    undisturbed = latency / (1 + exposure @ victim.estimates.slowdown)
-    lost_share = victim.estimates.slowdown * (undisturbed @ exposure) / max(latency.sum(), 1e-12)
-    costs: Floats = lost_share * panel.total_latency[code] * _DAY_S / panel.observed_s
+def _estimate_costs(panel: Panel, activity: Activity, victim: _Victim, table: WindowPairTable, rows: Ints) -> Floats:
+    """Return the request seconds per day that the aggressor in each of the table's `rows` costs the victim."""
+    nearby = activity.measure_exposure(victim.signal.rows)
+    position = np.searchsorted(nearby.workload, table.aggressor[rows])
+    exposure = nearby.activity[:, len(RESOURCES) * position + table.resource[rows]]
+    slowdown = np.nan_to_num(table.slowdown[rows])
+    latency = panel.latency_sum[victim.signal.rows].astype(np.float64)
+    undisturbed = latency / (1 + exposure @ slowdown)
+    lost_share = slowdown * (undisturbed @ exposure) / max(latency.sum(), 1e-12)
+    costs: Floats = lost_share * panel.total_latency[victim.code] * _DAY_S / panel.observed_s
     return costs
 
 
@@ -191,7 +197,7 @@ def _assess_workload(
     else:
         reason = "" if len(victim.overlaps.workload) else "no_neighbours"
     requests = panel.total_requests[code]
-    other_slowdowns = victim.fit.other_slowdowns if victim and victim.signal.name == LATENCY else {}
+    other_slowdowns = victim.other_slowdowns if victim and victim.signal.name == LATENCY else {}
     return {
         "workload": panel.workloads[code],
         "signal": signal.name if signal else "",

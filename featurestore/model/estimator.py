@@ -6,8 +6,7 @@ and learned attributes end in an underscore. For example::
     model = InterferenceModel(EstimatorOptions(min_effect=0.1)).fit(last_week)
     pairs = model.partial_fit(today).fit_prior(profiles).calibrate().predict()
 
-An estimator for another kind of data needs to produce one `SparseFit` per victim. The functions in
-`featurestore.model.pairs` turn these into the pair table.
+`featurestore.model.windows.estimator` implements the interface for time windows.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,13 +25,14 @@ from featurestore.model.regression.victim_fit import fit_victim
 from featurestore.model.types import EstimatorOptions, PairPredictions, SparseFit, VictimDesign, to_sparse_fit
 
 Design_contra = TypeVar("Design_contra", contravariant=True)
+Fit_co = TypeVar("Fit_co", covariant=True)
 
 
-class Estimator(Protocol[Design_contra]):
+class Estimator(Protocol[Design_contra, Fit_co]):
     """Learns which workloads slow down which others, from one design matrix per victim."""
 
     @property
-    def fits_(self) -> Sequence[SparseFit]:
+    def fits_(self) -> Sequence[Fit_co]:
         """The regression result of each workload that may be slowed down (victim), in order of its integer code."""
 
     def fit(self, designs: Iterable[Design_contra], /) -> Self:

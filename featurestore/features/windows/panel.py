@@ -240,7 +240,9 @@ def _estimate_usage_delay(stored: _StoredRows, base: float) -> float:
         return stored.sum_by_node(changes.clip(-limit, limit), window)
 
     latency_changes = sum_changes(latency, 1.0)
-    usage_changes = sum_changes(sum(np.nan_to_num(stored.read(name)) / heavy for name, heavy in HEAVY_USAGE.items()), 2.0)
+    usage_changes = sum_changes(
+        sum(np.nan_to_num(stored.read(name)) / heavy for name, heavy in HEAVY_USAGE.items()), 2.0
+    )
     reach = int(np.ceil(min(_MAX_DELAY_S / base, 12)))
     lags = np.arange(-reach, reach + 1)
     covariance = np.array([np.vdot(latency_changes, np.roll(usage_changes, -lag, axis=1)) for lag in lags])

@@ -15,7 +15,7 @@ from scipy import linalg, optimize, special
 from featurestore.array_types import Floats, Ints
 
 #: The parameters are estimated from at most this many rows.
-_MAX_ROWS = 4_000
+_MAX_ROWS = 2_500
 #: Degrees of freedom of the Student's t distribution that keeps outliers from deciding the parameters.
 _DEGREES_OF_FREEDOM = 5.0
 
@@ -58,9 +58,12 @@ class Whitener:
 
     def apply(self, columns: Floats) -> Floats:
         """Return the standardised one-step prediction errors of each column, shape (n, k)."""
-        differences = np.array(columns, order="F")
-        differences[1:] -= self._carry[1:, None] * differences[:-1]
-        whitened: Floats = linalg.lapack.dtbtrs(self._factor, differences, uplo="L", overwrite_b=True)[0]
+        whitened = np.empty(columns.shape)
+        # A few columns at a time fit into the CPU cache.
+        for part in (slice(first, first + 8) for first in range(0, columns.shape[1], 8)):
+            differences = np.array(columns[:, part], order="F")
+            differences[1:] -= self._carry[1:, None] * differences[:-1]
+            whitened[:, part] = linalg.lapack.dtbtrs(self._factor, differences, uplo="L", overwrite_b=True)[0]
         return whitened
 
 

@@ -50,6 +50,12 @@ class SlowdownPosterior:
         return self.masses @ GRID
 
     @property
+    def sd(self) -> Floats:
+        """The standard deviation of the slowdown through each resource, shape (A, 3)."""
+        sd: Floats = np.sqrt(np.maximum(self.masses @ GRID**2 - self.mean**2, 0.0))
+        return sd
+
+    @property
     def probability(self) -> Floats:
         """The probability that the slowdown exceeds `MIN_EFFECT`, shape (A,)."""
         probability: Floats = self.masses.sum(axis=1) @ (GRID > MIN_EFFECT + 1e-9)

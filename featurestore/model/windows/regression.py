@@ -19,10 +19,10 @@ References:
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
-from scipy import optimize, sparse
+from scipy import linalg, optimize, sparse
 from scipy.sparse.linalg import splu
 
 from featurestore.array_types import Floats, Ints, Mask
@@ -69,7 +69,8 @@ class _Estimate:
         block_scores: The score of each block of time, shape (n_blocks, p).
         block_information: The diagonal of the precision for each block, shape (n_blocks, p).
         effects: Effects of the covariates, shape (k,).
-        covariance: Their covariance, shape (k, k).
+        covariance: Their covariance if the slowdowns were known, shape (k, k).
+        projection: The change in the effects that makes up for a smaller slowdown, shape (k, p).
     """
 
     precision: Floats
@@ -78,6 +79,7 @@ class _Estimate:
     block_information: Floats
     effects: Floats
     covariance: Floats
+    projection: Floats
 
 
 @dataclass(slots=True, kw_only=True)
@@ -138,6 +140,7 @@ class _Comparison:
             block_information=sum_blocks @ x**2,
             effects=effects,
             covariance=covariance,
+            projection=projection,
         )
 
     def _weigh(self, error: Floats, fitted: float) -> Floats:
@@ -156,14 +159,16 @@ class _Comparison:
         "explain" the slowness that a neighbour causes.
         """
         precision = (z.T * weight) @ z + np.diag(self.prior_sd**-2.0)
-        lower = Cholesky(precision).lower
-        bounds = (np.where(self.non_negative, 0.0, -np.inf), np.inf)
-        target = np.linalg.solve(lower, z.T @ (weight * y))
-        effects = optimize.lsq_linear(lower.T, target, bounds, method="bvls").x
-        is_free = ~self.non_negative | (effects > 1e-9)
+        shift = z.T @ (weight * y)
+        # With the unconstrained effects first, the end of the Cholesky factor is a problem in the others alone.
+        order, first = np.argsort(self.non_negative, kind="stable"), int(np.sum(~self.non_negative))
+        lower = Cholesky(precision[np.ix_(order, order)]).lower
+        target = linalg.solve_triangular(lower, shift[order], lower=True)
+        is_free = ~self.non_negative
+        is_free[order[first:]] = optimize.nnls(lower[first:, first:].T, target[first:], maxiter=1_000)[0] > 0
         free, covariance = np.ix_(is_free, is_free), np.zeros_like(precision)
         covariance[free] = Cholesky(precision[free]).inverse()
-        return effects, covariance, float(is_free.sum() - np.sum(covariance.diagonal() / self.prior_sd**2))
+        return covariance @ shift, covariance, float(is_free.sum() - np.sum(covariance.diagonal() / self.prior_sd**2))
 
 
 def fit_window_victim(design: WindowDesign) -> WindowFit:
@@ -189,19 +194,28 @@ def fit_window_victim(design: WindowDesign) -> WindowFit:
         fitted = float(np.minimum(slowdown.sum(axis=1) / 0.1, 1.0).sum()) / len(comparisons)
         estimates = [comparison.estimate(jacobian, residual, fitted) for comparison in comparisons]
         likelihood = _combine(design, estimates, point)
-        slowdown = infer_slowdowns(likelihood, prior).mean
+        posterior = infer_slowdowns(likelihood, prior)
+        slowdown = posterior.mean
         interference = np.log1p(exposure @ slowdown.ravel()[usable])
         if np.std(interference - np.log(factor)) < _TOLERANCE:
             break
 
+    # Move the covariates' effects to the final slowdowns, and add the uncertainty of these.
+    over_time = estimates[0]
+    spread = over_time.projection * posterior.sd.ravel()[usable]
+    over_time = replace(
+        over_time,
+        effects=over_time.effects - over_time.projection @ (slowdown.ravel()[usable] - point),
+        covariance=over_time.covariance + spread @ spread.T,
+    )
     residual = design.response - interference - covariates @ estimates[-1].effects[: covariates.shape[1]]
     return WindowFit(
         victim=design.victim,
         likelihood=likelihood,
         slowdown=slowdown,
         residual=(residual - (_averaging(design.pod) @ residual)[design.pod]).astype(np.float32),
-        remote_slowdowns=_find_remote_slowdowns(design, estimates[0]),
-        other_slowdowns=_find_other_slowdowns(design, estimates[0]),
+        remote_slowdowns=_find_remote_slowdowns(design, over_time),
+        other_slowdowns=_find_other_slowdowns(design, over_time),
     )
 
 

@@ -46,11 +46,15 @@ class Neighbours:
         workload: Workload codes, ascending, shape (A,).
         usable: Whether the usage of each resource can reveal an effect, shape (A, 3).
         log_usage: Log of the busy usage relative to that of a typical heavy user, shape (A, 3).
+        shared_windows: Number of the victim's rows next to each neighbour, shape (A,).
+        total_exposure: Sum of the neighbour's activity over these rows, shape (A,).
     """
 
     workload: Ints
     usable: Mask
     log_usage: Floats
+    shared_windows: Ints
+    total_exposure: Floats
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
