@@ -95,7 +95,8 @@ def give_verdicts(settings: Settings, findings: Sequence[Finding]) -> Iterator[F
     for cluster in clusters:
         own = [finding for finding in findings if finding.cluster in (cluster.name, "")]
         yield _judge_cluster(cluster, own, stored.get(cluster.name, []))
-    if not clusters:
+    # If the store is unreadable, it is not known what it holds.
+    if not clusters and not any(item.check == "file" and item.verdict == "failed" for item in findings):
         serves = any(item.check == "snapshot" and item.verdict == "ok" for item in findings)
         message = "Nothing can be learned: no cluster is configured, and no activations or latencies were imported."
         fix = "add a [[clusters]] section, run colocate import, or try colocate scan, which needs no settings"

@@ -32,7 +32,7 @@ from pipeline.collectors.windows import survey as surveys
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length, survey_server
-from pipeline.errors import JSON_ERRORS, BadInput, ColocationError, CorruptFileError
+from pipeline.errors import BadInput, ColocationError, CorruptFileError
 from pipeline.latency_families import define_family
 from pipeline.records import Batch
 from pipeline.schemas import WORKLOADS
@@ -256,7 +256,7 @@ class _Cache:
             state = msgspec.json.decode(self._state_file.read_bytes(), type=_CacheState)
             if self._store.path.exists() and (missing := self._plan_extension(state, since, until)) is not None:
                 return missing
-        except (FileNotFoundError, CorruptFileError, *JSON_ERRORS):
+        except (FileNotFoundError, CorruptFileError, msgspec.DecodeError):
             pass
         survey = survey_server(self._source, since, until, self._queries)
         for path in self._directory.iterdir():

@@ -227,7 +227,8 @@ def _read_usage_column(
     ]
     if column == "memory_bytes":
         return reader.read_means(selectors[0], aggregations)
-    rates = reader.read_rates([Counter(selector) for selector in selectors], aggregations, definition.combine)
+    counters = [Counter(selector) for selector in selectors]
+    rates = reader.read_rates(counters, aggregations, definition.combine, precise=column == "cpu_cores")
     if column in ("throttled_ratio", "cpu_pressure"):
         return {key: np.minimum(values, 1.0) for key, values in rates.items()}
     return rates

@@ -33,6 +33,9 @@ WindowValues = dict[LabelKey, Floats]
 #: Windows shorter than this are always computed from raw samples.
 MIN_SERVER_WINDOW_S: Final = 60
 
+#: With a scrape interval of 15 s, cAdvisor's samples of an idle container can be 45 s apart.
+_MIN_GAP_S: Final = 60
+
 #: A counter that falls to no less than this share of its value was not reset. Two replicas of Prometheus that scrape
 #: at almost the same time can record their samples in the wrong order.
 _REORDERED_SHARE: Final = 0.9
@@ -93,6 +96,8 @@ class WindowReader:
         counters: Sequence[Counter],
         aggregations: Sequence[Aggregation],
         combine: Literal["add", "divide"] = "add",
+        *,
+        precise: bool = False,
     ) -> WindowValues:
         """Return the increase per second of counters in each window.
 
@@ -100,11 +105,12 @@ class WindowReader:
             counters: One counter, or two whose aggregated rates are combined.
             aggregations: Applied in order to the rates of each counter.
             combine: How two counters are combined. Zero divided by zero is zero.
+            precise: See `uses_raw_samples`.
 
         Raises:
             SourceError: If a query fails.
         """
-        if not uses_raw_samples(self.grid.seconds, self.interval_s):
+        if not uses_raw_samples(self.grid.seconds, self.interval_s, precise=precise):
             first, *others = (_aggregate_promql(self._rate_promql(counter), aggregations) for counter in counters)
             for other in others:
                 first += f" + {other}" if combine == "add" else f" / clamp_min({other}, 1e-9)"
@@ -155,7 +161,7 @@ class WindowReader:
         return result
 
     def _interpolate(self, counter: Counter) -> Iterator[tuple[LabelKey, Floats]]:
-        max_gap = max(45, math.ceil(2.5 * self.interval_s))
+        max_gap = max(_MIN_GAP_S, 3 * self.interval_s)
         span = self.grid.end - self.grid.start + 2 * max_gap
         if counter.is_selector and not counter.function:
             promql, lag = f"{counter.promql}[{span}s]", 0.0
@@ -166,9 +172,13 @@ class WindowReader:
             yield tuple(sorted(series.labels.items())), interpolate_rates(shifted, self.grid, max_gap)
 
 
-def uses_raw_samples(window_s: int, interval_s: int) -> bool:
-    """Return whether windows of this length are too short for the server's ``rate()``."""
-    return window_s < max(MIN_SERVER_WINDOW_S, 2 * interval_s)
+def uses_raw_samples(window_s: int, interval_s: int, *, precise: bool = False) -> bool:
+    """Return whether windows of this length are too short for the server's ``rate()``.
+
+    At one minute, that rate is noticeably noisier for cAdvisor's irregular samples. Set `precise` for a counter that
+    is worth the larger response.
+    """
+    return window_s < max(MIN_SERVER_WINDOW_S, 2 * interval_s) or (precise and window_s == MIN_SERVER_WINDOW_S)
 
 
 def interpolate_rates(series: Series, grid: Grid, max_gap_s: float) -> Floats:
@@ -199,7 +209,7 @@ def interpolate_rates(series: Series, grid: Grid, max_gap_s: float) -> Floats:
     seconds = per_window(durations)
     rates = per_window(increases) / np.where(seconds >= grid.seconds / 2, seconds, np.nan)
     # The rounding error of the sums depends on where the query started. Without it, reading twice gives equal rows.
-    return rates.astype(np.float32).astype(np.float64)
+    return np.asarray(rates.astype(np.float32), np.float64)
 
 
 def _aggregate_promql(promql: str, aggregations: Sequence[Aggregation]) -> str:

@@ -129,15 +129,16 @@ class Survey:
     def split_for_queries(self, grid: Grid) -> list[Grid]:
         """Limit a grid to the time with data, and split it so that no query loads too many samples."""
 
-        def samples_per_s(series: int, interval_s: int) -> float:
-            return series / (interval_s if uses_raw_samples(grid.seconds, interval_s) else grid.seconds)
+        def samples_per_s(series: int, interval_s: int, *, precise: bool = False) -> float:
+            raw = uses_raw_samples(grid.seconds, interval_s, precise=precise)
+            return series / (interval_s if raw else grid.seconds)
 
         if not self.peak_pods:
             return []
         busiest = max(
             samples_per_s(max(self.series.get(metric, 1) for metric in _CADVISOR), self.interval_s),
             *(samples_per_s(signal.series, signal.interval_s) for signal in self.latency),
-            0.0,
+            samples_per_s(self.series.get(CPU, 1), self.interval_s, precise=True),
         )
         with_data = Grid.within(max(grid.start, self.since), min(grid.end, self.until), grid.seconds)
         return list(with_data.split(min(_MAX_QUERY_S, _MAX_QUERY_SAMPLES / busiest)))

@@ -79,7 +79,7 @@ def test_store_is_empty_after_purging_only_cluster(tmp_path: Path, monkeypatch: 
 def test_a_replica_needs_no_cluster_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     replica = ReplicaSettings(writer="http://127.0.0.1:1")
-    assert {key[1] for key in _verdicts(Settings(replica=replica))} == {"store", "writer"}
+    assert {key[1] for key in _verdicts(Settings(replica=replica))} == {"store", "writer", "learning"}
 
 
 def test_invalid_database_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -162,11 +162,12 @@ class TestRealPrometheus:
 
     @pytest.mark.parametrize("seconds", [15, 60])
     def test_reads_the_users_expressions(self, client: PrometheusClient, seconds: int) -> None:
-        count, total = (f"sum by (namespace, pod) (mail_send_milliseconds_{part})" for part in ("count", "sum"))
+        promql = 'sum by (namespace, pod) (mail_send_milliseconds_%s{$match queue="fast"})'
+        count, total = promql % "count", promql % "sum"
         options = QueryOptions(families=(define_family(count=count, total=total, unit="ms"),))
         mailer = _frame(_collect(client, seconds, options)).loc["shop/mailer-0"]
-        assert mailer["requests"].median() == pytest.approx(5 * seconds, rel=1e-3)
-        assert mailer["latency_sum_s"].median() == pytest.approx(5.2 * seconds, rel=1e-3)
+        assert mailer["requests"].median() == pytest.approx(4 * seconds, rel=1e-3)
+        assert mailer["latency_sum_s"].median() == pytest.approx(0.2 * seconds, rel=1e-3)
 
     def test_an_invalid_expression_is_named(self, client: PrometheusClient) -> None:
         with pytest.raises(SourceError, match="latency metric mine"):
