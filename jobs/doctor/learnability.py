@@ -10,7 +10,7 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
-from jobs.doctor.finding import PRESSURE_FIX, Finding
+from jobs.doctor.finding import PRESSURE_FIX, Finding, Verdict
 from jobs.window_collection import build_query_options
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid
@@ -108,7 +108,7 @@ def _judge_cluster(cluster: ClusterSettings, findings: Sequence[Finding], stored
     latency, pressure = (passed.get(("prometheus", check)) for check in (_LATENCY_CHECK, _PRESSURE_CHECK))
     can, cannot = [], []
     if latency:
-        can.append(f"which neighbours slow down services, from latency metrics, {latency}")
+        can.append(f"which neighbours slow down services, from the latency metrics {latency}")
     if pressure:
         can.append("which pods compete for CPU time, from CPU pressure (weaker evidence)")
     if cluster.prometheus is None or not cluster.prometheus.windows:
@@ -143,7 +143,8 @@ def _judge_cluster(cluster: ClusterSettings, findings: Sequence[Finding], stored
     else:
         step = "wait for colocate serve to train the first model, or run colocate collect and colocate learn"
     message = f"Can learn: {'; '.join(can) or 'nothing'}. Cannot learn: {'; '.join(cannot)}."
-    return Finding(cluster.name, "learning", VERDICT_CHECK, "ok" if can else "failed", message, step)
+    verdict: Verdict = "failed" if not can else "warning" if failure else "ok"
+    return Finding(cluster.name, "learning", VERDICT_CHECK, verdict, message, step)
 
 
 def _read_stored_evidence(con: DuckDBPyConnection) -> dict[str, list[str]]:

@@ -32,7 +32,7 @@ from pipeline.collectors.windows import survey as surveys
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length, survey_server
-from pipeline.errors import BadInput, ColocationError, CorruptFileError
+from pipeline.errors import BadInput, ColocationError, CorruptFileError, SourceError
 from pipeline.latency_families import define_family
 from pipeline.records import Batch
 from pipeline.schemas import WORKLOADS
@@ -120,6 +120,7 @@ class _CacheState(msgspec.Struct):
     resolution_s: int
     samples_per_pod_second: float
     guessed_pods: set[str] = set()
+    found_families: set[str] = set()
     unmatched_families: set[str] = set()
     clusters: set[str] = set()
 
@@ -169,7 +170,12 @@ def read_history(
     key = hashlib.sha256(repr((_CACHE_VERSION, client.url, options.tenant, queries)).encode()).hexdigest()[:16]
     with closing(client), _lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
         cache = _Cache(directory, client, queries, now)
-        grids = cache.plan(since, until)
+        try:
+            grids = cache.plan(since, until)
+        except SourceError as error:
+            if error.reason == "bad_query" and (queries.match or queries.families):
+                raise BadInput(f"--match or --latency-metric: {error}") from None
+            raise
         view = _read_cluster(options, now)
         cache.fill(grids, view, progress)
         return cache.describe(source, since, until, view, options.namespaces)
@@ -307,6 +313,7 @@ class _Cache:
         progress(done, total)
         for grid, survey in grids:
             state.clusters |= survey.clusters
+            state.found_families.update(signal.family.name for signal in survey.latency)
             for part in collect_windows(self._source, grid, survey, self._queries, known, sources):
                 for batch in (*part.build_workload_batches(), Batch("windows", part.windows)):
                     self._ingest(batch)
@@ -338,6 +345,7 @@ class _Cache:
         self._ingest(Batch("workloads", rows_to_table(WORKLOADS, rows), complete=False))
         first, last = summary.first or since, summary.last or until
         notes = _list_notes(summary, self._state, view, (since, until), namespaces)
+        absent = [family.name for family in self._queries.families if family.name not in self._state.found_families]
         return ScanHistory(
             self._store,
             CLUSTER,
@@ -346,7 +354,7 @@ class _Cache:
             to_datetime(last),
             self._state.window_s,
             summary.windows,
-            tuple(notes),
+            (*notes, *(f"Prometheus has no histogram or summary named {name} in this period." for name in absent)),
         )
 
     def _ingest(self, batch: Batch) -> None:

@@ -188,6 +188,12 @@ def test_a_period_without_data_is_explained(options: ScanOptions) -> None:
     assert "/metrics/cadvisor" in history.notes[0]
 
 
+def test_mistakes_in_the_users_queries_are_named(options: ScanOptions) -> None:
+    notes = read_history(replace(options, latency_metrics=["mail_send_milliseconds", "typo_seconds"])).notes
+    assert [note for note in notes if "no histogram" in note and "typo_seconds" in note] == [notes[-1]]
+    assert not any("mail_send" in note for note in notes)
+
+
 def _settings(cluster: Cluster, tmp_path: Path, extra: str = "") -> config.Settings:
     paths = "".join(f'{name} = "{tmp_path / name}"\n' for name in ("path", "control", "snapshot", "spool"))
     (tmp_path / "colocate.toml").write_text(
@@ -209,16 +215,16 @@ def test_scheduled_collection_continues_without_gaps_or_overlaps(cluster: Cluste
 
 
 @pytest.mark.parametrize(
-    ("match", "latency", "pressure", "verdict"),
+    ("match", "latency", "pressure", "can_learn"),
     [
-        ("", "ok", "ok", "ok"),
-        ('pod="web-5d8f7c9b6-q4z9m"', "ok", "warning", "ok"),  # its pressure is always zero
-        ('node="n1",http_route=""', "warning", "ok", "ok"),
-        ('node="n2",id!=""', "warning", "warning", "failed"),
+        ("", "ok", "ok", True),
+        ('pod="web-5d8f7c9b6-q4z9m"', "ok", "warning", True),  # its pressure is always zero
+        ('node="n1",http_route=""', "warning", "ok", True),
+        ('node="n2",id!=""', "warning", "warning", False),
     ],
 )
 def test_doctor_says_what_can_be_learned(
-    cluster: Cluster, tmp_path: Path, match: str, latency: str, pressure: str, verdict: str
+    cluster: Cluster, tmp_path: Path, match: str, latency: str, pressure: str, can_learn: bool
 ) -> None:
     findings = list(check_runner.run_checks(_settings(cluster, tmp_path, f"match = '{match}'"), END))
     verdicts = {finding.check: finding.verdict for finding in findings}
@@ -227,5 +233,5 @@ def test_doctor_says_what_can_be_learned(
         pressure,
         pressure,
     )
-    assert (findings[-1].check, findings[-1].verdict) == ("verdict", verdict)
+    assert (findings[-1].check, findings[-1].verdict != "failed") == ("verdict", can_learn)
     assert findings[-1].fix
