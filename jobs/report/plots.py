@@ -63,6 +63,7 @@ def _chart(plot: PairPlot, series: Series, description: str) -> Element:
     return element(
         "svg",
         "chart",
+        *_busy_bands(series),
         *_time_axis(first, last),
         *_panel(series, signals, _SIGNAL_PANEL, format_signal, ticks=(0, 0.5, 1)),
         *_panel(series, {"usage": series.usage}, _USAGE_PANEL, _usage_format(plot.resource), ticks=(0, 1)),
@@ -70,6 +71,19 @@ def _chart(plot: PairPlot, series: Series, description: str) -> Element:
         aria_label=description,
         height=_TIME_LABELS_Y + 5,
     )
+
+
+def _busy_bands(series: Series) -> Iterator[Element]:
+    """Shade the times at which the aggressor used over half of its peak, unless that was most of the time."""
+    threshold = max((value or 0.0 for value in series.usage), default=0.0) / 2
+    busy = [value if (value or 0.0) > threshold else None for value in series.usage]
+    if 2 * busy.count(None) < len(busy):
+        return
+    margin = _WIDTH / len(busy) / 2
+    for run in _runs(series, busy, 1.0, 1):
+        left, right = (100 * x / _WIDTH for x in (max(0.0, run[0][0] - margin), min(_WIDTH, run[-1][0] + margin)))
+        top, height = _SIGNAL_PANEL[0], sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
+        yield element("rect", "busy", x=f"{left:.1f}%", width=f"{right - left:.1f}%", y=top, height=height)
 
 
 def _panel(
