@@ -1,0 +1,30 @@
+"""Save the README's pictures of a scan report: ``python -m tools.report_pictures REPORT.html``."""
+
+import argparse
+import shutil
+from pathlib import Path
+
+from playwright.sync_api import sync_playwright
+
+_WIDTH = 1100
+
+
+def main() -> None:
+    """Save a light and a dark picture of the report, from its top to the end of its first finding."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("report", type=Path)
+    parser.add_argument("--out", type=Path, default=Path("docs/pictures"))
+    args = parser.parse_args()
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
+        page = browser.new_page(viewport={"width": _WIDTH, "height": 900})
+        page.goto(args.report.absolute().as_uri())
+        bottom = page.locator("#finding-1").evaluate("card => card.getBoundingClientRect().bottom")
+        page.set_viewport_size({"width": _WIDTH, "height": round(bottom) + 14})
+        for scheme in ("light", "dark"):
+            page.emulate_media(color_scheme=scheme)
+            page.screenshot(path=args.out / f"report-{scheme}.png")
+
+
+if __name__ == "__main__":
+    main()
