@@ -26,7 +26,7 @@ _SUSPECTED_FROM: Final = 0.5
 #: A neighbour is cleared up to this probability.
 _CLEARED_UP_TO: Final = 0.1
 #: Smaller slowdowns on other nodes are not mentioned.
-_MIN_REMOTE_SLOWDOWN: Final = 0.05
+MIN_REMOTE_SLOWDOWN: Final = 0.05
 _DAY_S: Final = 86_400.0
 
 NO_CALLS_NOTE: Final = (
@@ -56,7 +56,7 @@ _SHARED_CAUSE_ADVICE: Final = (
     "It is slower while the other workload is busy on any node, so moving it will not help. Look for a disk, network"
     " link or backend that both use."
 )
-_RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
+RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +68,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
             for which no neighbour is to blame.
         victim: The workload that is slow.
         aggressor: The noisy neighbour, or "" for other causes.
-        slowdown: Slowdown next to one busy pod of the aggressor, or one running activation of a function.
+        slowdown: Slowdown next to one busy pod of the aggressor, or one running activation of a function. For a
+            workload's own causes, it is the slowdown in the worst periods.
         low: Lower end of the 90 % interval.
         high: Upper end of the 90 % interval.
         probability: Probability that the slowdown exceeds the minimum effect.
@@ -308,7 +309,7 @@ def _activation_cost(pair: Row, profile: Row, base_ms: float | None) -> dict[str
 
 def _describe_neighbour(rank: int, row: Row, single_node: bool) -> Finding:
     victim, aggressor, resource = row["victim"], row["aggressor"], row["resource"] or ""
-    usage = f"{_RESOURCE_NAMES.get(resource, 'resource')} usage"
+    usage = f"{RESOURCE_NAMES.get(resource, 'resource')} usage"
     if single_node:
         action, advice = "add_node", f"There is only one node. Add another, or limit the aggressor's {usage}."
     elif victim == aggressor:
@@ -317,7 +318,7 @@ def _describe_neighbour(rank: int, row: Row, single_node: bool) -> Finding:
         action, advice = "limit_aggressor", f"A DaemonSet runs on every node, so limit the aggressor's {usage}."
     else:
         action, advice = "anti_affinity", "Keep the two on different nodes with pod anti-affinity."
-    remote = row["remote_slowdown"] if (row["remote_slowdown"] or 0.0) >= _MIN_REMOTE_SLOWDOWN else None
+    remote = row["remote_slowdown"] if (row["remote_slowdown"] or 0.0) >= MIN_REMOTE_SLOWDOWN else None
     if remote is not None:
         advice += (
             f" Replicas on other nodes also slow down, by {format_change(remote)}. Moving pods will not remove that"

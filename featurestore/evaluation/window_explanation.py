@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from featurestore.evaluation.findings import MIN_REMOTE_SLOWDOWN, RESOURCE_NAMES
 from featurestore.evaluation.pair_explanation import UNDECIDED, Row, format_percent, format_slowdown, format_verdict
 from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
 
@@ -20,10 +21,6 @@ OWN_CAUSES: Mapping[str, tuple[str, str]] = {
 
 #: Printed with every estimate that is based on CPU pressure.
 WEAKER_EVIDENCE = "weaker evidence: based on CPU pressure, because the victim reports no request latency"
-
-_RESOURCE_NAMES = {"cpu": "CPU", "network": "network", "disk": "disk"}
-#: A slowdown on other nodes is mentioned if it is at least this large.
-_MIN_REMOTE_SLOWDOWN = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +136,7 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
         yield f"replicas of {victim} on other nodes served as the comparison at the same moments"
     if not _interferes(pair):
         return
-    if resource := _RESOURCE_NAMES.get(details.get("resource") or ""):
+    if resource := RESOURCE_NAMES.get(details.get("resource") or ""):
         yield f"the slowdown follows the {resource} usage of {aggressor} most closely"
     if pair["signal"] != "cpu_pressure" and details.get("affected_share") is not None:
         yield f"{format_percent(details['affected_share'])} of the requests ran next to the busy aggressor"
@@ -153,7 +150,7 @@ def _give_advice(facts: WindowPairFacts) -> Iterator[str]:
     if _interferes(pair):
         apart = f"the replicas of {victim}" if victim == aggressor else f"{victim} and {aggressor}"
         yield f"keep {apart} on different nodes; colocate recommend writes the anti-affinity"
-    if (remote := facts.details.get("remote_slowdown") or 0.0) >= _MIN_REMOTE_SLOWDOWN:
+    if (remote := facts.details.get("remote_slowdown") or 0.0) >= MIN_REMOTE_SLOWDOWN:
         yield (
             f"replicas on other nodes also slow down by {format_slowdown(remote)} while {aggressor} is busy, which"
             " moving a pod will not remove; look for a shared disk or backend"

@@ -210,7 +210,7 @@ def _other_causes(causes: Sequence[Finding], names: Names) -> Element:
         (
             _name(finding.victim, names),
             wording.capitalize(f"{wording.CAUSES[finding.cause]} {names[finding.related]}".rstrip()),
-            format_change(finding.slowdown),
+            wording.format_other_slowdown(finding),
             element("span", "", finding.advice, *_badges(finding)),
         )
         for finding in causes[:MAX_ROWS]

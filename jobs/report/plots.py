@@ -5,7 +5,7 @@ Horizontal positions are percentages, so a plot fills any width while its text k
 """
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 from xml.etree.ElementTree import Element
@@ -88,7 +88,7 @@ def _busy_bands(series: Series) -> Iterator[Element]:
 
 def _panel(
     series: Series,
-    lines: dict[str, Values],
+    lines: Mapping[str, Values],
     box: tuple[int, int],
     format_value: Callable[[float], str],
     ticks: Sequence[float],

@@ -125,11 +125,11 @@ def _other_causes(causes: Sequence[Finding], names: Names, limit: int) -> list[t
         entries = [
             names[finding.victim]
             + (f" with {names[finding.related]}" if finding.related else "")
-            + ("" if finding.slowdown is None else f" ({format_change(finding.slowdown)})")
+            + ("" if finding.slowdown is None else f" ({wording.format_other_slowdown(finding)})")
             for finding in group
         ]
         label = cause.replace("_", " ").replace("cpu", "CPU")
-        rows.append((label, f"{wording.join_names(entries, max(1, limit // 2))}. {group[0].advice}"))
+        rows.append((label, f"{wording.join_names(entries, max(1, limit // 3))}. {group[0].advice}"))
     return rows
 
 

@@ -4,7 +4,7 @@ from collections import defaultdict
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.evaluation.findings import Finding, Findings
+from featurestore.evaluation.findings import Finding, Findings, format_change
 from pipeline.timestamp_format import format_minute
 
 CAUSES: Final = {
@@ -31,6 +31,11 @@ def format_duration(seconds: float) -> str:
         if seconds < limit:
             return f"{_two_digits(seconds / length)} {unit}"
     return f"{_two_digits(seconds / 86_400)} d"
+
+
+def format_other_slowdown(finding: Finding) -> str:
+    """Format a slowdown that no neighbour causes. A workload's own causes are measured in its worst periods."""
+    return format_change(finding.slowdown) if finding.related else f"up to {format_change(finding.slowdown)}"
 
 
 def format_cost(finding: Finding) -> str:

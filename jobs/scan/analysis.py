@@ -20,7 +20,7 @@ from featurestore.training.plot_data import MAX_PLOTS, build_plots
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
 from jobs.learn import training_config
-from jobs.scan.history import ScanHistory, ScanOptions, read_history
+from jobs.scan.history import ScanHistory, ScanOptions, open_history
 from pipeline.records import Window
 
 #: The columns of ``scan -o csv``.
@@ -57,8 +57,8 @@ def run_scan(options: ScanOptions, start_task: StartTask = lambda name, unit: no
         SourceError: If a query fails.
     """
     reading = start_task("reading Prometheus", "minutes")
-    history = read_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60))
-    return analyze_history(history, options.namespaces, start_task("analysing", "workloads"))
+    with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60)) as history:
+        return analyze_history(history, options.namespaces, start_task("analysing", "workloads"))
 
 
 def analyze_history(

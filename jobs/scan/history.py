@@ -142,7 +142,16 @@ def default_cache_directory() -> Path:
 def read_history(
     options: ScanOptions, progress: Progress = lambda done, total: None, *, now: datetime | None = None
 ) -> ScanHistory:
+    """Return the history of `open_history`. Another scan of the same server may change its store afterwards."""
+    with open_history(options, progress, now=now) as history:
+        return history
+
+
+@contextmanager
+def open_history(options: ScanOptions, progress: Progress, *, now: datetime | None = None) -> Iterator[ScanHistory]:
     """Read a cluster's windows from Prometheus, except those that an earlier scan has cached.
+
+    Other scans that use the same cache wait until the context ends.
 
     For a fixed `options.until` in the past and an empty cache, the requests are the same in every run.
 
@@ -178,7 +187,7 @@ def read_history(
             raise
         view = _read_cluster(options, now)
         cache.fill(grids, view, progress)
-        return cache.describe(source, since, until, view, options.namespaces)
+        yield cache.describe(source, since, until, view, options.namespaces)
 
 
 def _validate(options: ScanOptions) -> QueryOptions:

@@ -23,12 +23,14 @@ pytestmark = [needs_prometheus, pytest.mark.prometheus]
 END = datetime(2026, 3, 2, 11, 55, tzinfo=UTC)
 LENGTH_S, SCRAPE_S = 6480, 15
 WEB, HOG, INNOCENT = "shop/deployment/web", "batch/deployment/hog", "batch/deployment/innocent"
+DATABASE = "data/deployment/database"
 #: The true slowdown of `WEB` while `HOG` is busy on its node.
 SLOWDOWN = 0.6
 
 
 class Case(NamedTuple):
     web_nodes: tuple[str, ...] = ("n1", "n2")
+    database_node: str = "n2"
     latency: bool = True
     kube_state_metrics: bool = True
 
@@ -36,7 +38,7 @@ class Case(NamedTuple):
 CASES = {
     "complete": Case(),
     "no-latency": Case(latency=False),
-    "one-node": Case(web_nodes=("n1", "n1")),
+    "one-node": Case(web_nodes=("n1", "n1"), database_node="n1"),
     "one-replica": Case(web_nodes=("n1",)),
     "no-owners": Case(kube_state_metrics=False),
 }
@@ -70,6 +72,7 @@ def write_history(path: Path) -> None:
     for cluster, case in CASES.items():
         for workload, is_busy in busy.items():
             add_pod(cluster, workload, "x2x7k", "n1", 1.0 * is_busy)
+        add_pod(cluster, DATABASE, "x2x7k", case.database_node, 0.3)
         for suffix, node in zip(("x2x7k", "q4z9m"), case.web_nodes, strict=False):
             pod = add_pod(cluster, WEB, suffix, node, 0.2)
             requests = rng.poisson(300, len(times))
@@ -132,7 +135,7 @@ def test_names_the_aggressor_and_clears_the_innocent_neighbour(scan: Scan, tmp_p
     assert finding["latency_cost_s_per_day"] == pytest.approx(86_400 / 3 * 20 * 0.012, rel=0.3)
     assert [group["workloads"] for group in report["neighbours"] if group["verdict"] == "cleared"] == [[INNOCENT]]
     assert {entry["workload"]: entry["reason"] for entry in report["not_assessed"]} == dict.fromkeys(
-        (HOG, INNOCENT), "no_latency_signal"
+        (HOG, INNOCENT, DATABASE), "no_latency_signal"
     )
     [row] = csv.DictReader(io.StringIO(scan("complete", "-o", "csv").out))
     assert (list(row), float(row["slowdown"])) == (list(finding), pytest.approx(finding["slowdown"]))
@@ -158,7 +161,7 @@ def test_namespace_selects_victims_but_not_aggressors(scan: Scan) -> None:
 
 @pytest.mark.parametrize(
     ("case", "action", "note"),
-    [("one-node", "add_node", "one node"), ("one-replica", "add_node", "one node"),
+    [("one-node", "add_node", "one node"), ("one-replica", "anti_affinity", "mesh"),
      ("no-owners", "anti_affinity", "kube-state-metrics")],
 )  # fmt: skip
 def test_incomplete_cluster_gives_the_finding_and_says_what_is_missing(

@@ -73,9 +73,26 @@ async function submit(cluster, onError) {
   }
 }
 
+const KINDS = new Map(["Deployment", "StatefulSet", "CronJob", "Job"].map((kind) => [kind.toLowerCase(), kind]));
+
+/** Return the manifest of a pod that belongs to the named workload or function. */
 function example(name) {
   const [namespace, ...rest] = (name || "guest/hello").split("/");
   const quote = (value) => JSON.stringify(value);
+  const kind = rest.length === 2 ? KINDS.get(rest[0]) : undefined;
+  if (kind) {
+    return `apiVersion: v1
+kind: Pod
+metadata:
+  name: example
+  namespace: ${quote(namespace)}
+  ownerReferences:
+  - {kind: ${kind}, name: ${quote(rest[1])}, controller: true}
+spec:
+  containers:
+  - {name: app, image: example}
+`;
+  }
   return `apiVersion: v1
 kind: Pod
 metadata:
@@ -93,7 +110,7 @@ spec:
 `;
 }
 
-/** Set up the form. `cluster` returns the selected cluster; `strongest` returns a function name for the example. */
+/** Set up the form. `cluster` returns the selected cluster; `strongest` returns a workload name for the example. */
 export function start(cluster, strongest, onError) {
   byId("recommend-form").addEventListener("submit", (event) => {
     event.preventDefault();
