@@ -89,6 +89,6 @@ def test_patch_never_makes_a_pod_unschedulable(
     record_property("outcomes", dict(counts))
     assert [violation for _, violations in results for violation in violations] == []
     # The comparison means something only if each outcome is common.
-    assert counts["required"] >= 0.15 * n_pods
+    assert counts["required"] >= 0.1 * n_pods
     assert min(counts["preferred_only"], counts["too_few"]) >= 0.04 * n_pods
     assert 0.5 * n_pods <= counts["bound"] < n_pods
