@@ -434,7 +434,7 @@ def _steer(
     if request.static:
         lasting = static_weights(spreadings, _heaviest_anti_affinity(terms), len(combined.order) or None)
         weights = list(map(max, weights, lasting))
-    message = "anti-affinity among the replicas keeps them spread, even if some must share a node with an aggressor"
+    message = "anti-affinity among the replicas keeps them spread, even if some must run on a less suitable node"
     notes = (Reason("spreading", message),) if any(weights) else ()
     return _TermPlan(tuple(spreading_terms(spreadings, weights)), top_nodes, notes)
 

@@ -248,8 +248,8 @@ class Advice:
         hard: If False, `candidates` is ignored when it would leave too few nodes.
         fallback_terms: Replaces `terms` if `candidates` is ignored.
         details: Returns the rule's own section of the recommendation.
-        penalties: Returns, for each node, the sum of the weights of the rule's learned anti-affinity terms over the
-            pods on it, or None if there are no such terms.
+        penalties: Returns, for each node, the sum of the weights of the rule's preferred pod terms over the pods
+            there, with affinity counted as negative. None means that the terms need not keep replicas spread.
     """
 
     rule: str

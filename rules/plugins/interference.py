@@ -341,8 +341,7 @@ def _penalties(weights: Mapping[int, int], function: int, view: View, policy: Po
     for other, weight in others.items():
         pods = view.pods.running.for_function(other)
         penalties[pods.node] += weight * pods.pods
-    domains = view.nodes.domains(policy.topology_key) + 1  # Nodes without the label get 0, and no penalty.
-    return np.where(domains > 0, np.bincount(domains, penalties)[domains], 0.0)
+    return view.nodes.sum_by_domain(policy.topology_key, penalties)
 
 
 def _term_labels(term: PodTerm, bare_actions: tuple[str, ...], policy: Policy) -> frozenset[Label]:

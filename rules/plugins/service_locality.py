@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from featurestore.array_types import Mask
+from featurestore.array_types import Floats
 from pipeline.records import Requirement
 from rules.framework.advice import Advice, Expression, PodTerm, Reason, Term, empty_advice
 from rules.framework.request import Request
@@ -24,7 +24,7 @@ def prefer_service_locality(request: Request, view: View, policy: Policy) -> Adv
     services, pod_namespace = request.constraints.services, request.pod.namespace
     if not services:
         return empty_advice(NAME)
-    grades = np.zeros(len(view.nodes))
+    grades, penalties = np.zeros(len(view.nodes)), np.zeros(len(view.nodes))
     terms: list[Term] = []
     messages = []
     for service in services:
@@ -40,18 +40,26 @@ def prefer_service_locality(request: Request, view: View, policy: Policy) -> Adv
         elif not selector:
             messages.append(f"service {service} is ignored, because it was not found or has no selector")
         else:
-            near = _nodes_near_service(namespace, selector, view, policy)
+            nearby_pods = _count_nearby_pods(namespace, selector, view, policy)
+            near = nearby_pods > 0
+            penalties -= _WEIGHT * nearby_pods
             grades += near / len(services)
             expressions = tuple(Expression(key, "In", (value,)) for key, value in sorted(selector.items()))
             terms.append(PodTerm(False, expressions, policy.topology_key, _WEIGHT, namespace=other_namespace))
             messages.append(f"uses service {service}: prefers the {np.count_nonzero(near)} nodes near its pods")
     scores = grades_to_scores("preferences", grades, share=0.2) if grades.any() else None
-    return Advice(NAME, scores=scores, terms=tuple(terms), reasons=lambda: [Reason(NAME, m) for m in messages])
+    return Advice(
+        NAME,
+        scores=scores,
+        terms=tuple(terms),
+        reasons=lambda: [Reason(NAME, m) for m in messages],
+        penalties=lambda: penalties,
+    )
 
 
-def _nodes_near_service(namespace: str, selector: Mapping[str, str], view: View, policy: Policy) -> Mask:
-    """Return a mask of the nodes whose topology domain has a pod of the Service."""
+def _count_nearby_pods(namespace: str, selector: Mapping[str, str], view: View, policy: Policy) -> Floats:
+    """Return the number of the Service's pods in each node's topology domain."""
     requirements = tuple(Requirement(key, "In", (value,)) for key, value in sorted(selector.items()))
     groups = view.pods.groups
     counts = groups.count_by_node(groups.index.select_in_namespace(requirements, namespace), len(view.nodes))
-    return view.nodes.expand_to_domains(policy.topology_key, counts > 0)
+    return view.nodes.sum_by_domain(policy.topology_key, counts.astype(np.float64))

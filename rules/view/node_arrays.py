@@ -94,6 +94,11 @@ class Nodes:
         mask[has_domain] = occupied[domains[has_domain]]
         return mask
 
+    def sum_by_domain(self, topology_key: str, values: Floats) -> Floats:
+        """Return, for each node, the sum of the values of all nodes in its topology domain, or 0 if it has none."""
+        domains = self.domains(topology_key) + 1
+        return np.where(domains > 0, np.bincount(domains, values)[domains], 0.0)
+
     def label(self, key: str, node: int) -> str | None:
         """Return the value of a label on the node with this index, or None."""
         column = self.labels.get(key)

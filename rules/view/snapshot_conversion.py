@@ -126,16 +126,17 @@ def fill_placement_functions(
 
 def fill_placement_workloads(table: pa.Table, workloads: Workloads) -> pa.Table:
     """Set the function of each remaining pod in the snapshot's table of pods to its workload, if that is known."""
-    missing = np.flatnonzero(_is_empty(table["function"]))
-    if not workloads.names or not missing.size:
+    if not workloads.names:
         return table
-    functions = table["function"].cast(pa.string()).to_numpy()
-    pods = iter_rows(table.take(missing), ("namespace", "pod", "labels", "workload"))
-    for row, pod in zip(missing.tolist(), pods, strict=True):
-        if pod["workload"] in workloads.names:
-            functions[row] = pod["workload"]
-        elif not pod["workload"]:
-            functions[row] = workloads.find(pod["namespace"], pod["pod"], _LABELS.decode(pod["labels"] or "{}"))
+    missing, names = _is_empty(table["function"]), sorted(workloads.names)
+    functions, workload = table["function"].cast(pa.string()).to_numpy(), _lookup(table["workload"], names)
+    named = missing & (workload >= 0)
+    functions[named] = np.array(names, dtype=np.object_)[workload[named]]
+    unnamed = np.flatnonzero(missing & _is_empty(table["workload"]))
+    for row, pod in zip(
+        unnamed.tolist(), iter_rows(table.take(unnamed), ("namespace", "pod", "labels")), strict=True
+    ):
+        functions[row] = workloads.find(pod["namespace"], pod["pod"], _LABELS.decode(pod["labels"] or "{}"))
     return table.set_column(table.column_names.index("function"), "function", pa.array(functions, pa.string()))
 
 

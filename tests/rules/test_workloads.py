@@ -10,6 +10,7 @@ from pipeline.records import Pod
 from rules.gitops import build_workload_patch
 from rules.recommend import Recommendation
 from rules.view.updates import Changes, apply_changes
+from rules.view.view import load_view
 from tests.support.pod_validation import assert_valid_pod
 from tests.support.scenarios import (
     NOW,
@@ -210,6 +211,31 @@ def test_replicas_of_a_function_get_no_node_ranking():
     assert pod_from_mapping(manifest).owner_kind == "ReplicaSet"
     assert recommendation.function == "hello"
     assert recommendation.affinity == {}
+
+
+def test_affinity_to_a_service_does_not_put_all_replicas_on_its_node():
+    manifest = replica("shop/deployment/hello")
+    manifest["metadata"]["annotations"] = {"workflow": "w"}
+    workflow = make_workflow({"name": "hello"}, usesService="hog")
+    scenario = cluster(
+        n_zones=1, functions=("hello",), workflows=[workflow], services={("shop", "hog"): {"app": "hog"}}
+    )
+    recommendation = scenario.advise(manifest)
+    [attraction] = recommendation.affinity["podAffinity"][PREFERRED]
+    assert sum(term["weight"] for term in preferred(recommendation)) > attraction["weight"]
+
+
+@pytest.mark.parametrize("owner_recorded", [True, False])
+def test_snapshot_alone_shows_where_a_workload_runs(owner_recorded):
+    snapshot = cluster().snapshot()
+    if owner_recorded:
+        placements = snapshot["placements"]
+        rows = [{**row, "labels": "{}", "workload": HOG} for row in placements.to_pylist()]
+        snapshot = replace(
+            snapshot, tables={**snapshot.tables, "placements": placements.from_pylist(rows, placements.schema)}
+        )
+    view = load_view(snapshot, "c1", NOW)
+    assert view.pods.running.for_function(view.functions.index[HOG]).node.tolist() == [0]
 
 
 JSON_SELECTORS = {WEB: '{"matchLabels":{"app":"web"}}', ETL: '{"matchLabels":{"app":"etl"}}', HOG: None}
