@@ -143,7 +143,7 @@ def static_weights(spreadings: Sequence[Spreading], penalty: int, n_nodes: int |
         penalty: The largest weight among the patch's other terms.
         n_nodes: The number of nodes on which the pods can run, or None if it is unknown.
     """
-    weights = []
+    weights: list[int] = []
     for spreading in spreadings:
         if spreading.declared:
             # A zone that has a free node costs nothing, so only a node's skew is certain to be at risk.

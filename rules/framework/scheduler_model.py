@@ -10,7 +10,7 @@ here as well, because they depend on replicas that are admitted but not yet boun
 The webhook's cache key (``jobs/server/webhook/response_cache.py``) must cover every field that is read here.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from rules.framework.advice import user_terms
@@ -36,13 +36,18 @@ def find_unmodelled_constraints(pod: Mapping[str, Any], label_prefix: str) -> tu
     return tuple(_find(pod, pod.get("spec") or {}, label_prefix))
 
 
+def has_unmodelled_volume(volumes: Iterable[Mapping[str, object]]) -> bool:
+    """Return whether any of a pod's volumes is of a type that can restrict its nodes."""
+    return not all(map(_NEUTRAL_VOLUME_FIELDS.issuperset, volumes))
+
+
 def _find(pod: Mapping[str, Any], spec: Mapping[str, Any], label_prefix: str) -> Iterator[str]:
     containers = (*(spec.get("containers") or ()), *(spec.get("initContainers") or ()))
     # With hostNetwork, the API server copies each containerPort to hostPort.
     ports = (port for container in containers for port in container.get("ports") or ())
     if any(spec.get("hostNetwork") or port.get("hostPort") for port in ports):
         yield "a host port"
-    if any(not _NEUTRAL_VOLUME_FIELDS.issuperset(volume) for volume in spec.get("volumes") or ()):
+    if has_unmodelled_volume(spec.get("volumes") or ()):
         yield "a volume that may be tied to nodes"
     if spec.get("resourceClaims"):
         yield "a resource claim"

@@ -21,6 +21,7 @@ from pipeline.records import Pod
 from rules.affinity.replica_spreading import replica_selector
 from rules.framework.function_identity import identify
 from rules.framework.request import MIRROR_ANNOTATION
+from rules.framework.scheduler_model import has_unmodelled_volume
 from rules.hosts.label_keys import JOB_LABEL, LABEL_PREFIX
 from rules.hpa.plugin import ConsumerIndex
 from rules.recommend import Evaluation
@@ -326,8 +327,7 @@ def build_cache_key(pod: PodKeyFields, namespace: str, view: View, policy: Polic
         owner_kind,
         # Without the owner's selector, the labels select the pod's replicas.
         replica_selector(labels, policy.label_prefix) if owner_kind and advised else None,
-        # Only the types of volumes matter. Their names are often random.
-        frozenset().union(*spec.volumes) if spec.volumes else None,
+        has_unmodelled_volume(spec.volumes or ()),
         True if spec.node_name else spec.node_name,
         not has_action_label and is_prewarm_pod(pod.name),
         has_action_label,

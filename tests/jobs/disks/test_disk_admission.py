@@ -157,7 +157,7 @@ def test_claims_are_ignored_if_disks_are_disabled(api):
     off = make_decider(None)
     with_claim, without = admitted(off, mounting("large"), 1), admitted(off, mounting(), 1)
     assert with_claim["spec"].get("affinity") == without["spec"].get("affinity")
-    assert len(off.cache) == 1
+    assert len(off.cache) == 2, "the response is cached, but a claim rules out learned required terms"
 
 
 def test_unknown_claim_adds_no_terms(api):
