@@ -1,4 +1,4 @@
-# make demo      run the pipeline on a recorded cluster (ARGS=--serve keeps the web UI running)
+# make demo      analyse two real recordings and write demo-report.html (ARGS=--serve starts the web UI)
 # make test      static checks and the fast tests; needs only Python 3.11 and make
 # make test-all  also the slow tests and those that need other programs; see CONTRIBUTING.md
 # make image     build the container image
@@ -51,7 +51,7 @@ $(INSTALLED_SPARK): $(INSTALLED_DEV)
 	@touch $@
 
 demo: $(INSTALLED)
-	@$(BIN)/colocate demo $(ARGS)
+	@$(BIN)/colocate demo --html demo-report.html $(ARGS)
 
 lint: $(INSTALLED_DEV)
 	$(BIN)/ruff check .

@@ -47,17 +47,21 @@ def demo(
     swap: Annotated[
         tuple[str, str] | None, typer.Option("--swap", help="swap the names of two functions in the recording")
     ] = None,
+    html: Annotated[
+        Path | None,
+        typer.Option("--html", metavar="FILE", help="write the scan's report; default: report.html in --directory"),
+    ] = None,
     verbose: Annotated[
         bool,
         typer.Option("--verbose", "-v", help="also show the collected data, all reasons and a consistent region"),
     ] = False,
 ) -> None:
-    """Analyse a recorded cluster and recommend a placement."""
+    """Find the noisy neighbours in two real recordings and recommend a placement."""
     from jobs.demo.run import run_demo
     from jobs.runtime.signals import run_and_exit_cleanly
 
     def run() -> int:
-        return run_demo(directory=directory, serve=serve, port=port, swap=swap, verbose=verbose)
+        return run_demo(directory=directory, serve=serve, port=port, swap=swap, html=html, verbose=verbose)
 
     raise typer.Exit(run_and_exit_cleanly(run) if serve else run())
 

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
@@ -64,10 +65,7 @@ _NAMESPACES = "/api/v1/namespaces"
 
 
 def kubernetes_handler(recording: Recording, closing: threading.Event) -> JsonHandler:
-    """Create a handler that lists the recorded nodes, pods and namespaces.
-
-    A watch returns no events. It ends at its timeout, or when `closing` is set.
-    """
+    """Create a `list_handler` for the recorded nodes, pods and namespaces."""
     namespaces = sorted({pod["metadata"]["namespace"] for pod in recording.pods})
     lists: Mapping[str, tuple[str, Sequence[Any]]] = {
         _NODES: ("Node", recording.nodes),
@@ -78,6 +76,14 @@ def kubernetes_handler(recording: Recording, closing: threading.Event) -> JsonHa
             [{"metadata": {"name": name, "labels": {"kubernetes.io/metadata.name": name}}} for name in namespaces],
         ),
     }
+    return list_handler(lists, closing)
+
+
+def list_handler(lists: Mapping[str, tuple[str, Sequence[Any]]], closing: threading.Event) -> JsonHandler:
+    """Create a handler that lists Kubernetes objects, given the kind and the objects of each API path.
+
+    A watch returns no events. It ends at its timeout, or when `closing` is set.
+    """
 
     def handle(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
         if path not in lists:
@@ -101,6 +107,22 @@ def kubernetes_handler(recording: Recording, closing: threading.Event) -> JsonHa
         return 200, json.dumps(page).encode()
 
     return handle
+
+
+def write_kubeconfig(directory: Path, server: str) -> Path:
+    """Write a kubeconfig for a fake API server into a directory, and return its path."""
+    name = "recorded"
+    kubeconfig = {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "current-context": name,
+        "clusters": [{"name": name, "cluster": {"server": server}}],
+        "users": [{"name": name, "user": {}}],
+        "contexts": [{"name": name, "context": {"cluster": name, "user": name}}],
+    }
+    path = directory / "kubeconfig.json"
+    path.write_text(json.dumps(kubeconfig), encoding="utf-8")
+    return path
 
 
 def prometheus_handler(responses: Mapping[RangeQuery, str]) -> JsonHandler:

@@ -3,19 +3,25 @@
 import os
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Collection, Sequence
 from datetime import datetime
 from pathlib import Path
 
+from featurestore.evaluation.findings import Findings, shorten_names
 from featurestore.features.resource_profiles import RESOURCES
 from jobs.demo.recording import Recording
 from jobs.demo.replay_environment import CLUSTER
 from jobs.demo.results import DemoResult, PairComparison, count_consistent, count_detections, most_harmless_pair
+from jobs.demo.service_scan import THRESHOLD, ServiceRecording, count_scan_detections
 from jobs.manifest_recommendation import format_recommendation
+from jobs.report.terminal import render_summary
 from jobs.runtime.text_wrapping import wrap_text
 
 #: Number of interfering pairs in the table, by default and with ``--verbose``.
-_PAIRS, _VERBOSE_PAIRS = 5, 10
+_PAIRS, _VERBOSE_PAIRS = 2, 10
+#: Number of findings of the scan in the table.
+_FINDINGS = 6
 
 
 def print_line(text: str = "") -> None:
@@ -23,10 +29,39 @@ def print_line(text: str = "") -> None:
     _write(wrap_text(text))
 
 
-def print_introduction(recording: Recording) -> None:
-    """Say what the demo is about to analyse."""
+def print_scan_introduction(recording: ServiceRecording) -> None:
+    """Say what the demo is about to scan."""
+    kinds = Counter(item["kind"] for item in recording.objects)
+    minutes = (recording.until - recording.since).total_seconds() / 60
     print_line(
-        f"Analysing a recorded cluster: {len(recording.activations):,} activations of"
+        f"1. Scanning {minutes:.0f} minutes of Prometheus data, recorded from {kinds['Deployment']} Deployments on"
+        f" {kinds['Node']} real nodes."
+    )
+
+
+def print_scan(recording: ServiceRecording, findings: Findings, html: Path | None, *, verbose: bool) -> None:
+    """Print the scan's most costly findings next to the directly measured slowdowns."""
+    if verbose:
+        _write(f"\n{render_summary(findings).rstrip()}")
+    names = shorten_names(findings)
+    rows = []
+    for finding in findings.findings[:_FINDINGS]:
+        measured = recording.measured.get((finding.victim, finding.aggressor))
+        learned = (_percent(finding.slowdown or 0.0), _interval(finding.low or 0.0, finding.high or 0.0))
+        truth = "-" if measured is None else _percent(measured["slowdown"])
+        rows.append((names[finding.victim], names[finding.aggressor], *learned, truth))
+    _print_table("", ("victim", "aggressor", "slowdown", "90 % interval", "measured directly"), rows, range(2, 5))
+    print_line()
+    print_line(_describe_detections(count_scan_detections(recording, findings.findings), THRESHOLD))
+    report = "Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}"
+    _write(wrap_text(f"Keep these pairs apart with pod anti-affinity. {report}"))
+
+
+def print_introduction(recording: Recording) -> None:
+    """Say which recording of functions the demo is about to analyse."""
+    print_line()
+    print_line(
+        f"2. Learning from an OpenWhisk recording: {len(recording.activations):,} activations of"
         f" {len(recording.manifest['functions'])} functions on {len(recording.nodes)} nodes."
     )
 
@@ -52,17 +87,13 @@ def print_pairs(result: DemoResult, *, verbose: bool) -> None:
     if (harmless := most_harmless_pair(result.pairs, threshold)) is not None:
         pairs.append(harmless)
     _print_table(
-        "Slowdown of a victim while an aggressor runs on its node (the strongest pairs and a harmless one):",
-        ("victim", "aggressor", "learned", "90 % interval", "measured directly", *(("90 % interval",) * verbose)),
+        "The strongest pairs and a harmless one:" if verbose else "",
+        ("victim", "aggressor", "slowdown", "90 % interval", "measured directly", *(("90 % interval",) * verbose)),
         [_pair_row(pair, verbose) for pair in pairs],
         right_aligned=range(2, 6),
     )
-    detected, interfering, false_alarms, harmless_count = count_detections(result.pairs, threshold)
     print_line()
-    print_line(
-        f"The model found {detected} of the {interfering} pairs measured above {_percent(threshold)}, and flagged"
-        f" {false_alarms} of the {harmless_count} pairs below."
-    )
+    print_line(_describe_detections(count_detections(result.pairs, threshold), threshold))
     if verbose:
         consistent, compared = count_consistent(result.pairs)
         print_line(f"{consistent} of {compared} estimates agree with the measurement within the 90 % intervals.")
@@ -106,14 +137,24 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
 def print_next_steps(settings_file: Path | None, *, verbose: bool) -> None:
     """Say how to see more. `settings_file` is None if the demo's files are temporary."""
     if not verbose:
-        print_line("Add --verbose for details, or --serve for the web UI.")
+        print_line("The demo analyses two real recordings. Add --verbose for details, or --serve for the web UI.")
     if settings_file is not None:
         _write(f"Explore the stored results: {colocate_command()} --config {settings_file} interference")
+    if settings_file is not None or not verbose:
+        print_line()
 
 
 def colocate_command() -> str:
     """Return ``colocate`` if it is on the PATH, or else its relative path."""
     return "colocate" if shutil.which("colocate") else os.path.relpath(Path(sys.executable).with_name("colocate"))
+
+
+def _describe_detections(counts: tuple[int, int, int, int], threshold: float) -> str:
+    detected, harmful, false_alarms, harmless = counts
+    return (
+        f"Found {detected} of the {harmful} pairs measured clearly above {_percent(threshold)}, and flagged"
+        f" {false_alarms} of the {harmless} clearly below."
+    )
 
 
 def _print_collection(result: DemoResult) -> None:
@@ -171,8 +212,9 @@ def _print_table(
     title: str, headers: Sequence[str], rows: Sequence[Sequence[str]], right_aligned: Collection[int] = ()
 ) -> None:
     print_line()
-    print_line(title)
-    print_line()
+    if title:
+        print_line(title)
+        print_line()
     widths = [max(map(len, column)) for column in zip(headers, *rows, strict=True)]
     for row in (headers, *rows):
         cells = (

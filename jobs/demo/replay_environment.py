@@ -85,8 +85,7 @@ def replay(
                 serve_json(fake_servers.prometheus_handler(recording.prometheus_responses))
             )
         platform = servers.enter_context(fake_openwhisk.serve(recording.activations, keys))
-        kubeconfig = directory / "kubeconfig.json"
-        kubeconfig.write_text(json.dumps(_kubeconfig(cluster)), encoding="utf-8")
+        kubeconfig = fake_servers.write_kubeconfig(directory, cluster)
         settings = directory / "colocate.toml"
         text = _SETTINGS.format(
             path=_toml_string(directory / "colocation.duckdb"),
@@ -114,14 +113,3 @@ def _window_hours(recording: Recording) -> int:
 def _toml_string(path: Path) -> str:
     """Quote a path for TOML, which accepts JSON's escape sequences."""
     return json.dumps(str(path.resolve()))
-
-
-def _kubeconfig(server: str) -> dict[str, object]:
-    return {
-        "apiVersion": "v1",
-        "kind": "Config",
-        "current-context": CLUSTER,
-        "clusters": [{"name": CLUSTER, "cluster": {"server": server}}],
-        "users": [{"name": CLUSTER, "user": {}}],
-        "contexts": [{"name": CLUSTER, "context": {"cluster": CLUSTER, "user": CLUSTER}}],
-    }

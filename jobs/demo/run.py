@@ -1,9 +1,10 @@
-"""Run the whole pipeline on the recorded cluster: collect, learn and recommend."""
+"""Run the demo: scan a recording of services, then collect, learn and recommend on a recording of functions."""
 
 import os
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -11,13 +12,14 @@ from typing import Any
 from featurestore.registry import snapshot_file
 from jobs import collect, config, learn
 from jobs.config import client_factories
-from jobs.demo import output
+from jobs.demo import output, service_scan
 from jobs.demo.recording import Recording, load_recording
 from jobs.demo.replay_environment import CLUSTER, collection_time, replay
 from jobs.demo.results import DemoResult, compare_pairs, strongest_pair
 from jobs.manifest_recommendation import evaluate_manifest
 from jobs.runtime import listen_socket
 from jobs.runtime.manifest_pods import Manifest
+from jobs.scan import output_files
 
 
 def run_demo(
@@ -26,6 +28,7 @@ def run_demo(
     serve: bool = False,
     port: int | None = None,
     swap: tuple[str, str] | None = None,
+    html: Path | None = None,
     verbose: bool = False,
 ) -> int:
     """Run the demo, print its results and return the exit code.
@@ -35,6 +38,7 @@ def run_demo(
         serve: Whether to run the server afterwards, until it is interrupted.
         port: Port of the server, or None for the default.
         swap: Two functions whose names are swapped in the recording, to show that the results come from the data.
+        html: File for the report of the scan. Defaults to ``report.html`` in `directory`, or no report.
         verbose: Whether to print details and to simulate a consistent region.
     """
     recording = load_recording(swap)
@@ -42,8 +46,9 @@ def run_demo(
         settings = config.load_settings(path)
         if serve:
             listen_socket.bind_socket(settings.serve).close()  # Fail early if the port is in use.
-        output.print_introduction(recording)
         output.print_next_steps(path if directory is not None else None, verbose=verbose)
+        _scan_services(html or (directory and directory / "report.html"), verbose=verbose)
+        output.print_introduction(recording)
         result = run_pipeline(recording, settings)
         if verbose:
             from jobs.demo.regions import describe_simulation
@@ -94,6 +99,16 @@ def new_pod(function: str) -> Mapping[str, Any]:
             ]
         },
     }
+
+
+def _scan_services(html: Path | None, *, verbose: bool) -> None:
+    output_files.check_destinations(html, None)
+    recording = service_scan.load_service_recording()
+    output.print_scan_introduction(recording)
+    result = replace(service_scan.scan_recording(recording), source="the demo's recording")
+    if html is not None:
+        output_files.write_report(result, html)
+    output.print_scan(recording, result.findings, html, verbose=verbose)
 
 
 def _serve(settings: config.Settings, path: Path) -> int:

@@ -65,6 +65,9 @@ def record(options: argparse.Namespace) -> None:
     time.sleep(slots[-1][0] + scenario.SLOT_S - time.time())
 
     items = json.loads(_kubectl("get", "nodes,namespaces,deployments,replicasets,pods", "-A", "-o", "json"))["items"]
+    for item in items:  # Image lists and IDs describe the recording machine, and nothing reads them.
+        for field in ("images", "containerStatuses"):
+            item["status"].pop(field, None)
     write_json(options.out / "objects.json.gz", items)
     measured = list(_measure_pairs([item for item in items if item["kind"] == "Pod"], slots))
     (options.out / "measured.json").write_text(json.dumps(measured, indent=1) + "\n", encoding="utf-8")

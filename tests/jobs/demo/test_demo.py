@@ -56,7 +56,7 @@ def swapped(tmp_path_factory: pytest.TempPathFactory) -> DemoResult:
 def test_output_fits_one_screen_and_ends_with_the_recommendation(demo_run: tuple[DemoResult, str]) -> None:
     result, text = demo_run
     lines = text.splitlines()
-    assert len(lines) <= 30
+    assert len(lines) <= 32
     assert max(map(len, lines)) <= 100
     assert lines[-4] == "Recommendation for a new pod of shop/journal:"
     assert lines[-3].split()[2] == result.recommendation.nodes[0].name

@@ -1,0 +1,70 @@
+"""A scan of the recorded services agrees with the slowdowns that were measured directly."""
+
+import gzip
+import json
+from pathlib import Path
+
+import pytest
+
+from jobs.demo import service_scan
+from jobs.demo.service_scan import ServiceRecording
+from jobs.scan.analysis import ScanResult
+from tests.support.prometheus import needs_prometheus, start_prometheus
+from tools.service_recorder import prometheus_data
+
+
+@pytest.fixture(scope="module")
+def recording() -> ServiceRecording:
+    return service_scan.load_service_recording()
+
+
+@pytest.fixture(scope="module")
+def result(recording: ServiceRecording) -> ScanResult:
+    return service_scan.scan_recording(recording)
+
+
+def test_finds_the_harmful_pairs_and_no_harmless_one(recording: ServiceRecording, result: ScanResult) -> None:
+    found, harmful, false_alarms, harmless = service_scan.count_scan_detections(recording, result.findings.findings)
+
+    assert (harmful, harmless) == (6, 5)
+    assert found >= 0.7 * harmful
+    assert false_alarms == 0
+
+
+def test_estimates_overlap_with_the_measured_intervals(recording: ServiceRecording, result: ScanResult) -> None:
+    compared = [
+        (finding, recording.measured[finding.victim, finding.aggressor])
+        for finding in result.findings.findings
+        if (finding.victim, finding.aggressor) in recording.measured
+    ]
+
+    assert compared
+    for finding, measured in compared:
+        assert finding.low < measured["high"], finding
+        assert finding.high > measured["low"], finding
+
+
+def test_does_not_blame_the_worker_that_only_sends_datagrams(result: ScanResult) -> None:
+    assert "batch/deployment/log-shipper" not in {finding.aggressor for finding in result.findings.findings}
+
+
+def test_reads_selectors_from_the_recorded_deployments(result: ScanResult) -> None:
+    selector = result.selectors["batch/deployment/video-encoder"]
+
+    assert json.loads(selector or "") == {"matchLabels": {"app": "video-encoder"}}
+
+
+@needs_prometheus
+@pytest.mark.prometheus
+def test_real_prometheus_gives_the_same_findings(
+    recording: ServiceRecording, result: ScanResult, tmp_path: Path
+) -> None:
+    history = tmp_path / "history.openmetrics"
+    history.write_bytes(gzip.decompress((recording.directory / prometheus_data.HISTORY_FILE).read_bytes()))
+    with start_prometheus(history) as url:
+        direct = service_scan.scan_recording(recording, prometheus_data.forward_to(url, {}))
+
+    slowdowns = [
+        {(row.victim, row.aggressor): row.slowdown for row in scan.findings.findings} for scan in (direct, result)
+    ]
+    assert slowdowns[0] == pytest.approx(slowdowns[1])
