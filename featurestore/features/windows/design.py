@@ -24,12 +24,10 @@ _TIMING_ERROR_S = 3.0
 #: Relative error of an exposure for other reasons, such as an effect that is not proportional to the usage.
 _EXPOSURE_ERROR = 0.08
 
-#: Prior standard deviation of a workload's effect from any node, and that effect if the data cannot show it.
-_PLACEBO_SD, _UNTESTED_PLACEBO_SD = 0.2, 0.04
+#: Prior standard deviations of a workload's effect from any node. See `_build_placebos`.
+_PLACEBO_SD, _WIDE_PLACEBO_SD, _NARROW_PLACEBO_SD = 0.1, 0.2, 0.04
 #: Workloads that were never neighbours get a placebo while there are fewer than this many.
 _MAX_PLACEBOS = 50
-#: The slowness of a node is only separated from the effects of its pods if there are this many windows.
-_MIN_WINDOWS_FOR_NODE_SLOWNESS = 200
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,13 +85,11 @@ def build_design(
     covariates = _build_own_covariates(panel, activity, rows)
     peers = np.zeros((len(windows), 0))
     if shared is not None:
-        if len(windows) >= _MIN_WINDOWS_FOR_NODE_SLOWNESS:
-            covariates["node"] = shared.measure_node_slowness(rows)
+        covariates["node"] = shared.measure_node_slowness(rows)
         # A service that is usually on the victim's node shares its aggressors, so it is no control.
-        is_companion = (
-            overlaps.windows * activity.replicas[victim] > len(rows) * activity.replicas[nearby.workload] / 2
-        )
-        peers = shared.find_peers(victim, nearby.workload[is_companion & (overlaps.windows > len(rows) / 2)])[windows]
+        pod_windows = activity.cluster_pods[np.ix_(nearby.workload, windows)].sum(axis=1)
+        is_companion = overlaps.windows > np.sqrt(len(rows) * pod_windows) / 2
+        peers = shared.find_peers(victim, nearby.workload[is_companion])[windows]
     placebos, placebo_workload, placebo_sd = _build_placebos(activity, victim, window, nearby, chosen)
     block_windows = min(panel.n_windows // _BLOCKS, int(_MAX_BLOCK_S / panel.window_s))
     design = WindowDesign(
@@ -174,17 +170,17 @@ def _build_placebos(
     pods = activity.cluster_pods[np.ix_(workload, windows)].T.astype(np.float64)
     level = activity.cluster_activity[np.ix_(workload, windows)].T / activity.replicas[workload]
 
+    # Jobs and large workloads are the most likely to load a shared backend or to follow the victim's traffic.
+    is_job = (pods == 0).mean(axis=0) > 0.1
+    is_large = activity.replicas[workload] > 2
+    prior_sd = np.where(is_job | is_large, _WIDE_PLACEBO_SD, _PLACEBO_SD)
     # If a small workload is always next to every replica of the victim, nothing shows what it would do from another
     # node. It is then assumed to do little, or no neighbour could be blamed on a cluster whose pods never move.
-    together = (nearby.pods[:, chosen] > 0).sum(axis=0) / np.maximum(np.bincount(window)[windows] @ (pods > 0), 1)[
-        : len(chosen)
-    ]
-    is_tested = np.ones(len(workload), bool)
-    is_tested[: len(chosen)] = (together < 0.9) | (activity.replicas[neighbours] > 2)
-    prior_sd = np.where(is_tested, _PLACEBO_SD, _UNTESTED_PLACEBO_SD)
+    rows_while_running = np.bincount(window)[windows] @ (pods[:, : len(chosen)] > 0)
+    always_together = np.flatnonzero((nearby.pods[:, chosen] > 0).sum(axis=0) >= 0.9 * rows_while_running)
+    prior_sd[always_together[~is_large[always_together]]] = _NARROW_PLACEBO_SD
 
-    # A job can load a shared backend in a way that its own usage does not show.
-    is_job = (pods == 0).mean(axis=0) > 0.1
+    # A job gets a second placebo for its presence, because its own usage need not show its load on a backend.
     columns = np.hstack([level, np.minimum(pods / activity.replicas[workload], 1)[:, is_job]])
     workload, prior_sd = np.append(workload, workload[is_job]), np.append(prior_sd, prior_sd[is_job])
     return columns[:, workload != victim], workload[workload != victim], prior_sd[workload != victim]

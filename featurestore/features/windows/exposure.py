@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 import numpy as np
-from scipy import sparse
+from scipy import optimize, sparse
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.features.windows.panel import Panel
@@ -13,6 +13,12 @@ from featurestore.model.windows.types import RESOURCES
 _MAX_ACTIVITY = 4.0
 #: Waiting grows faster than the usage of a shared resource, so the activity is the relative usage to this power.
 _CURVATURE = 1.2
+#: The correction of inflated CPU usage is phased in between these correlations. It needs this many rows.
+_INFLATION_CORRELATIONS, _MIN_INFLATION_ROWS = (0.2, 0.4), 10
+#: The correlation is that of the changes over this time, which excludes daily cycles and sampling errors.
+_INFLATION_LAG_S = 120.0
+#: A slow node changes the CPU time per request by at most this factor. Larger changes are real work.
+_MAX_INFLATION = 1.6
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,17 +59,20 @@ class Activity:
         self.cluster_activity: Singles = np.zeros((n_workloads, panel.n_windows), np.float32)
         self.cluster_pods: Singles = np.zeros_like(self.cluster_activity)
         self.replicas: Floats = np.zeros(n_workloads)
+        cpu_inflation = _estimate_cpu_inflation(panel)
         for workload in range(n_workloads):
             if len(rows := panel.rows_of(workload)):
-                self._add_workload(workload, rows)
+                self._add_workload(workload, rows, cpu_inflation[rows])
         cells = panel.cells()
         self._rows_by_cell = sparse.csr_array((np.ones(len(cells), bool), (cells, np.arange(len(cells)))))
 
-    def _add_workload(self, workload: int, rows: Ints) -> None:
+    def _add_workload(self, workload: int, rows: Ints, cpu_inflation: Singles) -> None:
         panel, used = self._panel, np.flatnonzero(self.is_used[workload])
         presence, window = panel.presence[rows], panel.window[rows]
+        usage = panel.usage[rows]
+        usage[:, 0] /= cpu_inflation
         for resource in used:
-            activity = np.minimum(panel.usage[rows, resource] / panel.busy_usage[workload, resource], _MAX_ACTIVITY)
+            activity = np.minimum(usage[:, resource] / panel.busy_usage[workload, resource], _MAX_ACTIVITY)
             is_missing = np.isnan(activity)
             activity[is_missing] = 1.0 if is_missing.all() else activity[~is_missing].mean()
             self.per_row[rows, resource] = activity**_CURVATURE * presence
@@ -91,3 +100,39 @@ class Activity:
                 (self.per_row[other].ravel(), (position.repeat(width), columns)), (len(rows), width * len(workload))
             ),
         )
+
+
+def _estimate_cpu_inflation(panel: Panel) -> Singles:
+    """Return, for each row, the factor by which CPU usage is raised because the node is slow.
+
+    On a slow node, every service needs more CPU time for the same requests. Its usage then rises whenever its
+    neighbours are slow, and it would be blamed for that. A service is corrected if its CPU time per unit of work rises
+    and falls with that of the other services on its node.
+    """
+    excess = np.zeros(len(panel.pod), np.float32)
+    rows_by_workload = [panel.rows_of(workload) for workload in range(len(panel.workloads))]
+    for rows in rows_by_workload:
+        excess[rows] = _measure_excess_cpu(panel, rows)
+    lag = int(np.ceil(_INFLATION_LAG_S / panel.window_s))
+    changes = (excess - np.roll(excess, lag)) * (panel.pod == np.roll(panel.pod, lag))
+    cells = panel.cells()
+    node_changes = np.bincount(cells, changes)
+    for rows in rows_by_workload:
+        own, cell = changes[rows], np.unique(cells[rows], return_inverse=True)[1]
+        others = node_changes[cells[rows]] - np.bincount(cell, own)[cell]
+        correlation = own @ others / max(float(np.linalg.norm(own) * np.linalg.norm(others)), 1e-6)
+        excess[rows] *= np.interp(correlation, _INFLATION_CORRELATIONS, (0.0, 1.0))
+    return np.exp(excess)
+
+
+def _measure_excess_cpu(panel: Panel, rows: Ints) -> Floats:
+    """Return the log of one workload's CPU usage relative to what its requests and I/O explain, or 0 if unknown."""
+    usage, excess = np.nan_to_num(panel.usage[rows].astype(np.float64)), np.zeros(len(rows))
+    is_known = (panel.request_rate[rows] > 0) & (usage[:, 0] > 0)
+    if is_known.sum() >= _MIN_INFLATION_ROWS:
+        cpu = usage[is_known, 0]
+        work = np.column_stack([np.ones(len(rows)), panel.request_rate[rows], usage[:, 1:]])[is_known]
+        work /= np.maximum(work.mean(axis=0), 1e-12)
+        expected = work @ optimize.nnls(work, cpu)[0]
+        excess[is_known] = np.log(np.clip(cpu / np.maximum(expected, 1e-9), 1 / _MAX_INFLATION, _MAX_INFLATION))
+    return excess
