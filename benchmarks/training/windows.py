@@ -1,0 +1,71 @@
+"""CPU time and memory of the window model on a week of five-minute windows, as the cluster grows."""
+
+import math
+import tempfile
+import time
+from pathlib import Path
+
+import pyarrow.parquet as pq
+
+from benchmarks.processes import peak_memory_mib, run_in_subprocess
+from benchmarks.reporting import Figure
+from benchmarks.simulation.services import Scenario, simulate_services
+from featurestore.engines.windows import analyze_windows
+
+PODS = 5_000
+_PODS_PER_NODE, _SIZE_RATIO = 20, 4
+
+
+def run(scale: float = 1.0) -> list[Figure]:
+    """Analyse a cluster of 5,000 pods times the scale, and one of a quarter of that size."""
+    pods = round(PODS * scale)
+    (small_rows, small_s, _), (rows, cpu_s, peak_mib) = _measure(pods // _SIZE_RATIO), _measure(pods)
+    allowed_s = small_s * rows * math.log(rows) / (small_rows * math.log(small_rows))
+    return [
+        Figure(f"CPU time for {pods // _SIZE_RATIO} pods", small_s, "s", note=f"{small_rows:,} windows"),
+        Figure(
+            f"CPU time for {pods} pods",
+            cpu_s,
+            "s",
+            baseline=allowed_s,
+            ratio=cpu_s / allowed_s,
+            goal=f"no more than n log n growth; aim 600 s for {PODS} pods",
+            met=cpu_s <= allowed_s,
+            note=f"{rows:,} windows",
+        ),
+        Figure(f"Peak memory for {pods} pods", peak_mib, "MiB", goal=f"aim 4096 MiB for {PODS} pods"),
+    ]
+
+
+def _measure(pods: int) -> tuple[int, float, float]:
+    """Return the number of windows, the CPU seconds and the peak memory in MiB, including the input table."""
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "windows.parquet")
+        run_in_subprocess(_simulate, pods, path)
+        return run_in_subprocess(_analyze, path)
+
+
+def _simulate(pods: int, path: Path) -> None:
+    services = max(pods // 5, 1)
+    scenario = Scenario(
+        nodes=max(pods // _PODS_PER_NODE, 2),
+        services=services,
+        max_replicas=8,
+        workers=pods // 25,
+        jobs=pods // 100,
+        daemon_sets=1,
+        duration_s=7 * 86_400,
+        window_s=300,
+        step_s=300,
+        moves_per_day=0.3,
+        harmful_share=0.1,
+        scale_to_zero_share=0.0,
+    )
+    pq.write_table(simulate_services(scenario).windows, path)
+
+
+def _analyze(path: Path) -> tuple[int, float, float]:
+    windows = pq.read_table(path)
+    start = time.process_time()
+    analyze_windows(windows)
+    return len(windows), time.process_time() - start, peak_memory_mib()
