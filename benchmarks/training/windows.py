@@ -1,4 +1,4 @@
-"""CPU time and memory of the window model on a week of five-minute windows, as the cluster grows."""
+"""CPU time and memory of the window model on up to a week of five-minute windows."""
 
 import math
 import tempfile
@@ -13,18 +13,18 @@ from benchmarks.simulation.services import Scenario, simulate_services
 from featurestore.engines.windows import analyze_windows
 
 PODS = 5_000
-_PODS_PER_NODE, _SIZE_RATIO = 20, 4
+_PODS_PER_NODE = 20
 
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Analyse a cluster of 5,000 pods times the scale, and one of a quarter of that size."""
+    """Analyse two days and seven days of a cluster of 5,000 pods times the scale."""
     pods = round(PODS * scale)
-    (small_rows, small_s, _), (rows, cpu_s, peak_mib) = _measure(pods // _SIZE_RATIO), _measure(pods)
+    (small_rows, small_s, _), (rows, cpu_s, peak_mib) = _measure(pods, 2), _measure(pods, 7)
     allowed_s = small_s * rows * math.log(rows) / (small_rows * math.log(small_rows))
     return [
-        Figure(f"CPU time for {pods // _SIZE_RATIO} pods", small_s, "s", note=f"{small_rows:,} windows"),
+        Figure(f"CPU time for 2 days of {pods} pods", small_s, "s", note=f"{small_rows:,} windows"),
         Figure(
-            f"CPU time for {pods} pods",
+            f"CPU time for 7 days of {pods} pods",
             cpu_s,
             "s",
             baseline=allowed_s,
@@ -33,19 +33,19 @@ def run(scale: float = 1.0) -> list[Figure]:
             met=cpu_s <= allowed_s,
             note=f"{rows:,} windows",
         ),
-        Figure(f"Peak memory for {pods} pods", peak_mib, "MiB", goal=f"aim 4096 MiB for {PODS} pods"),
+        Figure(f"Peak memory for 7 days of {pods} pods", peak_mib, "MiB", goal=f"aim 4096 MiB for {PODS} pods"),
     ]
 
 
-def _measure(pods: int) -> tuple[int, float, float]:
+def _measure(pods: int, days: int) -> tuple[int, float, float]:
     """Return the number of windows, the CPU seconds and the peak memory in MiB, including the input table."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "windows.parquet")
-        run_in_subprocess(_simulate, pods, path)
+        run_in_subprocess(_simulate, pods, days, path)
         return run_in_subprocess(_analyze, path)
 
 
-def _simulate(pods: int, path: Path) -> None:
+def _simulate(pods: int, days: int, path: Path) -> None:
     services = max(pods // 5, 1)
     scenario = Scenario(
         nodes=max(pods // _PODS_PER_NODE, 2),
@@ -54,7 +54,7 @@ def _simulate(pods: int, path: Path) -> None:
         workers=pods // 25,
         jobs=pods // 100,
         daemon_sets=1,
-        duration_s=7 * 86_400,
+        duration_s=days * 86_400,
         window_s=300,
         step_s=300,
         moves_per_day=0.3,

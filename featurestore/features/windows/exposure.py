@@ -106,8 +106,8 @@ def _estimate_cpu_inflation(panel: Panel) -> Singles:
     """Return, for each row, the factor by which CPU usage is raised because the node is slow.
 
     On a slow node, every service needs more CPU time for the same requests. Its usage then rises whenever its
-    neighbours are slow, and it would be blamed for that. A service is corrected if its CPU time per unit of work rises
-    and falls with that of the other services on its node.
+    neighbours are slow, and it would be blamed for that. A service is corrected if its CPU time per unit of work
+    rises and falls with that of the other services on its node.
     """
     excess = np.zeros(len(panel.pod), np.float32)
     rows_by_workload = [panel.rows_of(workload) for workload in range(len(panel.workloads))]

@@ -160,7 +160,8 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         busy_usage.append(_find_busy_usage(stored.workload, values, len(names), _MIN_USAGE[resource]))
 
     requests, latency_sum = stored.read("requests"), stored.read("latency_sum_s")
-    has_latency = (requests > 0) & (latency_sum > 0)
+    # A row that fills a missed scrape repeats the usage, but its requests were not observed.
+    has_latency = (requests > 0) & (latency_sum > 0) & (np.diff(stored.index, prepend=-1) != 0)
     warm_up = _measure_warm_up(stored, len(names))
     is_warm = warm_up < np.exp(-1)
     covered = total(stored.seconds)
