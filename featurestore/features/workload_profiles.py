@@ -60,4 +60,5 @@ def build_workload_profiles(windows: pa.Table, specs: pa.Table) -> pa.Table:
 def _typical_capacity(specs: pa.Table, node_peak: Floats) -> Floats:
     """Return the capacity of a typical node for each of `AMOUNTS`."""
     [reported] = resource_profiles.node_capacity(specs, node_peak, pa.array([], pa.string()))
-    return np.where(np.isfinite(reported), reported, np.maximum(node_peak, _MIN_NODE_CAPACITY))
+    capacity: Floats = np.where(np.isfinite(reported), reported, np.maximum(node_peak, _MIN_NODE_CAPACITY))
+    return capacity

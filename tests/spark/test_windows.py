@@ -15,6 +15,10 @@ from tests.support.pod_windows import CART, REPORT, simulate_windows
 from tests.support.stores import select
 
 
+def approx(value):
+    return pytest.approx(value, rel=1e-6, abs=1e-9) if isinstance(value, float) else value
+
+
 def test_window_fits_on_spark_equal_the_local_ones(cluster, tmp_path):
     settings = Settings(store=StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot"))
     store, now = Store(settings.store.path), BEGIN + dt.timedelta(days=1)
@@ -33,7 +37,7 @@ def test_window_fits_on_spark_equal_the_local_ones(cluster, tmp_path):
         expected, actual = (
             store.read(partial(models.read_table, model=model, name=name)).to_pylist() for model in (local, on_spark)
         )
-        assert actual == [pytest.approx(row, rel=1e-6, abs=1e-9) for row in expected]
+        assert actual == [{column: approx(value) for column, value in row.items()} for row in expected]
     found = select(
         store, f"SELECT victim, aggressor FROM pairs WHERE model = '{on_spark.model}' AND probability > 0.9"
     )
