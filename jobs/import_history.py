@@ -184,7 +184,7 @@ def _parse_windows(files: Sequence[Path], at: datetime, done: Callable[[Path], N
         done(file)
     rows, notes = windows.combine_windows(imported)
     if n_future := pc.sum(pc.greater(rows["time"], at)).as_py():
-        notes += (f"{n_future:,} windows start in the future and are not used for training until then",)
+        notes += (f"windows that start in the future ({n_future:,}) are not used for training until then",)
     # One batch per file, so that a file of latencies and a file of usage complete each other's rows.
     ends = list(accumulate((file.rows.num_rows for file in imported), initial=0))
     return _Parsed(

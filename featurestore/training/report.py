@@ -115,9 +115,8 @@ def _describe_window_problems(windows: Mapping[str, Any], pairs: Mapping[str, in
     if windows["assessed"]:
         yield "no pair of workloads can be estimated yet; colocate interference VICTIM AGGRESSOR says what is missing"
     else:
-        by_count = sorted(windows["unassessed"].items(), key=lambda item: -item[1])
-        reasons = "; ".join(f"{count:,} because {explain_code(code)}" for code, count in by_count)
-        yield f"no workload could be assessed ({reasons}); colocate workloads lists them"
+        code = max(windows["unassessed"], key=windows["unassessed"].get, default="too_little_history")
+        yield f"no workload could be assessed, usually because {explain_code(code)}; colocate workloads has details"
 
 
 def _describe_data_problem(result: TrainingResult) -> str:
