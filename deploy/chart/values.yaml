@@ -55,19 +55,19 @@ replicaCount: 2
 
 # Resources of the writer, which collects and trains, and of the CronJobs. docs/explanation/scale.md helps with sizing.
 resources:
-  requests: {cpu: 100m, memory: 768Mi}
+  requests: {cpu: 250m, memory: 768Mi}
   limits: {memory: 4Gi}
 
 webhook:
   # Avoid a CPU limit here, because throttling delays the creation of pods.
   resources:
-    requests: {cpu: 50m, memory: 384Mi}
+    requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 1Gi}
 
 # The controller that creates tokens and certificates.
 bootstrap:
   resources:
-    requests: {cpu: 10m, memory: 128Mi}
+    requests: {cpu: 10m, memory: 96Mi}
     limits: {memory: 256Mi}
 
 # These values apply to all pods.

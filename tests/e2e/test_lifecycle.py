@@ -130,7 +130,10 @@ def step(title: str) -> Iterator[None]:
     try:
         yield
     except AssertionError:
-        print(run("kubectl", "get", "pods", "-A", "-o", "wide"), kubectl("get", "events"))
+        print(
+            run("kubectl", "get", "pods", "-A", "-o", "wide"),
+            kubectl("get", "events", "--field-selector=type=Warning"),
+        )
         raise
     print(f"{time.monotonic() - start:5.0f} s  {title}", flush=True)
 
@@ -176,9 +179,9 @@ def test_install_upgrade_and_reinstall(chart_options: list[str]) -> None:
         volume = kubectl("get", "pvc", RELEASE, "-o", "jsonpath={.spec.volumeName}")
 
     with step("collect from Prometheus and learn"):
-        poll(lambda: any(row["source"] == "usage" and row["rows"] for row in colocate("collect")))
-        poll(lambda: colocate("collect") and f"{APPS}/deployment/service" in json.dumps(colocate("workloads")))
+        poll(lambda: any(row["source"] == "windows" and row["rows"] for row in colocate("collect")))
         colocate("learn")
+        assert f"{APPS}/deployment/service" in json.dumps(colocate("workloads"))
 
     with step("helm test"):
         assert "Succeeded" in helm("test", "--logs")
@@ -210,7 +213,8 @@ def test_install_upgrade_and_reinstall(chart_options: list[str]) -> None:
         assert "newcomer" in decided_pods()
 
     with step("uninstall"):
-        helm("uninstall", "--wait", "--cascade=foreground")
+        helm("uninstall")
+        poll(lambda: "Terminating" not in (pods := kubectl("get", "pods")) and "Running" not in pods)
         assert not is_function_patched()
 
     with step("reinstall and find the history"):
@@ -228,7 +232,7 @@ def check_port_forward() -> None:
     token = kubectl("get", "secret", f"{RELEASE}-tokens", "-o", "go-template={{.data.token | base64decode}}")
     port, headers = ports.free_port(), {"Authorization": f"Bearer {token}"}
     command = [str(find_program("kubectl")), "-n", SYSTEM, "port-forward", WRITER, f"{port}:8443"]
-    with terminating(process := subprocess.Popen(command, stdout=subprocess.PIPE)):
+    with terminating(process := subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)):
         assert process.stdout is not None and b"Forwarding" in process.stdout.readline()
         context = ssl._create_unverified_context()  # The certificate is not for localhost.
         for path, content in (("/", b"<html"), ("/openapi.json", b"/v1/decisions")):

@@ -9,7 +9,9 @@ The checksum covers everything that pods read from ConfigMaps, so that a change 
 labels:
   {{- merge $labels (include "advisor.labels" $root | fromYaml) ($root.Values.podLabels | default dict) | toYaml | nindent 2 }}
 annotations:
+  {{- if ne (last .) "bootstrap" }}
   checksum/settings: {{ print (include "advisor.settings" $root) (toJson $switches) | sha256sum | quote }}
+  {{- end }}
   {{- range $key, $value := $root.Values.podAnnotations }}
   {{ $key | quote }}: {{ $value | toString | quote }}
   {{- end }}
