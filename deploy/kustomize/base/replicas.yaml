@@ -131,8 +131,8 @@ spec:
           limits:
             memory: 1Gi
           requests:
-            cpu: 50m
-            memory: 384Mi
+            cpu: 100m
+            memory: 256Mi
         volumeMounts:
         - name: history
           mountPath: /var/lib/colocate

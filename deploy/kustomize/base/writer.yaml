@@ -114,7 +114,7 @@ spec:
           limits:
             memory: 4Gi
           requests:
-            cpu: 100m
+            cpu: 250m
             memory: 768Mi
         volumeMounts:
         - name: history

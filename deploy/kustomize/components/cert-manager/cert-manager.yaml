@@ -109,7 +109,7 @@ spec:
             memory: 256Mi
           requests:
             cpu: 10m
-            memory: 128Mi
+            memory: 96Mi
         volumeMounts:
         - name: scratch
           mountPath: /tmp

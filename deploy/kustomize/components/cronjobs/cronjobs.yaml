@@ -96,7 +96,7 @@ spec:
               limits:
                 memory: 4Gi
               requests:
-                cpu: 100m
+                cpu: 250m
                 memory: 768Mi
             volumeMounts:
             - name: history
@@ -210,7 +210,7 @@ spec:
               limits:
                 memory: 4Gi
               requests:
-                cpu: 100m
+                cpu: 250m
                 memory: 768Mi
             volumeMounts:
             - name: history
@@ -324,7 +324,7 @@ spec:
               limits:
                 memory: 4Gi
               requests:
-                cpu: 100m
+                cpu: 250m
                 memory: 768Mi
             volumeMounts:
             - name: history
