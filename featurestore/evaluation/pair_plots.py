@@ -102,12 +102,14 @@ def build_activation_plot(victim: Activations, aggressor: Activations, *, same: 
     """
     if len(victim.start) < 2 or not len(aggressor.start):
         return None
-    overlaps = np.zeros(len(victim.start))
-    for node in np.unique(victim.node):
-        rows, others = victim.node == node, aggressor.node == node
-        started = np.searchsorted(np.sort(aggressor.start[others]), victim.end[rows], "left")
-        ended = np.searchsorted(np.sort(aggressor.end[others]), victim.start[rows], "right")
-        overlaps[rows] = np.maximum(started - ended - same, 0)
+    # Give each node its own stretch of the time axis, so that one search covers all nodes.
+    first = min(victim.start.min(), aggressor.start.min())
+    span = math.ceil(max(victim.end.max(), aggressor.end.max()) - first) + 1
+    _, node = np.unique(np.concatenate([victim.node, aggressor.node]), return_inverse=True)
+    shift, other_shift = np.split(node * span - first, [len(victim.node)])
+    started = np.searchsorted(np.sort(aggressor.start + other_shift), victim.end + shift, "left")
+    ended = np.searchsorted(np.sort(aggressor.end + other_shift), victim.start + shift, "right")
+    overlaps = np.maximum(started - ended - same, 0).astype(np.float64)
     step_s = max(1, math.ceil(np.ptp(victim.start) * _ACTIVATIONS_PER_WINDOW / len(victim.start)))
     times, window = np.unique(victim.start // step_s * step_s, return_inverse=True)
 

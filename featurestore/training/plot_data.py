@@ -27,8 +27,8 @@ _Read = Callable[[str, Mapping[str, object]], pa.Table]
 
 #: Number of findings, from the top, that get a plot.
 MAX_PLOTS: Final = 200
-#: Pairs of functions are plotted from this many of the latest activations, so that training stays fast.
-_MAX_ACTIVATIONS: Final = 50_000
+#: Fewer pairs of functions are plotted, and only from the latest activations, to keep incremental training fast.
+_MAX_FUNCTION_PLOTS, _MAX_ACTIVATIONS = 40, 50_000
 #: Pairs per query. This bounds the memory that the query needs.
 _PAIRS_PER_QUERY: Final = 100
 
@@ -84,7 +84,9 @@ def save_plots(store: Store, model: Model) -> None:
     workloads = [finding for finding in findings if (finding.victim, finding.aggressor) in from_windows]
     functions = [finding for finding in findings if (finding.victim, finding.aggressor) not in from_windows]
 
-    plots = build_plots(store, model.cluster, Window(model.window_start, model.window_end), workloads, functions)
+    plots = build_plots(
+        store, model.cluster, Window(model.window_start, model.window_end), workloads, functions[:_MAX_FUNCTION_PLOTS]
+    )
     rows = [
         {"victim": victim, "aggressor": aggressor, "document": msgspec.json.encode(plot).decode()}
         for (victim, aggressor), plot in plots.items()

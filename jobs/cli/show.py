@@ -187,7 +187,10 @@ def nodes(
     limit: Limit = 100_000,
     output: Output = Format.table,
 ) -> None:
-    """List the nodes with their capacity and usage, as of the last run of colocate learn."""
+    """List the nodes with their capacity and usage.
+
+    The values are those of the last run of colocate learn.
+    """
     table, snapshot = _query(context, "nodes", {"node": node, "node_type": node_type, "cluster": cluster}, limit)
     if output is Format.table and len(table):
         rows = [_summarize_node(row) for row in table.to_pylist()]

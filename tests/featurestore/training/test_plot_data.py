@@ -32,7 +32,10 @@ def test_series_of_a_worked_example(tmp_path: Path) -> None:
     store = Store(tmp_path / "store.duckdb")
     ingest(store, "c", Batch("windows", pa.Table.from_pylist(rows, WINDOWS)), collected=START, overlap=timedelta(0))
     common = {"cause": "neighbour", "victim": "v", "slowdown": 1.0, "action": "", "advice": ""}
-    findings = [Finding(aggressor="a", resource="disk", **common), Finding(aggressor="v", signal="cpu_pressure", **common)]
+    findings = [
+        Finding(aggressor="a", resource="disk", **common),
+        Finding(aggressor="v", signal="cpu_pressure", **common),
+    ]
     plots = build_plots(store, "c", Window(START, START + timedelta(hours=1)), findings)
     series = plots["v", "a"].overview
     assert (series.together, series.elsewhere, series.usage) == ([0.2, None], [0.1, 0.3], [7.0, None])
