@@ -4,7 +4,8 @@ A checkpoint is a set of immutable files with unique names. The ``checkpoints`` 
 which names the files. A writer first writes and syncs new files, and then commits the manifest in the same
 transaction as the model. If it is killed at any point, the previous model and checkpoint stay intact.
 
-Files that no manifest names are orphans, and `write_lock` deletes them. Readers take no lock.
+Files that no manifest names are orphans, and `write_lock` deletes them. Readers take no lock. Files
+that an earlier database at the same path left behind are never deleted, so that this database can be moved back.
 """
 
 import fcntl
@@ -12,7 +13,7 @@ import os
 import uuid
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -34,10 +35,13 @@ from featurestore.model.incremental.checkpoint import (
     unpack_points,
     unpack_predictions,
 )
+from featurestore.store import damaged_files
 from featurestore.store.database import Store
-from pipeline.errors import BadInput, PermanentError
+from pipeline.errors import JSON_ERRORS, BadInput, PermanentError
+from pipeline.file_io import atomic_write
 
 _FILE_SCHEMA = pa.schema([("blob", pa.large_binary())])
+_OWNER_FILE = ".owner"
 
 
 class CheckpointConflict(Exception):
@@ -90,8 +94,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 def checkpoint_directory(store: Store) -> Path:
     """Return the directory that holds the checkpoint files of all clusters in a store."""
-    path = store.path.resolve()  # every symbolic link to the store must lead to the same directory
-    return path.with_name(f"{path.name}.checkpoints")
+    return store.checkpoint_directory
 
 
 def read_manifest(con: DuckDBPyConnection, cluster: str) -> Manifest | None:
@@ -169,6 +172,10 @@ class CheckpointReader:
         except OSError as error:
             raise BadInput(f"{path}: cannot read the checkpoint file: {error.strerror}") from error
         if zlib.crc32(content) != file.checksum:
+            with suppress(OSError):
+                damaged_files.keep(
+                    path, "the checkpoint file was corrupt; colocate learn replaces it with a full fit"
+                )
             raise CheckpointDamaged(self._cluster, path, "is corrupt (CRC-32 mismatch)")
         blobs: list[Blob] = pa.ipc.open_file(content).read_all()["blob"].to_pylist()
         return blobs
@@ -189,16 +196,46 @@ def write_lock(store: Store) -> Iterator[None]:
     Raises:
         BadInput: If the checkpoint directory cannot be written.
     """
-    directory = checkpoint_directory(store)
     try:
-        directory.mkdir(exist_ok=True)
-        with (directory / ".lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with lock_directory(store):
             _delete_orphans(store)
             yield
             _delete_orphans(store)
     except OSError as error:
-        raise BadInput(f"{directory}: cannot write checkpoint files: {error.strerror or error}") from error
+        problem = f"cannot write checkpoint files: {error.strerror or error}"
+        raise BadInput(f"{checkpoint_directory(store)}: {problem}") from error
+
+
+@contextmanager
+def lock_directory(store: Store) -> Iterator[None]:
+    """Keep other processes from writing or deleting checkpoint files. This does not open the database."""
+    directory = checkpoint_directory(store)
+    directory.mkdir(exist_ok=True)
+    with (directory / ".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def adopt_files(store: Store, files: Sequence[Path]) -> None:
+    """Move in the checkpoint files of a database that is about to replace the store. Requires `lock_directory`."""
+    (checkpoint_directory(store) / _OWNER_FILE).unlink(missing_ok=True)
+    for file in files:
+        _sync(file)
+        file.replace(checkpoint_directory(store) / file.name)
+
+
+def find_damaged_files(store: Store) -> list[CheckpointDamaged]:
+    """Verify the checkpoint files of all clusters, and return an error for each that is missing or corrupt."""
+    errors = []
+    for cluster, manifest in store.read(_read_manifests).items():
+        for file in manifest.files():
+            try:
+                CheckpointReader(store, cluster, manifest).read(file)
+            except CheckpointDamaged as error:
+                errors.append(error)
+            except CheckpointConflict:
+                break
+    return errors
 
 
 def delete_orphan_files(store: Store) -> None:
@@ -297,14 +334,40 @@ def _sync(path: Path) -> None:
         os.close(descriptor)
 
 
+class _Owner(msgspec.Struct):
+    """The database that uses the directory, by its creation time, and the files that other databases left in it."""
+
+    created: str
+    foreign: set[str]
+
+
 def _delete_orphans(store: Store) -> None:
-    if paths := list(checkpoint_directory(store).glob("*.arrow")):
-        referenced = store.read(_referenced_names)
-        for path in paths:
-            if path.name not in referenced:
-                path.unlink(missing_ok=True)
+    directory = checkpoint_directory(store)
+    created, referenced = store.read(lambda con: (_read_creation_time(con), list_referenced_files(con)))
+    unused = {path.name for path in directory.glob("*.arrow")} - referenced
+    try:
+        owner = msgspec.json.decode((directory / _OWNER_FILE).read_bytes(), type=_Owner)
+    except (FileNotFoundError, *JSON_ERRORS):
+        owner = None
+    if owner is None or owner.created != created:
+        owner = _Owner(created, unused)
+        with atomic_write(directory / _OWNER_FILE, sync=True) as file:
+            file.write(msgspec.json.encode(owner))
+    for name in unused - owner.foreign:
+        (directory / name).unlink(missing_ok=True)
 
 
-def _referenced_names(con: DuckDBPyConnection) -> set[str]:
-    rows = con.execute("SELECT manifest FROM checkpoints WHERE format_version = ?", [FORMAT_VERSION]).fetchall()
-    return {file.name for (document,) in rows for file in msgspec.json.decode(document, type=Manifest).files()}
+def _read_creation_time(con: DuckDBPyConnection) -> str:
+    [[created]] = con.execute("SELECT min(applied)::VARCHAR FROM schema_version").fetchall()
+    return str(created)
+
+
+def list_referenced_files(con: DuckDBPyConnection) -> set[str]:
+    """Return the names of the checkpoint files that the database refers to."""
+    return {file.name for manifest in _read_manifests(con).values() for file in manifest.files()}
+
+
+def _read_manifests(con: DuckDBPyConnection) -> dict[str, Manifest]:
+    query = "SELECT cluster, manifest FROM checkpoints WHERE format_version = ?"
+    rows = con.execute(query, [FORMAT_VERSION]).fetchall()
+    return {cluster: msgspec.json.decode(document, type=Manifest) for cluster, document in rows}

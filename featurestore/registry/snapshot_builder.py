@@ -14,9 +14,9 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.registry.models import PUBLISHED_TABLES
-from featurestore.registry.snapshot_file import write_snapshot
+from featurestore.registry.snapshot_file import is_damaged, write_snapshot
 from featurestore.snapshot import TABLES, Snapshot
-from featurestore.store import queries, regions
+from featurestore.store import damaged_files, queries, regions
 from featurestore.store.database import Store
 from pipeline.errors import BadInput
 
@@ -103,6 +103,8 @@ def write_snapshot_file(snapshot: Snapshot, path: Path) -> None:
         BadInput: If the file cannot be written.
     """
     try:
+        if is_damaged(path):
+            damaged_files.keep(path, "the snapshot was corrupt and was rebuilt from the store")
         write_snapshot(snapshot, path)
     except OSError as error:
         raise BadInput(f"{path}: cannot be written: {error.strerror}") from error

@@ -24,7 +24,7 @@ import pyarrow as pa
 import structlog
 
 from featurestore.snapshot import TABLES, Snapshot
-from pipeline.errors import JSON_ERRORS, BadInput
+from pipeline.errors import JSON_ERRORS, BadInput, CorruptFileError
 from pipeline.file_io import atomic_write
 
 _log = structlog.get_logger(__name__)
@@ -33,7 +33,7 @@ _COPY_SUFFIX: Final = ".copy"
 #: A temporary file of this age was left behind by a killed process.
 _STALE_TEMP_FILE_S: Final = 3600.0
 
-_MAGIC = b"COLOSNP2"
+_MAGIC, _PREVIOUS_MAGIC = b"COLOSNP2", b"COLOSNP1"
 #: Bytes before the header.
 _PREAMBLE_BYTES: Final = 24
 _ALIGN = 64
@@ -109,7 +109,7 @@ def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
         with path.open("rb", buffering=0) as file:
             header, start, copy_name = _read_header(path, file)
             if (size := os.fstat(file.fileno()).st_size) != start + header.size:
-                raise BadInput(f"{path}: is damaged: expected {start + header.size} bytes, found {size}")
+                raise CorruptFileError(f"{path}: is damaged: expected {start + header.size} bytes, found {size}")
             for _ in range(1 if directory is None else 2):  # if only the copy is damaged, retry with a new one
                 content = _read_content(file, size, directory, copy_name)
                 if zlib.crc32(content.slice(start)) == header.checksum:
@@ -117,7 +117,7 @@ def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
                 if directory is not None:
                     _delete_copy(directory, copy_name)
             else:
-                raise BadInput(f"{path}: is damaged: the content's CRC-32 does not match")
+                raise CorruptFileError(f"{path}: is damaged: the content's CRC-32 does not match")
         tables = {
             name: pa.ipc.open_file(content.slice(start + at, size)).read_all()
             for name, (at, size) in header.tables.items()
@@ -147,6 +147,24 @@ def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
         tables,
         header.learning,
     )
+
+
+def is_damaged(path: Path) -> bool:
+    """Return whether a snapshot file does not match its checksums. This is much cheaper than loading it."""
+    if not path.is_file():
+        return False
+    try:
+        with path.open("rb", buffering=0) as file:
+            header, start, _ = _read_header(path, file)
+            file.seek(start)
+            crc = 0
+            while chunk := file.read(1 << 20):
+                crc = zlib.crc32(chunk, crc)
+            return (crc, file.tell()) != (header.checksum, start + header.size)
+    except CorruptFileError:
+        return True
+    except (OSError, BadInput, *JSON_ERRORS):
+        return False
 
 
 def load_last_copy(directory: Path) -> Snapshot | None:
@@ -198,13 +216,15 @@ def _read_header(path: Path, file: FileIO) -> tuple[_Header, int, str]:
     """
     preamble = file.read(_PREAMBLE_BYTES)
     if preamble[:8] != _MAGIC:
-        raise BadInput(f"{path}: not a snapshot in the current format; run colocate learn to publish one")
+        raise (BadInput if preamble[:8] == _PREVIOUS_MAGIC else CorruptFileError)(
+            f"{path}: not a snapshot in the current format; run colocate learn to publish one"
+        )
     length, checksum = (int.from_bytes(preamble[at : at + 8], "little") for at in (8, 16))
     if length > os.fstat(file.fileno()).st_size:
-        raise BadInput(f"{path}: is damaged: the header is truncated")
+        raise CorruptFileError(f"{path}: is damaged: the header is truncated")
     encoded = file.read(length)
     if len(encoded) < length or zlib.crc32(encoded) != checksum:
-        raise BadInput(f"{path}: is damaged: the header's CRC-32 does not match")
+        raise CorruptFileError(f"{path}: is damaged: the header's CRC-32 does not match")
     return msgspec.json.decode(encoded, type=_Header), _body_offset(length), f"{checksum:08x}-{length}"
 
 

@@ -11,7 +11,7 @@ import json
 import sqlite3
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -19,14 +19,23 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from featurestore.store import migrations
-from pipeline.errors import JSON_ERRORS, BadInput, ColocationError, PermanentError, TemporaryError
+from featurestore.store import control_integrity, damaged_files, migrations
+from pipeline.errors import JSON_ERRORS, BadInput, ColocationError, CorruptFileError, PermanentError, TemporaryError
 from pipeline.retry import retry_while_locked
 
 T = TypeVar("T")
 
 _MIGRATIONS_FOLDER = "control"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+#: The version that added the checksum.
+_CHECKSUM_VERSION: Final = 3
+#: Errors that the environment causes. Any other error while opening or verifying the file means damage.
+_ENVIRONMENT_CODES: Final = (
+    *(sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY),
+    *(sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_PERM, sqlite3.SQLITE_PROTOCOL),
+)
+#: The state of each file when this process last knew it to be intact. It saves reading all rows per transaction.
+_verified: dict[Path, object] = {}
 
 
 class RevisionConflictError(ColocationError):
@@ -50,29 +59,70 @@ class ControlStore:
 
         Raises:
             BadInput: If the file is not a valid control store.
+            CorruptFileError: If the file is damaged. It is left in place, because its content cannot be collected.
             TemporaryError: If the file is still locked when the deadline passes.
         """
-        return self._transact(work, "BEGIN IMMEDIATE")
+        return self._transact(work, writing=True)
 
     def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run a function on a consistent snapshot without blocking writers. Raises like `write`."""
-        return self._transact(work, "BEGIN")
+        return self._transact(work, writing=False)
 
-    def _transact(self, work: Callable[[sqlite3.Connection], T], begin: str) -> T:
+    def _transact(self, work: Callable[[sqlite3.Connection], T], *, writing: bool) -> T:
         until = time.monotonic() + self.deadline.total_seconds()
         # SQLite's busy timeout does not cover switching to the write-ahead log or upgrading a stale read.
-        result: T = retry_while_locked(until)(self._try_transaction, work, begin, until)
+        result: T = retry_while_locked(until)(self._try_transaction, work, writing, until)
         return result
 
-    def _try_transaction(self, work: Callable[[sqlite3.Connection], T], begin: str, until: float) -> T:
+    def _try_transaction(self, work: Callable[[sqlite3.Connection], T], writing: bool, until: float) -> T:
+        if not self.path.exists():
+            with suppress(OSError):
+                control_integrity.commit_count_path(self.path).unlink()
+        state, min_commits, is_open = self._file_state(), control_integrity.read_commit_count(self.path), False
         try:
             with closing(self._open(until)) as con:
                 self._migrate(con)
                 with con:  # commits, or rolls back after an exception
-                    con.execute(begin)
-                    return work(con)
+                    con.execute("BEGIN IMMEDIATE" if writing else "BEGIN")
+                    if _verified.get(self.path) != state and (
+                        problem := control_integrity.find_damage(con, min_commits)
+                    ):
+                        raise self._damage_error(f"corrupt SQLite database: {problem}")
+                    _verified[self.path], is_open = state, True
+                    if not writing:
+                        return work(con)
+                    control_integrity.track_changes(con)
+                    changes = con.total_changes
+                    result = work(con)
+                    if con.total_changes == changes:
+                        return result
+                    [[commits]] = con.execute(
+                        "UPDATE integrity SET commits = commits + 1 RETURNING commits"
+                    ).fetchall()
+        except (UnicodeDecodeError, MemoryError):  # SQLite quotes a corrupt schema, or believes a corrupt length
+            if is_open:
+                raise
+            raise self._damage_error("corrupt SQLite database") from None
         except sqlite3.DatabaseError as error:
-            raise self._translate_error(error) from error
+            raise self._translate_error(error, is_open) from error
+        control_integrity.write_commit_count(self.path, commits)
+        _verified[self.path] = self._file_state()
+        return result
+
+    def _file_state(self) -> object:
+        """Return a value that changes whenever the database or its log is written."""
+        states = []
+        for path in (self.path, Path(f"{self.path}-wal")):
+            with suppress(OSError):
+                stat = path.stat()
+                states.append((stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) if stat.st_size else ())
+        return [state for state in states if state]
+
+    def _damage_error(self, problem: str) -> CorruptFileError:
+        advice = (
+            "run colocate restore with a backup, or move the file away and submit the intents and stream jobs again"
+        )
+        return CorruptFileError(f"{self.path}: {problem}; {advice}")
 
     def _open(self, until: float) -> sqlite3.Connection:
         con = sqlite3.connect(self.path, timeout=max(0.0, until - time.monotonic()), isolation_level=None)
@@ -101,13 +151,15 @@ class ControlStore:
                     for statement in _split_statements(script):
                         con.execute(statement)
                     con.execute(f"PRAGMA user_version = {number:d}")
+            if version < _CHECKSUM_VERSION:
+                con.execute("UPDATE integrity SET checksum = ?", [control_integrity.compute_checksum(con)])
             con.execute("COMMIT")
         except BaseException:
             if con.in_transaction:
                 con.execute("ROLLBACK")
             raise
 
-    def _translate_error(self, error: sqlite3.DatabaseError) -> ColocationError:
+    def _translate_error(self, error: sqlite3.DatabaseError, is_open: bool) -> ColocationError:
         if _is_busy(error):
             waited = f"{self.deadline.total_seconds():g} s"
             return TemporaryError("control", "locked", f"{self.path}: locked for longer than {waited}")
@@ -117,9 +169,10 @@ class ControlStore:
             return BadInput(f"{self.path}: directory {self.path.parent} does not exist")
         text = str(error)
         if "not a database" in text:
-            return BadInput(f"{self.path}: not an SQLite database")
-        if "malformed" in text:
-            return BadInput(f"{self.path}: corrupt SQLite database")
+            return self._damage_error("not an SQLite database")
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if "malformed" in text or not (is_open or code in _ENVIRONMENT_CODES):
+            return self._damage_error("corrupt SQLite database")
         if "unable to open" in text or "readonly" in text:
             return BadInput(f"{self.path}: cannot be opened for writing")
         return PermanentError("control", "io", f"{self.path}: {text}")
@@ -344,12 +397,9 @@ class _Dump(msgspec.Struct, array_like=True):
     resources: list[tuple[str, str | None, str, str, int, int]] = []
 
 
-#: Tables and columns of a dump.
-_DUMP_COLUMNS: Final = {
-    "settings": "key, value",
-    "documents": "kind, name, body, updated, revision",
-    "resources": "path, parent, collection, body, updated, revision",
-}
+_DUMP_COLUMNS: Final = {table: ", ".join(columns) for table, columns in control_integrity.COLUMNS.items()}
+#: The last version that changed the columns of a dump.
+_DUMP_VERSION: Final = 2
 
 
 def dump_control_store(control: ControlStore) -> bytes:
@@ -358,19 +408,19 @@ def dump_control_store(control: ControlStore) -> bytes:
     A missing database file is dumped as empty and is not created.
     """
     if not control.path.exists():
-        return msgspec.json.encode(_Dump(migrations.latest_version(_MIGRATIONS_FOLDER)))
+        return msgspec.json.encode(_Dump(_DUMP_VERSION))
 
     def work(con: sqlite3.Connection) -> bytes:
         rows = (con.execute(f"SELECT {columns} FROM {name} ORDER BY 1, 2") for name, columns in _DUMP_COLUMNS.items())
-        return msgspec.json.encode(
-            [migrations.latest_version(_MIGRATIONS_FOLDER), *(cursor.fetchall() for cursor in rows)]
-        )
+        return msgspec.json.encode([_DUMP_VERSION, *(cursor.fetchall() for cursor in rows)])
 
     return control.read(work)
 
 
 def restore_control_store(control: ControlStore, content: bytes) -> None:
     """Replace the SQLite database's content with a JSON dump from `dump_control_store`, in one transaction.
+
+    A damaged database is moved aside first.
 
     Raises:
         BadInput: If the dump is malformed or has a different schema version.
@@ -379,8 +429,10 @@ def restore_control_store(control: ControlStore, content: bytes) -> None:
         copy = msgspec.json.decode(content, type=_Dump)
     except JSON_ERRORS:
         raise BadInput("the copy of the control store cannot be read") from None
-    if copy.schema != (latest := migrations.latest_version(_MIGRATIONS_FOLDER)):
-        raise BadInput(f"the copy of the control store has schema {copy.schema}, but this version requires {latest}")
+    if copy.schema != _DUMP_VERSION:
+        raise BadInput(
+            f"the copy of the control store has schema {copy.schema}, but this version requires {_DUMP_VERSION}"
+        )
 
     def work(con: sqlite3.Connection) -> None:
         con.execute("PRAGMA defer_foreign_keys = ON")
@@ -389,4 +441,26 @@ def restore_control_store(control: ControlStore, content: bytes) -> None:
             placeholders = ", ".join("?" for _ in columns.split(","))
             con.executemany(f"INSERT INTO {name} ({columns}) VALUES ({placeholders})", getattr(copy, name))
 
-    control.write(work)
+    try:
+        control.write(work)
+    except CorruptFileError:
+        kept = damaged_files.keep(control.path, "the control store was corrupt and was restored from a copy")
+        with suppress(FileNotFoundError):
+            Path(f"{control.path}-wal").replace(f"{kept}-wal")
+        Path(f"{control.path}-shm").unlink(missing_ok=True)
+        control.path.unlink()
+        control.write(work)
+
+
+def replace_control_store(control: ControlStore, content: bytes) -> list[Path]:
+    """Restore a dump while servers are running, and return the file that keeps the previous content, if any."""
+    kept = []
+    with suppress(CorruptFileError):
+        if (previous := dump_control_store(control)) not in (content, msgspec.json.encode(_Dump(_DUMP_VERSION))):
+            kept.append(damaged_files.name_kept_file(control.path, ".replaced-"))
+            restore_control_store(ControlStore(kept[0]), previous)
+            control_integrity.commit_count_path(kept[0]).unlink(missing_ok=True)
+    restore_control_store(control, content)
+    # Servers reload when the counter changes, and the restored value might equal the one that they know.
+    control.write(lambda con: set_setting(con, _CHANGE_COUNTER_KEY, str(time.time_ns() // 1000)))
+    return kept

@@ -9,17 +9,18 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import BinaryIO, Final, Self, TypeVar
 
 import duckdb
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import migrations
+from featurestore.store import migrations, recovery
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput, ColocationError, CorruptFileError, PermanentError, TemporaryError
 from pipeline.retry import retry_while_locked
@@ -35,8 +36,6 @@ _log = structlog.get_logger(__name__)
 
 # Errors caused by the environment, such as a full disk, and not by a statement.
 _ENVIRONMENT_ERRORS = (duckdb.OperationalError, duckdb.FatalException)
-# DuckDB has no exception type for a checksum mismatch, so it is recognised by its message.
-_CORRUPT_MESSAGE = "Corrupt database file"
 
 # The file lock belongs to the process. A second handle in this process would not be blocked, and closing it would
 # release the first handle's lock. Threads therefore also take one of these locks, keyed by the real path.
@@ -184,7 +183,10 @@ class FileHeaders:
             os.close(self._file)
 
     def changed(self) -> bool:
-        """Return whether the DuckDB file's headers changed since entry, because another process committed."""
+        """Return whether the DuckDB file's headers changed since entry, or the file was replaced."""
+        with suppress(OSError):
+            if not os.path.samestat(os.fstat(self._file), self._path.stat()):
+                return True
         return self._read() != self._before
 
     def _read(self) -> bytes:
@@ -218,6 +220,12 @@ class Store:
         """The directory, next to the database file, to which DuckDB writes data that exceeds its memory limit."""
         return self.path.with_name(f"{self.path.name}.tmp")
 
+    @property
+    def checkpoint_directory(self) -> Path:
+        """The directory, next to the database file, that holds the training checkpoints of all clusters."""
+        path = self.path.resolve()  # every symbolic link to the store must lead to the same directory
+        return path.with_name(f"{path.name}.checkpoints")
+
     def write(self, work: Callable[[DuckDBPyConnection], T], prepared: DuckDBPyConnection | None = None) -> T:
         """Run a function in one transaction and return its result. Any exception rolls the transaction back.
 
@@ -227,6 +235,7 @@ class Store:
 
         Raises:
             BadInput: If the file is not a valid store.
+            CorruptFileError: If the file is damaged. If possible, it has been repaired for the next call.
             TemporaryError: If the file is still locked when the deadline passes.
         """
         if prepared is not None:
@@ -247,6 +256,22 @@ class Store:
         """
         with self._connection() as con:
             return self._transact(con, work, read_only=True)
+
+    def verify(self) -> None:
+        """Read all stored data to find damage, one table per transaction. Raises like `write`."""
+        for table in self.read(recovery.list_tables):
+            self.read(partial(recovery.verify_table, table=table))
+
+    @contextmanager
+    def exclude_writers(self) -> Iterator[BinaryIO]:
+        """Wait until no process writes, and keep it so. Yield the open file, which is not checked for damage.
+
+        Raises:
+            TemporaryError: If the file is still locked when the deadline passes.
+        """
+        until = time.monotonic() + self.deadline.total_seconds()
+        with self._thread_lock(until), ExitStack() as stack:
+            yield retry_while_locked(until)(lambda: stack.enter_context(recovery.exclude_writers(self.path)))
 
     @contextmanager
     def session(self, threads: int = _DEFAULT_THREADS) -> Iterator["Store"]:
@@ -275,16 +300,17 @@ class Store:
                 except _MigrationRequired:
                     self._run_attached(con, lambda _: None, until, read_only=False)
                     return self._run_attached(con, work, until, read_only=read_only)
-            except duckdb.IOException as error:
-                raise _translate_error(self.path, error) from error
-            except duckdb.OutOfMemoryException as error:
-                raise PermanentError("store", "out_of_memory", f"{self.path}: {_first_line(error)}") from error
-            except _ENVIRONMENT_ERRORS as error:  # for example, the disk is full at commit
-                raise PermanentError("store", "io", f"{self.path}: {_first_line(error)}") from error
             except duckdb.Error as error:
-                if not _first_line(error).startswith(_CORRUPT_MESSAGE):
-                    raise
-                raise _translate_error(self.path, error) from error
+                if recovery.is_damage(error):
+                    problem = f"corrupt DuckDB database ({_first_line(error)})"
+                    raise CorruptFileError(f"{self.path}: {problem}; {recovery.salvage(self.path)}") from error
+                if isinstance(error, duckdb.IOException):
+                    raise _translate_error(self.path, error) from error
+                if isinstance(error, duckdb.OutOfMemoryException):
+                    raise PermanentError("store", "out_of_memory", f"{self.path}: {_first_line(error)}") from error
+                if isinstance(error, _ENVIRONMENT_ERRORS):  # for example, the disk is full at commit
+                    raise PermanentError("store", "io", f"{self.path}: {_first_line(error)}") from error
+                raise
 
     def _run_attached(
         self, con: DuckDBPyConnection, work: Callable[[DuckDBPyConnection], T], until: float, *, read_only: bool
@@ -308,6 +334,12 @@ class Store:
         Raises:
             TemporaryError: If another process has the file locked or has just changed it.
         """
+        if recovery.log_path(self.path).exists():
+            try:
+                with suppress(OSError):  # DuckDB reports what matters, such as missing permissions
+                    recovery.recover_log(self.path)
+            except TemporaryError:
+                raise self._locked_error() from None
         with ExitStack() as stack:
             # The headers must stay open until DETACH, because closing them releases the lock.
             headers = stack.enter_context(FileHeaders(self.path))
@@ -316,6 +348,9 @@ class Store:
             except duckdb.Error as error:
                 if "Could not set lock" in str(error) or headers.changed():
                     raise self._locked_error() from None
+                if "replaying WAL" in str(error) and not recovery.is_damage(error):
+                    advice = f"make its directory writable, or move {recovery.log_path(self.path)} away"
+                    raise BadInput(f"{self.path}: {_first_line(error)}; {advice}") from error
                 raise
             if headers.changed():
                 con.execute("DETACH store")
@@ -368,9 +403,7 @@ def _translate_error(path: Path, error: duckdb.Error) -> ColocationError:
         return BadInput(f"{path}: directory {path.parent} does not exist")
     text = _first_line(error)
     if "not a valid DuckDB database" in text:
-        return BadInput(f"{path}: not a DuckDB database")
-    if "Could not read enough bytes" in text or "Corrupt" in text:
-        return CorruptFileError(f"{path}: corrupt DuckDB database ({text})")
+        return CorruptFileError(f"{path}: not a DuckDB database; correct store.path, {recovery.RESTORE_ADVICE}")
     if "Permission denied" in text or "Read-only file system" in text or "Cannot open file" in text:
         return BadInput(f"{path}: cannot be opened for writing ({text})")
     return PermanentError("store", "io", f"{path}: {text}")

@@ -2,7 +2,8 @@
 
 Each process appends to its own locked ``*.part`` file and renames it to ``*.jsonl`` when it is complete. A flush
 inserts the completed files and then deletes them. Decisions are deduplicated by ID, so an interrupted flush can be
-repeated.
+repeated. Each line ends with its CRC-32, and a completed file has its size in its name. A damaged file is kept after
+its intact lines have been stored.
 
 Replicas forward their files to the writer with at-least-once delivery. The sender keeps a file until it is
 acknowledged, and the receiver syncs it to disk before acknowledging.
@@ -11,8 +12,10 @@ acknowledged, and the receiver syncs it to disk before acknowledging.
 import contextlib
 import fcntl
 import os
+import re
 import secrets
 import time
+import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC
@@ -21,17 +24,14 @@ from typing import IO, Any, Final
 
 import msgspec
 import pyarrow as pa
-import structlog
 from duckdb import DuckDBPyConnection
 
+from featurestore.store import damaged_files
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.decisions import Decision, RawDecision
 from featurestore.store.queries import query_arrow
 from pipeline.errors import BadInput, TemporaryError
 from pipeline.file_io import atomic_write
-
-_log = structlog.get_logger(__name__)
-
 
 #: Columns of a decision listing, and the join that provides them.
 _DECISION_COLUMNS = """decision, "at", namespace, pod, function, mode, outcome, satisfiable, node, followed,
@@ -43,6 +43,13 @@ _DECISIONS_WITH_OUTCOMES = """decisions LEFT JOIN (
 
 _ENCODER = msgspec.json.Encoder()
 _DECODER = msgspec.json.Decoder(RawDecision)
+_CHECKSUM_FIELD: Final = b',"crc32":"%08x"}'
+_CHECKSUM_BYTES: Final = len(_CHECKSUM_FIELD % 0)
+
+
+def _encode_line(decision: Decision) -> bytes:
+    fields = _ENCODER.encode(decision)[:-1]
+    return b"%b%b\n" % (fields, _CHECKSUM_FIELD % zlib.crc32(fields))
 
 
 class Spool:
@@ -67,7 +74,7 @@ class Spool:
 
     def append(self, decisions: Iterable[Decision]) -> None:
         """Append webhook decisions to the current buffer file in one write. Raises `BadInput` if that fails."""
-        lines = b"".join(_ENCODER.encode(decision) + b"\n" for decision in decisions)
+        lines = b"".join(_encode_line(decision) for decision in decisions)
         if lines:
             try:
                 file = self._file or self._open()
@@ -86,7 +93,7 @@ class Spool:
             return
         due = self._file.tell() >= self._size or time.monotonic() - self._opened >= self._seconds
         if due or not only_due:
-            self._path.replace(self._path.with_suffix(".jsonl"))
+            self._path.replace(self._path.with_name(f"{self._path.stem}-{self._file.tell()}b.jsonl"))
             self._file.close()
             self._file = None
 
@@ -128,8 +135,6 @@ def flush_spool(store: Store, directory: Path, *, files: int = 256) -> FlushResu
         refused += invalid
     if not paths:
         return FlushResult()
-    if refused:
-        _log.warning("skipped invalid lines in the decision spool", lines=refused)
     unique = {decision.decision: decision for decision in decisions}
     with staging_connection(store.spill_directory) as con:
         con.register("spooled", _to_table(list(unique.values())))
@@ -220,6 +225,11 @@ def _read_spool_file(path: Path) -> tuple[list[RawDecision], int]:
             refused += 1
         else:
             decisions.append(decision)
+    size = re.search(r"-(\d+)b$", path.stem)
+    if refused or (size is not None and int(size[1]) != len(content)):
+        problem = f"had {refused:,} invalid lines" if refused else "was truncated"
+        with contextlib.suppress(OSError):
+            damaged_files.keep(path, f"the spool file {problem}; its {len(decisions):,} intact decisions were stored")
     return decisions, refused
 
 
@@ -256,7 +266,7 @@ def _expanded_lines(content: bytes) -> Iterator[bytes]:
     """
     lines = content.splitlines(keepends=True)
     for line, decision in zip(lines, _expand_references(map(_decode_line, lines)), strict=True):
-        yield line if decision is None else _ENCODER.encode(decision) + b"\n"
+        yield line if decision is None else _encode_line(decision)
 
 
 def is_decision(line: bytes) -> bool:
@@ -265,6 +275,10 @@ def is_decision(line: bytes) -> bool:
 
 
 def _decode_line(line: bytes) -> RawDecision | None:
+    line = line.rstrip(b"\r\n")
+    fields, ending = line[:-_CHECKSUM_BYTES], line[-_CHECKSUM_BYTES:]
+    if ending.startswith(b',"crc32":') and ending != _CHECKSUM_FIELD % zlib.crc32(fields):  # older lines have none
+        return None
     try:
         decision = _DECODER.decode(line)
         _ = bytes(decision.document).decode()

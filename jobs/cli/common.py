@@ -12,7 +12,7 @@ import typer
 
 from jobs.cli.output import Format
 from jobs.runtime.json_conversion import escape_unprintable
-from pipeline.errors import BadInput
+from pipeline.errors import BadInput, CorruptFileError
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -73,12 +73,26 @@ def read_snapshot(settings: "Settings") -> "Snapshot":
     from featurestore.snapshot import empty_snapshot
 
     if settings.store.snapshot.exists():
-        return snapshot_file.load_snapshot(settings.store.snapshot)
+        try:
+            return snapshot_file.load_snapshot(settings.store.snapshot)
+        except CorruptFileError as error:
+            return _rebuild_snapshot(settings, error)
     warn(
         f"{settings.store.snapshot}: no snapshot yet, so no cluster data or model is used;"
         " run colocate collect or colocate import, then colocate learn"
     )
     return empty_snapshot(utc_now())
+
+
+def _rebuild_snapshot(settings: "Settings", error: CorruptFileError) -> "Snapshot":
+    from featurestore.registry.snapshot_builder import publish_snapshot
+    from featurestore.store.database import Store
+
+    store = settings.store
+    if not store.path.exists():
+        advice = "there is no store to rebuild it from, so copy it again or run colocate restore"
+        raise CorruptFileError(f"{error}; {advice}") from None
+    return publish_snapshot(Store(store.path, store.deadline), store.snapshot, utc_now())
 
 
 def select_cluster(name: str | None, settings: "Settings", snapshot: "Snapshot") -> str:

@@ -27,6 +27,8 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "import profiles profiles.parquet --cluster edge",
     ),
     "forget": ("forget trial", "forget trial -o json"),
+    "backup": ("backup", "backup colocation.tar"),
+    "restore": ("restore colocation.tar",),
     "doctor": ("doctor", "doctor -o json"),
     "recommend": (
         "recommend -f pod.yaml",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 from typer.core import TyperCommand
 
-from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, read_settings, validate_cluster_option, warn
+from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, read_settings, read_snapshot, validate_cluster_option, warn
 from jobs.cli.output import Format, render_document
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.errors import BadInput
@@ -172,7 +172,6 @@ def _load_fleet(context: typer.Context, files: list[Path], names: list[str]) -> 
     """Load the nodes and pods of the candidate clusters from the ``--nodes`` files, or else from the snapshot."""
     import numpy as np
 
-    from featurestore.registry import snapshot_file
     from jobs.hpa import input_files as hpa_files
     from rules.hpa import fleet_capacity
 
@@ -181,7 +180,7 @@ def _load_fleet(context: typer.Context, files: list[Path], names: list[str]) -> 
         if not settings.store.snapshot.exists():
             warn(f"{settings.store.snapshot}: no snapshot, so no node data; run colocate collect or use --nodes")
             return fleet_capacity.fleet_from_records(dict.fromkeys(names, ((), ())))
-        full_fleet = fleet_capacity.fleet_from_snapshot(snapshot_file.load_snapshot(settings.store.snapshot), names)
+        full_fleet = fleet_capacity.fleet_from_snapshot(read_snapshot(settings), names)
         if not names:
             return full_fleet
         indices = [number for number, name in enumerate(full_fleet.clusters) if name in names]

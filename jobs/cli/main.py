@@ -8,7 +8,21 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.cli import collect, disks, export, hosts, hpa, learn, recommend, regions, scan, serve, show, simulate
+from jobs.cli import (
+    backup,
+    collect,
+    disks,
+    export,
+    hosts,
+    hpa,
+    learn,
+    recommend,
+    regions,
+    scan,
+    serve,
+    show,
+    simulate,
+)
 from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
 from jobs.cli.help_examples import add_examples, walk_commands
 from pipeline.cpu_limit import limit_thread_pools
@@ -31,7 +45,7 @@ app = typer.Typer(
     rich_markup_mode=None,  # Importing rich would double the time that --help takes.
     context_settings={"help_option_names": _HELP_OPTIONS},
 )
-for _module in (scan, collect, learn, recommend, show, serve, simulate, regions, hpa, disks, hosts, export):
+for _module in (scan, collect, learn, recommend, show, serve, simulate, regions, hpa, disks, hosts, export, backup):
     _module.register(app)
 
 

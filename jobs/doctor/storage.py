@@ -6,11 +6,14 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from featurestore.registry import snapshot_file
+from featurestore.registry import checkpoints, snapshot_file
 from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
 from featurestore.store import gaps, queries, training_windows
+from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
+from featurestore.store.recovery import RESTORE_ADVICE
 from jobs.config import Settings, StoreSettings
+from jobs.damage import find_kept_files
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
 from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
 from pipeline.timestamp_format import format_minute
@@ -28,11 +31,35 @@ def check_files(settings: Settings, now: datetime) -> Iterator[Finding]:
         except ColocationError as error:
             yield _unreadable_store(error)
         yield from _check_disk_space(settings.store.path)
+    yield from _check_control_store(settings.store)
     snapshot_fix = "see the writer below" if replica else "run colocate learn"
     try:
         yield from _check_snapshot(settings, now, snapshot_fix)
     except ColocationError as error:
         yield Finding("", "store", "snapshot", "failed", str(error), snapshot_fix)
+    yield from _list_kept_files(settings.store)
+
+
+def _check_control_store(settings: StoreSettings) -> Iterator[Finding]:
+    try:
+        if settings.control.exists():
+            ControlStore(settings.control, settings.deadline).read(lambda con: None)
+    except ColocationError as error:
+        yield Finding("", "store", "control store", "failed", str(error), "see the message")
+
+
+def _list_kept_files(settings: StoreSettings) -> Iterator[Finding]:
+    try:
+        kept = find_kept_files(settings)
+    except (OSError, RuntimeError):  # the other checks report inaccessible paths and symlink loops
+        return
+    for kind, files in kept.items():
+        if files:
+            more = f" (and {len(files) - 1:,} more)" if len(files) > 1 else ""
+            fix = "check the disk, then delete the kept files (*.damaged-*) to clear this warning"
+            yield Finding(
+                "", "store", f"damaged {kind}", "warning", f"{files[-1].path}{more}: {files[-1].report}", fix
+            )
 
 
 def _check_disk_space(path: Path) -> Iterator[Finding]:
@@ -56,7 +83,7 @@ def _store_fix(error: ColocationError) -> str:
     if isinstance(error, TemporaryError):
         return "wait for the other process"
     if isinstance(error, CorruptFileError):
-        return "restore a backup, or move the file away to start with an empty store"
+        return RESTORE_ADVICE if RESTORE_ADVICE in str(error) else "run colocate collect and colocate learn"
     return "correct store.path, or see the message"
 
 
@@ -66,6 +93,9 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[Finding]:
     if not store.path.exists():
         yield Finding("", "store", "history", "warning", f"{store.path}: does not exist yet", empty_fix)
         return
+    store.verify()
+    for error in checkpoints.find_damaged_files(store)[:1]:
+        yield Finding("", "store", "checkpoint", "warning", str(error), "run colocate learn --full")
     collected = {cluster.name for cluster in settings.clusters}
     sources = store.read(queries.read_source_health).to_pylist()
     if not sources and not store.read(training_windows.list_clusters):

@@ -86,6 +86,21 @@ def gap_metrics(gaps: Iterable[GapSummary]) -> Iterator[Metric]:
     yield from (count, seconds)
 
 
+def damage_metrics(status: Status) -> Iterator[Metric]:
+    """Yield metrics about damaged files: those that were recovered from, and those that need a restore."""
+    kept = GaugeMetricFamily(
+        "colocation_store_damaged_files", "Damaged files that were moved aside and not deleted yet", labels=("kind",)
+    )
+    unusable = GaugeMetricFamily(
+        "colocation_store_unusable", "1 if the file is damaged and must be restored from a backup", labels=("kind",)
+    )
+    for kind, count in sorted(status.damaged_files.items()):
+        kept.add_metric((kind,), count)
+    for kind in ("control", "database"):
+        unusable.add_metric((kind,), float(kind in status.unusable_files))
+    yield from (kept, unusable)
+
+
 #: Prometheus reserves the label "job" for scrape targets.
 _JOB_LABELS = ("task",)
 

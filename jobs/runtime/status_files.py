@@ -117,6 +117,8 @@ class Status(msgspec.Struct):
     flush_errors: int = 0
     outcomes: list[OutcomeStatus] = msgspec.field(default_factory=list)
     writer: WriterStatus | None = None
+    damaged_files: dict[str, int] = msgspec.field(default_factory=dict)
+    unusable_files: list[str] = msgspec.field(default_factory=list)
     gaps: list[GapSummary] = msgspec.field(default_factory=list)
 
 

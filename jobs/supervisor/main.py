@@ -16,8 +16,10 @@ from pathlib import Path
 import structlog
 
 from featurestore.store import decision_spool, decisions, gaps, queries
+from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from jobs.config import Settings, served_cluster_name
+from jobs.damage import find_kept_files
 from jobs.regions.operator_deployer import RegionServices
 from jobs.runtime import listen_socket, logs, status_files, tracing
 from jobs.runtime.periodic import PeriodicTask
@@ -31,7 +33,7 @@ from jobs.supervisor.replica_sync import Replica
 from jobs.supervisor.republish import Republisher
 from jobs.supervisor.scheduler import ScheduledJob, Scheduler, job_names, plan_jobs
 from jobs.supervisor.status_writer import StatusWriter
-from pipeline.errors import TemporaryError
+from pipeline.errors import CorruptFileError, TemporaryError
 
 _log = structlog.get_logger(__name__)
 
@@ -88,6 +90,7 @@ class _Supervisor:
         self._workers = settings.serve.workers
         self._stopping = ShutdownEvent()
         self._store = Store(settings.store.path, settings.store.deadline)
+        self._files = settings.store
         self._spool = settings.store.spool
         self._status_writer = StatusWriter(directory / status_files.STATUS_FILE, job_names(jobs))
         self._scheduler = Scheduler(jobs, self._status_writer, self._report_source_health) if jobs else None
@@ -100,7 +103,7 @@ class _Supervisor:
         self._republisher: Republisher | None = None
         if settings.replica.writer is None:
             self._regions = RegionServices(settings, directory, follow=bool(jobs) and settings.regions.follow)
-            self._republisher = Republisher(settings, config_path, directory)
+            self._republisher = Republisher(settings, config_path)
             self._flusher = PeriodicTask("decisions", _FLUSH_INTERVAL_S, self._flush_decisions, run_on_close=True)
             self._refresher = PeriodicTask("outcomes", _OUTCOME_INTERVAL_S, self._report_outcomes)
         else:
@@ -163,14 +166,30 @@ class _Supervisor:
             _log.warning("failed to read source health", error=f"{type(error).__name__}: {error}")
 
     def _report_outcomes(self) -> None:
-        if self._store.path.exists():
-            # Outcomes change slowly, so skip this read if the store is busy instead of delaying a shutdown.
-            with contextlib.suppress(TemporaryError):
-                outcomes, missing = Store(self._store.path, _STORE_TIMEOUT).read(
-                    lambda con: (decisions.summarize_outcomes(con), gaps.summarize_gaps(con))
-                )
-                self._status_writer.set_gaps(missing)
-                self._status_writer.set_outcomes([status_files.OutcomeStatus(**row) for row in outcomes.to_pylist()])
+        """Publish the outcomes of decisions, the gaps in the history, and any damage to the stored files."""
+        unusable = []
+        control = ControlStore(self._files.control, _STORE_TIMEOUT)
+        for kind, path, read in (
+            ("database", self._store.path, self._read_outcomes_and_gaps),
+            ("control", control.path, lambda: control.read(lambda con: None)),
+        ):
+            try:
+                # These change slowly, so skip this read if the store is busy instead of delaying a shutdown.
+                with contextlib.suppress(TemporaryError):
+                    if path.exists():
+                        read()
+            except CorruptFileError as error:
+                _log.error("damaged file", error=str(error))
+                unusable.append(kind)
+        kept = {kind: len(files) for kind, files in find_kept_files(self._files).items()}
+        self._status_writer.set_damage(kept, unusable)
+
+    def _read_outcomes_and_gaps(self) -> None:
+        outcomes, missing = Store(self._store.path, _STORE_TIMEOUT).read(
+            lambda con: (decisions.summarize_outcomes(con), gaps.summarize_gaps(con))
+        )
+        self._status_writer.set_gaps(missing)
+        self._status_writer.set_outcomes([status_files.OutcomeStatus(**row) for row in outcomes.to_pylist()])
 
     def _flush_decisions(self) -> None:
         try:

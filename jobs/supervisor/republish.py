@@ -1,4 +1,4 @@
-"""Rebuild an unreadable snapshot from the store at startup, for example after an upgrade.
+"""Rebuild an unreadable snapshot from the store, for example after an upgrade or after damage to the file.
 
 Otherwise the service would have no model until the next training run, and an installation that only imports files
 schedules none.
@@ -9,7 +9,6 @@ import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from threading import Thread
 
 import structlog
 
@@ -18,21 +17,24 @@ from featurestore.registry.snapshot_builder import write_snapshot_file
 from featurestore.store.database import Store
 from jobs.config import Settings, load_settings
 from jobs.runtime import logs
+from jobs.runtime.periodic import FileSignature, PeriodicTask, file_signature
 from jobs.supervisor.processes import JobRunner
 from pipeline.errors import BadInput, ColocationError
 
 _log = structlog.get_logger(__name__)
 
+_CHECK_INTERVAL_S = 10.0
+
 
 class Republisher:
-    """Checks the snapshot once, and rebuilds it in a child process if it is unreadable."""
+    """Checks the snapshot whenever its file changes, and rebuilds it in a child process if it is unreadable."""
 
-    def __init__(self, settings: Settings, config_path: Path | None, directory: Path) -> None:
+    def __init__(self, settings: Settings, config_path: Path | None) -> None:
         self._settings = settings
         self._arguments = ("--config", str(config_path)) if config_path is not None else ()
-        self._directory = directory
         self._runner = JobRunner()
-        self._thread = Thread(target=self._run, name="republisher", daemon=True)
+        self._checked: FileSignature = ()
+        self._thread = PeriodicTask("republisher", _CHECK_INTERVAL_S, self._run)
 
     def start(self) -> None:
         """Start the check in a background thread."""
@@ -41,12 +43,15 @@ class Republisher:
     def close(self) -> None:
         """Terminate the child process if it is still running."""
         self._runner.stop()
-        if self._thread.ident is not None:
-            self._thread.join()
+        self._thread.close()
 
     def _run(self) -> None:
         store, path = self._settings.store.path, self._settings.store.snapshot
-        if not store.exists() or not path.exists() or _is_readable(path, self._directory):
+        signature, checked = file_signature([path]), self._checked
+        self._checked = signature
+        if signature == checked or not store.exists() or not path.exists():
+            return
+        if not snapshot_file.is_damaged(path) and (checked or _is_readable(path)):  # formats change only at a start
             return
         timeout = self._settings.schedule.job_limit.total_seconds()
         exit_status = self._runner.run("jobs.supervisor.republish", self._arguments, timeout)
@@ -54,9 +59,9 @@ class Republisher:
             _log.warning("failed to rebuild the snapshot; run colocate learn", code=exit_status.code)
 
 
-def _is_readable(path: Path, directory: Path | None = None) -> bool:
+def _is_readable(path: Path) -> bool:
     try:
-        snapshot_file.load_snapshot(path, directory)
+        snapshot_file.load_snapshot(path)
     except BadInput:
         return False
     return True

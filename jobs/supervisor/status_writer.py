@@ -83,6 +83,13 @@ class StatusWriter:
                 self._status.gaps = gaps
                 self._write()
 
+    def set_damage(self, kept: dict[str, int], unusable: list[str]) -> None:
+        """Update the number of damaged files that were kept, by kind, and the kinds that need a manual restore."""
+        with self._lock:
+            if (kept, unusable) != (self._status.damaged_files, self._status.unusable_files):
+                self._status.damaged_files, self._status.unusable_files = kept, unusable
+                self._write()
+
     def set_watches(self, watches: list[status_files.WatchStatus]) -> None:
         """Update the status of the watches."""
         with self._lock:

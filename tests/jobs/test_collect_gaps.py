@@ -60,12 +60,12 @@ class Installation:
         self.directory = directory
         self.store = Store(directory / "store.duckdb")
 
-    def settings(self, url: str) -> Settings:
+    def settings(self, url: str, *, windows: bool = False) -> Settings:
         return Settings.model_validate(
             {
                 "store": {"path": self.store.path, "spool": self.directory / "spool"},
                 "schedule": {"first_window": "1h"},
-                "clusters": [{"name": "c", "prometheus": {"url": url}}],
+                "clusters": [{"name": "c", "prometheus": {"url": url, "windows": windows}}],
             }
         )
 
@@ -208,3 +208,32 @@ def test_real_prometheus_with_a_failing_remote_store_and_then_a_sample_limit(ins
     assert (installation.watermark(), installation.gaps()) == (at(62), [])
     # The new node has had the old one's address since it was created.
     assert (max(installation.cpu("old")), min(installation.cpu("new"))) == (30, 35)
+
+
+@pytest.mark.prometheus
+@needs_prometheus
+def test_windows_of_unusual_series_reused_addresses_and_unscraped_nodes(installation, tmp_path):
+    metrics, cpu = MetricHistory(T0, T0 + 3660, every=30), "container_cpu_usage_seconds_total"
+
+    def add(name: str, rate: float, since: float = 0, until: float = 99, **labels: str) -> None:
+        def value(seconds: float) -> float | None:
+            return rate * seconds if 60 * since <= seconds < 60 * until else None
+
+        metrics.add(cpu, value, namespace="shop", pod=name, instance="10.0.0.1:10250", **labels)
+
+    for number in range(2):
+        add("per-cpu", 0.25, until=30, container="c", cpu=f"cpu0{number}")
+    add("bare", 0.5, since=33)  # only the pod's cgroup
+    add("twice", 0.5, since=33, container="c", cpu="total")
+    add("twice", 0.5, since=33, container="c")  # the kubelet's /metrics/resource
+    add("twice", 0.6, since=33)
+    installation.add(nodes.collect(listing(node("old", -600)), at(10)))
+    installation.add(nodes.collect(listing(node("new", 32)), at(61)))
+    installation.add(placements.collect(listing(pod("unscraped", "far", 44)), at(61)))
+    with start_prometheus(metrics.write(tmp_path / "history.txt")) as url:
+        [result] = collect.run(installation.settings(url, windows=True), now=lambda: at(61), only=["windows"])
+    query = "SELECT pod, node, round(median(cpu_cores), 3) FROM windows GROUP BY ALL ORDER BY ALL"
+    rows = installation.store.read(lambda con: con.execute(query).fetchall())
+    assert rows == [("shop/bare", "new", 0.5), ("shop/per-cpu", "old", 0.5), ("shop/twice", "new", 0.5)]
+    assert "node far" in result.message
+    assert installation.store.read(lambda con: queries.read_watermark(con, "c", "windows")) == at(45.75)

@@ -53,6 +53,8 @@ values are null, times are RFC 3339 in UTC, and ratios are fractions: a slowdown
 #: Commands without ``--output``, and the reason.
 WITHOUT_OUTPUT: Mapping[str, str] = {
     "serve": "it runs until it is stopped and only writes logs",
+    "backup": "it prints only the name and size of the archive",
+    "restore": "it prints only the time of the backup",
     "regions serve": "it runs until it is stopped and only writes logs",
     "bootstrap": "it only writes logs; with `--once`, the exit code reports the result",
     "demo": "its output is meant for people; each of its steps is also a command with `-o json`",

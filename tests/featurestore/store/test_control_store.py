@@ -115,7 +115,7 @@ def test_invalid_path_error_names_the_file(tmp_path: Path) -> None:
     for path, reason in cases.items():
         with pytest.raises(BadInput) as caught:
             ControlStore(path).read(lambda con: None)
-        assert str(caught.value) == f"{path}: {reason}"
+        assert str(caught.value).partition("; ")[0] == f"{path}: {reason}"
 
 
 def test_rejects_newer_schema(store: ControlStore) -> None:

@@ -178,7 +178,7 @@ def test_rejects_non_database_file(tmp_path: Path, action: str) -> None:
     path.write_text("hello " * 5000)
     with pytest.raises(BadInput) as caught:
         getattr(Store(path), action)(lambda con: None)
-    assert error_detail(caught, path) == "not a DuckDB database"
+    assert error_detail(caught, path).startswith("not a DuckDB database; ")
 
 
 @pytest.mark.parametrize("remaining", [1, 5000, 0.5])

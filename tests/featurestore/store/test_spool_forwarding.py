@@ -44,10 +44,11 @@ def test_reports_unwritable_spool(tmp_path: Path) -> None:
 def test_batches_contain_every_line_once(tmp_path: Path) -> None:
     file = tmp_path / "f"
     file.write_bytes(b"".join(LINES))
-    size = len(LINES[0])
+    size = len(next(decision_spool.read_batches(file, 1)))
     assert [batch.count(b"\n") for batch in decision_spool.read_batches(file, 2 * size)] == [2, 2, 1]
     assert [batch.count(b"\n") for batch in decision_spool.read_batches(file, 1)] == [1] * 5
-    assert b"".join(decision_spool.read_batches(file, 3 * size)) == file.read_bytes()
+    lines = b"".join(decision_spool.read_batches(file, 3 * size)).splitlines()
+    assert [line.partition(b',"crc32"')[0] + b"}\n" for line in lines] == list(LINES)
 
 
 def test_ready_files_include_orphans_but_not_open_files(tmp_path: Path) -> None:

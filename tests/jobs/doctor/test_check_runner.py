@@ -113,7 +113,7 @@ def test_corrupt_data_is_reported_with_a_fix(tmp_path: Path, monkeypatch: pytest
         file.write(b"\xff" * (path.stat().st_size // 2))
     [broken] = [finding for finding in check_runner.run_checks(Settings(), NOW) if finding.verdict == "failed"]
     assert "corrupt DuckDB database (Corrupt database file: " in broken.said
-    assert broken.fix == "restore a backup, or move the file away to start with an empty store"
+    assert "run colocate" in broken.fix
 
 
 def test_corruption_with_varying_errors_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,7 +138,7 @@ def test_each_damaged_file_is_reported_with_a_fix(tmp_path: Path, monkeypatch: p
     settings.store.snapshot.write_bytes(b"no snapshot")
     broken = [finding for finding in check_runner.run_checks(settings, NOW) if finding.verdict == "failed"]
     assert [(finding.check, finding.fix) for finding in broken if finding.source == "store"] == [
-        ("file", "restore a backup, or move the file away to start with an empty store"),
+        ("file", "run colocate restore with a backup, or move the file away to start with an empty store"),
         ("snapshot", "run colocate learn"),
     ]
 
