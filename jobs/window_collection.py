@@ -9,22 +9,30 @@ from pathlib import Path
 from typing import Final
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import structlog
 from duckdb import DuckDBPyConnection
 
 from featurestore.store import collected_windows, ingest, queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
-from jobs.config.client_factories import Collector, Source, connect_kubernetes, connect_prometheus
-from pipeline.collectors import workloads
+from jobs.config.client_factories import (
+    Collector,
+    Source,
+    connect_kubernetes,
+    connect_prometheus,
+    expects_usage_of_all_pods,
+    find_missing_usage,
+)
+from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.windows.collector import collect_windows
-from pipeline.collectors.windows.counters import Grid
+from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import WINDOW_LENGTHS_S, QueryOptions, choose_window_length, survey_server
 from pipeline.errors import ColocationError
 from pipeline.function_names import FunctionIndex
-from pipeline.records import Batch, Rejection, Window
-from pipeline.schemas import WINDOWS
+from pipeline.records import Batch, Gap, NodeAddress, Rejection, Window
+from pipeline.schemas import TIME, WINDOWS
 from pipeline.source_interfaces import MetricsSource
 
 _log = structlog.get_logger(__name__)
@@ -34,6 +42,7 @@ SCRAPE_DELAY: Final = timedelta(seconds=45)
 
 _SLICE: Final = timedelta(hours=6)
 _LONGEST_WINDOW: Final = timedelta(seconds=WINDOW_LENGTHS_S[-1])
+_EMPTY: Final = "no CPU usage of any pod"
 
 
 def build_query_options(settings: PrometheusSettings) -> QueryOptions:
@@ -46,10 +55,13 @@ def read_known_cluster(
     con: DuckDBPyConnection, cluster: str, since: datetime, objects: workloads.ClusterObjects
 ) -> KnownCluster:
     """Combine the current Kubernetes objects with what the store knows about pods since a time, and about nodes."""
+    addresses: dict[str, list[NodeAddress]] = {}
+    for entry in queries.read_address_history(con, cluster, since):
+        addresses.setdefault(entry.address, []).append(entry)
     return KnownCluster(
         objects,
         collected_windows.read_pod_workloads(con, cluster, since - _LONGEST_WINDOW),
-        node_addresses=queries.read_node_addresses(con, cluster),
+        node_addresses=addresses,
         node_types=collected_windows.read_node_types(con, cluster),
     )
 
@@ -100,7 +112,7 @@ class _ScheduledCollector:
         since, until = window.since - SCRAPE_DELAY, window.until - SCRAPE_DELAY
         survey = survey_server(self._source, (since - _LONGEST_WINDOW).timestamp(), until.timestamp(), self._options)
         if not survey.peak_pods:  # the usage source reports that cAdvisor's metrics are missing
-            return Batch("windows", watermark=window.until)
+            return Batch("windows", watermark=window.until, gaps=(Gap(window.since, window.until, "empty", _EMPTY),))
         first, ends, known, sources = store.read(
             lambda con: (
                 collected_windows.read_first_window(con, cluster),
@@ -137,4 +149,43 @@ class _ScheduledCollector:
             Rejection(f"latency metric {name}", "its series have no labels that name a running pod")
             for name in sorted(unmatched)
         )
-        return Batch("windows", pa.concat_tables(tables), rejected=rejected, watermark=window.until)
+        rows = pa.concat_tables(tables)
+        return Batch(
+            "windows", rows, rejected=rejected, watermark=window.until, gaps=self._find_gaps(rows, grid, window)
+        )
+
+    def _find_gaps(self, rows: pa.Table, grid: Grid, window: Window) -> tuple[Gap, ...]:
+        """Find the whole five-minute periods in which all pods, or some running pods, have no CPU usage."""
+        step, seconds = _LONGEST_WINDOW, int(_LONGEST_WINDOW.total_seconds())
+        periods = Grid.within(grid.start, grid.end, seconds)
+        if not periods:
+            return ()
+        rows = rows.filter(pc.is_valid(rows["cpu_cores"]))
+        starts = rows["time"].cast(pa.int64()).to_numpy() // (seconds * 1_000_000) * seconds
+        inside = (starts >= periods.start) & (starts < periods.end)
+        names = pc.split_pattern(rows["pod"].filter(inside), "/", max_splits=1)
+        # In the form of usage samples, which describe the step that ends at their time.
+        samples = pa.table(
+            {
+                "namespace": pc.list_element(names, 0),
+                "name": pc.list_element(names, 1),
+                "metric": pa.repeat("cpu_cores", len(names)),
+                "at": pa.array((starts[inside] + seconds) * 1_000_000, TIME),
+            }
+        )
+        ends = Window(to_datetime(periods.start + 1), to_datetime(periods.end + 1))
+        found = [("empty", _EMPTY, missing_usage.find_empty_steps(samples, ends, step))]
+        if expects_usage_of_all_pods(self._prometheus):
+            missing = find_missing_usage(self._store, (self._cluster, "windows", ""), samples, ends, step)
+            found += [("missing_usage", missing.describe(), list(missing.steps))] if missing else []
+        # A gap names the time at which its period is collected. The first one includes the incomplete period before.
+        return tuple(
+            Gap(
+                window.since if end - seconds == periods.start else to_datetime(end - seconds) + SCRAPE_DELAY,
+                to_datetime(end) + SCRAPE_DELAY,
+                reason,
+                message,
+            )
+            for reason, message, steps in found
+            for end in steps
+        )

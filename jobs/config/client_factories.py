@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 
+import pyarrow as pa
 from pydantic import SecretStr
 
 from featurestore.snapshot import Snapshot
@@ -286,18 +287,25 @@ def _collect_pod_usage(
     batch = pod_usage.collect_pod_usage(client, window, step=step, queries=settings.queries, match=settings.match)
     if batch.rows is None or batch.watermark is None or not expects_usage_of_all_pods(settings):
         return batch
-    running, lost_until = store.read(
-        lambda con: (
-            queries.read_running_pods(con, cluster, window.since, window.until),
-            gaps.read_lost_until(con, (cluster, "usage", batch.scope)),
-        )
-    )
-    pods = [missing_usage.RunningPod(*row) for row in running]
-    missing = missing_usage.find_pods_without_usage(batch.rows, pods, window, step, reported_until=lost_until)
+    missing = find_missing_usage(store, (cluster, "usage", batch.scope), batch.rows, window, step)
     if missing is None:
         return batch
     found = missing_usage.to_gaps(missing.steps, window, step, "missing_usage", missing.describe())
     return replace(batch, gaps=(*batch.gaps, *found))
+
+
+def find_missing_usage(
+    store: Store, key: gaps.SourceKey, samples: pa.Table, window: Window, step: timedelta
+) -> missing_usage.MissingUsage | None:
+    """Compare a source's usage samples with the pods that the store knows to have been running."""
+    running, lost_until = store.read(
+        lambda con: (
+            queries.read_running_pods(con, key[0], window.since, window.until),
+            gaps.read_lost_until(con, key),
+        )
+    )
+    pods = [missing_usage.RunningPod(*row) for row in running]
+    return missing_usage.find_pods_without_usage(samples, pods, window, step, reported_until=lost_until)
 
 
 def expects_usage_of_all_pods(settings: PrometheusSettings) -> bool:

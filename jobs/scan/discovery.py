@@ -129,7 +129,7 @@ def _proxy_connector(
     def read_token() -> str:
         # This call renews a token that has expired.
         values = [setting["value"] for setting in configuration.auth_settings().values()]
-        return str(values[0]).rpartition(" ")[2] if values else ""
+        return str(values[0]).strip().rpartition(" ")[2] if values else ""
 
     def connect(candidate: Candidate, attempts: int) -> PrometheusClient:
         return PrometheusClient(

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import collected_windows, ingest
+from featurestore.store import collected_windows, damaged_files, ingest
 from featurestore.store.database import Store
 from jobs.scan.discovery import discover_prometheus
 from jobs.window_collection import SCRAPE_DELAY, read_known_cluster
@@ -220,10 +220,10 @@ def _read_cluster(options: ScanOptions, now: datetime) -> _ClusterView:
     """Read owners, pods and nodes. Only a kubeconfig or context that the user named has to work."""
     try:
         client = _connect_kubernetes(options)
-    except BadInput:
+    except BadInput as error:
         if options.kubeconfig or options.context:
             raise
-        return _ClusterView(problem="no usable kubeconfig was found")
+        return _ClusterView(problem="no usable kubeconfig was found" if "not found" in str(error) else str(error))
     try:
         view = _ClusterView(workloads.read_objects(client.list))
     except ColocationError as error:
@@ -269,7 +269,7 @@ class _Cache:
         """Choose the window length, drop what lies outside the period, and return the parts that are missing."""
         try:
             state = msgspec.json.decode(self._state_file.read_bytes(), type=_CacheState)
-            if self._store.path.exists() and (missing := self._plan_extension(state, since, until)) is not None:
+            if self._is_intact() and (missing := self._plan_extension(state, since, until)) is not None:
                 return missing
         except (FileNotFoundError, CorruptFileError, msgspec.DecodeError):
             pass
@@ -280,6 +280,13 @@ class _Cache:
         grid = Grid.within(since, until, seconds)
         self._state = _CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
         return [(grid, survey)]
+
+    def _is_intact(self) -> bool:
+        """Return whether the store exists and has never lost rows. Raises `CorruptFileError` if it is damaged."""
+        if not self._store.path.exists():
+            return False
+        self._store.verify()
+        return not any(damaged_files.list_kept(self._directory, "*"))
 
     def _plan_extension(self, state: _CacheState, since: float, until: float) -> list[tuple[Grid, Survey]] | None:
         """Return the parts before and after the cached period, or None if the cached windows are of no use."""
@@ -333,7 +340,8 @@ class _Cache:
                 done += part.grid.end - part.grid.start
                 progress(done, total)
             state.since = min(state.since, grid.start)
-            state.until = max(state.until, int(min(grid.end, complete_until)))
+            with_data = survey.until // state.window_s * state.window_s  # later samples may still be on their way
+            state.until = max(state.until, int(min(grid.end, complete_until, with_data)))
             self._save_state()
 
     def describe(
@@ -442,6 +450,9 @@ def _list_notes(
         )
     if len(summary.nodes) == 1:
         yield "All pods ran on one node, so no replica elsewhere serves as a comparison, and no pod can be moved."
+    if unseen := sorted({pod.node for pod in view.objects.pods.values()} - summary.nodes):
+        names = ", ".join(unseen[:5]) + (f" and {len(unseen) - 5:,} more" if len(unseen) > 5 else "")
+        yield f"Prometheus has no usage of pods on the node {names} in this period, so these pods were not analysed."
     if not summary.has_disk:
         yield "Prometheus has no disk usage per pod, so a neighbour that only uses the disk may be missed."
     if guessed := len(state.guessed_pods & summary.pods):

@@ -123,7 +123,7 @@ def identify_node(
     instance = next((labels[label] for label in node_labels if labels.get(label)), "")
     if not instance:
         return Rejection("node usage series", f"has none of the labels {', '.join(node_labels)}")
-    host = _strip_port(instance)
+    host = strip_port(instance)
     for name in (instance, host):
         if name in names:
             return "", name
@@ -147,7 +147,7 @@ def resolve_addresses(query: RangeQuery, history: Sequence[NodeAddress], node_la
 
     def split(series: Series) -> Iterator[Series]:
         label = next((label for label in node_labels if series.labels.get(label)), "")
-        host = _strip_port(series.labels.get(label, ""))
+        host = strip_port(series.labels.get(label, ""))
         if host in names or host not in holders:
             yield series
             return
@@ -170,7 +170,7 @@ def resolve_addresses(query: RangeQuery, history: Sequence[NodeAddress], node_la
     return resolved
 
 
-def _strip_port(instance: str) -> str:
+def strip_port(instance: str) -> str:
     """Strip the port from ``n1:9100`` or ``[fd00::1]:9100``, but leave ``fd00::1`` intact."""
     bracketed = re.fullmatch(r"\[([^\]]+)\](?::\d+)?", instance)
     if bracketed:

@@ -136,7 +136,7 @@ def test_running_pod_without_usage_is_retried_and_reported(installation):
     assert finding.verdict == "warning" and "node n2" in finding.said
     with fake_usage({"near": 0, "far": 0}) as url:
         installation.collect(url, 92)
-    assert sorted(installation.cpu("far")) == list(range(0, 91, 5))
+    assert sorted(installation.cpu("far")) == list(range(5, 91, 5))
     assert (installation.watermark(), installation.gaps()) == (at(92), [])
 
 

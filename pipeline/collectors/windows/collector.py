@@ -37,6 +37,9 @@ _TARGET_LABELS: Final = ("job", "instance", "service", "prometheus")
 #: A workload's preferred latency metric is skipped if it counts less than this share of another one's requests.
 _MIN_REQUEST_SHARE: Final = 0.2
 
+#: How often in a row a period is halved after a timeout before the server counts as unavailable.
+_MAX_TIMEOUTS: Final = 2
+
 
 class _UsageColumn(NamedTuple):
     """How a column is computed from one or two of cAdvisor's metrics."""
@@ -111,16 +114,20 @@ def collect_windows(
     """
     sources = dict(latency_sources)
     pending = survey.split_for_queries(grid)[::-1]
+    timeouts = 0
     while pending:
         part = pending.pop()
         try:
             collected = _collect_part(source, part, survey, options, known, sources)
         except SourceError as error:
             # The client splits range queries itself, but it cannot split a request for raw samples.
-            if error.reason != "too_large" or len(part) == 1:
+            timeouts += error.reason in ("timeout", "status_504")
+            is_slow = error.reason in ("timeout", "status_504") and timeouts <= _MAX_TIMEOUTS
+            if not (error.reason == "too_large" or is_slow) or len(part) == 1:
                 raise
             pending += list(part.split((len(part) + 1) // 2 * part.seconds))[::-1]
             continue
+        timeouts = 0
         sources.update(collected.latency_sources)
         yield collected
 
@@ -199,7 +206,11 @@ def _read_usage(
     names = history.name_nodes({(pod, host) for _, pod, label, host, _ in readings if label == "instance" and host})
     usage: dict[PodName, dict[str, _Columns]] = {}
     for column, pod, label, host, values in readings:
-        if node := (names.get(host) if label == "instance" else host) or history.find_node(pod):
+        node = host
+        if label == "instance" and host:
+            middle = reader.grid.start + (np.median(np.flatnonzero(~np.isnan(values))) + 1) * reader.grid.seconds
+            node = history.find_node_by_address(pod, host, to_datetime(middle)) or names[host]
+        if node := node or history.find_node(pod):
             columns = usage.setdefault(pod, {}).setdefault(node, {})
             first = columns.get(column, values)
             columns[column] = np.where(np.isnan(first), values, first)
@@ -216,9 +227,20 @@ def _read_usage_column(
     if not names or incomplete or (column == "cpu_pressure" and not survey.has_pressure):
         return {}
     per_pod = names[0] in survey.per_pod if definition.prefers_pod_series else names[0] not in survey.per_container
+    values = _read_level(reader, column, names, match, node_labels, per_pod=per_pod)
+    if not per_pod and survey.has_bare_pods and names[0] in survey.per_pod:
+        return _read_level(reader, column, names, match, node_labels, per_pod=True) | values
+    return values
+
+
+def _read_level(
+    reader: WindowReader, column: str, names: list[str], match: str, node_labels: tuple[str, ...], *, per_pod: bool
+) -> WindowValues:
+    """Read the metrics of one column from the series of containers, or from those of whole pods."""
+    definition = _USAGE_COLUMNS[column]
     level = 'container=~"|POD"' if per_pod else 'container!~"|POD"'
     selectors = [build_selector(name, match, 'pod!=""', level, definition.matchers) for name in names]
-    pod = ("namespace", "pod", *node_labels)
+    pod = ("namespace", "pod", *node_labels, *(["cpu"] if column == "cpu_cores" else []))
     # The maximum counts a container once if it was restarted or is scraped twice, and ignores the idle sandbox.
     parts = ("interface", "device") if per_pod else ("container", "interface", "device")
     aggregations = [
@@ -231,7 +253,22 @@ def _read_usage_column(
     rates = reader.read_rates(counters, aggregations, definition.combine, precise=column == "cpu_cores")
     if column in ("throttled_ratio", "cpu_pressure"):
         return {key: np.minimum(values, 1.0) for key, values in rates.items()}
-    return rates
+    return _combine_cpus(rates) if column == "cpu_cores" else rates
+
+
+def _combine_cpus(rates: WindowValues) -> WindowValues:
+    """Use a pod's total CPU usage where it exists, and otherwise add up the series of the single CPUs."""
+    totals: WindowValues = {}
+    sums: WindowValues = {}
+    for key, values in rates.items():
+        pod = tuple(label for label in key if label[0] != "cpu")
+        if dict(key).get("cpu", "total") == "total":
+            totals[pod] = np.fmax(totals.get(pod, values), values)
+        else:
+            sums[pod] = (
+                np.where(np.isnan(sums[pod]), values, sums[pod] + np.nan_to_num(values)) if pod in sums else values
+            )
+    return sums | totals
 
 
 def _read_latency(

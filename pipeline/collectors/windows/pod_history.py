@@ -3,15 +3,17 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Final
 
+from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.survey import ISTIO_CALLS, LINKERD_CALLS, NETWORK, OWNER_RULE, QueryOptions, Survey
 from pipeline.collectors.workloads import ClusterObjects, PodName
 from pipeline.function_names import FunctionIndex
 from pipeline.objects.workloads import Workload, guess_workload, identify_workload
 from pipeline.promql import build_selector
-from pipeline.records import Labels
+from pipeline.records import Labels, NodeAddress
 from pipeline.source_interfaces import MetricsSource
 
 #: Labels that name a pod and its namespace. ``pod`` comes last, because it names the scraped pod, which may be an
@@ -39,14 +41,14 @@ class KnownCluster:
         objects: The current pods and owners from the Kubernetes API.
         pod_workloads: Workload names of pods that were seen earlier.
         functions: OpenWhisk functions, whose pods are recognised by name.
-        node_addresses: Node names by address.
+        node_addresses: The nodes that had each address, and when.
         node_types: Hardware types by node name.
     """
 
     objects: ClusterObjects = field(default_factory=ClusterObjects)
     pod_workloads: Mapping[PodName, str] = field(default_factory=dict)
     functions: FunctionIndex = field(default_factory=FunctionIndex)
-    node_addresses: Mapping[str, str] = field(default_factory=dict)
+    node_addresses: Mapping[str, Sequence[NodeAddress]] = field(default_factory=dict)
     node_types: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -120,17 +122,29 @@ class PodHistory:
         current = self._known.objects.pods.get(pod)
         return current.node if current else ""
 
+    def find_node_by_address(self, pod: PodName, address: str, at: datetime) -> str:
+        """Return the node of a pod that a kubelet's address reported at some time, or "" if that is not recorded.
+
+        An address passes to a new node when a node is replaced.
+        """
+        if len(nodes := self._nodes.get(pod, set())) == 1:
+            return next(iter(nodes))
+        holders = [
+            entry
+            for entry in self._known.node_addresses.get(strip_port(address), ())
+            if (entry.since or at) <= at <= (entry.until or at)
+        ]
+        # An end is only an upper bound, so the latest holder takes precedence.
+        return max(holders, key=lambda entry: entry.since.timestamp() if entry.since else 0.0).node if holders else ""
+
     def name_nodes(self, hosts: Iterable[tuple[PodName, str]]) -> dict[str, str]:
         """Map the addresses of kubelets to node names, given the pods that each address reported."""
         votes = defaultdict[str, Counter[str]](Counter)
         for pod, address in sorted(hosts):
             votes[address].update(filter(None, [self.find_node(pod)]))
-        names = {}
-        for address, nodes in votes.items():
-            host, _, port = address.rpartition(":")
-            host = host.strip("[]") if host and port.isdecimal() else address
-            names[address] = self._known.node_addresses.get(host) or (nodes.most_common(1)[0][0] if nodes else host)
-        return names
+        return {
+            address: nodes.most_common(1)[0][0] if nodes else strip_port(address) for address, nodes in votes.items()
+        }
 
     def find_reporting_pod(self, labels: Labels) -> PodName | None:
         """Return the pod that a latency series describes. OpenTelemetry may name it only in ``target_info``."""

@@ -98,6 +98,7 @@ class Survey:
         per_pod: The cAdvisor metrics that have series for whole pods or their sandboxes.
         latency: The latency metrics, in order of preference.
         has_pressure: Whether any CPU pressure is above zero. On cgroup v1 the series exist and are always zero.
+        has_bare_pods: Whether some pods have only the series of their own cgroup while others have containers.
         clusters: The values of the label ``cluster``.
     """
 
@@ -112,6 +113,7 @@ class Survey:
     latency: tuple[LatencySignal, ...] = ()
     has_pressure: bool = False
     clusters: frozenset[str] = frozenset()
+    has_bare_pods: bool = False
 
     @property
     def resolution_s(self) -> int:
@@ -222,7 +224,18 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
         latency=tuple(signals),
         has_pressure=PRESSURE in series and _query_number(source, f"max({pressure})", last_seen[PRESSURE]) > 0,
         clusters=frozenset(clusters),
+        has_bare_pods=CPU in per_pod & per_container and _has_bare_pods(source, options.match, since, last_step),
     )
+
+
+def _has_bare_pods(source: MetricsSource, match: str, since: float, until: float) -> bool:
+    """Return whether a pod has CPU usage but no container series, as on nodes that run cri-dockerd."""
+    pods, containers = (
+        f"count by (namespace, pod) ({build_selector(CPU, match, level)})"
+        for level in ('pod!="",container="",image=""', 'pod!="",container!~"|POD"')
+    )
+    step = timedelta(seconds=_LOOKBACK_S)
+    return bool(source(f"count({pods} unless {containers})", to_datetime(since), to_datetime(until), step))
 
 
 def _find_signals(

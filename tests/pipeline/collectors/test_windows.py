@@ -133,7 +133,8 @@ class TestRealPrometheus:
         assert frame.loc[OTHER_WEB][["cpu_pressure", "throttled_ratio", "disk_bytes_per_s"]].isna().all(axis=None)
         assert frame.loc["kube-system/agent-x2x7k"]["network_bytes_per_s"].isna().all()  # the host's traffic
         assert frame.loc["shop/gap"].loc[660:780].empty
-        assert list(frame.loc["shop/brief"]["cpu_cores"].dropna().index) == [1200]
+        measured = [1200] if parts[0].grid.seconds == 15 else []  # its 13 s are less than half of a longer window
+        assert list(frame.loc["shop/brief"]["cpu_cores"].dropna().index) == measured
         assert frame.loc["shop/brief"].index.max() < 1260  # Prometheus shows a dead pod for five more minutes
 
     def test_a_reused_pod_name_moves_to_the_new_node(self, parts: list[CollectedWindows]) -> None:
