@@ -22,6 +22,7 @@ BENCHMARKS = {
     "scan": "collection.scan",
     "webhook": "serving.webhook",
     "interference": "interference.accuracy",
+    "real_functions": "interference.real_functions",
     "demo_slowdowns": "interference.demo_slowdowns",
     "windows": "interference.windows",
     "learning": "training.incremental",

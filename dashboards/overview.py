@@ -139,7 +139,7 @@ def overview() -> Dashboard:
         ),
         time_series_panel(
             "Attribution methods",
-            "Activations by attribution method. Ambiguous ones are not used for training.",
+            "Activations by attribution method. Ambiguous ones count on each node by its probability.",
             Query(f"sum by (method) ({_ATTRIBUTED})", "{{method}}"),
             stacked=True,
         ),

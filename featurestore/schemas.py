@@ -6,6 +6,7 @@ They are separate from the code that fills them, so that readers do not have to 
 """
 
 from collections.abc import Mapping
+from datetime import timedelta
 
 import pyarrow as pa
 
@@ -17,13 +18,26 @@ _STRING, _NUMBER, _FLAG = pa.string(), pa.float64(), pa.bool_()
 #: Ways to find the node of an activation. `featurestore.features.attribution` defines each method.
 ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given")
 EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN = range(6)
-#: The methods whose node is certain enough for training.
+#: The methods whose node is certain.
 CERTAIN_METHODS = (EXACT, NODE, INFERRED, GIVEN)
 
-#: Advice for users whose activations have no known node.
-UNATTRIBUTED_HINT = (
-    "collect pod placements (configure [clusters.kubernetes] and run colocate collect), or import records with a node"
+#: Activations without a certain pod are assigned in blocks of one clock hour, after a warm-up. Both are microseconds.
+ASSIGNMENT_BLOCK_US, ASSIGNMENT_WARM_UP_US = 3_600_000_000, 1_500_000_000
+
+#: Pairs of functions that belong to one workflow according to the recorded lineage. In a call, `first` is the caller.
+LINEAGE = make_schema(first=_STRING, second=_STRING, is_call=_FLAG)
+
+#: The usage windows of the pods that are not functions.
+OTHER_PODS = pa.schema(
+    WINDOWS.field(name)
+    for name in ("time", "seconds", "workload", "pod", "node", "cpu_cores", "network_bytes_per_s", "disk_bytes_per_s")
 )
+
+#: These windows are read this far beyond the activations, because each is interpreted together with its neighbours.
+OTHER_PODS_MARGIN = timedelta(minutes=10)
+
+#: Users are warned if the usable share of the activations is lower than this. See `compute_usable_share`.
+MIN_USABLE_SHARE = 0.8
 
 #: The `probability` of a pair from windows is the probability that its slowdown exceeds this value.
 WINDOW_MIN_EFFECT = 0.05
@@ -143,7 +157,7 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
             *(("node", _STRING), ("activation_id", _STRING), ("function", _STRING), ("version", _STRING)),
             *(("start", TIME), ("end", TIME), ("duration_ms", _NUMBER), ("init_ms", _NUMBER)),
             *(("status_code", pa.int32()), ("memory_mb", pa.int32()), ("timeout_ms", pa.int64())),
-            *(("composite", _FLAG), ("pod", _STRING), ("node_type", _STRING)),
+            *(("composite", _FLAG), ("pod", _STRING), ("node_type", _STRING), ("concurrency", pa.int32())),
         ]
     ),
     "placements": pa.schema(
@@ -198,14 +212,34 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
     "windows": pa.schema([WINDOWS.field("node"), *(field for field in WINDOWS if field.name != "node")]),
     "workloads": WORKLOADS,
     "workload_calls": WORKLOAD_CALLS,
+    "lineage": LINEAGE,
 }
 
 
-def describe_unattributed(counts: Mapping[str, float]) -> str:
-    """Return a warning if the node of most activations could not be determined, and otherwise "".
+def compute_usable_share(counts: Mapping[str, float]) -> float | None:
+    """Return the expected share of the activations that training places on the right node, or None without any.
 
-    `counts` holds the number of activations for each of `ATTRIBUTION_METHODS`.
+    `counts` holds the number of activations for each of `ATTRIBUTION_METHODS`, and the expected number as "usable".
     """
-    by_method = [round(counts.get(name, 0.0)) for name in ATTRIBUTION_METHODS]
-    total, certain = sum(by_method), sum(by_method[code] for code in CERTAIN_METHODS)
-    return f"{total - certain:,} of {total:,} activations have no known node" if 2 * certain < total else ""
+    by_method = [counts.get(name, 0.0) for name in ATTRIBUTION_METHODS]
+    usable = counts.get("usable", sum(by_method[code] for code in CERTAIN_METHODS))  # Old models lack the entry.
+    return usable / sum(by_method) if any(by_method) else None
+
+
+def describe_usable_share(counts: Mapping[str, float], below: float = MIN_USABLE_SHARE) -> tuple[str, str]:
+    """Return a statement of the usable share and advice on raising it, or two empty strings unless it is `below`."""
+    share = compute_usable_share(counts)
+    if share is None or share >= below:
+        return "", ""
+    total, n_unplaced = sum(counts.get(name, 0.0) for name in ATTRIBUTION_METHODS), counts.get("none", 0.0)
+    n_unknown = total * (1 - share)
+    statement = f"usable share {int(100 * share)} %: {n_unknown:,.0f} of {total:,.0f} activations have no known node"
+    if 2 * n_unplaced >= n_unknown:
+        return statement, (
+            "collect pod placements (configure [clusters.kubernetes] and run colocate collect), import them"
+            " (colocate import placements), or import records with a node"
+        )
+    return statement, (
+        "read the invokers' logs (set openwhisk.invoker_namespace, or run colocate import invoker-logs), or provide"
+        " the pods' CPU usage at shorter steps"
+    )

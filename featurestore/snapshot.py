@@ -233,6 +233,7 @@ class Snapshot:
         tables: The tables of `TABLES`.
         learning: Model metrics by cluster: ``drift`` by function, the ``distance`` between incremental and full fits,
             ``calibration_error`` by status, and the ``stated`` and ``found`` probabilities by ``status/bin``.
+            ``full_nodes`` holds the expected slowdown on each node that is often full.
     """
 
     version: str

@@ -27,6 +27,7 @@ from pipeline.errors import BadInput
 from pipeline.importers import openwhisk_validation, sanity_checks, table_conversion, windows
 from pipeline.importers.json_yaml_reader import read_documents
 from pipeline.objects import node_from_mapping
+from pipeline.objects.invoker_logs import InvokerLog
 from pipeline.records import Batch, Rejection
 from pipeline.schemas import NODES
 
@@ -213,6 +214,31 @@ def _parse_placements(files: Sequence[Path], at: datetime, done: Callable[[Path]
     )
 
 
+def _parse_invoker_logs(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+    """Parse the output of ``kubectl logs``. What cannot be used is counted, and left to the joint assignment."""
+    tables, notes = [], []
+    for file in files:
+        log = InvokerLog()
+        try:
+            with file.open(encoding="utf-8-sig", errors="replace") as lines:
+                log.read(lines)
+        except OSError as error:
+            raise BadInput(f"{file}: {error.strerror}") from None
+        tables.append(log.to_table())
+        problems = (
+            (log.unknown_lines, "lines are not in the format of an OpenWhisk invoker and were skipped"),
+            (log.incomplete, "activations lack a line, because the log was rotated or cut off"),
+            (log.docker_containers, "activations ran in Docker containers, whose node only colocate collect finds"),
+        )
+        notes += [f"{file}: {count:,} {problem}" for count, problem in problems if count]
+        if not log.containers:
+            notes.append(f"{file}: no activation found; the invoker must log at level INFO")
+        done(file)
+    if notes:
+        notes.append("activations that no log covers are assigned to pods by their timing and CPU usage")
+    return _Parsed((Batch("logged_pods", rows=pa.concat_tables(tables)),), notes=tuple(notes))
+
+
 def _parse_profiles(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
     imported = []
     for file in files:
@@ -256,6 +282,7 @@ IMPORT_KINDS: Mapping[str, Callable[[Sequence[Path], datetime, Callable[[Path], 
     "nodes": _parse_nodes,
     "windows": _parse_windows,
     "placements": _parse_placements,
+    "invoker-logs": _parse_invoker_logs,
 }
 
 

@@ -13,6 +13,7 @@ from featurestore.engines.base import Engine, Progress, no_progress
 from featurestore.engines.local import LocalEngine
 from featurestore.registry.checkpoints import delete_orphan_files
 from featurestore.store import decisions, imported_pods, queries, training_windows
+from featurestore.store.activation_context import count_unmatched_pods
 from featurestore.store.database import Store
 from featurestore.training.config import TrainingConfig
 from featurestore.training.malloc_tuning import configure_allocator
@@ -20,6 +21,7 @@ from featurestore.training.report import TrainingReport
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
 from jobs.runtime import tracing
+from pipeline.records import Window
 
 
 def run_training(
@@ -55,6 +57,8 @@ def run_training(
         if imported_step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
             config = replace(config, usage_step=imported_step)
         report = Trainer(session, config, cluster, now, engine, progress).train(full=full)
+        window = Window(report.window_start, report.window_end)
+        report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, window)))
         traced_fields = ("model", "activations", "evidence", "functions", "snapshot", "held_back")
         set_attributes({name: getattr(report, name) for name in traced_fields})
         return report

@@ -17,7 +17,7 @@ from featurestore.holdout_split import hash_nodes, is_holdout
 from featurestore.model.types import EstimatorOptions
 from featurestore.registry import models
 from featurestore.registry.models import Model
-from featurestore.schemas import describe_unattributed
+from featurestore.schemas import describe_usable_share
 from featurestore.snapshot import Snapshot
 from featurestore.store import activation_staging, queries, regions
 from featurestore.store.database import Store
@@ -163,7 +163,9 @@ def _gather_facts(
         min_runs=EstimatorOptions().min_rows,
         node_types=sorted({node_type for node_type in node_types.values() if node_type}),
         nodes=len(node_types),
-        unattributed=describe_unattributed(snapshot.attribution.get(cluster, {})),
+        aggressor_is_workload=bool(_workload_summary(snapshot, cluster, pair["aggressor"]))
+        and pair["aggressor"] not in snapshot["latencies"]["function"].unique().to_pylist(),
+        unattributed="; ".join(filter(None, describe_usable_share(snapshot.attribution.get(cluster, {})))),
         **facts,
     )
 

@@ -166,7 +166,12 @@ ACTIVATIONS = make_schema(
     node=pa.string(),
     pod=pa.string(),
     node_type=pa.string(),
+    parent_id=pa.string(),
 )
+
+#: One row per activation that an invoker logged at time `at`. `pod` is the pod that served it. If the invoker runs
+#: plain containers instead of pods, `pod` is null and `node` is the invoker's own node.
+LOGGED_PODS = make_schema(activation_id=pa.string(), at=TIME, pod=pa.string(), node=pa.string())
 
 #: One row per declared function profile and node type ('' means all types). Values are per second of execution.
 PROFILES = make_schema(
@@ -186,6 +191,7 @@ TABLES: Mapping[str, pa.Schema] = {
     "workflows": WORKFLOWS,
     "regions": REGIONS,
     "activations": ACTIVATIONS,
+    "logged_pods": LOGGED_PODS,
     "profiles": PROFILES,
     "disks": DISKS,
     "windows": WINDOWS,

@@ -130,6 +130,7 @@ def _to_activation_table(records: cluster.Records, scenario: cluster.Scenario, d
         "composite": pa.array(np.zeros(n, bool)),
         "kind": pa.array(["python:3"] * n),
         "caused_by": pa.array([""] * n),
+        "parent_id": pa.nulls(n, pa.string()),
         "node": pa.array([f"n{node}" if node >= 0 else None for node in records.node.tolist()]),
         "node_type": pa.array(
             [f"t{scenario.node_type[node]}" if node >= 0 else None for node in records.node.tolist()]

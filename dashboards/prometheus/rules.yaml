@@ -85,6 +85,13 @@ groups:
     annotations:
       summary: "{{ $labels.cluster }}: {{ $labels.function }} deviates from its model"
       description: "Recent durations are {{ $value | humanize }} standard deviations off. If this lasts, the next full fit adapts the model."
+  - alert: ColocationFewUsableActivations
+    expr: max by (cluster) (colocation_usable_activations_ratio) < 0.8
+    for: 3h
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.cluster }}: the node is known for only {{ $value | humanizePercentage }} of the activations"
+      description: "Set openwhisk.invoker_namespace to read the invokers' logs. `colocate doctor` says what else is missing."
   - alert: ColocationModelHeldBack
     expr: max by (cluster, reason) (colocation_model_held_back{reason="worse"}) == 1
     for: 6h

@@ -140,7 +140,17 @@ tests:
   - {series: 'colocation_function_drift{cluster="c1", function="guest/b"}', values: '3.5x400'}
   - {series: 'colocation_model_held_back{cluster="c1", reason="worse"}', values: '1x400'}
   - {series: 'colocation_model_held_back{cluster="c1", reason="chosen"}', values: '1x400'}
+  - {series: 'colocation_usable_activations_ratio{cluster="c1"}', values: '0.5x400'}
+  - {series: 'colocation_usable_activations_ratio{cluster="c2"}', values: '0.9x400'}
   alert_rule_test:
+  - {alertname: ColocationFewUsableActivations, eval_time: 2h, exp_alerts: []}
+  - alertname: ColocationFewUsableActivations
+    eval_time: 3h10m
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: c1}
+      exp_annotations:
+        summary: "c1: the node is known for only 50% of the activations"
+        description: "Set openwhisk.invoker_namespace to read the invokers' logs. `colocate doctor` says what else is missing."
   - {alertname: ColocationModelDrifting, eval_time: 50m, exp_alerts: []}
   - alertname: ColocationModelDrifting
     eval_time: 70m

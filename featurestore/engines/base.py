@@ -18,6 +18,7 @@ from featurestore.features.attribution import DEFAULT_STEP_US
 from featurestore.model.incremental.checkpoint import Checkpoint
 from featurestore.model.incremental.update import DEFAULT_MEMORY
 from featurestore.model.types import EstimatorOptions
+from featurestore.schemas import LINEAGE, OTHER_PODS
 from pipeline.cpu_limit import available_cpus
 
 Design = TypeVar("Design")
@@ -45,6 +46,8 @@ class TrainingData:
         since: Activations that ended at or after this time are training rows. Earlier ones are only co-runners.
         until: End of the window.
         complete_until: No late data is expected for activations that ended before this time.
+        lineage: Pairs of functions that the recorded lineage relates.
+        other_pods: Usage windows of the pods that are not functions.
     """
 
     activations: pa.Table
@@ -56,6 +59,8 @@ class TrainingData:
     since: int
     until: int
     complete_until: int = 0
+    lineage: pa.Table = field(default_factory=LINEAGE.empty_table)
+    other_pods: pa.Table = field(default_factory=OTHER_PODS.empty_table)
 
 
 @dataclass(frozen=True, slots=True)

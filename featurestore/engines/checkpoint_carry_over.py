@@ -30,7 +30,7 @@ from featurestore.model.incremental.checkpoint import (
     unpack_stats,
 )
 from featurestore.model.incremental.statistics_types import LinearizationPoint, SufficientStats, remap_codes
-from featurestore.model.types import SparseFit
+from featurestore.model.types import SparseFit, TailEffects
 
 #: A partition is refitted, not carried over, if at least this share of its rows is still stored.
 _MIN_STORED_SHARE = 0.98
@@ -108,12 +108,14 @@ def extract_carried_over(
     function_codes = _index_in(previous.header.names, names)
     # the code -1 (unknown type) maps to itself
     type_codes = np.append(_index_in(previous.header.node_types, type_names), -1)
+    type_draws = activations.node_type_draws
     activations = replace(
         activations,
         functions=names,
         node_types=type_names,
         function=_recode(activations.function, activations.functions, names),
         node_type=_recode(activations.node_type, activations.node_types, type_names),
+        node_type_draws=None if type_draws is None else _recode(type_draws, activations.node_types, type_names),
     )
     stats = {  # `pop` frees each old entry as soon as it is recoded
         int(function_codes[victim]): remap_codes(old_stats.pop(victim), function_codes, type_codes)
@@ -152,7 +154,7 @@ def _recode_point(point: LinearizationPoint, functions: Ints, types: Ints) -> Li
     """
     present = np.flatnonzero(functions[point.columns] >= 0)
     order = present[np.argsort(functions[point.columns[present]])]
-    type_order = np.argsort(types[point.types])
+    type_order, tail_codes = np.argsort(types[point.types]), functions[point.tail.aggressors]
     return replace(
         point,
         victim=int(functions[point.victim]),
@@ -161,6 +163,7 @@ def _recode_point(point: LinearizationPoint, functions: Ints, types: Ints) -> Li
         columns=functions[point.columns[order]],
         slowdown=point.slowdown[order],
         se_factors=point.se_factors[order],
+        tail=TailEffects(tail_codes[tail_codes >= 0], point.tail.values[tail_codes >= 0]),
     )
 
 

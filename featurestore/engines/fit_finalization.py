@@ -15,13 +15,14 @@ from featurestore.engines import output_tables
 from featurestore.engines.base import TrainingData, TrainingOptions, TrainingResult
 from featurestore.engines.checkpoint_carry_over import CarriedOverStats, InitialState, build_initial_state
 from featurestore.engines.checkpoint_compatibility import declarations_digest, hyperparameter_fingerprint
+from featurestore.engines.cluster_traits import related_codes
 from featurestore.engines.preparation import PreparedData
 from featurestore.engines.result_assembly import Coverage, build_result
 from featurestore.engines.victim_fitting import ShardedPartitions
 from featurestore.features import resource_classifier, resource_profiles
 from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental import solve
-from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader
+from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader, ClusterTraits
 from featurestore.model.types import PER_AGGRESSOR_DEFAULTS, SparseFit
 
 
@@ -42,6 +43,7 @@ class FullFitOutput:
         n_exposures: Number of (activation, co-running function) entries.
         first_start: Start of the first training row in epoch microseconds, or None without training rows.
         last_end: End of the last training row, likewise.
+        traits: The cluster's traits.
     """
 
     fits: Sequence[SparseFit]
@@ -56,6 +58,7 @@ class FullFitOutput:
     n_exposures: int
     first_start: int | None
     last_end: int | None
+    traits: ClusterTraits
 
 
 def finalize_full_fit(
@@ -81,7 +84,8 @@ def finalize_full_fit(
     checkpoint = _build_checkpoint(initial, output, prepared, data, options, carried, previous)
     profile = _profile_matrix(names, output.profiles, data.declared)
     predictable = _predictable_functions(names, output.function_stats, initial.fits, profile, options)
-    model = InterferenceModel.from_fits(initial.fits, options.estimation)
+    related = related_codes(output.traits, prepared.activations.functions)
+    model = InterferenceModel.from_fits(initial.fits, options.estimation, related)
     model.fit_prior(profile, predictable).calibrate(output.fits)
     limits = resource_profiles.fit_level_thresholds(output.profiles.share[output.profiles.node_type < 0])
     classification = resource_classifier.classify_unmeasured(
@@ -114,7 +118,7 @@ def finalize_full_fit(
     }
     first = checkpoint.header.since if carried.stats or output.last_end is not None else None
     tables = {"functions": functions, **output.get_tables()}
-    result = build_result(prepared, model, (first, output.last_end), tables, metrics)
+    result = build_result(prepared, model, (first, output.last_end), tables, metrics, output.traits)
     return replace(result, checkpoint=checkpoint, details={**result.details, **output.comparisons})
 
 
@@ -162,6 +166,7 @@ def _build_checkpoint(
         full_fit_rows=float(initial.rows),
         carried_over_until=carried.since if carried.stats else 0,
         carried_over_rows=carried.rows if carried.stats else 0.0,
+        traits=output.traits,
         drift={
             activations.functions[fit.victim].as_py(): fit.drift for fit in initial.fits if np.isfinite(fit.drift)
         },

@@ -23,6 +23,7 @@ from featurestore.arrow_conversion import to_codes
 from featurestore.engines import output_tables
 from featurestore.engines.base import TrainingData, TrainingOptions, TrainingResult
 from featurestore.engines.checkpoint_compatibility import declarations_digest
+from featurestore.engines.cluster_traits import add_related, estimate_full_nodes, related_codes, select_executions
 from featurestore.engines.preparation import prepare_data
 from featurestore.engines.result_assembly import Coverage, build_result, count_metrics
 from featurestore.engines.time_partitions import (
@@ -93,9 +94,11 @@ def fit_increment(
     """
     header = checkpoint.header
     _check_declarations(data, checkpoint)
-    with_holdout = prepare_data(data, options, header.names, header.node_types)
+    with_holdout = prepare_data(data, options, header)
     prepared = with_holdout.without_holdout
     activations = prepared.activations
+    traits = add_related(header.traits, select_executions(activations), activations.functions, data.lineage)
+    checkpoint = replace(checkpoint, header=replace(header, traits=traits))
     new_ends = activations.end[partition_mask(activations, data.since, OPEN_END)]
     complete, incomplete = _split_partitions(new_ends, data, MAX_INCREMENT_ROWS)
 
@@ -123,10 +126,11 @@ def fit_increment(
                 "calibration": dict(model.calibration_),
                 "functions": len(pc.unique(tables["functions"]["function"].cast(pa.string()))),
             }
-            result = build_result(prepared, model, (first_start, coverage.last_end), tables, metrics)
+            result = build_result(prepared, model, (first_start, coverage.last_end), tables, metrics, traits)
         else:
             pairs = previous.tables["pairs"]
-            metrics = {**previous.metrics, **count_metrics(prepared, pairs)}
+            full_nodes = estimate_full_nodes(traits, tables["busyness"], tables["latencies"])
+            metrics = {**previous.metrics, **count_metrics(prepared, pairs), "full_nodes": full_nodes}
             result = TrainingResult(
                 {"pairs": pairs, **tables}, prepared.resource_usage, prepared.attribution, metrics
             )
@@ -148,7 +152,7 @@ def commit_chunk(
         FullFitRequired: If the declarations changed or too many rows cannot be used.
     """
     _check_declarations(data, checkpoint)
-    prepared = prepare_data(data, options, checkpoint.header.names, checkpoint.header.node_types).without_holdout
+    prepared = prepare_data(data, options, checkpoint.header).without_holdout
     activations = prepared.activations
     new_ends = activations.end[partition_mask(activations, data.since, OPEN_END)]
     complete, _ = _split_partitions(new_ends, data, options.max_partition_rows)
@@ -199,6 +203,7 @@ def _restore_model(
         memory=options.memory,
         n_functions=len(activations.functions),
         calibration=previous.metrics.get("calibration", {}),
+        related=related_codes(checkpoint.header.traits, activations.functions),
     )
 
 

@@ -29,6 +29,7 @@ from featurestore.engines.checkpoint_carry_over import (
     find_multi_version_functions,
     linearization_points,
 )
+from featurestore.engines.cluster_traits import apply_traits, find_traits, select_executions
 from featurestore.engines.fit_finalization import FullFitOutput, finalize_full_fit
 from featurestore.engines.parallel_map import map_ordered
 from featurestore.engines.preparation import prepare_data
@@ -97,6 +98,10 @@ def fit_full(
     activations = replace(
         activations, is_training_row=activations.is_training_row & (activations.end >= carried_over.since)
     )
+    executions = select_executions(replace(prepared, activations=activations).without_holdout.activations)
+    with single_threaded_blas():
+        traits = find_traits(executions, activations.functions, activations.node_types, data)
+    activations = apply_traits(activations, traits, data.other_pods)
     prepared = replace(prepared, activations=activations).without_holdout
     training = prepared.activations
 
@@ -136,6 +141,7 @@ def fit_full(
             comparisons=diagnostic_tables.build_comparison_tables(activations.functions, fits, comparisons),
             n_functions=int(np.count_nonzero(np.bincount(activations.function))),
             n_exposures=n_exposures,
+            traits=traits,
             first_start=int(activations.start.min(where=training.is_training_row, initial=OPEN_END))
             if has_rows
             else None,

@@ -89,7 +89,9 @@ def build_co_runner_table(activations: Activations, exposure: Exposure) -> pa.Ta
     There are rows per node and per node type (with an empty node). Sets with fewer than `MIN_CO_RUNNER_SET_ROWS`
     activations are omitted, and only the most frequent of the others are kept.
     """
-    function_hashes = hash_functions(activations.functions.to_pylist())
+    function_hashes = hash_functions(activations.functions.to_pylist()).copy()
+    if activations.other_pods is not None:  # The rules look up sets of functions only.
+        function_hashes[list(activations.other_pods.in_cluster)] = 0
     set_ids = hash_co_runner_sets(
         exposure.indptr, exposure.indices, exposure.values, function_hashes, MIN_CONCURRENCY
     )
@@ -169,7 +171,7 @@ def build_concurrency_table(activations: Activations, until: int, placements: pa
         & (activations.node >= 0)
     )
     overlap = np.minimum(activations.end[selected], until) - np.maximum(activations.start[selected], first)
-    present, group = factorize_rows(activations.node[selected], activations.function[selected])
+    present, group = factorize_rows(activations.drawn_node[selected], activations.function[selected])
     running = np.bincount(group, weights=overlap, minlength=len(present)) / HOUR
     return pa.table(
         {
@@ -213,6 +215,7 @@ def build_pair_table(names: pa.Array, table: PairTable, first: int | None, last:
     """
     status = np.array(table.status, dtype=object)
     selected = np.flatnonzero((status != UNKNOWN) | (table.effective_overlaps > 0))
+    p95 = np.full(len(status), np.nan) if table.slowdown_p95 is None else table.slowdown_p95
     columns = {
         "victim": from_codes(table.victim[selected], names),
         "aggressor": from_codes(table.aggressor[selected], names),
@@ -223,7 +226,7 @@ def build_pair_table(names: pa.Array, table: PairTable, first: int | None, last:
         "activations": table.activations[selected],
         "window_start": pa.array([first] * len(selected), TIME),
         "window_end": pa.array([last] * len(selected), TIME),
-        "slowdown_p95": pa.nulls(len(selected), pa.float64()),
+        "slowdown_p95": _nullable(p95[selected]),
         "signal": pa.nulls(len(selected), TEXT),
     }
     return pa.table(columns).cast(table_schema("pairs"))

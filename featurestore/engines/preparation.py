@@ -1,6 +1,6 @@
 """The first step of every fit on activations: find their nodes and convert the records to NumPy arrays."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -12,11 +12,13 @@ import pyarrow.compute as pc
 from featurestore.array_types import Mask
 from featurestore.arrow_conversion import to_mask
 from featurestore.engines.base import TrainingData, TrainingOptions
+from featurestore.engines.cluster_traits import apply_traits
 from featurestore.evaluation.holdout import holdout_mask
 from featurestore.features import resource_usage
 from featurestore.features.activation_arrays import Activations, build_activations, sort_by_start
 from featurestore.features.attribution import attribute_activations, summarize_attribution
 from featurestore.features.design_matrix import add_pressure_covariates
+from featurestore.model.incremental.checkpoint import CheckpointHeader
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,14 +59,14 @@ class PreparedData:
 def prepare_data(
     data: TrainingData,
     options: TrainingOptions,
-    functions: Sequence[str] = (),
-    node_types: Sequence[str] = (),
+    header: CheckpointHeader | None = None,
 ) -> PreparedData:
     """Find the node of each activation, measure its resource usage, and convert the records to NumPy arrays.
 
-    Names are encoded as integers. Those in `functions` and `node_types` are numbered first, so that they keep the
-    numbers that they have in a stored training checkpoint.
+    Names are encoded as integers. With the `header` of a checkpoint, they keep the numbers that they have there, and
+    the checkpoint's cluster traits are applied.
     """
+    functions, node_types = ((), ()) if header is None else (header.names, header.node_types)
     records = sort_by_start(data.activations)
     usage = data.usage.filter(pc.is_finite(data.usage["value"]))
     cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
@@ -78,6 +80,8 @@ def prepare_data(
             records, attributed, data.nodes, data.placements, data.until, functions, node_types
         )
         activations = add_pressure_covariates(activations, usage, options.step_us)
+        if header is not None:
+            activations = apply_traits(activations, header.traits, data.other_pods)
         composites = int(to_mask(records["composite"]).sum())
         held_out = holdout_mask(activations) if options.holdout else np.zeros(len(activations), bool)
         placed = int((activations.node >= 0).sum())

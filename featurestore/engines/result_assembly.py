@@ -9,10 +9,12 @@ import pyarrow.compute as pc
 
 from featurestore.engines import output_tables
 from featurestore.engines.base import TrainingResult
+from featurestore.engines.cluster_traits import estimate_full_nodes
 from featurestore.engines.preparation import PreparedData
 from featurestore.evaluation import diagnostic_tables
 from featurestore.features.activation_arrays import Activations
 from featurestore.model.estimator import Estimator
+from featurestore.model.incremental.checkpoint import ClusterTraits
 from featurestore.model.types import SparseFit
 from featurestore.schemas import RESOURCE_USAGE
 
@@ -40,6 +42,7 @@ def build_result(
     span: tuple[int | None, int | None],
     tables: Mapping[str, pa.Table],
     metrics: Mapping[str, Any],
+    traits: ClusterTraits,
 ) -> TrainingResult:
     """Assemble a `TrainingResult` from a fitted model's slowdown estimates and the other tables and metrics.
 
@@ -49,15 +52,18 @@ def build_result(
         span: Start of the first and end of the last training row in epoch microseconds, or None without any.
         tables: The other snapshot tables.
         metrics: The other metrics.
+        traits: The cluster's traits.
     """
     table = model.predict()
     activations = prepared.activations
     pairs = output_tables.build_pair_table(activations.functions, table, *span)
+    fits = [fit for fit in model.fits_ if activations.functions[fit.victim].as_py() not in traits.busy_usage]
+    metrics = {**metrics, "full_nodes": estimate_full_nodes(traits, tables["busyness"], tables["latencies"])}
     return TrainingResult(
         {"pairs": pairs, **tables},
         prepared.resource_usage,
         prepared.attribution,
-        {**count_metrics(prepared, pairs), **fit_metrics(activations, model.fits_), **metrics},
+        {**count_metrics(prepared, pairs), **fit_metrics(activations, fits), **metrics},
         details=diagnostic_tables.build_fit_tables(activations.functions, activations.node_types, model.fits_, table),
     )
 

@@ -168,7 +168,7 @@ def fit_victims(
 
     # Workers do not need the name lists, which would be copied to a worker process with every task.
     no_names = pa.array([], pa.string())
-    unnamed = replace(activations, functions=no_names, nodes=no_names, pods=no_names)
+    unnamed = replace(activations, functions=no_names, nodes=no_names, pods=no_names, other_pods=None)
     tasks = (
         _VictimTask(design, unnamed.take(rows), points.get(design.victim))
         for design, rows in iter_designs(activations, exposure, min_overlaps, include_empty, cluster_events)

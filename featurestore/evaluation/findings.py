@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.evaluation.pair_plots import PairPlot
-from featurestore.schemas import WINDOW_EXPLANATIONS
+from featurestore.schemas import WINDOW_EXPLANATIONS, describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
 
 Row = Mapping[str, Any]
@@ -198,7 +198,10 @@ def build_findings(
         other_causes=sorted(other_causes, key=lambda finding: (-(finding.slowdown or 0.0), finding.victim)),
         neighbours=neighbours,
         not_assessed=not_assessed,
-        notes=[NO_CALLS_NOTE] if needs_calls and not calls_known else [],
+        notes=[
+            *([NO_CALLS_NOTE] if needs_calls and not calls_known else []),
+            *_describe_attribution(snapshot, cluster),
+        ],
     )
 
 
@@ -405,3 +408,8 @@ def _group_neighbours(pairs: pa.Table, not_assessed: set[str]) -> list[Neighbour
         for row in iter_rows(groups)
         if row["victim"] not in not_assessed
     ]
+
+
+def _describe_attribution(snapshot: Snapshot, cluster: str) -> list[str]:
+    problem, advice = describe_usable_share(snapshot.attribution.get(cluster, {}), below=0.99)
+    return [f"{problem.capitalize()}. To raise the share, {advice}."] if problem else []

@@ -15,7 +15,6 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import TEXT, TIME, from_codes, to_codes, to_micros, unique_strings
 from featurestore.model.pairs.systematic_error import SYSTEMATIC_ERROR, Z_90, evidence_factor_to_halve
-from featurestore.schemas import UNATTRIBUTED_HINT
 
 Row = Mapping[str, Any]
 
@@ -56,8 +55,9 @@ class PairFacts:
         node_types: The cluster's node types.
         nodes: The cluster's number of nodes.
         min_runs: Activations that a victim needs to be fitted.
-        unattributed: The result of `schemas.describe_unattributed`.
+        unattributed: A warning that the node of many activations is unknown, with advice, or "".
         has_details: Whether the store has the model's detail tables.
+        aggressor_is_workload: Whether the aggressor is a workload without activations, such as a batch job.
     """
 
     pair: Row
@@ -76,6 +76,7 @@ class PairFacts:
     min_runs: int = 20
     unattributed: str = ""
     has_details: bool = True
+    aggressor_is_workload: bool = False
 
 
 def format_percent(share: float, *, sign: bool = False) -> str:
@@ -234,13 +235,23 @@ def _victim_activations(facts: PairFacts) -> int | None:
 def _describe_estimate(facts: PairFacts) -> str:
     pair = facts.pair
     victim, aggressor, status = pair["victim"], pair["aggressor"], pair["status"]
+    if status == "related":
+        return (
+            f"{victim} and {aggressor} belong to one workflow, or {victim} waits for a function that {aggressor}"
+            " slows down; their durations rise together, which is no evidence of interference"
+        )
     if status == "unknown" or pair["slowdown"] is None:
         return f"it is not known whether {aggressor} slows down {victim}"
+    cause = (
+        f"one pod of {aggressor} is busy" if facts.aggressor_is_workload else f"one activation of {aggressor} runs"
+    )
     estimate = (
-        f"the slowdown of {victim} is {format_slowdown(pair['slowdown'])} while one activation of {aggressor} runs on"
+        f"the slowdown of {victim} is {format_slowdown(pair['slowdown'])} while {cause} on"
         f" its node (90 % interval {format_slowdown(pair['low'])} to {format_slowdown(pair['high'])}); the"
         f" probability that it exceeds {format_percent(facts.min_effect)} is {pair['probability']:.2f}"
     )
+    if (p95 := pair.get("slowdown_p95")) is not None and p95 != pair["slowdown"]:
+        estimate += f"; only some activations suffer, and the 95th percentile changes by {format_slowdown(p95)}"
     if status == "predicted":
         frequency = "rarely" if pair["activations"] else "never"
         return f"predicted from similar functions, because the two {frequency} ran together: {estimate}"
@@ -290,7 +301,7 @@ def _describe_missing_fit(facts: PairFacts) -> Iterator[str]:
     if count < facts.min_runs:
         yield f"{victim} has {count:,} usable activations; {facts.min_runs - count:,} more are needed for an estimate"
         if facts.unattributed:
-            yield f"{facts.unattributed}: {UNATTRIBUTED_HINT}"
+            yield facts.unattributed
     else:
         yield f"nothing can be estimated for {victim}: {reason}"
 

@@ -1,6 +1,6 @@
 """The activations of a training window as NumPy arrays, joined with their nodes, node types and resource limits."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace
 
 import numpy as np
@@ -10,8 +10,10 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import OPEN_END, Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import factorize, to_codes, to_floats, to_ints, to_mask, to_micros, unique_strings
+from featurestore.features.attribution import find_most_frequent, list_nodes, read_node_draws
 from featurestore.features.grouping import join_as_of
-from featurestore.schemas import ATTRIBUTION_METHODS, CERTAIN_METHODS
+from featurestore.features.other_pods import OtherPods
+from featurestore.features.saturation import NodeCapacity
 
 #: Activations that last longer than a day are not used for training.
 _MAX_DURATION_US = 86_400_000_000
@@ -65,13 +67,13 @@ class Activations:
     Every NumPy array has one element per activation. A code of -1 means unknown.
 
     Attributes:
-        functions: Function names.
+        functions: Function names, and the names of the workloads in `other_pods`.
         nodes: Node names.
         node_types: Node type names.
         pods: Pod names.
         versions: Version names. A version is an action version with its memory and CPU limits.
         function: Index into `functions`.
-        node: Index into `nodes`.
+        node: Index into `nodes`. If the node is uncertain, this is the most likely one.
         node_type: Index into `node_types`.
         pod: Index into `pods`.
         start: Start time in microseconds.
@@ -79,11 +81,15 @@ class Activations:
         execution: Duration without initialisation in seconds, NaN if unknown.
         cold: Whether the activation was a cold start.
         version: Index into `versions`.
-        is_training_row: Whether the model may learn from the activation: it succeeded, its node is certain, and its
+        is_training_row: Whether the model may learn from the activation: it succeeded, it has a node, and its
             duration is known and at most a day. Other activations count only as co-runners.
         throttled: CPU throttling, NaN if unknown. None if there are no samples at all.
         pressure: Memory pressure, in the same form as `throttled`.
+        node_draws: Equally likely nodes of each activation, shape (n, n_draws). None if no node is uncertain.
+        node_type_draws: The types of these nodes.
         os_kernels: The kernel releases of `nodes`.
+        other_pods: The usage of the workloads that are not functions, if any may be aggressors.
+        capacity: How much of a node each activation demands. None if nodes are never full.
     """
 
     functions: pa.Array
@@ -103,7 +109,16 @@ class Activations:
     is_training_row: Mask
     throttled: Floats | None = None
     pressure: Floats | None = None
+    node_draws: Ids | None = None
+    node_type_draws: Ids | None = None
     os_kernels: OsKernels = field(default_factory=OsKernels)
+    other_pods: OtherPods | None = None
+    capacity: NodeCapacity | None = None
+
+    @property
+    def drawn_node(self) -> Ids:
+        """One plausible node of each activation. Unlike the most likely nodes, these give unbiased totals by node."""
+        return self.node if self.node_draws is None else self.node_draws[:, 0]
 
     def __len__(self) -> int:
         """Return the number of activations."""
@@ -140,25 +155,29 @@ def build_activations(
     has_pod = ~to_mask(activations["composite"])
     if not has_pod.all():
         activations, attributed = activations.filter(pa.array(has_pod)), attributed.filter(pa.array(has_pod))
-    function_names = _extend_names(functions, unique_strings(activations["function"]))
-    node_names = _extend_names(nodes, unique_strings(attributed["node"], specs["node"]))
-    type_names = _extend_names(node_types, unique_strings(specs["node_type"], activations["node_type"]))
+    function_names = extend_names(functions, unique_strings(activations["function"]))
+    node_names = extend_names(nodes, unique_strings(list_nodes(attributed), specs["node"]))
+    type_names = extend_names(node_types, unique_strings(specs["node_type"], activations["node_type"]))
     pod_names = unique_strings(attributed["pod"])
 
     start, end = to_micros(activations["start"]), to_micros(activations["end"])
     function, node = to_codes(activations["function"], function_names), to_codes(attributed["node"], node_names)
-    node_type = to_codes(activations["node_type"], type_names)
+    if (node_draws := read_node_draws(attributed, node_names)) is not None:
+        node = find_most_frequent(node_draws)[0]
+    node_type, type_draws = to_codes(activations["node_type"], type_names), None
     untyped = node_type < 0
     if untyped.any():
         node_type[untyped] = _node_type_at(node[untyped], start[untyped], specs, node_names, type_names)
+    if node_draws is not None:
+        type_draws = np.column_stack(
+            [_node_type_at(draw, start, specs, node_names, type_names) for draw in node_draws.T]
+        )
+        type_draws = np.where(node_draws == node[:, None], node_type[:, None], type_draws)
     versions, version = _encode_versions(activations, _cpu_limit_at(function, start, placements, function_names))
     init_ms = np.nan_to_num(to_floats(activations["init_ms"]), copy=False)
     execution = _execution_seconds(activations, start, end, init_ms)
 
-    is_training_row = (node >= 0) & np.isin(
-        to_codes(attributed["method"], pa.array(ATTRIBUTION_METHODS)), CERTAIN_METHODS
-    )
-    is_training_row &= to_ints(activations["status_code"], -1) == 0
+    is_training_row = (node >= 0) & (to_ints(activations["status_code"], -1) == 0)
     is_training_row &= (end != OPEN_END) & (end - start <= _MAX_DURATION_US) & ~np.isnan(execution)
     return Activations(
         functions=function_names,
@@ -176,6 +195,8 @@ def build_activations(
         cold=init_ms > 0,
         version=version,
         is_training_row=is_training_row,
+        node_draws=node_draws,
+        node_type_draws=type_draws,
         os_kernels=build_os_kernels(specs, node_names),
     )
 
@@ -225,10 +246,10 @@ def chronological_order(activations: pa.Table) -> Ids | None:
     return order
 
 
-def _extend_names(existing: Sequence[str], names: pa.Array) -> pa.Array:
+def extend_names(existing: Sequence[str] | pa.Array, names: Iterable[str] | pa.Array) -> pa.Array:
     """Return `existing` followed by the `names` that it lacks, so that existing indices stay valid."""
-    prefix = pa.array(existing, pa.string())
-    return pa.concat_arrays([prefix, names.filter(pc.invert(pc.is_in(names, value_set=prefix)))])
+    prefix, added = (pa.array(values, pa.string()) for values in (existing, names))
+    return pa.concat_arrays([prefix, added.filter(pc.invert(pc.is_in(added, value_set=prefix)))])
 
 
 def _execution_seconds(activations: pa.Table, start: Ints, end: Ints, init_ms: Floats) -> Floats:

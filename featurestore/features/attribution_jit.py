@@ -1,16 +1,10 @@
-"""JIT kernels that find the pod of each activation. See `attribution` for the rules."""
+"""JIT kernel that finds the pod of each activation. See `attribution` for the rules."""
 
 from typing import NamedTuple
 
-from featurestore.array_types import OPEN_END, Floats, Ids, Ints
-from featurestore.features.pod_usage_samples import PodSamples
+from featurestore.array_types import OPEN_END, Ids, Ints
 from featurestore.numeric.jit import jit
-from featurestore.schemas import AMBIGUOUS, EXACT, INFERRED, NODE
-
-#: Nothing is inferred if the busiest candidate used fewer cores than this on average.
-_MIN_BUSY_CORES = 0.01
-#: A pod that used less than this share of an activation's CPU cost cannot have served it.
-_MIN_COST_SHARE = 0.5
+from featurestore.schemas import AMBIGUOUS, EXACT, NODE
 
 
 class PodLifetimes(NamedTuple):
@@ -46,45 +40,6 @@ class Matches(NamedTuple):
 
 
 @jit
-def _find_busiest(
-    samples: PodSamples, candidates: Ints, n_candidates: int, start: int, end: int, cost_share: Floats
-) -> int:
-    """Find which of the pods that may have run an activation had the highest mean CPU usage at the time.
-
-    Return its position in `candidates`, or -1 if the samples are inconclusive.
-
-    Also fill `cost_share` with each pod's CPU time, divided by the least CPU time that the activation can have
-    needed (the highest mean usage times its duration). A low ratio shows that the pod did not run the activation.
-    """
-    busiest, highest_rate = -1, -1.0
-    for position in range(n_candidates):
-        sample, stop = samples.offsets[candidates[position]], samples.offsets[candidates[position] + 1]
-        high = stop
-        while sample < high:  # Binary search for the first sample that ends after the start.
-            middle = (sample + high) // 2
-            if samples.end[middle] > start:
-                high = middle
-            else:
-                sample = middle + 1
-        cpu_time, sampled_time, covered_until = 0.0, 0, start
-        while sample < stop and samples.begin[sample] <= covered_until and samples.begin[sample] < end:
-            cpu_time += samples.value[sample] * (samples.end[sample] - samples.begin[sample])
-            sampled_time += samples.end[sample] - samples.begin[sample]
-            covered_until = samples.end[sample]
-            sample += 1
-        if sampled_time == 0 or covered_until < end:
-            return -1
-        cost_share[position] = cpu_time
-        if cpu_time / sampled_time > highest_rate:
-            busiest, highest_rate = position, cpu_time / sampled_time
-    if highest_rate < _MIN_BUSY_CORES:
-        return -1
-    for position in range(n_candidates):
-        cost_share[position] = cost_share[position] / (highest_rate * (end - start)) if end > start else 1.0
-    return busiest
-
-
-@jit
 def match_group(
     activations: Ints,
     start: Ints,
@@ -92,11 +47,9 @@ def match_group(
     end: Ints,
     group_pods: Ints,
     pods: PodLifetimes,
-    samples: PodSamples,
     max_skew: int,
     alive: Ints,
     candidates: Ints,
-    cost_share: Floats,
     matches: Matches,
 ) -> None:
     """Find the pod and node of each activation of one function (or pod name) from the pods' lifetimes.
@@ -108,11 +61,9 @@ def match_group(
         end: Their end times.
         group_pods: The group's pods, in order of `PodLifetimes.labelled`.
         pods: Lifetimes of all pods.
-        samples: CPU usage of all pods.
         max_skew: Tolerated clock skew in microseconds.
         alive: Work space with one element per pod.
         candidates: Work space with one element per pod.
-        cost_share: Work space with one element per pod.
         matches: Output. Activations without a candidate are left unchanged.
     """
     n_seen = n_alive = 0
@@ -151,16 +102,6 @@ def match_group(
         best, one_pod, one_node = candidates[0], n_candidates == 1, True
         for position in range(n_candidates):
             one_node = one_node and pods.node[candidates[position]] == pods.node[best]
-        method = EXACT if one_pod else NODE
-        if not one_node:
-            busiest = _find_busiest(samples, candidates, n_candidates, start[i], end[i], cost_share)
-            if busiest >= 0:
-                best, one_pod, one_node = candidates[busiest], True, True
-                for position in range(n_candidates):
-                    if position != busiest and cost_share[position] >= _MIN_COST_SHARE:
-                        one_pod = False
-                        one_node = one_node and pods.node[candidates[position]] == pods.node[best]
-            method = INFERRED if one_node else AMBIGUOUS
-        matches.method[i] = method
+        matches.method[i] = EXACT if one_pod else NODE if one_node else AMBIGUOUS
         matches.pod[i] = best if one_pod else -1
         matches.node[i] = pods.node[best] if one_node else -1

@@ -14,13 +14,15 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from scipy import sparse
 
-from featurestore.array_types import Floats, Ids, Ints
+from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros
 from featurestore.features.activation_arrays import Activations
 from featurestore.features.concurrency import ClusterEvents, ConcurrencyQuery, build_events, sweep_concurrency
-from featurestore.features.exposure import Exposure, sweep_exposure, take_csr_rows
+from featurestore.features.exposure import Exposure, from_matrix, sweep_exposure, take_csr_rows, to_matrix
 from featurestore.features.grouping import group_by_code, search_in_groups
+from featurestore.features.saturation import measure_saturation
 from featurestore.model.types import ClusterConcurrency, VictimDesign
 
 #: Victims are batched, because computing their concurrency takes one pass over all events. A batch holds up to this
@@ -29,7 +31,10 @@ _BATCH_VALUES, _BATCH_VALUES_PER_ACTIVATION = 8_000_000, 6
 #: A worker that has only part of a cluster sizes its batches for at most this multiple of its own activations.
 _MAX_CLUSTER_FACTOR = 20
 
-_ROW_FIELDS = ("execution", "start", "end", "cold", "node", "node_type", "throttled", "pressure", "version")
+_ROW_FIELDS = (
+    *("execution", "start", "end", "cold", "node", "node_type"),
+    *("throttled", "pressure", "version", "saturation", "node_draws"),
+)
 
 
 class _PendingDesign(NamedTuple):
@@ -44,13 +49,46 @@ class _PendingDesign(NamedTuple):
     columns: Ints
 
 
-def compute_exposure(activations: Activations, threads: int = 1) -> Exposure:
-    """Compute how much each activation overlapped with each function on its node.
+def compute_exposure(activations: Activations, threads: int = 1, on_nodes: Mask | None = None) -> Exposure:
+    """Compute how much each activation overlapped with each function and other workload on its node.
 
-    Activations whose node is unknown are omitted. `Exposure.rows` indexes `activations`.
+    If nodes are uncertain, the result is the mean over their draws. Activations without any node are omitted.
+    `Exposure.rows` indexes `activations`.
+
+    Args:
+        activations: The activations.
+        threads: Number of nodes to process concurrently.
+        on_nodes: If given, draws on other nodes count as zero, so that results for separate sets of nodes add up.
     """
+    placed = np.flatnonzero(activations.node >= 0).astype(np.int32)
+    draws = [(activations.node, activations.node_type)]
+    if activations.node_draws is not None and activations.node_type_draws is not None:
+        draws = list(zip(activations.node_draws.T, activations.node_type_draws.T, strict=True))
+        if on_nodes is not None:
+            draws = [(np.where(on_nodes[node], node, -1), node_type) for node, node_type in draws]
+
+    saturation = None
+    if (capacity := activations.capacity) is not None:
+        saturation = np.zeros((len(activations), 2))
+        for node, node_type in draws:
+            share = capacity.shares(activations.function, node_type)
+            saturation += measure_saturation(node, activations.start, activations.end, share) / len(draws)
+    if len(draws) == 1 and activations.other_pods is None:
+        exposure = _sweep(activations, activations.node, threads)
+        return exposure if saturation is None else replace(exposure, saturation=saturation[exposure.rows])
+
+    shape = (len(activations), len(activations.functions))
+    total = sparse.csr_array(shape, dtype=np.complex128)
+    for node, _ in draws:
+        total += to_matrix(_sweep(activations, node, threads), shape)
+        if activations.other_pods is not None:
+            total += activations.other_pods.measure_exposure(node, activations.start, activations.end, shape[1])
+    return from_matrix(total / len(draws), placed, saturation)
+
+
+def _sweep(activations: Activations, node: Ids, threads: int) -> Exposure:
     sweep = partial(sweep_exposure, functions=len(activations.functions), threads=threads)
-    node, start, end, function = activations.node, activations.start, activations.end, activations.function
+    start, end, function = activations.start, activations.end, activations.function
     if node.min(initial=0) >= 0:
         return sweep(node, start, end, function)
     placed = np.flatnonzero(node >= 0).astype(np.int32)
@@ -105,7 +143,7 @@ def iter_designs(
     batches = _batch(_iter_local_designs(activations, exposure, include_empty), min_overlaps, max_values)
 
     def prepare_batch() -> deque[tuple[VictimDesign, Ints]]:
-        return deque(_add_concurrency(events, next(batches, []), cluster_index))
+        return deque(_add_concurrency(activations, events, next(batches, []), cluster_index))
 
     with ThreadPoolExecutor(1) as background:
         next_batch = background.submit(prepare_batch)
@@ -138,6 +176,8 @@ def build_design(victim: int, activations: Activations, exposure: Exposure, rows
         throttled=None if activations.throttled is None else activations.throttled[selected],
         pressure=None if activations.pressure is None else activations.pressure[selected],
         version=_recode_versions(activations.version[selected]),
+        saturation=None if exposure.saturation is None else exposure.saturation[rows],
+        node_draws=None if activations.node_draws is None else activations.node_draws[selected],
     )
 
 
@@ -206,7 +246,7 @@ def _batch(
 
 
 def _add_concurrency(
-    events: ClusterEvents, batch: Sequence[_PendingDesign], cluster_index: Ints | None
+    activations: Activations, events: ClusterEvents, batch: Sequence[_PendingDesign], cluster_index: Ints | None
 ) -> Iterator[tuple[VictimDesign, Ints]]:
     if not batch:
         return
@@ -218,10 +258,15 @@ def _add_concurrency(
         columns=np.concatenate([pending.columns for pending in batch]),
     )
     total, per_function = sweep_concurrency(events, query)
+    levels = {} if activations.other_pods is None else activations.other_pods.in_cluster
     for design, rows, columns in batch:
         own_total, total = np.split(total, [len(rows)])
         own_values, per_function = np.split(per_function, [len(rows) * len(columns)])
         concurrency = ClusterConcurrency(own_total, columns, own_values.reshape(len(rows), len(columns)))
+        for index in np.flatnonzero(np.isin(columns, list(levels))):
+            concurrency.per_function[:, index] = levels[columns[index]].mean(
+                activations.start[rows], activations.end[rows]
+            )
         yield replace(design, concurrency=concurrency), rows
 
 

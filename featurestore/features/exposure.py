@@ -42,13 +42,15 @@ class Exposure:
         indices: Function of each entry, ascending within a row. The type is uint16 if all functions fit into it.
         values: Exposure of each entry, greater than zero.
         end_counts: Number of other activations of the entry's function that ran just before the activation ended.
+        saturation: Each row's result of `saturation.measure_saturation`, shape (n_rows, 2), if nodes can be full.
     """
 
     rows: Ids
     indptr: Ints
     indices: Ids | Counts
     values: Floats
-    end_counts: Counts
+    end_counts: Counts | Floats
+    saturation: Floats | None = None
 
 
 def sweep_exposure(
@@ -86,6 +88,30 @@ def sweep_exposure(
     with ThreadPoolExecutor(threads, "exposure") as pool:
         parts = deque(pool.map(sweep, nodes) if threads > 1 else map(sweep, nodes))
     return _concatenate(parts, functions)
+
+
+def to_matrix(exposure: Exposure, shape: tuple[int, int]) -> sparse.csr_array:
+    """Return a matrix with one row per activation, in which several exposures of one activation are added up.
+
+    Its entries are complex: the real part is the exposure, and the imaginary part the end count. This keeps both on
+    the same sparsity pattern when matrices are added.
+    """
+    rows = np.repeat(exposure.rows, np.diff(exposure.indptr))
+    return sparse.csr_array((exposure.values + 1j * exposure.end_counts, (rows, exposure.indices)), shape)
+
+
+def from_matrix(matrix: sparse.csr_array, rows: Ids, saturation: Floats | None) -> Exposure:
+    """Convert the given rows of a `to_matrix` result back. `saturation` has one row per activation."""
+    selected = matrix[rows]
+    selected.sort_indices()
+    return Exposure(
+        rows=rows,
+        indptr=selected.indptr.astype(np.int64),
+        indices=selected.indices.astype(np.int32),
+        values=selected.data.real.copy(),
+        end_counts=selected.data.imag.copy(),
+        saturation=None if saturation is None else saturation[rows],
+    )
 
 
 def take_csr_rows(rows: Ids | Ints, indptr: Ints) -> tuple[Ints, Ints]:

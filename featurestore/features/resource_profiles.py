@@ -309,7 +309,7 @@ class _BusyTime:
     def __init__(self, activations: Activations) -> None:
         placed = activations.node >= 0
         self._n_nodes = max(1, len(activations.nodes))
-        key = activations.function[placed].astype(np.int64) * self._n_nodes + activations.node[placed]
+        key = activations.function[placed].astype(np.int64) * self._n_nodes + activations.drawn_node[placed]
         self._keys, code = np.unique(key, return_inverse=True)
         start, end = activations.start[placed] / 1e6, activations.end[placed] / 1e6
         self._integrals = build_integrals(code, start, end, len(self._keys))

@@ -20,9 +20,17 @@ from featurestore.model.incremental.statistics_types import LinearizationPoint, 
 from featurestore.model.incremental.update import DEFAULT_MEMORY, update_stats
 from featurestore.model.pairs.calibration import parse_calibration
 from featurestore.model.pairs.classify import OBSERVED, PairTable, classify_pairs, fit_pair_prior, measure_calibration
-from featurestore.model.pairs.posterior import Posterior, fit_posterior
+from featurestore.model.pairs.posterior import Posterior, exclude_aggressors, fit_posterior
 from featurestore.model.regression.victim_fit import fit_victim
-from featurestore.model.types import EstimatorOptions, PairPredictions, SparseFit, VictimDesign, to_sparse_fit
+from featurestore.model.types import (
+    NO_RELATED_PAIRS,
+    EstimatorOptions,
+    PairPredictions,
+    RelatedPairs,
+    SparseFit,
+    VictimDesign,
+    to_sparse_fit,
+)
 
 Design_contra = TypeVar("Design_contra", contravariant=True)
 Fit_co = TypeVar("Fit_co", covariant=True)
@@ -56,6 +64,7 @@ class InterferenceModel:
     Attributes:
         options: Hyperparameters of the regression and of the classification of pairs.
         memory: How long `partial_fit` remembers old data. A larger value forgets more slowly; see `update_stats`.
+        related: The functions that belong to one workflow, and are no evidence against each other.
         n_functions_: Number of functions in the cluster.
         points_: Linearisation point of each victim that could be fitted.
         stats_: Accumulated sufficient statistics of each victim.
@@ -63,10 +72,17 @@ class InterferenceModel:
         calibration_: Calibration curves by pair status as JSON values, set by `calibrate`.
     """
 
-    def __init__(self, options: EstimatorOptions | None = None, *, memory: float = DEFAULT_MEMORY) -> None:
+    def __init__(
+        self,
+        options: EstimatorOptions | None = None,
+        *,
+        memory: float = DEFAULT_MEMORY,
+        related: RelatedPairs = NO_RELATED_PAIRS,
+    ) -> None:
         """Create an unfitted model."""
         self.options = options or EstimatorOptions()
         self.memory = memory
+        self.related = related
         self._reset()
 
     def _reset(self) -> None:
@@ -79,12 +95,14 @@ class InterferenceModel:
         self._posterior: Posterior | None = None
 
     @classmethod
-    def from_fits(cls, fits: Sequence[SparseFit], options: EstimatorOptions) -> Self:
+    def from_fits(
+        cls, fits: Sequence[SparseFit], options: EstimatorOptions, related: RelatedPairs = NO_RELATED_PAIRS
+    ) -> Self:
         """Build a model from per-function regression results that were computed separately.
 
         The model can `predict`, but has no statistics for `partial_fit` to update.
         """
-        model = cls(options)
+        model = cls(options, related=related)
         model.n_functions_, model._fits = fits[0].functions if fits else 0, fits
         return model
 
@@ -97,6 +115,7 @@ class InterferenceModel:
         memory: float,
         n_functions: int,
         calibration: Mapping[str, Any],
+        related: RelatedPairs = NO_RELATED_PAIRS,
     ) -> Self:
         """Restore a model in order to continue with `partial_fit`.
 
@@ -106,8 +125,9 @@ class InterferenceModel:
             memory: The forgetting parameter with which it was built.
             n_functions: Number of functions, including those that appeared after the checkpoint.
             calibration: The `calibration_` of the last full fit.
+            related: The functions that belong to one workflow.
         """
-        model = cls(options, memory=memory)
+        model = cls(options, memory=memory, related=related)
         model.n_functions_, model.points_, model.stats_ = n_functions, checkpoint.points, checkpoint.current
         model.prior_, model.calibration_ = checkpoint.predictions, calibration
         return model
@@ -197,7 +217,7 @@ class InterferenceModel:
             profiles: Resource profiles, shape (n_functions, n_resources), NaN if unknown.
             predictable: The functions for which predictions are kept. Defaults to all.
         """
-        prior = fit_pair_prior(self.fits_, profiles, self.options)
+        prior = fit_pair_prior(self._without_related(self.fits_), profiles, self.options)
         self.prior_ = prior if prior is None or predictable is None else prior.restrict_to(predictable)
         self._posterior = None
         return self
@@ -208,16 +228,23 @@ class InterferenceModel:
         Args:
             full_fits: Fits with split-half estimates, which only `fit` produces. Defaults to `fits_`.
         """
-        fits = self.fits_ if full_fits is None else full_fits
+        fits = self._without_related(self.fits_ if full_fits is None else full_fits)
         self.calibration_ = measure_calibration(fits, self.options, self.prior_, self._get_posterior())
         return self
 
     def predict(self) -> PairTable:
         """Return the estimated slowdown, interval, probability and status of each (victim, aggressor) pair."""
         correction = parse_calibration(self.calibration_.get(OBSERVED))
-        return classify_pairs(self.fits_, self.options, self.prior_, correction, self._get_posterior())
+        posterior = self._get_posterior()
+        return classify_pairs(posterior.fits, self.options, self.prior_, correction, posterior, self.related)
+
+    def _without_related(self, fits: Sequence[SparseFit]) -> Sequence[SparseFit]:
+        by_victim: dict[int, list[int]] = {}
+        for victim, aggressor in self.related.pairs:
+            by_victim.setdefault(victim, []).append(aggressor)
+        return [exclude_aggressors(fit, by_victim[fit.victim]) if fit.victim in by_victim else fit for fit in fits]
 
     def _get_posterior(self) -> Posterior:
         if self._posterior is None:
-            self._posterior = fit_posterior(self.fits_, self.options, self.prior_)
+            self._posterior = fit_posterior(self._without_related(self.fits_), self.options, self.prior_)
         return self._posterior

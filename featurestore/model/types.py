@@ -4,14 +4,14 @@ Functions, nodes and node types are identified by integer codes. Times are in se
 0.25 means 25 % longer. In shapes, n is the number of activations and F the number of functions in the cluster.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field, fields
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from featurestore.array_types import Counts, Floats, Ints, Mask
+from featurestore.array_types import Counts, Floats, Ids, Ints, Mask
 
 #: An empty array of end counts.
 NO_END_COUNTS: Counts = np.zeros(0, np.uint16)
@@ -19,8 +19,6 @@ NO_END_COUNTS: Counts = np.zeros(0, np.uint16)
 #: An estimate mostly reflects the prior if its standard error exceeds this fraction of the prior's. For two
 #: aggressors that always run together, the fraction is about 0.8.
 _MAX_SE_FRACTION = 0.5
-#: An estimate this many standard errors above zero is informative regardless of its standard error.
-_CLEAR_EFFECT_SE = 8.0
 #: A speed-up is implausible if it exceeds both this fraction and this many standard errors.
 _MAX_SPEEDUP, _MAX_SPEEDUP_SE = 0.1, 5.0
 
@@ -42,7 +40,7 @@ class EstimatorOptions:
         column_overlaps: Co-runners with fewer effective overlaps share one pooled column.
         max_columns: Maximum number of co-runners with their own column.
         huber: Residuals beyond this many standard deviations are down-weighted.
-        prior_sd: Standard deviation of the weak normal prior on a slowdown.
+        prior_sd: Standard deviation of the weak normal prior on log(1 + slowdown).
         stretch: Whether to correct for the fact that a slowdown stretches the activation, and with it the interval
             over which overlaps are averaged. See the exposure correction in `regression.slowdown_model`.
         pseudo: Weight, in coefficients, of the prior guess of a random effect's variance.
@@ -71,12 +69,21 @@ class EstimatorOptions:
     tolerance: float = 0.02
 
 
+def slowdown_prior_precision(slowdown: Floats, prior_sd: float) -> Floats:
+    """Return the ridge penalty on each slowdown that pulls on it like a normal prior on log(1 + slowdown).
+
+    A fixed penalty would shrink large slowdowns, because the data determines only their logarithm well.
+    """
+    size = np.maximum(slowdown, 1e-9)
+    return np.log1p(size) / (size * (1.0 + size) * prior_sd**2)
+
+
 def is_informative(slowdown: Floats, se: Floats, options: EstimatorOptions) -> Mask:
     """Return a mask of the slowdown estimates that are precise enough to use.
 
-    Their standard error must be small compared with either the prior's standard deviation or the estimate itself.
+    Their standard error must be small compared with the prior's standard deviation.
     """
-    return np.asarray(se < np.maximum(_MAX_SE_FRACTION * options.prior_sd, slowdown / _CLEAR_EFFECT_SE), np.bool_)
+    return np.asarray(se**2 * slowdown_prior_precision(slowdown, options.prior_sd) < _MAX_SE_FRACTION**2, np.bool_)
 
 
 def is_implausible_speedup(estimate: Floats, error: Floats) -> Mask:
@@ -129,6 +136,9 @@ class VictimDesign:
         concurrency: Cluster-wide concurrency. Without it there is no placebo test.
         end_counts: For each stored exposure, the number of the function's activations that were running just before
             the activation ended. Without it there is no end-of-run correction.
+        saturation: Log of the factor by which a full node lengthened each activation, and its derivative with respect
+            to the log duration, shape (n, 2). None if nodes are never full.
+        node_draws: Equally likely nodes of each activation, shape (n, n_draws). None if `node` is certain.
     """
 
     victim: int
@@ -146,7 +156,41 @@ class VictimDesign:
     pressure: Floats | None = None
     version: Ints | None = None
     concurrency: ClusterConcurrency | None = None
-    end_counts: Counts | None = None
+    end_counts: Counts | Floats | None = None
+    saturation: Floats | None = None
+    node_draws: Ids | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DurationModes:
+    """The modes of a function's duration, as differences of logarithms from its most frequent mode.
+
+    Attributes:
+        boundaries: The values that separate the k modes, ascending, shape (k - 1,).
+        centers: The center of each mode, shape (k,).
+    """
+
+    boundaries: Floats = field(default_factory=lambda: np.zeros(0))
+    centers: Floats = field(default_factory=lambda: np.zeros(1))
+
+    def offsets(self, residual: Floats) -> Floats:
+        """Return the center of the mode to which each log residual belongs."""
+        return self.centers[np.searchsorted(self.boundaries, residual)]
+
+
+@dataclass(frozen=True, slots=True)
+class TailEffects:
+    """The evidence that aggressors slow down only a share of a function's activations.
+
+    Attributes:
+        aggressors: Function codes, shape (m,).
+        values: Shape (m, 4). The first column is the log likelihood ratio of such an effect. The others assume that
+            it exists: the mean and standard deviation of the log of the mean slowdown that it adds, and the increase
+            of the log of the 95th percentile of the duration.
+    """
+
+    aggressors: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
+    values: Floats = field(default_factory=lambda: np.zeros((0, 4)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,6 +222,8 @@ class _Fit:
         cluster_load_effect: Effect of the cluster load; see `regression.covariates.cluster_load_effect`.
         halves: Log slowdowns and precision from the even and from the odd time blocks, for calibration. May be empty.
         end_corrected: Whether the end-of-run correction was applied.
+        modes: The modes of the duration. All other fields describe durations that are scaled to the main mode.
+        tail: Effects on a share of the activations, which `slowdown` does not include.
     """
 
     victim: int
@@ -200,6 +246,8 @@ class _Fit:
     cluster_load_effect: Floats = field(default_factory=lambda: np.zeros(3))
     halves: tuple[tuple[Floats, Floats], ...] = ()
     end_corrected: bool = False
+    modes: DurationModes = field(default_factory=DurationModes)
+    tail: TailEffects = field(default_factory=TailEffects)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -256,6 +304,22 @@ def to_sparse_fit(fit: VictimFit | SparseFit) -> SparseFit:
     values: dict[str, Any] = {name: getattr(fit, name) for name in _PER_VICTIM_FIELDS}
     values |= {name: getattr(fit, name)[co_runners] for name in PER_AGGRESSOR_DEFAULTS}
     return SparseFit(functions=len(fit.slowdown), co_runners=co_runners, **values)
+
+
+@dataclass(frozen=True, slots=True)
+class RelatedPairs:
+    """The functions that belong to one workflow, and are therefore no evidence against each other.
+
+    Attributes:
+        pairs: Pairs of function codes, in both orders.
+        calls: The (caller, callee) pairs among them.
+    """
+
+    pairs: Set[tuple[int, int]] = frozenset()
+    calls: Set[tuple[int, int]] = frozenset()
+
+
+NO_RELATED_PAIRS = RelatedPairs()
 
 
 @dataclass(frozen=True, slots=True)

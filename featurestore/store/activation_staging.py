@@ -10,6 +10,7 @@ DuckDB's JSON reader converts OpenWhisk records to columns as follows:
   without an end, a kind or limits.
 * OpenWhisk stops an activation at its timeout. An end later than twice the timeout plus one minute is
   implausible and is stored as null.
+* The parent is ``parent_id``, or else ``cause``, which names the sequence or conductor of a step.
 * The invokers' health check actions are skipped.
 """
 
@@ -50,7 +51,7 @@ SELECT * FROM read_json(?, columns = {
     "start": 'BIGINT', "end": 'BIGINT', duration: 'DOUBLE', statusCode: 'INTEGER',
     response: 'STRUCT(statusCode INTEGER, status VARCHAR, success BOOLEAN, result STRUCT(error JSON))',
     annotations: 'STRUCT("key" VARCHAR, "value" VARCHAR)[]',
-    node: 'VARCHAR', pod: 'VARCHAR', node_type: 'VARCHAR'
+    node: 'VARCHAR', pod: 'VARCHAR', node_type: 'VARCHAR', cause: 'VARCHAR', parent_id: 'VARCHAR'
 }, format = ?, maximum_object_size = ?, ignore_errors = true, hive_partitioning = false, compression = 'none')
 """
 
@@ -89,13 +90,15 @@ SELECT activationId AS activation_id, coalesce(path, namespace || '/' || nullif(
     TRY_CAST(l[1] AS INTEGER) AS memory_mb, TRY_CAST(l[2] AS BIGINT) AS timeout_ms,
     TRY_CAST(l[3] AS INTEGER) AS concurrency,
     coalesce(kind = 'sequence', false) OR conductor OR (endless AND kind IS NULL AND limits IS NULL) AS composite,
-    caused_by, nullif(trim(node), '') AS node, nullif(trim(pod), '') AS pod, nullif(trim(node_type), '') AS node_type
+    caused_by, nullif(trim(node), '') AS node, nullif(trim(pod), '') AS pod, nullif(trim(node_type), '') AS node_type,
+    coalesce(parent_id, cause) AS parent_id
 FROM limited
 """
 
 _SELECT_IMPORTED = """
 SELECT activation_id, function, version, kind, epoch_us("start") AS start_us, epoch_us("end") AS end_us, duration_ms,
-    init_ms, wait_ms, status_code, memory_mb, timeout_ms, concurrency, composite, caused_by, node, pod, node_type
+    init_ms, wait_ms, status_code, memory_mb, timeout_ms, concurrency, composite, caused_by, node, pod, node_type,
+    parent_id
 FROM imported
 """
 
@@ -113,7 +116,7 @@ SELECT activation_id, function, coalesce(version, '') AS version, coalesce(kind,
     duration_ms, CASE WHEN isfinite(init_ms) AND init_ms >= 0 THEN init_ms END AS init_ms,
     CASE WHEN isfinite(wait_ms) THEN wait_ms END AS wait_ms, coalesce(status_code, -1) AS status_code,
     memory_mb, timeout_ms, concurrency, coalesce(composite, false) AS composite,
-    coalesce(caused_by, '') AS caused_by, node, pod, node_type,
+    coalesce(caused_by, '') AS caused_by, node, pod, node_type, nullif(trim(parent_id), '') AS parent_id,
     CASE
         WHEN coalesce(activation_id, '') = '' THEN 'missing activation id'
         WHEN coalesce(function, '') = '' THEN 'missing function name'

@@ -8,7 +8,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.schemas import EXPORT_TABLES
-from featurestore.store import imported_pods, queries, training_windows
+from featurestore.store import activation_context, imported_pods, queries, training_windows
 from pipeline.records import Window
 
 
@@ -97,6 +97,7 @@ EXPORT_SOURCES: Mapping[str, ExportSource] = {
     "workflows": ExportSource(_read_workflows),
     "windows": ExportSource(_read_windows, 'SELECT "time" FROM windows WHERE cluster = $cluster'),
     "workloads": ExportSource(_read_workloads),
+    "lineage": ExportSource(lambda con, cluster, span: activation_context.read_lineage(con, cluster)),
     "workload_calls": ExportSource(_read_workload_calls),
 }
 

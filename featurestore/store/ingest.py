@@ -195,7 +195,8 @@ def _prepare_activations(
             ).fetchall()
         with single_threaded(con):
             [[rows]] = con.execute(
-                f"INSERT INTO activations SELECT $cluster, * EXCLUDE (verdict), $collected FROM {_NEW_ACTIVATIONS}",
+                "INSERT INTO activations BY NAME SELECT $cluster AS cluster, $collected AS collected,"
+                f" * EXCLUDE (verdict) FROM {_NEW_ACTIVATIONS}",
                 values | {"collected": collected},
             ).fetchall()
         return IngestResult(rows=rows, duplicates=-rows, late=late)
@@ -257,8 +258,8 @@ RECONCILE_SLICE_ROWS, _SAMPLES_PER_SLICE = 4_000_000, 8
 _ALL_TIME = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
 _IN_SLICE = 'a.cluster = $cluster AND a."start" >= $since AND a."start" < $until'
 
-#: Columns that say where an activation ran. OpenWhisk's records do not include them.
-_PLACEMENT_COLUMNS = ("node", "pod", "node_type")
+#: Columns that say where an activation ran and what started it. A later import may fill them in.
+_PLACEMENT_COLUMNS = ("node", "pod", "node_type", "parent_id")
 _ADDS_PLACEMENT = " OR ".join(f"a.{name} IS NULL AND s.{name} IS NOT NULL" for name in _PLACEMENT_COLUMNS)
 _COMPARED_COLUMNS = ("start", "end", "function", "status_code", *_PLACEMENT_COLUMNS)
 

@@ -7,12 +7,15 @@ from datetime import UTC, datetime, timedelta
 
 from duckdb import DuckDBPyConnection
 
+from featurestore.schemas import ASSIGNMENT_BLOCK_US, ASSIGNMENT_WARM_UP_US
+
 
 def earliest_start_needed(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime:
     """Return how far back training must read to cover the activations that ended at or after `since`.
 
     The result is the earliest start of those activations and of any that overlap them. An activation without an
-    end is assumed to last until its timeout. The search goes back at most one day.
+    end is assumed to last until its timeout. The search goes back at most one day. Activations without a node are
+    assigned to pods in blocks, so for them the result covers the whole first block and its warm-up.
     """
     first = since
     for _ in range(2):  # first the activations, then their co-runners
@@ -25,7 +28,14 @@ def earliest_start_needed(con: DuckDBPyConnection, cluster: str, since: datetime
         ).fetchall()
         if earliest is not None:
             first = min(first, earliest.astimezone(UTC))
-    return first
+    block = timedelta(microseconds=ASSIGNMENT_BLOCK_US)
+    block_start = first - (first - datetime.min.replace(tzinfo=UTC)) % block
+    without_node = con.execute(
+        'FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ?'
+        " AND NOT composite AND node IS NULL LIMIT 1",
+        [cluster, block_start, block_start + 2 * block],
+    ).fetchall()
+    return block_start - timedelta(microseconds=ASSIGNMENT_WARM_UP_US) if without_node else first
 
 
 def count_late_activations(

@@ -304,6 +304,7 @@ _RETENTION_RULES = (
     ("windows", 'greatest("time", collected) < ?', "usage"),
     ("workloads", '"at" < ?', "placements"),
     ("workload_calls", '"at" < ?', "usage"),
+    ("logged_pods", 'greatest("at", collected) < ?', "activations"),
     ("region_spans", "ended < ?", "activations"),
     (
         "placements",

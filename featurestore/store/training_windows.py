@@ -18,7 +18,8 @@ from duckdb import DuckDBPyConnection
 from featurestore.array_types import Ints
 from featurestore.arrow_conversion import encode_strings
 from featurestore.holdout_split import HOLDOUT_BLOCK_US, HOLDOUT_ONE_IN, hash_nodes, is_holdout
-from featurestore.store import imported_pods, queries, regions
+from featurestore.schemas import OTHER_PODS, OTHER_PODS_MARGIN
+from featurestore.store import activation_context, imported_pods, queries, regions
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from pipeline.records import Window
@@ -41,7 +42,7 @@ _TIME_COLUMNS: Mapping[str, str] = {"activations": '"start"', "usage": '"at"', "
 #: Activation columns that training reads.
 _TRAINING_COLUMNS = (
     'activation_id, function, version, "start", "end", duration_ms, init_ms, status_code, memory_mb, timeout_ms,'
-    " composite, node, pod, node_type"
+    " composite, node, pod, node_type, concurrency"
 )
 
 
@@ -129,7 +130,7 @@ def read_window(store: Store, cluster: str, span: Window, part: int = ROWS_PER_R
     Returns:
         The tables ``activations`` (sorted by start, including the checkpoints of stream jobs), ``placements`` (which
         pod ran on which node), ``nodes``, ``usage`` (measured per pod), ``declared`` (the resource usage that users
-        specified) and ``workflows``.
+        specified), ``workflows``, ``lineage`` and ``other_pods`` (usage windows of the pods that are not functions).
     """
     return finish_window_read(store, cluster, store.read(lambda con: begin_window_read(con, cluster, span, part)))
 
@@ -147,9 +148,17 @@ def begin_window_read(
         "nodes": queries.read_nodes(con, cluster, span.since),  # includes each node's first specification
         "declared": queries.read_declared_profiles(con, cluster),
         "workflows": queries.read_workflows(con, cluster),
+        "lineage": activation_context.read_lineage(con, cluster),
     }
     if all(len(table_slices) == 1 for table_slices in cuts.values()):
         tables |= {name: read(con, cluster, span) for name, read in LARGE_TABLES.items()}
+    around = Window(span.since - OTHER_PODS_MARGIN, span.until + OTHER_PODS_MARGIN)
+    exists = "SELECT 1 FROM {} WHERE cluster = ? AND {} >= ? LIMIT 1"
+    has_both = all(
+        con.execute(exists.format(name, _TIME_COLUMNS[name]), [cluster, around.since]).fetchall()
+        for name in ("windows", "activations")
+    )
+    cuts["other_pods"] = split_window(con, "windows", cluster, around, part) if has_both else []
     return PartialWindow(span, tables, cuts)
 
 
@@ -162,7 +171,11 @@ def finish_window_read(store: Store, cluster: str, partial_window: PartialWindow
         else:
             reads = (partial(_read_slice, read, cluster, time_slice) for time_slice in partial_window.slices[name])
             tables[name] = pa.concat_tables(read_and_compact(store, reads)).unify_dictionaries()
-    return tables
+    other_pods = (
+        store.read(partial(_read_slice, activation_context.read_other_pods, cluster, time_slice))
+        for time_slice in partial_window.slices["other_pods"]
+    )
+    return {**tables, "other_pods": pa.concat_tables([OTHER_PODS.empty_table(), *other_pods])}
 
 
 def read_and_compact(store: Store, reads: Iterable[Callable[[DuckDBPyConnection], pa.Table]]) -> list[pa.Table]:
@@ -188,13 +201,19 @@ def read_activations(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.
 
     The column ``end`` is null for OpenWhisk triggers and if it is unknown. ``composite`` marks records that only
     invoke other functions (sequences, conductors and triggers). A ``status_code`` of 0 means success and -1 means
-    unknown.
+    unknown. A missing node and pod are taken from the invokers' logs, if the logged pod matches a recorded placement
+    that does not belong to another function.
     """
-    activations = queries.query_arrow(
-        con,
-        f'SELECT {_TRAINING_COLUMNS} FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ?',
-        [cluster, span.since, span.until],
-    )
+    query = f"""
+    SELECT {_TRAINING_COLUMNS} FROM activations WHERE cluster = $cluster AND "start" >= $since AND "start" < $until
+    """
+    if activation_context.has_logged_pods(con, cluster):
+        query = f"""
+        SELECT a.* REPLACE (coalesce(a.node, l.node) AS node, coalesce(a.pod, l.pod) AS pod)
+        FROM ({query}) AS a LEFT JOIN (FROM {activation_context.LOGGED_PODS} WHERE node IS NOT NULL) AS l
+            ON l.activation_id = a.activation_id AND coalesce(l.function, a.function) = a.function AND a.node IS NULL
+        """
+    activations = query_arrow(con, query, {"cluster": cluster, "since": span.since, "until": span.until})
     if regions.has_regions(con, cluster):
         drains = regions.read_drains(con, cluster, span.since, span.until)
         activations = pa.concat_tables([activations, drains.cast(activations.schema)])

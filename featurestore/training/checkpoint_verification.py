@@ -19,7 +19,7 @@ from featurestore.registry.checkpoints import CheckpointConflict
 from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
 from featurestore.store import late_data_queries, training_windows
 from featurestore.store.database import Store
-from featurestore.training.config import TrainingConfig, from_micros, to_micros
+from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros, to_micros
 from pipeline.records import Window
 
 #: The largest relative difference that rounding can explain.
@@ -43,6 +43,8 @@ def verify_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> flo
     checkpoint = _load_latest(store, cluster)
     if checkpoint is None:
         return 0.0
+    # Imported windows determine the step, whatever the settings say.
+    config = replace(config, usage_step=int(checkpoint.header.hyperparameters["step_us"]) * MICROSECOND)
     options = config.engine_options(holdout=uses_holdout(checkpoint.header))
     partitions = [
         partition
@@ -79,7 +81,7 @@ def _recompute(
     tables = training_windows.read_window(store, cluster, window)
     data = TrainingData(**tables, since=partition.since, until=to_micros(window.until))
     header = checkpoint.header
-    prepared = prepare_data(data, replace(options, usage_since_us=partition.until), header.names, header.node_types)
+    prepared = prepare_data(data, replace(options, usage_since_us=partition.until), header)
     points = checkpoint.points_at(partition.since)
     with single_threaded_blas():
         summary = summarize_partition(

@@ -17,7 +17,7 @@ from featurestore.model.incremental.checkpoint import CheckpointHeader
 from featurestore.registry import checkpoints, models
 from featurestore.registry.checkpoints import Manifest
 from featurestore.registry.models import Model
-from featurestore.store import imported_pods, late_data_queries, queries, training_windows
+from featurestore.store import activation_context, imported_pods, late_data_queries, queries, training_windows
 from featurestore.store.activation_staging import earliest_end_collected_since
 from featurestore.training.config import TrainingConfig, from_micros, to_micros
 from pipeline.records import Window
@@ -225,6 +225,8 @@ def describe_late_imports(con: DuckDBPyConnection, cluster: str, header: Checkpo
         )
     if n_late:
         return f"{n_late:,} activations or their nodes were imported for periods that were already trained"
+    if n_logged := activation_context.count_late_logs(con, cluster, trained_until, last_read):
+        return f"the invoker logs of {n_logged:,} activations were imported for periods that were already trained"
     if n_nodes := queries.count_newly_typed_nodes(con, cluster, last_read):
         return f"the node type was imported for {n_nodes} node{'' if n_nodes == 1 else 's'} used in earlier training"
     return ""
@@ -334,6 +336,9 @@ def _describe_late_data(
     n_late = late_data_queries.count_late_activations(con, cluster, since, last_read)
     if n_late >= max(_MIN_LATE_ROWS, _MIN_LATE_SHARE * header.rows):
         return f"{n_late:,} activations arrived late for periods that were already committed"
+    n_logged = activation_context.count_late_logs(con, cluster, since, last_read)
+    if n_logged >= max(_MIN_LATE_ROWS, _MIN_LATE_SHARE * header.rows):
+        return f"the invoker logs of {n_logged:,} activations arrived for periods that were already committed"
     # An empty checkpoint has no linearization points, so an increment could not use the first training rows.
     is_empty = not header.full_fit_rows and not has_committed_data(header)
     if is_empty and (n_placed := late_data_queries.count_placed_activations(con, cluster, last_read)):

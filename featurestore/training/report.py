@@ -8,11 +8,14 @@ from typing import Any
 from featurestore.engines.base import TrainingResult
 from featurestore.evaluation.window_explanation import explain_code
 from featurestore.registry.models import Model
-from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
+from featurestore.schemas import describe_usable_share
 from featurestore.training.plan import FullFitPlan, Plan
 from featurestore.training.promotion import Promotion
 from featurestore.training.window_training import WINDOWS_METRIC
 from pipeline.timestamp_format import format_minute
+
+#: The usable share of the activations is mentioned if it is lower than this.
+_REPORTED_BELOW = 0.99
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +60,11 @@ class TrainingReport:
     workloads: int = 0
     assessed: int = 0
 
+    def with_unmatched_logs(self, count: int) -> "TrainingReport":
+        """Return the report with a note on the logged pods that could not be used, if there are any."""
+        note = f"{count:,} pod names in the invoker logs match no recorded placement and were not used"
+        return replace(self, message=_join(self.message, note)) if count else self
+
     def after_backfill(self, n_chunks: int) -> "TrainingReport":
         """Return the report with a note that the history was too long for one fit and was trained in chunks."""
         note = (
@@ -78,6 +86,7 @@ def build_report(
         refitted = f"ran a full fit because {plan.unexpected_cause}"
     windows = result.metrics.get(WINDOWS_METRIC, {})
     problems = [_describe_data_problem(result)] if result.metrics["activations"] or not windows else []
+    problems.append(": ".join(filter(None, describe_usable_share(result.attribution, _REPORTED_BELOW))))
     problems += _describe_window_problems(windows, result.metrics["pairs"])
     return TrainingReport(
         cluster=plan.context.cluster,
@@ -125,8 +134,8 @@ def _describe_data_problem(result: TrainingResult) -> str:
     if not metrics["activations"]:
         return "no activations or windows to learn from; collect or import some first"
     if not metrics["evidence"]:
-        if unattributed := describe_unattributed(result.attribution):
-            return f"{unattributed}: {UNATTRIBUTED_HINT}"
+        if describe_usable_share(result.attribution)[0]:
+            return ""  # The usable share is reported separately.
         return "no successful activation could be placed on a node, so interference cannot be estimated"
     if metrics["functions"] < 2:
         return "the window contains only one function, so only self-interference can be estimated"

@@ -239,10 +239,14 @@ def _print_reports(outcomes: "list[TrainingReport]", output: Format) -> None:
 
 def import_(
     context: typer.Context,
-    kind: Annotated[str, typer.Argument(metavar="KIND", help="activations, profiles, nodes, windows or placements")],
+    kind: Annotated[
+        str, typer.Argument(metavar="KIND", help="activations, profiles, nodes, windows, placements or invoker-logs")
+    ],
     files: Annotated[
         list[Path],
-        typer.Argument(metavar="FILE...", help="CSV or Parquet; also JSON for activations; JSON or YAML for nodes"),
+        typer.Argument(
+            metavar="FILE...", help="CSV or Parquet; also JSON for activations; JSON or YAML for nodes; text for logs"
+        ),
     ],
     cluster: Annotated[
         str, typer.Option("--cluster", callback=validate_cluster_option, help="cluster that the data belongs to")

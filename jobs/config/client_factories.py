@@ -30,6 +30,7 @@ from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import (
     activations,
     disks,
+    invoker_logs,
     missing_usage,
     node_usage,
     nodes,
@@ -68,11 +69,24 @@ class Source:
 
 
 #: All sources of ``colocate collect``. They run concurrently, and some read what others stored earlier.
-SOURCES = ("nodes", "workflows", "placements", "workloads", "disks", "regions", "usage", "activations", "windows")
+SOURCES = (
+    "nodes",
+    "workflows",
+    "placements",
+    "workloads",
+    "disks",
+    "regions",
+    "usage",
+    "activations",
+    "invoker-logs",
+    "windows",
+)
 
 #: Maximum time range per transaction.
 _USAGE_SLICE = timedelta(hours=6)
 _ACTIVATIONS_SLICE = timedelta(hours=1)
+#: A log can only be read up to its end, so it is not divided into slices.
+_LOG_SLICE = timedelta(days=3650)
 
 
 def configured_sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[Source]:
@@ -105,6 +119,9 @@ def configured_sources(settings: Settings, cluster: ClusterSettings, store: Stor
         for namespace in cluster.openwhisk.namespaces:
             pages = partial(_activations_source, cluster.openwhisk, namespace)
             yield Source("activations", namespace.name, _ACTIVATIONS_SLICE, pages)
+    if cluster.kubernetes is not None and cluster.invoker_namespace:
+        logs = partial(_invoker_log_source, cluster.kubernetes, cluster.invoker_namespace, settings.schedule.overlap)
+        yield Source("invoker-logs", "", _LOG_SLICE, logs)
 
 
 def connect_kubernetes(settings: KubernetesSettings) -> KubernetesClient:
@@ -242,6 +259,14 @@ def _kubernetes_source(
 ) -> Iterator[Collector]:
     client = connect_kubernetes(settings)
     yield lambda window, spool: collect(client, settings, window.until, store, cluster)
+
+
+@contextmanager
+def _invoker_log_source(settings: KubernetesSettings, namespace: str, overlap: timedelta) -> Iterator[Collector]:
+    client = connect_kubernetes(settings)
+    yield lambda window, spool: invoker_logs.collect(
+        client.list, client.get, window, namespace=namespace, overlap=overlap
+    )
 
 
 _UsageCollector = Callable[[PrometheusClient, PrometheusSettings, Window, timedelta, Store, str], Batch]

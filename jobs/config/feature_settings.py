@@ -57,6 +57,10 @@ class ScheduleSettings(SettingsGroup):
     windows: Duration = Field(timedelta(minutes=5), description="how often latency and usage windows are collected")
     workloads: Duration = Field(timedelta(minutes=5), description="how often workloads and selectors are listed")
     activations: Duration = Field(timedelta(minutes=5), description="how often activations are collected")
+    invoker_logs: Duration = Field(
+        timedelta(minutes=1),
+        description="how often invoker logs are read; lines are lost when the kubelet rotates a log",
+    )
     placements: Duration = Field(
         timedelta(minutes=5), description="how often placements are listed; changes are watched while serving"
     )

@@ -134,6 +134,11 @@ class OpenWhiskSettings(SettingsGroup):
         200, ge=1, le=2000, description="number of records per request; halved if the server rejects it"
     )
     timeout: Duration = Field(timedelta(seconds=60), description="timeout of one request")
+    invoker_namespace: str | None = Field(
+        None,
+        pattern=r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$",
+        description="Kubernetes namespace of the invokers; if set, their logs give the pod of each activation",
+    )
 
     @model_validator(mode="after")
     def _check_unique_names(self) -> "OpenWhiskSettings":
@@ -158,3 +163,16 @@ class ClusterSettings(SettingsGroup):
     kubernetes: KubernetesSettings | None = None
     prometheus: PrometheusSettings | None = None
     openwhisk: OpenWhiskSettings | None = None
+
+    @property
+    def invoker_namespace(self) -> str | None:
+        """The Kubernetes namespace from which invoker logs are collected, if any."""
+        return None if self.openwhisk is None else self.openwhisk.invoker_namespace
+
+    @model_validator(mode="after")
+    def _check_invoker_logs(self) -> "ClusterSettings":
+        if self.invoker_namespace and self.kubernetes is None:
+            raise ValueError(
+                "openwhisk.invoker_namespace: logs are read through Kubernetes; add [clusters.kubernetes]"
+            )
+        return self

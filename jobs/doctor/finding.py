@@ -46,6 +46,8 @@ _REMEDIES: Final[Mapping[str, str]] = {
     "not_prometheus": _WRONG_SERVER,
     "not_openwhisk": _WRONG_SERVER,
     "empty": "check that the exporter is scraped and that the query's labels match, or replace the query",
+    "no_invokers": "set openwhisk.invoker_namespace to the Kubernetes namespace of the invokers",
+    "unknown_format": "let the invokers log in OpenWhisk's default format",
     "bad_query": "correct the configured query",
     "partial_response": "repair the store that the server names, or set prometheus.ignore_warnings if it is harmless",
     "too_large": "raise the server's query limit, or narrow the queries with prometheus.match",

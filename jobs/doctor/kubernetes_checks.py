@@ -43,6 +43,11 @@ _CSI: Final = "csi-baremetal.dell.com"
 _STREAMS: Final = "streams.ibm.com"
 _MANAGE_VERBS: Final = ("get", "list", "create", "update", "delete")
 
+
+def _invoker_namespace(settings: Settings) -> str:
+    return next(filter(None, (cluster.invoker_namespace for cluster in settings.clusters)), "")
+
+
 #: Permissions by feature. A test checks that they match the roles in deploy/.
 FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
     "answering": FeaturePermissions(
@@ -107,6 +112,12 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
         (Permission(_STREAMS, "streamscrs", _READ_VERBS),),
         "set regions.follow to false",
     ),
+    "invoker logs": FeaturePermissions(
+        lambda settings: settings.replica.writer is None and bool(_invoker_namespace(settings)),
+        (Permission("", "pods", ("get", "list")), Permission("", "pods/log", ("get",))),
+        "remove openwhisk.invoker_namespace",
+        _invoker_namespace,
+    ),
     "region operators": FeaturePermissions(
         lambda settings: settings.regions.manage,
         (
@@ -132,6 +143,10 @@ _REVIEW_DECODER = msgspec.json.Decoder(_Review)
 
 def check_permissions(client: KubernetesClient, cluster: str, settings: Settings) -> Iterator[Finding]:
     """Check each required permission with a SelfSubjectAccessReview. Yield one finding per enabled feature."""
+    # Features that are configured per cluster must see only this one.
+    settings = settings.model_copy(
+        update={"clusters": [entry for entry in settings.clusters if entry.name == cluster]}
+    )
     for feature, requirement in FEATURE_PERMISSIONS.items():
         if not requirement.enabled(settings):
             continue
@@ -159,7 +174,9 @@ def check_permissions(client: KubernetesClient, cluster: str, settings: Settings
 
 
 def _is_allowed(client: KubernetesClient, permission: Permission, verb: str, namespace: str) -> bool:
-    attributes = {"group": permission.group, "resource": permission.resource, "verb": verb}
+    resource, _, subresource = permission.resource.partition("/")
+    attributes = {"group": permission.group, "resource": resource, "verb": verb}
+    attributes |= {"subresource": subresource} if subresource else {}
     review = {
         "apiVersion": "authorization.k8s.io/v1",
         "kind": "SelfSubjectAccessReview",

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from featurestore.registry import checkpoints, snapshot_file
-from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
+from featurestore.schemas import compute_usable_share, describe_usable_share
 from featurestore.store import gaps, queries, training_windows
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
@@ -131,8 +131,11 @@ def _check_snapshot(settings: Settings, now: datetime, snapshot_fix: str) -> Ite
     message = f"{snapshot}: {_format_age(age)} old"
     yield Finding("", "store", "snapshot", "warning" if stale else "ok", message, snapshot_fix if stale else "")
     for cluster, counts in loaded.attribution.items():
-        if unattributed := describe_unattributed(counts):
-            yield Finding(cluster, "learn", "attribution", "warning", unattributed, UNATTRIBUTED_HINT)
+        problem, advice = describe_usable_share(counts)
+        if problem:
+            yield Finding(cluster, "learn", "attribution", "warning", problem, advice)
+        elif (share := compute_usable_share(counts)) is not None:
+            yield Finding(cluster, "learn", "attribution", "ok", f"usable share {int(100 * share)} %", "")
 
 
 def _describe_last_run(row: Mapping[str, Any]) -> str:

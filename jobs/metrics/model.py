@@ -14,13 +14,13 @@ import pyarrow.compute as pc
 from prometheus_client.core import GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from featurestore.schemas import ATTRIBUTION_METHODS
+from featurestore.schemas import ATTRIBUTION_METHODS, compute_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
 from jobs.metrics.gauge_builders import gauges_from_rows
 
 
 def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:
-    """Yield gauges for how activations were matched to nodes: counts by method, and the largest clock skew."""
+    """Yield gauges for the attribution of activations: counts by method, the usable share and the clock skew."""
     family = GaugeMetricFamily(
         "colocation_attributed_activations",
         "Activations in the last training run, by the method that attributed them to a node",
@@ -31,13 +31,21 @@ def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:
         "Largest clock skew tolerated in the last training run",
         labels=("cluster",),
     )
+    usable = GaugeMetricFamily(
+        "colocation_usable_activations_ratio",
+        "Expected share of the activations in the last training run that were placed on the right node",
+        labels=("cluster",),
+    )
     for cluster, counts in snapshot.attribution.items():
+        if (share := compute_usable_share(counts)) is not None:
+            usable.add_metric((cluster,), share)
         for method, count in counts.items():
             if method == "skew_max_ms":
                 skew.add_metric((cluster,), count / 1000)
             elif method in ATTRIBUTION_METHODS:
                 family.add_metric((cluster, method), count)
     yield family
+    yield usable
     yield skew
 
 

@@ -148,6 +148,8 @@ def plan_jobs(settings: Settings, config_path: Path | None) -> list[ScheduledJob
         intervals["windows"] = schedule.windows
     if any(cluster.openwhisk is not None for cluster in settings.clusters):
         intervals["activations"] = schedule.activations
+    if any(cluster.invoker_namespace for cluster in settings.clusters):
+        intervals["invoker-logs"] = schedule.invoker_logs
     if not intervals:
         return []
     jobs = [

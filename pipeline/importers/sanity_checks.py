@@ -40,8 +40,8 @@ def check_node_columns(files: Sequence[Path], tables: Sequence[pa.Table]) -> Ite
     if total and all(rows["node"].null_count == rows["pod"].null_count == rows.num_rows for rows in tables):
         more = f" and {len(files) - 1:,} more" if len(files) > 1 else ""
         yield (
-            f"{files[0]}{more}: no activation has a node, so interference cannot be estimated; add a node column,"
-            " or collect pod placements for this cluster"
+            f"{files[0]}{more}: no activation has a node, so interference can only be estimated with the pods'"
+            " placements; add a node column, or import or collect pod placements for this cluster"
         )
 
 

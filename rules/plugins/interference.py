@@ -5,6 +5,8 @@ Low 0.5). Its grade is ``1 / (h * (1 + cost))``, where h is the function's durat
 fastest type. Interference and hardware share one grade because both lengthen an activation. With separate grades,
 one percent less interference would outweigh a node of half the speed.
 
+A node that is often full gets a lower grade too. That slowdown is no neighbour's fault, so it adds no anti-affinity.
+
 A grade is a rating from 0 (worst) to 1 (best). `rules.framework.score_scaling` scales it to a score, which can be
 added to the scores of other rules. A pair is the estimated slowdown of one function (the victim) by another (the
 aggressor).
@@ -119,7 +121,7 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
     if function < 0:
         return empty_advice(NAME)
     profile = get_profile(request, view, policy)
-    if not len(profile.pairs.rows):
+    if not len(profile.pairs.rows) and not view.snapshot.full_nodes:
         return empty_advice(NAME)
 
     preferred = _useful_terms(profile.terms, view, policy)
@@ -375,6 +377,9 @@ def _scores(function: int, view: View, profile: InterferenceProfile) -> SparseSc
     cost = co_runners.total_cost(profile.weighted_cost, len(view.nodes))
     # A short list with duplicates is cheaper than a scan of all nodes.
     nodes = co_runners.node if len(co_runners.node) < len(view.nodes) // 2 else np.flatnonzero(cost)
+    if view.snapshot.full_nodes:
+        cost = (1.0 + cost) * (1.0 + _full_node_slowdowns(view)) - 1.0
+        nodes = np.flatnonzero(cost)
     by_type = get_node_type_factors(function, view)
     by_node = by_type.take(view.nodes.type_of.take(nodes)) * (1.0 + cost.take(nodes))
     scores = grades_to_scores("interference", 1.0 / np.concatenate((by_type, by_node)))
@@ -384,12 +389,26 @@ def _scores(function: int, view: View, profile: InterferenceProfile) -> SparseSc
     return SparseScores(type_scores, nodes, node_scores, view.nodes.type_of)
 
 
+def _full_node_slowdowns(view: View) -> Floats:
+    """Return the slowdown to expect on each node because it is often full, whatever runs there."""
+    by_name = view.snapshot.full_nodes
+    return view.memo.get_or_compute(
+        "full nodes", lambda: np.array([by_name.get(name, 0.0) for name in view.nodes.index])
+    )
+
+
 def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes: Indices) -> Iterator[NodeMetric]:
     factors = get_node_type_factors(function, view).take(view.nodes.type_of.take(nodes))
     yield NodeMetric(
         lambda factor: f"takes {format_number(factor)} times as long on this node type as on its fastest",
         np.where(factors > 1.0 + _NEGLIGIBLE, factors, np.nan),
     )
+    if view.snapshot.full_nodes:
+        slowdowns = _full_node_slowdowns(view).take(nodes)
+        yield NodeMetric(
+            lambda slowdown: f"the node is often full, which would slow it by {format_slowdown(slowdown)}",
+            np.where(slowdowns > 0, slowdowns, np.nan),
+        )
 
     co_runners = get_co_runners(view, function)
     positions = {node: position for position, node in enumerate(nodes.tolist())}

@@ -52,6 +52,7 @@ class SnapshotIndex:
         workloads: The other workloads among `functions`, and their selectors.
         resolver: Finds the function of a running pod.
         tables: The cluster's rows of the snapshot's tables.
+        full_nodes: The slowdown that an activation can expect on each node that is often full, by node name.
     """
 
     cluster: str
@@ -63,6 +64,7 @@ class SnapshotIndex:
     workloads: Workloads
     resolver: FunctionResolver
     tables: Mapping[str, pa.Table]
+    full_nodes: Mapping[str, float]
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -203,6 +205,7 @@ def index_snapshot(
         workloads=workloads,
         resolver=resolver,
         tables=tables,
+        full_nodes=snapshot.learning.get(cluster, {}).get("full_nodes", {}),
     )
 
 

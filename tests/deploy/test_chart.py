@@ -117,6 +117,7 @@ def test_openwhisk_keys_come_from_the_secret_which_replicas_do_not_get() -> None
     objects = render(openwhisk=openwhisk, existingSecret="keys", features={"invokerLogs": True})
     source = Settings(**settings_table(objects)).clusters[0].openwhisk
     assert source is not None and source.namespaces[0].key_file == Path("/etc/colocate/secrets/guest")
+    assert source.invoker_namespace == "openwhisk"
     volume = {"name": "secrets", "secret": {"secretName": "keys"}}
     assert {name for name, pod in pods(objects).items() if volume in pod["spec"]["volumes"]} == {"writer", "test"}
 

@@ -40,6 +40,7 @@ ROLES = {
     ("disk reservations",): role_rules("disk-reservations"),
     ("lease of disk reservations",): role_rules("disk-reservations", "Role"),
     ("host pools",): role_rules("hosts"),
+    ("invoker logs",): role_rules("invoker-logs", "Role"),
     ("regions",): role_rules("regions"),
     ("region operators",): role_rules("region-operators"),
 }

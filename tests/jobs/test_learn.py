@@ -251,7 +251,10 @@ def test_reports_activations_without_placements(settings, store):
     assert (again.changed, again.model) == (False, outcome.model)
     [finding] = [item for item in check_runner.run_checks(settings, later) if item.check == "attribution"]
     assert (finding.verdict, finding.cluster) == ("warning", "c1")
-    assert finding.said == f"{outcome.activations:,} of {outcome.activations:,} activations have no known node"
+    assert (
+        finding.said
+        == f"usable share 0 %: {outcome.activations:,} of {outcome.activations:,} activations have no known node"
+    )
     loaded = snapshot_file.load_snapshot(settings.store.snapshot)
     [explanation] = explain(settings, loaded, "guest/f0", "guest/f1", "c1", None)
     assert f"{finding.said}: {finding.fix}" in explanation["missing"]

@@ -12,7 +12,9 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from featurestore.registry import models, snapshot_file
+from benchmarks.interference.real_functions import CONDITIONS, import_history
+from benchmarks.simulation.openwhisk import simulate
+from featurestore.registry import checkpoints, models, snapshot_file
 from featurestore.schemas import DETAIL_TABLES
 from featurestore.store.database import Store
 from jobs import learn
@@ -121,6 +123,34 @@ def test_spark_matches_local_after_losing_a_worker(tmp_path: Path, cluster: Clus
     # resumes from Spark's checkpoint and finds no new data
     learn.run_training(spark_settings, "c1", now=lambda: NOW, store=spark)
     assert spark.read(lambda con: models.list_models(con, "c1")) == [spark_model]
+
+
+def test_spark_matches_local_with_uncertain_nodes_other_pods_and_workflows(tmp_path: Path, cluster: Cluster) -> None:
+    conditions = replace(
+        CONDITIONS["all together, no logs"], activations=4_000, functions=12, busy=1.0, bimodal=False
+    )
+    import_history(simulate(1, conditions), tmp_path)
+    (tmp_path / "store.duckdb").rename(tmp_path / "local.duckdb")
+    shutil.copy(tmp_path / "local.duckdb", tmp_path / "spark.duckdb")
+    local, spark = (Store(tmp_path / f"{name}.duckdb") for name in ("local", "spark"))
+    export_parquet(local, tmp_path / "tables")
+    now = dt.datetime.now(dt.UTC)
+    learn.run_training(_settings(tmp_path, "local"), "simulated", now=lambda: now, store=local)
+    learn.run_spark_training(
+        _settings(tmp_path, "spark"),
+        "simulated",
+        master=cluster.url,
+        tables=str(tmp_path / "tables"),
+        now=lambda: now,
+        store=spark,
+    )
+
+    def read_pairs(con: Any) -> pa.Table:
+        return models.read_table(con, models.list_models(con, "simulated")[0], "pairs")
+
+    assert_same(spark.read(read_pairs), local.read(read_pairs))
+    traits = spark.read(lambda con: checkpoints.read_manifest(con, "simulated")).header.traits
+    assert traits.related and traits.busy_usage and traits.capacity
 
 
 def _long_activation(activations: pa.Table) -> pa.Table:

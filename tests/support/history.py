@@ -113,6 +113,7 @@ def build_activations(function, start, end, names, init_ms):
             "concurrency": pa.array(np.ones(n, np.int32)),
             "composite": pa.array(np.zeros(n, bool)),
             "caused_by": pa.array([""] * n),
+            "parent_id": pa.nulls(n, pa.string()),
             "node": pa.nulls(n, pa.string()),
             "pod": pa.nulls(n, pa.string()),
             "node_type": pa.nulls(n, pa.string()),

@@ -39,6 +39,9 @@ clusters:
     {{- if .Values.openwhisk.url }}
     openwhisk:
       url: {{ .Values.openwhisk.url | quote }}
+      {{- if .Values.features.invokerLogs }}
+      invoker_namespace: {{ .Values.openwhisk.invokerNamespace | quote }}
+      {{- end }}
       namespaces:
         {{- range .Values.openwhisk.namespaces }}
         - name: {{ . | quote }}

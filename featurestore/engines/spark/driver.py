@@ -2,7 +2,7 @@
 
 Attribution and profiles are computed per group of functions, exposure per group of nodes, and fits and partition
 statistics per group of victims. The driver holds one row per function, node or pair, the serialized statistics, and
-about 150 bytes per activation for the concurrency of the whole cluster.
+about 200 bytes per activation for the concurrency of the whole cluster.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -14,8 +14,9 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.engines import output_tables
-from featurestore.engines.base import Design, Fit, FitRequest, TrainingResult
+from featurestore.engines.base import Design, Fit, FitRequest, TrainingData, TrainingResult
 from featurestore.engines.checkpoint_carry_over import CarriedOverStats, linearization_points
+from featurestore.engines.cluster_traits import apply_traits, find_traits
 from featurestore.engines.fit_finalization import FullFitOutput, finalize_full_fit
 from featurestore.engines.preparation import PreparedData
 from featurestore.engines.spark import result_merging, task_helpers, worker
@@ -36,8 +37,10 @@ from featurestore.engines.spark.training_window import (
 from featurestore.engines.spark.worker import AttributionSummary, TaskContext
 from featurestore.evaluation import diagnostic_tables
 from featurestore.features import resource_profiles
+from featurestore.features.saturation import Executions
+from featurestore.model.incremental.checkpoint import ClusterTraits
 from featurestore.numeric.linalg import single_threaded_blas
-from featurestore.schemas import ATTRIBUTION_METHODS, CERTAIN_METHODS, RESOURCE_USAGE
+from featurestore.schemas import RESOURCE_USAGE
 
 #: Number of steps that progress is reported for.
 _N_STEPS = 3
@@ -80,7 +83,9 @@ class SparkEngine:
             request.progress(1, _N_STEPS)
 
             retries.start_step("fit")
-            victims = fit_all_victims(spark, attributed, summaries, context, cores)
+            executions = result_merging.merge_executions(summaries)
+            traits, context = _find_traits(executions, context, data)
+            victims = fit_all_victims(spark, attributed, summaries, executions, context, cores)
             request.progress(2, _N_STEPS)
 
             retries.start_step("fold")
@@ -103,10 +108,10 @@ class SparkEngine:
             attribution=attribution,
             n_activations=n_activations,
             composites=n_composites,
-            placed=round(sum(attribution[ATTRIBUTION_METHODS[code]] for code in CERTAIN_METHODS)),
+            placed=int(np.count_nonzero(executions.node >= 0)),
             holdout_mask=np.zeros(0, bool),
         )
-        output = _merge_output(summaries, replace(victims, partitions=partitions), context)
+        output = _merge_output(summaries, replace(victims, partitions=partitions), context, traits)
         with single_threaded_blas():
             result = finalize_full_fit(output, prepared, data, request.options, carried_over, None)
         task_info = [*(summary.task_info for summary in summaries), *victims.task_info, *partition_tasks]
@@ -123,8 +128,21 @@ class SparkEngine:
             yield from context.parallelize(batch, len(batch)).map(worker.bind_task(fit)).collect()
 
 
+def _find_traits(
+    executions: Executions, context: TaskContext, data: TrainingData
+) -> tuple[ClusterTraits, TaskContext]:
+    """Find the cluster's traits, and return them with a context through which the later stages apply them."""
+    by_start = executions.take(np.argsort(executions.start, kind="stable"))
+    with single_threaded_blas():
+        traits = find_traits(by_start, context.functions, context.node_types, data)
+    shared = apply_traits(empty_activations(context), traits, data.other_pods)
+    return traits, replace(
+        context, functions=shared.functions, other_pods=shared.other_pods, capacity=shared.capacity
+    )
+
+
 def _merge_output(
-    summaries: Sequence[AttributionSummary], victims: VictimResults, context: TaskContext
+    summaries: Sequence[AttributionSummary], victims: VictimResults, context: TaskContext, traits: ClusterTraits
 ) -> FullFitOutput:
     """Merge the results of all tasks into what the local engine would have computed."""
     tables = {
@@ -152,6 +170,7 @@ def _merge_output(
         },
         n_functions=sum(len(task.functions) for task in summaries),
         n_exposures=victims.n_exposures,
+        traits=traits,
         first_start=min((task.first_start for task in summaries if task.first_start is not None), default=None),
         last_end=max((task.last_end for task in summaries if task.last_end is not None), default=None),
     )

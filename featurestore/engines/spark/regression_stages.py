@@ -32,6 +32,7 @@ from featurestore.features.activation_arrays import Activations, build_os_kernel
 from featurestore.features.concurrency import build_events
 from featurestore.features.design_matrix import build_design
 from featurestore.features.exposure import Exposure
+from featurestore.features.saturation import Executions
 from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental.checkpoint import PackedStats
 from featurestore.model.incremental.statistics_types import LinearizationPoint
@@ -76,15 +77,17 @@ def fit_all_victims(
     spark: Any,
     attributed: Any,
     summaries: Sequence[worker.AttributionSummary],
+    executions: Executions,
     context: worker.TaskContext,
     cores: int,
 ) -> VictimResults:
     """Run two Spark stages: compute the overlaps between activations by node, then each function's regression.
 
     Functions are grouped so that the tasks have similar sizes. The second stage also computes the checkpoint's
-    statistics.
+    statistics. `executions` holds all activations in order of function.
     """
-    counts, start, end = result_merging.merge_intervals(summaries, len(context.functions))
+    counts = np.bincount(executions.function, minlength=len(context.functions))
+    start, end = executions.start, executions.end
     hours, hourly_counts, hourly_first_start = result_merging.merge_hourly_counts(summaries)
     max_rows = context.options.max_partition_rows
     closed_edges = edges_from_hourly_counts(hours, hourly_counts, context.since, context.until, max_rows)
@@ -113,7 +116,6 @@ def fit_all_victims(
         )
         with ThreadPoolExecutor(1) as pool:
             writing = pool.submit(_write_cluster_events, counts, start, end, path)
-            del start, end
             task_helpers.run_shuffle(fitting)
             writing.result()
         spark.sparkContext.addFile(str(path))

@@ -12,6 +12,8 @@ import pyarrow.compute as pc
 from featurestore.array_types import OPEN_END, Ints
 from featurestore.engines.spark.worker import AttributionSummary
 from featurestore.features import resource_profiles
+from featurestore.features.grouping import group_by_code
+from featurestore.features.saturation import Executions
 from featurestore.schemas import ATTRIBUTION_METHODS
 
 #: Fixed cost of fitting one function, expressed as a number of rows.
@@ -44,20 +46,13 @@ def merge_classifier_features(summaries: Sequence[AttributionSummary], functions
     return features
 
 
-def merge_intervals(summaries: Sequence[AttributionSummary], functions: int) -> tuple[Ints, Ints, Ints]:
-    """Return each function's activation count, and all start and end times ordered by function."""
-    counts = np.zeros(functions, np.int64)
-    for summary in summaries:
-        counts[summary.functions] = summary.row_counts
-    offsets = np.concatenate([[0], np.cumsum(counts)])
-    start, end = np.empty(offsets[-1], np.int64), np.empty(offsets[-1], np.int64)
-    for summary in summaries:
-        positions = np.repeat(
-            offsets[summary.functions] - np.concatenate([[0], np.cumsum(summary.row_counts)[:-1]]), summary.row_counts
-        )
-        positions += np.arange(len(positions))
-        start[positions], end[positions] = summary.start, summary.end
-    return counts, start, end
+def merge_executions(summaries: Sequence[AttributionSummary]) -> Executions:
+    """Return all activations, ordered by function and start time."""
+    parts = [summary.executions for summary in summaries]
+    merged = Executions(
+        *(np.concatenate([getattr(part, column.name) for part in parts]) for column in fields(Executions))
+    )
+    return merged.take(group_by_code(merged.function)[0])
 
 
 def merge_hourly_counts(summaries: Sequence[AttributionSummary]) -> tuple[Ints, Ints, Ints]:
@@ -94,6 +89,6 @@ def merge_attribution_counts(summaries: Sequence[AttributionSummary]) -> dict[st
     The result also reports the clock skew, like that of `summarize_attribution`.
     """
     skew = np.concatenate([summary.skew for summary in summaries]) / 1000
-    counts = {name: float(sum(summary.methods.get(name, 0) for summary in summaries)) for name in ATTRIBUTION_METHODS}
+    counts = {name: sum(summary.methods[name] for summary in summaries) for name in (*ATTRIBUTION_METHODS, "usable")}
     median = float(np.median(skew)) if len(skew) else 0.0
     return {**counts, "skew_max_ms": float(skew.max(initial=0.0)), "skew_median_ms": median}

@@ -21,8 +21,9 @@ import pyarrow as pa
 from featurestore.array_types import Counts, Floats, Ids, Ints, Mask
 from featurestore.features.activation_arrays import Activations
 from featurestore.features.concurrency import ClusterEvents
-from featurestore.features.exposure import Exposure, take_csr_rows
+from featurestore.features.exposure import Exposure, from_matrix, take_csr_rows, to_matrix
 from featurestore.features.grouping import group_by_code
+from featurestore.features.joint_assignment import N_DRAWS
 
 #: Columns of a packed batch: the destination group, the kind of content, and the payload.
 BATCH_COLUMNS: Mapping[str, str] = {"key": "int", "part": "string", "body": "binary"}
@@ -35,6 +36,8 @@ MAX_BATCH_ROWS = 100_000
 #: The `Activations` columns that are sent.
 _COLUMNS = ("function", "node", "node_type", "start", "end", "execution", "cold", "is_training_row")
 _SERIES = ("throttled", "pressure")
+#: The columns with draws of uncertain nodes, and the columns that replace them in batches without any.
+_DRAWS = {"node_draws": "node", "node_type_draws": "node_type"}
 
 _CODEC, _LENGTH = pa.Codec("zstd", 1), struct.Struct("<q")
 
@@ -52,6 +55,7 @@ class ActivationBatch:
         indices: Co-running function of each entry.
         values: Mean concurrency of each entry.
         end_counts: Concurrency of each entry at the end of the activation.
+        saturation: The saturation of each activation, shape (n, 2).
     """
 
     columns: Mapping[str, np.ndarray[Any, Any]]
@@ -61,7 +65,8 @@ class ActivationBatch:
     widths: Ids | None = None
     indices: Ids | None = None
     values: Floats | None = None
-    end_counts: Counts | None = None
+    end_counts: Counts | Floats | None = None
+    saturation: Floats | None = None
 
 
 def pack_activations(
@@ -73,7 +78,7 @@ def pack_activations(
 
     If `exposure` is given, it must cover all activations that are not dropped.
     """
-    series = {name: values for name in _SERIES if (values := getattr(activations, name)) is not None}
+    series = {name: values for name in (*_SERIES, *_DRAWS) if (values := getattr(activations, name)) is not None}
     columns = {
         **{name: getattr(activations, name) for name in _COLUMNS},
         **series,
@@ -90,7 +95,8 @@ def pack_activations(
             if exposure is not None:
                 starts, positions = take_csr_rows(exposure_row[selected], exposure.indptr)
                 entries = (exposure.indices[positions], exposure.values[positions], exposure.end_counts[positions])
-                exposure_arrays = (np.diff(starts).astype(np.int32), *entries)
+                saturation = None if exposure.saturation is None else exposure.saturation[exposure_row[selected]]
+                exposure_arrays = (np.diff(starts).astype(np.int32), *entries, saturation)
             batch = ActivationBatch(
                 {name: column[selected] for name, column in columns.items()},
                 activations.versions,
@@ -106,6 +112,8 @@ def unpack_activations(
 ) -> tuple[Activations, Ids, Mask, Exposure | None]:
     """Deserialize the batches that `pack_activations` produced, and merge them into one set of arrays.
 
+    An activation that occurs in several batches is kept once, with the sum of its exposures.
+
     Returns:
         The activations ordered by start, each one's index within its function, the mask of training rows, and the
         exposure of the activations with a known node (None if the batches carry no exposure).
@@ -114,20 +122,20 @@ def unpack_activations(
     batches.sort(key=lambda batch: (batch.columns["function"][0], batch.row[0]))
     columns = {name: _concat([batch.columns[name] for batch in batches]) for name in (*_COLUMNS, "version")}
     row, fitted = _concat([batch.row for batch in batches]), _concat([batch.fitted for batch in batches])
-    order = np.lexsort((row, columns["start"]))
+    order = np.lexsort((columns["function"], row, columns["start"]))
+    is_first = (np.diff(row[order], prepend=-1) != 0) | (np.diff(columns["function"][order], prepend=-1) != 0)
     versions, columns["version"] = _unify_versions(batches, columns["version"])
     for name in _SERIES:
         if any(name in batch.columns for batch in batches):
             columns[name] = _concat([batch.columns.get(name, np.full(len(batch.row), np.nan)) for batch in batches])
+    for name, certain in _DRAWS.items():
+        if any(name in batch.columns for batch in batches):
+            draws = (batch.columns.get(name, batch.columns[certain][:, None]) for batch in batches)
+            columns[name] = _concat([np.broadcast_to(part, (len(part), N_DRAWS)) for part in draws])
     exposure = None
     if batches[0].widths is not None:
-        indptr = np.concatenate([[0], np.cumsum(_concat([batch.widths for batch in batches]))]).astype(np.int64)
-        placed = np.flatnonzero(columns["node"][order] >= 0).astype(np.int32)
-        entries = (
-            _concat([getattr(batch, name) for batch in batches]) for name in ("indices", "values", "end_counts")
-        )
-        indptr, positions = take_csr_rows(order[placed], indptr)
-        exposure = Exposure(placed, indptr, *(column[positions] for column in entries))
+        exposure = _merge_exposure(batches, order, is_first, columns["node"][order] >= 0, len(functions))
+    order = order[is_first]
     ordered = {name: column[order] for name, column in columns.items()}
     activations = Activations(
         functions=functions,
@@ -139,6 +147,27 @@ def unpack_activations(
         **ordered,
     )
     return activations, row[order], fitted[order], exposure
+
+
+def _merge_exposure(
+    batches: list[ActivationBatch], order: Ints, is_first: Mask, is_placed: Mask, n_functions: int
+) -> Exposure:
+    """Concatenate the exposures in the given order, adding those of an activation's later copies to its first one."""
+    indptr = np.concatenate([[0], np.cumsum(_concat([batch.widths for batch in batches]))]).astype(np.int64)
+    indptr, positions = take_csr_rows(order[is_placed], indptr)
+    indices, values, end_counts = (
+        _concat([getattr(batch, name) for batch in batches])[positions]
+        for name in ("indices", "values", "end_counts")
+    )
+    rows, saturation = (np.cumsum(is_first) - 1)[is_placed].astype(np.int32), None
+    if batches[0].saturation is not None:
+        saturation = np.add.reduceat(
+            _concat([batch.saturation for batch in batches])[order], np.flatnonzero(is_first)
+        )
+    exposure = Exposure(rows, indptr, indices, values, end_counts, None if saturation is None else saturation[rows])
+    if is_first.all():
+        return exposure
+    return from_matrix(to_matrix(exposure, (int(is_first.sum()), n_functions)), np.unique(rows), saturation)
 
 
 def to_batch_table(rows: Iterable[tuple[int, str, Any]]) -> pa.Table:

@@ -14,6 +14,7 @@ from featurestore.engines.spark.serialization import DDL, iter_payloads
 from featurestore.engines.spark.worker import bind_task
 from featurestore.engines.time_partitions import DAY
 from featurestore.features import resource_profiles
+from featurestore.schemas import ASSIGNMENT_BLOCK_US, ASSIGNMENT_WARM_UP_US, OTHER_PODS, OTHER_PODS_MARGIN
 from pipeline.errors import BadInput
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -59,6 +60,11 @@ def load_window(
             .first()
         )
         first = min(first, earliest) if earliest is not None else first
+    block_start = first // ASSIGNMENT_BLOCK_US * ASSIGNMENT_BLOCK_US
+    in_block = f"unix_micros(start) BETWEEN {block_start} AND {block_start + 2 * ASSIGNMENT_BLOCK_US - 1}"
+    nearby = export.read_table("activations", _format_day(block_start), _format_day(block_start + DAY))
+    if not nearby.filter(f"{in_block} AND NOT composite AND node IS NULL").isEmpty():
+        first = block_start - ASSIGNMENT_WARM_UP_US
     low = max(first - 2 * options.step_us, since - DAY)
     small, large = export.read_files("activations", _format_day(low))
     within = f"start >= timestamp_micros({low}) AND start < timestamp_micros({until})"
@@ -109,8 +115,24 @@ def load_window(
         since=since,
         until=until,
         complete_until=_complete_until(export, spec, (low, until, export_end), count - composites),
+        lineage=export.collect_table("lineage"),
+        other_pods=_collect_other_pods(export, low, until),
     )
     return context, data, activations, (count, composites)
+
+
+def _collect_other_pods(export: ExportReader, since: int, until: int) -> pa.Table:
+    """Return the usage windows around a time range that belong to pods that never served a function."""
+    margin = OTHER_PODS_MARGIN // timedelta(microseconds=1)
+    function_pods = (
+        export.read_table("placements")
+        .filter("function IS NOT NULL")
+        .selectExpr("if(namespace = '', pod, concat(namespace, '/', pod)) AS pod")
+    )
+    windows = export.read_table("windows", _format_day(since - margin)).filter(
+        f"time >= timestamp_micros({since - margin}) AND time < timestamp_micros({until + margin})"
+    )
+    return windows.join(function_pods, "pod", "left_anti").select(*OTHER_PODS.names).toArrow().cast(OTHER_PODS)
 
 
 def _complete_until(export: ExportReader, spec: WindowSpec, times: tuple[int, int, int], count: int) -> int:

@@ -9,7 +9,7 @@ import pickle
 import resource
 import socket
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
@@ -20,11 +20,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.array_types import OPEN_END, Blob, Floats, Ints
+from featurestore.array_types import OPEN_END, Blob, Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import encode_strings, factorize, to_codes, to_floats, to_ints, unique_strings
 from featurestore.engines import output_tables
 from featurestore.engines.base import TrainingOptions
 from featurestore.engines.checkpoint_carry_over import find_multi_version_functions
+from featurestore.engines.cluster_traits import select_executions
 from featurestore.engines.spark.serialization import (
     iter_payloads,
     pack_activations,
@@ -39,11 +40,14 @@ from featurestore.evaluation import diagnostic_tables
 from featurestore.evaluation.holdout import holdout_mask
 from featurestore.evaluation.naive_estimate import NaiveComparison
 from featurestore.features import resource_classifier, resource_profiles
-from featurestore.features.activation_arrays import build_activations, build_os_kernels, sort_by_start
-from featurestore.features.attribution import attribute_activations
+from featurestore.features.activation_arrays import Activations, build_activations, build_os_kernels, sort_by_start
+from featurestore.features.attribution import attribute_activations, summarize_attribution
 from featurestore.features.concurrency import MIN_DURATION_US, ClusterEvents
 from featurestore.features.design_matrix import add_pressure_covariates, compute_exposure
+from featurestore.features.exposure import Exposure
 from featurestore.features.grouping import group_by_code
+from featurestore.features.other_pods import OtherPods
+from featurestore.features.saturation import Executions, NodeCapacity
 from featurestore.model.incremental.checkpoint import pack_stats
 from featurestore.model.incremental.statistics_types import LinearizationPoint
 from featurestore.model.types import SparseFit
@@ -62,7 +66,10 @@ ACTIVATIONS_PART, SUMMARY_PART, STATS_PART = "attributed", "summary", "stats"
 
 @dataclass(frozen=True, slots=True)
 class TaskContext:
-    """The inputs that all tasks share: the cluster's names and node specifications, the window and options."""
+    """The inputs that all tasks share: the cluster's names and node specifications, the window and options.
+
+    `other_pods` and `capacity` are those of `Activations`. They are known only after the attribution stage.
+    """
 
     functions: pa.Array
     nodes: pa.Array
@@ -72,6 +79,15 @@ class TaskContext:
     until: int
     options: TrainingOptions
     n_node_groups: int
+    other_pods: OtherPods | None = None
+    capacity: NodeCapacity | None = None
+
+    def unpack(self, payloads: Iterable[Any]) -> tuple[Activations, Ids, Mask, Exposure | None]:
+        """Call `unpack_activations`, and attach what all of the cluster's activations share."""
+        activations, row, fitted, exposure = unpack_activations(payloads, self.functions, self.nodes, self.node_types)
+        os_kernels = build_os_kernels(self.specs, self.nodes)
+        shared = replace(activations, os_kernels=os_kernels, other_pods=self.other_pods, capacity=self.capacity)
+        return shared, row, fitted, exposure
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,16 +99,14 @@ class AttributionSummary:
     Attributes:
         task_info: The task's `describe_task` record.
         functions: Function codes, shape (k,).
-        row_counts: Number of activations per function, shape (k,).
-        start: Start times of all activations, ordered by function.
-        end: End times, in the same order.
+        executions: All activations, ordered by function and start time.
         hours: Epoch hours in which training rows ended, shape (h,).
         hourly_counts: Number of training rows per hour, shape (h,).
         hourly_first_start: Earliest start of each hour's training rows, shape (h,).
         first_start: Start of the first training row, or None without training rows.
         last_end: End of the last training row, likewise.
         multi_version: Functions that ran in several versions.
-        methods: Number of activations by attribution method.
+        methods: The result of `summarize_attribution`.
         skew: The nonzero clock differences that attribution had to tolerate.
         classifier_features: Classifier features, one row per function.
         function_stats: Activation counts and latency quantiles.
@@ -104,16 +118,14 @@ class AttributionSummary:
 
     task_info: Mapping[str, Any]
     functions: Ints
-    row_counts: Ints
-    start: Ints
-    end: Ints
+    executions: Executions
     hours: Ints
     hourly_counts: Ints
     hourly_first_start: Ints
     first_start: int | None
     last_end: int | None
     multi_version: set[int]
-    methods: Mapping[str, int]
+    methods: Mapping[str, float]
     skew: Floats
     classifier_features: Floats
     function_stats: output_tables.FunctionStats
@@ -201,16 +213,16 @@ def attribute_group(batches: pa.Table, context: TaskContext) -> pa.Table:
     summary = AttributionSummary(
         task_info=describe_task("attribution", len(function_codes)),
         functions=function_codes,
-        row_counts=np.diff(offsets),
-        start=activations.start[rows],
-        end=activations.end[rows],
+        executions=replace(
+            select_executions(training), function=function_codes[training.function].astype(np.int32)
+        ).take(rows),
         hours=hours,
         hourly_counts=np.bincount(hour, minlength=len(hours)),
         hourly_first_start=hourly_first_start,
         first_start=int(activations.start[fitted].min()) if fitted.any() else None,
         last_end=int(activations.end[fitted].max()) if fitted.any() else None,
         multi_version={int(function_codes[code]) for code in find_multi_version_functions(training)},
-        methods=_count_methods(attributed["method"]),
+        methods=summarize_attribution(attributed),
         skew=skew[skew > 0],
         classifier_features=resource_classifier.build_function_features(activations, records),
         function_stats=output_tables.compute_function_stats(activations),
@@ -223,15 +235,13 @@ def attribute_group(batches: pa.Table, context: TaskContext) -> pa.Table:
         activations, function=function_codes[activations.function].astype(np.int32), functions=context.functions
     )
     # Activations without a node have no co-runners. They get their own key, because only the separate partitions need
-    # them.
-    node_group = np.where(
-        activations.node >= 0, activations.node % context.n_node_groups, context.n_node_groups
-    ).astype(np.int64)
+    # them. An activation whose node is uncertain goes to every group that has one of its draws.
+    draws = activations.node[:, None] if activations.node_draws is None else activations.node_draws
+    groups = np.sort(np.where(draws >= 0, draws % context.n_node_groups, context.n_node_groups), axis=1)
+    sent, draw = np.nonzero(np.diff(groups, axis=1, prepend=-1))
+    packed = pack_activations(groups[sent, draw].astype(np.int64), activations.take(sent), row[sent], fitted[sent])
     return to_batch_table(
-        [
-            (0, SUMMARY_PART, pickle.dumps(summary)),
-            *((key, ACTIVATIONS_PART, body) for key, body in pack_activations(node_group, activations, row, fitted)),
-        ]
+        [(0, SUMMARY_PART, pickle.dumps(summary)), *((key, ACTIVATIONS_PART, body) for key, body in packed)]
     )
 
 
@@ -240,15 +250,14 @@ def compute_group_exposure(batches: pa.Table, context: TaskContext, victim_group
 
     Return the activations with their overlaps, keyed by the task that will fit their function.
     """
-    activations, row, fitted, _ = unpack_activations(
-        iter_payloads(batches, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
-    )
+    [key] = set(batches["key"].to_pylist())
+    activations, row, fitted, _ = context.unpack(iter_payloads(batches, ACTIVATIONS_PART))
     packed = pack_activations(
         np.where(activations.node >= 0, victim_groups[activations.function], -1),
         activations,
         row,
         fitted,
-        compute_exposure(activations),
+        compute_exposure(activations, on_nodes=np.arange(len(context.nodes)) % context.n_node_groups == key),
     )
     return to_batch_table((key, ACTIVATIONS_PART, body) for key, body in packed)
 
@@ -273,13 +282,9 @@ def fit_group(
         A summary batch, and batches of statistics with the key ``first_victim * n_partitions + partition``.
     """
     [key] = set(batches["key"].to_pylist())
-    activations, row, training_mask, exposure = unpack_activations(
-        iter_payloads(batches, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
-    )
+    activations, row, training_mask, exposure = context.unpack(iter_payloads(batches, ACTIVATIONS_PART))
     assert exposure is not None
-    fitted = replace(
-        activations, is_training_row=training_mask, os_kernels=build_os_kernels(context.specs, context.nodes)
-    )
+    fitted = replace(activations, is_training_row=training_mask)
     all_events, offsets = events()
     cluster_events, options = (all_events, offsets[activations.function] + row), replace(context.options, threads=1)
     fits, all_comparisons, stats_batches = list[SparseFit](), list[NaiveComparison](), list[tuple[int, str, Blob]]()
@@ -307,12 +312,8 @@ def summarize_group(
     Return the period's bounds for the driver, and batches of serialized statistics.
     """
     [key] = set(batches["key"].to_pylist())
-    activations, _, fitted, _ = unpack_activations(
-        iter_payloads(batches, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
-    )
-    activations = replace(
-        activations, is_training_row=fitted, os_kernels=build_os_kernels(context.specs, context.nodes)
-    )
+    activations, _, fitted, _ = context.unpack(iter_payloads(batches, ACTIVATIONS_PART))
+    activations = replace(activations, is_training_row=fitted)
     with single_threaded_blas():
         partition = summarize_partition(
             activations, int(edges[key]), int(edges[key + 1]), points, replace(context.options, threads=1)
@@ -337,9 +338,7 @@ def route_to_partitions(
     """
     for batch in batches:
         for body in iter_payloads(batch, ACTIVATIONS_PART):
-            activations, row, fitted, _ = unpack_activations(
-                [body], context.functions, context.nodes, context.node_types
-            )
+            activations, row, fitted, _ = context.unpack([body])
             selected, destination = match_partitions(activations.start, activations.end, edges, firsts)
             packed = pack_activations(destination, activations.take(selected), row[selected], fitted[selected])
             yield from to_batch_table((key, ACTIVATIONS_PART, payload) for key, payload in packed).to_batches()
@@ -376,10 +375,6 @@ def _pack_batches(batches: list[pa.RecordBatch], part: str) -> Iterator[pa.Recor
         for key, (first, last) in enumerate(pairwise(offsets.tolist()))
         if first < last
     ).to_batches()
-
-
-def _count_methods(method: pa.ChunkedArray) -> Mapping[str, int]:
-    return {entry["values"]: entry["counts"] for entry in pc.value_counts(method.cast(pa.string())).to_pylist()}
 
 
 T = TypeVar("T")

@@ -8,6 +8,7 @@ the carried-over statistics in order reproduces the total.
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -16,7 +17,7 @@ import pyarrow as pa
 from featurestore.array_types import Blob, Floats
 from featurestore.model.incremental.statistics_types import LinearizationPoint, SufficientStats
 from featurestore.model.incremental.update import discount_retired_kernels, update_stats
-from featurestore.model.types import PairPredictions
+from featurestore.model.types import DurationModes, PairPredictions, TailEffects
 from featurestore.numeric.linalg import single_threaded_blas
 
 #: Version of the serialised format. Checkpoints with another version are ignored.
@@ -53,11 +54,36 @@ _POINT_COLUMNS = {
     "noise": ("noise", pa.float64()),
     "default_se_factor": ("usual", pa.float64()),
     "end_corrected": ("ends", pa.bool_()),
+    "modes.boundaries": ("mode_boundaries", _FLOATS),
+    "modes.centers": ("mode_centers", _FLOATS),
+    "tail.aggressors": ("tail_aggressors", _CODES),
+    "tail.values": ("tail_values", _FLOATS),
 }
 
 StatsByVictim = Mapping[int, SufficientStats]
 PointsByVictim = Mapping[int, LinearizationPoint]
 _Columns = Mapping[str, tuple[str, pa.DataType]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterTraits:
+    """What a full fit found out about the cluster as a whole. The field names are stored as JSON keys.
+
+    Attributes:
+        related: Pairs of functions that belong to one workflow, in both orders.
+        calls: The (caller, callee) pairs among them.
+        busy_usage: Busy CPU, network and disk usage of the workloads that are not functions but may be aggressors.
+        demand: How much of a node an activation demands, relative to a typical one, by function. The default is 1.
+        capacity: Capacity of each node type in the same unit, and under "" that of any other. Empty if never full.
+        full_node_response: The share of the predicted log slowdown on a full node that actually occurs.
+    """
+
+    related: tuple[tuple[str, str], ...] = ()
+    calls: tuple[tuple[str, str], ...] = ()
+    busy_usage: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
+    demand: Mapping[str, float] = field(default_factory=dict)
+    capacity: Mapping[str, float] = field(default_factory=dict)
+    full_node_response: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,6 +107,7 @@ class CheckpointHeader:
         carried_over_until: Activations that ended before this time are carried over. 0 if there are none.
         carried_over_rows: Number of carried-over training rows from before `since`.
         read_until: Data collected up to this time has been read. 0 means the time of the newest model.
+        traits: The traits with which all statistics since the full fit are computed.
     """
 
     model: str
@@ -99,6 +126,7 @@ class CheckpointHeader:
     carried_over_until: int = 0
     carried_over_rows: float = 0.0
     read_until: int = 0
+    traits: ClusterTraits = field(default_factory=ClusterTraits)
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,8 +288,13 @@ def unpack_points(parts: Iterable[Blob]) -> dict[int, LinearizationPoint]:
 
     Fields that older versions did not store get their defaults.
     """
-    records = _unpack_records(parts, _POINT_COLUMNS)
-    return {victim: LinearizationPoint(victim=victim, **fields) for victim, fields in records}
+    points = {}
+    for victim, fields in _unpack_records(parts, _POINT_COLUMNS):
+        if "modes.centers" in fields:
+            fields["modes"] = DurationModes(fields.pop("modes.boundaries"), fields.pop("modes.centers"))
+            fields["tail"] = TailEffects(fields.pop("tail.aggressors"), fields.pop("tail.values").reshape(-1, 4))
+        points[victim] = LinearizationPoint(victim=victim, **fields)
+    return points
 
 
 def pack_predictions(predictions: PairPredictions | None) -> list[bytes]:
@@ -297,9 +330,11 @@ def _pack_records(records: StatsByVictim | PointsByVictim, columns: _Columns) ->
         part = victims[first : first + VICTIMS_PER_PART]
         table = {"victim": pa.array(part, pa.int64())}
         for attribute, (name, data_type) in columns.items():
-            values = [getattr(records[victim], attribute) for victim in part]
+            values = [attrgetter(attribute)(records[victim]) for victim in part]
             if attribute == "gram":
                 values = [gram[np.tri(len(gram), dtype=bool)] for gram in values]
+            elif attribute == "tail.values":
+                values = [matrix.ravel() for matrix in values]
             table[name] = pa.array(values, data_type)
         yield _to_stream(pa.table(table))
 

@@ -26,6 +26,7 @@ from featurestore.model.regression.covariates import (
     build_covariates,
     log_durations,
 )
+from featurestore.model.regression.duration_modes import scale_durations
 from featurestore.model.regression.end_correction import build_end_correction
 from featurestore.model.regression.irls import huber_weights
 from featurestore.model.regression.normal_equations import compute_gram, compute_score
@@ -79,9 +80,12 @@ def summarize_victim(
 
     aggressors = select_aggressors(overlaps, MIN_PARTITION_OVERLAP, options.max_columns)
     exposures = select_exposures(design, rows, aggressors, pool_others=False)
-    covariates = build_covariates(design, rows, aggressors, options.blocks)
     slowdowns = lookup_by_code(point.columns, point.slowdown, aggressors, 0.0)
     terms = evaluate_slowdowns(exposures, slowdowns, correct_exposure=options.stretch)
+    offset = np.zeros(len(design.execution))
+    offset[rows] = point.modes.offsets(log_durations(design, rows) - np.log(terms.factor) - log_baseline[rows])
+    design = scale_durations(design, offset)
+    covariates = build_covariates(design, rows, aggressors, options.blocks)
     response = log_durations(design, rows) - np.log(terms.factor)
     if covariates.cluster_load is not None:
         response -= apply_cluster_load_effect(point.cluster_load_effect, covariates.cluster_load)

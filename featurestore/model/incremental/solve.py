@@ -91,7 +91,8 @@ def solve_stats(
         activations=lookup_by_code(accumulated.co_runners, activations, co_runners, 0.0).astype(np.int64),
         columns=accumulated.columns[fitted],
         log_slowdown=np.log1p(posterior.slowdown[fitted]),
-        precision=_slowdown_precision(accumulated, posterior.enough_overlaps) * np.outer(to_log_scale, to_log_scale),
+        precision=_slowdown_precision(accumulated, point, posterior.enough_overlaps)
+        * np.outer(to_log_scale, to_log_scale),
         inflation=lookup_by_code(
             accumulated.columns, posterior.se_factors**2, co_runners, point.default_se_factor**2
         ),
@@ -102,6 +103,8 @@ def solve_stats(
         drift=accumulated.drift,
         cluster_load_effect=point.cluster_load_effect,
         end_corrected=point.end_corrected,
+        modes=point.modes,
+        tail=point.tail,
     )
 
 
@@ -128,6 +131,8 @@ def linearize(fit: VictimFit | SparseFit) -> LinearizationPoint:
         noise=fit.noise,
         cluster_load_effect=fit.cluster_load_effect,
         end_corrected=fit.end_corrected,
+        modes=fit.modes,
+        tail=fit.tail,
     )
 
 
@@ -207,7 +212,7 @@ def compute_correction(
         types=accumulated.types,
         columns=accumulated.columns,
         gram=np.zeros_like(accumulated.gram),
-        rhs=accumulated.gram @ shift + accumulated.prior_precision * shift,
+        rhs=accumulated.gram @ shift + accumulated.prior_precision_at(point) * shift,
     )
 
     incremental_se = np.sqrt(np.maximum(posterior.variance[accumulated.slowdowns], 1e-300))
@@ -240,7 +245,7 @@ def restrict_correction(correction: SufficientStats, accumulated: SufficientStat
 def _solve_posterior(
     accumulated: SufficientStats, point: LinearizationPoint, options: EstimatorOptions
 ) -> _Posterior:
-    cholesky = Cholesky(accumulated.gram, accumulated.prior_precision)
+    cholesky = Cholesky(accumulated.gram, accumulated.prior_precision_at(point))
     mean, variance = cholesky.solve(accumulated.rhs), cholesky.inverse_diagonal()
     se_factors = lookup_by_code(point.columns, point.se_factors, accumulated.columns, point.default_se_factor)
     slowdown, se = (
@@ -255,11 +260,11 @@ def _solve_posterior(
     return _Posterior(mean, variance, slowdown, se, se_factors, enough_overlaps, reported)
 
 
-def _slowdown_precision(accumulated: SufficientStats, selected: Mask) -> Floats:
+def _slowdown_precision(accumulated: SufficientStats, point: LinearizationPoint, selected: Mask) -> Floats:
     """Return the inverse covariance of the selected slowdown estimates, with other parameters integrated out."""
     is_selected = np.zeros(len(accumulated.rhs), np.bool_)
     is_selected[accumulated.slowdowns] = selected
-    precision = accumulated.gram + np.diag(accumulated.prior_precision)
+    precision = accumulated.gram + np.diag(accumulated.prior_precision_at(point))
     others = precision[~is_selected]
     explained = Cholesky(others[:, ~is_selected]).inverse_quadratic_form(others[:, is_selected])
     marginal: Floats = precision[np.ix_(is_selected, is_selected)] - explained

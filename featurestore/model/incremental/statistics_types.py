@@ -13,7 +13,7 @@ import numpy as np
 
 from featurestore.array_types import Floats, Ints
 from featurestore.model.regression.covariates import PLACEBO, PRIOR_SD
-from featurestore.model.types import EstimatorOptions
+from featurestore.model.types import DurationModes, EstimatorOptions, TailEffects, slowdown_prior_precision
 
 #: Standard deviation of the mean log duration between ordinary days. Drift is measured against it.
 _DAILY_LEVEL_SD = 0.1
@@ -40,6 +40,8 @@ class LinearizationPoint:
         default_se_factor: The standard error ratio for all other functions.
         cluster_load_effect: Effect of the cluster load; see `covariates.cluster_load_effect`.
         end_corrected: Whether partitions are summarised with the end-of-run correction.
+        modes: The modes of the duration, by which partitions scale their durations.
+        tail: The full fit's effects on a share of the activations. Incremental training does not update them.
     """
 
     victim: int
@@ -52,6 +54,8 @@ class LinearizationPoint:
     default_se_factor: float = 1.0
     cluster_load_effect: Floats = field(default_factory=lambda: np.zeros(3))
     end_corrected: bool = False
+    modes: DurationModes = field(default_factory=DurationModes)
+    tail: TailEffects = field(default_factory=TailEffects)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,6 +120,12 @@ class SufficientStats:
         """The inverse variance of each parameter's normal prior, which acts as a ridge penalty, shape (p,)."""
         prior_sd = np.array([_BASELINE_SD, _SLOWDOWN_SD, PRIOR_SD[PLACEBO]])
         return np.repeat(prior_sd**-2.0, [len(self.types), len(self.columns), len(self.columns)])
+
+    def prior_precision_at(self, point: LinearizationPoint) -> Floats:
+        """Return `prior_precision` with the weaker penalties that apply to the large slowdowns of `point`."""
+        precision, slowdown = self.prior_precision, lookup_by_code(point.columns, point.slowdown, self.columns, 0.0)
+        precision[self.slowdowns] = slowdown_prior_precision(slowdown, _SLOWDOWN_SD)
+        return precision
 
     @property
     def drift(self) -> float:

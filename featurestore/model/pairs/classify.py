@@ -14,7 +14,7 @@ from scipy import special
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.model.pairs.calibration import Calibration, calibrate, clipped_logit
-from featurestore.model.pairs.mixture import benjamini_hochberg, summarize_posterior
+from featurestore.model.pairs.mixture import Mixture, benjamini_hochberg, summarize_posterior
 from featurestore.model.pairs.posterior import (
     PairEstimates,
     Posterior,
@@ -24,10 +24,19 @@ from featurestore.model.pairs.posterior import (
     predicted_probabilities,
     prior_probabilities,
 )
+from featurestore.model.pairs.size_prediction import fit_size_model
 from featurestore.model.pairs.unseen_pair_prediction import predict_pairs
-from featurestore.model.types import EstimatorOptions, PairPredictions, SparseFit, VictimFit, is_implausible_speedup
+from featurestore.model.types import (
+    NO_RELATED_PAIRS,
+    EstimatorOptions,
+    PairPredictions,
+    RelatedPairs,
+    SparseFit,
+    VictimFit,
+    is_implausible_speedup,
+)
 
-OBSERVED, PREDICTED, UNKNOWN, SHARED_CAUSE = "observed", "predicted", "unknown", "shared_cause"
+OBSERVED, PREDICTED, UNKNOWN, SHARED_CAUSE, RELATED = "observed", "predicted", "unknown", "shared_cause", "related"
 
 #: Evidence and predictions improve each other, and have converged after this many rounds.
 PREDICTION_ROUNDS = 2
@@ -35,6 +44,22 @@ PREDICTION_ROUNDS = 2
 #: Added to the log odds of pairs with too little data. Weak effects look harmless in the evidence, so the estimated
 #: share of interfering pairs is too low. The value was tuned on simulated clusters.
 _UNSEEN_LOG_ODDS_BIAS = 0.2
+
+#: For a pair without measurements, probabilities above the first value are compressed to stay below the second. The
+#: default threshold for anti-affinity is 0.9.
+_UNSEEN_COMPRESSED_FROM, _UNSEEN_MAX_PROBABILITY = 0.8, 0.89
+
+#: A caller's slowdown is attributed to its callee if it is below this fraction of the callee's.
+_MAX_PASSED_ON = 0.8
+
+#: `size_prediction` is considered only if at least this share of the pairs interferes.
+_MIN_DENSE_SHARE = 0.25
+
+#: Beta prior of the share of pairs with an effect on only some activations: this many pairs with one, and without.
+_TAIL_PRIOR_PAIRS = (0.2, 20.0)
+#: Few activations reveal such an effect, so its absence is weak evidence. Upper bounds use odds this many times
+#: higher.
+_TAIL_CAUTION = 8.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +71,8 @@ class PairTable:
     Attributes:
         victim: Function code of the victim.
         aggressor: Function code of the aggressor.
-        status: `OBSERVED`, `PREDICTED`, `SHARED_CAUSE` or `UNKNOWN`. Unknown pairs have NaN estimates.
-        slowdown: Posterior median, as a fraction.
+        status: `OBSERVED`, `PREDICTED`, `SHARED_CAUSE`, `RELATED` or `UNKNOWN`. The last two have NaN estimates.
+        slowdown: Posterior median of the effect on the mean duration, as a fraction.
         low: Lower end of the credible interval.
         high: Upper end of the credible interval.
         probability: Probability that the slowdown exceeds the minimum effect.
@@ -56,6 +81,7 @@ class PairTable:
         discovered: Whether the slowdown significantly exceeds the minimum effect, under false discovery control.
         placebo: Effect of the aggressor's cluster-wide concurrency.
         placebo_se: Its standard error.
+        slowdown_p95: Effect on the 95th percentile of the duration. None if the estimator does not measure it.
     """
 
     victim: Ints
@@ -70,6 +96,7 @@ class PairTable:
     discovered: Mask
     placebo: Floats
     placebo_se: Floats
+    slowdown_p95: Floats | None = None
 
     def to_dense(self, functions: int) -> "PairTable":
         """Return a table with a row for every pair of functions, ordered by victim and then aggressor."""
@@ -78,7 +105,8 @@ class PairTable:
         defaults = {"effective_overlaps": 0.0, "activations": 0, "discovered": False}
         columns: dict[str, Any] = {}
         for name in (field.name for field in fields(self) if field.name not in ("victim", "aggressor", "status")):
-            values = getattr(self, name)
+            if (values := getattr(self, name)) is None:
+                continue
             columns[name] = np.full(len(victim), defaults.get(name, np.nan), values.dtype)
             columns[name][rows] = values
         status = np.full(len(victim), UNKNOWN, object)
@@ -148,6 +176,7 @@ def classify_pairs(
     prior: PairPredictions | None = None,
     calibration: Calibration | None = None,
     cached: Posterior | None = None,
+    related: RelatedPairs = NO_RELATED_PAIRS,
 ) -> PairTable:
     """Compute the slowdown, probability of interference and status of each pair of functions.
 
@@ -159,6 +188,7 @@ def classify_pairs(
         prior: The result of `fit_pair_prior`.
         calibration: Correction for the probabilities of observed pairs.
         cached: An earlier result of `fit_posterior` for the same options and prior.
+        related: The functions that belong to one workflow. See `exclude_aggressors` for their fits.
     """
     options = options or EstimatorOptions()
     posterior = fit_posterior(fits, options, prior, cached)
@@ -177,7 +207,19 @@ def classify_pairs(
         pair_prior = np.where(has_enough_data, special.expit(clipped_logit(pair_prior) + shift), pair_prior)
     unseen_prior = special.expit(special.logit(pair_prior) + _UNSEEN_LOG_ODDS_BIAS)
     pair_prior = np.where(has_enough_data, pair_prior, unseen_prior)
-    probability, slowdown, low, high = summarize_posterior(mixture, estimate, error, pair_prior, options.interval)
+    tail, cautious_tail = _weigh_tail_effects(posterior.corrected_fits, pairs)
+    summary = np.array(summarize_posterior(mixture, estimate, error, pair_prior, options.interval, tail[:, :3]))
+    rows = np.flatnonzero(cautious_tail[:, 0] > 0.01)
+    cautious = summarize_posterior(
+        mixture, estimate[rows], error[rows], pair_prior[rows], options.interval, cautious_tail[rows, :3]
+    )
+    summary[3, rows] = np.maximum(summary[3, rows], cautious[3])
+    if prior is not None:
+        _predict_unmeasured(summary, pairs, estimate, mixture, pair_prior, options)
+    probability, slowdown, low, high = summary
+    # The typical slowdown scales all quantiles alike. Only a tail effect sets the 95th percentile apart.
+    typical = np.maximum(slowdown - np.where(tail[:, 0] > 0.5, np.exp(tail[:, 1]), 0.0), 0.0)
+    slowdown_p95 = np.where(tail[:, 0] > 0.5, (1.0 + typical) * np.exp(tail[:, 3]) - 1.0, slowdown)
 
     z = (estimate - np.log1p(options.min_effect)) / np.where(error > 0, error * mixture.error_scale, np.nan)
     discovered = benjamini_hochberg(np.where(has_enough_data, special.ndtr(-z), np.nan), options.false_discovery)
@@ -192,9 +234,9 @@ def classify_pairs(
     fitted_victims = [fit.victim for fit in fits if not fit.reason]
     status[has_enough_data & np.isin(pairs.victim, fitted_victims) & ~np.isfinite(pairs.estimate)] = UNKNOWN
     status[has_enough_data & is_implausible_speedup(pairs.estimate, pairs.error)] = UNKNOWN
-    is_unknown = status == UNKNOWN
-    for values in (probability, slowdown, low, high):
-        values[is_unknown] = np.nan
+    status[_find_related(pairs, related, probability, slowdown)] = RELATED
+    for values in (probability, slowdown, low, high, slowdown_p95):
+        values[(status == UNKNOWN) | (status == RELATED)] = np.nan
     return PairTable(
         victim=pairs.victim,
         aggressor=pairs.aggressor,
@@ -208,7 +250,80 @@ def classify_pairs(
         discovered=discovered,
         placebo=pairs.placebo,
         placebo_se=pairs.placebo_se,
+        slowdown_p95=slowdown_p95,
     )
+
+
+def _pair_keys(victim: Ints | int, aggressor: Ints | int) -> Ints:
+    """Return integers that sort like the (victim, aggressor) pairs."""
+    return np.asarray(victim, np.int64) << 32 | aggressor
+
+
+def _find_related(pairs: PairEstimates, related: RelatedPairs, probability: Floats, slowdown: Floats) -> Mask:
+    """Return a mask of the related pairs, and of the callers that only pass on a slowdown of their callee.
+
+    A caller waits for its callee, which often runs on the same node. Whatever slows down the callee then seems to
+    slow down the caller too, though by less.
+    """
+    keys = _pair_keys(pairs.victim, pairs.aggressor)
+    is_related = np.isin(keys, [_pair_keys(*pair) for pair in related.pairs])
+    interferes = (probability >= 0.5) & np.isfinite(pairs.estimate) & ~is_related
+    for caller, callee in related.calls:
+        rows, sources = (np.flatnonzero(interferes & (pairs.victim == victim)) for victim in (caller, callee))
+        _, row, source = np.intersect1d(pairs.aggressor[rows], pairs.aggressor[sources], return_indices=True)
+        is_related[rows[row][slowdown[rows[row]] < _MAX_PASSED_ON * slowdown[sources[source]]]] = True
+    return is_related
+
+
+def _weigh_tail_effects(fits: Sequence[SparseFit], pairs: PairEstimates) -> tuple[Floats, Floats]:
+    """Return `TailEffects.values` for every pair, with posterior probabilities in place of the likelihood ratios.
+
+    The prior probability is the share of pairs with such an effect, which is estimated by EM. The second result uses
+    the higher prior for upper bounds.
+    """
+    tail, keys = np.zeros((len(pairs.victim), 4)), _pair_keys(pairs.victim, pairs.aggressor)
+    examined = [fit for fit in fits if len(fit.tail.aggressors)]
+    if not examined:
+        return tail, tail
+    values = np.concatenate([fit.tail.values for fit in examined])
+    with_effect, without = _TAIL_PRIOR_PAIRS
+    n_pairs, share = max(sum(len(fit.columns) for fit in fits), len(values)), 0.05
+    for _ in range(30):
+        probability = special.expit(special.logit(share) + values[:, 0])
+        share = (probability.sum() + with_effect) / (n_pairs + with_effect + without)
+    values[:, 0] = probability
+    examined_keys = np.concatenate([_pair_keys(fit.victim, fit.tail.aggressors) for fit in examined])
+    _, rows, sources = np.intersect1d(keys, examined_keys, assume_unique=True, return_indices=True)
+    tail[rows] = values[sources]
+    cautious, odds = tail.copy(), _TAIL_CAUTION * tail[:, 0]
+    cautious[:, 0] = odds / (odds + 1.0 - tail[:, 0])
+    return tail, cautious
+
+
+def _predict_unmeasured(
+    summary: Floats,
+    pairs: PairEstimates,
+    estimate: Floats,
+    mixture: Mixture,
+    pair_prior: Floats,
+    options: EstimatorOptions,
+) -> None:
+    """Improve, in place, the `summarize_posterior` results of the pairs that have no estimate of their own."""
+    unmeasured = np.flatnonzero(~np.isfinite(estimate))
+    rows = np.flatnonzero(np.isfinite(pairs.estimate) & (pairs.overlaps >= options.min_overlaps))
+    if not len(unmeasured):
+        return
+    levels, no_data = np.linspace(0.0, 1.0, 101), np.full(101, np.nan)
+    prior_median = np.interp(pair_prior[rows], levels, summarize_posterior(mixture, no_data, no_data, levels, 0.9)[1])
+    n_functions = 1 + int(max(pairs.victim.max(), pairs.aggressor.max()))
+    # The raw estimates are used, because shrinkage would make every prediction too low.
+    measured = (pairs.victim[rows], pairs.aggressor[rows], pairs.estimate[rows], pairs.error[rows])
+    is_dense = mixture.share >= _MIN_DENSE_SHARE
+    if is_dense and (model := fit_size_model(*measured, np.log1p(prior_median), n_functions)) is not None:
+        victim, aggressor = pairs.victim[unmeasured], pairs.aggressor[unmeasured]
+        summary[:, unmeasured] = model.summarize(victim, aggressor, options.min_effect, options.interval)
+    knots = [0.0, _UNSEEN_COMPRESSED_FROM]
+    summary[0, unmeasured] = np.interp(summary[0, unmeasured], [*knots, 1.0], [*knots, _UNSEEN_MAX_PROBABILITY])
 
 
 def _add_predicted_pairs(pairs: PairEstimates, prior: PairPredictions) -> tuple[PairEstimates, Ints]:
@@ -218,8 +333,7 @@ def _add_predicted_pairs(pairs: PairEstimates, prior: PairPredictions) -> tuple[
     of the original rows.
     """
     victim, aggressor = prior.pairs()
-    width = 1 + max(int(pairs.aggressor.max(initial=0)), int(aggressor.max(initial=0)))
-    estimated_keys, predicted_keys = pairs.victim * width + pairs.aggressor, victim * width + aggressor
+    estimated_keys, predicted_keys = _pair_keys(pairs.victim, pairs.aggressor), _pair_keys(victim, aggressor)
     is_new = ~np.isin(predicted_keys, estimated_keys)
     order = np.argsort(np.concatenate([estimated_keys, predicted_keys[is_new]]), kind="stable")
     new_rows = {"victim": victim[is_new], "aggressor": aggressor[is_new], "overlaps": 0.0, "activations": 0}

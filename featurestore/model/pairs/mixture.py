@@ -17,7 +17,7 @@ import numpy as np
 from scipy import special
 
 from featurestore.array_types import Floats, Mask
-from featurestore.model.pairs.systematic_error import SYSTEMATIC_ERROR
+from featurestore.model.pairs.systematic_error import RELATIVE_ERROR, SYSTEMATIC_ERROR
 
 #: The share of interfering pairs that is assumed before any data is seen.
 TYPICAL_SHARE = 0.12
@@ -31,6 +31,9 @@ LOG_GRID = np.log1p(GRID)
 GRID_POWERS = LOG_GRID ** np.arange(3)[:, None]
 #: Width of each grid cell. The first cell has only its upper half.
 CELL_WIDTH = np.gradient(GRID) * np.where(GRID > 0, 1.0, 0.5)
+
+#: The boundaries of the cells, shape (n_grid + 1,).
+_CELL_EDGES = np.concatenate([GRID[:1], (GRID[1:] + GRID[:-1]) / 2, GRID[-1:]])
 
 #: The harmless component is mixed from half-normal distributions with these standard deviations.
 _NULL_SDS = np.geomspace(0.003, 0.04, 12)
@@ -147,13 +150,17 @@ def normal_log_likelihood(mean: Floats, variance: Floats) -> Floats:
 def grid_likelihood(estimate: Floats, error: Floats) -> Floats:
     """Return the likelihood of each candidate slowdown in `GRID`, given each pair's estimate and error.
 
-    `SYSTEMATIC_ERROR` is added to the standard error, and each row is scaled to a maximum of 1.
+    The systematic errors are added to the standard error, and each row is scaled to a maximum of 1.
 
     A NaN estimate gives a flat row.
     """
     valid = np.isfinite(estimate) & np.isfinite(error) & (error > 0)
-    variance = np.where(valid, error, 1e3) ** 2 + SYSTEMATIC_ERROR**2
-    return np.exp(normal_log_likelihood(np.where(valid, estimate, 0.0), variance))
+    mean = np.where(valid, estimate, 0.0)
+    return np.exp(normal_log_likelihood(mean, _total_variance(mean, np.where(valid, error, 1e3))))
+
+
+def _total_variance(estimate: Floats, error: Floats) -> Floats:
+    return error**2 + SYSTEMATIC_ERROR**2 + (RELATIVE_ERROR * np.maximum(estimate, 0.0)) ** 2
 
 
 def marginal_likelihoods(estimate: Floats, error: Floats, masses: Floats) -> Floats:
@@ -240,12 +247,12 @@ def fit_mixture(
             shift = special.logit(share) - special.logit(TYPICAL_SHARE)
             gradient = np.sum(probability * (interfering / marginal - 1)) - shift / _SHIFT_SD**2
             curvature = np.sum(probability * (1 - probability)) + 1 / _SHIFT_SD**2
-            share = float(np.clip(special.expit(special.logit(share) + gradient / curvature), 0.002, 0.6))
+            share = float(np.clip(special.expit(special.logit(share) + gradient / curvature), 0.002, 0.95))
     return current()
 
 
 def summarize_posterior(
-    mixture: Mixture, estimate: Floats, error: Floats, prior: Floats, interval: float
+    mixture: Mixture, estimate: Floats, error: Floats, prior: Floats, interval: float, tail: Floats | None = None
 ) -> tuple[Floats, Floats, Floats, Floats]:
     """Summarise the posterior distribution of each pair's slowdown.
 
@@ -255,24 +262,42 @@ def summarize_posterior(
         error: Their standard errors.
         prior: Each pair's prior probability of interfering.
         interval: Probability mass of the credible interval.
+        tail: The probability that a share of the activations suffers an additional slowdown, and the mean and
+            standard deviation of the log of what that adds to the mean slowdown, shape (n_pairs, 3).
 
     Returns:
         The probability of interfering, the median slowdown, and the lower and upper end of the interval.
     """
-    tail = (1 - interval) / 2
-    levels = np.minimum([0.5, tail, 1 - tail], 1 - 1e-9)
+    levels = np.clip([0.5, (1 - interval) / 2, (1 + interval) / 2], 1e-9, 1 - 1e-9)
     probability, quantiles = np.empty(len(estimate)), np.empty((len(levels), len(estimate)))
     for rows in _batches(len(estimate)):
         masses = grid_likelihood(estimate[rows], error[rows] * mixture.error_scale) * mixture.prior_masses(
             prior[rows]
         )
-        cumulative = np.cumsum(masses, axis=1)
-        total = cumulative[:, -1]
-        probability[rows] = np.minimum(masses.sum(axis=1, where=mixture.interfering > 0) / total, 1.0)
+        masses /= masses.sum(axis=1, keepdims=True)
+        if tail is not None:
+            _add_tail_effects(masses, tail[rows])
+        cumulative, pairs = np.cumsum(masses, axis=1), np.arange(len(masses))
+        probability[rows] = np.minimum(masses.sum(axis=1, where=mixture.interfering > 0), 1.0)
         for row, level in enumerate(levels):
-            quantiles[row, rows] = GRID[np.argmax(cumulative >= level * total[:, None], axis=1)]
+            cell = np.argmax(cumulative >= level, axis=1)
+            beyond = (cumulative[pairs, cell] - level) / masses[pairs, cell]
+            quantiles[row, rows] = _CELL_EDGES[cell + 1] - beyond * np.diff(_CELL_EDGES)[cell]
     median, low, high = quantiles
     return probability, median, low, high
+
+
+def _add_tail_effects(masses: Floats, tail: Floats) -> None:
+    """Mix each posterior, in place, with one in which a log-normal tail effect adds to the typical slowdown."""
+    rows = np.flatnonzero(tail[:, 0] > 1e-4)
+    probability, log_mean, log_sd = tail[rows].T[:, :, None]
+    typical = masses[rows] @ GRID[:, None]
+    spread = np.hypot(
+        log_sd * np.exp(log_mean), np.sqrt(np.maximum(masses[rows] @ GRID[:, None] ** 2 - typical**2, 0.0))
+    )
+    total = typical + np.exp(log_mean)
+    below = special.ndtr(np.log(np.maximum(_CELL_EDGES[1:-1], 1e-9) / total) / (spread / total))
+    masses[rows] += probability * (np.diff(below, axis=1, prepend=0.0, append=1.0) - masses[rows])
 
 
 def log_marginal_likelihood(mixture: Mixture, estimate: Floats, error: Floats, prior: Floats) -> float:
@@ -282,7 +307,7 @@ def log_marginal_likelihood(mixture: Mixture, estimate: Floats, error: Floats, p
     """
     null, interfering = marginal_likelihoods(estimate, error, np.stack([mixture.null, mixture.interfering])).T
     # Undo the scaling of each row, which divided by the density at the nearest grid point.
-    variance = error**2 + SYSTEMATIC_ERROR**2
+    variance = _total_variance(estimate, error)
     above = np.clip(np.searchsorted(LOG_GRID, estimate), 1, len(LOG_GRID) - 1)
     distance = np.minimum(np.abs(estimate - LOG_GRID[above - 1]), np.abs(estimate - LOG_GRID[above]))
     log_scale = -0.5 * (distance**2 / variance + np.log(variance))

@@ -9,8 +9,8 @@ References:
     Hernandez-Lobato et al., J. Mach. Learn. Res. 14 (2013) 1891 (its use with spike-and-slab priors).
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 from scipy import special
@@ -33,6 +33,7 @@ from featurestore.model.types import (
     PairEvidence,
     PairPredictions,
     SparseFit,
+    TailEffects,
     VictimFit,
     is_implausible_speedup,
     to_sparse_fit,
@@ -47,6 +48,9 @@ _POSTERIOR_INPUTS = (
     *("slowdown", "se", "effective_overlaps", "activations", "placebo", "placebo_se"),
     *("columns", "log_slowdown", "precision", "baselines"),
 )
+
+#: The mixture is fitted at least twice, and again while the share of interfering pairs grows by more than this.
+_MAX_MIXTURE_ROUNDS, _SHARE_TOLERANCE = 8, 0.015
 
 _EP_MAX_ITERATIONS = 8
 #: Expectation propagation stops when no mean moves by this share of its error, and no precision by this share.
@@ -130,11 +134,14 @@ def fit_posterior(
     # harmless pairs look alike slowed, and the fit would conclude that nearly all pairs interfere. Marginalising
     # under the default mixture first removes the error that a victim's pairs have in common.
     mixture, error_scale = default_mixture(options.min_effect), None
-    for _ in range(2):
+    for round_number in range(_MAX_MIXTURE_ROUNDS):
+        previous_share = mixture.share
         estimate, error = _marginalize_all(corrected, mixture.rescale_prior(probability), mixture, options)
         usable = np.where(has_enough_data, estimate, np.nan)
         mixture = fit_mixture(usable, error, options.min_effect, probability, error_scale)
         error_scale = mixture.error_scale
+        if round_number and mixture.share < previous_share + _SHARE_TOLERANCE:
+            break
     return Posterior(fits, corrected, pairs, probability, mixture, estimate, error)
 
 
@@ -188,6 +195,30 @@ def calibrate_split_half(
         ratios[half, usable] = log_likelihood_ratio(mixture, estimate[usable], error[usable])
     predicted = special.expit(special.logit(np.clip(probability, 1e-5, 1 - 1e-5)) + ratios)
     return calibrate(predicted.ravel(), ratios[::-1].ravel())
+
+
+def exclude_aggressors(fit: SparseFit, aggressors: Collection[int]) -> SparseFit:
+    """Return a fit without estimates for the given aggressors, whose effects stay in the model as covariates."""
+    is_excluded, keep = np.isin(fit.co_runners, list(aggressors)), ~np.isin(fit.columns, list(aggressors))
+
+    def marginal(precision: Floats) -> Floats:
+        if keep.all() or not keep.any():
+            return precision[np.ix_(keep, keep)]
+        explained = Cholesky(precision[np.ix_(~keep, ~keep)]).inverse_quadratic_form(precision[np.ix_(~keep, keep)])
+        return precision[np.ix_(keep, keep)] - explained
+
+    has_tail = ~np.isin(fit.tail.aggressors, list(aggressors))
+    return replace(
+        fit,
+        slowdown=np.where(is_excluded, np.nan, fit.slowdown),
+        se=np.where(is_excluded, np.nan, fit.se),
+        placebo=np.where(is_excluded, np.nan, fit.placebo),
+        columns=fit.columns[keep],
+        log_slowdown=fit.log_slowdown[keep],
+        precision=marginal(fit.precision),
+        halves=tuple((half[keep], marginal(precision)) for half, precision in fit.halves),
+        tail=TailEffects(fit.tail.aggressors[has_tail], fit.tail.values[has_tail]),
+    )
 
 
 def predicted_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> Floats:

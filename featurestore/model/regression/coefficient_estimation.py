@@ -40,7 +40,8 @@ class RegressionEstimate:
         precision: Inverse covariance of the slowdowns with the covariates marginalised, shape (m, m).
         inflation: Factor of at least 1 by which clustered errors increase each slowdown's variance, shape (m,).
         noise: Standard deviation of the log duration.
-        residual: Residuals divided by their relative noise, shape (n,).
+        residual: Residuals of the log duration, shape (n,).
+        factor: The factor by which co-runners lengthened each activation, shape (n,).
         halves: Slowdowns and their precision, estimated from each half of the data alone.
         end_corrected: Whether the correction for underestimated slowdowns (`end_correction`) was applied.
     """
@@ -52,6 +53,7 @@ class RegressionEstimate:
     inflation: Floats
     noise: float
     residual: Floats
+    factor: Floats
     halves: tuple[tuple[Floats, Floats], ...]
     end_corrected: bool
 
@@ -129,7 +131,8 @@ def _estimate_uncertainty(
         precision=cholesky.marginal_precision(q) / dispersion,
         inflation=_variance_inflation(cluster_influence, variance[q:]),
         noise=noise,
-        residual=result.residual,
+        residual=result.residual * result.relative_noise,
+        factor=result.terms.factor,
         halves=tuple(halves),
         end_corrected=problem.end_correction is not None,
     )

@@ -28,6 +28,7 @@ CPU_THROTTLING = "CPU throttling"  # How much the pod was throttled at its CPU l
 MEMORY_PRESSURE = "memory pressure"  # The pod's memory pressure.
 NODE_SLOWNESS = "pace of the node"  # How slow the function's earlier and later activations on the node were.
 NODE_LOAD = "load of the node"  # How many co-runners its previous and next activation on the node had.
+FULL_NODE = "full node"  # How much the demand on the node exceeded its capacity.
 TIME_OF_DAY = "time of day"  # A daily cycle, as sines and cosines.
 CLUSTER_LOAD = "load of the cluster"  # The number of activations running in the whole cluster.
 PLACEBO = "same neighbours on other nodes"  # Each aggressor's number of activations in the whole cluster.
@@ -39,6 +40,7 @@ PRIOR_SD = {
     NODE_PERIOD: 0.05,
     NODE_SLOWNESS: 0.1,
     NODE_LOAD: 0.05,
+    FULL_NODE: 1.0,
     TIME_OF_DAY: 0.05,
     CLUSTER_LOAD: 0.05,
     PLACEBO: 0.007,
@@ -117,14 +119,15 @@ def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_block
     position = (start - start.min()) / max(float(np.ptp(start)), 1.0)
     time_block = np.minimum((position * n_blocks).astype(np.int64), n_blocks - 1)
 
-    sparse = {NODE_TYPE: _indicators(type_index)}
+    type_draws, node_draws = _index_draws(design, rows, nodes, node_index, type_index)
+    sparse = {NODE_TYPE: _indicators(type_draws)}
     if cold.any() and not cold.all():
         sparse[COLD_START] = _contrasts(cold.astype(np.int64))
     if design.version is not None and np.ptp(design.version[rows]) > 0:
         sparse[VERSION] = _contrasts(rank_codes(design.version[rows])[1])
     sparse[TREND] = _linear_spline(position, min(max(len(rows) // _ROWS_PER_KNOT, _MIN_KNOTS), n_blocks))
     if len(nodes) > 1:
-        sparse[NODE] = _indicators(node_index)
+        sparse[NODE] = _indicators(node_draws)
     n_periods = min(len(rows) // (_ROWS_PER_PERIOD * len(nodes)), _MAX_PERIODS)
     if n_periods > 1:
         sparse[NODE_PERIOD] = _indicators(rank_codes(node_index * n_periods + time_block * n_periods // n_blocks)[1])
@@ -133,6 +136,8 @@ def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_block
         **_pressure_columns(design, rows),
         **_node_columns(design, rows, node_index, 2 * type_index + cold),
     }
+    if design.saturation is not None and np.ptp(design.saturation[rows, 0]) > 1e-9:
+        dense[FULL_NODE] = design.saturation[rows, :1]
     if np.ptp(start) > 1.5 * _DAY_S:
         angle = 2 * np.pi * (start % _DAY_S) / _DAY_S
         dense[TIME_OF_DAY] = np.column_stack([np.sin(angle), np.cos(angle), np.sin(2 * angle), np.cos(2 * angle)])
@@ -216,9 +221,28 @@ def rank_codes(codes: Ints) -> tuple[Ints, Ints]:
     return np.flatnonzero(present) + lowest, (np.cumsum(present) - 1)[codes - lowest]
 
 
+def _index_draws(
+    design: VictimDesign, rows: Ints, nodes: Ints, node_index: Ints, type_index: Ints
+) -> tuple[Ints, Ints]:
+    """Return the type index and node index of each row's possible nodes, shape (n, n_draws), or (n,) if certain.
+
+    A node that is never the most likely one has no column, and is replaced by the row's most likely node.
+    """
+    if design.node_draws is None:
+        return type_index, node_index
+    draws = design.node_draws[rows]
+    index = np.minimum(np.searchsorted(nodes, draws), len(nodes) - 1)
+    is_other = (nodes[index] == draws) & (index != node_index[:, None])
+    type_of_node = np.zeros(len(nodes), np.int64)
+    type_of_node[node_index] = type_index
+    return np.where(is_other, type_of_node[index], type_index[:, None]), np.where(
+        is_other, index, node_index[:, None]
+    )
+
+
 def _indicators(index: Ints) -> _SparseColumns:
-    """Return one indicator column per category."""
-    return _SparseColumns(int(index.max()) + 1, index, np.ones(len(index)))
+    """Return one indicator column per category. If a row lists several categories, they share its weight."""
+    return _SparseColumns(int(index.max()) + 1, index, np.full(index.shape, len(index) / index.size))
 
 
 def _contrasts(index: Ints) -> _SparseColumns:
@@ -239,7 +263,12 @@ def _stack_sparse(groups: list[_SparseColumns]) -> csr_array:
     indices = np.column_stack([group.indices + offset for group, offset in zip(groups, offsets, strict=False)])
     values = np.column_stack([group.values for group in groups])
     n, entries_per_row = indices.shape
-    return csr_array((values.ravel(), indices.ravel(), np.arange(n + 1) * entries_per_row), shape=(n, offsets[-1]))
+    matrix = csr_array((values.ravel(), indices.ravel(), np.arange(n + 1) * entries_per_row), shape=(n, offsets[-1]))
+    if entries_per_row > 2 * len(
+        groups
+    ):  # Draws of an uncertain node repeat columns, which would slow down products.
+        matrix.sum_duplicates()
+    return matrix
 
 
 def _stack_centered(groups: list[NDArray[np.floating]], n: int) -> Floats:

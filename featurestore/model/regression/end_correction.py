@@ -30,7 +30,7 @@ import numpy as np
 from scipy.sparse import csr_array
 
 from featurestore.array_types import Floats, Ints
-from featurestore.model.regression.covariates import CLUSTER_LOAD, PLACEBO, Covariates, cluster_load_scales
+from featurestore.model.regression.covariates import CLUSTER_LOAD, FULL_NODE, PLACEBO, Covariates, cluster_load_scales
 from featurestore.model.regression.normal_equations import indicator_matrix, weighted_product
 from featurestore.model.regression.slowdown_model import MIN_FACTOR, Exposures, SlowdownTerms, sum_design_rows
 from featurestore.model.types import VictimDesign
@@ -48,7 +48,7 @@ class EndCorrection:
         end_counts: N for each stored exposure.
         n_covariates: Number of covariates, q.
         placebo_columns: Covariate columns with the cluster-wide concurrency of the first aggressors. May be empty.
-        load_columns: Covariate columns of the cluster load. May be empty.
+        load_columns: Covariate columns of the cluster load and the full node. May be empty.
         load_change: Value of these columns at the end of each activation minus their mean over the activation.
     """
 
@@ -56,7 +56,7 @@ class EndCorrection:
     end_counts: Floats
     n_covariates: int
     placebo_columns: slice
-    load_columns: slice
+    load_columns: Ints
     load_change: Floats
 
     def gram(self, terms: SlowdownTerms, weight: Floats) -> Floats:
@@ -121,16 +121,18 @@ def build_end_correction(
     """
     if design.end_counts is None or exposures.end_counts is None:
         return None
-    load, load_change = covariates.cluster_load, np.zeros((len(rows), 0))
+    load, changes = covariates.cluster_load, dict[str, Floats]()
     if load is not None and CLUSTER_LOAD in covariates.groups:
         change = sum_design_rows(design, design.end_counts - design.values)[rows]
         root_change = change / (2.0 * np.sqrt(np.maximum(load, 1.0)))
-        load_change = np.column_stack([change, root_change]) * cluster_load_scales(load)
+        changes[CLUSTER_LOAD] = np.column_stack([change, root_change]) * cluster_load_scales(load)
+    if design.saturation is not None and FULL_NODE in covariates.groups:
+        changes[FULL_NODE] = design.saturation[rows, 1:]
     return EndCorrection(
         exposures=exposures,
         end_counts=exposures.end_counts,
         n_covariates=covariates.matrix.n_columns,
         placebo_columns=covariates.groups.get(PLACEBO, slice(0, 0)),
-        load_columns=covariates.groups.get(CLUSTER_LOAD, slice(0, 0)),
-        load_change=load_change,
+        load_columns=np.array([column for name in changes for column in np.r_[covariates.groups[name]]], np.int64),
+        load_change=np.hstack([np.zeros((len(rows), 0)), *changes.values()]),
     )

@@ -16,7 +16,7 @@ from featurestore.array_types import Floats, Mask
 from featurestore.model.regression.end_correction import EndCorrection
 from featurestore.model.regression.normal_equations import CovariateMatrix, compute_gram, compute_score
 from featurestore.model.regression.slowdown_model import MIN_SLOWDOWN, Exposures, SlowdownTerms, evaluate_slowdowns
-from featurestore.model.types import EstimatorOptions
+from featurestore.model.types import EstimatorOptions, slowdown_prior_precision
 from featurestore.numeric.linalg import Cholesky
 
 _MIN_SCALE = 1e-6
@@ -149,6 +149,7 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
         prior_precision = _update_prior_precision(
             problem.random_effects, prior_precision, current.coefficients, unit_variance * scale**2, options.pseudo
         )
+        prior_precision[q:] = slowdown_prior_precision(current.coefficients[q:], options.prior_sd)
         effective_parameters = len(step) - float(unit_variance @ (penalty + cholesky.ridge))
         degrees_of_freedom = max(n - effective_parameters, 0.0)
         scale = shrunk_scale(n * _robust_scale(residual) ** 2, null_scale, degrees_of_freedom)

@@ -11,7 +11,8 @@ longer while one activation of the aggressor runs on the same node. Victims are 
 any order and in any process.
 
 `slowdown_model` defines g, and `covariates` builds the other regressors. `irls` solves the regression with the terms
-from `end_correction`, and `coefficient_estimation` estimates the uncertainty.
+from `end_correction`, and `coefficient_estimation` estimates the uncertainty. `duration_modes` removes the distance
+between several modes of the duration, and `tail_effects` examines the outliers that the regression down-weights.
 """
 
 from dataclasses import replace
@@ -31,13 +32,20 @@ from featurestore.model.regression.covariates import (
     log_durations,
     rank_codes,
 )
+from featurestore.model.regression.duration_modes import scale_durations, separate_modes
 from featurestore.model.regression.end_correction import build_end_correction
 from featurestore.model.regression.irls import RandomEffect, RegressionProblem
-from featurestore.model.regression.slowdown_model import count_overlaps, select_aggressors, select_exposures
+from featurestore.model.regression.slowdown_model import (
+    Exposures,
+    count_overlaps,
+    select_aggressors,
+    select_exposures,
+)
+from featurestore.model.regression.tail_effects import find_tail_effects
 from featurestore.model.types import EstimatorOptions, VictimDesign, VictimFit, is_informative
 
-#: Estimates with a larger standard error are not reported.
-_MAX_SE = 10.0
+#: Activations are assigned to modes again after a fit without the modes, whose residuals are more precise.
+_MODE_ROUNDS = 2
 
 
 def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
@@ -62,9 +70,27 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
         return replace(fit, reason="no co-runners")
 
     exposures = select_exposures(design, rows, aggressors, pool_others=True)
+    estimate, covariates = _regress(design, rows, aggressors, exposures, options)
+    offset = np.zeros(len(design.execution))
+    for _ in range(_MODE_ROUNDS):
+        residual = estimate.residual + offset[rows]
+        if not np.all(np.isfinite(residual)) or (separated := separate_modes(residual)) is None:
+            break
+        modes, offset[rows] = separated
+        fit = replace(fit, modes=modes)
+        estimate, covariates = _regress(scale_durations(design, offset), rows, aggressors, exposures, options)
+    if not np.all(np.isfinite(estimate.slowdown)):
+        return replace(fit, reason="the fit did not converge")
+    tail = find_tail_effects(estimate.residual + offset[rows], exposures, estimate.factor, aggressors)
+    return _with_estimates(replace(fit, tail=tail), estimate, aggressors, covariates, options)
+
+
+def _regress(
+    design: VictimDesign, rows: Ints, aggressors: Ints, exposures: Exposures, options: EstimatorOptions
+) -> tuple[RegressionEstimate, Covariates]:
     covariates = build_covariates(design, rows, aggressors, options.blocks)
     problem = RegressionProblem(
-        log_duration=log_duration,
+        log_duration=log_durations(design, rows),
         covariates=covariates.matrix,
         exposures=exposures,
         cold=design.cold[rows],
@@ -74,10 +100,7 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
         end_correction=build_end_correction(design, rows, exposures, covariates),
     )
     _, error_cluster = rank_codes(design.node[rows] * options.blocks + covariates.time_block)
-    estimate = fit_regression(problem, error_cluster, covariates.time_block % 2, options)
-    if not np.all(np.isfinite(estimate.slowdown)):
-        return replace(fit, reason="the fit did not converge")
-    return _with_estimates(fit, estimate, aggressors, covariates, options)
+    return fit_regression(problem, error_cluster, covariates.time_block % 2, options), covariates
 
 
 def _fit_without_estimates(design: VictimDesign, n_rows: int) -> VictimFit:
@@ -109,7 +132,7 @@ def _with_estimates(
     m, q = len(aggressors), len(estimate.beta)
     slowdown, inflation = estimate.slowdown[:m], estimate.inflation[:m]
     se = np.sqrt(estimate.variance[q : q + m] * inflation)
-    reported = is_informative(slowdown, se, options) & (se < _MAX_SE) & (estimate.precision.diagonal()[:m] > 0)
+    reported = is_informative(slowdown, se, options) & (estimate.precision.diagonal()[:m] > 0)
 
     def by_function(values: Floats, default: float = np.nan) -> Floats:
         expanded = np.full(len(fit.slowdown), default)

@@ -7,7 +7,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.features.attribution import attribute_activations, summarize_attribution
+from featurestore.arrow_conversion import to_codes
+from featurestore.features.attribution import (
+    attribute_activations,
+    find_most_frequent,
+    read_node_draws,
+    summarize_attribution,
+)
 
 SECOND = 1_000_000
 TIME = pa.timestamp("us", tz="UTC")
@@ -110,7 +116,9 @@ def test_equal_cpu_is_ambiguous_and_counted():  # A3
     table = attribute_activations(
         make_activations(("f", 10, 20)), TWO_NODES, make_cpu_samples(("p1", 20, 0.4), ("p2", 20, 0.4)), skew_us=SECOND
     )
-    assert table.to_pylist()[0] == {"node": None, "pod": None, "method": "ambiguous", "skew_us": None}
+    [row] = table.to_pylist()
+    assert 8 <= row.pop("node_draws").count("n1") <= 24
+    assert row == {"node": None, "pod": None, "method": "ambiguous", "skew_us": None}
     assert summarize_attribution(table)["ambiguous"] == 1
 
 
@@ -128,15 +136,31 @@ def test_inconclusive_cpu_usage_is_ambiguous(usage):
     assert attribute_one(make_activations(("f", 10, 20)), TWO_NODES, usage)["method"] == "ambiguous"
 
 
-def test_short_activation_is_not_inferred_from_a_long_sample():
-    """An activation of 0.1 s cost 0.08 core-seconds, so a pod that used 0.1 in the step may have served it."""
-    short = make_activations(("f", 12, 12.1))
-    assert (
-        attribute_one(short, TWO_NODES, make_cpu_samples(("p1", 20, 0.01), ("p2", 20, 0.8)))["method"] == "ambiguous"
-    )
-    assert (
-        attribute_one(short, TWO_NODES, make_cpu_samples(("p1", 20, 0.001), ("p2", 20, 0.8)))["method"] == "inferred"
-    )
+def test_busy_pod_cannot_serve_another_activation():
+    """The long activation began before the second pod existed, so the short one inside it needs the second pod."""
+    placements = make_placements(("p1", "n1", "f", 0, None), ("p2", "n2", "f", 15, None))
+    table = attribute_activations(make_activations(("f", 10, 40), ("f", 20, 25)), placements, skew_us=SECOND)
+    assert [(row["method"], row["pod"]) for row in table.to_pylist()] == [("exact", "p1"), ("inferred", "p2")]
+
+
+def test_pod_with_a_concurrency_limit_can_serve_several_activations():
+    placements = make_placements(("p1", "n1", "f", 0, None), ("p2", "n2", "f", 15, None))
+    activations = make_activations(("f", 10, 40), ("f", 20, 25)).append_column("concurrency", pa.array([8, 8]))
+    assert attribute_activations(activations, placements, skew_us=SECOND)["node"].to_pylist() == ["n1", "n1"]
+
+
+def test_cpu_times_must_add_up():
+    """Pod p1 worked for 6 s and p2 for 1.5 s of the same step, which fits only one assignment."""
+    activations = make_activations(("f", 10, 16), ("f", 17, 18.5))
+    usage = make_cpu_samples(("p1", 20, 0.6), ("p2", 20, 0.15))
+    table = attribute_activations(activations, TWO_NODES, usage, skew_us=SECOND, step_us=10 * SECOND)
+    assert find_most_frequent(build_draws(table))[0].tolist() == [0, 1]
+
+
+def build_draws(table):
+    nodes = pa.array(["n1", "n2"])
+    draws = read_node_draws(table, nodes)
+    return to_codes(table["node"], nodes)[:, None] if draws is None else draws
 
 
 def test_cpu_usage_can_identify_the_node_but_not_the_pod():
@@ -239,7 +263,10 @@ def test_matches_brute_force(lifetimes, intervals, skew):
     records = [(function, start, start + length) for function, start, length in intervals]
     table = attribute_activations(make_activations(*records), make_placements(*placements), skew_us=skew * SECOND)
     rows = [(row["method"], row["node"], row["pod"]) for row in table.to_pylist()]
-    assert rows == [brute_force(run, placements, skew) for run in records]
+    for row, run in zip(rows, records, strict=True):
+        expected = brute_force(run, placements, skew)
+        # The function's other activations can rule out nodes.
+        assert row == expected or (row[0], expected[0]) == ("inferred", "ambiguous")
 
 
 def test_chunks_and_threads_do_not_change_the_result(monkeypatch):

@@ -18,6 +18,7 @@ from featurestore.engines.time_partitions import DAY, HOUR
 from featurestore.features.concurrency import ClusterEvents, build_events
 from featurestore.features.design_matrix import compute_exposure, iter_designs
 from featurestore.features.exposure import Exposure
+from featurestore.features.saturation import Executions
 from featurestore.schemas import EXPORT_TABLES
 from tests.support.activation_arrays import NAMES, NODES, TYPES, make_activations
 
@@ -278,21 +279,24 @@ def test_victim_group_sees_the_concurrency_of_the_whole_cluster(tmp_path: Path):
 
 
 def test_task_summaries_are_merged_in_function_order():
+    def executions(function, start):
+        function, start = np.array(function), np.array(start)
+        return Executions(function, function, function, start, start + 10, start * 1.0, start > 0)
+
     summaries = [
         SimpleNamespace(
-            functions=np.array([2, 0]), row_counts=np.array([2, 1]),
-            start=np.array([20, 21, 1]), end=np.array([30, 31, 2]),
+            executions=executions([2, 2, 0], [20, 21, 1]),
             hours=np.array([4, 6]), hourly_counts=np.array([2, 1]), hourly_first_start=np.array([20, 7]),
         ),
         SimpleNamespace(
-            functions=np.array([3]), row_counts=np.array([1]), start=np.array([40]), end=np.array([50]),
+            executions=executions([3], [40]),
             hours=np.array([6]), hourly_counts=np.array([5]), hourly_first_start=np.array([3]),
         ),
     ]  # fmt: skip
-    counts, start, end = result_merging.merge_intervals(summaries, 5)
-    assert counts.tolist() == [1, 0, 2, 1, 0]
-    assert start.tolist() == [1, 20, 21, 40]
-    assert end.tolist() == [2, 30, 31, 50]
+    merged = result_merging.merge_executions(summaries)
+    assert merged.function.tolist() == [0, 2, 2, 3]
+    assert merged.start.tolist() == [1, 20, 21, 40]
+    assert merged.end.tolist() == [11, 30, 31, 50]
     assert [item.tolist() for item in result_merging.merge_hourly_counts(summaries)] == [[4, 6], [2, 6], [20, 3]]
 
 

@@ -13,7 +13,7 @@ from featurestore.model.pairs.mixture import (
     grid_likelihood,
     summarize_posterior,
 )
-from featurestore.model.pairs.systematic_error import SYSTEMATIC_ERROR
+from featurestore.model.pairs.systematic_error import RELATIVE_ERROR, SYSTEMATIC_ERROR
 
 #: The fifteen p values of Benjamini and Hochberg (1995), section 3.2: at .05 the first four are discoveries.
 PUBLISHED = (
@@ -51,7 +51,9 @@ def test_posterior_matches_quadrature(estimate, error, prior):
     interfering = stats.lognorm(0.45, scale=0.25)
 
     def likelihood(s):
-        return stats.norm.pdf(estimate, np.log1p(s), np.hypot(error, SYSTEMATIC_ERROR))
+        return stats.norm.pdf(
+            estimate, np.log1p(s), np.linalg.norm([error, SYSTEMATIC_ERROR, RELATIVE_ERROR * estimate])
+        )
 
     below = integrate.quad(lambda s: likelihood(s) * null.pdf(s), 0, 0.05)[0] / null.cdf(0.05)
     above = integrate.quad(lambda s: likelihood(s) * interfering.pdf(s), 0.05, 8, limit=400)[0] / interfering.sf(0.05)

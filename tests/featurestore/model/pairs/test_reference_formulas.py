@@ -6,7 +6,7 @@ from scipy import optimize, special
 
 from featurestore.model.pairs import mixture, posterior
 from featurestore.model.pairs.mixture import LOG_GRID, TYPICAL_SHARE
-from featurestore.model.pairs.systematic_error import SYSTEMATIC_ERROR
+from featurestore.model.pairs.systematic_error import RELATIVE_ERROR, SYSTEMATIC_ERROR
 from featurestore.model.types import EstimatorOptions
 
 MIN_EFFECT = 0.05
@@ -75,7 +75,7 @@ def test_em_finds_the_share_with_the_highest_penalised_likelihood():
 @pytest.mark.parametrize("scale", [0.8, 1.6])
 def test_marginal_likelihood_is_the_sum_over_the_grid(scale):
     estimate, error, probability = random_pairs()
-    variance = (error * scale) ** 2 + SYSTEMATIC_ERROR**2
+    variance = (error * scale) ** 2 + SYSTEMATIC_ERROR**2 + (RELATIVE_ERROR * estimate.clip(0)) ** 2
     prior = mixture.default_mixture(MIN_EFFECT)
     mass = probability[:, None] * prior.interfering + (1 - probability[:, None]) * prior.null
     density = np.exp(-0.5 * (estimate[:, None] - LOG_GRID) ** 2 / variance[:, None])

@@ -156,7 +156,8 @@ def test_solution_is_optimal_when_slowdowns_reach_their_lower_bound(n):
     result = run_irls(make_problem(y, exposure, covariates), EstimatorOptions(tolerance=1e-4, stretch=False))
 
     def loss(point):
-        return huber_loss(y - predict(point), 2.0 * result.scale) / result.scale**2 + point[q:] @ point[q:] / 2
+        size = np.where(point[q:] > 0, np.log1p(point[q:]), point[q:])
+        return huber_loss(y - predict(point), 2.0 * result.scale) / result.scale**2 + size @ size / 2
 
     bounds = [(None, None)] * q + [(MIN_SLOWDOWN, None)] * m
     tolerances = {"ftol": 1e-15, "gtol": 1e-8, "maxiter": 900}

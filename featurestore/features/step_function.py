@@ -1,0 +1,68 @@
+"""A piecewise constant function of time whose means over intervals are exactly reproducible."""
+
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+
+from featurestore.array_types import Floats, Ints
+
+#: Values are stored as integer multiples of the inverse of this number.
+_RESOLUTION = 4096
+
+
+@dataclass(frozen=True)
+class StepFunction:
+    """A function that is constant between given times, and zero before the first and after the last.
+
+    Values and integrals are integers. Unlike a floating-point running sum, the mean over an interval therefore does
+    not depend on what came before it.
+
+    Attributes:
+        times: Times of the steps in microseconds, ascending, shape (n_steps,).
+        units: The rounded value from each step on.
+    """
+
+    times: Ints
+    units: Ints
+
+    @classmethod
+    def from_intervals(cls, start: Ints, end: Ints, value: Floats) -> "StepFunction":
+        """Return the sum of the values of all intervals that contain each time. There must be at least one."""
+        units = np.rint(value * _RESOLUTION).astype(np.int64)
+        times = np.concatenate([start, end])
+        order = np.argsort(times, kind="stable")
+        return cls(times[order], np.cumsum(np.concatenate([units, -units])[order]))
+
+    @property
+    def values(self) -> Floats:
+        """The value from each step on."""
+        return self.units / _RESOLUTION
+
+    def with_values(self, values: Floats) -> "StepFunction":
+        """Return a function with the same steps and other values."""
+        return StepFunction(self.times, np.rint(values * _RESOLUTION).astype(np.int64))
+
+    def before(self, time: Ints) -> Floats:
+        """Return the value just before each time."""
+        return self.units[np.searchsorted(self.times, time) - 1] / _RESOLUTION  # Index -1 gives the final zero.
+
+    def integral(self, time: Ints) -> Ints:
+        """Return the integral up to each time, in microseconds times an arbitrary constant."""
+        step = np.maximum(np.searchsorted(self.times, time, side="right") - 1, 0)
+        return self._integral_at_steps[step] + self.units[step] * np.maximum(time - self.times[step], 0)
+
+    @cached_property
+    def _integral_at_steps(self) -> Ints:
+        return np.append(0, np.cumsum(self.units[:-1] * np.diff(self.times)))
+
+    def mean(self, start: Ints, end: Ints) -> Floats:
+        """Return the mean over each interval, or 0 for an empty one."""
+        at_start, at_end = np.split(self.integral(np.concatenate([start, end])), 2)
+        return (at_end - at_start) / (np.maximum(end - start, 1) * _RESOLUTION)
+
+    def standard_deviation(self, since: int, until: int) -> float:
+        """Return the standard deviation over one interval."""
+        interval = np.array([since]), np.array([until])
+        variance = self.with_values(self.values**2).mean(*interval)[0] - self.mean(*interval)[0] ** 2
+        return float(np.sqrt(max(variance, 0.0)))

@@ -1,0 +1,91 @@
+"""Test the function model through the commands, on small simulated OpenWhisk clusters."""
+
+import json
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import numpy as np
+import pytest
+
+from benchmarks.interference.real_functions import METRICS, Outcome, import_history, learn_pairs, run_command
+from benchmarks.simulation import openwhisk
+from benchmarks.simulation.openwhisk import Conditions, simulate
+from featurestore.registry.checkpoints import read_manifest
+from featurestore.store.database import Store
+from featurestore.training.checkpoint_verification import TOLERANCE, verify_checkpoint
+from jobs.config import Settings, StoreSettings
+from jobs.learn import run_training, training_config
+
+pytestmark = pytest.mark.slow
+
+SMALL = Conditions(activations=6_000, functions=12)
+
+
+def learn(directory, conditions, seed=1):
+    history = simulate(seed, conditions)
+    pairs = learn_pairs(history, directory)
+    return Outcome.from_pairs(history, pairs), pairs.to_pylist()
+
+
+@pytest.mark.parametrize(
+    "conditions",
+    [
+        replace(SMALL, node_given=False),
+        replace(SMALL, bimodal=True),
+        replace(SMALL, saturation=True, busy=1.5),
+        replace(SMALL, other_pods=True, step_s=60),
+    ],
+    ids=["no node", "bimodal", "saturation", "other pods"],
+)
+def test_finds_the_true_pairs(tmp_path, conditions):
+    outcome, _ = learn(tmp_path, conditions)
+    assert METRICS["precision"](outcome) >= 0.9
+    assert METRICS["recall"](outcome) >= 0.65
+    if conditions.other_pods:
+        assert METRICS["recall of pod effects"](outcome) >= 0.5
+    assert len(np.unique(outcome.slowdown[outcome.flagged])) == outcome.flagged.sum(), "estimates lie on a grid"
+
+
+@pytest.mark.parametrize("parent_ids", [True, False])
+def test_workflows_are_related_and_not_flagged(tmp_path, parent_ids):
+    outcome, pairs = learn(tmp_path, replace(SMALL, workflows=True, parent_ids=parent_ids, interfering=0.0))
+    assert not outcome.flagged.any()
+    # Two calls, a sequence, and a fan-out whose caller and three branches form six pairs, each in both orders.
+    assert sum(pair["status"] == "related" for pair in pairs) == 18
+
+
+def test_tail_effects_raise_the_95th_percentile_more_than_the_mean(tmp_path):
+    outcome, pairs = learn(tmp_path, replace(SMALL, tail_only=True))
+    flagged = [pair for pair in pairs if (pair["probability"] or 0) >= 0.9]
+    assert flagged and METRICS["precision"](outcome) >= 0.9
+    assert np.median([pair["slowdown_p95"] / pair["slowdown"] for pair in flagged]) > 1.2
+
+
+def test_logs_imported_after_training_raise_the_usable_share(tmp_path):
+    history = simulate(1, replace(SMALL, activations=1_500, node_given=False, dispatch="random", invoker_logs=True))
+    import_history(replace(history, invoker_log=[]), tmp_path)
+    [before] = json.loads(run_command(tmp_path, "learn", "-o", "json"))
+    assert "usable share" in before["message"] and "import invoker-logs" in before["message"]
+
+    lines = [line.replace("invoker-00-1-", "unknown-") for line in history.invoker_log]
+    n_unknown = sum("sending" in line and "unknown-" in line for line in lines)
+    (tmp_path / "log").write_text("\n".join(lines))
+    run_command(tmp_path, "import", "invoker-logs", str(tmp_path / "log"), "--cluster", "simulated")
+    [after] = json.loads(run_command(tmp_path, "learn", "-o", "json"))
+    assert after["attribution"]["given"] == len(history.nodes) - n_unknown
+    assert f"{n_unknown} pod names in the invoker logs match no recorded placement" in after["message"]
+
+
+def test_checkpoint_can_be_recomputed_from_single_partitions(tmp_path, monkeypatch):
+    """The history crosses midnight, so the second partition needs the end of the first one to assign its pods."""
+    monkeypatch.setattr(openwhisk, "EPOCH_S", openwhisk.EPOCH_S - 5_000)
+    difficult = {"node_given": False, "other_pods": True, "bimodal": True, "saturation": True, "busy": 1.5}
+    history = simulate(1, replace(SMALL, **difficult))
+    import_history(history, tmp_path)
+    settings = Settings(store=StoreSettings(path=tmp_path / "store.duckdb", snapshot=tmp_path / "snapshot"))
+    later = datetime.fromtimestamp(openwhisk.EPOCH_S, UTC) + timedelta(days=2)
+    run_training(settings, "simulated", now=lambda: later)
+    store = Store(settings.store.path)
+    manifest = store.read(lambda con: read_manifest(con, "simulated"))
+    assert manifest.header.traits.busy_usage and len(manifest.partitions) >= 2
+    assert verify_checkpoint(store, "simulated", training_config(settings)) <= TOLERANCE
