@@ -5,7 +5,7 @@ activations advance at the inverse of that sum (processor sharing). The log of t
 activation is a covariate of the regression, so that the functions that happened to fill the node are not blamed.
 
 Demands and capacities are fitted to the durations, because limits and requests are often missing or far from the real
-usage. All functions are pooled, and each one's linear response to its co-runners is removed first. What identifies a
+usage. All functions are pooled, and each one's response to its co-runners is removed first. What identifies a
 full node is therefore the bend: no effect up to the capacity, and a growing effect beyond it.
 """
 
@@ -170,9 +170,12 @@ def _build_victims(sample: Executions, exposure: sparse.csr_array) -> list[_Vict
         columns = np.flatnonzero(totals.real >= 2.0)
         types = sample.node_type[rows, None] == np.unique(sample.node_type[rows])
         exposures, response = exposure[rows][:, columns].toarray().real, np.log(sample.execution[rows])
-        regressors = np.hstack([types, exposures])
-        change = np.append(np.zeros(types.shape[1]), (totals.imag - totals.real)[columns])
-        penalty = np.repeat([1e-6, response.var() / _SLOWDOWN_SD**2 + 1e-6], [types.shape[1], len(columns)])
+        # Slowdowns that add up make the log duration concave in the load. A low capacity must not stand in for that.
+        load = exposure[rows].sum(axis=1)
+        regressors = np.column_stack([types, np.log1p(load.real), exposures])
+        load_change = np.sum((load.imag - load.real) / (1.0 + load.real))
+        change = np.concatenate([np.zeros(types.shape[1]), [load_change], (totals.imag - totals.real)[columns]])
+        penalty = np.repeat([1e-6, response.var() / _SLOWDOWN_SD**2 + 1e-6], [types.shape[1], 1 + len(columns)])
         cholesky = Cholesky(regressors.T @ regressors, penalty)
         residual = response - regressors @ cholesky.solve(response @ regressors)
         if (spread := residual.std()) > 1e-6:

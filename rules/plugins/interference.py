@@ -393,7 +393,7 @@ def _full_node_slowdowns(view: View) -> Floats:
     """Return the slowdown to expect on each node because it is often full, whatever runs there."""
     by_name = view.snapshot.full_nodes
     return view.memo.get_or_compute(
-        "full nodes", lambda: np.array([by_name.get(name, 0.0) for name in view.nodes.index])
+        "full nodes", lambda: np.array([by_name.get(name, 0.0) for name in view.nodes.names])
     )
 
 

@@ -53,6 +53,18 @@ CONFIDENT = Scenario(
 # -- interference
 
 
+def test_full_node_ranks_lower_but_gives_no_anti_affinity():
+    class WithFullNode(Scenario):
+        def snapshot(self):
+            return replace(super().snapshot(), learning={"c1": {"full_nodes": {"A": 0.4}}})
+
+    cluster = {"pods": [running_pod("batch", "A"), running_pod("batch", "B")], "functions": ("hello", "batch")}
+    assert ranked_names(Scenario([node("A"), node("B")], **cluster).advise(pod("hello"))) == ["A", "B"]
+    recommendation = WithFullNode([node("A"), node("B")], **cluster).advise(pod("hello"), "require")
+    assert ranked_names(recommendation) == ["B", "A"]
+    assert not anti(recommendation, REQUIRED) and not anti(recommendation, PREFERRED)
+
+
 def test_pair_with_a_term_shows_its_evidence():
     recommendation = TWO.advise(pod("hello"))
     [reason] = [reason for reason in recommendation.reasons if reason.rule == "interference"]
