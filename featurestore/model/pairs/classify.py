@@ -52,8 +52,9 @@ _UNSEEN_COMPRESSED_FROM, _UNSEEN_MAX_PROBABILITY = 0.8, 0.89
 #: A caller's slowdown is attributed to its callee if it is below this fraction of the callee's.
 _MAX_PASSED_ON = 0.8
 
-#: `size_prediction` is considered only if at least this share of the pairs interferes.
-_MIN_DENSE_SHARE = 0.25
+#: `size_prediction` is considered only if the estimates of at least this share of the pairs exceed the minimum
+#: effect.
+_MIN_DENSE_SHARE = 0.4
 
 #: Beta prior of the share of pairs with an effect on only some activations: this many pairs with one, and without.
 _TAIL_PRIOR_PAIRS = (0.2, 20.0)
@@ -318,7 +319,7 @@ def _predict_unmeasured(
     n_functions = 1 + int(max(pairs.victim.max(), pairs.aggressor.max()))
     # The raw estimates are used, because shrinkage would make every prediction too low.
     measured = (pairs.victim[rows], pairs.aggressor[rows], pairs.estimate[rows], pairs.error[rows])
-    is_dense = mixture.share >= _MIN_DENSE_SHARE
+    is_dense = np.sum(pairs.estimate[rows] > np.log1p(options.min_effect)) >= _MIN_DENSE_SHARE * len(rows)
     if is_dense and (model := fit_size_model(*measured, np.log1p(prior_median), n_functions)) is not None:
         victim, aggressor = pairs.victim[unmeasured], pairs.aggressor[unmeasured]
         summary[:, unmeasured] = model.summarize(victim, aggressor, options.min_effect, options.interval)

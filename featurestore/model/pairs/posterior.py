@@ -49,9 +49,6 @@ _POSTERIOR_INPUTS = (
     *("columns", "log_slowdown", "precision", "baselines"),
 )
 
-#: The mixture is fitted at least twice, and again while the share of interfering pairs grows by more than this.
-_MAX_MIXTURE_ROUNDS, _SHARE_TOLERANCE = 8, 0.015
-
 _EP_MAX_ITERATIONS = 8
 #: Expectation propagation stops when no mean moves by this share of its error, and no precision by this share.
 _EP_TOLERANCE = 1e-2
@@ -134,14 +131,11 @@ def fit_posterior(
     # harmless pairs look alike slowed, and the fit would conclude that nearly all pairs interfere. Marginalising
     # under the default mixture first removes the error that a victim's pairs have in common.
     mixture, error_scale = default_mixture(options.min_effect), None
-    for round_number in range(_MAX_MIXTURE_ROUNDS):
-        previous_share = mixture.share
+    for _ in range(2):
         estimate, error = _marginalize_all(corrected, mixture.rescale_prior(probability), mixture, options)
         usable = np.where(has_enough_data, estimate, np.nan)
         mixture = fit_mixture(usable, error, options.min_effect, probability, error_scale)
         error_scale = mixture.error_scale
-        if round_number and mixture.share < previous_share + _SHARE_TOLERANCE:
-            break
     return Posterior(fits, corrected, pairs, probability, mixture, estimate, error)
 
 
