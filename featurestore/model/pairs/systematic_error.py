@@ -11,7 +11,7 @@ from typing import Final
 SYSTEMATIC_ERROR: Final = 0.016
 #: Standard deviation of the error that is proportional to log(1 + slowdown), because the regression only approximates
 #: how partial and multiple overlaps add up.
-RELATIVE_ERROR: Final = 0.06
+RELATIVE_ERROR: Final = 0.09
 #: Half the width of a 90 % interval, in standard deviations.
 Z_90: Final = 1.645
 
