@@ -196,15 +196,17 @@ ROWS = (
 
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Return the figures as means over ``5 * scale`` seeds, but at least one."""
+    """Return the figures as means over ``5 * scale`` seeds. Conditions without a goal get at most two seeds."""
     values: dict[Row, list[float]] = {row: [] for row in ROWS}
     for name, conditions in CONDITIONS.items():
-        for seed in SEEDS[: max(1, round(len(SEEDS) * scale))]:
+        rows = [row for row in ROWS if row.condition == name]
+        has_goal = any(np.isfinite([row.at_least, row.at_most]).any() for row in rows)
+        for seed in SEEDS[: max(1, round(len(SEEDS) * scale))][: None if has_goal else 2]:
             print(f"{name}: seed {seed}", file=sys.stderr, flush=True)
             history = simulate(seed, conditions)
             with tempfile.TemporaryDirectory() as directory:
                 outcome = Outcome.from_pairs(history, learn_pairs(history, Path(directory)))
-            for row in (row for row in ROWS if row.condition == name):
+            for row in rows:
                 values[row].append(METRICS[row.metric](outcome))
     return [_summarize(row, by_seed) for row, by_seed in values.items()]
 
@@ -220,7 +222,7 @@ def _summarize(row: Row, by_seed: Sequence[float]) -> Figure:
         row.before,
         goal=goal,
         met=row.at_least <= mean <= row.at_most if goal else None,
-        note=f"{np.nanmin(by_seed):.2f} to {np.nanmax(by_seed):.2f}",
+        note=f"{len(by_seed)} seeds, {np.nanmin(by_seed):.2f} to {np.nanmax(by_seed):.2f}",
     )
 
 

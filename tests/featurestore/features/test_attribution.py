@@ -150,9 +150,9 @@ def test_pod_with_a_concurrency_limit_can_serve_several_activations():
 
 
 def test_cpu_times_must_add_up():
-    """Pod p1 worked for 6 s and p2 for 1.5 s of the same step, which fits only one assignment."""
-    activations = make_activations(("f", 10, 16), ("f", 17, 18.5))
-    usage = make_cpu_samples(("p1", 20, 0.6), ("p2", 20, 0.15))
+    """Pod p1 worked for 6 s and p2 for 3 s of the same step, which fits only one assignment."""
+    activations = make_activations(("f", 10, 16), ("f", 16.5, 19.5))
+    usage = make_cpu_samples(("p1", 20, 0.6), ("p2", 20, 0.3))
     table = attribute_activations(activations, TWO_NODES, usage, skew_us=SECOND, step_us=10 * SECOND)
     assert find_most_frequent(build_draws(table))[0].tolist() == [0, 1]
 

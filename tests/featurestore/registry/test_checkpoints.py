@@ -281,7 +281,7 @@ def write_legacy_rows(store, checkpoint, inline_entry):
     """Store a checkpoint as schema version 14 did, with every blob over 2,000 bytes split into pieces."""
     old_keys = "model made since closed code_version basis outside names node_types"
     old_keys += " rows fitted drift serial aged past read"
-    old_header = dict(zip(old_keys.split(), astuple(checkpoint.header), strict=True))
+    old_header = dict(zip(old_keys.split(), astuple(checkpoint.header)[:-1], strict=True))
     header = msgspec.json.encode({"layout": FORMAT_VERSION, "head": old_header})
     groups = [
         ("head", 0, 0, 0, 0.0, [header]),

@@ -110,7 +110,7 @@ def test_collects_in_pages_and_places_docker_containers_on_the_invokers_node(mon
 
 def test_unreadable_logs_are_failures_with_a_reason():
     denied = PermanentError("kubernetes", "status_403", "denied")
-    batch = collect([denied, ['{"message": "password"}'], [start("a1"), send("pod-1")]])
+    batch = collect([denied, ["level=info password=1"], [start("a1"), send("pod-1")]])
     assert [failure.reason for failure in batch.failures] == ["status_403", "unknown_format"]
     assert "password" not in str(batch.failures[1])
     assert batch.rows["pod"].to_pylist() == ["pod-1"]
