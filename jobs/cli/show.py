@@ -151,7 +151,7 @@ def functions(
 
 
 def _explain_missing_percentiles(rows: Sequence[Mapping[str, Any]], snapshot: "Snapshot") -> Iterator[str]:
-    from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
+    from featurestore.schemas import describe_usable_share
 
     blank = [row for row in rows if row["p50_ms"] is None]
     if idle := [row for row in blank if not row["activations"]]:
@@ -162,8 +162,9 @@ def _explain_missing_percentiles(rows: Sequence[Mapping[str, Any]], snapshot: "S
             " have an end time and ran on a known node, and there are none."
         )
         for cluster in sorted({row["cluster"] for row in unusable}):
-            if unattributed := describe_unattributed(snapshot.attribution.get(cluster, {})):
-                yield f"In cluster {cluster}, {unattributed}; {UNATTRIBUTED_HINT}."
+            problem, advice = describe_usable_share(snapshot.attribution.get(cluster, {}))
+            if problem:
+                yield f"Cluster {cluster}, {problem}; {advice}."
 
 
 def _list_functions(rows: Sequence[Mapping[str, Any]]) -> str:
