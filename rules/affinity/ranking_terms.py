@@ -21,10 +21,9 @@ from rules.view.policy_settings import Policy
 
 #: Further terms would cost the scheduler more time than they are worth.
 _MAX_TERMS: Final = 5
-#: Number of name comparisons that the terms of one pod may cost, which is about 0.8 ms of CPU time. Up to version
-#: 1.20, kube-scheduler parses each term again for every node that it scores. A name in ``matchFields`` takes about
-#: 0.6 microseconds, and half as long among several denied names. A label costs `_LABEL_COST` comparisons plus one per
-#: value. A single label value is always allowed.
+#: Number of name comparisons that the terms of one pod may cost, because kube-scheduler evaluates each term for
+#: every node that it scores. A name in ``matchFields`` costs one, and half as much among several denied names. A
+#: label costs `_LABEL_COST` comparisons plus one per value. A single label value is always allowed.
 _COMPARISON_BUDGET: Final = 1300
 _LABEL_COST: Final = 4
 #: Accepted probability that the scheduler's sample of nodes contains none of the top nodes.
