@@ -58,8 +58,9 @@ def estimate_cluster(directory: Path) -> pd.DataFrame:
     """Return one row per method and pair, with its estimate and the columns `true`, `to_find` and `replicas`."""
     path = min(path for name in ("csv", "parquet") if (path := directory / f"windows.{name}").exists())
     windows = pd.read_csv(path) if path.suffix == ".csv" else pd.read_parquet(path)
-    unit = "ms" if pd.api.types.is_numeric_dtype(windows["time"]) else None
-    windows["time"] = pd.to_datetime(windows["time"], unit=unit, utc=True).dt.as_unit("us")
+    if pd.api.types.is_numeric_dtype(windows["time"]):
+        windows["time"] = pd.to_datetime(windows["time"], unit="ms")
+    windows["time"] = pd.to_datetime(windows["time"], utc=True).dt.as_unit("us")
     times = windows["time"].drop_duplicates().sort_values()
     windows["seconds"] = window_s = times.diff().min().total_seconds()
     replicas = windows.groupby(["workload", "time"], observed=True).size().groupby("workload", observed=True).median()

@@ -221,11 +221,12 @@ class _Simulation:
         is_service = (self.slot_kind == "service")[:, None]
         node_traffic = self._sum_by_node(load * alive * is_service, node)
         shipped = 0.2 + node_traffic[node, np.arange(self.steps)] / node_traffic.mean()
-        return np.select([is_service, (self.slot_kind == "daemon")[:, None]], [load, shipped], 0.01 + bursts)
+        return np.where(is_service, load, np.where((self.slot_kind == "daemon")[:, None], shipped, 0.01 + bursts))
 
     def _sum_by_node(self, values: Floats, node: Ints) -> Floats:
         cells = (node * self.steps + np.arange(self.steps)).ravel()
-        return np.bincount(cells, values.ravel(), self.scenario.nodes * self.steps).reshape(-1, self.steps)
+        sums = np.bincount(cells, values.ravel(), self.scenario.nodes * self.steps)
+        return np.asarray(sums, np.float64).reshape(-1, self.steps)
 
     def _interfere(self, demand: list[Floats], size: Floats, alive: Mask, node: Ints) -> tuple[Floats, pd.DataFrame]:
         """Return the factor by which neighbours slow each slot down, and the true slowdown of each pair."""

@@ -141,14 +141,14 @@ def _summarize_overlaps(
         minutes=panel.presence[signal.rows].astype(np.float64) @ nearby.pods.minimum(1) * panel.window_s / 60,
         exposure=mean_activity.sum(axis=0),
         affected_share=work @ (mean_activity >= _BUSY_ACTIVITY) / work.sum(),
-        is_steady=~varies.any(axis=1),
+        is_steady=varies.sum(axis=1) == 0,
     )
 
 
 def _build_own_covariates(panel: Panel, activity: Activity, rows: Ints) -> dict[str, Floats]:
     """Return the victim's own causes of slowness. Its CPU usage is not one, because interference increases it."""
     rate = panel.request_rate[rows].astype(np.float64)
-    rate = np.nan_to_num(rate, nan=np.nanmean(rate) if np.isfinite(rate).any() else 0.0)
+    rate = np.nan_to_num(rate, nan=float(np.nanmean(rate)) if np.isfinite(rate).any() else 0.0)
     load = np.column_stack([rate / max(np.quantile(rate, 0.9), 1e-9), activity.per_row[rows, 1:]])
     load[:, 1:] /= panel.presence[rows, None]
     throttled = np.nan_to_num(panel.throttled[rows].astype(np.float64))

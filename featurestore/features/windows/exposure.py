@@ -9,8 +9,10 @@ from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.features.windows.panel import Panel
 from featurestore.model.windows.types import RESOURCES
 
-#: Activity is capped at this multiple of the busy usage, so that one faulty sample cannot decide a fit.
+#: Activity is capped at this multiple of the busy usage, so that a few windows cannot decide a fit.
 _MAX_ACTIVITY = 4.0
+#: Usage above this multiple is a measurement error, such as a counter reset, if it occurs at most this often.
+_SPIKE_ACTIVITY, _MAX_FAULTY_WINDOWS = 10.0, 4
 #: Waiting grows faster than the usage of a shared resource, so the activity is the relative usage to this power.
 _CURVATURE = 1.2
 #: The correction of inflated CPU usage is phased in between these correlations. It needs this many rows.
@@ -72,9 +74,10 @@ class Activity:
         usage = panel.usage[rows]
         usage[:, 0] /= cpu_inflation
         for resource in used:
-            activity = np.minimum(usage[:, resource] / panel.busy_usage[workload, resource], _MAX_ACTIVITY)
-            is_missing = np.isnan(activity)
-            activity[is_missing] = 1.0 if is_missing.all() else activity[~is_missing].mean()
+            activity = usage[:, resource] / panel.busy_usage[workload, resource]
+            if np.sum(is_spike := activity > _SPIKE_ACTIVITY) <= _MAX_FAULTY_WINDOWS:
+                activity[is_spike] = np.nan
+            activity = _fill_missing(np.minimum(activity, _MAX_ACTIVITY))
             self.per_row[rows, resource] = activity**_CURVATURE * presence
         mean_activity = self.per_row[rows].sum(axis=1) / max(len(used), 1)
         self.cluster_activity[workload] = np.bincount(window, mean_activity, panel.n_windows)
@@ -100,6 +103,13 @@ class Activity:
                 (self.per_row[other].ravel(), (position.repeat(width), columns)), (len(rows), width * len(workload))
             ),
         )
+
+
+def _fill_missing(activity: Floats) -> Floats:
+    """Interpolate single missing values, and replace longer stretches by the mean, or by 1 if nothing is known."""
+    activity = np.where(np.isnan(activity), (np.roll(activity, 1) + np.roll(activity, -1)) / 2, activity)
+    is_missing = np.isnan(activity)
+    return np.where(is_missing, 1.0 if is_missing.all() else activity[~is_missing].mean(), activity)
 
 
 def _estimate_cpu_inflation(panel: Panel) -> Singles:

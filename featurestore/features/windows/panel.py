@@ -116,13 +116,13 @@ class _StoredRows:
         axis = self.time - self.time.min() + self.pod * (np.ptp(self.time) + 1)
         first = np.flatnonzero(np.diff(self.pod, prepend=-1))
         start, end = axis[first][self.pod], np.maximum.reduceat(axis, first)[self.pod]
-        return np.interp(np.clip(axis + delay_s, start, end), axis, values).astype(np.float32)
+        return np.asarray(np.interp(np.clip(axis + delay_s, start, end), axis, values), np.float32)
 
     def sum_by_node(self, values: Floats | Singles, window: Ids) -> Floats:
         """Sum values, skipping NaN, shape (n_nodes, n_windows)."""
         shape = (int(self.node.max()) + 1, int(window.max()) + 1)
         cells = np.ravel_multi_index((self.node, window), shape)
-        return np.bincount(cells, np.nan_to_num(values), shape[0] * shape[1]).reshape(shape)
+        return np.asarray(np.bincount(cells, np.nan_to_num(values), shape[0] * shape[1]), np.float64).reshape(shape)
 
 
 def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | None:
@@ -176,7 +176,7 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         pod=stored.pod[first],
         node=stored.node[first],
         window=window[first],
-        presence=covered / fullest[window[first]],
+        presence=np.asarray(covered / fullest[window[first]], np.float32),
         warm_up=np.nan_to_num(mean(np.where(is_warm, warm_up, np.nan))),
         requests=total(requests * (has_latency & is_warm)),
         latency_sum=total(latency_sum * (has_latency & is_warm)),
@@ -241,9 +241,10 @@ def _estimate_usage_delay(stored: _StoredRows, base: float) -> float:
         return stored.sum_by_node(changes.clip(-limit, limit), window)
 
     latency_changes = sum_changes(latency, 1.0)
-    usage_changes = sum_changes(
-        sum(np.nan_to_num(stored.read(name)) / heavy for name, heavy in HEAVY_USAGE.items()), 2.0
-    )
+    usage = np.zeros_like(stored.seconds)
+    for name, heavy in HEAVY_USAGE.items():
+        usage += np.nan_to_num(stored.read(name)) / heavy
+    usage_changes = sum_changes(usage, 2.0)
     reach = int(np.ceil(min(_MAX_DELAY_S / base, 12)))
     lags = np.arange(-reach, reach + 1)
     covariance = np.array([np.vdot(latency_changes, np.roll(usage_changes, -lag, axis=1)) for lag in lags])

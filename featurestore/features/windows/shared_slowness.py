@@ -60,7 +60,7 @@ class SharedSlowness:
         correlation = np.where(np.isin(self._services, [victim, *excluded]), 0.0, self._changes @ own)
         best = np.argsort(-correlation, kind="stable")[:_MAX_PEERS]
         is_clear = correlation[best] * np.sqrt(np.count_nonzero(own)) > _MIN_PEER_Z
-        return self._common[best[is_clear]].T.astype(np.float64)
+        return np.asarray(self._common[best[is_clear]].T, np.float64)
 
 
 def _standardize(changes: Floats) -> Floats:

@@ -5,12 +5,14 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import optimize
 
-from featurestore.array_types import Floats, Ints
+from featurestore.array_types import Floats, Ints, Mask
 from featurestore.features.windows.panel import Panel
 from featurestore.model.windows.types import WindowOptions
 
 LATENCY, CPU_PRESSURE = "latency", "cpu_pressure"
 
+#: A single window whose latency is off by this factor is a measurement error, such as a counter reset.
+_SPIKE_FACTOR = 20.0
 #: CPU pressure says nothing about a pod that uses fewer cores than this.
 _MIN_CPU_CORES = 0.005
 #: Pressure that never reaches this share of the time is no signal. Some kernels always report zero.
@@ -50,10 +52,18 @@ def _read_latency(panel: Panel, rows: Ints) -> Signal | None:
     if not len(rows) or not panel.total_requests[panel.workload[rows[0]]]:
         return None
     rows = rows[panel.requests[rows] > 0]
+    rows = rows[~_is_spike(np.log(panel.latency_sum[rows] / panel.requests[rows]).astype(np.float64))]
     requests = panel.requests[rows].astype(np.float64)
     typical = np.median(requests) if len(rows) else 1.0
     # Half of the noise is assumed to be sampling noise, which falls with the number of requests.
     return Signal(LATENCY, rows, np.log(panel.latency_sum[rows] / requests), (1 + typical / requests) / 2)
+
+
+def _is_spike(log_latency: Floats) -> Mask:
+    """Flag the values that are far above or far below both the previous and the next one."""
+    rise, fall = log_latency - np.roll(log_latency, 1), log_latency - np.roll(log_latency, -1)
+    is_spike: Mask = (rise * fall > 0) & (np.minimum(np.abs(rise), np.abs(fall)) > np.log(_SPIKE_FACTOR))
+    return is_spike
 
 
 def _read_pressure(panel: Panel, rows: Ints) -> Signal | None:

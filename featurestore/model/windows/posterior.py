@@ -94,7 +94,7 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats) -> SlowdownPosterior:
         joint_precision.reshape(blocks)[each, :, each, :] += site_precision
         covariance = Cholesky(joint_precision).inverse()
         joint_mean = (covariance @ (likelihood.shift + site_shift.ravel())).reshape(count, -1)
-        marginal_precision = np.linalg.inv(covariance.reshape(blocks)[each, :, each, :])
+        marginal_precision = np.linalg.inv(covariance.reshape(blocks)[each, :, each, :]).astype(np.float64)
         cavity_precision = marginal_precision - site_precision
         cavity_shift = _multiply(marginal_precision, joint_mean) - site_shift
 

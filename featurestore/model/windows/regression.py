@@ -264,7 +264,7 @@ def _compare_over_time(design: WindowDesign, covariates: Floats) -> _Comparison:
     common = common - pod_shares @ ((pod_mean @ _indicator(window)) @ common)
     # A new series starts where all pods were replaced.
     continues = np.bincount(window, np.isfinite(find_gaps(design.pod, design.window))) > 0
-    series = np.cumsum(~continues)
+    series = np.cumsum(~continues).astype(np.int64)
     n_constrained = covariates.shape[1] + design.peers.shape[1]
     return _Comparison(
         transform=transform,
@@ -304,8 +304,8 @@ def _estimate_inflation(estimates: list[_Estimate], usable: Mask) -> Floats:
     expected = information.sum(axis=0)
     blocks = expected**2 / (information**2).sum(axis=0) * (expected > 1e-3)
     average = np.sum(blocks * observed / expected) / max(blocks.sum(), 1.0)
-    inflation: Floats = (blocks * observed / expected + _PRIOR_BLOCKS * average) / (blocks + _PRIOR_BLOCKS)
-    return np.maximum(inflation, 1.0) * (1 + _EPISODE_PENALTY / np.maximum(blocks, 1.0))
+    inflation = (blocks * observed / expected + _PRIOR_BLOCKS * average) / (blocks + _PRIOR_BLOCKS)
+    return np.asarray(np.maximum(inflation, 1.0) * (1 + _EPISODE_PENALTY / np.maximum(blocks, 1.0)), np.float64)
 
 
 def _find_remote_slowdowns(design: WindowDesign, over_time: _Estimate) -> Mapping[int, float]:
@@ -336,7 +336,7 @@ def _clear_slowdown(estimate: _Estimate, first: int, change: Floats) -> float:
     """Return the slowdown when the covariates from index `first` change by `change`, or 0 if it is not clear."""
     columns = slice(first, first + len(change))
     effect = change @ estimate.effects[columns]
-    error = np.sqrt(max(change @ estimate.covariance[columns, columns] @ change, 0.0))
+    error = np.sqrt(max(float(change @ estimate.covariance[columns, columns] @ change), 0.0))
     return float(np.expm1(effect)) if effect > max(_MIN_CLEAR_EFFECT, _MIN_CLEAR_Z * error) else 0.0
 
 

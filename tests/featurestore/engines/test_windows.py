@@ -202,9 +202,9 @@ def test_tolerates_counter_resets_gaps_duplicates_and_missing_usage() -> None:
     assert pairs["hog"]["slowdown"] == pytest.approx(0.5, abs=0.08)
 
 
-def test_neighbours_that_are_always_busy_together_share_the_blame() -> None:
+def test_neighbours_that_are_always_busy_together_are_unknown() -> None:
     pairs, _ = analyze(service("web", "a", 1 + 0.5 * HOG), *(pod(name, "a", cpu_cores=HOG) for name in "xy"))
-    assert all((pair["probability"] or 0) < 0.9 and pair["high"] is None for pair in pairs.values())
+    assert [pair["note"] for pair in pairs.values()] == ["too_little_evidence"] * 2
 
 
 def test_victims_can_be_fitted_in_other_processes_in_any_order() -> None:
