@@ -31,19 +31,19 @@ def render_summary(findings: Findings, limit: int = DEFAULT_LIMIT) -> str:
     width = min(_MAX_WIDTH, max(_MIN_WIDTH, shutil.get_terminal_size().columns)) if is_terminal else _MAX_WIDTH
     buffer = io.StringIO()
     console = Console(file=buffer, width=width, force_terminal=is_terminal)
-    for part in _sections(findings, limit):
+    for part in _sections(findings, limit, width):
         console.print(part)
     return "".join(f"{line.rstrip()}\n" for line in buffer.getvalue().replace(_UNBREAKABLE_SPACE, " ").splitlines())
 
 
-def _sections(findings: Findings, limit: int) -> Iterator[RenderableType]:
+def _sections(findings: Findings, limit: int, width: int) -> Iterator[RenderableType]:
     names = shorten_names(findings)
     yield _text(wording.describe_result(findings), "bold")
     if findings.since is not None and findings.until is not None and findings.workloads:
         assessed = f"{findings.assessed:,} of {wording.count_noun(findings.workloads, 'workload')}"
         yield _text(f"Assessed {assessed}, {wording.format_period(findings.since, findings.until)}.", "dim")
     if shown := findings.findings[:limit]:
-        yield Padding(_ranking(shown, names), (1, 0, 0, 0), expand=False)
+        yield Padding(_ranking(shown, names, width), (1, 0, 0, 0), expand=False)
         if (omitted := len(findings.findings) - limit) > 0:
             yield _text(f"... and {omitted:,} more; use --limit, --html or -o csv to see them.", "dim")
         yield Padding(_text(wording.COLUMN_HELP, "dim"), (1, 0, 0, 0))
@@ -78,8 +78,8 @@ def _section(title: str, rows: Sequence[tuple[str, str]]) -> Iterator[Renderable
         yield Padding(grid, (0, 0, 0, 2))
 
 
-def _ranking(shown: Sequence[Finding], names: Names) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="bold")
+def _ranking(shown: Sequence[Finding], names: Names, width: int) -> Table:
+    table = Table(box=None, pad_edge=False, collapse_padding=width < _MAX_WIDTH, header_style="bold")
     table.add_column("#", justify="right", no_wrap=True)
     for header in ("Victim", "Aggressor"):
         table.add_column(header, overflow="fold")
