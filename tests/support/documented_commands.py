@@ -19,14 +19,14 @@ ROOT_OPTIONS = {"-v", "--verbose"}
 
 
 def find_commands() -> Iterator[tuple[str, list[str]]]:
-    """Yield the page and the arguments of each command, without arguments in square brackets."""
+    """Yield the page and the arguments of each command, without redirections and arguments in square brackets."""
     for page in PAGES:
         fenced = False
         for line in page.read_text(encoding="utf-8").splitlines():
             fenced ^= line.lstrip().startswith("```")
             if not (fenced or line.startswith("    ")):
                 continue
-            for part in line.split(" && "):
+            for part in line.partition(" > ")[0].split(" && "):
                 if part.strip().startswith("colocate "):
                     yield page.name, shlex.split(re.sub(r"\[[^]]*\]", "", part), comments=True)[1:]
 
