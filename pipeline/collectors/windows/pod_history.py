@@ -54,9 +54,10 @@ class KnownCluster:
 
 def pod_from_labels(labels: Labels) -> PodName | None:
     """Return the pod that a series describes, or None if it has no pod label. The namespace may be empty."""
-    name = next((labels[label] for label in _POD_LABELS if labels.get(label)), "")
-    namespace = next((labels[label] for label in _NAMESPACE_LABELS if labels.get(label)), "")
-    return (namespace, name) if name else None
+    for pod_label, namespace_label in zip(_POD_LABELS, _NAMESPACE_LABELS, strict=True):
+        if name := labels.get(pod_label):
+            return next(filter(None, map(labels.get, (namespace_label, *_NAMESPACE_LABELS))), ""), name
+    return None
 
 
 class PodHistory:

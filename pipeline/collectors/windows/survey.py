@@ -47,9 +47,10 @@ _USUAL_INTERVALS_S: Final = (5, 10, 15, 20, 30, 45, 60, 120, 300)
 WINDOW_LENGTHS_S: Final = (15, 30, 60, 120, 300)
 #: Windows shorter than a minute are used up to this number of rows and of raw samples.
 _MAX_SHORT_ROWS: Final = 1_000_000
-_MAX_RAW_SAMPLES: Final = 40_000_000
-#: Windows become longer than a minute only above this number of rows.
+_MAX_SHORT_SAMPLES: Final = 40_000_000
+#: Windows become longer than a minute only above this number of rows, or of raw samples if those are needed.
 _MAX_ROWS: Final = 5_000_000
+_MAX_RAW_SAMPLES: Final = 200_000_000
 #: Limits for one query. The default limit of Prometheus is 50 million samples.
 _MAX_QUERY_SAMPLES: Final = 2_000_000
 _MAX_QUERY_S: Final = 86_400
@@ -157,11 +158,12 @@ def choose_window_length(pod_seconds: float, resolution_s: float, samples_per_po
         samples_per_pod_second: See `Survey.samples_per_pod_second`.
     """
     for seconds in WINDOW_LENGTHS_S:
-        rows = pod_seconds / seconds
+        rows, samples = pod_seconds / seconds, pod_seconds * samples_per_pod_second
         if seconds < MIN_SERVER_WINDOW_S:
-            affordable = rows <= _MAX_SHORT_ROWS and pod_seconds * samples_per_pod_second <= _MAX_RAW_SAMPLES
+            affordable = rows <= _MAX_SHORT_ROWS and samples <= _MAX_SHORT_SAMPLES
         else:
-            affordable = rows <= _MAX_ROWS
+            raw = uses_raw_samples(seconds, round(resolution_s))
+            affordable = rows <= _MAX_ROWS and (samples <= _MAX_RAW_SAMPLES or not raw)
         if affordable and seconds >= 0.6 * resolution_s:
             return seconds
     return WINDOW_LENGTHS_S[-1]

@@ -57,6 +57,10 @@ def test_windows_grow_with_the_interval_and_the_volume(pods: int, seconds: int, 
     assert choose_window_length(pods * seconds, interval, 10 / interval) == expected
 
 
+def test_windows_grow_if_rare_scrapes_of_many_series_would_need_too_many_raw_samples() -> None:
+    assert [choose_window_length(160 * 7 * DAY, 60, series / 60) for series in (30, 300)] == [60, 120]
+
+
 @pytest.mark.parametrize(
     "arguments",
     [{}, {"metric": "sum(x)"}, {"count": "x"}, {"count": "rate(x_count[1m])", "total": "rate(x_sum[1m])"}],
