@@ -107,3 +107,20 @@ def test_failing_source_appears_in_metrics_and_doctor(environment: tuple[FakeClu
     assert failed
     assert {finding["source"] for finding in failed} == {"prometheus"}
     assert all("500" in finding["said"] and finding["fix"] for finding in failed)
+
+
+def test_gaps_and_damage_appear_in_the_metrics_and_a_backup_is_restored_while_serving(
+    environment: tuple[FakeCluster, int],
+) -> None:
+    cluster, port = environment
+    assert cluster.colocate("collect", "nodes").returncode == 0
+    cluster.database.with_suffix(".duckdb.wal").write_bytes(b"not a log" * 20)
+    cluster.prometheus_faults.append(Reply('{"status": "success", "data": {"result": []}, "isPartial": true}'))
+    with serve(cluster, port):
+        wait_until(lambda: up(port), "the server")
+        wait_until(lambda: metric(port, "colocation_store_damaged_files", kind="log") == 1, "the damaged log")
+        wait_until(lambda: bool(metric(port, "colocation_source_gaps", reason="partial_response")), "the gap")
+        for command in ("backup", "restore"):
+            result = cluster.colocate(command, "saved.tar")
+            assert result.returncode == 0, result.stderr
+        assert count_rows(cluster)["node_specs"] == 2 and up(port)
