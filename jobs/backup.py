@@ -24,7 +24,7 @@ from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from jobs.config import StoreSettings
 from jobs.runtime.digest_headers import sha256_path
-from pipeline.errors import JSON_ERRORS, BadInput, CorruptFileError
+from pipeline.errors import BadInput, CorruptFileError
 
 _FORMAT: Final = 1
 _MANIFEST, _DATABASE, _CONTROL = "manifest.json", "store.duckdb", "control.json"
@@ -163,7 +163,7 @@ def _extract(source: BinaryIO, name: str, directory: Path) -> BackupManifest:
         if digests.pop(_MANIFEST, None) is None:
             raise invalid
         manifest = msgspec.json.decode((directory / _MANIFEST).read_bytes(), type=BackupManifest)
-    except (tarfile.TarError, EOFError, ValueError, *JSON_ERRORS):
+    except (tarfile.TarError, EOFError, ValueError, RecursionError, msgspec.MsgspecError):
         raise invalid from None
     if manifest.format != _FORMAT:
         raise BadInput(f"{name}: has backup format {manifest.format}, but this version reads format {_FORMAT}")

@@ -37,7 +37,7 @@ from featurestore.model.incremental.checkpoint import (
 )
 from featurestore.store import damaged_files
 from featurestore.store.database import Store
-from pipeline.errors import JSON_ERRORS, BadInput, PermanentError
+from pipeline.errors import BadInput, PermanentError
 from pipeline.file_io import atomic_write
 
 _FILE_SCHEMA = pa.schema([("blob", pa.large_binary())])
@@ -347,7 +347,7 @@ def _delete_orphans(store: Store) -> None:
     unused = {path.name for path in directory.glob("*.arrow")} - referenced
     try:
         owner = msgspec.json.decode((directory / _OWNER_FILE).read_bytes(), type=_Owner)
-    except (FileNotFoundError, *JSON_ERRORS):
+    except (FileNotFoundError, UnicodeDecodeError, msgspec.MsgspecError):
         owner = None
     if owner is None or owner.created != created:
         owner = _Owner(created, unused)

@@ -163,7 +163,7 @@ def is_damaged(path: Path) -> bool:
             return (crc, file.tell()) != (header.checksum, start + header.size)
     except CorruptFileError:
         return True
-    except (OSError, BadInput, *JSON_ERRORS):
+    except (OSError, BadInput, msgspec.MsgspecError):
         return False
 
 
@@ -219,6 +219,8 @@ def _read_header(path: Path, file: FileIO) -> tuple[_Header, int, str]:
         raise (BadInput if preamble[:8] == _PREVIOUS_MAGIC else CorruptFileError)(
             f"{path}: not a snapshot in the current format; run colocate learn to publish one"
         )
+    if len(preamble) < _PREAMBLE_BYTES:
+        raise CorruptFileError(f"{path}: is damaged: the header is truncated")
     length, checksum = (int.from_bytes(preamble[at : at + 8], "little") for at in (8, 16))
     if length > os.fstat(file.fileno()).st_size:
         raise CorruptFileError(f"{path}: is damaged: the header is truncated")

@@ -52,7 +52,8 @@ class Attempt:
 def read_progress(con: DuckDBPyConnection, key: SourceKey) -> datetime | None:
     """Return the time from which collection continues. It is later than the watermark while a gap is open."""
     [[at]] = con.execute(f'SELECT max("at") FROM collection_progress WHERE {_SOURCE}', key).fetchall()
-    return max(filter(None, (at, queries.read_watermark(con, *key))), default=None)
+    times: list[datetime | None] = [at, queries.read_watermark(con, *key)]
+    return max(filter(None, times), default=None)
 
 
 def read_open_gaps(con: DuckDBPyConnection, key: SourceKey) -> list[StoredGap]:

@@ -31,6 +31,9 @@ class _Loader(KubeConfigLoader):
     also waits forever for a plugin that hangs.
     """
 
+    _user: Any
+    _cluster: Any
+
     def _load_auth_provider_token(self) -> bool:
         if "auth-provider" not in self._user:
             return False

@@ -117,7 +117,7 @@ class StrictLoader(yaml.CSafeLoader):
 
 use_kubernetes_scalars(StrictLoader)
 # PyYAML has no constructor for a bare "=", which occurs in the enumerations of widely used CRDs.
-StrictLoader.add_constructor("tag:yaml.org,2002:value", StrictLoader.construct_yaml_str)
+StrictLoader.add_constructor("tag:yaml.org,2002:value", lambda _, node: node.value)
 
 
 def check_directives(text: str | bytes) -> None:

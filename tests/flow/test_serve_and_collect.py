@@ -28,7 +28,8 @@ def serve(environment: FakeCluster, port: int) -> Iterator["subprocess.Popen[str
         yield child
     finally:
         child.terminate()
-        assert child.wait(timeout=60) == 0
+        _, errors = child.communicate(timeout=60)
+        assert child.returncode == 0, errors[-3000:]
 
 
 def wait_until(condition: Callable[[], bool], what: str, seconds: float = 90.0) -> None:
