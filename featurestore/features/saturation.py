@@ -28,9 +28,11 @@ _SAMPLE_ROWS, _MAX_VICTIMS, _MIN_VICTIM_ROWS = 30_000, 60, 50
 _HOUR_US = 3_600_000_000
 #: Starting values for the capacity, in typical activations.
 _CAPACITIES = np.geomspace(2.0, 256.0, 22)
-#: A capacity is accepted if durations follow at least this share of the predicted factor, by this many standard
+#: A starting value is refined if the durations follow this share of the predicted log factor, by this many standard
 #: errors.
-_MIN_RESPONSE, _MIN_RESPONSE_SE = 0.2, 5.0
+_MIN_START_RESPONSE, _MIN_RESPONSE_SE = 0.3, 5.0
+#: The refined fit needs this response. Strong interference between most pairs can mimic a weaker one.
+_MIN_RESPONSE = 0.55
 #: Prior standard deviations of a slowdown, and of the log of a demand or capacity.
 _SLOWDOWN_SD, _LOG_SIZE_SD = 0.2, 0.4
 _ITERATIONS, _MAX_STEP = 6, 0.3
@@ -120,9 +122,12 @@ def fit_capacity(executions: Executions, n_functions: int, n_types: int) -> Node
     for capacity in _CAPACITIES[peak > _CAPACITIES]:
         candidate = NodeCapacity(np.ones(n_functions), np.full(n_types + 1, capacity))
         [[information]], [score] = _pool(victims, *_measure(sample, candidate).T[:, :, None])
-        if score > max(_MIN_RESPONSE * information, best_score * np.sqrt(information)):
+        if score > max(_MIN_START_RESPONSE * information, best_score * np.sqrt(information)):
             best, best_score = replace(candidate, response=score / information), score / np.sqrt(information)
-    return None if best is None else _refine(best, sample, victims)
+    if best is None:
+        return None
+    fit = _refine(best, sample, victims)
+    return fit if fit.response >= _MIN_RESPONSE else None
 
 
 def _measure(sample: Executions, fit: NodeCapacity) -> Floats:
@@ -218,7 +223,9 @@ def _refine(fit: NodeCapacity, sample: Executions, victims: list[_Victim]) -> No
         step *= _MAX_STEP / max(_MAX_STEP, np.abs(step).max())
         demand = fit.demand.copy()
         demand[codes] *= np.exp(step[1:-n_types])
-        fit = NodeCapacity(demand, fit.capacity * np.exp(step[-n_types:]), max(fit.response + step[0], _MIN_RESPONSE))
+        fit = NodeCapacity(
+            demand, fit.capacity * np.exp(step[-n_types:]), max(fit.response + step[0], _MIN_START_RESPONSE)
+        )
     return fit
 
 

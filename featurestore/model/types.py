@@ -224,6 +224,7 @@ class _Fit:
         end_corrected: Whether the end-of-run correction was applied.
         modes: The modes of the duration. All other fields describe durations that are scaled to the main mode.
         tail: Effects on a share of the activations, which `slowdown` does not include.
+        node_doubt: Share of the draws of the activations' nodes that differ from the most likely node.
     """
 
     victim: int
@@ -248,6 +249,7 @@ class _Fit:
     end_corrected: bool = False
     modes: DurationModes = field(default_factory=DurationModes)
     tail: TailEffects = field(default_factory=TailEffects)
+    node_doubt: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,6 +23,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "import activations history.csv --cluster edge",
         "import windows windows.parquet --cluster edge",
         "import placements pods.csv --cluster edge",
+        "import invoker-logs invoker.log --cluster edge",
         "import nodes nodes.yaml --cluster edge",
         "import profiles profiles.parquet --cluster edge",
     ),

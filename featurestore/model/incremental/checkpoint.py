@@ -54,6 +54,7 @@ _POINT_COLUMNS = {
     "noise": ("noise", pa.float64()),
     "default_se_factor": ("usual", pa.float64()),
     "end_corrected": ("ends", pa.bool_()),
+    "node_doubt": ("node_doubt", pa.float64()),
     "modes.boundaries": ("mode_boundaries", _FLOATS),
     "modes.centers": ("mode_centers", _FLOATS),
     "tail.aggressors": ("tail_aggressors", _CODES),

@@ -105,6 +105,7 @@ def solve_stats(
         end_corrected=point.end_corrected,
         modes=point.modes,
         tail=point.tail,
+        node_doubt=point.node_doubt,
     )
 
 
@@ -133,6 +134,7 @@ def linearize(fit: VictimFit | SparseFit) -> LinearizationPoint:
         end_corrected=fit.end_corrected,
         modes=fit.modes,
         tail=fit.tail,
+        node_doubt=fit.node_doubt,
     )
 
 

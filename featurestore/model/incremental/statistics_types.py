@@ -42,6 +42,7 @@ class LinearizationPoint:
         end_corrected: Whether partitions are summarised with the end-of-run correction.
         modes: The modes of the duration, by which partitions scale their durations.
         tail: The full fit's effects on a share of the activations. Incremental training does not update them.
+        node_doubt: How uncertain the nodes were in the full fit; see `VictimFit`.
     """
 
     victim: int
@@ -56,6 +57,7 @@ class LinearizationPoint:
     end_corrected: bool = False
     modes: DurationModes = field(default_factory=DurationModes)
     tail: TailEffects = field(default_factory=TailEffects)
+    node_doubt: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

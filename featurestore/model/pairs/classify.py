@@ -56,6 +56,10 @@ _MAX_PASSED_ON = 0.8
 #: effect.
 _MIN_DENSE_SHARE = 0.4
 
+#: Wrongly inferred nodes make slowdowns too low, and more data does not reveal that. Upper bounds therefore grow by
+#: this multiple of the root of `VictimFit.node_doubt`.
+_DOUBT_WIDENING = 0.8
+
 #: Beta prior of the share of pairs with an effect on only some activations: this many pairs with one, and without.
 _TAIL_PRIOR_PAIRS = (0.2, 20.0)
 #: Few activations reveal such an effect, so its absence is weak evidence. Upper bounds use odds this many times
@@ -218,6 +222,9 @@ def classify_pairs(
     if prior is not None:
         _predict_unmeasured(summary, pairs, estimate, mixture, pair_prior, options)
     probability, slowdown, low, high = summary
+    doubt = {fit.victim: fit.node_doubt for fit in fits if fit.node_doubt}
+    if doubt:
+        high *= 1.0 + _DOUBT_WIDENING * np.sqrt([doubt.get(victim, 0.0) for victim in pairs.victim.tolist()])
     # The typical slowdown scales all quantiles alike. Only a tail effect sets the 95th percentile apart.
     typical = np.maximum(slowdown - np.where(tail[:, 0] > 0.5, np.exp(tail[:, 1]), 0.0), 0.0)
     slowdown_p95 = np.where(tail[:, 0] > 0.5, (1.0 + typical) * np.exp(tail[:, 3]) - 1.0, slowdown)

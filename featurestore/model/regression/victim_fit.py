@@ -46,8 +46,6 @@ from featurestore.model.types import EstimatorOptions, VictimDesign, VictimFit, 
 
 #: Activations are assigned to modes again after a fit without the modes, whose residuals are more precise.
 _MODE_ROUNDS = 2
-#: Relative error of a slowdown, divided by the root of the share of draws that differ from the most likely node.
-_ATTRIBUTION_ERROR = 0.35
 
 
 def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
@@ -84,7 +82,8 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
     if not np.all(np.isfinite(estimate.slowdown)):
         return replace(fit, reason="the fit did not converge")
     tail = find_tail_effects(estimate.residual + offset[rows], exposures, estimate.factor, aggressors)
-    estimate = _add_attribution_error(estimate, design)
+    if design.node_draws is not None:
+        fit = replace(fit, node_doubt=float(np.mean(design.node_draws != design.node[:, None])))
     return _with_estimates(replace(fit, tail=tail), estimate, aggressors, covariates, options)
 
 
@@ -104,19 +103,6 @@ def _regress(
     )
     _, error_cluster = rank_codes(design.node[rows] * options.blocks + covariates.time_block)
     return fit_regression(problem, error_cluster, covariates.time_block % 2, options), covariates
-
-
-def _add_attribution_error(estimate: RegressionEstimate, design: VictimDesign) -> RegressionEstimate:
-    """Widen the errors of the slowdowns if nodes were inferred.
-
-    The residuals already contain the noise from wrong nodes. But if the draws themselves are too confident or too
-    vague, all slowdowns are scaled, and more data does not reveal that.
-    """
-    if design.node_draws is None or not (doubt := float(np.mean(design.node_draws != design.node[:, None]))):
-        return estimate
-    error = _ATTRIBUTION_ERROR * np.sqrt(doubt) * np.maximum(estimate.slowdown, 0.0)
-    variance = np.maximum(estimate.variance[len(estimate.beta) :], 1e-300)
-    return replace(estimate, inflation=estimate.inflation + error**2 / variance)
 
 
 def _fit_without_estimates(design: VictimDesign, n_rows: int) -> VictimFit:
