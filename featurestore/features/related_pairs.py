@@ -36,6 +36,7 @@ def find_related_by_timing(function: Ids, start: Ints, end: Ints) -> RelatedPair
     """
     order, offsets = group_by_code(function)
     counts, related, calls = np.diff(offsets), set[tuple[int, int]](), set[tuple[int, int]]()
+    branches: dict[int, set[int]] = {}
     concurrency = float((end - start).sum()) / max(int(np.ptp(start)), 1) if len(start) else 0.0
     budget = _STARTS_PER_ACTIVATION * max(len(start), 100_000) / max(concurrency * len(counts), 1.0)
     sample_size = int(np.clip(budget, _MIN_SAMPLE, _MAX_SAMPLE))
@@ -64,4 +65,8 @@ def find_related_by_timing(function: Ids, start: Ints, end: Ints) -> RelatedPair
                 related |= {(code, other), (other, code)}
                 if window is inside:
                     calls.add((code, other))
-    return RelatedPairs(related, calls)
+                elif window is together:
+                    branches.setdefault(code, set()).add(other)
+    # A frequent function starts inside any other by chance, but its call shows in the branches that start with it.
+    calls |= {(caller, other) for caller, callee in calls for other in branches.get(callee, ()) if other != caller}
+    return RelatedPairs(related | calls | {(callee, caller) for caller, callee in calls}, calls)
