@@ -430,10 +430,10 @@ def _steer(
     penalties = [penalty for penalty in by_rule if penalty is not None]
     if not penalties:
         return _TermPlan((), top_nodes)
-    weights = current_weights(spreadings, np.sum(penalties, axis=0), combined.allowed, view.nodes)
+    minimums = [0] * len(spreadings)
     if request.static:
-        lasting = static_weights(spreadings, _heaviest_anti_affinity(terms), len(combined.order) or None)
-        weights = list(map(max, weights, lasting))
+        minimums = static_weights(spreadings, _heaviest_anti_affinity(terms), len(combined.order) or None)
+    weights = current_weights(spreadings, np.sum(penalties, axis=0), combined.allowed, view.nodes, minimums)
     message = "anti-affinity among the replicas keeps them spread, even if some must run on a less suitable node"
     notes = (Reason("spreading", message),) if any(weights) else ()
     return _TermPlan(tuple(spreading_terms(spreadings, weights)), top_nodes, notes)

@@ -110,7 +110,9 @@ def _parse_declared(rule: Mapping[str, Any], labels: Labels) -> Spreading | None
     return Spreading(selector, match_label_keys, rule["topologyKey"], max(rule.get("maxSkew") or 1, 1), True)
 
 
-def current_weights(spreadings: Sequence[Spreading], penalties: Floats, allowed: Mask, nodes: Nodes) -> list[int]:
+def current_weights(
+    spreadings: Sequence[Spreading], penalties: Floats, allowed: Mask, nodes: Nodes, minimums: Sequence[int]
+) -> list[int]:
     """Compute the weight that each spreading needs in the cluster as it is now. Zero means that no term is needed.
 
     Args:
@@ -118,21 +120,30 @@ def current_weights(spreadings: Sequence[Spreading], penalties: Floats, allowed:
         penalties: The sum of the weights of the advisor's terms over the pods on each node, shape (n_nodes,).
         allowed: The nodes on which the pod can run, same shape.
         nodes: The nodes.
+        minimums: The lowest weight of each spreading.
     """
     weights: list[int] = []
-    for spreading in spreadings:
-        # The scheduler also applies the terms of running pods to the new pod, which may double a penalty.
-        costs = 2.0 * _lowest_by_domain(spreading.topology_key, penalties, allowed, nodes)
-        if len(costs) < 2:
-            weights.append(0)
-            continue
-        # By default, the better half of the nodes is enough for spreading.
-        by_half = spreading.topology_key == HOSTNAME and not spreading.declared
-        gap = costs[(len(costs) - 1) // 2 if by_half else -1] - costs[0]
-        if spreading.declared:
-            gap += 2 * sum(weights)  # The terms for smaller domains must not defeat it either.
-        weights.append(max(_weight(costs[1] - costs[0], 1), _weight(gap, spreading.max_skew)))
+    for spreading, minimum in zip(spreadings, minimums, strict=True):
+        costs = _lowest_by_domain(spreading.topology_key, penalties, allowed, nodes)
+        weight = _needed_weight(spreading, costs, sum(weights)) if len(costs) > 1 else 0
+        if not spreading.declared and len(costs) == np.count_nonzero(allowed):
+            weight -= sum(weights)  # Each zone has a single node, so the term for nodes already does part of this.
+        weights.append(max(weight, minimum))
     return weights
+
+
+def _needed_weight(spreading: Spreading, costs: Floats, inner_weight: int) -> int:
+    """Return the weight for domains with these ascending costs. `inner_weight` is that of the smaller domains.
+
+    The scheduler also applies the terms of running pods to the new pod, which doubles a cost if they have any.
+    """
+    if spreading.declared:
+        gap = 2 * (costs[-1] - costs[0] + inner_weight)
+    elif spreading.topology_key == HOSTNAME:
+        gap = 2 * (costs[(len(costs) - 1) // 2] - costs[0])  # The better half of the nodes is enough.
+    else:
+        gap = costs[-1] - costs[0]
+    return max(_weight(2 * (costs[1] - costs[0]), 1), _weight(gap, spreading.max_skew))
 
 
 def static_weights(spreadings: Sequence[Spreading], penalty: int, n_nodes: int | None) -> list[int]:

@@ -197,6 +197,11 @@ def test_replicas_stay_spread(n_nodes, spec, replicas, expected):
     assert place_replicas(cluster(n_nodes), replica(WEB, spec), replicas) == expected
 
 
+@pytest.mark.parametrize(("replicas", "expected"), [(6, [0, 3, 3]), (11, [1, 5, 5])])
+def test_zone_of_the_aggressor_is_used_once_the_default_skew_of_five_is_reached(replicas, expected):
+    assert place_replicas(cluster(3, n_zones=3), replica(WEB), replicas) == expected
+
+
 @pytest.mark.parametrize("spec", [{}, spread_over(ZONE)], ids=["default", "declared"])
 def test_replicas_use_both_zones_if_the_aggressor_fills_one(spec):
     scenario = cluster(pods=[running_replica(HOG, "n0"), running_replica(HOG, "n2")])
