@@ -56,7 +56,13 @@ def test_placement_window_includes_overlapping_pods(store: Store) -> None:
         store,
         "placements",
         *(
-            pod | {"uid": uid, "started": NOON + minutes(a), "ended": None if b is None else NOON + minutes(b)}
+            pod
+            | {
+                "uid": uid,
+                "pod": uid,
+                "started": NOON + minutes(a),
+                "ended": None if b is None else NOON + minutes(b),
+            }
             for uid, (a, b) in lifetimes.items()
         ),
     )
