@@ -219,12 +219,17 @@ def read_plots(snapshot: Snapshot, cluster: str) -> dict[tuple[str, str], PairPl
 
 
 def shorten_names(findings: Findings) -> dict[str, str]:
-    """Map each workload name to ``namespace/name``, or to itself if it would be ambiguous without its kind."""
+    """Apply `omit_kinds` to all workloads that the findings mention."""
     names = {entry.workload for entry in findings.not_assessed}
     for finding in (*findings.findings, *findings.other_causes):
         names |= {finding.victim, finding.aggressor, finding.related}
     for group in findings.neighbours:
         names |= {group.victim, *group.workloads}
+    return omit_kinds(names)
+
+
+def omit_kinds(names: set[str]) -> dict[str, str]:
+    """Map each workload name to ``namespace/name``, or to itself if it would be ambiguous without its kind."""
     short = {name: "/".join(name.split("/")[::2]) if _kind(name) else name for name in names}
     counts = Counter(short.values())
     return {name: short[name] if counts[short[name]] == 1 else name for name in names}

@@ -6,6 +6,7 @@ import typer
 
 from jobs.cli.common import Clusters, Output, progress_bar, read_settings, report, utc_now
 from jobs.cli.output import Format, render_document, render_rows
+from jobs.runtime.text_wrapping import wrap_text
 
 if TYPE_CHECKING:
     from jobs import collect as collection
@@ -50,21 +51,27 @@ def collect(
     if output in (Format.json, Format.yaml):
         typer.echo(render_document(outcomes, output), nl=False)
     else:
-        columns = ("source", "scope", "rows", "duplicates", "refused", "outcome", "reason", "message", "cluster")
-        typer.echo(
-            render_rows(
-                columns, ({column: getattr(result, column) for column in columns} for result in outcomes), output
-            ),
-            nl=False,
-        )
+        columns = ["source", "scope", "rows", "duplicates", "refused", "outcome", "reason", "message", "cluster"]
+        results = list(outcomes)
+        if output is Format.table:
+            columns.remove("message")
+            results.sort(key=lambda result: result.outcome == "ok")
+        rows = ({column: getattr(result, column) for column in columns} for result in results)
+        typer.echo(render_rows(columns, rows, output), nl=False)
+        for result in results:
+            if result.message and output is Format.table:
+                typer.echo(wrap_text(f"{_name_source(result)}: {result.message}", "- "))
     raise typer.Exit(collection.exit_code(outcomes))
 
 
+def _name_source(outcome: "collection.CollectionResult") -> str:
+    return f"{outcome.cluster} {outcome.source}" + (f"/{outcome.scope}" if outcome.scope else "")
+
+
 def _report_result(outcome: "collection.CollectionResult") -> None:
-    scope = f"/{outcome.scope}" if outcome.scope else ""
     detail = f": {outcome.message}" if outcome.message else ""
     report(
-        f"{outcome.cluster} {outcome.source}{scope}: {outcome.outcome}, {outcome.rows:,} new rows{detail}",
+        f"{_name_source(outcome)}: {outcome.outcome}, {outcome.rows:,} new rows{detail}",
         ok=outcome.outcome == "ok",
         cluster=outcome.cluster,
         source=outcome.source,

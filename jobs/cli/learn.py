@@ -310,21 +310,17 @@ def doctor(context: typer.Context, output: Output = Format.table) -> None:
     Exits with code 3 if a check fails or nothing can be learned.
     """
     from jobs.doctor import check_runner
-    from jobs.doctor.learnability import VERDICT_CHECK
+    from jobs.doctor.text_output import render_findings
 
     findings = list(check_runner.run_checks(read_settings(context), utc_now()))
     if output in (Format.json, Format.yaml):
         typer.echo(render_document(findings, output), nl=False)
-    else:
+    elif output is Format.csv:
         columns = ("verdict", "source", "check", "said", "fix", "cluster")
-        verdicts = [item for item in findings if item.check == VERDICT_CHECK and output is Format.table]
-        rows = ({name: getattr(item, name) for name in columns} for item in findings if item not in verdicts)
+        rows = ({name: getattr(item, name) for name in columns} for item in findings)
         typer.echo(render_rows(columns, rows, output), nl=False)
-        for verdict in verdicts:
-            lines = [f"Verdict{f' for cluster {verdict.cluster}' if verdict.cluster else ''}: {verdict.verdict}"]
-            lines += verdict.said.replace(". Cannot", ".\nCannot").splitlines()
-            lines += [f"Next step: {verdict.fix}."] if verdict.fix else []
-            typer.echo("\n" + "\n  ".join(lines))
+    else:
+        typer.echo(render_findings(findings))
     raise typer.Exit(EXIT_PARTIAL if any(finding.verdict == "failed" for finding in findings) else EXIT_OK)
 
 

@@ -22,8 +22,9 @@ _WIDE_COLUMNS = ["effective_overlaps", "activations", "window_start", "window_en
 _PAIRS_LEGEND = (
     "slowdown: extra latency of the victim while the aggressor is busy on its node.\nlow, high: its 90 % interval."
 )
-#: Legend lines for values of the columns signal and status. They are printed if the value occurs.
+#: Legend lines for an optional column and for values of signal and status. They are printed if these occur.
 _VALUE_LEGENDS = {
+    "slowdown_p95": "slowdown_p95: the slowdown of the victim's 95th percentile of latency.",
     "cpu_pressure": "cpu_pressure: weaker evidence, because the victim reports no request latency.",
     "related": "related: the two work on the same requests, so this is not counted as interference.",
 }
@@ -52,14 +53,17 @@ def interference(
     min_probability: Annotated[float | None, typer.Option(help="minimum probability of interference, 0 to 1")] = None,
     cluster: Cluster = None,
     limit: Limit = 100_000,
-    wide: Annotated[bool, typer.Option("--wide", help="add the amount and period of the data to the table")] = False,
+    wide: Annotated[
+        bool, typer.Option("--wide", help="add full names and the amount and period of the data")
+    ] = False,
     output: Output = Format.table,
 ) -> None:
     """List which workloads slow each other down.
 
     The strongest pair comes first. A slowdown of +25 % (0.25 in JSON, YAML and CSV) means that the victim takes 25 %
     longer while one activation of the aggressor runs on the same node. If the aggressor is not a function, it refers
-    to one pod at the 90th percentile of its usage.
+    to one pod at the 90th percentile of its usage. A name may omit the kind if it is unique: shop/web stands for
+    shop/deployment/web.
 
     With both VICTIM and AGGRESSOR, the command explains the estimate for that pair, except in CSV format.
     """
@@ -72,13 +76,44 @@ def interference(
         _explain_pair(context, victim, aggressor, cluster, node_type, output)
         return
     filters = {"victim": victim, "aggressor": aggressor, **thresholds, "node_type": node_type, "cluster": cluster}
-    pairs, _ = _query(context, "interference", filters, limit, required_names=(victim, aggressor))
-    _print_table(
-        pairs.drop_columns(_WIDE_COLUMNS) if output is Format.table and not wide else pairs, output, "interference"
-    )
+    pairs, snapshot = _query(context, "interference", filters, limit, required_names=(victim, aggressor))
+    if output is Format.table and not wide:
+        _print_compact_pairs(pairs, snapshot)
+    else:
+        _print_table(pairs, output, "interference")
     if output is Format.table and len(pairs):
         values = {*pairs["signal"].unique().to_pylist(), *pairs["status"].unique().to_pylist()}
+        if pairs["slowdown_p95"].null_count < len(pairs):
+            values.add("slowdown_p95")
         typer.echo("\n".join([_PAIRS_LEGEND, *(line for value, line in _VALUE_LEGENDS.items() if value in values)]))
+
+
+def _print_compact_pairs(pairs: "pa.Table", snapshot: "Snapshot") -> None:
+    """Print the pairs with short names, and without the cluster and the signal where these are obvious."""
+    hidden = set(_WIDE_COLUMNS)
+    if len(snapshot.clusters) <= 1:
+        hidden.add("cluster")
+    if pairs["signal"].unique().to_pylist() == ["latency"]:
+        hidden.add("signal")
+    columns = [column for column in pairs.column_names if column not in hidden]
+    short = _short_names(snapshot)
+    rows = (
+        row | {role: short.get(row[role], row[role]) for role in ("victim", "aggressor")}
+        for row in pairs.select(columns).to_pylist()
+    )
+    typer.echo(render_rows(columns, rows, Format.table, title="interference"), nl=False)
+
+
+def _short_names(snapshot: "Snapshot") -> dict[str, str]:
+    from featurestore.evaluation.findings import omit_kinds
+    from jobs.pair_explanation_data import names_by_cluster
+
+    return omit_kinds({name for names in names_by_cluster(snapshot).values() for name in names})
+
+
+def _full_name(name: str, snapshot: "Snapshot") -> str:
+    """Expand ``namespace/name`` to the only workload that it can mean. Other names are returned unchanged."""
+    return next((full for full, short in _short_names(snapshot).items() if short == name), name)
 
 
 def _explain_pair(
@@ -91,6 +126,7 @@ def _explain_pair(
     snapshot = read_snapshot(settings)
     if cluster is not None:
         require_cluster(cluster, settings, snapshot)
+    victim, aggressor = _full_name(victim, snapshot), _full_name(aggressor, snapshot)
     explanations = explain(settings, snapshot, victim, aggressor, cluster, node_type)
     if output is Format.table:
         typer.echo("\n".join(map(render_explanation, explanations)), nl=False)
@@ -198,7 +234,14 @@ def nodes(
         typer.echo(render_rows(list(rows[0]), rows, output, title="nodes"), nl=False)
     else:
         _print_table(table, output, "nodes")
-    if snapshot.clusters:
+    if snapshot.clusters and not len(table) and node is None and node_type is None:
+        _print_note(
+            "No Node objects are stored. Windows and activations only name their nodes, which is enough to estimate"
+            " interference. To list and rank nodes, save the output of kubectl get nodes -o yaml, and run"
+            " colocate import nodes FILE --cluster NAME and then colocate learn.",
+            output,
+        )
+    elif snapshot.clusters:
         _print_note(
             f"State as of {format_minute(snapshot.created)} UTC, when colocate learn last published the snapshot."
             " To refresh it, run colocate collect and then colocate learn.",
@@ -282,9 +325,12 @@ def _query(
     if (cluster := filters.get("cluster")) is not None:
         require_cluster(cluster, settings, snapshot)
     active_filters = {key: value for key, value in filters.items() if value is not None}
+    for key in active_filters.keys() & {"victim", "aggressor", "workload"}:
+        active_filters[key] = _full_name(active_filters[key], snapshot)
     table = select_rows(TABLE_SPECS[table_name], snapshot, active_filters, wide=wide)
     if not len(table):
-        require_names([name for name in required_names if name is not None], names_by_cluster(snapshot), cluster)
+        names = [_full_name(name, snapshot) for name in required_names if name is not None]
+        require_names(names, names_by_cluster(snapshot), cluster)
     if len(table) > limit:
         warn(f"{limit:,} of {len(table):,} rows are shown; --limit {len(table)} shows all")
     return table.slice(0, limit), snapshot

@@ -29,6 +29,12 @@ _SERVERS: Final = (
 _OTHER_COMPONENTS: Final = re.compile("exporter|alertmanager|pushgateway|operator$|state-metrics|adapter|grafana")
 _PORT_NAMES: Final = ("http-web", "web", "http", "http-metrics", "https")
 _MAX_CANDIDATES: Final = 8
+#: What a response of the API server's service proxy means, by `SourceError.reason`.
+_PROXY_PROBLEMS: Final = {
+    "status_403": "permission to get services/proxy is missing",
+    "status_404": "HTTP 404: the Service has no pods behind it, or they serve no Prometheus API at this path",
+    "status_503": "HTTP 503: the Service has no ready pods behind it, or the API server cannot reach them",
+}
 
 
 class _Port(msgspec.Struct):
@@ -106,8 +112,7 @@ def discover_prometheus(
             with closing(connect(candidate, 1)) as client:
                 has_usage = bool(client.instant(f"count({CPU})", at))
         except SourceError as error:
-            denied = error.reason == "status_403"
-            failures.append(f"{candidate.name}: {'permission to get services/proxy is missing' if denied else error}")
+            failures.append(f"{candidate.name}: {_PROXY_PROBLEMS.get(error.reason, error)}")
             continue
         answering.insert(0 if has_usage else len(answering), candidate)
         if has_usage:

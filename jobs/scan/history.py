@@ -186,6 +186,8 @@ def open_history(options: ScanOptions, progress: Progress, *, now: datetime | No
                 raise BadInput(f"--match or --latency-metric: {error}") from None
             raise
         view = _read_cluster(options, now)
+        if not cache.confirm_guesses(view.objects):
+            grids = cache.restart(since, until)
         cache.fill(grids, view, progress)
         yield cache.describe(source, since, until, view, options.namespaces)
 
@@ -257,7 +259,7 @@ def _lock_cache(root: Path, key: str) -> Iterator[Path]:
 
 
 class _Cache:
-    """The cached store of one Prometheus server. Call `plan`, `fill` and `describe` in this order."""
+    """The cached store of one server. Call `plan`, `confirm_guesses`, `fill` and `describe` in this order."""
 
     def __init__(self, directory: Path, source: MetricsSource, queries: QueryOptions, now: datetime) -> None:
         self._directory, self._source, self._queries, self._now = directory, source, queries, now
@@ -273,6 +275,10 @@ class _Cache:
                 return missing
         except (FileNotFoundError, CorruptFileError, msgspec.DecodeError):
             pass
+        return self.restart(since, until)
+
+    def restart(self, since: float, until: float) -> list[tuple[Grid, Survey]]:
+        """Empty the cache, choose the window length, and return the whole period as missing."""
         survey = survey_server(self._source, since, until, self._queries)
         for path in self._directory.iterdir():
             shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -280,6 +286,28 @@ class _Cache:
         grid = Grid.within(since, until, seconds)
         self._state = _CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
         return [(grid, survey)]
+
+    def confirm_guesses(self, objects: workloads.ClusterObjects) -> bool:
+        """Compare the workloads that earlier scans guessed from pod names with the Kubernetes objects.
+
+        Returns:
+            False if a guess was wrong, so that the cached windows must be read again. Correct guesses no longer count
+            as guessed.
+        """
+        state = self._state
+        if not state.guessed_pods or not (objects.pods or objects.selectors):
+            return True
+        since = to_datetime(state.since)
+        cached = self._store.read(lambda con: collected_windows.read_pod_workloads(con, CLUSTER, since))
+        existing = {workload.key for workload in objects.selectors}
+        for pod, guess in cached.items():
+            name, current = "/".join(pod), objects.pods.get(pod)
+            if name in state.guessed_pods and current and guess != current.workload.key:
+                return False
+            if current or guess in existing:
+                state.guessed_pods.discard(name)
+        self._save_state()
+        return True
 
     def _is_intact(self) -> bool:
         """Return whether the store exists and has never lost rows. Raises `CorruptFileError` if it is damaged."""

@@ -41,7 +41,7 @@ def explain_missing_selector(workload: str) -> str:
     """Explain why no term avoids a workload whose selector is unknown."""
     return (
         f"no term avoids {workload}, because the Kubernetes API provided no label selector for it; "
-        "check that its owner exists, that its pods have labels, and that the advisor may list the owner"
+        "check that colocate collect reads this cluster and may list the workload, and that its pods have labels"
     )
 
 

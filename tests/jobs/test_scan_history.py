@@ -44,6 +44,7 @@ class Cluster:
     url: str = ""
     requests: list[ReceivedRequest] = field(default_factory=list)
     forbidden: set[str] = field(default_factory=set)
+    proxy_status: int = 403
     objects: dict[str, list[dict[str, Any]]] = field(
         default_factory=lambda: {
             "services": [
@@ -72,7 +73,9 @@ class Cluster:
             with urllib.request.urlopen(f"{self.prometheus}{path}?{urlencode(request.query)}") as response:
                 return Reply(response.read())
         plural = path.rpartition("/")[2]
-        if plural in self.forbidden or "/proxy" in path:
+        if "/proxy" in path:
+            return Reply("{}", self.proxy_status)
+        if plural in self.forbidden:
             return Reply("{}", 403)
         return Reply(json.dumps({"items": self.objects.get(plural, [])}))
 
@@ -134,6 +137,32 @@ def test_says_which_permission_is_missing(cluster: Cluster, options: ScanOptions
     assert any("list jobs" in note for note in read_history(options).notes)
     with pytest.raises(BadInput, match="--prometheus URL"):
         read_history(replace(options, url=None))
+
+
+@pytest.mark.parametrize(("status", "problem"), [(404, "has no pods"), (503, "has no ready pods")])
+def test_says_that_a_service_has_no_pods(cluster: Cluster, options: ScanOptions, status: int, problem: str) -> None:
+    del cluster.objects["services"][-1]
+    cluster.proxy_status = status
+    with pytest.raises(BadInput, match=f"monitoring/broken-prometheus: .*{problem}"):
+        read_history(replace(options, url=None))
+
+
+@pytest.mark.parametrize("wrong_guess", [False, True])
+def test_a_kubeconfig_replaces_cached_guesses(
+    cluster: Cluster, options: ScanOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wrong_guess: bool
+) -> None:
+    if not wrong_guess:
+        cluster.objects["pods"] = []
+    with monkeypatch.context() as patch:
+        patch.setenv("KUBECONFIG", str(tmp_path / "absent"))
+        [guessed] = [note for note in read_history(options).notes if "guessed" in note]
+    cluster.requests.clear()
+    second = read_history(options)
+    assert bool(cluster.queries()) == wrong_guess
+    uncached = read_history(replace(options, cache_directory=tmp_path / "other"))
+    assert guessed not in second.notes
+    assert second.notes == uncached.notes
+    assert _windows(second.store) == _windows(uncached.store)
 
 
 def test_ignores_a_kubeconfig_of_another_cluster(cluster: Cluster, options: ScanOptions) -> None:

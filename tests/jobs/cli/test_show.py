@@ -228,7 +228,7 @@ def test_csv_has_stable_columns_and_strongest_pair_first(config, capsys):
 def test_table_fits_terminal_and_wide_adds_columns(config, capsys, monkeypatch, options):
     file, _ = config
     assert headers(run_command(capsys, file, "interference", *options)) == [
-        "victim", "aggressor", "status", "slowdown", "low", "high", "probability", "cluster",
+        "victim", "aggressor", "status", "slowdown", "low", "high", "probability",
     ]  # fmt: skip
     wide = headers(run_command(capsys, file, "interference", *options, "--wide"))
     assert wide == [name for name in COLUMNS if name not in ("node_type", "slowdown_p95", "signal")]  # empty columns
