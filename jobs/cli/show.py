@@ -1,5 +1,7 @@
 """The commands that show stored results, such as ``interference``, ``workloads`` and ``decisions``."""
 
+import shutil
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -83,7 +85,7 @@ def interference(
         _print_table(pairs, output, "interference")
     if output is Format.table and len(pairs):
         values = {*pairs["signal"].unique().to_pylist(), *pairs["status"].unique().to_pylist()}
-        if pairs["slowdown_p95"].null_count < len(pairs):
+        if pairs["slowdown_p95"].null_count < len(pairs) and (wide or not _is_narrow_terminal()):
             values.add("slowdown_p95")
         typer.echo("\n".join([_PAIRS_LEGEND, *(line for value, line in _VALUE_LEGENDS.items() if value in values)]))
 
@@ -95,6 +97,8 @@ def _print_compact_pairs(pairs: "pa.Table", snapshot: "Snapshot") -> None:
         hidden.add("cluster")
     if pairs["signal"].unique().to_pylist() == ["latency"]:
         hidden.add("signal")
+    if _is_narrow_terminal():
+        hidden.add("slowdown_p95")
     columns = [column for column in pairs.column_names if column not in hidden]
     short = _short_names(snapshot)
     rows = (
@@ -102,6 +106,10 @@ def _print_compact_pairs(pairs: "pa.Table", snapshot: "Snapshot") -> None:
         for row in pairs.select(columns).to_pylist()
     )
     typer.echo(render_rows(columns, rows, Format.table, title="interference"), nl=False)
+
+
+def _is_narrow_terminal() -> bool:
+    return sys.stdout.isatty() and shutil.get_terminal_size().columns < 100
 
 
 def _short_names(snapshot: "Snapshot") -> dict[str, str]:

@@ -228,10 +228,10 @@ def test_csv_has_stable_columns_and_strongest_pair_first(config, capsys):
 def test_table_fits_terminal_and_wide_adds_columns(config, capsys, monkeypatch, options):
     file, _ = config
     assert headers(run_command(capsys, file, "interference", *options)) == [
-        "victim", "aggressor", "status", "slowdown", "low", "high", "probability",
+        "victim", "aggressor", "status", "slowdown", "low", "high", "probability", "slowdown_p95",
     ]  # fmt: skip
     wide = headers(run_command(capsys, file, "interference", *options, "--wide"))
-    assert wide == [name for name in COLUMNS if name not in ("node_type", "slowdown_p95", "signal")]  # empty columns
+    assert wide == [name for name in COLUMNS if name not in ("node_type", "signal")]  # empty columns
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     lines = re.sub(r"\x1b\[[0-9;]*m", "", run_command(capsys, file, "interference", *options)).splitlines()
