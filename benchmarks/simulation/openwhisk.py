@@ -269,16 +269,20 @@ class _Cluster:
         roles = self.roles if conditions.workflows else [-1] * 10
         callees = {roles[0]: roles[1:2], roles[2]: roles[3:4], roles[4]: roles[5:8]}.get(function, [])
         if activation.init:
-            yield self._at(self.now + activation.init, activation.resume)
+            self._at(self.now + activation.init, activation.resume)
+            yield
         if callees:
             work /= 2
-            yield self._compute(activation, work)
+            self._compute(activation, work)
+            yield
             for callee in callees:
                 self._at(self.now + 0.02, partial(self._invoke, callee, activation, size, activation.resume))
             yield from (None for _ in callees)
-        yield self._compute(activation, work * (2 / 3 if conditions.final_wait else 1.0))
+        self._compute(activation, work * (2 / 3 if conditions.final_wait else 1.0))
+        yield
         if conditions.final_wait:
-            yield self._at(self.now + self.median[function] / 3 * rng.lognormal(0.0, 0.3), activation.resume)
+            self._at(self.now + self.median[function] / 3 * rng.lognormal(0.0, 0.3), activation.resume)
+            yield
         activation.end = activation.pod.idle_since = self.now
         self.finished.append(activation)
         self._at(self.now + 0.01, done)

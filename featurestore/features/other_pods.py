@@ -125,8 +125,11 @@ def build_other_pods(
     first_level, switch, second_level = _locate_switches(pod[rows], start, end, level)
 
     def add_up(members: Ints) -> StepFunction:
-        columns = ((start, switch), (switch, end), (first_level, second_level))
-        return StepFunction.from_intervals(*(np.append(one[members], two[members]) for one, two in columns))
+        return StepFunction.from_intervals(
+            np.append(start[members], switch[members]),
+            np.append(switch[members], end[members]),
+            np.append(first_level[members], second_level[members]),
+        )
 
     code_of = to_codes(pa.chunked_array([pa.array(list(busy_usage))]), functions).tolist()
     keys, group = factorize_rows(node[rows], workload[rows])
@@ -138,7 +141,7 @@ def build_other_pods(
     return OtherPods(by_node, in_cluster)
 
 
-def _locate_switches(pod: Ints, start: Ints, end: Ints, level: Floats) -> tuple[Floats, Ints, Floats]:
+def _locate_switches(pod: Ids, start: Ints, end: Ints, level: Floats) -> tuple[Floats, Ints, Floats]:
     """Split each window into two parts, and return the first level, the time of the switch and the second level.
 
     If a window's level lies between those of its neighbours, the pod probably switched from one to the other inside

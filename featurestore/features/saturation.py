@@ -68,7 +68,8 @@ class NodeCapacity:
         spread = np.sqrt(np.bincount(node, running * share**2)) + 1e-9
         z = excess / spread
         mean_excess = excess * special.ndtr(z) + spread * np.exp(-0.5 * z**2) / np.sqrt(2 * np.pi)
-        return np.expm1(self.response * np.log1p(mean_excess))
+        slowdown: Floats = np.expm1(self.response * np.log1p(mean_excess))
+        return slowdown
 
 
 @dataclass(frozen=True, slots=True)

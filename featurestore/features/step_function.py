@@ -50,7 +50,8 @@ class StepFunction:
     def integral(self, time: Ints) -> Ints:
         """Return the integral up to each time, in microseconds times an arbitrary constant."""
         step = np.maximum(np.searchsorted(self.times, time, side="right") - 1, 0)
-        return self._integral_at_steps[step] + self.units[step] * np.maximum(time - self.times[step], 0)
+        integral: Ints = self._integral_at_steps[step] + self.units[step] * np.maximum(time - self.times[step], 0)
+        return integral
 
     @cached_property
     def _integral_at_steps(self) -> Ints:
@@ -59,7 +60,8 @@ class StepFunction:
     def mean(self, start: Ints, end: Ints) -> Floats:
         """Return the mean over each interval, or 0 for an empty one."""
         at_start, at_end = np.split(self.integral(np.concatenate([start, end])), 2)
-        return (at_end - at_start) / (np.maximum(end - start, 1) * _RESOLUTION)
+        mean: Floats = (at_end - at_start) / (np.maximum(end - start, 1) * _RESOLUTION)
+        return mean
 
     def standard_deviation(self, since: int, until: int) -> float:
         """Return the standard deviation over one interval."""

@@ -90,7 +90,8 @@ def _fit_effects(victim: Ints, aggressor: Ints, estimate: Floats, weight: Floats
     def fit_side(codes: Ints, other: Floats) -> Floats:
         slope = np.maximum(1.0 + product * other, 0.1)
         score = np.bincount(codes, weight * slope * (estimate - mean - other), n_functions)
-        return score / (np.bincount(codes, weight * slope**2, n_functions) + ridge)
+        effect: Floats = score / (np.bincount(codes, weight * slope**2, n_functions) + ridge)
+        return effect
 
     for _ in range(_ITERATIONS):
         row = fit_side(victim, column[aggressor])

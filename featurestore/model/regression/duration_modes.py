@@ -36,7 +36,8 @@ class Density:
     def __call__(self, x: Floats) -> Floats:
         """Return the density at the nearest points, for an array of any shape."""
         index = np.rint((x - self.points[0]) * (_BINS_PER_BANDWIDTH / self.bandwidth)).astype(np.int64)
-        return self.values.take(index, mode="clip")
+        density: Floats = self.values.take(index, mode="clip")
+        return density
 
 
 def estimate_density(residual: Floats, weight: Floats | None = None) -> Density:

@@ -88,7 +88,8 @@ def _estimate_coverage(entries: csc_array, exposure: Floats, end_counts: Floats)
     highest = np.minimum(exposure, 1.0)
     gap, missing = highest + np.expm1(-exposure), highest - np.minimum(end_counts, 1.0)
     weight = np.bincount(column, gap * missing) / (np.bincount(column, gap**2) + 1.0)
-    return np.maximum(highest - np.clip(weight, 0.0, 1.0)[column] * gap, 1e-12)
+    covered: Floats = np.maximum(highest - np.clip(weight, 0.0, 1.0)[column] * gap, 1e-12)
+    return covered
 
 
 def _has_outliers(residual: Floats) -> bool:
@@ -139,7 +140,8 @@ class _Search:
                 self.residual[rows], total[rows] + self.added[part], at_end[rows] + self.added_at_end[part]
             )
             log_joint[index] = np.log1p(_SHARES * (with_it[..., None] - 1.0)).sum(axis=0) - without[rows].sum(axis=0)
-        return log_joint + _LOG_PRIOR + special.log_softmax(without.sum(axis=0)) + np.log(len(_SHARES))
+        weighted: Floats = log_joint + _LOG_PRIOR + special.log_softmax(without.sum(axis=0)) + np.log(len(_SHARES))
+        return weighted
 
     def _sum_terms(self, selected: dict[int, int]) -> tuple[Floats, Floats]:
         """Return 1 + G and 1 + N of every activation."""
@@ -169,4 +171,5 @@ def _p95_shifts(residual: Floats) -> Floats:
     unaffected = np.interp(quantiles[190] + shifts, quantiles, levels)
     affected = np.interp(quantiles[190] + shifts - np.log1p(_SLOWDOWNS)[:, None], quantiles, levels)
     below = unaffected + _SHARES[:, None] * (affected[:, None, :] - unaffected)
-    return shifts[np.minimum((below < 0.95).sum(axis=2), len(shifts) - 1)]
+    p95_shifts: Floats = shifts[np.minimum((below < 0.95).sum(axis=2), len(shifts) - 1)]
+    return p95_shifts
