@@ -214,10 +214,13 @@ def classify_pairs(
     pair_prior = np.where(has_enough_data, pair_prior, unseen_prior)
     tail, cautious_tail = _weigh_tail_effects(posterior.corrected_fits, pairs)
     summary = np.array(summarize_posterior(mixture, estimate, error, pair_prior, options.interval, tail[:, :3]))
-    rows = np.flatnonzero(cautious_tail[:, 0] > 0.01)
+    # The error scale is fitted mostly to harmless pairs, whose errors are smaller than those of interfering ones.
+    rows = np.flatnonzero(np.isfinite(estimate) & (np.maximum(summary[0], cautious_tail[:, 0]) > 0.01))
+    unscaled = replace(mixture, error_scale=max(mixture.error_scale, 1.0))
     cautious = summarize_posterior(
-        mixture, estimate[rows], error[rows], pair_prior[rows], options.interval, cautious_tail[rows, :3]
+        unscaled, estimate[rows], error[rows], pair_prior[rows], options.interval, cautious_tail[rows, :3]
     )
+    summary[2, rows] = np.minimum(summary[2, rows], cautious[2])
     summary[3, rows] = np.maximum(summary[3, rows], cautious[3])
     if prior is not None:
         _predict_unmeasured(summary, pairs, estimate, mixture, pair_prior, options)
