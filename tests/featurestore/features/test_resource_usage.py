@@ -174,7 +174,7 @@ def test_all_attribution_methods():
     placements = make_placements(("p1", "n1", "f", 0, None), ("p2", "n2", "f", 0, None), ("q", "n1", "g", 0, 50, 2.0))
     busy = make_samples(("p1", "cpu_cores", 20, 0.0), ("p2", "cpu_cores", 20, 0.8), ("q", "cpu_cores", 20, 0.1))
     activations = make_activations(
-        ("f", 11, 19), ("f", 31, 39), ("g", 12, 13), ("h", 12, 13), ("h", 12, 13), ("h", 12, 13), ("s", 10, 20),
+        ("f", 11, 19), ("f", 7231, 7239), ("g", 12, 13), ("h", 12, 13), ("h", 12, 13), ("h", 12, 13), ("s", 10, 20),
         node=[None, None, None, None, "n9", None, None], pod=[None, None, None, None, None, "q", None],
         composite=[False] * 6 + [True],
     )  # fmt: skip
