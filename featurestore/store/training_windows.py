@@ -208,10 +208,11 @@ def read_activations(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.
     SELECT {_TRAINING_COLUMNS} FROM activations WHERE cluster = $cluster AND "start" >= $since AND "start" < $until
     """
     if activation_context.has_logged_pods(con, cluster):
+        # The join has only an equality, because further conditions would turn it into a nested loop.
+        applies = "a.node IS NULL AND l.node IS NOT NULL AND coalesce(l.function, a.function) = a.function"
         query = f"""
-        SELECT a.* REPLACE (coalesce(a.node, l.node) AS node, coalesce(a.pod, l.pod) AS pod)
-        FROM ({query}) AS a LEFT JOIN (FROM {activation_context.LOGGED_PODS} WHERE node IS NOT NULL) AS l
-            ON l.activation_id = a.activation_id AND coalesce(l.function, a.function) = a.function AND a.node IS NULL
+        SELECT a.* REPLACE (if({applies}, l.node, a.node) AS node, if({applies}, l.pod, a.pod) AS pod)
+        FROM ({query}) AS a LEFT JOIN {activation_context.LOGGED_PODS} AS l USING (activation_id)
         """
     activations = query_arrow(con, query, {"cluster": cluster, "since": span.since, "until": span.until})
     if regions.has_regions(con, cluster):
