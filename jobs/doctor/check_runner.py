@@ -269,6 +269,9 @@ def _check_prometheus(
         yield from endpoint_checks.check_clock(cluster.name, "prometheus", reading, settings.learn.skew)
         step = settings.schedule.step
         yield from endpoint_checks.check_scrape_interval(cluster.name, client, step, now)
+        if client.instant(f"count(up) unless count(up offset {int(step.total_seconds())}s)", now):
+            # Samples are taken at multiples of the step, and a new Prometheus may not have reached one yet.
+            step = min(step, timedelta(minutes=1))
         window = Window(now - 3 * step, now)
         addresses = _node_addresses(settings.store, cluster.name)
         common: _UsageOptions = {"step": step, "queries": source_settings.queries, "match": source_settings.match}
