@@ -7,8 +7,9 @@ colouring, which is NP-hard, but the greedy pass solves ordinary jobs. Before th
 available nodes than neighbours are removed, because they can always be placed last.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from rules.hosts.model import Pool
@@ -16,21 +17,30 @@ from rules.hosts.node_bitsets import NodeSet, iter_nodes
 from rules.hosts.placement_units import Unit
 
 
-def place_greedily(units: Sequence[Unit], pools: Mapping[str, Sequence[int]], exclusive: Sequence[str]) -> bool:
-    """Try to give each group of co-located PEs a node, most constrained first, and return whether that worked.
-
-    False does not prove that no placement exists.
+def place_greedily(
+    units: Sequence[Unit],
+    allowed: Mapping[int, NodeSet],
+    fixed: Mapping[int, int] | None = None,
+    *,
+    spread: bool = False,
+) -> dict[int, int] | None:
+    """Try to give each group of co-located PEs a node, most constrained first.
 
     Args:
         units: The groups of processing elements (PEs, one pod each) that must share a node.
-        pools: The nodes chosen for each host pool that has a fixed number of nodes.
-        exclusive: Names of the pools that non-members may not use.
+        allowed: The nodes that each unit may use, by unit number.
+        fixed: Nodes that some of the units must get.
+        spread: Choose the node with the fewest pods instead of the first one.
+
+    Returns:
+        The node of each unit, or None. None does not prove that no placement exists.
     """
-    pool_sets = {name: sum(1 << node for node in nodes) for name, nodes in pools.items()}
-    allowed = {unit.number: _allowed_nodes(unit, pools, pool_sets, exclusive) for unit in units}
+    allowed = {**allowed, **{number: 1 << node for number, node in (fixed or {}).items()}}
     degree = {unit.number: len(unit.exlocations) + len(units) * bool(unit.isolated) for unit in units}
     order = sorted(units, key=lambda unit: (allowed[unit.number].bit_count(), -degree[unit.number], unit.number))
     nodes_by_token: dict[str, NodeSet] = {}
+    placement: dict[int, int] = {}
+    pod_counts: Counter[int] = Counter()
     used = isolated = 0
     for unit in order:
         blocked = used if unit.isolated else isolated
@@ -38,14 +48,30 @@ def place_greedily(units: Sequence[Unit], pools: Mapping[str, Sequence[int]], ex
             blocked |= nodes_by_token.get(token, 0)
         free = allowed[unit.number] & ~blocked
         if not free:
-            return False
-        node = free & -free
-        used |= node
+            return None
+        node = min(iter_nodes(free), key=pod_counts.__getitem__) if spread else next(iter_nodes(free))
+        placement[unit.number] = node
+        pod_counts[node] += len(unit.pes)
+        used |= 1 << node
         if unit.isolated:
-            isolated |= node
+            isolated |= 1 << node
         for token in unit.exlocations:
-            nodes_by_token[token] = nodes_by_token.get(token, 0) | node
-    return True
+            nodes_by_token[token] = nodes_by_token.get(token, 0) | 1 << node
+    return placement
+
+
+def allowed_nodes(
+    units: Sequence[Unit], pools: Mapping[str, Sequence[int]], exclusive: Sequence[str]
+) -> dict[int, NodeSet]:
+    """Return the nodes that each unit may use, by unit number, once the host pools have their nodes.
+
+    Args:
+        units: The groups of processing elements (PEs, one pod each) that must share a node.
+        pools: The nodes chosen for each host pool that has a fixed number of nodes.
+        exclusive: Names of the pools that non-members may not use.
+    """
+    pool_sets = {name: sum(1 << node for node in nodes) for name, nodes in pools.items()}
+    return {unit.number: _allowed_nodes(unit, pools, pool_sets, exclusive) for unit in units}
 
 
 def _allowed_nodes(
@@ -137,7 +163,7 @@ def solve_exactly(units: Sequence[Unit], slots: PoolSlots, solve: Solver) -> Map
 
     Returns the nodes of each pool, "impossible" if there is no solution, or "undecided" after a timeout.
     """
-    hard = _hard_units(units, slots)
+    hard = hard_units(units, slots)
     first_variable: dict[str, int] = {}
     domains: list[NodeSet] = []
     preferred = []
@@ -167,6 +193,43 @@ def solve_exactly(units: Sequence[Unit], slots: PoolSlots, solve: Solver) -> Map
     if isinstance(solution, str):
         return solution
     return {name: tuple(solution[index] for index in variables) for name, variables in pool_variables.items()}
+
+
+def find_placement(
+    units: Sequence[Unit], allowed: Mapping[int, NodeSet], current: Mapping[int, int], solve: Solver
+) -> dict[int, int] | None:
+    """Return a node for each unit, or None if there is no placement or the solver runs out of time.
+
+    Args:
+        units: The groups of processing elements (PEs, one pod each) that must share a node.
+        allowed: The nodes that each unit may use, by unit number.
+        current: The nodes on which units already run. As many as possible stay there.
+        solve: Exact solver, called only if the greedy search fails.
+    """
+    current = {number: node for number, node in current.items() if allowed[number] >> node & 1}
+    placement = place_greedily(units, allowed, current, spread=True) or place_greedily(units, allowed, current)
+    if placement is not None:
+        return placement
+    narrowed = [replace(unit, nodes=allowed[unit.number], pools=(), slots=()) for unit in units]
+    easy = _easy_units(narrowed, PoolSlots((), {}, {}), keep=current)
+    hard = [unit for unit in narrowed if unit.number not in easy]
+    variable = {unit.number: position for position, unit in enumerate(hard)}
+    solution = solve(
+        Problem(
+            domains=tuple(unit.nodes for unit in hard),
+            different=tuple(_all_different_groups(hard, variable, (), {})),
+            equal=(),
+            one_of=(),
+            preferred=tuple((variable[number], node) for number, node in current.items()),
+        )
+    )
+    if isinstance(solution, str):
+        return place_greedily(units, allowed)
+    placement, rivals = dict(zip(variable, solution, strict=True)), separation_sets(units)
+    for number in reversed(easy):
+        occupied = {placement[rival] for rival in iter_nodes(rivals[number]) if rival in placement}
+        placement[number] = next(node for node in iter_nodes(allowed[number]) if node not in occupied)
+    return placement
 
 
 def _all_different_groups(
@@ -202,24 +265,30 @@ def _all_different_groups(
             yield from ((other, variable[unit.number]) for other in isolated)
 
 
-def _hard_units(units: Sequence[Unit], slots: PoolSlots) -> list[Unit]:
-    """Return the groups of PEs that the solver must place.
+def hard_units(units: Sequence[Unit], slots: PoolSlots) -> list[Unit]:
+    """Return the groups of PEs that the solver must place. The others find a node whatever it chooses."""
+    easy = _easy_units(units, slots)
+    return [unit for unit in units if unit.number not in easy]
 
-    A group with more available nodes than groups to avoid can always be placed last, so it is removed. This repeats
-    until no more can be removed.
+
+def _easy_units(units: Sequence[Unit], slots: PoolSlots, keep: Container[int] = ()) -> dict[int, None]:
+    """Return the numbers of the units that can be placed last, in the order of their removal.
+
+    A unit with more available nodes than units to avoid can always be placed last, so it is removed, unless it is in
+    `keep`. This repeats until no more can be removed.
     """
-    neighbours = _separation_graph(units)
-    available = {unit.number: _min_available_nodes(unit, slots) for unit in units}
-    degrees = {unit.number: len(neighbours[unit.number]) for unit in units}
+    neighbours = separation_sets(units)
+    available = {unit.number: 0 if unit.number in keep else _min_available_nodes(unit, slots) for unit in units}
+    degrees = {unit.number: neighbours[unit.number].bit_count() for unit in units}
     stack = [number for number, degree in degrees.items() if available[number] > degree]
-    removed = set(stack)
+    removed = dict.fromkeys(stack)
     while stack:
-        for other in neighbours[stack.pop()]:
+        for other in iter_nodes(neighbours[stack.pop()]):
             degrees[other] -= 1
             if other not in removed and available[other] > degrees[other]:
-                removed.add(other)
+                removed[other] = None
                 stack.append(other)
-    return [unit for unit in units if unit.number not in removed]
+    return removed
 
 
 def _min_available_nodes(unit: Unit, slots: PoolSlots) -> int:
@@ -233,18 +302,18 @@ def _min_available_nodes(unit: Unit, slots: PoolSlots) -> int:
     return unit.nodes.bit_count() - sum(sizes[pool.name] for pool in slots.pools if pool.exclusive)
 
 
-def _separation_graph(units: Sequence[Unit]) -> dict[int, set[int]]:
-    """Return, for each group of co-located PEs, the groups that must be on a different node."""
-    members: dict[str, set[int]] = {}
+def separation_sets(units: Sequence[Unit]) -> dict[int, int]:
+    """Return, by unit number, the units that must be on a different node, as a bit set of their numbers."""
+    members: dict[str, int] = {}
     for unit in units:
         for token in unit.exlocations:
-            members.setdefault(token, set()).add(unit.number)
-    isolated = {unit.number for unit in units if unit.isolated}
-    all_units = {unit.number for unit in units}
+            members[token] = members.get(token, 0) | 1 << unit.number
+    isolated = sum(1 << unit.number for unit in units if unit.isolated)
+    all_units = sum(1 << unit.number for unit in units)
     graph = {}
     for unit in units:
-        neighbours = set(isolated) if not unit.isolated else set(all_units)
+        neighbours = all_units if unit.isolated else isolated
         for token in unit.exlocations:
             neighbours |= members[token]
-        graph[unit.number] = neighbours - {unit.number}
+        graph[unit.number] = neighbours & ~(1 << unit.number)
     return graph

@@ -3,13 +3,13 @@
 All conflicts are collected, so that the user can fix them in one pass.
 """
 
-from collections import Counter
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from rules.hosts.assignment_search import match_distinct_nodes
 from rules.hosts.job_parser import DEFAULT_POOL
 from rules.hosts.model import Conflict, ConflictKind, Host, Job, Operator, Pe, PeId, Pool, describe_pes, make_conflict
-from rules.hosts.node_bitsets import Cluster, NodeSet
+from rules.hosts.node_bitsets import Cluster, NodeSet, iter_nodes
 from rules.hosts.placement_units import ResolvedHost, Unit, allowed_by_other_jobs, resolve_host
 from rules.view.labels import is_valid_label_value
 
@@ -236,16 +236,49 @@ def restrict_by_other_jobs(
     place. `pod_labels` holds the labels of each PE's pod.
     """
     for unit in units:
-        remaining = unit.nodes & (allowed_by_other_jobs(job, cluster, unit) if job.token_scope else cluster.all_nodes)
+        remaining = unit.nodes
         for pe in unit.pes:
-            template_labels = (pe.template.get("metadata") or {}).get("labels") or {}
-            remaining &= ~cluster.blocked_by_anti_affinity(job.namespace, {**template_labels, **pod_labels[pe.id]})
+            remaining &= allowed_by_other_jobs(job, cluster, unit, pe, pod_labels[pe.id])
         if unit.nodes and not remaining:
             tokens = (*unit.exlocations, *unit.tokens, *unit.isolated)
             kind: ConflictKind = "exlocation-exceeds-nodes" if unit.exlocations else "infeasible"
             message = f"{describe_pes(unit.pes)}: pods of other jobs rule out every node for {', '.join(tokens)}"
             yield make_conflict(kind, unit.pes, tokens, message)
         unit.nodes = remaining
+
+
+def restrict_by_size(cluster: Cluster, units: Sequence[Unit]) -> Iterator[Conflict]:
+    """Remove the nodes that are too small for a unit's pods, and yield a conflict if a unit has none left.
+
+    Requests are compared with allocatable resources, whatever else runs on the nodes. The units are modified
+    in place.
+    """
+    for unit in units:
+        for resource, amount in _sum_requests(unit.pes).items():
+            remaining = unit.nodes & cluster.with_allocatable(resource, amount)
+            if unit.nodes and not remaining:
+                message = f"{describe_pes(unit.pes)}: no eligible node has enough allocatable {resource}"
+                yield make_conflict("node-unusable", unit.pes, unit.tokens, message)
+            unit.nodes = remaining
+
+
+def total_size_conflicts(cluster: Cluster, units: Sequence[Unit]) -> Iterator[Conflict]:
+    """Yield a conflict for each resource of which the pods request more than all their nodes can allocate."""
+    usable: NodeSet = 0
+    for unit in units:
+        usable |= unit.nodes
+    for resource, amount in _sum_requests(pe for unit in units for pe in unit.pes).items():
+        if amount > sum(cluster.allocatable(node, resource) for node in iter_nodes(usable)):
+            message = f"the job requests more {resource} than its {usable.bit_count()} eligible nodes have together"
+            yield make_conflict("infeasible", (), (), message)
+
+
+def _sum_requests(pes: Iterable[Pe]) -> Mapping[str, float]:
+    total: defaultdict[str, float] = defaultdict(float)
+    for pe in pes:
+        for resource, amount in {**pe.requests, "pods": 1.0}.items():
+            total[resource] += amount
+    return total
 
 
 def shared_host_conflicts(cluster: Cluster, units: Sequence[Unit]) -> Iterator[Conflict]:
@@ -340,17 +373,3 @@ def _oversubscribed(job: Job, members: Sequence[Unit]) -> Iterator[tuple[list[Un
         inside = [unit for unit in members if pool.name in unit.pools]
         if pool.size is not None and pool.sized and len(inside) > pool.size:
             yield inside, pool.size
-
-
-def involved_pes(units: Sequence[Unit], tokens: Sequence[str], isolated: Sequence[str]) -> list[Pe]:
-    """Return the processing elements (a stream job's pods) that have one of the given separation constraints.
-
-    A constraint is a `hostExlocation` token, which pods that must run apart share, or the name of a stream operator
-    that requires a node of its own.
-    """
-    return [
-        pe
-        for unit in units
-        for pe in unit.pes
-        if set(pe.exlocations) & set(tokens) or set(pe.isolated) & set(isolated)
-    ]

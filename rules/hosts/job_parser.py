@@ -1,12 +1,14 @@
 """Parse and validate a job document (decoded YAML or JSON)."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 import msgspec
 
 from pipeline.errors import BadInput
+from pipeline.objects import pod_from_mapping
 from rules.framework.pod_schema import validate_pod_schema
 from rules.hosts import label_keys, spl_clauses, spl_program
 from rules.hosts.model import Job, Operator, Pe, PeId, Pool
@@ -82,12 +84,25 @@ def parse_job(document: object, source: str) -> Job:
     return Job(
         name=parsed.job,
         namespace=parsed.namespace,
-        pes=pes,
+        pes=tuple(_with_requests(source, pes)),
         pools=pools,
         token_scope=parsed.scope == "token",
         prefer_colocation=parsed.colocation == "preferred",
         fused=parsed.pes is None,
     )
+
+
+def _with_requests(source: str, pes: tuple[Pe, ...]) -> Iterator[Pe]:
+    """Add the resource requests of its template to each PE. A template that several PEs share is parsed once."""
+    requests: dict[int, Mapping[str, float]] = {}
+    for index, pe in enumerate(pes):
+        if id(pe.template) not in requests:
+            try:
+                pod = pod_from_mapping({"metadata": {"name": str(pe.id)}, "spec": pe.template.get("spec") or {}})
+            except BadInput as error:
+                raise BadInput(f"{source}: pes[{index}].template: {error}") from None
+            requests[id(pe.template)] = pod.requests
+        yield replace(pe, requests=requests[id(pe.template)])
 
 
 def _check_choice(source: str, field: str, value: str, values: tuple[str, ...]) -> None:

@@ -22,6 +22,12 @@ ConflictKind = Literal[
     "duplicate-host",
     "infeasible",
     "undecided",
+    # Only `colocate streams submit` reports the following kinds.
+    "invalid-pe",
+    "invalid-region",
+    "name-in-use",
+    "node-changes-not-allowed",
+    "rejected-by-api-server",
 ]
 
 
@@ -87,17 +93,24 @@ class Pool:
         """Whether this host pool asks for a fixed number of nodes (`size`), which the planner must choose."""
         return self.size is not None and not self.hosts
 
+    @property
+    def description(self) -> str:
+        """The pool's name and tags for messages and tables, such as `pool Fast (tags ib, blue)`."""
+        return f"pool {self.name} (tags {', '.join(self.tags)})" if self.tags else f"pool {self.name}"
+
 
 @dataclass(frozen=True, slots=True)
 class Pe:
     """A processing element, which runs as one pod and has the constraints of all its operators.
 
-    `template` is the pod (`metadata` and `spec`) that the constraints are merged into.
+    `template` is the pod (`metadata` and `spec`) that the constraints are merged into. `requests` holds its
+    resource requests, as the scheduler computes them.
     """
 
     id: PeId
     operators: tuple[Operator, ...]
     template: Mapping[str, Any] = field(default_factory=dict)
+    requests: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def colocations(self) -> tuple[str, ...]:

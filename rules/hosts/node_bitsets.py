@@ -1,6 +1,7 @@
 """A cluster's nodes as bit sets, with queries by name, address, tag, usability and the pods of other jobs."""
 
 import ipaddress
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -78,15 +79,21 @@ class Cluster:
         self.names = tuple(node.name for node in self.records)
         self.index = {name: position for position, name in enumerate(self.names)}
         self.all_nodes = (1 << len(self.names)) - 1
-        self.other_pods = [
-            pod for pod in pods if (pod.job, pod.namespace) != (job, namespace) and pod.node in self.index
-        ]
+        bound = [pod for pod in pods if pod.node in self.index]
+        self.other_pods = [pod for pod in bound if (pod.job, pod.namespace) != (job, namespace)]
+        #: The node of each of the job's own bound pods, by the value of its PE label.
+        self.current_nodes = {
+            pod.labels.get(label_keys.PE_LABEL, ""): self.index[pod.node]
+            for pod in bound
+            if (pod.job, pod.namespace) == (job, namespace)
+        }
         self._columns: Nodes = index_nodes([_without_job_taint(node, job) for node in self.records], {})
         self._addresses: dict[object, int] = {}
         for host in nodes:  # If nodes share an address, the first one listed wins.
             for text in host.addresses:
                 self._addresses.setdefault(parse_address(text), self.index[host.node.name])
         self._usable: dict[bytes, NodeSet] = {}
+        self._large_enough: dict[tuple[str, float], NodeSet] = {}
         self._busy = self._to_set(pod.node for pod in self.other_pods)
         exclusive = [node.name for node in self.records if _is_exclusive_to_other(node, job)]
         in_other_pool = [node.name for node in self.records if _is_in_other_pool(node, job)]
@@ -118,6 +125,21 @@ class Cluster:
             fitting = to_node_set(selected & required_mask(self._columns, affinity))
             self._usable[key] = fitting & self.schedulable_with(tuple(spec.get("tolerations") or ()))
         return self._usable[key]
+
+    def allocatable(self, index: int, resource: str) -> float:
+        """Return how much of a resource a node offers to pods, with a margin for rounding errors in sums.
+
+        A node that reports nothing at all, as in a hand-written file, has no limit. Nor has an unreported pod count.
+        """
+        amounts = self.records[index].allocatable
+        return amounts.get(resource, 0.0 if amounts and resource != "pods" else math.inf) * (1 + 1e-12)
+
+    def with_allocatable(self, resource: str, amount: float) -> NodeSet:
+        """Return the nodes that offer at least this amount of a resource to pods."""
+        if (resource, amount) not in self._large_enough:
+            fitting = (index for index in range(len(self.names)) if self.allocatable(index, resource) >= amount)
+            self._large_enough[resource, amount] = sum(1 << index for index in fitting)
+        return self._large_enough[resource, amount]
 
     def schedulable_with(self, tolerations: Tolerations) -> NodeSet:
         """Return the Ready nodes whose cordon and taints, if any, are tolerated."""

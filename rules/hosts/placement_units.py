@@ -141,17 +141,20 @@ def sized_pools(job: Job) -> list[Pool]:
     return sorted((pool for pool in job.pools.values() if pool.sized), key=lambda pool: not pool.exclusive)
 
 
-def allowed_by_other_jobs(job: Job, cluster: Cluster, unit: Unit) -> NodeSet:
-    """Return the nodes on which a group of PEs meets its constraints towards the pods of other jobs."""
-    nodes = cluster.all_nodes
-    for token in unit.exlocations:
+def allowed_by_other_jobs(job: Job, cluster: Cluster, unit: Unit, pe: Pe, labels: Mapping[str, str]) -> NodeSet:
+    """Return the nodes that the pods of other jobs leave to one PE of a unit. `labels` are its placement labels."""
+    template_labels = (pe.template.get("metadata") or {}).get("labels") or {}
+    nodes = cluster.all_nodes & ~cluster.blocked_by_anti_affinity(job.namespace, {**template_labels, **labels})
+    if not job.token_scope:
+        return nodes
+    for token in pe.exlocations:
         nodes &= ~cluster.running_pods_with(job.namespace, label_keys.exlocation_key(token), token)
-    for name in unit.isolated:
+    for name in pe.isolated:
         nodes &= ~cluster.running_pods_with(
             job.namespace, label_keys.isolation_key(name), label_keys.isolation_value(name)
         )
     if not job.prefer_colocation and not unit.needs_group_label:
-        for token in unit.tokens:
+        for token in pe.colocations:
             nodes &= (
                 cluster.running_pods_with(job.namespace, label_keys.colocation_key(token), token) or cluster.all_nodes
             )

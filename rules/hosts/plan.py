@@ -4,30 +4,45 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from pipeline.records import Node
-from rules.framework.advice import Json
+from rules.framework.advice import Json, RequiredNodeTerm
 from rules.hosts import conflicts
-from rules.hosts.assignment_search import PoolSlots, Solver, place_greedily, solve_exactly
-from rules.hosts.label_keys import EXCLUSIVE_TAINT, MEMBER_PREFIX, member_key
-from rules.hosts.model import Conflict, Job, Pe, PeId, describe_pes, make_conflict
+from rules.hosts.assignment_search import PoolSlots, Solver, allowed_nodes, hard_units, place_greedily, solve_exactly
+from rules.hosts.infeasible_core import explain_infeasible
+from rules.hosts.label_keys import EXCLUSIVE_TAINT, MEMBER_PREFIX, PE_LABEL, member_key
+from rules.hosts.model import Conflict, Job, PeId, make_conflict
 from rules.hosts.node_bitsets import Cluster
 from rules.hosts.placement_units import Unit, build_units, pes_by_pool, sized_pools
-from rules.hosts.pod_manifests import build_pod_labels, build_pod_rules
+from rules.hosts.pod_manifests import build_pod_labels, build_pod_rules, build_steering_terms
 from rules.hosts.pod_rules import PodRules
 from rules.hosts.pools import PoolMembers, choose_members, members_from_labels, normalize_order, pool_candidates
+from rules.hosts.steering import steer_units
 
-#: Above this many tokens and isolated operators, all are reported instead of a minimal conflicting set.
-_MAX_CAUSES_TO_MINIMIZE = 40
 #: Conflict kinds that do not imply that a PE has no eligible node.
 _TOKEN_CONFLICTS = ("illegal-token", "colocated-and-exlocated", "isolation-and-colocation")
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The placement of a stream job: the nodes chosen for each host pool, and the rules of each PE's pod."""
+    """The placement of a stream job.
+
+    Attributes:
+        job: The job.
+        pools: The nodes chosen for each host pool that has a size.
+        rules: The labels, tolerations and affinity of each PE's pod.
+        steering: The node affinity in `rules` that only keeps the scheduler out of dead ends, by PE.
+        misplaced: The PEs whose pods are bound to a node that this plan does not allow them.
+    """
 
     job: Job
     pools: Mapping[str, tuple[str, ...]]
     rules: Mapping[PeId, PodRules]
+    steering: Mapping[PeId, RequiredNodeTerm] = field(default_factory=dict)
+    misplaced: frozenset[PeId] = frozenset()
+
+    def without_steering(self, pe: PeId) -> PodRules:
+        """Return the rules that follow from a PE's own constraints, whichever placement was chosen."""
+        rules = self.rules[pe]
+        return replace(rules, needs=rules.needs[:-1]) if pe in self.steering else rules
 
     @property
     def creation_order(self) -> list[PeId]:
@@ -65,22 +80,45 @@ def plan_job(job: Job, cluster: Cluster, solve: Solver, previous: PoolMembers | 
     units = build_units(job, cluster, hosts_by_pe)
     pod_labels = build_pod_labels(job, units)
     problems += conflicts.restrict_by_other_jobs(job, cluster, units, pod_labels)
+    problems += conflicts.restrict_by_size(cluster, units)
     unplaceable = {pe for problem in problems if problem.conflict not in _TOKEN_CONFLICTS for pe in problem.pes}
     for unit in units:
         problems += conflicts.unit_conflicts(job, unit, unplaceable)
     placeable = [unit for unit in units if unit.nodes]
     problems += conflicts.shared_host_conflicts(cluster, placeable)
     problems += conflicts.node_count_conflicts(job, placeable, problems)
+    too_large = tuple(conflicts.total_size_conflicts(cluster, placeable))
     if problems:
-        return Rejection(tuple(dict.fromkeys(problems)))
+        return Rejection((*dict.fromkeys(problems), *too_large))
     chosen = _assign_pools(
         job, cluster, {pool.name: candidates[pool.name] for pool in sized_pools(job)}, previous, units, solve
     )
     if isinstance(chosen, Rejection):
-        return chosen
-    members = normalize_order(job, chosen).items()
-    names = {name: tuple(cluster.names[node] for node in nodes) for name, nodes in members}
-    return Plan(job, names, build_pod_rules(job, cluster, units, pod_labels))
+        return Rejection((*chosen.conflicts, *too_large))
+    if too_large:
+        return Rejection(too_large)
+    members = normalize_order(job, chosen)
+    current = {
+        unit.number: node
+        for unit in units
+        for pe in unit.pes
+        if (node := cluster.current_nodes.get(pod_labels[pe.id][PE_LABEL])) is not None
+    }
+    steering = steer_units(units, allowed_nodes(units, members, _exclusive_pools(job)), current, solve)
+    if steering is None:
+        return _undecided(units)
+    names = {name: tuple(cluster.names[node] for node in nodes) for name, nodes in members.items()}
+    misplaced = frozenset(
+        pe.id
+        for unit in units
+        for pe in unit.pes
+        if (node := cluster.current_nodes.get(pod_labels[pe.id][PE_LABEL])) is not None
+        and not steering.after[unit.number] >> node & 1
+    )
+    steering_terms = build_steering_terms(job, cluster, units, pod_labels, steering)
+    rules = build_pod_rules(job, cluster, units, pod_labels)
+    rules |= {pe: replace(rules[pe], needs=(*rules[pe].needs, term)) for pe, term in steering_terms.items()}
+    return Plan(job, names, rules, steering_terms, misplaced)
 
 
 def _assign_pools(
@@ -96,49 +134,26 @@ def _assign_pools(
         job, cluster, candidates, previous if previous is not None else members_from_labels(job, cluster), units
     )
     complete = all(len(preferred[pool.name]) == pool.size for pool in pools)
-    if complete and place_greedily(units, preferred, [pool.name for pool in pools if pool.exclusive]):
+    if complete and place_greedily(units, allowed_nodes(units, preferred, _exclusive_pools(job))) is not None:
         return preferred
     slots = PoolSlots(tuple(pools), candidates, preferred)
     solution = solve_exactly(units, slots, solve)
     if solution == "undecided":
-        message = "the search for a placement reached its time limit"
-        return Rejection((make_conflict("undecided", job.pes, _exlocation_tokens(units), message),))
+        return _undecided(hard_units(units, slots))
     if isinstance(solution, str):
-        return Rejection((_explain_infeasible(job, units, slots, solve),))
+        return Rejection((explain_infeasible(units, slots, solve),))
     return solution
 
 
-def _explain_infeasible(job: Job, units: Sequence[Unit], slots: PoolSlots, solve: Solver) -> Conflict:
-    """Narrow an unplaceable job down to the separation constraints that cause it, and report those."""
-    tokens = _exlocation_tokens(units)
-    isolated = tuple(dict.fromkeys(name for unit in units for name in unit.isolated))
-    for candidate in (*tokens, *isolated) if len(tokens) + len(isolated) <= _MAX_CAUSES_TO_MINIMIZE else ():
-        fewer = (
-            tuple(token for token in tokens if token != candidate),
-            tuple(name for name in isolated if name != candidate),
-        )
-        if solve_exactly(_restrict_constraints(units, *fewer), slots, solve) == "impossible":
-            tokens, isolated = fewer
-    pes: Sequence[Pe] = conflicts.involved_pes(units, tokens, isolated) or job.pes
-    causes = [f'hostExlocation("{token}")' for token in tokens] + [f"hostIsolation of {name}" for name in isolated]
-    causes += [f"pool {pool.name}" for pool in slots.pools]
-    message = f"no placement satisfies all of {', '.join(causes) or 'the hosts'} for {describe_pes(pes)}"
-    return make_conflict("infeasible", pes, tokens, message)
+def _undecided(units: Sequence[Unit]) -> Rejection:
+    pes = [pe for unit in units for pe in unit.pes]
+    tokens = [token for unit in units for token in unit.exlocations]
+    message = "the search for a placement reached its time limit; allow more time with --deadline"
+    return Rejection((make_conflict("undecided", pes, tokens, message),))
 
 
-def _restrict_constraints(units: Sequence[Unit], tokens: Sequence[str], isolated: Sequence[str]) -> list[Unit]:
-    return [
-        replace(
-            unit,
-            exlocations=tuple(name for name in unit.exlocations if name in tokens),
-            isolated=tuple(name for name in unit.isolated if name in isolated),
-        )
-        for unit in units
-    ]
-
-
-def _exlocation_tokens(units: Sequence[Unit]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(token for unit in units for token in unit.exlocations))
+def _exclusive_pools(job: Job) -> list[str]:
+    return [pool.name for pool in sized_pools(job) if pool.exclusive]
 
 
 @dataclass(frozen=True, slots=True)

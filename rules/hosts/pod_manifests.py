@@ -25,9 +25,10 @@ from rules.hosts.label_keys import (
     pod_name,
 )
 from rules.hosts.model import Job, Pe, PeId
-from rules.hosts.node_bitsets import Cluster, iter_nodes, tag_expressions
-from rules.hosts.placement_units import ResolvedHost, Unit
+from rules.hosts.node_bitsets import Cluster, NodeSet, iter_nodes, tag_expressions
+from rules.hosts.placement_units import ResolvedHost, Unit, allowed_by_other_jobs
 from rules.hosts.pod_rules import PodRules
+from rules.hosts.steering import Steering
 from rules.plugins.schedulable import untolerated_taints
 
 _NAME_FIELD: Final = "metadata.name"
@@ -76,6 +77,34 @@ def build_pod_rules(
         for position, pe in enumerate(unit.pes):
             rules[pe.id] = _rules_for_pe(job, cluster, unit, position, labels[pe.id], avoided)
     return {pe.id: rules[pe.id] for pe in job.pes}
+
+
+def build_steering_terms(
+    job: Job, cluster: Cluster, units: Sequence[Unit], labels: Mapping[PeId, Mapping[str, str]], steering: Steering
+) -> dict[PeId, RequiredNodeTerm]:
+    """Return the node affinity of the pods that could otherwise lead the scheduler into a dead end."""
+    terms = {}
+    for unit in units:
+        if any(target.pinned for target in unit.hosts):
+            continue
+        nodes = steering.after[unit.number]
+        for pe in unit.pes:
+            excluded = steering.before[unit.number] & ~nodes
+            if len(unit.pes) > 1:  # The first pod must not choose a node that another pod of the unit cannot use.
+                reachable = cluster.usable(pe.template) & allowed_by_other_jobs(job, cluster, unit, pe, labels[pe.id])
+                excluded |= reachable & unit.host_nodes & ~unit.nodes
+            if excluded:
+                terms[pe.id] = _shorter_term(cluster, nodes, excluded)
+    return terms
+
+
+def _shorter_term(cluster: Cluster, nodes: NodeSet, excluded: NodeSet) -> RequiredNodeTerm:
+    """Name the allowed nodes or the excluded ones, whichever are fewer. A field selector takes only one value."""
+    if nodes.bit_count() <= excluded.bit_count():
+        names = [cluster.names[node] for node in iter_nodes(nodes)]
+        return RequiredNodeTerm(tuple((Expression(_NAME_FIELD, "In", (name,), field=True),) for name in names))
+    names = [cluster.names[node] for node in iter_nodes(excluded)]
+    return RequiredNodeTerm((tuple(Expression(_NAME_FIELD, "NotIn", (name,), field=True) for name in names),))
 
 
 def _rules_for_pe(

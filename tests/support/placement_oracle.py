@@ -101,19 +101,28 @@ def _groups(pes: Sequence[Pe]) -> list[int]:
 
 def schedulable_placements(pods: Sequence[Mapping[str, Any]], nodes: Sequence[HostNode]) -> set[Placement]:
     """Return every placement that results from binding the pods one at a time in any order."""
+    return {state for state in final_states(pods, nodes) if all(state)}
+
+
+def final_states(pods: Sequence[Mapping[str, Any]], nodes: Sequence[HostNode]) -> set[Placement]:
+    """Return every state in which the scheduler can bind no further pod. A dead end has "" for some pod."""
+    final = set()
     start: tuple[str, ...] = ("",) * len(pods)
     seen, stack = {start}, [start]
     while stack:
         state = stack.pop()
+        final.add(state)
         for number, pod in enumerate(pods):
             if state[number]:
                 continue
             for node in nodes:
                 after = (*state[:number], node.node.name, *state[number + 1 :])
-                if after not in seen and _can_bind(pods, number, pod, node, state):
-                    seen.add(after)
-                    stack.append(after)
-    return {state for state in seen if all(state)}
+                if _can_bind(pods, number, pod, node, state):
+                    final.discard(state)
+                    if after not in seen:
+                        seen.add(after)
+                        stack.append(after)
+    return final
 
 
 def _can_bind(pods: Sequence[Any], number: int, pod: Mapping[str, Any], node: HostNode, state: Placement) -> bool:

@@ -75,7 +75,8 @@ def test_case_4_host_isolation_on_sink():
         stream<uint64 num> Work = Functor(Source) { }
         () as Sink = Custom(Work) { config placement: hostIsolation; }
     """
-    source, work, sink = manifests(expect_plan(job(pes=None, spl=spl), hosts("n1", "n2")))
+    # On two nodes, Source and Work could occupy both, so they would be steered.
+    source, work, sink = manifests(expect_plan(job(pes=None, spl=spl), hosts("n1", "n2", "n3")))
     for pod in (source, work):
         assert constraint_labels(pod) == {ISO: "Sink"}
         assert "affinity" not in pod["spec"]

@@ -1,11 +1,12 @@
-"""Property test on small clusters: planning is exact, and the pods allow exactly the valid placements."""
+"""Property test on small clusters: planning is exact, and the scheduler always reaches a valid placement."""
 
 from hypothesis import HealthCheck, event, given, settings
 from hypothesis import strategies as st
 
 from pipeline.records import Taint
 from rules.hosts.plan import Plan, node_actions
-from tests.support.placement_oracle import schedulable_placements, valid_placements
+from rules.hosts.pod_manifests import build_manifest
+from tests.support.placement_oracle import final_states, valid_placements
 from tests.support.stream_jobs import apply_action, host, job, manifests, try_plan
 
 TAG = "streams.ibm.com/hostpool"
@@ -57,7 +58,7 @@ def cluster(drawn):
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(jobs(), nodes)
-def test_planning_is_exact_and_pods_allow_exactly_the_valid_placements(stream_job, drawn):
+def test_planning_is_exact_and_pods_are_steered_only_around_dead_ends(stream_job, drawn):
     cluster_nodes = cluster(drawn)
     result = try_plan(stream_job, cluster_nodes)
     possible = next(valid_placements(stream_job, cluster_nodes), None)
@@ -77,9 +78,13 @@ def test_planning_is_exact_and_pods_allow_exactly_the_valid_placements(stream_jo
         else host_node
         for host_node in cluster_nodes
     ]
-    assert schedulable_placements(manifests(result), prepared) == set(
-        valid_placements(stream_job, cluster_nodes, result.pools)
+    valid = set(valid_placements(stream_job, cluster_nodes, result.pools))
+    unsteered = final_states(
+        [build_manifest(stream_job, pe, result.without_steering(pe.id)) for pe in stream_job.pes], prepared
     )
+    assert {state for state in unsteered if all(state)} == valid
+    assert bool(result.steering) == (unsteered != valid), "pods are steered exactly if there is a dead end"
+    assert final_states(manifests(result), prepared) <= valid
     again = try_plan(stream_job, prepared)
     assert isinstance(again, Plan)
     assert again.pools == result.pools
