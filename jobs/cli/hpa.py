@@ -20,11 +20,24 @@ from pipeline.errors import BadInput
 if TYPE_CHECKING:
     from rules.hpa.cluster_placement import PlacementResult
     from rules.hpa.fleet_capacity import Fleet
+    from rules.hpa.model import Intents
     from rules.hpa.requirement_merging import ConsumerRequirement, Workload
 
 hpa = typer.Typer(no_args_is_help=True, help="Place applications by their hardware intents.")
 
-Files = Annotated[list[Path], typer.Option("--file", "-f", help="hardware intents, YAML or JSON")]
+Files = Annotated[
+    list[Path] | None,
+    typer.Option("--file", "-f", help="hardware intents, YAML or JSON; default: the intents posted over REST"),
+]
+Url = Annotated[
+    str | None, typer.Option("--url", help="read the posted intents from this server; default: the local store")
+]
+TokenFile = Annotated[Path | None, typer.Option("--token-file", help="file with the bearer token for --url")]
+CaFile = Annotated[Path | None, typer.Option("--ca-file", help="certificate authority of the server at --url")]
+Apps = Annotated[list[str] | None, typer.Option("--app", help="only this application's intents; may be repeated")]
+GroupName = Annotated[
+    str | None, typer.Option("--group", help="only this deployment intent group, by its name or its API path")
+]
 
 
 class MultiFileCommand(TyperCommand):
@@ -63,7 +76,12 @@ def register(app: typer.Typer) -> None:
 
 def place(
     context: typer.Context,
-    files: Files,
+    files: Files = None,
+    url: Url = None,
+    token_file: TokenFile = None,
+    ca_file: CaFile = None,
+    apps: Apps = None,
+    group: GroupName = None,
     nodes: Annotated[
         list[Path] | None,
         typer.Option("--nodes", help="file of Nodes and Pods, one per --cluster; default: the snapshot"),
@@ -82,7 +100,7 @@ def place(
     from rules.hpa.cluster_explanations import explain_clusters
     from rules.hpa.cluster_placement import place_applications
 
-    intents = _read_intents(files)
+    intents = _select_intents(_load_intents(context, files, url, token_file, ca_file), apps, group)
     placement = place_applications(intents, _load_fleet(context, nodes or [], cluster or []))
     if placement.unsatisfied:
         typer.echo(render_document({"unsatisfied": placement.unsatisfied}, Format(output.value)), nl=False)
@@ -101,9 +119,14 @@ def place(
 
 def apply(
     context: typer.Context,
-    files: Files,
     manifests: Annotated[list[Path], typer.Option("--manifests", "-m", help="manifests, YAML or JSON")],
     cluster: Annotated[str, typer.Option("--cluster", callback=validate_cluster_option, help="target cluster")],
+    files: Files = None,
+    url: Url = None,
+    token_file: TokenFile = None,
+    ca_file: CaFile = None,
+    apps: Apps = None,
+    group: GroupName = None,
     nodes: Annotated[
         list[Path] | None,
         typer.Option("--nodes", help="file of the cluster's Nodes and Pods; default: the snapshot"),
@@ -123,7 +146,11 @@ def apply(
     from rules.hpa.manifest_mutation import mutate_manifests
     from rules.hpa.resource_quantities import Contradiction
 
-    intents = _read_intents(files)
+    intents = _select_intents(_load_intents(context, files, url, token_file, ca_file), apps, group)
+    names = [app for _, app in intents.apps]
+    if not files and (repeated := next((name for name in names if names.count(name) > 1), None)):
+        groups = ", ".join(path for path, app in intents.apps if app == repeated)
+        raise BadInput(f"--group: application {repeated} has intents in several groups; specify one of {groups}")
     manifest_files = [hpa_files.read_manifests(file) for file in manifests]
     placement = place_applications(intents, _load_fleet(context, nodes or [], [cluster] * max(1, len(nodes or ()))))
     granted = _granted_requirements(placement, cluster)
@@ -157,7 +184,43 @@ def apply(
     )
 
 
-def _read_intents(files: list[Path]) -> Any:
+def _load_intents(
+    context: typer.Context, files: list[Path] | None, url: str | None, token_file: Path | None, ca_file: Path | None
+) -> "Intents":
+    """Load the intents from files, or else from a server, or else from the local store."""
+    if files:
+        if url is not None:
+            raise BadInput("--url: cannot be combined with --file")
+        return _read_intents(files)
+
+    from featurestore.store.control_store import ControlStore
+    from jobs.hpa import stored_intents
+
+    if url is not None:
+        source, intents = "--url", stored_intents.fetch_intents(url, token_file, ca_file)
+    else:
+        store = read_settings(context).store
+        source, intents = str(store.control), stored_intents.load_intents(ControlStore(store.control, store.deadline))
+    if not intents.apps:
+        raise BadInput(f"{source}: no hardware intent has been posted; post one, or pass --file or --url")
+    return intents
+
+
+def _select_intents(intents: "Intents", apps: list[str] | None, group: str | None) -> "Intents":
+    """Keep the intents that ``--app`` and ``--group`` select, and reject names that select nothing."""
+    selected = [
+        (path, app) for path, app in intents.apps if group is None or f"/v2/{path}".endswith(f"/{group.strip('/')}")
+    ]
+    if not selected:
+        groups = ", ".join(dict.fromkeys(path for path, _ in intents.apps))
+        raise BadInput(f"--group: {group!r} has no intents; specify one of {groups}")
+    names = sorted({app for _, app in selected})
+    if unknown := [app for app in apps or () if app not in names]:
+        raise BadInput(f"--app: {unknown[0]!r} has no intents; specify one of {', '.join(names)}")
+    return intents.select((path, app) for path, app in selected if not apps or app in apps)
+
+
+def _read_intents(files: list[Path]) -> "Intents":
     from jobs.hpa import input_files as hpa_files
 
     parsed = hpa_files.read_intents(files)

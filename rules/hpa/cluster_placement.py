@@ -1,7 +1,7 @@
 """Choose the clusters on which each application can be deployed, according to its hardware intents."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from featurestore.array_types import Mask
@@ -13,7 +13,7 @@ from rules.hpa.candidate_list_format import Partition, SharingRule, render_parti
 from rules.hpa.cluster_explanations import Unsatisfied, explain_rejection
 from rules.hpa.cluster_scoring import ClusterScores, build_pack_item, score_clusters
 from rules.hpa.fleet_capacity import Fleet
-from rules.hpa.model import Group, Intents
+from rules.hpa.model import Allocatable, Consumer, Group, Intents, Requirement
 from rules.hpa.requirement_merging import ConsumerRequirement, Workload, iter_workloads
 
 RULE: Final = "hpa"
@@ -128,15 +128,10 @@ def place_applications(
             for app in conflict.apps
         ]
     rejected = {reason.app for reason in unsatisfied}
-    shared = _resolve_capacity(
-        fleet, applications, [partition for partition in separated.partitions if partition.app not in rejected]
-    )
-    for app in shared.unplaced:
-        prefix = "undecided: " if shared.undecided else ""
-        rivals = ", ".join(other for other in shared.unplaced if other != app) or "others"
-        unsatisfied.append(
-            Unsatisfied(app, "", "", fleet.clusters, f"{prefix}competes with {rivals} for too little capacity")
-        )
+    competing = [partition for partition in separated.partitions if partition.app not in rejected]
+    shared = _resolve_capacity(fleet, applications, competing)
+    if shared.unplaced:
+        unsatisfied += _explain_competition(fleet, applications, competing, shared)
     remaining = tuple(
         cluster_sharing.narrow_partition(partition, shared.allowed.get(partition.app, partition.combined.allowed))
         for partition in separated.partitions
@@ -150,6 +145,62 @@ def _group_advice(group: Group, fleet: Fleet) -> list[Advice]:
     index = {name: number for number, name in enumerate(fleet.clusters)}
     named = (index[name] for name in group.clusters if name in index)
     return [Advice(GROUP, Candidates.from_ids(True, named, len(fleet)))]
+
+
+def _explain_competition(
+    fleet: Fleet,
+    applications: Sequence[Application],
+    partitions: Sequence[Partition],
+    shared: cluster_sharing.SharingResult,
+) -> Iterator[Unsatisfied]:
+    """Yield the requirements for which applications that fit alone do not fit together."""
+    resources = sorted({resource for app in applications for _, _, resource in _resource_requirements(app)})
+    for resource in () if shared.undecided else tuple(resources):
+        others = [name for name in resources if name != resource]
+        without = _resolve_capacity(fleet, [_keep_resources(app, others) for app in applications], partitions)
+        if without.unplaced and not without.undecided:  # The shortage remains, so this resource is not its cause.
+            resources = others
+    unplaced = [app for app in applications if app.key in shared.unplaced]
+    contended = {app.key: [item for item in _resource_requirements(app) if item[2] in resources] for app in unplaced}
+    prefix = "undecided: " if shared.undecided else ""
+    for app in unplaced:
+        rivals = (
+            ", ".join(key for key in contended if key != app.key and (contended[key] or not resources)) or "others"
+        )
+        for consumer, requirement, _ in contended[app.key]:
+            message = f"{prefix}{requirement}: competes with {rivals} for too little capacity"
+            yield Unsatisfied(app.key, consumer.name, requirement.name, fleet.clusters, message)
+        if not contended[app.key]:
+            message = (
+                f"not decided until {rivals} stop competing for {', '.join(resources)}"
+                if resources
+                else f"competes with {rivals} for too few pod slots"
+            )
+            yield Unsatisfied(app.key, "", "", fleet.clusters, f"{prefix}{message}")
+
+
+def _resource_requirements(application: Application) -> Iterator[tuple[Consumer, Requirement, str]]:
+    """Yield each mandatory requirement for an amount of a resource, with its consumer and the resource's name."""
+    for workload in application.workloads:
+        for consumer, requirement in workload.mandatory:
+            if isinstance(requirement.need, Allocatable):
+                yield consumer, requirement, requirement.need.resource
+
+
+def _keep_resources(application: Application, resources: Sequence[str]) -> Application:
+    """Drop an application's requirements for all other resources. Node labels are kept."""
+    workloads = tuple(
+        replace(
+            workload,
+            mandatory=tuple(
+                (consumer, requirement)
+                for consumer, requirement in workload.mandatory
+                if not isinstance(requirement.need, Allocatable) or requirement.need.resource in resources
+            ),
+        )
+        for workload in application.workloads
+    )
+    return replace(application, workloads=workloads)
 
 
 def _resolve_capacity(

@@ -100,6 +100,15 @@ class Intents:
         """Return the API path of the set of applications (deployment intent group) that a workload belongs to."""
         return consumer.intent_path.rsplit("/", 2)[0]
 
+    def select(self, apps: Iterable[tuple[str, str]]) -> "Intents":
+        """Return only the intents of some applications, given as (group path, application name)."""
+        selected = set(apps)
+        return Intents(
+            self.groups,
+            tuple(app for app in self.apps if app in selected),
+            tuple(consumer for consumer in self.consumers if (self.group_of(consumer), consumer.app) in selected),
+        )
+
 
 def build_requirement(body: Mapping[str, Any]) -> Requirement:
     """Convert the validated API body of a resource or node label requirement to a `Requirement`."""
