@@ -51,13 +51,14 @@ def plan(
 ) -> None:
     """Show the nodes and drives that a pod's volumes would use.
 
-    Exits with code 1 if no node can hold the volumes.
+    The replicas of a StatefulSet are planned in order, each assuming that the earlier ones run on their best node.
+    Exits with code 1 if no node can hold a pod's volumes.
     """
     from jobs.disks import inputs
-    from jobs.disks.plan_output import plan_document, plan_rows
-    from rules.disks.plan import plan_volumes
+    from jobs.disks.plan_output import plan_rows, workloads_document
+    from rules.disks.replicas import plan_replicas
 
-    pods = inputs.read_pods(file, read_stdin() if str(file) == "-" else None, note=warn)
+    pods = inputs.read_pods(file, read_stdin() if str(file) == "-" else None, note=warn, all_replicas=True)
     if state is not None:
         objects = inputs.read_state_directory(state)
         inventories = [inputs.inventory_from_objects([*pod.extra_objects, *objects]) for pod in pods]
@@ -67,21 +68,17 @@ def plan(
         snapshot = read_snapshot(settings)
         cluster_name = select_cluster(cluster, settings, snapshot)
         inventories = [inputs.inventory_from_snapshot(snapshot, cluster_name, pod.extra_objects) for pod in pods]
-    plans = []
+    workloads = []
     for pod_input, disks in zip(pods, inventories, strict=True):
+        replicas = (pod_input.pod, *pod_input.later_replicas)
         try:
-            plans.append(plan_volumes(pod_input.pod, disks, sequential=sequential, symmetric=symmetric))
+            workloads.append((pod_input, plan_replicas(replicas, disks, sequential=sequential, symmetric=symmetric)))
         except BadInput as error:
             raise BadInput(f"{file}: pod {pod_input.pod.name}: {error}") from None
+    plans = [replica for _, replica_plans in workloads for replica in replica_plans]
     if output in (Format.json, Format.yaml):
-        documents = [plan_document(result) for result in plans]
-        typer.echo(render_document(documents[0] if len(documents) == 1 else documents, output), nl=False)
+        typer.echo(render_document(workloads_document(workloads), output), nl=False)
     else:
-        columns = ("pod", "node", "score", "plan", "notes")
-        rows = (
-            row
-            for pod_input, result in zip(pods, plans, strict=True)
-            for row in plan_rows(pod_input.pod.name, result)
-        )
-        typer.echo(render_rows(columns, rows, output), nl=False)
-    raise typer.Exit(EXIT_NEGATIVE if any(result.status == "REJECTED" for result in plans) else EXIT_OK)
+        rows = (row for replica in plans for row in plan_rows(replica.pod, replica.plan))
+        typer.echo(render_rows(("pod", "node", "score", "plan", "notes"), rows, output), nl=False)
+    raise typer.Exit(EXIT_NEGATIVE if any(replica.plan.status == "REJECTED" for replica in plans) else EXIT_OK)

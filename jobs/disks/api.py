@@ -1,12 +1,14 @@
 """HTTP routes that assign a pod's volumes to local drives, for API clients and for the Kubernetes scheduler."""
 
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 from litestar import Router, post
 from litestar.params import RawBody
 
-from jobs.disks.plan_output import plan_document
+from jobs.disks.inputs import read_pods
+from jobs.disks.plan_output import plan_document, workloads_document
 from jobs.disks.planning_service import DiskPlanner
 from jobs.disks.scheduler_extender import (
     ExtenderArgs,
@@ -27,7 +29,7 @@ _REFUSAL_CAUSES: Final = {"REJECTED": "rejected", "REQUEUE": "waits"}
 
 
 class DiskPlanRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """A Pod to plan volumes for.
+    """A Pod, a workload or a List of them to plan volumes for.
 
     `nodes` limits the candidate nodes. `objects` adds claims and storage classes that do not exist yet.
     """
@@ -62,15 +64,24 @@ def create_router(
     @post(
         "/v1/disk-plans",
         operation_id="disk_plans",
-        summary="Plan which disks of each node would hold a pod's volumes; the body is JSON or YAML",
+        summary="Plan which disks of each node would hold the volumes of a pod or workload; the body is JSON or YAML",
         status_code=200,
         body_types=(DiskPlanRequest, dict[str, Any]),
         sync_to_thread=True,
     )
     def plan_disks(body: RawBody) -> Any:
         request = _parse_plan_request(body)
-        plan = planner.plan(request.pod, request.nodes, objects=request.objects, cluster=request.cluster)
-        return plan_document(count_refusal(plan))
+        if request.pod.get("kind") in (None, "Pod") and "items" not in request.pod:
+            plan = planner.plan(request.pod, request.nodes, objects=request.objects, cluster=request.cluster)
+            return plan_document(count_refusal(plan))
+        workloads = [
+            (workload, planner.plan_workload(workload, request.nodes, request.objects, request.cluster))
+            for workload in read_pods(Path("body"), msgspec.json.encode(request.pod).decode(), all_replicas=True)
+        ]
+        for _, replicas in workloads:
+            for replica in replicas:
+                count_refusal(replica.plan)
+        return workloads_document(workloads)
 
     @post(
         "/extender/filter",
@@ -99,8 +110,8 @@ def create_router(
 
 
 def _parse_plan_request(body: bytes) -> DiskPlanRequest:
-    """Parse a body that is either a Pod or a `DiskPlanRequest`."""
-    document = parse_object(body)
+    """Parse a body that is either a `DiskPlanRequest` or what ``colocate disks plan`` accepts as a file."""
+    document = parse_object(body, allow_several=True)
     if "pod" not in document or "kind" in document:
         return DiskPlanRequest(document)
     try:

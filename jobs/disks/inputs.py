@@ -1,7 +1,7 @@
 """Load what is needed to place volumes on drives: the pods, and an index of storage objects (the inventory)."""
 
 from collections import ChainMap
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
@@ -30,6 +30,8 @@ from rules.disks.inventory import DiskObjects, Inventory, Key, build_inventory
 
 #: Kinds that may accompany a pod in its file. They represent objects that the cluster does not have yet.
 _COMPANION_KINDS = ("PersistentVolumeClaim", "StorageClass", "Volume", "Service")
+#: Planning rebuilds the inventory for each replica, so the work of one request must be bounded.
+_MAX_REPLICAS = 500
 _SUFFIXES = (".json", ".yaml", ".yml")
 #: The `DiskObjects` field that holds each record type.
 _FIELD_BY_TYPE: Mapping[type, str] = {
@@ -63,15 +65,22 @@ class PodInput:
     """A pod whose volumes are to be placed on drives, as read from a file.
 
     It includes the original manifest, the file's other objects, and any claims generated from StatefulSet templates.
+    For a StatefulSet, `pod` is the first replica, and `later_replicas` holds the others if they were requested.
     """
 
     manifest: Manifest
     pod: DiskPod
     extra_objects: tuple[Mapping[str, Any], ...]
+    later_replicas: tuple[DiskPod, ...] = ()
 
 
 def read_pods(
-    file: Path, text: str | None = None, *, namespace: str | None = None, note: Callable[[str], None] = lambda _: None
+    file: Path,
+    text: str | None = None,
+    *,
+    namespace: str | None = None,
+    note: Callable[[str], None] = lambda _: None,
+    all_replicas: bool = False,
 ) -> list[PodInput]:
     """Read the pods in a file. A StatefulSet yields its first replica with the claims of its templates.
 
@@ -80,6 +89,7 @@ def read_pods(
         text: The file's content, if it has already been read.
         namespace: Overrides the namespace of the pods and claims.
         note: Receives a message if objects of other kinds were skipped.
+        all_replicas: Also read the later replicas of each StatefulSet, and their claims.
 
     Raises:
         BadInput: If the file is invalid or contains no pod.
@@ -95,12 +105,14 @@ def read_pods(
             continue
         for manifest in read_manifests(file, msgspec.json.encode(entry).decode()):
             pod = dict(_in_namespace({**manifest.pod, "kind": "Pod"}, namespace))
-            claims: list[dict[str, Any]] = []
+            replicas: list[tuple[dict[str, Any], list[dict[str, Any]]]] = [(pod, [])]
             if manifest.kind == "StatefulSet":
-                pod, claims = _first_replica(file, pod, entry)
-            record = _parse_object(file, pod)
-            if isinstance(record, DiskPod):
-                inputs.append(PodInput(manifest, record, (*companions, *claims)))
+                ordinals = _ordinals(file, entry) if all_replicas else [0]
+                replicas = [_replica(file, pod, entry, ordinal) for ordinal in ordinals]
+            records = [record for item, _ in replicas if isinstance(record := _parse_object(file, item), DiskPod)]
+            claims = [claim for _, replica_claims in replicas for claim in replica_claims]
+            if records:
+                inputs.append(PodInput(manifest, records[0], (*companions, *claims), tuple(records[1:])))
     others = [entry for entry in objects if is_other_kind(entry)]
     if not inputs:
         raise BadInput(f"{file}: no pod or workload in it" + (f", only {describe_kinds(others)}" if others else ""))
@@ -163,13 +175,26 @@ def _parse_object(file: Path, manifest: Mapping[str, Any]) -> object:
         raise BadInput(f"{file}: {error}") from None
 
 
-def _first_replica(
-    file: Path, pod: Mapping[str, Any], workload: Mapping[str, Any]
+def _ordinals(file: Path, workload: Mapping[str, Any]) -> Sequence[int]:
+    """Return the numbers of a StatefulSet's pods. If it is scaled to zero, return that of its first pod."""
+    spec = workload["spec"]
+    count = 1 if spec.get("replicas") is None else spec["replicas"]
+    if type(count) is not int or not 0 <= count <= _MAX_REPLICAS:
+        raise BadInput(f"{file}: StatefulSet: spec.replicas: expected a number from 0 to {_MAX_REPLICAS}")
+    ordinals = spec.get("ordinals") or {}
+    start = ordinals.get("start", 0) if isinstance(ordinals, Mapping) else None
+    if type(start) is not int or start < 0:
+        raise BadInput(f"{file}: StatefulSet: spec.ordinals.start: expected a non-negative integer")
+    return range(start, start + max(1, count))
+
+
+def _replica(
+    file: Path, pod: Mapping[str, Any], workload: Mapping[str, Any], ordinal: int
 ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Return a StatefulSet's pod `NAME-0` and the claims that its templates create."""
+    """Return a StatefulSet's pod `NAME-ORDINAL` and the claims that its templates create."""
     templates = workload["spec"].get("volumeClaimTemplates") or []
     metadata = pod["metadata"]
-    name = f"{metadata['name']}-0"
+    name = f"{metadata['name']}-{ordinal}"
     volumes, claims = list(pod["spec"].get("volumes") or []), []
     for template in templates:
         if not isinstance(template, Mapping) or not isinstance(template.get("metadata"), Mapping):

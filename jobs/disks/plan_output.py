@@ -1,10 +1,12 @@
 """Format a disk plan (the drives chosen for a pod's volumes on each node) as JSON or as table rows."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from jobs.disks.inputs import PodInput
 from rules.disks.plan import Plan
+from rules.disks.replicas import ReplicaPlan
 
 
 def plan_document(plan: Plan) -> dict[str, Any]:
@@ -16,6 +18,22 @@ def plan_document(plan: Plan) -> dict[str, Any]:
     if not plan.waits:
         del document["waits"]
     return document
+
+
+def workloads_document(workloads: Sequence[tuple[PodInput, Sequence[ReplicaPlan]]]) -> Any:
+    """Convert the disk plans of pods and workloads to JSON: one object, or a list if there are several.
+
+    Each object is the plan of the first pod. That of a StatefulSet also has ``replicas``, with the plans of all pods.
+    """
+    documents = []
+    for pod_input, replicas in workloads:
+        document = plan_document(replicas[0].plan)
+        if pod_input.manifest.kind == "StatefulSet":
+            document["replicas"] = [
+                {"pod": replica.pod, "node": replica.node, **plan_document(replica.plan)} for replica in replicas
+            ]
+        documents.append(document)
+    return documents[0] if len(documents) == 1 else documents
 
 
 def plan_rows(pod: str, plan: Plan) -> Iterator[dict[str, object]]:

@@ -13,6 +13,7 @@ from pipeline.errors import BadInput
 from pipeline.objects import disks as disk_parsing
 from rules.disks.inventory import Inventory
 from rules.disks.plan import Plan, plan_volumes
+from rules.disks.replicas import ReplicaPlan, plan_replicas
 from rules.disks.volume_requests import PodVolumes
 
 
@@ -64,6 +65,18 @@ class DiskPlanner:
         return plan_volumes(
             disk_pod, inventory, nodes, sequential=self._settings.sequential, symmetric=self._settings.symmetric
         )
+
+    def plan_workload(
+        self,
+        workload: inputs.PodInput,
+        nodes: Sequence[str] | None,
+        objects: Iterable[Mapping[str, Any]],
+        cluster: str | None,
+    ) -> list[ReplicaPlan]:
+        """Plan each replica of a workload, taking earlier ones into account. See `plan` for the arguments."""
+        inventory = inputs.with_objects(self._inventory(cluster, workload.pod), [*workload.extra_objects, *objects])
+        pods, settings = (workload.pod, *workload.later_replicas), self._settings
+        return plan_replicas(pods, inventory, nodes, sequential=settings.sequential, symmetric=settings.symmetric)
 
     def volumes(self, pod: Mapping[str, Any], namespace: str, timeout: float) -> PodVolumes | None:
         """Return a pod's volume claims and the cluster's drives, which the disk placement rule needs.

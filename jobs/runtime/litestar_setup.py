@@ -203,18 +203,21 @@ _BodyLoader.yaml_implicit_resolvers = {
 }
 
 
-def parse_object(body: bytes) -> dict[str, Any]:
-    """Parse a request body as one JSON or YAML object, or raise `MalformedBody`."""
+def parse_object(body: bytes, *, allow_several: bool = False) -> dict[str, Any]:
+    """Parse a request body as one JSON or YAML object, or raise `MalformedBody`.
+
+    With `allow_several`, several YAML documents are returned as the items of a Kubernetes List.
+    """
     try:
         document: Any = msgspec.json.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        document = _parse_yaml(body)
+        document = _parse_yaml(body, allow_several)
     if not isinstance(document, dict) or not all(isinstance(key, str) for key in document):
         raise MalformedBody("body: expected one object, in JSON or YAML")
     return document
 
 
-def _parse_yaml(body: bytes) -> Any:
+def _parse_yaml(body: bytes, allow_several: bool) -> Any:
     if len(body) > MAX_YAML_BYTES:
         raise MalformedBody(f"body: YAML longer than {MAX_YAML_BYTES} bytes; send JSON")
     try:
@@ -222,6 +225,9 @@ def _parse_yaml(body: bytes) -> Any:
         # A few lines of aliases can expand to gigabytes.
         if any(isinstance(event, yaml.AliasEvent) for event in yaml.parse(body, Loader=_BodyLoader)):
             raise MalformedBody("body: YAML aliases are not accepted")
-        return yaml.load(body, Loader=_BodyLoader)
+        if not allow_several:
+            return yaml.load(body, Loader=_BodyLoader)
+        items = [document for document in yaml.load_all(body, Loader=_BodyLoader) if document is not None]
+        return items[0] if len(items) == 1 else {"kind": "List", "items": items}
     except (yaml.YAMLError, UnicodeDecodeError, RecursionError, ValueError) as error:
         raise MalformedBody(f"body: neither JSON nor YAML: {str(error).splitlines()[0]}") from None

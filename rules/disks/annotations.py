@@ -112,6 +112,10 @@ def parse_affinities(annotations: Mapping[str, str], namespace: str) -> Affiniti
     strengths = _parse_types(annotations, TYPES) | _parse_types(annotations, ANTI_TYPES)
     dedicated_flag = _parse_dedicated(annotations)
     tolerations = _split_entries(annotations, TOLERATIONS)
+    if invalid := [entry for entry in tolerations if " " in entry or "$" in entry]:
+        raise BadInput(
+            f"annotation {TOLERATIONS}: {invalid[0][:60]!r} cannot be a taint; use the drive's taint value"
+        )
     dedicated = _stronger(strengths["dedicated"], dedicated_flag)
     automatic = bool(dedicated_flag) or (bool(strengths["dedicated"]) and not tolerations)
     if tolerations and not dedicated:

@@ -65,7 +65,7 @@ def test_plan_with_future_claims_and_selected_nodes(client):
     ("body", "message"),
     [
         ({"pod": pod(claims=["www-1"], TYPES="nonsense")}, "unsupported affinity type"),
-        ({"pod": {"kind": "Service", "metadata": {"name": "x"}}}, "not a Pod"),
+        ({"pod": {"kind": "Service", "metadata": {"name": "x"}}}, "no pod or workload in it, only Service"),
         ({"pod": {"metadata": {}}}, "metadata.name is missing"),
         ({"pod": pod(), "more": 1}, "more"),
     ],

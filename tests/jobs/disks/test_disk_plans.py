@@ -103,7 +103,7 @@ def test_first_proposal_example_uses_one_drive(state, tmp_path, capsys):
     code, out, _ = run(capsys, "disks", "plan", "-f", file, "--state", state, "-o", "json")
     result = json.loads(out)
     assert code == 0
-    assert set(result) == {"status", "plan", "denied", "violated", "taint", "scores", "failed"}
+    assert set(result) == {"status", "plan", "denied", "violated", "taint", "scores", "failed", "replicas"}
     assert result["plan"] == {"worker-1": {"www-1-web-0": "ac-d2", "www-2-web-0": "ac-d2"}}
     assert (result["status"], result["violated"], result["taint"]) == ("RESERVED", {}, {})
 
