@@ -72,13 +72,23 @@ class _ResetBody(msgspec.Struct):
     request: _ResetRequest
 
 
+#: The body that each request needs, for error messages.
+_EXAMPLE_BODIES: Final[Mapping[type, str]] = {
+    _ResetProgressBody: '{"progress": {"seqId": "1", "resetAttempt": "0"}}',
+    _DrainBody: '{"request": {"seqId": "1", "operator": "NAME"}}',
+    _ResetBody: '{"request": {"operator": "NAME", "force": "false"}}',
+}
+
+
 def create_rest_app(
     get_notifications: Callable[[int], bytes | None],
     get_notification: Callable[[int, int], bytes | None],
     get_region: Callable[[int], Region | None],
     enqueue: Callable[[int, Event], bool],
 ) -> Api:
-    """Create the REST API. The callbacks run in the event loop and must not block.
+    """Create the REST API, which serves each path both with and without the prefix ``/api/consistentregion``.
+
+    The callbacks run in the event loop and must not block.
 
     Args:
         get_notifications: Returns a PE's latest notification from each region as JSON, or None.
@@ -145,7 +155,7 @@ def create_rest_app(
         request_reset,
         *map(create_property_route, _PROPERTIES),
     ]
-    return Api([Router(BASE_PATH, route_handlers=routes)], max_body_bytes=_MAX_BODY_BYTES)
+    return Api([Router(prefix, route_handlers=routes) for prefix in (BASE_PATH, "/")], max_body_bytes=_MAX_BODY_BYTES)
 
 
 def create_metrics_app(render: Callable[[], bytes]) -> Api:
@@ -181,11 +191,16 @@ def _parse_number(value: str | int, field: str) -> int:
 
 
 def _parse_sequence_id(body: bytes) -> int:
-    return _parse_number(body.decode("ascii", "replace"), "body")
+    try:
+        return _parse_number(body.decode("ascii", "replace"), "body")
+    except BadInput as error:
+        problem = error if body.strip() else "body: empty"
+        raise BadInput(f"{problem}; send the sequence ID of the checkpoint as the body, such as 1") from None
 
 
 def _decode(body: bytes, body_type: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=body_type)
     except JSON_ERRORS as error:
-        raise BadInput(f"body: {str(error)[:200]}") from None
+        problem = str(error)[:200] if body.strip() else "empty"
+        raise BadInput(f"body: {problem}; send JSON such as {_EXAMPLE_BODIES[body_type]}") from None
