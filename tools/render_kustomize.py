@@ -40,6 +40,7 @@ COMPONENTS: Final = {
     "hosts": ("features.hosts=true", ""),
     "regions": ("features.regions=true", ""),
     "region-operators": ("features.regionOperators=true", "features.regions=true"),
+    "streams": ("features.streams=true", "features.regions=true"),
 }
 #: Kustomize cannot read files outside its directory, so it gets copies of the custom resource definitions.
 _CRD_COPIES: Final = {"workflows": "workflows/crd.yaml", "hosts": "hosts/crd.yaml", "regions": "regions/crds.yaml"}

@@ -112,3 +112,4 @@ features:
   hosts: false
   regions: false
   regionOperators: false
+  streams: false

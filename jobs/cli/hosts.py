@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from jobs.config import Settings
     from jobs.hosts.submit import JobEvaluation
     from pipeline.clients.kubernetes import KubernetesClient
+    from rules.hosts.model import Job, Pe
     from rules.hosts.plan import NodeAction
 
 ChangeNodes = Annotated[
@@ -79,7 +80,7 @@ def apply(
             else inputs.fetch_cluster_state(_connect(settings, cluster_name))
         )
         evaluation = evaluate_job(job, cluster_state, limit, None if stored_job is None else stored_job.pools)
-    typer.echo(_render_evaluation(evaluation, output), nl=False)
+    typer.echo(render_evaluation(evaluation, output), nl=False)
     if create and evaluation.plan is not None and output is Format.table:
         typer.echo(f"{submitted.created_pods} pods created, {submitted.changed_nodes} nodes changed")
     raise typer.Exit(EXIT_OK if evaluation.plan is not None else EXIT_NEGATIVE)
@@ -100,19 +101,22 @@ def release(
     The job is removed from the store. Its pods are not deleted. Exits with code 1 if the job is not found.
     """
     from jobs.hosts import inputs
+    from jobs.hosts.job_store import get_job
     from jobs.hosts.reconcile import release_job
+    from rules.hosts.job_parser import parse_job
     from rules.hosts.plan import release_actions
 
     settings = read_settings(context)
     if nodes is not None:
         actions = release_actions(job, (state.node for state in inputs.read_cluster_state(nodes).nodes))
-        typer.echo(_render_node_actions(actions, output), nl=False)
+        typer.echo(_render_node_actions(actions, output, {}), nl=False)
         raise typer.Exit(EXIT_OK if actions else EXIT_NEGATIVE)
     cluster_name = cluster or _default_cluster(settings)
-    released = release_job(
-        _connect(settings, cluster_name), _open_control_store(settings), cluster_name, job, dry_run=dry_run
-    )
-    typer.echo(_render_node_actions(released.actions, output), nl=False)
+    store = _open_control_store(settings)
+    stored_job = get_job(store, cluster_name, job)
+    pools = {} if stored_job is None else _pools_by_label(parse_job(stored_job.document, f"job {job}"))
+    released = release_job(_connect(settings, cluster_name), store, cluster_name, job, dry_run=dry_run)
+    typer.echo(_render_node_actions(released.actions, output, pools), nl=False)
     if released.running_pes:
         warn(f"job {job}: {released.running_pes} of its pods still run on nodes that other pods can now use")
     if not released.was_stored and not released.actions:
@@ -167,7 +171,8 @@ def _connect(settings: "Settings", cluster: str) -> "KubernetesClient":
     return client_factories.connect_cluster(settings, cluster)
 
 
-def _render_evaluation(evaluation: "JobEvaluation", output: Format) -> str:
+def render_evaluation(evaluation: "JobEvaluation", output: Format) -> str:
+    """Render a stream job's pods and node changes, or the reasons for its rejection."""
     if output in (Format.json, Format.yaml):
         return render_document(evaluation.document, output)
     if evaluation.plan is None:
@@ -182,36 +187,62 @@ def _render_evaluation(evaluation: "JobEvaluation", output: Format) -> str:
             for conflict in evaluation.conflicts
         ]
         return render_rows(("conflict", "pes", "operators", "tokens", "message"), rows, output, "conflicts")
-    pods = [_pod_row(pe, pod) for pe, pod in zip((pe.id for pe in evaluation.job.pes), evaluation.pods, strict=True)]
-    columns = ("pe", "pod", "node", "node_terms", "with", "apart_from")
+    pools = _pools_by_label(evaluation.job)
+    pods = [
+        _pod_row(pe, evaluation.job, pod, pools) for pe, pod in zip(evaluation.job.pes, evaluation.pods, strict=True)
+    ]
+    columns = ("pe", "pod", "node", "node_terms", "with", "apart_from", "pools")
     return render_rows(columns, pods, output, "pods") + (
-        _render_node_actions(evaluation.actions, output) if output is Format.table and evaluation.actions else ""
+        _render_node_actions(evaluation.actions, output, pools)
+        if output is Format.table and evaluation.actions
+        else ""
     )
 
 
-def _pod_row(pe: object, pod: Mapping[str, dict[str, object]]) -> dict[str, object]:
+def _pools_by_label(job: "Job") -> dict[str, str]:
+    """Describe the pool or pool position that each of a job's hashed node label keys stands for."""
+    from rules.hosts.label_keys import member_key
+
+    pools = {member_key(job.name, pool.name): pool.description for pool in job.pools.values()}
+    for host in (host for pe in job.pes for host in pe.hosts if host.index is not None and host.pool in job.pools):
+        description = job.pools[host.pool].description.replace(f"pool {host.pool}", f"pool {host.pool}[{host.index}]")
+        pools[member_key(job.name, host.pool, host.index)] = description
+    return pools
+
+
+def _pod_row(
+    pe: "Pe", job: "Job", pod: Mapping[str, dict[str, object]], pools: Mapping[str, str]
+) -> dict[str, object]:
     spec = pod["spec"]
     affinity = spec.get("affinity")
     parts = affinity if isinstance(affinity, dict) else {}
     return {
-        "pe": str(pe),
+        "pe": str(pe.id),
+        "pools": ", ".join(
+            job.pools[name].description.removeprefix("pool ")
+            for name in dict.fromkeys(host.pool for host in pe.hosts)
+            if name in job.pools
+        ),
         "pod": pod["metadata"]["name"],
         "node": spec.get("nodeName", ""),
-        "node_terms": _summarise_terms(parts.get("nodeAffinity")),
-        "with": _summarise_terms(parts.get("podAffinity")),
-        "apart_from": _summarise_terms(parts.get("podAntiAffinity")),
+        "node_terms": _summarise_terms(parts.get("nodeAffinity"), pools),
+        "with": _summarise_terms(parts.get("podAffinity"), pools),
+        "apart_from": _summarise_terms(parts.get("podAntiAffinity"), pools),
     }
 
 
-def _summarise_terms(affinity: object) -> str:
+def _summarise_terms(affinity: object, pools: Mapping[str, str]) -> str:
     """Summarise the match expressions of a pod's Kubernetes affinity in one line, with shortened label keys."""
     terms: list[str] = []
 
     def walk(value: object) -> None:
-        if isinstance(value, dict) and "operator" in value:
+        if isinstance(value, dict) and value.get("key") in pools:
+            terms.append(f"{'in' if value['operator'] == 'In' else 'not in'} {pools[value['key']]}")
+        elif isinstance(value, dict) and "operator" in value:
             values = ", ".join(map(str, value.get("values", ())))
             key = str(value["key"]).rpartition("/")[2].replace("metadata.name", "node")
-            terms.append(f"{key.split('.')[0]} {value['operator']} {values}".strip())
+            key = key.replace("hostpool.", "tag ") if key.startswith("hostpool.") else key.split(".")[0]
+            terms.append(f"{key} {value['operator']} {values}".strip())
         elif isinstance(value, dict):
             for item in value.values():
                 walk(item)
@@ -223,12 +254,15 @@ def _summarise_terms(affinity: object) -> str:
     return "; ".join(item for item in dict.fromkeys(terms) if not item.startswith("job In"))
 
 
-def _render_node_actions(actions: "Sequence[NodeAction]", output: Format) -> str:
+def _render_node_actions(actions: "Sequence[NodeAction]", output: Format, pools: Mapping[str, str]) -> str:
     if output in (Format.json, Format.yaml):
         return render_document({"nodes": [action.json for action in actions]}, output)
     rows = [
         {
             "node": action.name,
+            "pools": "; ".join(
+                pools[key].removeprefix("pool ") for key in (*action.labels, *action.stale_labels) if key in pools
+            ),
             "labels": ", ".join(f"{key}={value}" for key, value in action.labels.items()),
             "taints": ", ".join(f"{taint['key']}={taint['value']}:{taint['effect']}" for taint in action.taints),
             "remove": ", ".join(
@@ -237,4 +271,4 @@ def _render_node_actions(actions: "Sequence[NodeAction]", output: Format) -> str
         }
         for action in actions
     ]
-    return render_rows(("node", "labels", "taints", "remove"), rows, output, "node changes")
+    return render_rows(("node", "labels", "taints", "remove", "pools"), rows, output, "node changes")

@@ -22,6 +22,7 @@ from jobs.cli import (
     serve,
     show,
     simulate,
+    streams,
 )
 from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
 from jobs.cli.help_examples import add_examples, walk_commands
@@ -45,7 +46,22 @@ app = typer.Typer(
     rich_markup_mode=None,  # Importing rich would double the time that --help takes.
     context_settings={"help_option_names": _HELP_OPTIONS},
 )
-for _module in (scan, collect, learn, recommend, show, serve, simulate, regions, hpa, disks, hosts, export, backup):
+for _module in (
+    scan,
+    collect,
+    learn,
+    recommend,
+    show,
+    serve,
+    simulate,
+    streams,
+    regions,
+    hpa,
+    disks,
+    hosts,
+    export,
+    backup,
+):
     _module.register(app)
 
 

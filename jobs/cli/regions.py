@@ -22,16 +22,17 @@ def _validate_job(value: str | None) -> str | None:
     return value if value is None else kubernetes_resources.validate_job_name(value, "job")
 
 
-def _validate_namespace(value: str | None) -> str | None:
+def validate_namespace_option(value: str | None) -> str | None:
+    """Check the value of ``--namespace`` and return it."""
     from jobs.regions import kubernetes_resources
 
     return value if value is None else kubernetes_resources.validate_namespace(value, "--namespace")
 
 
-_JOB = Annotated[str, typer.Argument(metavar="JOB", help="name of the stream job", callback=_validate_job)]
+JobName = Annotated[str, typer.Argument(metavar="JOB", help="name of the stream job", callback=_validate_job)]
 _INDEX = Annotated[int, typer.Argument(metavar="REGION", help="index of the region", min=0)]
 _NAMESPACE = Annotated[
-    str, typer.Option("--namespace", "-n", help="namespace of the job", callback=_validate_namespace)
+    str, typer.Option("--namespace", "-n", help="namespace of the job", callback=validate_namespace_option)
 ]
 _URL = Annotated[
     str | None, typer.Option("--url", help="URL of the operator; default: its Service, through the API server")
@@ -57,7 +58,7 @@ def apply(
     namespace: Annotated[
         str | None,
         typer.Option(
-            "--namespace", "-n", help="namespace; default: the one in the file", callback=_validate_namespace
+            "--namespace", "-n", help="namespace; default: the one in the file", callback=validate_namespace_option
         ),
     ] = None,
     cluster: Cluster = None,
@@ -78,7 +79,7 @@ def list_(
     context: typer.Context,
     job: Annotated[str | None, typer.Option("--job", help="only this job", callback=_validate_job)] = None,
     namespace: Annotated[
-        str | None, typer.Option("--namespace", "-n", help="only this namespace", callback=_validate_namespace)
+        str | None, typer.Option("--namespace", "-n", help="only this namespace", callback=validate_namespace_option)
     ] = None,
     cluster: Cluster = None,
     output: Output = Format.table,
@@ -92,7 +93,7 @@ def list_(
 
 def show(
     context: typer.Context,
-    job: _JOB,
+    job: JobName,
     region: _INDEX = 0,
     namespace: _NAMESPACE = "default",
     cluster: Cluster = None,
@@ -111,7 +112,7 @@ def show(
 
 def reset(
     context: typer.Context,
-    job: _JOB,
+    job: JobName,
     region: _INDEX,
     force: Annotated[bool, typer.Option("--force", help="reset even if no reset attempts remain")] = False,
     namespace: _NAMESPACE = "default",
@@ -134,7 +135,7 @@ def reset(
 
 def drain(
     context: typer.Context,
-    job: _JOB,
+    job: JobName,
     region: _INDEX,
     operator: Annotated[
         str | None,
@@ -203,7 +204,11 @@ def serve(
     namespace: Annotated[
         str,
         typer.Option(
-            "--namespace", "-n", envvar="MY_POD_NAMESPACE", help="namespace of the job", callback=_validate_namespace
+            "--namespace",
+            "-n",
+            envvar="MY_POD_NAMESPACE",
+            help="namespace of the job",
+            callback=validate_namespace_option,
         ),
     ] = "default",
     host: Annotated[str, typer.Option("--host", help="address to listen on; default: all")] = "",
@@ -254,11 +259,13 @@ def serve(
 ) -> None:
     """Run the region operator of a job.
 
-    One replica is active. The others wait for its lease.
+    One replica is active. The others wait for its lease. For a job from `colocate streams submit`, the operator also
+    replaces deleted and failed pods.
     """
     from jobs.regions.operator import Operator, OperatorArgs, OperatorOptions
     from jobs.runtime import logs
     from jobs.runtime.signals import install_shutdown_handlers
+    from jobs.streams.processing_elements import create_launcher
 
     try:
         pe_address.format(job=job, pe=0, namespace=namespace, high=0, low=1)
@@ -284,7 +291,12 @@ def serve(
     )
     operator = Operator(client, options)
     install_shutdown_handlers(operator.stop)
-    raise typer.Exit(EXIT_OK if operator.run() else EXIT_PARTIAL)
+    launcher = create_launcher(client, namespace, job)
+    launcher.start()
+    try:
+        raise typer.Exit(EXIT_OK if operator.run() else EXIT_PARTIAL)
+    finally:
+        launcher.close()
 
 
 def _connect(context: typer.Context, cluster: str | None, timeout: float | None = None) -> "KubernetesClient":

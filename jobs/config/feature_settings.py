@@ -167,6 +167,15 @@ class HostsSettings(SettingsGroup):
     )
 
 
+class StreamsSettings(SettingsGroup):
+    """Settings for the jobs that `colocate streams submit` creates."""
+
+    manage: bool = Field(
+        False, description="while serving, replace the pods of stream jobs that lost a pod or a node"
+    )
+    reconcile: Duration = Field(timedelta(minutes=1), description="how often that is checked, if `manage` is true")
+
+
 class RegionsSettings(SettingsGroup):
     """Settings for monitoring consistent regions (the checkpointed parts of stream jobs) and their operators."""
 

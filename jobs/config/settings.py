@@ -25,6 +25,7 @@ from jobs.config.feature_settings import (
     RegionsSettings,
     ScheduleSettings,
     StoreSettings,
+    StreamsSettings,
 )
 from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings, TraceSettings
 from jobs.config.sources import ClusterSettings
@@ -62,6 +63,7 @@ class Settings(BaseSettings):
     serve: ServeSettings = ServeSettings()
     disks: DiskSettings = DiskSettings()
     regions: RegionsSettings = RegionsSettings()
+    streams: StreamsSettings = StreamsSettings()
     replica: ReplicaSettings = ReplicaSettings()
     log: LogSettings = LogSettings()
     trace: TraceSettings = TraceSettings()

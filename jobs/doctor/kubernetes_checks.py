@@ -107,6 +107,17 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
         ),
         "set hosts.change_nodes to false",
     ),
+    "stream jobs": FeaturePermissions(
+        lambda settings: settings.streams.manage,
+        (
+            Permission("", "pods", ("get", "list", "create", "delete")),
+            Permission(_STREAMS, "streamsjobs", ("list",)),
+            Permission(_STREAMS, "streamspes", ("get", "list", "create", "patch")),
+            Permission(_STREAMS, "streamspes/status", ("patch",)),
+            Permission(_STREAMS, "hostpools", ("list", "create", "patch", "delete")),
+        ),
+        "set streams.manage to false",
+    ),
     "regions": FeaturePermissions(
         lambda settings: settings.regions.follow and settings.replica.writer is None,
         (Permission(_STREAMS, "streamscrs", _READ_VERBS),),

@@ -127,6 +127,18 @@ def create_pod_change(client: KubernetesClient, manifest: Json) -> Change:
     )
 
 
+def replace_pod_change(client: KubernetesClient, manifest: Json) -> Change:
+    """Return an operation that deletes a pod at once and creates it again. A rollback keeps the new pod."""
+    creation = create_pod_change(client, manifest)
+
+    def apply(dry_run: bool) -> None:
+        if not dry_run:  # A dry run would fail, because the old pod still has the name.
+            creation.undo()
+            creation.apply(False)
+
+    return Change(creation.description, apply, lambda: None)
+
+
 def pods_path(namespace: str) -> str:
     """Return the API path of a namespace's pods."""
     return f"/api/v1/namespaces/{namespace}/pods"

@@ -11,6 +11,7 @@ import structlog
 from msgspec import structs
 
 from jobs.runtime.manifest_pods import describe_kinds
+from jobs.runtime.stream_job_files import reject_spl_source, to_host_document
 from pipeline import objects
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import JSON_ERRORS, BadInput
@@ -35,10 +36,12 @@ class ClusterState:
 
 def read_job(file: Path, text: str | None = None) -> tuple[Job, Any]:
     """Read one stream job definition from a file, or from `text` if it is set. Return it both parsed and raw."""
+    reject_spl_source(file)
     parsed = read_documents(file, text)
     if len(parsed) != 1:
         raise BadInput(f"{file}: expected one job, found {len(parsed)} documents")
-    return job_parser.parse_job(parsed[0], str(file)), parsed[0]
+    document = to_host_document(parsed[0])
+    return job_parser.parse_job(document, str(file)), document
 
 
 def read_cluster_state(file: Path) -> ClusterState:
@@ -136,7 +139,12 @@ def _is_pod(manifest: Mapping[str, Any]) -> bool:
 def _parse_stream_pod(manifest: Mapping[str, Any]) -> Iterator[StreamPod]:
     """Yield the pod if it belongs to a stream job, is bound and has not terminated."""
     pod = objects.pod_from_mapping(manifest)
-    if label_keys.JOB_LABEL in pod.labels and pod.node and not pod.terminal:
+    if (
+        label_keys.JOB_LABEL in pod.labels
+        and pod.labels.get("svc") != "consistent-region-operator"
+        and pod.node
+        and not pod.terminal
+    ):
         yield StreamPod(
             pod.labels[label_keys.JOB_LABEL], pod.namespace or "default", pod.node, pod.labels, pod.anti_affinity
         )

@@ -14,7 +14,7 @@ import msgspec
 
 from featurestore.store.control_store import ControlStore
 from jobs.hosts import cluster_transaction, inputs
-from jobs.hosts.cluster_transaction import Transaction
+from jobs.hosts.cluster_transaction import Change, Transaction
 from jobs.hosts.cp_sat_solver import make_solver
 from jobs.hosts.inputs import ClusterState
 from jobs.hosts.job_store import find_job, get_job, save_job_change
@@ -22,7 +22,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput, SourceError, TemporaryError
 from rules.framework.advice import Json
 from rules.hosts.label_keys import JOB_LABEL, LABEL_PREFIX
-from rules.hosts.model import Conflict, Job
+from rules.hosts.model import Conflict, Job, PeId
 from rules.hosts.node_bitsets import Cluster
 from rules.hosts.plan import NodeAction, Plan, node_actions, plan_job
 from rules.hosts.pod_manifests import build_manifest
@@ -52,6 +52,11 @@ class JobEvaluation:
             return {"refused": list(self.conflicts)}
         pods = [{"pe": pe.id, "manifest": pod} for pe, pod in zip(self.job.pes, self.pods, strict=True)]
         return {"pods": pods, "nodes": [action.json for action in self.actions]}
+
+    @property
+    def pods_by_pe(self) -> dict[PeId, Json]:
+        """The pod manifest of each PE."""
+        return dict(zip((pe.id for pe in self.job.pes), self.pods, strict=True))
 
     def pending_actions(self, state: ClusterState) -> list[NodeAction]:
         """Return the label and taint updates that the job needs and that the nodes do not have yet."""
@@ -148,41 +153,96 @@ def _create_job(
         raise BadInput(
             f"job {submission.job.name}: its pools need labels or taints on {names}; allow this with --change-nodes"
         )
-    new_pods = _missing_pods(client, submission.job, evaluation)
+    new_pods = _pod_changes(client, evaluation, state)
     pools = cluster_transaction.host_pool_changes(client, evaluation.plan)
     nodes = cluster_transaction.node_changes(client, actions, state)
     previous = get_job(store, submission.cluster, submission.job.name)
     save = save_job_change(store, submission.cluster, evaluation.plan, submission.document, submission.now, previous)
-    Transaction().apply(
-        [*nodes, *(pools or ()), save, *(cluster_transaction.create_pod_change(client, pod) for pod in new_pods)]
-    )
+    Transaction().apply([*nodes, *(pools or ()), save, *new_pods])
     warning = f"the HostPool CRD is not installed, so the pools are recorded only in {store.path}"
     return SubmissionResult(
         evaluation, len(new_pods), len(actions), warning if pools is None and submission.job.pools else ""
     )
 
 
-def _missing_pods(client: KubernetesClient, job: Job, evaluation: JobEvaluation) -> list[Json]:
-    """Return the manifests of a stream job's pods that are not in the cluster yet, most constrained first.
+def _pod_changes(client: KubernetesClient, evaluation: JobEvaluation, state: ClusterState) -> list[Change]:
+    """Return the changes that create a stream job's missing pods and replace stranded ones, most constrained first.
 
     Raises:
         BadInput: If a pod of the same name has other constraints or belongs to something else.
     """
-    assert evaluation.plan is not None
+    job, plan = evaluation.job, evaluation.plan
+    assert plan is not None
     items = [msgspec.json.decode(raw) for raw in client.list(cluster_transaction.pods_path(job.namespace)).items]
-    existing_pods: dict[str, Mapping[str, Any]] = {item["metadata"]["name"]: item for item in items}
-    by_pe = dict(zip((pe.id for pe in job.pes), evaluation.pods, strict=True))
-    missing = []
-    for pe in evaluation.plan.creation_order:
-        pod = by_pe[pe]
-        existing = existing_pods.get(pod["metadata"]["name"])
+    by_name: dict[str, Mapping[str, Any]] = {item["metadata"]["name"]: item for item in items}
+    existing_pods: dict[PeId, Mapping[str, Any]] = {}
+    for pe, pod in zip(job.pes, evaluation.pods, strict=True):
+        existing = by_name.get(pod["metadata"]["name"])
         if existing is None:
-            missing.append(pod)
-        elif (existing["metadata"].get("labels") or {}).get(JOB_LABEL) != job.name:
+            continue
+        if (existing["metadata"].get("labels") or {}).get(JOB_LABEL) != job.name:
             raise BadInput(f"pod {pod['metadata']['name']} already exists and does not belong to job {job.name}")
-        elif not _has_constraints(existing, pod):
+        if not _has_constraints(existing, build_manifest(job, pe, plan.without_steering(pe.id))):
             raise BadInput(f"pod {pod['metadata']['name']} already exists with other constraints; delete it first")
-    return missing
+        existing_pods[pe.id] = existing
+    stranded = stranded_pes(evaluation, existing_pods, state)
+    manifests = evaluation.pods_by_pe
+    return [
+        *(
+            cluster_transaction.replace_pod_change(client, manifests[pe])
+            for pe in plan.creation_order
+            if pe in stranded
+        ),
+        *(
+            cluster_transaction.create_pod_change(client, manifests[pe])
+            for pe in plan.creation_order
+            if pe not in existing_pods
+        ),
+    ]
+
+
+def stranded_pes(evaluation: JobEvaluation, pods: Mapping[PeId, Mapping[str, Any]], state: ClusterState) -> set[PeId]:
+    """Return the PEs whose existing pods must be replaced so that the whole job can run.
+
+    A pod is stranded if its node is gone or not Ready. While a pod of the job waits for a node, so are the unbound
+    pods with outdated node affinity, and the bound pods that stand in the way of the new placement.
+
+    Args:
+        evaluation: The job's placement in the current cluster.
+        pods: The existing pod of each PE that has one.
+        state: The current cluster.
+    """
+    assert evaluation.plan is not None
+    ready = {host.node.name for host in state.nodes if host.node.ready}
+    nodes = {pe: pod["spec"].get("nodeName") for pe, pod in pods.items()}
+    lost = {pe for pe, node in nodes.items() if node and node not in ready}
+    if not lost and len(pods) == len(evaluation.pods) and not any(map(unschedulable_message, pods.values())):
+        return set()
+    manifests = evaluation.pods_by_pe
+    outdated = {
+        pe for pe, node in nodes.items() if not node and _named_nodes(pods[pe]) != _named_nodes(manifests[pe])
+    }
+    return lost | outdated | (evaluation.plan.misplaced & pods.keys())
+
+
+def unschedulable_message(pod: Mapping[str, Any]) -> str:
+    """Return the scheduler's explanation of why it cannot bind a pod, or "" if there is none."""
+    for condition in (pod.get("status") or {}).get("conditions") or ():
+        if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
+            return str(condition.get("message") or condition.get("reason") or "unschedulable")
+    return ""
+
+
+def _named_nodes(pod: Mapping[str, Any]) -> set[tuple[str, str]]:
+    """Return the (operator, node name) pairs in a pod's required node affinity."""
+    affinity = (pod["spec"].get("affinity") or {}).get("nodeAffinity") or {}
+    terms = (affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or {}).get("nodeSelectorTerms") or ()
+    return {
+        (field["operator"], name)
+        for term in terms
+        for field in term.get("matchFields") or ()
+        for name in field["values"]
+    }
 
 
 def _has_constraints(existing: Mapping[str, Any], desired: Json) -> bool:

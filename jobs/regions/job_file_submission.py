@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobs.regions import kubernetes_resources
+from jobs.runtime.stream_job_files import reject_spl_source, to_resource
 from pipeline.clients.kubernetes import KubernetesApi
 from pipeline.errors import BadInput, PermanentError, SourceError
 from pipeline.importers.json_yaml_reader import read_documents
@@ -62,10 +63,16 @@ def read_job_file(file: Path) -> StreamJob:
     Raises:
         BadInput: If the file is invalid. The message names the file and the field.
     """
-    job_documents = [item for item in read_documents(file) if isinstance(item, Mapping) and item.get("kind") == "Job"]
+    reject_spl_source(file)
+    documents = map(to_resource, read_documents(file))
+    job_documents = [item for item in documents if isinstance(item, Mapping) and item.get("kind") == "Job"]
     if len(job_documents) != 1:
         raise BadInput(f"{file}: {len(job_documents)} documents of kind Job; expected exactly one")
-    [document] = job_documents
+    return parse_job_resource(job_documents[0], str(file))
+
+
+def parse_job_resource(document: Mapping[str, Any], file: str) -> StreamJob:
+    """Parse the consistent regions of a Job document. Raises `BadInput`, prefixed with `file`, if it is invalid."""
     if document.get("apiVersion") != API_VERSION:
         raise BadInput(f"{file}: apiVersion: {document.get('apiVersion')!r}; expected {API_VERSION}")
     metadata = document.get("metadata")
@@ -79,16 +86,21 @@ def read_job_file(file: Path) -> StreamJob:
     listed = spec.get("consistentRegions") if isinstance(spec, Mapping) else None
     if not isinstance(spec, Mapping) or not isinstance(listed, list) or not listed:
         raise BadInput(f"{file}: spec.consistentRegions: missing or empty")
+    regions = parse_regions({f"{file}: spec.consistentRegions[{number}]": item for number, item in enumerate(listed)})
+    operator = _parse_operator_options(spec.get("consistentRegionOperator"), f"{file}: spec.consistentRegionOperator")
+    return StreamJob(name, namespace, document, regions, operator)
+
+
+def parse_regions(entries: Mapping[str, object]) -> dict[int, RegionSpec]:
+    """Parse entries of ``consistentRegions``, keyed by their location for error messages, into regions by index."""
     regions: dict[int, RegionSpec] = {}
-    for number, item in enumerate(listed):
-        where = f"{file}: spec.consistentRegions[{number}]"
+    for where, item in entries.items():
         if not isinstance(item, Mapping):
             raise BadInput(f"{where}: not a mapping")
         region = _parse_region(item, where)
         index = region.region_index
         regions[index] = _merge_regions(regions[index], region, where) if index in regions else region
-    operator = _parse_operator_options(spec.get("consistentRegionOperator"), f"{file}: spec.consistentRegionOperator")
-    return StreamJob(name, namespace, document, regions, operator)
+    return regions
 
 
 def _parse_operator_options(section: object, where: str) -> Mapping[str, str]:

@@ -29,6 +29,7 @@ JOB_LABEL, GENERATION_LABEL, REGION_LABEL = "streams.ibm.com/job", "streams.ibm.
 PE_LABEL, LAUNCH_COUNT_LABEL = "streams.ibm.com/pe", "streams.ibm.com/launch-count"
 
 ALL_REGIONS_PATH, ALL_OPERATORS_PATH = f"{_API_PREFIX}/{REGION_PLURAL}", f"{_API_PREFIX}/{OPERATOR_PLURAL}"
+ALL_JOBS_PATH, ALL_PES_PATH = f"{_API_PREFIX}/streamsjobs", f"{_API_PREFIX}/{PE_PLURAL}"
 
 
 def regions_path(namespace: str) -> str:

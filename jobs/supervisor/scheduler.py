@@ -159,6 +159,9 @@ def plan_jobs(settings: Settings, config_path: Path | None) -> list[ScheduledJob
     if "nodes" in intervals and settings.hosts.change_nodes:
         reconcile = (*config, "hosts", "reconcile", "--change-nodes")
         jobs.append(_cli_job("hosts", reconcile, settings.hosts.reconcile, schedule.job_limit))
+    if "nodes" in intervals and settings.streams.manage:
+        arguments = (*config, "streams", "reconcile", *(["--change-nodes"] if settings.hosts.change_nodes else []))
+        jobs.append(_cli_job("streams", arguments, settings.streams.reconcile, schedule.job_limit))
     return [*jobs, _cli_job("learn", (*config, "learn"), schedule.learn, schedule.job_limit, after_first=True)]
 
 

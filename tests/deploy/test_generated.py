@@ -20,7 +20,7 @@ VALUES: dict[str, tuple[str, ...]] = {
     "cert-manager": ("certificates=certManager", "serviceMonitor=true"),
     "everything": (
         "schedule=cron", "features.disks=true", "features.diskReservations=true", "features.hosts=true",
-        "features.regions=true", "features.regionOperators=true",
+        "features.regions=true", "features.regionOperators=true", "features.streams=true",
     ),
 }  # fmt: skip
 Documents = list[dict[str, Any]]
@@ -175,9 +175,9 @@ def test_conflicting_components_and_missing_dependencies_are_rejected(
 
 @pytest.mark.slow
 def test_component_dependencies_render_and_are_documented(tmp_path: Path) -> None:
-    needs = {"disk-reservations": "disks", "region-operators": "regions"}
+    needs = {"disk-reservations": "disks", "region-operators": "regions", "streams": "regions"}
     result = _render_custom_overlay(
-        tmp_path, *(name for feature, needed in needs.items() for name in (needed, feature))
+        tmp_path, *dict.fromkeys(name for feature, needed in needs.items() for name in (needed, feature))
     )
     assert result.returncode == 0, result.stderr
     rows = {row[1].strip(" `"): row[-2].strip(" `") for row in map(_cells, _readme()) if len(row) == 6}

@@ -30,7 +30,7 @@ COMPONENTS = {
 [SETTINGS] = [item["data"]["colocate.toml"] for item in COMPONENTS["base"] if item["kind"] == "ConfigMap"]
 [WEBHOOK] = [item["webhooks"][0] for item in COMPONENTS["base"] if "webhooks" in item]
 WORKFLOW_CRD = yaml.safe_load((DEPLOY / "workflows" / "crd.yaml").read_text(encoding="utf-8"))
-FEATURES = {"disks", "disk-reservations", "hosts", "regions", "region-operators"}
+FEATURES = {"disks", "disk-reservations", "hosts", "regions", "region-operators", "streams"}
 
 
 def _objects(kind: str, part: str = "base") -> list[dict[str, Any]]:
@@ -117,6 +117,10 @@ WRITES = {
     "hosts": {"nodes": {"patch"}, "hostpools": {"create", "patch", "delete"}},
     "regions": {},
     "region-operators": {each: {"create", "update", "delete"} for each in ("deployments", "services")},
+    "streams": {
+        "pods": {"create", "delete"}, "streamspes": {"create", "patch"}, "streamspes/status": {"patch"},
+        "hostpools": {"create", "patch", "delete"},
+    },
 }  # fmt: skip
 
 
@@ -182,7 +186,8 @@ def test_each_feature_config_map_enables_its_setting(feature: str, monkeypatch: 
         return Settings(**tomllib.loads(SETTINGS))
 
     setting = {"disks": "disks.live", "disk-reservations": "disks.reserve", "hosts": "hosts.change_nodes",
-          "regions": "regions.follow", "region-operators": "regions.manage"}[feature]  # fmt: skip
+          "regions": "regions.follow", "region-operators": "regions.manage",
+          "streams": "streams.manage"}[feature]  # fmt: skip
     group, _, field = setting.partition(".")
     assert getattr(getattr(settings_with(), group), field) is False
     needs = {"disk-reservations": ["disks"], "region-operators": ["regions"]}.get(feature, [])

@@ -43,6 +43,7 @@ ROLES = {
     ("invoker logs",): role_rules("invoker-logs", "Role"),
     ("regions",): role_rules("regions"),
     ("region operators",): role_rules("region-operators"),
+    ("stream jobs",): role_rules("streams"),
 }
 
 

@@ -20,6 +20,7 @@ from jobs.regions import cli_client, job_file_submission
 from jobs.scan.analysis import CSV_COLUMNS
 from jobs.simulation import run
 from jobs.simulation.run import Outcome
+from jobs.streams import lifecycle, status
 from jobs.table_listing import DECISION_SCHEMA, TABLE_SPECS
 from rules.disks.plan import Plan
 from rules.recommend import Recommendation
@@ -92,6 +93,14 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "simulate": {"": _field_names(run.SimulationResult), "outcomes": _field_names(Outcome)},
     "export openmetrics": {"": export.OPENMETRICS_COLUMNS},
     "export parquet": {"": export.PARQUET_COLUMNS},
+    "streams submit": {"": "The fields are those of `colocate hosts apply`."},
+    "streams status": {
+        "": _field_names(status.JobStatus),
+        "pes": _field_names(status.PeStatus),
+        "regions": _field_names(status.RegionStatus),
+    },
+    "streams cancel": {"": lifecycle.Removal._fields},
+    "streams reconcile": {"": lifecycle.ReconcileResult._fields},
     "regions apply": {"": job_file_submission.ApplyResult._fields},
     "regions list": {"": cli_client.COLUMNS},
     "regions show": {"": "The output is the region's resource, as stored by the API server."},
@@ -104,6 +113,8 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "hpa apply": {"": "The output is the updated manifest, or a list of manifests."},
     "disks plan": {
         "": _field_names(Plan),
+        "replicas": "For a StatefulSet, these fields describe the first replica. `replicas` lists the plans of all "
+        "replicas, each with its `pod` and with the `node` that later replicas assume it runs on.",
         "several pods": "For several pods, the output is a list of these objects.",
     },
     "hosts apply": {

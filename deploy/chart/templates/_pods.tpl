@@ -51,7 +51,7 @@ securityContext:
 {{/* The settings of the optional features. A ConfigMap exists only if its feature is enabled. */}}
 {{- define "advisor.writerEnvFrom" -}}
 {{- $name := include "advisor.fullname" . }}
-{{- range list "disks" "disk-reservations" "hosts" "regions" "region-operators" "cronjobs" "client-certificates" }}
+{{- range list "disks" "disk-reservations" "hosts" "regions" "region-operators" "streams" "cronjobs" "client-certificates" }}
 - configMapRef: {name: {{ $name }}-{{ . }}, optional: true}
 {{- end }}
 {{- end }}

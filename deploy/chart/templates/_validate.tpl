@@ -18,6 +18,9 @@
 {{- if and $features.diskReservations (not $features.disks) }}
 {{- $errors = append $errors "features.diskReservations needs features.disks=true" }}
 {{- end }}
+{{- if and $features.streams (not $features.regions) }}
+{{- $errors = append $errors "features.streams needs features.regions=true" }}
+{{- end }}
 {{- if and $features.regionOperators (not $features.regions) }}
 {{- $errors = append $errors "features.regionOperators needs features.regions=true" }}
 {{- end }}

@@ -105,6 +105,9 @@ spec:
             name: colocation-advisor-region-operators
             optional: true
         - configMapRef:
+            name: colocation-advisor-streams
+            optional: true
+        - configMapRef:
             name: colocation-advisor-cronjobs
             optional: true
         - configMapRef:

@@ -87,6 +87,9 @@ spec:
                 name: colocation-advisor-region-operators
                 optional: true
             - configMapRef:
+                name: colocation-advisor-streams
+                optional: true
+            - configMapRef:
                 name: colocation-advisor-cronjobs
                 optional: true
             - configMapRef:
@@ -201,6 +204,9 @@ spec:
                 name: colocation-advisor-region-operators
                 optional: true
             - configMapRef:
+                name: colocation-advisor-streams
+                optional: true
+            - configMapRef:
                 name: colocation-advisor-cronjobs
                 optional: true
             - configMapRef:
@@ -313,6 +319,9 @@ spec:
                 optional: true
             - configMapRef:
                 name: colocation-advisor-region-operators
+                optional: true
+            - configMapRef:
+                name: colocation-advisor-streams
                 optional: true
             - configMapRef:
                 name: colocation-advisor-cronjobs

@@ -12,3 +12,4 @@ components:
 - ../../components/hosts
 - ../../components/regions
 - ../../components/region-operators
+- ../../components/streams
