@@ -143,8 +143,8 @@ def _generate_blocks(blocks: int) -> Iterator[bytes]:
         }
         for prefix, increase in increases.items():
             totals[prefix] = increase.cumsum(axis=1) + (totals[prefix][:, -1:] if block else 0)
-        memory = {
-            'container_memory_working_set_bytes{container="app",': rng.integers(10**8, 2 * 10**8, cpu.shape) * 1.0
+        memory: dict[str, _Floats] = {
+            'container_memory_working_set_bytes{container="app",': np.rint(rng.uniform(1e8, 2e8, (PODS, _SAMPLES)))
         }
         times = int(START.timestamp()) + block * _BLOCK_S + SCRAPE_S * np.arange(_SAMPLES) + offsets
         parts = [_format_samples(prefix, labels, values, times) for prefix, values in (totals | memory).items()]

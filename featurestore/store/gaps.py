@@ -64,9 +64,8 @@ def read_open_gaps(con: DuckDBPyConnection, key: SourceKey) -> list[StoredGap]:
 
 def read_lost_until(con: DuckDBPyConnection, key: SourceKey) -> datetime | None:
     """Return the end of a source's newest lost gap, or None if it has none."""
-    at: datetime | None
     [[at]] = con.execute(f"SELECT max(until) FROM gaps WHERE {_SOURCE} AND lost", key).fetchall()
-    return at
+    return at if isinstance(at, datetime) else None
 
 
 def record_attempt(con: DuckDBPyConnection, key: SourceKey, attempt: Attempt) -> None:

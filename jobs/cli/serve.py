@@ -56,7 +56,7 @@ def demo(
         typer.Option("--verbose", "-v", help="also show the collected data, all reasons and a consistent region"),
     ] = False,
 ) -> None:
-    """Find the noisy neighbours in two real recordings and recommend a placement."""
+    """Find the noisy neighbours in two real recordings."""
     from jobs.demo.run import run_demo
     from jobs.runtime.signals import run_and_exit_cleanly
 

@@ -33,7 +33,7 @@ def export_history(recording: ServiceRecording, prometheus: str) -> Iterator[str
     seconds = round((recording.until - recording.since).total_seconds()) + 2 * _MARGIN_S
     query = {"query": f"{selector}[{seconds}s]", "time": str(recording.until.timestamp() + _MARGIN_S)}
     response = httpx.post(f"{prometheus}/api/v1/query", data=query, timeout=60, trust_env=False).raise_for_status()
-    lines_by_metric = defaultdict(list)
+    lines_by_metric: defaultdict[str, list[str]] = defaultdict(list)
     for series in response.json()["data"]["result"]:
         name = series["metric"].pop("__name__")
         if "image" in series["metric"]:

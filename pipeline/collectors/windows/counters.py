@@ -204,7 +204,8 @@ def interpolate_rates(series: Series, grid: Grid, max_gap_s: float) -> Floats:
     boundaries = np.arange(grid.start, grid.end + 1, grid.seconds)
 
     def per_window(amounts: Floats) -> Floats:
-        return np.diff(np.interp(boundaries, times, np.concatenate([[0.0], np.cumsum(amounts * observed)])))
+        totals: Floats = np.interp(boundaries, times, np.concatenate([[0.0], np.cumsum(amounts * observed)]))
+        return np.diff(totals)
 
     seconds = per_window(durations)
     rates = per_window(increases) / np.where(seconds >= grid.seconds / 2, seconds, np.nan)
