@@ -185,6 +185,7 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
             ("network_bytes_per_s", _NUMBER),
             *((name, _STRING) for name in ("labels", "taints", "addresses", "conditions", "capacity")),
             *((name, _STRING) for name in ("allocatable", "kernel")),
+            ("created", TIME),
         ]
     ),
     "usage": pa.schema(

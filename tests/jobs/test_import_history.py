@@ -180,7 +180,7 @@ def test_openwhisk_records_with_node_and_pod(run_import, file, store, form):
         ),
         (
             "ok: got activation 12ab\n{}\n",
-            "not a JSON, CSV or Parquet file; it begins with 'ok: got activation 12ab'",
+            "contains no activation records",
         ),
         (HEAD + "a,f,0,5\n", "line 2: 4 values, but the header has 7 columns"),
         ("", "empty"),

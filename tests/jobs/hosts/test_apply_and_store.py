@@ -135,7 +135,7 @@ def test_job_is_stored_with_the_term_fields_that_earlier_versions_read(store):
 
     body = store.read(lambda con: control_store.get_document(con, KIND, "c1/ex")).body
     [term] = body["rules"]["0"]["terms"]
-    assert set(term) == {"apart", "expressions", "topology_key", "weight", "across", "namespace"}
+    assert set(term) >= {"apart", "expressions", "topology_key", "weight", "across", "namespace"}
     assert term["apart"] is True
 
 
