@@ -77,8 +77,12 @@ def test_missing_permissions_are_named_with_a_fix(cluster: FakeCluster) -> None:
 
 
 def test_permissions_are_checked_only_for_enabled_features(cluster: FakeCluster) -> None:
+    (source,) = config.load_settings(cluster.home / "colocate.toml").clusters
+    assert source.openwhisk is not None
+    openwhisk = source.openwhisk.model_copy(update={"invoker_namespace": "openwhisk"})
     on = run_doctor(
         cluster,
+        clusters=[source.model_copy(update={"openwhisk": openwhisk})],
         disks=DiskSettings(live=True, reserve=True, namespace="storage"),
         hosts=HostsSettings(change_nodes=True),
         regions=RegionsSettings(manage=True, image="example"),

@@ -20,8 +20,9 @@ def test_import_learn_and_interference_find_the_true_pairs(tmp_path, monkeypatch
     assert main(["import", "activations", "history.csv", "--cluster", "sim"]) == 0
     assert main(["learn", "--cluster", "sim"]) == 0
     stdout, stderr = capsys.readouterr()
-    # Standard error contains only progress lines.
-    assert all(line.startswith("learning sim: ") for line in stderr.splitlines()), stderr
+    # Standard error contains only progress lines and the usable share, because some records lack a node.
+    expected = ("learning sim: ", "colocate: sim: usable share 97 %")
+    assert all(line.startswith(expected) for line in stderr.splitlines()), stderr
     assert f"{count:,}" in stdout
     assert main(["interference", "-o", "csv"]) == 0
     rows = list(csv.DictReader(io.StringIO(capsys.readouterr().out)))
