@@ -19,13 +19,13 @@ import typer
 from jobs.cli.main import app
 from tests.support.disks import capacity, storage_classes
 from tests.support.documented_commands import COMMANDS, DOCUMENTED, ROOT, split_command
-from tests.support.fake_cluster import FakeCluster, fake_cluster, node
+from tests.support.fake_cluster import FakeCluster, activation, fake_cluster, node
 from tools.docgen.commands import OUTPUT_FIELDS
 
 #: Commands that work against the fake cluster.
 RUNNABLE = {
     *("collect", "learn", "import", "doctor", "recommend", "interference", "functions", "nodes", "decisions"),
-    *("export openmetrics", "export parquet", "hpa place", "hpa apply", "disks plan"),
+    *("export openmetrics", "export parquet", "hpa place", "hpa apply", "disks plan", "workloads"),
 }
 #: Values for the placeholders in the documentation.
 PLACEHOLDERS = {
@@ -36,6 +36,8 @@ PLACEHOLDERS = {
     "DIR": "state",
     "shop/journal": "guest/alpha",
     "media/transcode": "guest/beta",
+    "shop/deployment/cart": "guest/alpha",
+    "batch/cronjob/report": "guest/beta",
 }
 WEB = """
 apiVersion: apps/v1
@@ -92,10 +94,28 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
         template = {"metadata": {"labels": {"app": "core"}}, "spec": {"containers": [container]}}
         spec = {"replicas": 1, "selector": {"matchLabels": {"app": "core"}}, "template": template}
         manifest = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "core"}, "spec": spec}
-        (home / "manifests.yaml").write_text(json.dumps(manifest))
+        for name in ("manifests.yaml", "deployment.yaml"):
+            (home / name).write_text(json.dumps(manifest))
+        _write_pod_history(home, times)
         assert running.colocate("collect").returncode == 0
         assert running.colocate("learn").returncode == 0
         yield running
+
+
+def _write_pod_history(home: Path, times: list[datetime]) -> None:
+    """Write the windows, placements, activations and invoker log of one pod."""
+    rows = [f"{at.isoformat()},guest/x,x-1,n0,0.5" for at in times[::10]]
+    for name in ("windows.csv", "pod-usage.csv"):
+        (home / name).write_text("\n".join(["time,workload,pod,node,cpu_cores", *rows, ""]))
+    (home / "pods.csv").write_text(f"pod,node,workload,start\nx-1,n0,guest/x,{times[0].isoformat()}\n")
+    record = activation(1, "x", times[1], 0.2)
+    (home / "activations.json").write_text(json.dumps([record]))
+    prefix = f"[{times[1]:%Y-%m-%dT%H:%M:%S}.000Z] [INFO] [#tid_1]"
+    (home / "invoker.log").write_text(
+        f"{prefix} [ContainerPool] containerStart containerState: cold action: x namespace: guest"
+        f" activationId: {record['activationId']}\n"
+        f"{prefix} [KubernetesContainer] sending arguments to /guest/x at ContainerId(x-1)\n"
+    )
 
 
 def runnable_commands() -> Iterator[list[str]]:
@@ -110,7 +130,10 @@ def runnable_commands() -> Iterator[list[str]]:
 def test_documented_command_succeeds(words: list[str], cluster: FakeCluster) -> None:
     result = cluster.colocate(*words)
     assert result.returncode == 0, result.stderr
-    assert result.stdout
+    if words[-1] == "kustomize":  # Nothing interferes with the fake cluster's Deployment.
+        assert "no patch" in result.stderr
+    else:
+        assert result.stdout
     if words[-2:] == ["-o", "json"]:
         json.loads(result.stdout)
 
