@@ -80,6 +80,9 @@ class Scheduler:
 
     def stop(self) -> None:
         """Stop scheduling, terminate the running jobs, and wait for them."""
+        # APScheduler waits for the jobs while it holds the lock that modify_job needs, so no job may call that now.
+        with self._lock:
+            self._first_run_pending.clear()
         if self._scheduler.running:
             self._scheduler.pause()
             self._runner.stop()
@@ -110,9 +113,9 @@ class Scheduler:
             self._first_run_pending.discard(job.name)
             if not waited or self._first_run_pending:
                 return
-        for other in self._jobs.values():
-            if other.after_first:
-                self._scheduler.modify_job(other.name, next_run_time=datetime.now(UTC))
+            for other in self._jobs.values():
+                if other.after_first:
+                    self._scheduler.modify_job(other.name, next_run_time=datetime.now(UTC))
 
     def _on_missed(self, event: JobExecutionEvent) -> None:
         self._status_writer.job_missed(event.job_id)

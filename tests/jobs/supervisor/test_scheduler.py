@@ -1,6 +1,7 @@
 """The scheduler's timeouts, outcomes, skipped runs, startup order and shutdown."""
 
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -116,6 +117,28 @@ def test_stop_terminates_jobs_and_starts_no_more(run: Run, path: Path, tmp_path:
     pid_file.unlink()
     time.sleep(1.5)
     assert not pid_file.exists()
+
+
+@pytest.mark.slow
+def test_stop_returns_while_the_last_first_collection_is_finishing(
+    path: Path, repository: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(repository))
+    finishing = threading.Event()
+
+    def finish_during_shutdown() -> None:
+        finishing.set()
+        wait_until(lambda: not work._scheduler.running)
+        time.sleep(0.2)
+
+    jobs = [_job("nodes", "exit", "0"), _job("learn", "exit", "0", after_first=True)]
+    work = Scheduler(jobs, StatusWriter(path, job_names(jobs)), finish_during_shutdown)
+    work.start()
+    assert finishing.wait(60)
+    stopper = threading.Thread(target=work.stop, daemon=True)
+    stopper.start()
+    stopper.join(60)
+    assert not stopper.is_alive()
 
 
 @pytest.mark.parametrize(
