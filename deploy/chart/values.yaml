@@ -34,7 +34,7 @@ settings: {}
 # There is no published image. deploy/README.md explains how to build one.
 image:
   repository: colocation-advisor
-  # Defaults to the chart's appVersion.
+  # A tag or a digest (sha256:...). Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []

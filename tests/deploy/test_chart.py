@@ -157,6 +157,14 @@ def test_an_existing_claim_replaces_the_charts_own() -> None:
         ("resources.limits.memory=lots", "resources/limits/memory"),
         ("settings.advice=prefer", "settings/advice"),
         ("mode=prefer,settings.advice.mode=observe", "settings/advice/mode"),
+        ("mode=null", "mode must not be null"),
+        ("prometheus=null", "prometheus must not be null"),
+        ("image.repository=registry:5000/advisor:1", "image/tag"),
+        ("image.tag=a b", "image/tag"),
+        ("replicas=3,replicaCount=5", "set only replicaCount"),
+        ("existingSecret=keys,prometheus.tokenKey=a/b", "prometheus/tokenKey"),
+        ("prometheus.url=http://a,settings.clusters[0].prometheus.url=http://b", "set only prometheus/url"),
+        ("settings.store.path=/tmp/history.duckdb", "settings/store/path"),
         # The forms of chart 0.1 name their replacement.
         ("image=advisor:1", "image/repository"),
         ("storage=50Gi", "persistence/size"),
@@ -167,6 +175,13 @@ def test_invalid_values_are_rejected_by_name(setting: str, expected_name: str) -
     result = helm_template({}, "--set", setting)
     assert result.returncode != 0
     assert expected_name in result.stderr.replace(".", "/")
+
+
+def test_a_digest_and_a_large_number_are_written_as_kubernetes_expects() -> None:
+    digest = "sha256:" + "0" * 64
+    writer = pods(render(image={"tag": digest}, podAnnotations={"build": 20260101}))["writer"]
+    assert writer["spec"]["containers"][0]["image"] == f"colocation-advisor@{digest}"
+    assert writer["metadata"]["annotations"]["build"] == "20260101"
 
 
 def test_every_value_has_a_schema() -> None:

@@ -28,6 +28,9 @@ Every template starts with this name, so invalid values are reported here, befor
 {{- else }}
 {{- $name = printf "%s-%s" .Release.Name $name }}
 {{- end }}
+{{- if not (regexMatch "^[a-z][-a-z0-9]*$" $name) }}
+{{- fail (printf "invalid values: %s is not a valid name for a Service: set fullnameOverride, or rename the release" $name) }}
+{{- end }}
 {{- $name | trunc 41 | trimSuffix "-" }}
 {{- end }}
 
@@ -82,7 +85,8 @@ labels:
 
 {{- define "advisor.image" -}}
 {{- $tag := .Values.image.tag | default .Chart.AppVersion }}
-{{- .Values.image.repository }}:{{ kindIs "float64" $tag | ternary (int64 $tag) $tag }}
+{{- .Values.image.repository }}{{ hasPrefix "sha256:" (toString $tag) | ternary "@" ":" }}
+{{- kindIs "float64" $tag | ternary (int64 $tag) $tag }}
 {{- end }}
 
 {{/* Bind the role of the same name to service accounts. Takes (list ROOT NAME ACCOUNT...). */}}

@@ -13,7 +13,7 @@ annotations:
   checksum/settings: {{ print (include "advisor.settings" $root) (toJson $switches) | sha256sum | quote }}
   {{- end }}
   {{- range $key, $value := $root.Values.podAnnotations }}
-  {{ $key | quote }}: {{ $value | toString | quote }}
+  {{ $key | quote }}: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
   {{- end }}
 {{- end }}
 

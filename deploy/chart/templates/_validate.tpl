@@ -14,6 +14,20 @@
 {{- $errors = append $errors "persistence is missing: if you used --reuse-values, use --reset-then-reuse-values" }}
 {{- end }}
 {{- if not $errors }}
+{{- /* Helm deletes a value that is set to null, including its default. */}}
+{{- range list "mode" "prometheus" "openwhisk" "clusterName" "image" "replicaCount" "webhook" "bootstrap" "certificates" "schedule" "features" }}
+{{- if not (hasKey $.Values .) }}
+{{- $errors = append $errors (printf "%s must not be null" .) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if not $errors }}
+{{- if not (regexMatch "^([^/@\\s]+/)*[^/:@\\s]+$" (.Values.image.repository | default "")) }}
+{{- $errors = append $errors "image.repository must be the name of an image: put its tag or digest in image.tag" }}
+{{- end }}
+{{- if and .Values.replicas (not (has (int .Values.replicaCount) (list 2 (int .Values.replicas)))) }}
+{{- $errors = append $errors "replicas and replicaCount differ: set only replicaCount" }}
+{{- end }}
 {{- $features := .Values.features }}
 {{- if and $features.diskReservations (not $features.disks) }}
 {{- $errors = append $errors "features.diskReservations needs features.disks=true" }}
@@ -36,6 +50,16 @@
 {{- $settings := .Values.settings | default dict }}
 {{- if and (ne .Values.mode "observe") (ne .Values.mode (dig "advice" "mode" .Values.mode $settings)) }}
 {{- $errors = append $errors "mode and settings.advice.mode differ: set only mode" }}
+{{- end }}
+{{- $cluster := first ($settings.clusters | default (list dict)) }}
+{{- $url := .Values.prometheus.url | default "" }}
+{{- if not (has $url (list "" "http://prometheus.monitoring:9090" (($cluster.prometheus).url | default $url))) }}
+{{- $errors = append $errors "prometheus.url and settings.clusters[0].prometheus.url differ: set only prometheus.url" }}
+{{- end }}
+{{- range $key, $path := pick ($settings.store | default dict) "path" "control" }}
+{{- if and $path (not (hasPrefix "/var/lib/colocate/" (clean (toString $path)))) }}
+{{- $errors = append $errors (printf "settings.store.%s must be in /var/lib/colocate, or the data is lost when the pod restarts" $key) }}
+{{- end }}
 {{- end }}
 {{- if ne (dig "serve" "port" 8443 $settings | int) 8443 }}
 {{- $errors = append $errors "settings.serve.port cannot be changed, because the probes and Services use port 8443" }}
