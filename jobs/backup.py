@@ -32,6 +32,8 @@ _MANIFEST, _DATABASE, _CONTROL = "manifest.json", "store.duckdb", "control.json"
 _MEMBER: Final = re.compile(
     r"manifest\.json|control\.json|store\.duckdb|store\.duckdb\.checkpoints/[\w-]+\.arrow|spool/[\w.-]+\.jsonl"
 )
+#: What tarfile raises for a damaged archive. A truncated gzip header causes a TypeError.
+_ARCHIVE_ERRORS: Final = (tarfile.TarError, EOFError, TypeError, ValueError)
 
 
 class BackupManifest(msgspec.Struct, frozen=True):
@@ -69,6 +71,17 @@ def write_backup(settings: StoreSettings, out: BinaryIO, now: datetime) -> Backu
             for name in (_MANIFEST, *names):
                 archive.add(directory / name, name)
     return manifest
+
+
+def is_backup(path: Path) -> bool:
+    """Return whether a file starts like a backup. The rest of it is not verified."""
+    if not path.is_file():
+        return False
+    try:
+        with tarfile.open(path, mode="r|*") as archive:
+            return getattr(archive.next(), "name", "") == _MANIFEST
+    except _ARCHIVE_ERRORS:
+        return False
 
 
 def _copy_store(store: Store, copy: Store) -> None:
@@ -163,7 +176,7 @@ def _extract(source: BinaryIO, name: str, directory: Path) -> BackupManifest:
         if digests.pop(_MANIFEST, None) is None:
             raise invalid
         manifest = msgspec.json.decode((directory / _MANIFEST).read_bytes(), type=BackupManifest)
-    except (tarfile.TarError, EOFError, ValueError, RecursionError, msgspec.MsgspecError):
+    except (*_ARCHIVE_ERRORS, RecursionError, msgspec.MsgspecError):
         raise invalid from None
     if manifest.format != _FORMAT:
         raise BadInput(f"{name}: has backup format {manifest.format}, but this version reads format {_FORMAT}")

@@ -32,7 +32,7 @@ def backup(
 
     It holds the history, the models, the intents and the stream jobs, but no settings. The server may keep running.
     """
-    from jobs.backup import write_backup
+    from jobs.backup import is_backup, write_backup
 
     settings, now = read_settings(context), utc_now()
     if str(target) == "-":
@@ -44,21 +44,12 @@ def backup(
         target /= f"{_PREFIX}{now:%Y%m%dT%H%M%SZ}{_SUFFIX}"
     if not target.parent.is_dir():
         raise BadInput(f"{target}: directory {target.parent} does not exist")
-    if target.exists() and not _is_backup(target):
+    if target.exists() and not is_backup(target):
         raise BadInput(f"{target}: exists and is not a backup; choose another name")
     with atomic_write(target, sync=True) as file:
         os.fchmod(file.fileno(), 0o600)
         write_backup(settings.store, file, now)
     typer.echo(f"Wrote {target} ({target.stat().st_size / 2**20:,.1f} MiB).")
-
-
-def _is_backup(path: Path) -> bool:
-    import tarfile
-
-    if not path.is_file() or not tarfile.is_tarfile(path):
-        return False
-    with tarfile.open(path) as archive:
-        return getattr(archive.next(), "name", "") == "manifest.json"
 
 
 def restore(

@@ -4,6 +4,7 @@
 records, with status lines or table rows between them, and sometimes in colour.
 """
 
+import codecs
 import json
 import re
 from collections.abc import Iterator
@@ -13,9 +14,11 @@ from typing import Final
 from pipeline.errors import BadInput
 
 _COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
-#: A line that wsk prints first, or two indented records in a row, which remain if the status lines were removed.
+#: A line that wsk prints first, a copied command line, or two indented records in a row, which remain if the status
+#: lines were removed.
 _SIGNATURE: Final = re.compile(
-    r"\A\s*(ok: (got activation|invoked) |error: |activations\s*$|Datetime\s+Activation ID)|\A\{\s*$.*?^\}\s*^\{",
+    r"\A\s*(ok: (got activation|invoked) |error: |activations\s*$|Datetime\s+Activation ID)"
+    r"|\A\s*([^\s{\[]*[$%>] )?wsk |\A\{\s*$.*?^\}\s*^\{",
     re.MULTILINE | re.DOTALL,
 )
 _RECORD_START: Final = re.compile(r"^[ \t]*\{", re.MULTILINE)
@@ -53,4 +56,6 @@ def read_wsk_records(file: Path) -> Iterator[tuple[int, str]]:
 
 
 def _decode(content: bytes) -> str:
-    return _COLOUR.sub("", content.decode("utf-8-sig", errors="replace"))
+    # Windows PowerShell writes redirected output as UTF-16.
+    encoding = "utf-16" if content.startswith(codecs.BOM_UTF16_LE) else "utf-8-sig"
+    return _COLOUR.sub("", content.decode(encoding, errors="replace"))

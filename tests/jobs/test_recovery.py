@@ -4,6 +4,7 @@ Each kind of file is corrupted and truncated at random places. COLOCATION_DAMAGE
 """
 
 import datetime as dt
+import gzip
 import io
 import os
 import random
@@ -283,6 +284,16 @@ while True:
     print(flush=True)
     time.sleep(0.2)
 """
+
+
+@pytest.mark.parametrize("length", [3, 12])
+@pytest.mark.parametrize("command", ["backup", "restore"])
+def test_truncated_gzip_header_is_bad_input(tmp_path, monkeypatch, command, length):
+    monkeypatch.chdir(tmp_path)
+    content = gzip.compress(bytes(range(256)))[:length]
+    Path("saved.tar.gz").write_bytes(content)
+    assert main([command, "saved.tar.gz"]) == 2
+    assert Path("saved.tar.gz").read_bytes() == content
 
 
 def test_backup_and_restore_work_while_another_process_writes(copy, repository):

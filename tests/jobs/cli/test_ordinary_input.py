@@ -60,6 +60,12 @@ def test_unusable_wsk_output_is_rejected(text, advice, capsys):
     assert advice in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(("prompt", "encoding"), [("$ wsk activation get 1\n", "utf-8"), ("", "utf-16")])
+def test_imports_wsk_output_from_a_terminal_or_powershell(prompt, encoding):
+    Path("wsk.txt").write_text(f"{prompt}ok: got activation 1\n{record(1)}", encoding=encoding)
+    assert len(import_statuses(Path("wsk.txt"))) == 1
+
+
 @pytest.mark.parametrize(("name", "status"), [("developer-error-status.json", 2), ("wsk-activation-get.json", 0)])
 def test_imports_reported_records(external_inputs, name, status):
     assert import_statuses(external_inputs / "cases" / "field" / name) == [status]
