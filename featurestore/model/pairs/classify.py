@@ -52,9 +52,8 @@ _UNSEEN_COMPRESSED_FROM, _UNSEEN_MAX_PROBABILITY = 0.8, 0.89
 #: A caller's slowdown is attributed to its callee if it is below this fraction of the callee's.
 _MAX_PASSED_ON = 0.8
 
-#: `size_prediction` is considered only if the estimates of at least this share of the pairs exceed the minimum
-#: effect.
-_MIN_DENSE_SHARE = 0.4
+#: `size_prediction` is considered only if at least this share of the measured pairs is expected to interfere.
+_MIN_DENSE_SHARE = 0.3
 
 #: Wrongly inferred nodes make slowdowns too low, and more data does not reveal that. Upper bounds therefore grow by
 #: this multiple of the root of `VictimFit.node_doubt`.
@@ -329,7 +328,7 @@ def _predict_unmeasured(
     n_functions = 1 + int(max(pairs.victim.max(), pairs.aggressor.max()))
     # The raw estimates are used, because shrinkage would make every prediction too low.
     measured = (pairs.victim[rows], pairs.aggressor[rows], pairs.estimate[rows], pairs.error[rows])
-    is_dense = np.sum(pairs.estimate[rows] > np.log1p(options.min_effect)) >= _MIN_DENSE_SHARE * len(rows)
+    is_dense = summary[0, rows].sum() >= _MIN_DENSE_SHARE * len(rows)
     if is_dense and (model := fit_size_model(*measured, np.log1p(prior_median), n_functions)) is not None:
         victim, aggressor = pairs.victim[unmeasured], pairs.aggressor[unmeasured]
         summary[:, unmeasured] = model.summarize(victim, aggressor, options.min_effect, options.interval)
