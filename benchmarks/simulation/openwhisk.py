@@ -25,6 +25,8 @@ N_NODES, CORES, N_BATCH_PODS = 6, 4.0, 4
 KEEP_WARM_S, RECYCLE_S = 600.0, 2400.0
 #: The start of the history in epoch seconds: Monday, 2026-01-05 00:00 UTC.
 EPOCH_S = 1_767_571_200
+#: An invoker's memory limits its busy pods. Without a limit, the backlog of a saturated node can grow without end.
+MAX_BUSY_PODS = 16
 #: With tail-only effects, this share of the activations suffers, and by this multiple of the drawn slowdown.
 TAIL_SHARE, TAIL_FACTOR = 1 / 12, 10.0
 
@@ -224,8 +226,9 @@ class _Cluster:
         return self.pods[-1]
 
     def _choose_pod(self, function: int, parent: _Activation | None) -> _Pod | None:
-        """Return an idle pod or a new one, or None if every node runs a function that must be kept apart."""
-        allowed = np.flatnonzero(self.counts @ self.apart[function] == 0).tolist()
+        """Return an idle pod or a new one, or None if every node is full or runs a function to keep apart."""
+        has_room = self.counts.sum(axis=1) < (MAX_BUSY_PODS if self.conditions.saturation else np.inf)
+        allowed = np.flatnonzero(has_room & (self.counts @ self.apart[function] == 0)).tolist()
         if parent is not None and self.rng.random() < 0.8:
             allowed = [parent.pod.node]
         self.warm[function] = [pod for pod in self.warm[function] if pod.end > self.now]
