@@ -37,6 +37,37 @@ groups:
     annotations:
       summary: "{{ $labels.cluster }}: source {{ $labels.source }} fails: {{ $labels.reason }}"
       description: "Recent collections failed or were partial. Run `colocate doctor` to find the cause."
+  - alert: ColocationCollectionGapsOpen
+    expr: max by (cluster, source, scope, reason) (colocation_source_gap_seconds{state="open"}) >= 900
+    for: 1h
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.cluster }}: source {{ $labels.source }} is missing {{ $value | humanizeDuration }} of data: {{ $labels.reason }}"
+      description: "Each collection retries the gaps. Run `colocate doctor` to see their time ranges and causes."
+  # Lost gaps stay in the metric, so alert on its growth within an hour. The first loss creates the series, which
+  # delta() would miss. last_over_time() keeps an interruption of scraping from looking like a first loss.
+  - alert: ColocationCollectionGapsLost
+    expr: >-
+      max by (cluster, source, scope, reason) (colocation_source_gap_seconds{state="lost"})
+      - (max by (cluster, source, scope, reason) (last_over_time(colocation_source_gap_seconds{state="lost"}[1d] offset 1h))
+      or 0 * max by (cluster, source, scope, reason) (colocation_source_gap_seconds{state="lost"})) >= 900
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.cluster }}: source {{ $labels.source }} lost {{ $value | humanizeDuration }} of data: {{ $labels.reason }}"
+      description: "The gaps are no longer retried. Run `colocate doctor` to see their time ranges and causes."
+  - alert: ColocationStoreDamaged
+    expr: max by (kind) (colocation_store_damaged_files) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "A damaged {{ $labels.kind }} file was moved aside"
+      description: "Run `colocate doctor` to see what was lost, and check the disk. Delete the *.damaged-* files to clear this alert."
+  - alert: ColocationStoreUnusable
+    expr: max by (kind) (colocation_store_unusable) == 1
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: "The {{ $labels.kind }} file is damaged and must be restored"
+      description: "Commands that need this file fail. Run `colocate restore` with a backup."
   - alert: ColocationReplicaStale
     expr: max by (instance) (colocation_replica_staleness_seconds) > 300
     for: 5m

@@ -195,3 +195,78 @@ tests:
       exp_annotations:
         summary: "Replica a:8443 has not reached the writer for 12m 0s"
         description: "The replica serves its last snapshot and queues decisions on disk. Check the writer's pod and log."
+- name: a gap that stays open, one that is filled, a short one and a lost one
+  interval: 1m
+  input_series:
+  - series: 'colocation_source_gap_seconds{cluster="c1", source="usage", reason="empty", state="open", instance="a"}'
+    values: '1800x90'
+  - series: 'colocation_source_gap_seconds{cluster="c1", source="usage", reason="empty", state="open", instance="b"}'
+    values: '1800x90'
+  - series: 'colocation_source_gap_seconds{cluster="c2", source="usage", reason="empty", state="open", instance="a"}'
+    values: '1800x30 stale'
+  - series: 'colocation_source_gap_seconds{cluster="c3", source="usage", reason="empty", state="open", instance="a"}'
+    values: '300x90'
+  - series: 'colocation_source_gap_seconds{cluster="c4", source="usage", reason="empty", state="lost", instance="a"}'
+    values: '1800x90'
+  alert_rule_test:
+  - {alertname: ColocationCollectionGapsOpen, eval_time: 59m, exp_alerts: []}
+  - alertname: ColocationCollectionGapsOpen
+    eval_time: 61m
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: c1, source: usage, reason: empty}
+      exp_annotations:
+        summary: "c1: source usage is missing 30m 0s of data: empty"
+        description: "Each collection retries the gaps. Run `colocate doctor` to see their time ranges and causes."
+- name: lost gaps alert for an hour after each loss, and not after an interruption of scraping
+  interval: 1m
+  input_series:
+  - series: 'colocation_source_gap_seconds{cluster="c1", source="usage", reason="empty", state="lost", instance="a"}'
+    values: '_x10 1800x109 3000x79 _x90 3000x30'
+  - series: 'colocation_source_gap_seconds{cluster="c2", source="usage", reason="empty", state="lost", instance="a"}'
+    values: '_x10 300x300'
+  - series: 'colocation_source_gap_seconds{cluster="c3", source="usage", reason="empty", state="open", instance="a"}'
+    values: '1800x300'
+  alert_rule_test:
+  - {alertname: ColocationCollectionGapsLost, eval_time: 9m, exp_alerts: []}
+  - alertname: ColocationCollectionGapsLost
+    eval_time: 11m
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: c1, source: usage, reason: empty}
+      exp_annotations:
+        summary: "c1: source usage lost 30m 0s of data: empty"
+        description: "The gaps are no longer retried. Run `colocate doctor` to see their time ranges and causes."
+  - {alertname: ColocationCollectionGapsLost, eval_time: 75m, exp_alerts: []}
+  - alertname: ColocationCollectionGapsLost
+    eval_time: 125m
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: c1, source: usage, reason: empty}
+      exp_annotations:
+        summary: "c1: source usage lost 20m 0s of data: empty"
+        description: "The gaps are no longer retried. Run `colocate doctor` to see their time ranges and causes."
+  - {alertname: ColocationCollectionGapsLost, eval_time: 190m, exp_alerts: []}
+  - {alertname: ColocationCollectionGapsLost, eval_time: 300m, exp_alerts: []}
+- name: a damaged file until it is deleted, and a database until it is restored
+  interval: 1m
+  input_series:
+  - {series: 'colocation_store_damaged_files{kind="snapshot"}', values: '0x4 1x14 0x10'}
+  - {series: 'colocation_store_unusable{kind="database"}', values: '0x4 1x14 0x10'}
+  - {series: 'colocation_store_unusable{kind="control"}', values: '0x30'}
+  alert_rule_test:
+  - {alertname: ColocationStoreDamaged, eval_time: 4m, exp_alerts: []}
+  - alertname: ColocationStoreDamaged
+    eval_time: 6m
+    exp_alerts:
+    - exp_labels: {severity: warning, kind: snapshot}
+      exp_annotations:
+        summary: "A damaged snapshot file was moved aside"
+        description: "Run `colocate doctor` to see what was lost, and check the disk. Delete the *.damaged-* files to clear this alert."
+  - {alertname: ColocationStoreDamaged, eval_time: 21m, exp_alerts: []}
+  - {alertname: ColocationStoreUnusable, eval_time: 9m, exp_alerts: []}
+  - alertname: ColocationStoreUnusable
+    eval_time: 11m
+    exp_alerts:
+    - exp_labels: {severity: critical, kind: database}
+      exp_annotations:
+        summary: "The database file is damaged and must be restored"
+        description: "Commands that need this file fail. Run `colocate restore` with a backup."
+  - {alertname: ColocationStoreUnusable, eval_time: 21m, exp_alerts: []}
