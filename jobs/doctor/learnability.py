@@ -126,7 +126,12 @@ def _judge_cluster(cluster: ClusterSettings, findings: Sequence[Finding], stored
     if has_activations and cluster.kubernetes is not None:
         can.append("which functions slow each other down, from OpenWhisk's activations")
     elif cluster.openwhisk is not None and "activations" not in stored:
-        cause = "their nodes are unknown without Kubernetes" if has_activations else "OpenWhisk lists no activations"
+        if has_activations:
+            cause = "their nodes are unknown without Kubernetes"
+        elif any(item.source == "openwhisk" and item.verdict == "failed" for item in findings):
+            cause = "OpenWhisk could not be read"
+        else:
+            cause = "OpenWhisk lists no activations"
         cannot.append(f"slowdowns of functions, because {cause}")
     if stored and not can:
         can.append(f"slowdowns in the stored {' and '.join(stored)}")

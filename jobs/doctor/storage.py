@@ -57,9 +57,8 @@ def _list_kept_files(settings: StoreSettings) -> Iterator[Finding]:
         if files:
             more = f" (and {len(files) - 1:,} more)" if len(files) > 1 else ""
             fix = "check the disk, then delete the kept files (*.damaged-*) to clear this warning"
-            yield Finding(
-                "", "store", f"damaged {kind}", "warning", f"{files[-1].path}{more}: {files[-1].report}", fix
-            )
+            message = f"{files[-1].path}{more}: kept from a recovery, which reported: {files[-1].report}"
+            yield Finding("", "store", f"damaged {kind}", "warning", message, fix)
 
 
 def _check_disk_space(path: Path) -> Iterator[Finding]:
@@ -83,7 +82,9 @@ def _store_fix(error: ColocationError) -> str:
     if isinstance(error, TemporaryError):
         return "wait for the other process"
     if isinstance(error, CorruptFileError):
-        return RESTORE_ADVICE if RESTORE_ADVICE in str(error) else "run colocate collect and colocate learn"
+        if RESTORE_ADVICE in str(error):
+            return RESTORE_ADVICE
+        return "if rows were lost, run colocate restore with a backup, or colocate collect before colocate learn"
     return "correct store.path, or see the message"
 
 
