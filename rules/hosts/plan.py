@@ -148,7 +148,7 @@ def _assign_pools(
 def _undecided(units: Sequence[Unit]) -> Rejection:
     pes = [pe for unit in units for pe in unit.pes]
     tokens = [token for unit in units for token in unit.exlocations]
-    message = "the search for a placement reached its time limit; allow more time with --deadline"
+    message = "the search for a placement reached its time limit; raise --deadline or hosts.deadline"
     return Rejection((make_conflict("undecided", pes, tokens, message),))
 
 

@@ -49,7 +49,7 @@ class Streams:
         self, cluster: Cluster, kubeconfig: Path, directory: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
         self.cluster, self.job, self._capsys = cluster, cluster.prefix, capsys
-        self.file, self._config = directory / "job.yaml", directory / "colocate.toml"
+        self.file, self._config = directory / "job.yaml", directory / "settings.toml"
         self._config.write_text(
             f"[store]\ncontrol = '{directory / 'control.sqlite'}'\n[hosts]\ndeadline = '60s'\n"
             f"[[clusters]]\nname = 'c1'\n[clusters.kubernetes]\nkubeconfig = '{kubeconfig}'\n"
