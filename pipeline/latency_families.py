@@ -39,7 +39,10 @@ _OTEL_RPC = (
     'rpc_grpc_status_code=~"|0",rpc_response_status_code=~"|0|OK",error_type=""'
 )
 _KNATIVE = _exclude_http("", "http_response_status_code response_code response_code_class")
-_GENERIC_HTTP = _exclude_http("handler path route endpoint uri", "code status status_code")
+#: The Prometheus Operator adds a label ``endpoint``, so the application's own becomes ``exported_endpoint``.
+_GENERIC_HTTP = _exclude_http(
+    "handler path route endpoint exported_endpoint uri url", "code status status_code http_status"
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,7 +44,7 @@ CLUSTER: Final = "default"
 MAX_DAYS: Final = 366
 
 #: Raise this number when the meaning of cached rows changes.
-_CACHE_VERSION: Final = 1
+_CACHE_VERSION: Final = 2
 #: Samples may arrive this late, so the next scan reads the most recent windows again.
 _LATE_SAMPLES_S: Final = 300
 _KUBERNETES_TIMEOUT: Final = timedelta(seconds=15)

@@ -15,6 +15,7 @@ from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
 from jobs.scan.analysis import ScanResult
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
+from rules.affinity.pod_terms import explain_missing_selector
 from rules.gitops import build_workload_patch
 
 #: The findings with these actions are resolved by a patch.
@@ -62,7 +63,9 @@ def write_patches(result: ScanResult, directory: Path) -> WrittenPatches:
     unselectable = {each.aggressor for group in by_victim.values() for each in group} - {
         workload for workload, selector in result.selectors.items() if selector
     }
-    if unselectable:
+    if any(result.selectors.values()):
+        problems += map(explain_missing_selector, sorted(unselectable))
+    elif unselectable:
         problems.append(
             f"no patch avoids {join_names(sorted(unselectable), 5)}: the label selector could not be read from the"
             " Kubernetes API; check --kubeconfig, --context and your permission to list workloads"

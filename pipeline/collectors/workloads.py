@@ -1,5 +1,6 @@
 """Collector for workloads and their label selectors, from the Kubernetes API."""
 
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -13,8 +14,15 @@ from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, 
 from pipeline.errors import SourceError
 from pipeline.function_names import FunctionIndex
 from pipeline.objects import api_structs, parse_pod
-from pipeline.objects.workloads import Workload, identify_workload, stable_selector, workload_of_pod
-from pipeline.records import Batch, Rejection
+from pipeline.objects.workloads import (
+    Workload,
+    identify_workload,
+    read_template_labels,
+    restrict_to_jobs,
+    stable_selector,
+    workload_of_pod,
+)
+from pipeline.records import Batch, Labels, Rejection
 from pipeline.schemas import WORKLOADS
 from pipeline.source_interfaces import ListObjects
 
@@ -119,6 +127,7 @@ def read_objects(
     rejected: list[Rejection] = []
     failures: list[SourceError] = []
     index = functions or FunctionIndex()
+    template_labels = defaultdict[str, list[Labels]](list)
 
     def list_permitted(path: str, field_selector: str = "") -> tuple[msgspec.Raw, ...]:
         try:
@@ -142,6 +151,10 @@ def read_objects(
         workload = identify_workload(namespace, name, meta.labels or {}, kind, name, owners)
         # A ReplicaSet has its owner's selector plus a hash. A Job's selector says nothing about other runs.
         selector = stable_selector(workload, owner.spec or {}) if kind != "Job" or workload.kind == kind else None
+        if kind in ("Deployment", "StatefulSet", "DaemonSet"):
+            template_labels[namespace].append(read_template_labels(owner.spec or {}))
+        elif kind == "CronJob" and selector:
+            selector = restrict_to_jobs(selector, template_labels[namespace])
         selectors.setdefault(workload, canonical_json(selector) if selector else None)
 
     def parse_current_pod(item: msgspec.Raw) -> tuple[PodName, CurrentPod]:

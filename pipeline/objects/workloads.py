@@ -6,7 +6,7 @@ pod template and the selector, and the webhook, which sees only the pod, arrives
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from pipeline.records import Labels, Pod
@@ -164,7 +164,7 @@ def stable_selector(workload: Workload, spec: Mapping[str, Any]) -> dict[str, An
     if workload.kind == "Service":
         return {"matchLabels": {KNATIVE_SERVICE_LABEL: workload.name}}
     if workload.kind == "CronJob":  # it has no selector, and those of its Jobs differ for each run
-        labels = _mapping_at(spec, "jobTemplate", "spec", "template", "metadata", "labels")
+        labels = read_template_labels(_mapping_at(spec, "jobTemplate", "spec"))
         selector: Mapping[str, Any] = {
             "matchLabels": {key: value for key, value in labels.items() if key not in _RELEASE_LABELS}
         }
@@ -185,6 +185,21 @@ def stable_selector(workload: Workload, spec: Mapping[str, Any]) -> dict[str, An
         ],
     }
     return {field: value for field, value in stable.items() if value} or None
+
+
+def read_template_labels(spec: Mapping[str, Any]) -> Labels:
+    """Return the labels of the pod template in a controller's ``spec``."""
+    return _mapping_at(spec, "template", "metadata", "labels")
+
+
+def restrict_to_jobs(selector: dict[str, Any], other_pods: Iterable[Labels]) -> dict[str, Any]:
+    """Limit a CronJob's selector to the pods of Jobs if it would match any of `other_pods`.
+
+    Helm charts often give a CronJob the same labels as the Deployments of the release.
+    """
+    if any(selector["matchLabels"].items() <= labels.items() for labels in other_pods):
+        return {**selector, "matchExpressions": [{"key": "job-name", "operator": "Exists"}]}
+    return selector
 
 
 def _mapping_at(document: Mapping[str, Any], *path: str) -> Mapping[str, Any]:

@@ -14,7 +14,7 @@ from rules.framework.advice import Expression, PodTerm
 from rules.view.function_arrays import action_of, namespace_of
 from rules.view.labels import is_valid_label_value, label_value
 from rules.view.policy_settings import Policy
-from rules.view.workloads import LabelSelector
+from rules.view.workloads import KINDS, LabelSelector, parse_workload_name
 
 #: OpenWhisk namespaces, and the actions to select in them.
 _NamespaceActions = tuple[tuple[str, ...], set[str]]
@@ -39,9 +39,20 @@ def workload_term(workload: str, selector: LabelSelector, pod_namespace: str, we
 
 def explain_missing_selector(workload: str) -> str:
     """Explain why no term avoids a workload whose selector is unknown."""
+    parsed = parse_workload_name(workload)
+    problem = f"no term avoids {workload}, because the Kubernetes API provided no label selector for it"
+    if parsed is not None and parsed.kind == "CronJob":
+        return (
+            f"{problem}; the labels that Kubernetes adds change with each run, so give the CronJob's pod template a"
+            " label of its own, and check that the advisor may list CronJobs"
+        )
+    if parsed is not None and parsed.kind == "Pod":
+        return f"{problem}; a pod without a controller has none, so run it from a Job or Deployment"
+    if parsed is not None and parsed.kind not in (*KINDS.values(), "controller"):
+        return f"{problem}; selectors of custom resources are not read, so write the anti-affinity term by hand"
     return (
-        f"no term avoids {workload}, because the Kubernetes API provided no label selector for it; "
-        "check that colocate collect reads this cluster and may list the workload, and that its pods have labels"
+        f"{problem}; check that the workload still exists, that the advisor reads this cluster and may list the"
+        " workload, and that its pods have labels"
     )
 
 

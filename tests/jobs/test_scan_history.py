@@ -17,7 +17,10 @@ from featurestore.store.database import Store
 from jobs import collect, config
 from jobs.doctor import check_runner
 from jobs.scan.history import ScanOptions, read_history
+from pipeline.clients.kubernetes import KubernetesClient
+from pipeline.collectors.workloads import read_objects
 from pipeline.errors import BadInput
+from pipeline.objects.workloads import Workload
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.service_metrics import END, LENGTH_S, START, WEB, write_history
@@ -185,6 +188,18 @@ def test_a_second_scan_reads_only_what_is_new(cluster: Cluster, options: ScanOpt
     assert read_history(twenty_minutes).notes == extended.notes
     assert not cluster.queries()
     assert read_history(options).since == START
+
+
+def test_a_cron_job_does_not_select_the_deployment_that_has_its_labels(cluster: Cluster) -> None:
+    template = {"template": {"metadata": {"labels": {"release": "shop"}}}}
+    cluster.objects["deployments"].append(_object("shop", "api", template))
+    cluster.objects["cronjobs"] = [
+        _object(namespace, "backup", {"jobTemplate": {"spec": template}}) for namespace in ("shop", "other")
+    ]
+    selectors = read_objects(KubernetesClient().list).selectors
+    shared, alone = (json.loads(selectors[Workload(name, "CronJob", "backup")] or "") for name in ("shop", "other"))
+    assert alone == {"matchLabels": {"release": "shop"}}
+    assert shared == {**alone, "matchExpressions": [{"key": "job-name", "operator": "Exists"}]}
 
 
 def test_the_cache_is_private_and_holds_no_credentials(

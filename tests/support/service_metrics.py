@@ -67,12 +67,31 @@ FAMILY_EXAMPLES = {
         'namespace="monitoring",pod="collector-0",k8s_namespace_name="shop",k8s_pod_name="$"',
         ['http_response_status_code="200"', 'http_response_status_code="502"'],
     ),
+    "knative-1.19": (
+        "kn_queueproxy_app_duration_seconds",
+        'job="shop/hello",instance="$"',
+        ['http_response_status_code="200"', 'http_response_status_code="503"'],
+    ),
+    "opentelemetry-rpc-legacy": (
+        "rpc_server_duration_milliseconds",
+        'namespace="monitoring",pod="collector-0",exported_job="shop/rpc",exported_instance="shop.$.app"',
+        ['rpc_grpc_status_code="0"', 'rpc_grpc_status_code="14"', 'rpc_service="grpc.health.v1.Health"'],
+    ),
+    "beyla-rpc": (
+        "rpc_server_duration_seconds",
+        'namespace="beyla",pod="beyla-x2x7k",k8s_namespace_name="shop",k8s_pod_name="$"',
+        ['rpc_grpc_status_code="0"', 'rpc_grpc_status_code="2"', 'rpc_method="/grpc.health.v1.Health/Check"'],
+    ),
     "knative-opencensus": (
         "revision_app_request_latencies",
         'namespace_name="shop",pod_name="$"',
         ['response_code_class="2xx"', 'response_code_class="5xx"'],
     ),
-    "openfaas-or-http": ("http_request_duration_seconds", 'namespace="shop",pod="$"', ['code="200"', 'code="500"']),
+    "openfaas-or-http": (
+        "http_request_duration_seconds",
+        'namespace="shop",pod="$"',
+        ['code="200"', 'code="500"', 'endpoint="web",exported_endpoint="/healthz"'],
+    ),
     "mailer": ("mail_send_milliseconds", 'namespace="shop",pod="$"', ['queue="fast"', 'queue="bulk"']),
 }
 

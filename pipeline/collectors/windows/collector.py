@@ -1,7 +1,7 @@
 """Reads the windows of all pods in a period, together with their workloads and the calls between them."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
@@ -17,9 +17,10 @@ from pipeline.collectors.windows.counters import (
     Grid,
     WindowReader,
     WindowValues,
+    add_observed,
     to_datetime,
 )
-from pipeline.collectors.windows.pod_history import IDENTITY_LABELS, KnownCluster, PodHistory
+from pipeline.collectors.windows.pod_history import IDENTITY_LABELS, PROCESS_LABELS, KnownCluster, PodHistory
 from pipeline.collectors.windows.survey import LatencySignal, QueryOptions, Survey
 from pipeline.collectors.workloads import PodName, workload_row
 from pipeline.errors import SourceError
@@ -32,7 +33,7 @@ from pipeline.source_interfaces import MetricsSource
 _Columns = dict[str, Floats]
 
 #: Labels that tell apart several scrapes of the same pod.
-_TARGET_LABELS: Final = ("job", "instance", "service", "prometheus")
+_TARGET_LABELS: Final = ("job", "instance", "service", "container", "prometheus")
 
 #: A workload's preferred latency metric is skipped if it counts less than this share of another one's requests.
 _MIN_REQUEST_SHARE: Final = 0.2
@@ -150,11 +151,10 @@ def _collect_part(
     with_requests, matched = set[str](), set[str]()
     for signal in survey.latency:
         family = signal.family.name
-        for pod, columns in _read_latency(WindowReader(source, grid, signal.interval_s), signal, options, history):
+        reader = WindowReader(source, grid, signal.interval_s)
+        for pod, columns in _read_latency(reader, signal, options, history, namespaces):
             if np.nansum(columns["requests"]) > 0:
                 with_requests.add(family)
-            if pod is not None and not pod[0] and len(namespaces[pod[1]]) == 1:
-                pod = (namespaces[pod[1]][0], pod[1])
             if pod is None or not (pod in usage or history.find_node(pod)):
                 continue
             matched.add(family)
@@ -203,17 +203,22 @@ def _read_usage(
             label = next((label for label in node_labels if label in labels), "instance")
             if not unusable:
                 readings.append((column, pod, label, labels.get(label, ""), values))
-    names = history.name_nodes({(pod, host) for _, pod, label, host, _ in readings if label == "instance" and host})
+    names = history.name_nodes(
+        {(pod, host) for _, pod, label, host, _ in readings if label == "instance" and host},
+        {pod: host for _, pod, label, host, _ in readings if label != "instance"},
+    )
     usage: dict[PodName, dict[str, _Columns]] = {}
     for column, pod, label, host, values in readings:
         node = host
         if label == "instance" and host:
             middle = reader.grid.start + (np.median(np.flatnonzero(~np.isnan(values))) + 1) * reader.grid.seconds
             node = history.find_node_by_address(pod, host, to_datetime(middle)) or names[host]
-        if node := node or history.find_node(pod):
-            columns = usage.setdefault(pod, {}).setdefault(node, {})
-            first = columns.get(column, values)
-            columns[column] = np.where(np.isnan(first), values, first)
+        node = node or history.find_node(pod)
+        for name, present in ({node: np.ones(len(values), bool)} if node else history.read_moves(pod)).items():
+            columns = usage.setdefault(pod, {}).setdefault(name, {})
+            here = np.where(present, values, np.nan)
+            first = columns.get(column, here)
+            columns[column] = np.where(np.isnan(first), here, first)
     return usage
 
 
@@ -265,26 +270,40 @@ def _combine_cpus(rates: WindowValues) -> WindowValues:
         if dict(key).get("cpu", "total") == "total":
             totals[pod] = np.fmax(totals.get(pod, values), values)
         else:
-            sums[pod] = (
-                np.where(np.isnan(sums[pod]), values, sums[pod] + np.nan_to_num(values)) if pod in sums else values
-            )
+            sums[pod] = add_observed(sums[pod], values) if pod in sums else values
     return sums | totals
 
 
 def _read_latency(
-    reader: WindowReader, signal: LatencySignal, options: QueryOptions, history: PodHistory
-) -> Iterator[tuple[PodName | None, _Columns]]:
-    """Yield the pod, requests and latency of each scrape target, starting with the one that has the most requests."""
-    per_target = [Aggregation("sum", (*IDENTITY_LABELS, *_TARGET_LABELS, *options.replica_labels))]
-    counts, totals = (reader.read_rates([counter], per_target) for counter in (signal.count, signal.total))
-    for key in sorted(counts.keys() & totals.keys(), key=lambda key: (-np.nansum(counts[key]), key)):
+    reader: WindowReader,
+    signal: LatencySignal,
+    options: QueryOptions,
+    history: PodHistory,
+    running: Mapping[str, Sequence[str]],
+) -> list[tuple[PodName | None, _Columns]]:
+    """Return each pod's requests and latency per scrape target, starting with the one that has the most requests."""
+    target_labels = (*_TARGET_LABELS, *options.replica_labels)
+    by = [Aggregation("sum", tuple(dict.fromkeys((*IDENTITY_LABELS, *PROCESS_LABELS, *target_labels))))]
+    counts, totals = (reader.read_rates([counter], by) for counter in (signal.count, signal.total))
+    targets: dict[tuple[PodName | None, tuple[str, ...]], _Columns] = {}
+    for key in sorted(counts.keys() & totals.keys()):
         requests = counts[key] * reader.grid.seconds
         latency = totals[key] * reader.grid.seconds * signal.family.unit_s
         missing = np.isnan(requests) | np.isnan(latency)
         latency[requests == 0] = 0.0
         requests[missing] = latency[missing] = np.nan
-        if not missing.all():
-            yield history.find_reporting_pod(dict(key)), {"requests": requests, "latency_sum_s": latency}
+        if missing.all():
+            continue
+        labels = dict(key)
+        # The detected metrics have no label ``job`` of their own, so a collector or gateway must have added it.
+        relayed = "exported_job" in labels and signal.family not in options.families
+        pod = history.find_reporting_pod(labels, running, relayed=relayed)
+        columns = targets.setdefault((pod, tuple(labels.get(name, "") for name in target_labels)), {})
+        for column, values in (("requests", requests), ("latency_sum_s", latency)):
+            columns[column] = add_observed(columns[column], values) if column in columns else values
+    return sorted(
+        ((pod, columns) for (pod, _), columns in targets.items()), key=lambda item: -np.nansum(item[1]["requests"])
+    )
 
 
 def _choose_family(found: Mapping[str, Mapping[PodName, _Columns]], custom: list[str], previous: str | None) -> str:

@@ -213,6 +213,11 @@ def interpolate_rates(series: Series, grid: Grid, max_gap_s: float) -> Floats:
     return np.asarray(rates.astype(np.float32), np.float64)
 
 
+def add_observed(first: Floats, second: Floats) -> Floats:
+    """Add two arrays of window values. A window is missing (NaN) only if it is missing in both."""
+    return np.where(np.isnan(first), second, first + np.nan_to_num(second))
+
+
 def _aggregate_promql(promql: str, aggregations: Sequence[Aggregation]) -> str:
     for operator, labels in aggregations:
         promql = f"{operator} by ({', '.join(labels)}) ({promql})"
@@ -230,6 +235,6 @@ def _aggregate(series: Iterable[tuple[LabelKey, Floats]], aggregations: Sequence
             elif operator == "max":
                 groups[group] = np.fmax(total, values)
             else:
-                groups[group] = np.where(np.isnan(total), values, total + np.nan_to_num(values))
+                groups[group] = add_observed(total, values)
         series = groups.items()
     return dict(series)

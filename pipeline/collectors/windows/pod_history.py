@@ -1,13 +1,17 @@
 """The workloads and nodes of the pods that appear in Prometheus, and the calls between workloads."""
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
+import numpy as np
+import numpy.typing as npt
+
 from pipeline.collectors.node_usage import strip_port
-from pipeline.collectors.windows.counters import Grid, to_datetime
+from pipeline.collectors.windows.counters import Floats, Grid, to_datetime
 from pipeline.collectors.windows.survey import ISTIO_CALLS, LINKERD_CALLS, NETWORK, OWNER_RULE, QueryOptions, Survey
 from pipeline.collectors.workloads import ClusterObjects, PodName
 from pipeline.function_names import FunctionIndex
@@ -24,8 +28,15 @@ _NAMESPACE_LABELS: Final = (
 )
 IDENTITY_LABELS: Final = (*_POD_LABELS, *_NAMESPACE_LABELS)
 
+#: Labels that identify a process that reports through OpenTelemetry. Prometheus adds the prefix ``exported_`` when it
+#: scrapes a collector without ``honor_labels``.
+PROCESS_LABELS: Final = ("job", "instance", "exported_job", "exported_instance")
+
 #: A pod that sees one of these interfaces is on the host network.
 _HOST_INTERFACES: Final = "(cni|cbr|docker)[0-9]+|(veth|cali|cilium_|lxc|flannel|azv|gke|kube-).*|eni[0-9a-f]+"
+
+#: Limits the length of a query that lists pods by name.
+_PODS_PER_QUERY: Final = 30
 
 #: Kinds by the ``workload_type`` of the recording rule.
 _KINDS: Final = {
@@ -83,19 +94,23 @@ class PodHistory:
             pod for pod, _ in self._list_pods(NETWORK[0], (), f'interface=~"{_HOST_INTERFACES}"')
         )
         self._nodes = defaultdict[PodName, set[str]](set)
-        for pod, labels in self._list_pods("kube_pod_info", ("node", "exported_node", "host_network")):
-            if node := labels.get("exported_node") or labels.get("node"):
+        infos = list(self._list_pods("kube_pod_info", ("node", "exported_node", "host_network")))
+        # Next to ``exported_node``, ``node`` is the node of kube-state-metrics, also for a pod that is still pending.
+        self._node_label = "exported_node" if any("exported_node" in labels for _, labels in infos) else "node"
+        for pod, labels in infos:
+            if node := labels.get(self._node_label):
                 self._nodes[pod].add(node)
             if labels.get("host_network") == "true":
                 self.host_network.add(pod)
+        self._moves: dict[PodName, dict[str, npt.NDArray[np.bool_]]] | None = None
         self._owned = self._read_owners()
         self._by_name = {
             (workload.namespace, workload.name): workload
             for workload in sorted({*self._owned.values(), *known.objects.selectors})
         }
-        self._targets = defaultdict[tuple[str, str], set[PodName]](set)
-        for pod, labels in self._list_pods("target_info", ("job", "instance"), 'k8s_pod_name!=""'):
-            self._targets[labels.get("job", ""), labels.get("instance", "")].add(pod)
+        self._processes = defaultdict[tuple[str, ...], set[PodName]](set)
+        for pod, labels in self._list_pods("target_info", PROCESS_LABELS, 'k8s_pod_name!=""'):
+            self._processes[_process_key(labels)].add(pod)
 
     def find_workload(self, pod: PodName) -> str:
         """Return the name of a pod's function or workload."""
@@ -138,21 +153,62 @@ class PodHistory:
         # An end is only an upper bound, so the latest holder takes precedence.
         return max(holders, key=lambda entry: entry.since.timestamp() if entry.since else 0.0).node if holders else ""
 
-    def name_nodes(self, hosts: Iterable[tuple[PodName, str]]) -> dict[str, str]:
-        """Map the addresses of kubelets to node names, given the pods that each address reported."""
-        votes = defaultdict[str, Counter[str]](Counter)
-        for pod, address in sorted(hosts):
-            votes[address].update(filter(None, [self.find_node(pod)]))
-        return {
-            address: nodes.most_common(1)[0][0] if nodes else strip_port(address) for address, nodes in votes.items()
-        }
+    def name_nodes(self, hosts: Iterable[tuple[PodName, str]], labelled: Mapping[PodName, str]) -> dict[str, str]:
+        """Map the addresses of kubelets to node names.
 
-    def find_reporting_pod(self, labels: Labels) -> PodName | None:
-        """Return the pod that a latency series describes. OpenTelemetry may name it only in ``target_info``."""
-        pods = self._targets.get((labels.get("job", ""), labels.get("instance", "")), set())
-        if len(pods) == 1 and "k8s_pod_name" not in labels:
-            return next(iter(pods))
-        return pod_from_labels(labels)
+        Args:
+            hosts: Each pod with the address that reported it.
+            labelled: The nodes of the pods for which another scrape has a node label.
+
+        Returns:
+            The name for each address. It is empty if the address serves several nodes, as a proxy does.
+        """
+        pods = defaultdict[str, set[PodName]](set)
+        for pod, address in hosts:
+            pods[address].add(pod)
+        ports = defaultdict[str, list[set[PodName]]](list)
+        for address, reported in pods.items():
+            ports[strip_port(address)].append(reported)
+        names = {}
+        for address, reported in pods.items():
+            recorded = {self.find_node(pod) for pod in reported if self._nodes.get(pod)} - {""}
+            votes = Counter(filter(None, (labelled.get(pod) or self.find_node(pod) for pod in sorted(reported))))
+            if votes:
+                names[address] = "" if len(recorded) > 1 else votes.most_common(1)[0][0]
+            else:  # Two ports of one host are different nodes if they report different pods.
+                host = strip_port(address)
+                names[address] = address if any(map(reported.isdisjoint, ports[host])) else host
+        return names
+
+    def read_moves(self, pod: PodName) -> dict[str, npt.NDArray[np.bool_]]:
+        """Return the windows that a pod spent on each node, shape (n_windows,), if it ran on more than one."""
+        if len(self._nodes.get(pod, ())) < 2:
+            return {}
+        if self._moves is None:
+            self._moves = self._read_moves()
+        return self._moves.get(pod, {})
+
+    def find_reporting_pod(
+        self, labels: Labels, running: Mapping[str, Sequence[str]], *, relayed: bool
+    ) -> PodName | None:
+        """Return the pod that a latency series describes, or None if it is unknown.
+
+        Args:
+            labels: The labels of the series. OpenTelemetry may name the pod only in ``target_info``, or in the ID of
+                the service instance.
+            running: The namespaces in which a pod of each name ran.
+            relayed: Whether the label ``pod`` is known to name a collector, not the pod that served the requests.
+        """
+        pod = pod_from_labels(labels)
+        if "k8s_pod_name" not in labels:
+            if pods := self._processes.get(_process_key(labels)):
+                # If several pods share the series, the label ``pod`` names only the collector that relays it.
+                pod = next(iter(pods)) if len(pods) == 1 else pod if pod in pods else None
+            elif pod is None or pod[1] == labels.get("pod"):
+                pod = _pod_from_instance(labels, running) or (None if relayed else pod)
+        if pod is not None and not pod[0] and len(running.get(pod[1], ())) == 1:
+            return running[pod[1]][0], pod[1]
+        return pod
 
     def read_calls(self) -> set[tuple[str, str]]:
         """Return the callers and callees that Istio or Linkerd reports among `workloads`."""
@@ -179,12 +235,38 @@ class PodHistory:
             calls.add((caller, find(labels.get("dst_namespace", ""), target)))
         return {(caller, callee) for caller, callee in calls if caller and callee and caller != callee}
 
+    def _read_moves(self) -> dict[PodName, dict[str, npt.NDArray[np.bool_]]]:
+        """Place each pod that moved on the node that kube-state-metrics reported last before the end of a window."""
+        grid = self._grid
+        names = sorted({name for (_, name), nodes in self._nodes.items() if len(nodes) > 1})
+        first, step = grid.start + grid.seconds, timedelta(seconds=grid.seconds)
+        reported = defaultdict[PodName, dict[str, Floats]](dict)
+        for start in range(0, len(names), _PODS_PER_QUERY):
+            pattern = "|".join(re.sub(r"[^\w-]", ".", name) for name in names[start : start + _PODS_PER_QUERY])
+            selectors = (
+                build_selector("kube_pod_info", self._options.match, f'{label}=~"{pattern}"')
+                for label in ("pod", "exported_pod")
+            )
+            times = " or ".join(f"timestamp({selector})" for selector in selectors)
+            promql = f"max by ({', '.join(IDENTITY_LABELS)}, {self._node_label}) ({times})"
+            for series in self._source(promql, to_datetime(first), to_datetime(grid.end), step):
+                if (pod := pod_from_labels(series.labels)) and (node := series.labels.get(self._node_label)):
+                    latest = reported[pod].setdefault(node, np.zeros(len(grid)))
+                    index = np.rint((series.times - first) / grid.seconds).astype(np.intp).clip(0, len(grid) - 1)
+                    latest[index] = np.fmax(latest[index], series.values)
+        return {
+            pod: {node: (latest == newest) & (latest > 0) for node, latest in by_node.items()}
+            for pod, by_node in reported.items()
+            for newest in [np.max(list(by_node.values()), axis=0)]
+        }
+
     def _read_owners(self) -> dict[PodName, Workload]:
         if "kube_pod_owner" not in self._survey.series:
             return {
                 pod: identify_workload(*pod, {}, _KINDS.get(kind, kind), labels.get("workload", ""))
                 for pod, labels in self._list_pods(OWNER_RULE, ("workload", "workload_type"))
                 for kind in [labels.get("workload_type", "")]
+                if labels.get("workload", "<none>") != "<none>"  # older rules call every ReplicaSet a Deployment
             }
         by, controller = ("owner_kind", "owner_name"), 'owner_is_controller!="false"'
         owners = dict(self._known.objects.owners)
@@ -216,6 +298,19 @@ class PodHistory:
         span = self._grid.end - self._grid.start + 2 * margin_s
         promql = f"count by ({', '.join(by)}) (last_over_time({selector}[{span}s]))"
         return [series.labels for series in self._source.instant(promql, to_datetime(self._grid.end + margin_s))]
+
+
+def _process_key(labels: Labels) -> tuple[str, ...]:
+    return tuple(labels.get(name, "") for name in PROCESS_LABELS)
+
+
+def _pod_from_instance(labels: Labels, running: Mapping[str, Sequence[str]]) -> PodName | None:
+    """Read OpenTelemetry's ``service.instance.id``, which is often ``pod`` or ``namespace.pod.container``."""
+    instance = labels.get("exported_instance") or labels.get("instance", "")
+    namespace, _, rest = instance.partition(".")
+    if namespace in running.get(name := rest.rpartition(".")[0], ()):
+        return namespace, name
+    return (running[instance][0], instance) if len(running.get(instance, ())) == 1 else None
 
 
 def _owner(labels: Labels) -> tuple[str, str]:

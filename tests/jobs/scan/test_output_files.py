@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import yaml
+from msgspec.structs import replace
 
 from featurestore.evaluation.findings import build_findings
 from jobs.scan.analysis import ScanResult
@@ -24,6 +25,16 @@ def test_patch_selects_the_aggressor_and_a_missing_selector_is_reported(tmp_path
     assert (term["labelSelector"], term["namespaces"]) == ({"matchLabels": {"app": "encode"}}, ["batch"])
     [problem] = written.problems
     assert BACKUP in problem
+
+
+def test_a_cron_job_without_labels_is_not_blamed_on_the_kubeconfig(tmp_path: Path) -> None:
+    findings, cron_job = build_findings(build_snapshot(), "c1"), "batch/cronjob/report"
+    finding = replace(findings.findings[0], aggressor=cron_job)
+    selectors = {finding.victim: json.dumps({"matchLabels": {"app": "web"}}), cron_job: None}
+    written = write_patches(ScanResult(replace(findings, findings=[finding]), "", selectors=selectors), tmp_path)
+    [problem] = written.problems
+    assert not written.files
+    assert "pod template" in problem and "kubeconfig" not in problem
 
 
 def test_file_names_are_distinct_and_stay_in_the_directory() -> None:
