@@ -1,7 +1,8 @@
 """Decide whether a new model replaces the active one.
 
-A new model is promoted unless a user pinned the active model, or the new model is worse on the hold-out split, which
-neither of them was trained on. The hold-out consists of activations, so estimates from windows are not compared.
+A new model is promoted unless a user pinned the active model, or the new model is worse. It is worse if it scores
+lower on the hold-out split, which neither of them was trained on, or if it has lost all pairs. The hold-out consists
+of activations, so estimates from windows are not compared.
 """
 
 import math
@@ -19,7 +20,7 @@ from featurestore.store.training_windows import read_holdout
 from pipeline.records import Window
 
 #: Reasons for not promoting a model. The values appear in run records and metrics: "chosen" means that a user pinned
-#: the active model, and "worse" that the new model scored worse on the hold-out split.
+#: the active model, and "worse" that the new model scored worse on the hold-out split or is empty.
 PINNED, WORSE_ON_HOLDOUT = "chosen", "worse"
 _USE_NEWEST_HINT = "run `colocate learn --use newest` to activate the newest model"
 
@@ -80,8 +81,15 @@ def load_incumbent(con: DuckDBPyConnection, cluster: str, window: Window, *, hol
     return Incumbent(active, "", read_holdout(con, cluster, window), pairs)
 
 
-def decide_promotion(incumbent: Incumbent, pairs: pa.Table, *, holdout: bool) -> Promotion:
-    """Score a new model's slowdown estimates against the active model's on hold-out data, and decide which to use."""
+def decide_promotion(incumbent: Incumbent, pairs: pa.Table, *, holdout: bool, empty: bool = False) -> Promotion:
+    """Score a new model's slowdown estimates against the active model's on hold-out data, and decide which to use.
+
+    Args:
+        incumbent: The active model.
+        pairs: The new model's pairs that were learned from activations.
+        holdout: Whether the new model was trained without the hold-out split.
+        empty: Whether the new model has no pairs at all although the active one has, as after a loss of data.
+    """
     comparison, skip_reason = HoldoutResult(NOT_COMPARED), incumbent.skip_reason
     if not skip_reason:
         comparison = compare_models(incumbent.holdout_rows, pairs, incumbent.pairs)
@@ -92,7 +100,15 @@ def decide_promotion(incumbent: Incumbent, pairs: pa.Table, *, holdout: bool) ->
         record["why"] = skip_reason
     if incumbent.active is None:
         return Promotion(holdout=record)
+    if empty:
+        record["empty"] = True
     return _build_promotion(incumbent.active, {**record, "against": incumbent.active.number})
+
+
+def has_pairs(con: DuckDBPyConnection, model: Model | None) -> bool:
+    """Return whether a saved model exists and has at least one pair."""
+    query = "SELECT 1 FROM pairs WHERE cluster = ? AND model = ? LIMIT 1"
+    return model is not None and bool(con.execute(query, [model.cluster, model.model]).fetchall())
 
 
 def current_promotion(con: DuckDBPyConnection, cluster: str) -> Promotion:
@@ -108,6 +124,12 @@ def _build_promotion(active: Model, record: Mapping[str, Any]) -> Promotion:
         return Promotion(
             False, PINNED, f"model {active.number} is pinned and stays active; {_USE_NEWEST_HINT}", record
         )
+    if record.get("empty"):
+        message = (
+            f"the new model was saved but not promoted: it has no pairs, unlike model {active.number}; if history was"
+            f" lost, collect or restore it, or else {_USE_NEWEST_HINT}"
+        )
+        return Promotion(False, WORSE_ON_HOLDOUT, message, record)
     if record.get("verdict") == WORSE:
         message = (
             f"the new model was saved but not promoted: on {record['runs']:,} hold-out activations it is worse"

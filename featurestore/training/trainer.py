@@ -55,7 +55,7 @@ from featurestore.training.plan import (
     stored_usage_final_until,
 )
 from featurestore.training.plot_data import save_plots
-from featurestore.training.promotion import Promotion, current_promotion, decide_promotion, load_incumbent
+from featurestore.training.promotion import Promotion, current_promotion, decide_promotion, has_pairs, load_incumbent
 from featurestore.training.report import TrainingReport, build_report
 from featurestore.training.window_training import WINDOWS_METRIC, WindowResult
 from pipeline.records import Window
@@ -276,7 +276,8 @@ class Trainer:
             return self.store.read(lambda con: current_promotion(con, self.cluster))
         window, holdout = _trained_window(plan, result), plan.context.holdout
         incumbent = self.store.read(lambda con: load_incumbent(con, self.cluster, window, holdout=holdout))
-        return decide_promotion(incumbent, activation_pairs, holdout=holdout)
+        empty = not result.tables["pairs"].num_rows and self.store.read(lambda con: has_pairs(con, incumbent.active))
+        return decide_promotion(incumbent, activation_pairs, holdout=holdout, empty=empty)
 
     def _describe_model(
         self, name: str, started: datetime, reason: str, plan: Plan, result: TrainingResult, promotion: Promotion
