@@ -241,7 +241,7 @@ def test_empty_history_is_reported_without_an_error(settings, store):
 @pytest.mark.slow
 def test_reports_activations_without_placements(settings, store):
     simulated = simulate_history(hours=2)
-    batch = Batch("activations", rows=simulated.activations.cast(TABLES["activations"]))
+    batch = Batch("activations", rows=pa.Table.from_pylist(simulated.activations.to_pylist(), TABLES["activations"]))
     ingest(store, "c1", batch, collected=NOW, overlap=dt.timedelta(minutes=10))
     outcome = learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     assert "have no known node: collect pod placements" in outcome.message
