@@ -165,7 +165,7 @@ def _gather_facts(
         nodes=len(node_types),
         aggressor_is_workload=bool(_workload_summary(snapshot, cluster, pair["aggressor"]))
         and pair["aggressor"] not in snapshot["latencies"]["function"].unique().to_pylist(),
-        unattributed="; ".join(filter(None, describe_usable_share(snapshot.attribution.get(cluster, {})))),
+        unattributed=": ".join(filter(None, describe_usable_share(snapshot.attribution.get(cluster, {})))),
         **facts,
     )
 
