@@ -177,9 +177,9 @@ def _other_namespaces(client: KubernetesClient, name: str, namespace: str, state
 
 def _placement_problems(evaluation: JobEvaluation, state: ClusterState, options: Options) -> Iterator[Conflict]:
     yield from evaluation.conflicts
-    if not options.change_nodes and (actions := evaluation.pending_actions(state)):
+    if not options.change_nodes and evaluation.pending_actions(state):
         pools = ", ".join(pool.description for pool in evaluation.job.pools.values() if pool.sized)
-        message = f"{pools or 'the job'}: {len(actions)} nodes must be labelled or tainted; pass --change-nodes"
+        message = f"{pools or 'the job'}: node labels or taints must change; pass --change-nodes"
         yield make_conflict("node-changes-not-allowed", (), (), message)
 
 

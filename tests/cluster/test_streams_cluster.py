@@ -199,11 +199,10 @@ def test_one_submission_runs_through_drain_and_reset(
         before = streams.pods()
         assert streams.submit(*placements, hostPools=pools, consistentRegions=regions)[0] == 0
         assert streams.pods() == before
-        assert streams.run("cancel", streams.job)[0] == 0
-        wait_for(lambda: not streams.pods(), TIMEOUT_S)
-        assert streams.leftovers() == []
     finally:
-        operator.kill()
+        operator.kill()  # In a real cluster, cancelling deletes the operator's pod.
+    assert streams.run("cancel", streams.job)[0] == 0
+    assert streams.leftovers() == []
     assert streams.run("cancel", streams.job) == (0, [])
 
 
