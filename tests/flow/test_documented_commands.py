@@ -121,7 +121,8 @@ def _write_pod_history(home: Path, times: list[datetime]) -> None:
 def runnable_commands() -> Iterator[list[str]]:
     """Yield each runnable command once, with its placeholders filled in."""
     for words in {tuple(words): list(words) for _, words in DOCUMENTED}.values():
-        if (split_command(words)[0] in RUNNABLE and "spark" not in words) or words == ["--version"]:
+        needs_server = "spark" in words or "--url" in words
+        if (split_command(words)[0] in RUNNABLE and not needs_server) or words == ["--version"]:
             yield [PLACEHOLDERS.get(item, item) for item in words]
 
 
