@@ -135,8 +135,8 @@ def test_no_unsupported_estimate_is_reported(colocate, tmp_path, name):
     assert code == 0
     for row in csv.DictReader(io.StringIO(text)):
         pair = (row["victim"], row["aggressor"])
-        assert row["status"] in ("observed", "predicted", "unknown", "shared_cause")
-        assert (row["status"] == "unknown") == (row["slowdown"] == ""), pair
+        assert row["status"] in ("observed", "predicted", "unknown", "shared_cause", "related")
+        assert (row["status"] in ("unknown", "related")) == (row["slowdown"] == ""), pair
         for number in ("slowdown", "low", "high", "probability"):
             assert row[number] == "" or math.isfinite(float(row[number]))
         # Nothing interferes in any of these histories.

@@ -53,6 +53,8 @@ _EP_MAX_ITERATIONS = 8
 #: Expectation propagation stops when no mean moves by this share of its error, and no precision by this share.
 _EP_TOLERANCE = 1e-2
 _EP_DAMPING = 0.7
+#: An estimate is dropped if excluded aggressors leave it less than this share of its precision.
+_MIN_OWN_PRECISION = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,8 +194,11 @@ def calibrate_split_half(
 
 
 def exclude_aggressors(fit: SparseFit, aggressors: Collection[int]) -> SparseFit:
-    """Return a fit without estimates for the given aggressors, whose effects stay in the model as covariates."""
-    is_excluded, keep = np.isin(fit.co_runners, list(aggressors)), ~np.isin(fit.columns, list(aggressors))
+    """Return a fit without estimates for the given aggressors, whose effects stay in the model as covariates.
+
+    An aggressor that cannot be told apart from the given ones loses its estimate too.
+    """
+    keep = ~np.isin(fit.columns, list(aggressors))
 
     def marginal(precision: Floats) -> Floats:
         if keep.all() or not keep.any():
@@ -201,7 +206,10 @@ def exclude_aggressors(fit: SparseFit, aggressors: Collection[int]) -> SparseFit
         explained = Cholesky(precision[np.ix_(~keep, ~keep)]).inverse_quadratic_form(precision[np.ix_(~keep, keep)])
         return precision[np.ix_(keep, keep)] - explained
 
-    has_tail = ~np.isin(fit.tail.aggressors, list(aggressors))
+    is_confounded = np.diag(marginal(fit.precision)) < _MIN_OWN_PRECISION * np.diag(fit.precision)[keep]
+    aggressors = [*aggressors, *fit.columns[keep][is_confounded]]
+    is_excluded, keep = np.isin(fit.co_runners, aggressors), ~np.isin(fit.columns, aggressors)
+    has_tail = ~np.isin(fit.tail.aggressors, aggressors)
     return replace(
         fit,
         slowdown=np.where(is_excluded, np.nan, fit.slowdown),
