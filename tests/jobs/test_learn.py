@@ -257,7 +257,7 @@ def test_reports_activations_without_placements(settings, store):
     )
     loaded = snapshot_file.load_snapshot(settings.store.snapshot)
     [explanation] = explain(settings, loaded, "guest/f0", "guest/f1", "c1", None)
-    assert f"{finding.said}; {finding.fix}" in explanation["missing"]
+    assert f"{finding.said}: {finding.fix}" in explanation["missing"]
 
 
 def test_unwritable_snapshot_error_names_the_path(settings, store, tmp_path):
