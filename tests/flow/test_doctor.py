@@ -9,6 +9,7 @@ import pytest
 
 from jobs import config
 from jobs.config import DiskSettings, HostsSettings, RegionsSettings
+from jobs.config.feature_settings import StreamsSettings
 from jobs.doctor import check_runner, kubernetes_checks
 from jobs.doctor.finding import Finding
 from tests.support.fake_cluster import FakeCluster, fake_cluster, node
@@ -86,6 +87,7 @@ def test_permissions_are_checked_only_for_enabled_features(cluster: FakeCluster)
         disks=DiskSettings(live=True, reserve=True, namespace="storage"),
         hosts=HostsSettings(change_nodes=True),
         regions=RegionsSettings(manage=True, image="example"),
+        streams=StreamsSettings(manage=True),
     )
     off = run_doctor(cluster, disks=DiskSettings(collect=False), regions=RegionsSettings(follow=False))
     checked = [{check for _, check in findings if check.startswith("permissions: ")} for findings in (on, off)]
