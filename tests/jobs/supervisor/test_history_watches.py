@@ -196,7 +196,7 @@ def test_server_errors_are_recorded_and_retried(
 ) -> None:
     monkeypatch.setattr(history_watches, "RUN_RECORD_INTERVAL", timedelta(seconds=0.1))
     monkeypatch.setattr(history_watches, "_FAILURE_THRESHOLD", 1)
-    server.script = [kube_server.status(500, "overloaded")] * 4
+    server.script = [kube_server.status(500, "overloaded")] * 1000
 
     def outcomes(source: str) -> list[tuple[str, str, int]]:
         return store.read(
@@ -206,6 +206,8 @@ def test_server_errors_are_recorded_and_retried(
         )
 
     with watched():
+        wait_until(lambda: outcomes("placements") and outcomes("nodes"), 30)
+        server.script = []
         wait_until(lambda: ("ok", "", 1) in outcomes("placements") and ("ok", "", 1) in outcomes("nodes"), 30)
         wait_until(lambda: _watch(tmp_path, "nodes").alive is not None)
         assert (_watch(tmp_path, "pods").lists, _watch(tmp_path, "nodes").lists) == (1, 1)
