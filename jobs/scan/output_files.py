@@ -59,7 +59,8 @@ def write_patches(result: ScanResult, directory: Path) -> WrittenPatches:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise BadInput(f"{directory}: cannot be created: {error.strerror}") from None
-    files, problems = [], []
+    files: list[Path] = []
+    problems: list[str] = []
     unselectable = {each.aggressor for group in by_victim.values() for each in group} - {
         workload for workload, selector in result.selectors.items() if selector
     }
