@@ -220,7 +220,8 @@ def _parse_invoker_logs(files: Sequence[Path], at: datetime, done: Callable[[Pat
     for file in files:
         log = InvokerLog()
         try:
-            with file.open(encoding="utf-8-sig", errors="replace") as lines:
+            # A carriage return in user data must not start a new line.
+            with file.open(encoding="utf-8-sig", errors="replace", newline="\n") as lines:
                 log.read(lines)
         except OSError as error:
             raise BadInput(f"{file}: {error.strerror}") from None

@@ -195,7 +195,11 @@ def _replica(
     templates = workload["spec"].get("volumeClaimTemplates") or []
     metadata = pod["metadata"]
     name = f"{metadata['name']}-{ordinal}"
-    volumes, claims = list(pod["spec"].get("volumes") or []), []
+    volumes = pod["spec"].get("volumes") or []
+    for field, value in (("spec.volumeClaimTemplates", templates), ("spec.template.spec.volumes", volumes)):
+        if not isinstance(value, list):
+            raise BadInput(f"{file}: StatefulSet: {field}: expected a list")
+    volumes, claims = list(volumes), []
     for template in templates:
         if not isinstance(template, Mapping) or not isinstance(template.get("metadata"), Mapping):
             raise BadInput(f"{file}: StatefulSet {metadata['name']}: volumeClaimTemplates: metadata.name is missing")

@@ -20,6 +20,7 @@ from rules.hosts.plan import NodeAction, Plan
 
 _MERGE_PATCH: Final = "application/merge-patch+json"
 API_VERSION: Final = "streams.ibm.com/v1alpha1"
+ALL_HOST_POOLS_PATH: Final = f"/apis/{API_VERSION}/hostpools"
 #: Label that marks the HostPools that this program may update and delete.
 MANAGED_BY_LABEL: Final = "app.kubernetes.io/managed-by"
 MANAGER_NAME: Final = "colocation-advisor"

@@ -82,12 +82,20 @@ def find_job(client: KubernetesClient, name: str, namespace: str | None = None) 
 
 
 def find_namespace(client: KubernetesClient, name: str) -> str | None:
-    """Return the namespace of a job, or of the PEs or pods that an interrupted cancellation left behind."""
+    """Return the namespace of a job, or of the objects that an interrupted cancellation left behind.
+
+    Raises:
+        BadInput: If several namespaces have such objects.
+    """
     if resource := find_job(client, name):
         return str(resource["metadata"]["namespace"])
-    for path in (kubernetes_resources.ALL_PES_PATH, "/api/v1/pods"):
-        if leftovers := list_objects(client, path, label_selector=f"{JOB_LABEL}={name}"):
-            return str(leftovers[0]["metadata"]["namespace"])
+    for path in (kubernetes_resources.ALL_PES_PATH, "/api/v1/pods", cluster_transaction.ALL_HOST_POOLS_PATH):
+        leftovers = list_objects(client, path, label_selector=f"{JOB_LABEL}={name}")
+        namespaces = sorted({str(item["metadata"]["namespace"]) for item in leftovers})
+        if len(namespaces) > 1:
+            raise BadInput(f"--namespace: specify one of {', '.join(namespaces)}")
+        if namespaces:
+            return namespaces[0]
     return None
 
 
@@ -161,6 +169,10 @@ def _name_problems(
     if existing is not None and existing["spec"] != definition.resource["spec"]:
         message = f"job {job.name} exists with another definition; run colocate streams cancel {job.name} first"
         yield make_conflict("name-in-use", (), (), message)
+    if existing is None and any((pod.job, pod.namespace) == (job.name, job.namespace) for pod in state.pods):
+        # A rollback or a later cancellation would delete these pods too.
+        message = f"pods of another job named {job.name} exist; rename this job, or run colocate streams cancel first"
+        yield make_conflict("name-in-use", (), (), message)
     if others := _other_namespaces(client, job.name, job.namespace, state):
         message = f"job {job.name} exists in namespace {min(others)}; job names must be unique in the cluster"
         yield make_conflict("name-in-use", (), (), message)
@@ -186,20 +198,21 @@ def _placement_problems(evaluation: JobEvaluation, state: ClusterState, options:
 def _api_problems(
     client: KubernetesClient, definition: JobDefinition, evaluation: JobEvaluation, *, is_new: bool
 ) -> Iterator[Conflict]:
-    """Let the API server validate the objects of a new job in a dry run, and yield its objections."""
+    """Let the API server validate the objects that a job still needs in a dry run, and yield its objections."""
     job = definition.job
-    if not is_new:
-        return
-    if message := _objection(client, kubernetes_resources.jobs_path(job.namespace), definition.resource):
+    jobs_path = kubernetes_resources.jobs_path(job.namespace)
+    if is_new and (message := _objection(client, jobs_path, definition.resource)):
         yield make_conflict("rejected-by-api-server", (), (), message)
         return
     manifests = evaluation.pods_by_pe if evaluation.plan is not None else {}
+    # A Job resource from `regions apply` has no PEs yet.
+    created = {} if is_new else processing_elements.list_elements(client, job.namespace, job.name)
     for pe in job.pes:
-        if not (pe.template.get("spec") or {}).get("containers"):
+        if pe.id in created or not (pe.template.get("spec") or {}).get("containers"):
             continue
         pod = manifests.get(pe.id) or build_manifest(job, pe, PodRules({}))
         objects = [(kubernetes_resources.pods_path(job.namespace), pod)]
-        if isinstance(pe.id, int) and definition.regions_of(pe.id):
+        if is_new and isinstance(pe.id, int) and definition.regions_of(pe.id):
             service = processing_elements.build_service(job.name, pe.id)
             objects.append((kubernetes_resources.services_path(job.namespace), service))
         for path, manifest in objects:

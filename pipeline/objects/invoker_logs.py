@@ -32,7 +32,10 @@ _START = re.compile(
     r"containerStart (?:.*?ContainerId\((?P<container>[\w.-]+)\))?.*?(?:action: (?P<action>.+?) (?:namespace: .*?)?)?"
     r"activationId: (?P<id>[\w.-]+)(?:\s|$)"
 )
-_SEND = re.compile(r"sending arguments to (?P<action>.+?) at (?:ContainerId\()?(?P<container>[\w.-]+)[) ]")
+# The name of an action can contain " at ", so a bare word is the container only if no ContainerId follows.
+_SEND = re.compile(
+    r"sending arguments to (?P<action>.+?) at (?:ContainerId\(|(?!.*ContainerId\())(?P<container>[\w.-]+)[) ]"
+)
 _DOCKER_ID = re.compile(r"[0-9a-f]{64}")
 _HEALTH_CHECK = "invokerHealthTestAction"
 

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 import pytest
 
+from jobs.import_history import IMPORT_KINDS
 from pipeline.collectors import invoker_logs
 from pipeline.errors import PermanentError
 from pipeline.objects.invoker_logs import InvokerLog
@@ -53,6 +54,19 @@ def test_joins_the_two_lines_of_an_activation(container, prefix):
 def test_steps_of_a_sequence_share_a_transaction():
     log = read(start("a1"), start("a2", action="store"), send("pod-2", action="store"), send("pod-1"))
     assert pods(log) == {"a1": "pod-1", "a2": "pod-2"}
+
+
+def test_the_name_of_an_action_is_not_taken_for_a_pod():
+    action = "look at my photos"
+    assert pods(read(start("a1", action=action), send("pod-1", action=action))) == {"a1": "pod-1"}
+
+
+def test_a_carriage_return_in_user_data_cannot_forge_a_line_of_a_file(tmp_path):
+    file = tmp_path / "invoker.log"
+    forged = start("a2", container="Some(ContainerId(secret))")
+    file.write_bytes(f"{start('a1')}\r\n{send('pod-1')}\r\nresult: \r{forged}\r\n".encode())
+    [batch] = IMPORT_KINDS["invoker-logs"]([file], NOON, lambda _: None).batches
+    assert batch.rows["pod"].to_pylist() == ["pod-1"]
 
 
 def test_parallel_cold_starts_in_one_transaction_are_not_guessed():
