@@ -14,10 +14,11 @@ from featurestore.store.queries import query_arrow
 from pipeline.records import Window
 
 # The newest 200,000 links are enough to know a cluster's workflows. A few stray calls do not relate two functions.
+# Some tracers record a root as its own parent, which is not a call.
 _LINEAGE = """
 WITH children AS MATERIALIZED (
     SELECT activation_id, function, parent_id, "start" FROM activations
-    WHERE cluster = $cluster AND parent_id IS NOT NULL ORDER BY "start" DESC, activation_id LIMIT 200000
+    WHERE cluster = $cluster AND parent_id <> activation_id ORDER BY "start" DESC, activation_id LIMIT 200000
 ), recent AS MATERIALIZED (
     SELECT activation_id, function, parent_id FROM activations WHERE cluster = $cluster
         AND "start" >= (SELECT min("start") - INTERVAL 1 HOUR FROM children)
