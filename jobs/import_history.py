@@ -228,12 +228,15 @@ def _parse_invoker_logs(files: Sequence[Path], at: datetime, done: Callable[[Pat
         tables.append(log.to_table())
         problems = (
             (log.unknown_lines, "lines are not in the format of an OpenWhisk invoker and were skipped"),
-            (log.incomplete, "activations lack a line, because the log was rotated or cut off"),
+            (log.incomplete, "activations lack a line, because the log was rotated, filtered or cut off"),
             (log.docker_containers, "activations ran in Docker containers, whose node only colocate collect finds"),
         )
         notes += [f"{file}: {count:,} {problem}" for count, problem in problems if count]
         if not log.containers:
-            notes.append(f"{file}: no activation found; the invoker must log at level INFO")
+            notes.append(
+                f"{file}: no activation found; the invoker must log at level INFO,"
+                " and the log must include its 'containerStart' and 'sending arguments' lines"
+            )
         done(file)
     if notes:
         notes.append("activations that no log covers are assigned to pods by their timing and CPU usage")

@@ -326,7 +326,9 @@ def doctor(context: typer.Context, output: Output = Format.table) -> None:
 
 def _format_counts(value: object, thousands: str) -> object:
     if isinstance(value, dict):
-        parts = (f"{name} {_format_count(count, thousands)}" for name, count in value.items() if count)
+        # "usable" is an expected number of activations, so it can be a fraction.
+        counts = {name: round(count) if name == "usable" else count for name, count in value.items()}
+        parts = (f"{name} {_format_count(count, thousands)}" for name, count in counts.items() if count)
         return ", ".join(parts) or "none"
     return value
 

@@ -97,9 +97,8 @@ def pool_conflicts(
 def _pool_too_small_message(pool: Pool, candidates: NodeSet) -> str:
     tags = f" tagged {' and '.join(pool.tags)}" if pool.tags else ""
     kind = " without PEs of other jobs" if pool.exclusive else ""
-    return (
-        f"pool {pool.name} needs {pool.size} nodes{tags}, but only {candidates.bit_count()} usable nodes{kind} exist"
-    )
+    nodes = "node" if pool.size == 1 else "nodes"
+    return f"pool {pool.name} needs {pool.size} usable {nodes}{tags}{kind}, but found {candidates.bit_count()}"
 
 
 def _check_literal_pool(pool: Pool, cluster: Cluster, users: Sequence[Pe]) -> Iterator[Conflict]:

@@ -47,6 +47,7 @@ def test_only_tables_use_thousands_separators() -> None:
         == "none 1,234,567, skew_max_ms 1.5"
     )
     assert _format_counts({"none": 1_234_567.0}, "") == "none 1234567"
+    assert _format_counts({"usable": 1_234_566.9}, ",") == "usable 1,234,567"
 
 
 WITH_CLUSTER = [
