@@ -169,7 +169,8 @@ def _name_problems(
     if existing is not None and existing["spec"] != definition.resource["spec"]:
         message = f"job {job.name} exists with another definition; run colocate streams cancel {job.name} first"
         yield make_conflict("name-in-use", (), (), message)
-    if existing is None and any((pod.job, pod.namespace) == (job.name, job.namespace) for pod in state.pods):
+    running = {(pod.job, pod.namespace) for pod in state.pods if kubernetes_resources.PE_LABEL in pod.labels}
+    if existing is None and (job.name, job.namespace) in running:
         # A rollback or a later cancellation would delete these pods too.
         message = f"pods of another job named {job.name} exist; rename this job, or run colocate streams cancel first"
         yield make_conflict("name-in-use", (), (), message)
@@ -355,6 +356,9 @@ def cancel(client: KubernetesClient, name: str, namespace: str, grace_seconds: i
         if delete_object(client, f"{path}/{object_name}", grace):
             removed.append(Removal(kind, object_name))
 
+    def list_own(kind: str, path: str) -> list[Json]:
+        return [item for item in list_objects(client, path, label_selector=selector) if _is_part_of_job(kind, item)]
+
     remove("Job", kubernetes_resources.jobs_path(namespace), name)
     for kind, path in (  # Whatever would recreate an object is deleted before it.
         ("ConsistentRegionOperator", kubernetes_resources.operators_path(namespace)),
@@ -363,18 +367,29 @@ def cancel(client: KubernetesClient, name: str, namespace: str, grace_seconds: i
         ("ConsistentRegion", kubernetes_resources.regions_path(namespace)),
         ("Service", kubernetes_resources.services_path(namespace)),
     ):
-        for item in list_objects(client, path, label_selector=selector):
+        for item in list_own(kind, path):
             remove(kind, path, item["metadata"]["name"])
     pods_path = kubernetes_resources.pods_path(namespace)
-    for pod in list_objects(client, pods_path, label_selector=selector):
+    for pod in list_own("Pod", pods_path):
         remove("Pod", pods_path, pod["metadata"]["name"], grace_seconds)
     deadline = time.monotonic() + grace_seconds
-    while (remaining := list_objects(client, pods_path, label_selector=selector)) and time.monotonic() < deadline:
+    while (remaining := list_own("Pod", pods_path)) and time.monotonic() < deadline:
         time.sleep(0.2)
     for pod in remaining:
         delete_object(client, pod_path(pod), 0)
     remove("Lease", kubernetes_resources.leases_path(namespace), operator)
     return [*removed, *_release_nodes(client, name, namespace)]
+
+
+def _is_part_of_job(kind: str, item: Json) -> bool:
+    """Tell a job's objects from a user's own Deployments, Services and their pods, which may have the job's label."""
+    metadata = item["metadata"]
+    owners = [owner["apiVersion"] for owner in metadata.get("ownerReferences") or ()]
+    if kind in ("Deployment", "Service"):
+        return API_VERSION in owners
+    if kind == "Pod" and owners and API_VERSION not in owners:
+        return bool(metadata["labels"].get("svc") == "consistent-region-operator")
+    return True
 
 
 def _release_nodes(client: KubernetesClient, name: str, namespace: str) -> Iterator[Removal]:

@@ -38,7 +38,8 @@ class ReadOnlyCluster:
 
 
 def labelled(name, namespace="shop"):
-    metadata = {"name": name, "namespace": namespace, "labels": {"streams.ibm.com/job": "ex"}}
+    labels = {"streams.ibm.com/job": "ex", "streams.ibm.com/pe": name}
+    metadata = {"name": name, "namespace": namespace, "labels": labels}
     return {"metadata": metadata, "spec": {"nodeName": "n", "containers": []}}
 
 
@@ -62,3 +63,22 @@ def test_an_interrupted_cancellation_is_found_by_its_host_pools():
 def test_cancel_does_not_guess_among_namespaces():
     with pytest.raises(BadInput, match="bank, shop"):
         lifecycle.find_namespace(ReadOnlyCluster(pods=[labelled("ex-0"), labelled("ex-0", "bank")]), "ex")
+
+
+def test_cancel_keeps_a_users_objects_that_only_have_the_jobs_label():
+    def owned(name, api_version):
+        item = labelled(name)
+        item["metadata"]["ownerReferences"] = [{"apiVersion": api_version}]
+        return item
+
+    cluster = ReadOnlyCluster(
+        deployments=[labelled("viewer")],
+        services=[labelled("viewer"), owned("ex-0", JOB["apiVersion"])],
+        pods=[owned("viewer-x", "apps/v1"), owned("ex-0", JOB["apiVersion"]), labelled("ex-1")],
+    )
+    deleted = set()
+    cluster.send = lambda method, path, body: deleted.add(path.partition("/shop/")[2])
+    lifecycle.cancel(cluster, "ex", "shop", grace_seconds=0)
+    assert {path for path in deleted if not path.startswith("leases/")} == {
+        *("streamsjobs/ex", "services/ex-0", "pods/ex-0", "pods/ex-1")
+    }
