@@ -7,6 +7,7 @@ import pytest
 import yaml
 
 from jobs.config import ClusterSettings, DiskSettings, HostsSettings, KubernetesSettings, RegionsSettings, Settings
+from jobs.config.feature_settings import StreamsSettings
 from jobs.doctor import kubernetes_checks
 from jobs.doctor.check_runner import run_checks
 from tests.support.cluster import Cluster
@@ -23,10 +24,12 @@ def test_administrator_has_all_permissions_and_clocks_agree(
         disks=DiskSettings(live=True, reserve=True),
         hosts=HostsSettings(change_nodes=True),
         regions=RegionsSettings(manage=True, image="example"),
+        streams=StreamsSettings(manage=True),
     )
     findings = {item.check: item for item in run_checks(settings, datetime.now(UTC)) if item.source == "kubernetes"}
     verdicts = {check: item.verdict for check, item in findings.items() if check.startswith("permissions")}
-    assert verdicts == {f"permissions: {name}": "ok" for name in kubernetes_checks.FEATURE_PERMISSIONS}
+    features = set(kubernetes_checks.FEATURE_PERMISSIONS) - {"invoker logs"}  # This cluster has no OpenWhisk.
+    assert verdicts == {f"permissions: {name}": "ok" for name in features}
     assert findings["clock"].verdict == "ok"
 
 

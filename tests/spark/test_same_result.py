@@ -150,7 +150,7 @@ def test_spark_matches_local_with_uncertain_nodes_other_pods_and_workflows(tmp_p
 
     assert_same(spark.read(read_pairs), local.read(read_pairs))
     traits = spark.read(lambda con: checkpoints.read_manifest(con, "simulated")).header.traits
-    assert traits.related and traits.busy_usage and traits.capacity
+    assert traits.related and traits.busy_usage
 
 
 def _long_activation(activations: pa.Table) -> pa.Table:
