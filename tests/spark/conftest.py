@@ -122,8 +122,9 @@ def spark_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield spark_directory
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture
 def cluster(spark_directory: Path) -> Iterator[Cluster]:
+    """Start a master and two workers. Each test gets its own, because one of them kills a worker."""
     port, ui_port = ports.free_port(), ports.free_port()
     started: list[subprocess.Popen[bytes]] = []
 
