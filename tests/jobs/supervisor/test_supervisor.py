@@ -126,7 +126,9 @@ def test_scheduled_jobs_run_and_failures_are_reported(tmp_path: Path) -> None:
             wait_until(lambda: served.metric("colocation_job_runs_total", task="usage", outcome="partial"), TIMEOUT_S)
             by = {"cluster": "c1", "source": "nodes"}
             wait_until(lambda: served.metric("colocation_source_rows_total", **by) == 1, TIMEOUT_S)
-            assert served.metric("colocation_source_failing", cluster="c1", source="usage") == 1
+            wait_until(
+                lambda: served.metric("colocation_source_failing", cluster="c1", source="usage") == 1, TIMEOUT_S
+            )
             wait_until(lambda: served.metric("colocation_job_runs_total", task="learn", outcome="ok") == 1, TIMEOUT_S)
             wait_until(lambda: served.metric("colocation_snapshot_loads_total") == 1, TIMEOUT_S)
             wait_until(lambda: served.metric("colocation_node_cpu_allocatable_cores", node="n1") == 4, TIMEOUT_S)
