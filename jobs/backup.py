@@ -32,7 +32,7 @@ _MANIFEST, _DATABASE, _CONTROL = "manifest.json", "store.duckdb", "control.json"
 _MEMBER: Final = re.compile(
     r"manifest\.json|control\.json|store\.duckdb|store\.duckdb\.checkpoints/[\w-]+\.arrow|spool/[\w.-]+\.jsonl"
 )
-#: What tarfile raises for a damaged archive. A truncated gzip header causes a TypeError.
+#: The errors that tarfile raises for a damaged archive. A truncated gzip header causes a TypeError.
 _ARCHIVE_ERRORS: Final = (tarfile.TarError, EOFError, TypeError, ValueError)
 
 

@@ -57,7 +57,7 @@ class Conditions:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """What a cluster records, in the formats of ``colocate import``, and the truth behind it.
+    """A simulated history in the formats of ``colocate import``, with its true slowdowns.
 
     Attributes:
         activations: Rows for ``import activations``.

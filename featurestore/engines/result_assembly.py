@@ -21,7 +21,7 @@ from featurestore.schemas import RESOURCE_USAGE
 
 @dataclass(frozen=True, slots=True)
 class Coverage:
-    """How many activations a model was trained on, and when the last one ended (epoch microseconds, or 0)."""
+    """The number of a model's training activations, and the end of the last one (epoch microseconds, or 0)."""
 
     rows: int
     last_end: int

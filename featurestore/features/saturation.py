@@ -40,7 +40,7 @@ _ITERATIONS, _MAX_STEP = 6, 0.3
 
 @dataclass(frozen=True, slots=True)
 class NodeCapacity:
-    """How much of a node each activation demands.
+    """Each activation's demand on its node.
 
     Attributes:
         demand: Demand of each function, relative to a typical one, shape (n_functions,).

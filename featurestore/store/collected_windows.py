@@ -1,4 +1,4 @@
-"""What the collector of windows needs to know about earlier collections, and trimming of stored windows."""
+"""Queries on earlier collections for the collector of windows, and trimming of stored windows."""
 
 from datetime import UTC, datetime
 

@@ -21,7 +21,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.store import damaged_files, migrations
 from pipeline.errors import TemporaryError
 
-#: What to do about a file from which nothing can be recovered.
+#: Advice for a file from which nothing can be recovered.
 RESTORE_ADVICE: Final = "run colocate restore with a backup, or move the file away to start with an empty store"
 
 #: DuckDB has no exception type for damage, so it is recognised by its messages.

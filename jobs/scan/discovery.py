@@ -29,7 +29,7 @@ _SERVERS: Final = (
 _OTHER_COMPONENTS: Final = re.compile("exporter|alertmanager|pushgateway|operator$|state-metrics|adapter|grafana")
 _PORT_NAMES: Final = ("http-web", "web", "http", "http-metrics", "https")
 _MAX_CANDIDATES: Final = 8
-#: What a response of the API server's service proxy means, by `SourceError.reason`.
+#: Explanations of errors from the API server's service proxy, by `SourceError.reason`.
 _PROXY_PROBLEMS: Final = {
     "status_403": "permission to get services/proxy is missing",
     "status_404": "HTTP 404: the Service has no pods behind it, or they serve no Prometheus API at this path",

@@ -55,7 +55,7 @@ Progress = Callable[[int, int], None]
 
 @dataclass(frozen=True, slots=True)
 class ScanOptions:
-    """Where and what to read.
+    """The connection, period and filters of a scan.
 
     Attributes:
         url: Address of Prometheus. If None, it is found and reached through the Kubernetes API.
@@ -127,7 +127,7 @@ class _CacheState(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class _ClusterView:
-    """What the Kubernetes API returned. `problem` says why it returned nothing."""
+    """The objects read from the Kubernetes API. If there are none, `problem` says why."""
 
     objects: workloads.ClusterObjects = field(default_factory=workloads.ClusterObjects)
     nodes: Batch | None = None
@@ -413,7 +413,7 @@ class _Cache:
 
 @dataclass(frozen=True, slots=True)
 class _Summary:
-    """What the stored windows contain. Times are in epoch seconds, and `periods` counts distinct start times."""
+    """A summary of the stored windows. Times are in epoch seconds, and `periods` counts distinct start times."""
 
     windows: int
     periods: int

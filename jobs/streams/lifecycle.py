@@ -50,7 +50,7 @@ class Outcome(NamedTuple):
 
 
 class ReconcileResult(NamedTuple):
-    """What reconciling did to one job. `outcome` is ok, changed, refused or failed."""
+    """The result of reconciling one job. `outcome` is ok, changed, refused or failed."""
 
     job: str
     namespace: str

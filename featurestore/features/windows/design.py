@@ -32,7 +32,7 @@ _MAX_PLACEBOS = 50
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overlaps:
-    """How much one victim ran next to each of the N workloads with which it shared a node. Shapes are (N,).
+    """The overlap of one victim with each of the N workloads with which it shared a node. Shapes are (N,).
 
     Attributes:
         workload: Workload codes, ascending.

@@ -68,7 +68,7 @@ _Columns = Mapping[str, tuple[str, pa.DataType]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterTraits:
-    """What a full fit found out about the cluster as a whole. The field names are stored as JSON keys.
+    """Cluster-wide properties that a full fit estimates. The field names are stored as JSON keys.
 
     Attributes:
         related: Pairs of functions that belong to one workflow, in both orders.

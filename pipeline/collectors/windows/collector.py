@@ -43,7 +43,7 @@ _MAX_TIMEOUTS: Final = 2
 
 
 class _UsageColumn(NamedTuple):
-    """How a column is computed from one or two of cAdvisor's metrics."""
+    """The definition of a column in terms of one or two of cAdvisor's metrics."""
 
     metrics: tuple[str, ...]
     matchers: str = ""

@@ -46,7 +46,7 @@ _KINDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class KnownCluster:
-    """What is known about a cluster from sources other than Prometheus.
+    """Information about a cluster from sources other than Prometheus.
 
     Attributes:
         objects: The current pods and owners from the Kubernetes API.

@@ -58,7 +58,7 @@ _MAX_QUERY_S: Final = 86_400
 
 @dataclass(frozen=True, slots=True)
 class QueryOptions:
-    """What to read from Prometheus.
+    """Options that select the series to read from Prometheus.
 
     Attributes:
         match: Label matchers that select the series of one cluster.
@@ -86,7 +86,7 @@ class LatencySignal:
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """What a Prometheus server has for a period.
+    """The metrics that a Prometheus server has for a period.
 
     Attributes:
         since: Approximate start of the data in epoch seconds. It equals `until` if there is no CPU usage of pods.

@@ -1,4 +1,4 @@
-"""Which functions the recorded ``parent_id`` relates."""
+"""Tests of the relations between functions that ``parent_id`` records."""
 
 import duckdb
 
