@@ -41,9 +41,13 @@ while True:
 SLEEP = ["sleep", "3600"]
 
 
-def run(program: str, *arguments: str, stdin: str | None = None) -> str:
+def attempt(program: str, *arguments: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
     command = [str(find_program(program)), *arguments]
-    result = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False, timeout=TIMEOUT_S + 60)
+    return subprocess.run(command, input=stdin, capture_output=True, text=True, check=False, timeout=TIMEOUT_S + 60)
+
+
+def run(program: str, *arguments: str, stdin: str | None = None) -> str:
+    result = attempt(program, *arguments, stdin=stdin)
     assert result.returncode == 0, f"{program} {' '.join(arguments)}\n{result.stdout}{result.stderr}"
     return result.stdout
 
@@ -59,6 +63,20 @@ def helm(command: str, *arguments: str) -> str:
 def colocate(*arguments: str) -> Any:
     """Run a command in the writer's pod and return its JSON output."""
     return json.loads(kubectl("exec", WRITER, "--", "colocate", *arguments, "-o", "json"))
+
+
+def attempt_colocate(*arguments: str) -> subprocess.CompletedProcess[str]:
+    return attempt("kubectl", "-n", SYSTEM, "exec", WRITER, "--", "colocate", *arguments, "-o", "json")
+
+
+def collects_windows() -> bool:
+    """Collect, and return whether there were new windows.
+
+    On a new cluster a collection can be partial (exit code 3), because a rate needs two samples of each pod.
+    """
+    result = attempt_colocate("collect")
+    assert result.returncode in (0, 3), result.stderr
+    return any(row["source"] == "windows" and row["rows"] for row in json.loads(result.stdout))
 
 
 def get_pods(selector: str, namespace: str = SYSTEM) -> list[dict[str, Any]]:
@@ -179,11 +197,12 @@ def test_install_upgrade_and_reinstall(chart_options: list[str]) -> None:
         volume = kubectl("get", "pvc", RELEASE, "-o", "jsonpath={.spec.volumeName}")
 
     with step("collect from Prometheus and learn"):
-        poll(lambda: any(row["source"] == "windows" and row["rows"] for row in colocate("collect")))
+        poll(collects_windows)
         colocate("learn")
         assert f"{APPS}/deployment/service" in json.dumps(colocate("workloads"))
 
     with step("helm test"):
+        poll(lambda: attempt_colocate("doctor").returncode == 0)  # It fails until the new pods have usage.
         assert "Succeeded" in helm("test", "--logs")
 
     with step("open the web UI"):
