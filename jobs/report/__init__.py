@@ -1,1 +1,1 @@
-"""Presentation of findings: terminal text, and the HTML that the scan report and the web UI share."""
+"""Presentation of findings and trials: terminal text, and the HTML that the reports and the web UI share."""

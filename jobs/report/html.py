@@ -43,21 +43,26 @@ def render_report(findings: Findings, plots: Plots, source: str) -> str:
         plots: Plot data by victim and aggressor.
         source: Where the data came from, for the subtitle. It must not contain credentials.
     """
+    return render_document("Noisy neighbour report", source, _findings(findings, plots, MAX_ROWS, 2), "colocate scan")
+
+
+def render_document(title: str, subtitle: str, content: Element, command: str) -> str:
+    """Wrap `content` in a self-contained HTML document, whose footer names the `command` that wrote it."""
     style = read_style_sheet()
     digest = base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()
     policy = f"default-src 'none'; style-src 'sha256-{digest}'; base-uri 'none'; form-action 'none'"
     body = element(
         "body",
         "report",
-        element("header", "", element("h1", "", "Noisy neighbour report"), element("p", "quiet", source)),
-        element("main", "", _findings(findings, plots, MAX_ROWS, level=2)),
-        element("footer", "quiet", "Written by colocate scan, a command of Co-location Advisor."),
+        element("header", "", element("h1", "", title), element("p", "quiet", subtitle)),
+        element("main", "", content),
+        element("footer", "quiet", f"Written by {command}, a command of Co-location Advisor."),
     )
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">\n'
         f'<meta http-equiv="Content-Security-Policy" content="{policy}">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
-        f"<title>Noisy neighbour report</title>\n<style>{style}</style></head>\n{to_html(body)}</html>\n"
+        f"{to_html(element('title', '', title))}\n<style>{style}</style></head>\n{to_html(body)}</html>\n"
     )
 
 
@@ -109,7 +114,9 @@ def _name(workload: str, names: Names) -> Element:
     return element("span", "name", names[workload], title=workload)
 
 
-def _table(label: str, headers: Sequence[str], rows: Iterable[Sequence[Element | str]], total: int = 0) -> Element:
+def build_table(
+    label: str, headers: Sequence[str], rows: Iterable[Sequence[Element | str]], total: int = 0
+) -> Element:
     """Build a table. A header that starts with "#" marks a numeric column, and `total` counts omitted rows too."""
     classes = ["number" if header.startswith("#") else "" for header in headers]
     head = (element("th", kind, text.lstrip("#"), scope="col") for kind, text in zip(classes, headers, strict=True))
@@ -142,10 +149,10 @@ def _ranking(shown: Sequence[Finding], total: int, names: Names) -> Iterator[Ele
     ]
     headers = ("#Rank", "Victim", "Aggressor", "#Slowdown", "90 % interval", "#Affected", "#Time lost", "What to do")
     top, rest = rows[:_TOP_ROWS], rows[_TOP_ROWS:]
-    yield _table("Noisy neighbours, ranked by the latency that they cost", headers, top, 0 if rest else total)
+    yield build_table("Noisy neighbours, ranked by the latency that they cost", headers, top, 0 if rest else total)
     if rest:
         summary = f"Findings {len(top) + 1} to {len(rows)}" + (f" of {total:,}" if total > len(rows) else "")
-        yield element("details", "more", element("summary", "", summary), _table(summary, headers, rest))
+        yield element("details", "more", element("summary", "", summary), build_table(summary, headers, rest))
 
 
 def _interval_bar(finding: Finding, scale: float) -> Element:
@@ -215,7 +222,7 @@ def _other_causes(causes: Sequence[Finding], names: Names) -> Element:
         )
         for finding in causes[:MAX_ROWS]
     )
-    return _table(
+    return build_table(
         "Slowdowns without a noisy neighbour", ("Workload", "Cause", "#Slowdown", "What to do"), rows, len(causes)
     )
 
@@ -244,7 +251,7 @@ def _neighbours(findings: Findings, by_victim: Mapping[str, Sequence[Neighbours]
         "details",
         "verdicts",
         element("summary", "", f"Other pairs that shared a node: {counts}"),
-        _table("Verdicts on the other neighbours", ("Victim", *verdicts.values()), rows, len(by_victim)),
+        build_table("Verdicts on the other neighbours", ("Victim", *verdicts.values()), rows, len(by_victim)),
     )
 
 
@@ -254,4 +261,4 @@ def _not_assessed(findings: Findings, names: Names) -> Iterator[Element]:
         (wording.capitalize(why), f"{len(group):,}", wording.join_names([names[name] for name in group], MAX_ROWS))
         for why, group in wording.group_not_assessed(findings)
     )
-    yield _table("Workloads that were not assessed", ("Reason", "#Count", "Workloads"), rows)
+    yield build_table("Workloads that were not assessed", ("Reason", "#Count", "Workloads"), rows)

@@ -1,4 +1,4 @@
-"""Draw the plot of a finding as inline SVG: the victim's latency above, and the aggressor's usage below.
+"""Draw plots as inline SVG: a victim's latency above its aggressor's usage, and the gain of a trial.
 
 Horizontal positions are percentages, so a plot fills any width while its text keeps its size. Colours come from
 ``findings.css``.
@@ -11,6 +11,7 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from featurestore.evaluation.pair_plots import PairPlot, Series
+from featurestore.trial_records import GainPoint
 from jobs.report.markup import element
 from jobs.report.wording import format_duration
 
@@ -54,6 +55,66 @@ def render_plot(plot: PairPlot, victim: str, aggressor: str) -> Element:
         for title, series in views
     )
     return element("figure", "plot", legend, element("div", "charts", *charts))
+
+
+def render_gain_plot(history: Sequence[GainPoint]) -> Element:
+    """Return a figure of a trial's gain over time, with its interval as a band, and a line at zero.
+
+    Args:
+        history: At least one point, oldest first.
+    """
+    top, height = _SIGNAL_PANEL[0], sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
+    points = [(point.at.timestamp(), point.gain) for point in history]
+    if points[0][0] == points[-1][0]:  # A band needs a width.
+        points = [(points[-1][0] - 60, points[-1][1]), points[-1]]
+    first, last = points[0][0], points[-1][0]
+    ticks = _gain_ticks(history)
+
+    def to_y(gain: float) -> float:
+        return round(height * (ticks[-1] - gain) / (ticks[-1] - ticks[0]), 1)
+
+    def trace(field: str) -> list[tuple[float, float]]:
+        return [
+            (round(_WIDTH * (at - first) / (last - first), 1), min(height, max(0, to_y(getattr(gain, field)))))
+            for at, gain in points
+        ]
+
+    axis = []
+    for tick in ticks:
+        y = round(top + to_y(tick))
+        axis.append(element("line", "grid" if tick else "zero", x1=0, x2="100%", y1=y, y2=y))
+        axis.append(element("text", "value", f"{100 * tick:+g} %" if tick else "0", x=-6, y=y + 4))
+    band = element("path", "band", d=f"M{_points([*trace('high'), *reversed(trace('low'))])}Z")
+    line = element("path", "gain", d=f"M{_points(trace('estimate'))}")
+    view_box = f"0 0 {_WIDTH} {height}"
+    chart = element(
+        "svg",
+        "chart",
+        *_time_axis(first, last),
+        *axis,
+        element(
+            "svg", "", band, line, y=top, width="100%", height=height, viewBox=view_box, preserveAspectRatio="none"
+        ),
+        role="img",
+        aria_label="The gain over time with its 95 % interval. A table follows.",
+        height=_TIME_LABELS_Y + 5,
+    )
+    legend = element(
+        "figcaption",
+        "key",
+        element("span", "gain", "Gain (above zero, advised pods are faster)"),
+        element("span", "band", "95 % interval, valid whenever you read it"),
+    )
+    return element("figure", "plot", legend, element("div", "charts", element("div", "", chart)))
+
+
+def _gain_ticks(history: Sequence[GainPoint]) -> list[float]:
+    """Return round values that span zero and the later intervals. The first ones are too wide to show in full."""
+    gains = [point.gain for point in history[len(history) // 4 :]]
+    low = max(-2.0, min(-0.01, *(gain.low for gain in gains)))
+    high = min(1.0, max(0.01, *(gain.high for gain in gains)))
+    step = next(step for step in (0.01, 0.02, 0.05, 0.1, 0.2, 0.5) if high - low <= 6 * step)
+    return [number * step for number in range(math.floor(low / step), math.ceil(high / step) + 1)]
 
 
 def _chart(plot: PairPlot, series: Series, description: str) -> Element:
