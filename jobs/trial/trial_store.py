@@ -1,0 +1,105 @@
+"""Trials and their latest results in the control store, from which replicas receive them too.
+
+A scope is a cluster, or one namespace of it, and has at most one trial. The definition and the result are separate
+documents, because the result is rewritten after each collection and the webhook reads only definitions.
+"""
+
+import sqlite3
+from datetime import datetime
+from typing import Final
+
+import msgspec
+
+from featurestore.store import control_store
+from featurestore.store.control_store import ControlStore
+from featurestore.trial_records import Trial, TrialResult, TrialStatus
+
+_TRIAL_KIND: Final = "trial"
+_RESULT_KIND: Final = "trial-result"
+
+
+class StoredTrial(msgspec.Struct, frozen=True):
+    """A trial with the state that users never see.
+
+    Attributes:
+        trial: The definition and state.
+        secret: Key of the hashes that draw arms and sign enrolments.
+        earlier_shares: For a switchback whose hold-out share was changed, each earlier share and the number of the
+            first period to which it no longer applies, oldest first.
+        event_due: Whether the Kubernetes Event about the trial's halt has yet to be created.
+    """
+
+    trial: Trial
+    secret: str
+    earlier_shares: tuple[tuple[float, int], ...] = ()
+    event_due: bool = False
+
+    def __repr__(self) -> str:
+        return f"StoredTrial({self.trial!r})"
+
+
+def list_trials(control: ControlStore) -> list[StoredTrial]:
+    """Return all trials, sorted by cluster and namespace. A missing control store is not created."""
+    return control.read(_read_trials) if control.path.exists() else []
+
+
+def list_statuses(control: ControlStore) -> list[TrialStatus]:
+    """Return all trials with their stored results, sorted by cluster and namespace.
+
+    This also works on a replica. A missing control store is not created.
+    """
+
+    def read(con: sqlite3.Connection) -> list[TrialStatus]:
+        return [read_status(con, stored.trial) for stored in _read_trials(con)]
+
+    return control.read(read) if control.path.exists() else []
+
+
+def save_status(control: ControlStore, status: TrialStatus, now: datetime, *, secret: str = "") -> None:
+    """Store a trial and its result as they are, replacing the trial of the same scope."""
+
+    def write(con: sqlite3.Connection) -> None:
+        delete_trial(con, status.trial.cluster, status.trial.namespace)
+        put_trial(con, StoredTrial(status.trial, secret), now)
+        if status.result is not None:
+            put_result(con, status.trial, status.result)
+
+    control.write(write)
+
+
+def get_trial(con: sqlite3.Connection, cluster: str, namespace: str) -> StoredTrial | None:
+    """Return the trial of a namespace, or that of the whole cluster if `namespace` is empty."""
+    document = control_store.get_document(con, _TRIAL_KIND, _document_name(cluster, namespace))
+    return None if document is None else msgspec.convert(document.body, StoredTrial)
+
+
+def read_status(con: sqlite3.Connection, trial: Trial) -> TrialStatus:
+    """Return a trial together with its stored result."""
+    document = control_store.get_document(con, _RESULT_KIND, _document_name(trial.cluster, trial.namespace))
+    return TrialStatus(trial, None if document is None else msgspec.convert(document.body, TrialResult))
+
+
+def put_trial(con: sqlite3.Connection, stored: StoredTrial, now: datetime) -> None:
+    """Create or update the trial of a scope."""
+    name = _document_name(stored.trial.cluster, stored.trial.namespace)
+    control_store.put_document(con, _TRIAL_KIND, name, msgspec.to_builtins(stored), now)
+
+
+def put_result(con: sqlite3.Connection, trial: Trial, result: TrialResult) -> None:
+    """Replace the stored result of a trial. All its numbers must be finite."""
+    name = _document_name(trial.cluster, trial.namespace)
+    control_store.put_document(con, _RESULT_KIND, name, msgspec.to_builtins(result), result.at)
+
+
+def delete_trial(con: sqlite3.Connection, cluster: str, namespace: str) -> None:
+    """Delete the trial of a scope and its result, if there are any."""
+    for kind in (_TRIAL_KIND, _RESULT_KIND):
+        control_store.delete_document(con, kind, _document_name(cluster, namespace))
+
+
+def _read_trials(con: sqlite3.Connection) -> list[StoredTrial]:
+    return [msgspec.convert(entry.body, StoredTrial) for entry in control_store.list_documents(con, _TRIAL_KIND)]
+
+
+def _document_name(cluster: str, namespace: str) -> str:
+    return f"{cluster}/{namespace}"
