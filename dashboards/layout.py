@@ -25,13 +25,18 @@ Section = tuple[str, Sequence[Builder[Panel]]]
 
 
 def build_dashboard(
-    uid: str, title: str, description: str, variables: Iterable[Builder[VariableModel]], *sections: Section
+    uid: str,
+    title: str,
+    description: str,
+    variables: Iterable[Builder[VariableModel]],
+    *sections: Section,
+    since: str = "now-6h",
 ) -> Dashboard:
-    """Build a dashboard from sections, each a row title with its panels."""
+    """Build a dashboard from sections, each a row title with its panels. `since` starts the default time range."""
     builder = (
         builders.Dashboard(f"Co-location: {title}").uid(f"colocation-{uid}").description(description).tags([_TAG])
     )
-    builder.readonly().refresh("1m").time("now-6h", "now").timezone("browser")
+    builder.readonly().refresh("1m").time(since, "now").timezone("browser")
     builder.link(
         builders.DashboardLink("Co-location")
         .type(DashboardLinkType.DASHBOARDS)
@@ -59,6 +64,12 @@ def query_variable(name: str, query: str, regex: str = "") -> Builder[VariableMo
     variable.all_value(_ALL).refresh(VariableRefresh.ON_TIME_RANGE_CHANGED).sort(VariableSort.ALPHABETICAL_ASC)
     variable.current(VariableOption(selected=True, text=["All"], value=["$__all"]))
     return variable.regex(regex) if regex else variable
+
+
+def single_value_variable(name: str, query: str) -> Builder[VariableModel]:
+    """Create a variable that selects exactly one result of a ``label_values(METRIC, LABEL)`` query."""
+    variable = builders.QueryVariable(name).query(query).datasource(DATA_SOURCE)
+    return variable.refresh(VariableRefresh.ON_TIME_RANGE_CHANGED).sort(VariableSort.ALPHABETICAL_ASC)
 
 
 def cluster_variable() -> Builder[VariableModel]:

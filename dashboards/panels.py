@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol, Self, TypeVar
 
 from grafana_foundation_sdk.builders import common as common_builders
 from grafana_foundation_sdk.builders import dashboard as builders
-from grafana_foundation_sdk.builders import prometheus, stat, statetimeline, table, timeseries
+from grafana_foundation_sdk.builders import prometheus, stat, statetimeline, table, text, timeseries
 from grafana_foundation_sdk.cog.builder import Builder
 from grafana_foundation_sdk.models import common
 from grafana_foundation_sdk.models.dashboard import (
@@ -17,6 +17,8 @@ from grafana_foundation_sdk.models.dashboard import (
     DynamicConfigValue,
     FieldColorModeId,
     Panel,
+    Threshold,
+    ThresholdsMode,
     ValueMap,
     ValueMappingResult,
 )
@@ -52,11 +54,46 @@ class _PanelBuilder(Protocol):
 _P = TypeVar("_P", bound=_PanelBuilder)
 
 
-def stat_panel(title: str, description: str, query: Query, *, unit: str = "short", width: int = 4) -> Builder[Panel]:
-    """Create a panel that shows the latest value of each series."""
+def stat_panel(
+    title: str, description: str, query: Query, *, unit: str = "short", width: int = 4, current: bool = False
+) -> Builder[Panel]:
+    """Create a panel that shows the latest value of each series. With `current`, a series that has ended is hidden."""
     panel = _configure(stat.Panel(), title, description, width, 4).unit(unit)
     panel.color_mode(common.BigValueColorMode.NONE).graph_mode(common.BigValueGraphMode.AREA)
-    return panel.with_target(_target(query, 0))
+    return panel.with_target(_target(query, 0, as_table=current))
+
+
+def alarm_panel(title: str, description: str, query: Query) -> Builder[Panel]:
+    """Create a panel that shows a current count, on red unless it is zero."""
+    panel = _configure(stat.Panel(), title, description, 4, 5).color_mode(common.BigValueColorMode.BACKGROUND)
+    panel.thresholds(_thresholds(Threshold(color="transparent"), Threshold(value=1, color="red")))
+    return panel.with_target(_target(query, 0, as_table=True))
+
+
+def text_panel(title: str, markdown: str, *, width: int) -> Builder[Panel]:
+    """Create a panel with an explanation and no query."""
+    return text.Panel().title(title).content(markdown).span(width).height(5)
+
+
+def interval_panel(
+    title: str, description: str, estimate: str, low: str, high: str, *, width: int = 12
+) -> Builder[Panel]:
+    """Create a line chart of a ratio, with its interval as a band and a line at zero, from three expressions."""
+    panel = _configure(timeseries.Panel(), title, description, width, 10).unit("percentunit")
+    panel.legend(common_builders.VizLegendOptions().show_legend(True).placement(common.LegendPlacement.BOTTOM))
+    panel.tooltip(common_builders.VizTooltipOptions().mode(common.TooltipDisplayMode.MULTI))
+    panel.color_scheme(builders.FieldColor().mode(FieldColorModeId.FIXED).fixed_color("blue"))
+    panel.line_width(0).fill_opacity(0).show_points(common.VisibilityMode.NEVER).axis_soft_min(0).axis_soft_max(0)
+    panel.thresholds(_thresholds(Threshold(color="transparent"), Threshold(value=0, color="text")))
+    panel.thresholds_style(common_builders.GraphThresholdsStyleConfig().mode(common.GraphThresholdsStyleMode.LINE))
+    band = [DynamicConfigValue("custom.fillBelowTo", "lower bound"), DynamicConfigValue("custom.fillOpacity", 25)]
+    panel.override_by_name("upper bound", band)
+    panel.override_by_name("estimate", [DynamicConfigValue("custom.lineWidth", 2)])
+    for index, query in enumerate(
+        (Query(estimate, "estimate"), Query(high, "upper bound"), Query(low, "lower bound"))
+    ):
+        panel.with_target(_target(query, index))
+    return panel
 
 
 def time_series_panel(
@@ -74,10 +111,15 @@ def time_series_panel(
 
 
 def table_panel(
-    title: str, description: str, *queries: Query, units: Mapping[str, str] | None = None, width: int = 12
+    title: str,
+    description: str,
+    *queries: Query,
+    units: Mapping[str, str] | None = None,
+    width: int = 12,
+    height: int = 9,
 ) -> Builder[Panel]:
     """Create a table with one row per label set and one column per query; `units` is keyed by column."""
-    panel = _configure(table.Panel(), title, description, width, 9)
+    panel = _configure(table.Panel(), title, description, width, height)
     for index, query in enumerate(queries):
         panel.with_target(_target(query, index, as_table=True))
     names = {
@@ -122,6 +164,10 @@ def state_timeline_panel(
 
 def _configure(panel: _P, title: str, description: str, width: int, height: int) -> _P:
     return panel.title(title).description(description).datasource(DATA_SOURCE).span(width).height(height)
+
+
+def _thresholds(*steps: Threshold) -> builders.ThresholdsConfig:
+    return builders.ThresholdsConfig().mode(ThresholdsMode.ABSOLUTE).steps(list(steps))
 
 
 def _target(query: Query, index: int, *, as_table: bool = False) -> prometheus.Dataquery:

@@ -12,6 +12,7 @@ from dashboards.overview import overview
 from dashboards.recommendations import recommendations
 from dashboards.regions import regions
 from dashboards.requirements import requirements
+from dashboards.trial import trial
 from dashboards.workloads import workloads
 
 DASHBOARDS: Final[Mapping[str, Callable[[], Dashboard]]] = {
@@ -20,6 +21,7 @@ DASHBOARDS: Final[Mapping[str, Callable[[], Dashboard]]] = {
     "workloads": workloads,
     "functions": functions,
     "recommendations": recommendations,
+    "trial": trial,
     "requirements": requirements,
     "disks": disks,
     "regions": regions,

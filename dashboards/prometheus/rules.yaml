@@ -130,6 +130,17 @@ groups:
     annotations:
       summary: "{{ $labels.cluster }}: the newest model is worse on the hold-out data and was not promoted"
       description: "List the models with `colocate learn --list`, and activate one with `--use`."
+  # last_over_time() keeps the alert firing while the server restarts.
+  - alert: ColocationTrialHalted
+    expr: max by (cluster, namespace) (last_over_time(colocation_trial_halted[5m])) == 1
+    labels: {severity: warning}
+    annotations:
+      summary: >-
+        {{ $labels.cluster }}: the guardrail returned
+        {{ if eq $labels.namespace "_all" }}the cluster{{ else }}namespace {{ $labels.namespace }}{{ end }} to observe mode
+      description: >-
+        Advised pods were slower than held-out pods, or stayed Pending more often. See `colocate trial status`. To lift the halt, run
+        `colocate trial reset --cluster {{ $labels.cluster }}{{ if ne $labels.namespace "_all" }} --namespace {{ $labels.namespace }}{{ end }}`.
   - alert: ColocationRegionAtResetLimit
     expr: max by (cluster, namespace, stream_job, region) (colocation_region_state) == 5
     for: 1m

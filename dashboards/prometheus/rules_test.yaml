@@ -270,3 +270,30 @@ tests:
         summary: "The database file is damaged and must be restored"
         description: "Commands that need this file fail. Run `colocate restore` with a backup."
   - {alertname: ColocationStoreUnusable, eval_time: 21m, exp_alerts: []}
+- name: a halted trial until it is reset, once for all replicas
+  interval: 1m
+  input_series:
+  - {series: 'colocation_trial_halted{cluster="c1", namespace="shop", design="holdout", instance="a"}', values: '0x4 1x4 stale _ 1x7 stale'}
+  - {series: 'colocation_trial_halted{cluster="c1", namespace="shop", design="holdout", instance="b"}', values: '0x5 1x3 stale'}
+  - {series: 'colocation_trial_halted{cluster="c1", namespace="_all", design="switchback", instance="a"}', values: '0x29 1x5'}
+  alert_rule_test:
+  - {alertname: ColocationTrialHalted, eval_time: 4m, exp_alerts: []}
+  - alertname: ColocationTrialHalted
+    eval_time: 11m  # Both servers are restarting.
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: c1, namespace: shop}
+      exp_annotations:
+        summary: "c1: the guardrail returned namespace shop to observe mode"
+        description: >-
+          Advised pods were slower than held-out pods, or stayed Pending more often. See `colocate trial status`. To lift the halt, run
+          `colocate trial reset --cluster c1 --namespace shop`.
+  - {alertname: ColocationTrialHalted, eval_time: 26m, exp_alerts: []}
+  - alertname: ColocationTrialHalted
+    eval_time: 31m
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: c1, namespace: _all}
+      exp_annotations:
+        summary: "c1: the guardrail returned the cluster to observe mode"
+        description: >-
+          Advised pods were slower than held-out pods, or stayed Pending more often. See `colocate trial status`. To lift the halt, run
+          `colocate trial reset --cluster c1`.

@@ -4,6 +4,7 @@ from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from itertools import pairwise
 from typing import Any
 
 import pyarrow as pa
@@ -14,9 +15,10 @@ from featurestore.registry import snapshot_builder
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import decisions
 from featurestore.store.queries import query_arrow
+from featurestore.trial_records import TrialStatus
 from jobs.export.openmetrics_writer import ExportSpan, OpenMetricsWriter
 from jobs.metrics import cluster as metrics_cluster
-from jobs.metrics import decision_outcomes, model, pipeline_health
+from jobs.metrics import decision_outcomes, model, pipeline_health, trials
 from jobs.metrics.exposition import model_families
 from jobs.runtime.status_files import OutcomeStatus, SourceHealth
 
@@ -103,6 +105,26 @@ class NodeCapacityExporter:
         for step, change in zip(span.steps, changes, strict=False):
             counts.update(change)
             writer.add([metrics_cluster.node_counts({key: count for key, count in counts.items() if count})], [step])
+
+
+class TrialGainExporter:
+    """Exports the gain of each trial and its interval, as they were known at each sample time."""
+
+    def __init__(self, statuses: Sequence[TrialStatus]) -> None:
+        self._statuses = statuses
+
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> None:
+        """Read nothing, because a trial's result contains its history."""
+
+    def add(self, data: None, span: ExportSpan, writer: OpenMetricsWriter) -> None:
+        """Repeat each estimate until the next one, and the last one until the latest analysis."""
+        for status in self._statuses:
+            if (result := status.result) is None:
+                continue
+            times = [*(point.at.timestamp() for point in result.history), result.at.timestamp()]
+            for point, (since, until) in zip(result.history, pairwise(times), strict=True):
+                if steps := span.steps_between(since, until):
+                    writer.add(trials.estimate_metrics("gain", [(status.trial, point.gain)]), steps)
 
 
 _NO_USAGE = dict.fromkeys(("cpu_used_cores", "memory_used_bytes"))

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from featurestore.store.database import Store
+from featurestore.trial_records import TrialStatus
 from jobs.export.directory_lock import lock_export_directory
 from jobs.export.metric_history import (
     DecisionExporter,
@@ -22,6 +23,7 @@ from jobs.export.metric_history import (
     OutcomeExporter,
     RegionExporter,
     SourceHealthExporter,
+    TrialGainExporter,
 )
 from jobs.export.openmetrics_writer import ExportSpan, OpenMetricsWriter, SeriesExporter
 from pipeline.errors import BadInput
@@ -48,7 +50,7 @@ class ExportedFile(NamedTuple):
     samples: int
 
 
-def create_exporters(max_series: int) -> Sequence[SeriesExporter[Any]]:
+def create_exporters(max_series: int, trials: Sequence[TrialStatus]) -> Sequence[SeriesExporter[Any]]:
     """Create one exporter per group of metrics, limited to `max_series` pairs and functions."""
     return (
         NodeUsageExporter(),
@@ -60,6 +62,7 @@ def create_exporters(max_series: int) -> Sequence[SeriesExporter[Any]]:
         OutcomeExporter(),
         SourceHealthExporter(),
         RegionExporter(),
+        TrialGainExporter(trials),
     )
 
 
@@ -71,6 +74,7 @@ def export_openmetrics(
     step: timedelta,
     since: datetime | None = None,
     until: datetime | None = None,
+    trials: Sequence[TrialStatus] = (),
     on_file: Callable[[ExportedFile], None] = lambda _: None,
     progress: Callable[[int, int], None] = lambda done, of: None,
 ) -> list[ExportedFile]:
@@ -83,6 +87,7 @@ def export_openmetrics(
         step: Interval at which state, such as node capacity, is sampled.
         since: Start at the UTC day of this time. Defaults to the oldest record.
         until: End time. Defaults to the newest record.
+        trials: The trials whose gain is exported.
         on_file: Called after each file is written.
         progress: Called with the number of days processed and the total.
 
@@ -99,7 +104,7 @@ def export_openmetrics(
     begin = max(first, since.timestamp()) if since is not None else first
     begin = begin // _DAY_S * _DAY_S
     end = min(last, until.timestamp()) if until is not None else last
-    exporters, written = create_exporters(max_series), list[ExportedFile]()
+    exporters, written = create_exporters(max_series, trials), list[ExportedFile]()
     # state extends into the step after the last record
     days = sorted({day for day, *_ in day_ranges} | {int(-(-last // _DAY_S)) - 1})
     days = [day for day in days if day * _DAY_S < end] if begin < end else []  # the requested range may be empty

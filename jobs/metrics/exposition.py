@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from zlib import compress, decompress
@@ -11,9 +12,11 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from featurestore.snapshot import Snapshot
-from jobs.metrics import cluster, decision_outcomes, model, pipeline_health
+from featurestore.trial_records import TrialStatus
+from jobs.metrics import cluster, decision_outcomes, model, pipeline_health, trials
 from jobs.metrics.request_counters import ServerCounters
 from jobs.runtime.status_files import WatchStatus, latest_health, read_latest_regions, read_shared_status
+from pipeline.errors import ColocationError
 
 #: Litestar appends the charset.
 CONTENT_TYPE: Final = "text/plain; version=0.0.4"
@@ -33,6 +36,7 @@ class MetricsExporter:
         limit: Maximum number of pairs, functions and drives to export.
         get_load_status: Returns the statistics of snapshot loads.
         get_watches: Returns the status of this worker's watches.
+        get_trials: Returns the stored trials with their latest results.
         sleep: Used to throttle rendering during a reload.
     """
 
@@ -44,6 +48,7 @@ class MetricsExporter:
         *,
         get_load_status: Callable[[], pipeline_health.SnapshotLoadStatus] = pipeline_health.SnapshotLoadStatus,
         get_watches: Callable[[], Sequence[WatchStatus]] = tuple,
+        get_trials: Callable[[], Sequence[TrialStatus]] = tuple,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
         self._counters = counters
@@ -51,6 +56,7 @@ class MetricsExporter:
         self._limit = limit
         self._get_load_status = get_load_status
         self._get_watches = get_watches
+        self._get_trials = get_trials
         self._sleep = sleep
         self._snapshot: Snapshot | None = None
         # Compressed, because the text for a large cluster takes megabytes.
@@ -83,6 +89,9 @@ class MetricsExporter:
             yield from cluster.region_metrics(read_latest_regions(self._directory, snapshot["regions"]))
         yield from pipeline_health.snapshot_load_metrics(self._get_load_status(), now)
         yield from pipeline_health.watch_metrics([*self._get_watches(), *(status.watches if status else ())], now)
+        # A damaged control store has its own alert, which needs the other metrics.
+        with suppress(ColocationError):
+            yield from trials.trial_metrics(self._get_trials())
         if status is not None:
             yield from pipeline_health.scheduler_metrics(status)
             yield from pipeline_health.gap_metrics(status.gaps)

@@ -25,6 +25,8 @@ REQUIRED_METRICS = {
     "functions": {"function_class_info", "function_cpu_used_cores", "function_latency_seconds"},
     "recommendations": {"decisions_total", "decided_pods", "decided_latency_ratio",
                         "webhook_duration_seconds_bucket", "webhook_errors_total", "webhook_rejected_total"},
+    "trial": {"trial_info", "trial_halted", "trial_gain_ratio", "trial_gain_low_ratio", "trial_gain_high_ratio",
+              "trial_pods", "trial_time_to_verdict_seconds", "trial_nodes_used", "trial_time_to_schedule_seconds"},
     "requirements": {"refusals_total"},
     "disks": {"drives", "disk_free_bytes", "drive_busy_ratio"},
     "regions": {"region_average_drain_time_milliseconds", "region_average_reset_time_milliseconds",

@@ -9,7 +9,7 @@ def panels(document: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
     for panel in document["panels"]:
         if panel["type"] == "row":
             yield from panels({"panels": panel.get("panels") or ()})
-        else:
+        elif panel["type"] != "text":
             yield panel
 
 

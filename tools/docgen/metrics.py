@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from prometheus_client.metrics_core import Metric
 
 from featurestore.snapshot import TABLES, empty_snapshot
-from jobs.metrics import cluster, decision_outcomes, pipeline_health
+from jobs.metrics import cluster, decision_outcomes, pipeline_health, trials
 from jobs.metrics.exposition import snapshot_families
 from jobs.metrics.request_counters import ServerCounters
 from jobs.regions import metrics
@@ -36,6 +36,7 @@ def families() -> Iterator[Metric]:
             vars(family)["_labelnames"] = metric._labelnames  # The other families have this attribute already.
             yield family
     yield from decision_outcomes.outcome_metrics(())
+    yield from trials.trial_metrics(())
     yield from pipeline_health.source_metrics((), 0.0)
     yield from pipeline_health.gap_metrics(())
     yield from pipeline_health.damage_metrics(Status())

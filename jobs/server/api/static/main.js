@@ -11,6 +11,7 @@ import * as health from "./health.js";
 import * as heatmap from "./heatmap.js";
 import * as nodes from "./nodes.js";
 import * as regions from "./regions.js";
+import * as trials from "./trials.js";
 
 const REFRESH_INTERVAL_MS = 15_000;
 let refreshing = false;
@@ -47,6 +48,7 @@ const explain = (victim, aggressor, cell) => evidence.show(cluster(), victim, ag
 
 const SECTIONS = {
   findings: () => findings.refresh(cluster()),
+  trials: () => trials.refresh(cluster()),
   nodes: () => nodes.refresh(cluster()),
   pairs: () => heatmap.refresh(cluster(), explain),
   decisions: () => decisions.refresh(cluster()),
