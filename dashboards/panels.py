@@ -57,7 +57,7 @@ _P = TypeVar("_P", bound=_PanelBuilder)
 def stat_panel(
     title: str, description: str, query: Query, *, unit: str = "short", width: int = 4, current: bool = False
 ) -> Builder[Panel]:
-    """Create a panel that shows the latest value of each series. With `current`, a series that has ended is hidden."""
+    """Create a panel that shows the latest value of each series; `current` hides a series that has ended."""
     panel = _configure(stat.Panel(), title, description, width, 4).unit(unit)
     panel.color_mode(common.BigValueColorMode.NONE).graph_mode(common.BigValueGraphMode.AREA)
     return panel.with_target(_target(query, 0, as_table=current))

@@ -99,7 +99,7 @@ def trial() -> Dashboard:
         ),
         _current_value(
             "Time to a verdict",
-            "Expected time at the current rate of new pods. Empty if there is a verdict, or if it cannot be estimated.",
+            "At the current rate of new pods. Empty if there is a verdict, or if the time cannot be estimated.",
             Query(_gauge("time_to_verdict_seconds")),
             unit="s",
         ),

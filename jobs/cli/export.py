@@ -54,8 +54,10 @@ def openmetrics(
     The metric names are the same as in /metrics. To load a file into Prometheus, run:
     promtool tsdb create-blocks-from openmetrics FILE DATA_DIRECTORY
     """
+    from featurestore.store.control_store import ControlStore
     from featurestore.store.database import Store
     from jobs.export.openmetrics import ExportedFile, export_openmetrics
+    from jobs.trial.trial_store import list_statuses
 
     begin, end = parse_time("--since", since), parse_time("--until", until)
     if begin is not None and end is not None and begin > end:
@@ -75,6 +77,7 @@ def openmetrics(
             step=timedelta(seconds=step),
             since=begin,
             until=now if end is None else min(end, now),  # Never export samples from the future.
+            trials=list_statuses(ControlStore(settings.store.control)),
             on_file=report_file,
             progress=lambda done, total: bar.update(task, completed=done, total=total),
         )

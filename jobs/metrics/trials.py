@@ -30,7 +30,8 @@ _TRIAL_GAUGES: Final = (
 _INFO_GAUGE: Final = (
     "info",
     "colocation_trial_info",
-    "Always 1. Without a verdict, the reason is not_analysed, no_pods, no_pods_measured, too_few_samples or inconclusive",
+    "Always 1. Without a verdict, the reason is not_analysed, no_pods, no_pods_measured, too_few_samples or"
+    " inconclusive",
 )
 _ARM_GAUGES: Final = (
     ("enrolled", "colocation_trial_pods", "Pods that were enrolled in the arm"),
@@ -44,8 +45,8 @@ _ARM_GAUGES: Final = (
     (
         "nodes_used",
         "colocation_trial_nodes_used",
-        "In a hold-out, the nodes that ran a pod of the arm, which grows with the arm's size. In a switchback, the mean"
-        " number of nodes in use during the arm's periods",
+        "In a hold-out, the nodes that ran a pod of the arm, which grows with the arm's size. In a switchback,"
+        " the mean number of nodes in use during the arm's periods",
     ),
 )
 _UNSCORED_GAUGE: Final = ("pods", "colocation_trial_unscored_pods", "Enrolled pods without a latency measurement")
@@ -81,7 +82,7 @@ def trial_metrics(statuses: Iterable[TrialStatus]) -> Iterator[Metric]:
 
 
 def estimate_metrics(name: str, intervals: Iterable[tuple[Trial, Interval | None]]) -> Iterator[Metric]:
-    """Yield three gauges for a field of `TrialResult`, such as ``gain``: the estimate and both ends of its interval."""
+    """Yield three gauges for a field of `TrialResult`, such as ``gain``: its estimate and its bounds."""
     metric = f"colocation_trial_{name}"
     columns = (
         ("estimate", f"{metric}_ratio", _ESTIMATES[name]),

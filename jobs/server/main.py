@@ -21,6 +21,7 @@ from litestar import Router
 
 from featurestore.snapshot import Snapshot
 from featurestore.store.control_store import ControlStore
+from featurestore.trial_records import TrialStatus
 from jobs.config import DiskSettings, KubernetesSettings, Settings, client_factories, load_settings
 from jobs.disks import api as disks_api
 from jobs.disks.inventory_cache import DiskCache
@@ -39,7 +40,16 @@ from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status_files import WatchStatus
 from jobs.runtime.tls import create_tls_context
-from jobs.server.api import decisions, findings, health_and_metrics, recommendations, replication, tables, ui
+from jobs.server.api import (
+    decisions,
+    findings,
+    health_and_metrics,
+    recommendations,
+    replication,
+    tables,
+    trial_view,
+    ui,
+)
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy
 from jobs.server.connection_balancing import BalancingServer, ConnectionCounts
@@ -53,6 +63,7 @@ from jobs.server.webhook.cached_decider import Decider
 from jobs.server.webhook.decision_log import STORE_TIMEOUT, DecisionLog, DecisionQueue
 from jobs.server.webhook.handler import AdmissionHandler
 from jobs.server.webhook.response_cache import CpuTimer
+from jobs.trial.trial_store import list_statuses
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from pipeline.errors import ColocationError
@@ -133,6 +144,7 @@ class Worker:
             settings.serve.metrics_pairs,
             get_load_status=partial(get_load_stats, self.state),
             get_watches=self._watch_statuses,
+            get_trials=self._trial_statuses,
         )
         self.state.on_reload(self._metrics.update_snapshot)
         self.state.on_reload((self._disk_planner if self.disk_cache is None else self.disk_cache).on_snapshot)
@@ -209,6 +221,7 @@ class Worker:
                 self._snapshot, clusters, self._directory, explain_pair, settings.advice.stale_after, intervals
             ),
             findings.create_router(self._snapshot, clusters, max(settings.schedule.learn, settings.learn.full_every)),
+            trial_view.create_router(self._trial_statuses, self._snapshot, clusters),
             replication.create_router(settings.store),
             health_and_metrics.create_router(
                 self._metrics, partial(get_readiness, self.state, self.cluster_cache, starting_until)
@@ -232,6 +245,9 @@ class Worker:
 
     def _snapshot(self) -> Snapshot:
         return self.state.current.snapshot
+
+    def _trial_statuses(self) -> list[TrialStatus]:
+        return list_statuses(ControlStore(self._settings.store.control))
 
     def _function_of(self, pod: Pod) -> str:
         return self.state.current.view.snapshot.resolver.function_of(pod)

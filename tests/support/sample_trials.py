@@ -11,7 +11,7 @@ STARTED = datetime(2026, 3, 1, 8, tzinfo=UTC)
 NOW = STARTED + timedelta(hours=41)
 
 
-def sample_result(gain: float = 0.1, **changes: Any) -> TrialResult:
+def sample_result(gain: float = 0.1, /, **changes: Any) -> TrialResult:
     """Return a result with 21 estimates, two hours apart. The interval's half-width shrinks from 0.3 to 0.06."""
     history = []
     for number in range(21):

@@ -1,4 +1,4 @@
-"""Run ``colocate demo --serve`` and add data that the recording lacks: disks, regions, decisions and errors."""
+"""Run ``colocate demo --serve`` and add data that the recording lacks, such as disks, decisions and trials."""
 
 import itertools
 import json
@@ -16,15 +16,18 @@ import msgspec
 
 from featurestore.registry import snapshot_builder, snapshot_file
 from featurestore.store import decisions, queries
+from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.decision_spool import Spool, flush_spool
 from featurestore.store.decisions import Decision
 from featurestore.store.ingest import ingest
 from jobs.demo.replay_environment import CLUSTER
+from jobs.trial.trial_store import save_status
 from pipeline.collectors import disks, regions
 from pipeline.records import Listing
 from tests.support.disks import capacity, pod, pod_with_volume, reservation, storage_classes
 from tests.support.processes import terminate_process
+from tests.support.sample_trials import halted_status, sample_result, sample_status
 from tests.support.service import encode_json, review, wait_until
 
 DEMO_TIMEOUT_S = 240.0
@@ -84,13 +87,19 @@ def _ready(url: str) -> bool:
 
 
 def enrich(demo: Demo) -> None:
-    """Add disks, regions, decisions with outcomes and a failed source to the demo, and publish a snapshot."""
+    """Add disks, regions, decisions with outcomes, trials and a failed source to the demo, and publish a snapshot."""
     store = demo.store
     [[at]] = store.read(lambda con: con.execute("SELECT max(finished) FROM runs").fetchall())
     at = at.astimezone(UTC) + timedelta(seconds=1)
     for batch, source in ((regions.collect(_lister(_regions()), at), "regions"), (_disks(at), "disks")):
         ingest(store, CLUSTER, batch, collected=at, overlap=timedelta(0), source=source, started=at)
     _store_decisions(demo, at)
+    control = ControlStore(demo.directory / "colocation.control.sqlite")
+    for status in (
+        sample_status(sample_result(0.04), cluster=CLUSTER, namespace="tried"),
+        halted_status(cluster=CLUSTER, namespace="harmed"),
+    ):
+        save_status(control, status, at)
 
     def add_failure_and_drive_usage(con: Any) -> None:
         failed = queries.JobRun(CLUSTER, "workflows", at, at, 0, 3, "failed", "timeout", "")

@@ -19,6 +19,7 @@ import uvicorn
 from featurestore.snapshot import Snapshot, empty_snapshot
 from featurestore.store.control_store import ControlStore
 from featurestore.store.decisions import Decision
+from featurestore.trial_records import TrialStatus
 from jobs.config import DiskSettings, HostsSettings, StoreSettings
 from jobs.config.client_factories import ServedCluster
 from jobs.disks import api as disks_api
@@ -30,7 +31,16 @@ from jobs.hpa.intent_store import IntentStore
 from jobs.metrics.exposition import MetricsExporter
 from jobs.runtime.http_errors import ASGIApp
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
-from jobs.server.api import decisions, findings, health_and_metrics, recommendations, replication, tables, ui
+from jobs.server.api import (
+    decisions,
+    findings,
+    health_and_metrics,
+    recommendations,
+    replication,
+    tables,
+    trial_view,
+    ui,
+)
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy, Token
 from jobs.server.middleware import trace_decisions
@@ -94,6 +104,7 @@ class FakeBackend:
         self.hosts = HostJobs(ControlStore(control), "c1", HostsSettings(), _no_cluster)
         self.snapshot = snapshot or empty_snapshot(AT)
         self._directory = directory
+        self.trials: Sequence[TrialStatus] = ()
         self.counters = InspectableCounters()
         self.metrics = MetricsExporter(self.counters, directory, 100)
         self.metrics.update_snapshot(self.snapshot)
@@ -155,6 +166,7 @@ class FakeBackend:
             ui.create_static_router(),
             ui.create_data_router(get_snapshot, configured, self._directory, explain, stale_after, {}),
             findings.create_router(get_snapshot, configured, timedelta(minutes=15)),
+            trial_view.create_router(lambda: self.trials, get_snapshot, configured),
             replication.create_router(store or self.store),
             health_and_metrics.create_router(self.metrics, lambda: Readiness("ready", self.snapshot.version, False)),
             hosts_api.create_router(self.hosts, self.counters.record_feature_rejection),

@@ -143,6 +143,14 @@ def test_two_replicas_do_not_double_the_node_count(scraped: PanelChecker, demo: 
 
 @needs_prometheus
 @pytest.mark.prometheus
+def test_trial_dashboard_names_the_reset_command(scraped: PanelChecker) -> None:
+    [panel] = [item for item in panels(DOCUMENTS["trial"]) if item["title"].startswith("To reset")]
+    commands = [series["metric"]["reset"] for series in scraped.series(panel["targets"][0]["expr"])]
+    assert commands == ["colocate trial reset --cluster recorded --namespace harmed"]
+
+
+@needs_prometheus
+@pytest.mark.prometheus
 @pytest.mark.parametrize(
     ("dashboard", "metric", "panel"),
     [

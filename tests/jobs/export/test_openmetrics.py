@@ -11,9 +11,11 @@ from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.store import queries
 from featurestore.store.database import Store
+from featurestore.trial_records import GainPoint, Interval, TrialResult
 from jobs.cli import main
 from jobs.export.openmetrics import export_openmetrics
 from pipeline.errors import BadInput
+from tests.support.sample_trials import sample_status
 from tests.support.snapshots import table
 
 DAY = datetime(2026, 3, 1, tzinfo=UTC)
@@ -83,7 +85,9 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Store:
 @pytest.fixture(scope="module")
 def files(store: Store, tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("exported")
-    written = export_openmetrics(store, directory, max_series=10, step=STEP)
+    history = tuple(GainPoint(minute(at), 50, Interval(0.1, low, 0.4)) for at, low in ((5, -0.2), (25, 0.05)))
+    trials = [sample_status(TrialResult(at=minute(45), history=history)), sample_status(None, namespace="new")]
+    written = export_openmetrics(store, directory, max_series=10, step=STEP, trials=trials)
     assert [exported.path.name for exported in written] == ["2026-03-01.openmetrics", "2026-03-02.openmetrics"]
     return directory
 
@@ -116,6 +120,10 @@ def test_model_is_exported_until_next_model(files: Path) -> None:
     assert _series_values(files, "pair_slowdown_ratio") == {20: 0.5, 30: 0.5, 40: 0.75, 50: 0.75}
     assert _series_values(files, "function_drift") == {20: 0.5, 30: 0.5, 40: 0.75, 50: 0.75}
     assert _series_values(files, "model_info", model="m20") == {20: 1, 30: 1}
+
+
+def test_trial_gain_is_exported_as_it_was_known(files: Path) -> None:
+    assert _series_values(files, "trial_gain_low_ratio") == {10: -0.2, 20: -0.2, 30: 0.05, 40: 0.05}
 
 
 def test_hourly_latencies_before_first_model(files: Path) -> None:
