@@ -106,7 +106,7 @@ def describe_comparison(trial: Trial) -> str:
     return (
         f"Advised pods against held-out pods, in the first {format_duration(trial.follow_up_s)} of each pod. The gain"
         " is how much lower the latency of advised pods is. Both arms compete for the same nodes, so this does not"
-        " show that the cluster as a whole is faster; only a switchback can."
+        " measure the effect on the whole cluster. Only a switchback does."
     )
 
 
@@ -136,7 +136,7 @@ def list_facts(status: TrialStatus, now: datetime) -> Iterator[tuple[str, str]]:
 def build_arm_table(trial: Trial, result: TrialResult) -> TextTable:
     """Build the table of the size and the cost of each arm."""
     advised, held_out = _describe_arm(result.advised), _describe_arm(result.held_out)
-    note = "Nodes used counts the nodes that ran a pod of the arm. The larger arm uses more, so this is not a cost."
+    note = "Nodes used grows with the size of an arm, so a hold-out cannot show whether advice needs more."
     if trial.design == "switchback":
         note = "Nodes used is the mean number of nodes in use during the arm's periods."
     rows: list[tuple[str, ...]] = [(label, value, held_out[label]) for label, value in advised.items()]
