@@ -1,1 +1,1 @@
-"""The randomised trial that measures whether the advice helps: its records and their analysis."""
+"""The analysis of the randomised trial that measures whether the advice helps. `analysis` is the entry point."""

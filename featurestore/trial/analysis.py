@@ -1,0 +1,123 @@
+"""Analyse a trial from the store: score what is new, and summarise all stored measurements."""
+
+from datetime import datetime, timedelta
+from typing import Final
+
+import pyarrow as pa
+from duckdb import DuckDBPyConnection
+
+from featurestore.arrow_conversion import to_floats, to_mask
+from featurestore.store.database import Store
+from featurestore.store.queries import query_arrow
+from featurestore.trial.latency_queries import Coverage, read_coverage
+from featurestore.trial.scoring import ENROLMENTS, PERIOD_NUMBER, update_scores
+from featurestore.trial.verdict import Measurements, Samples, build_result
+from featurestore.trial_records import ArmSummary, Trial, TrialResult
+
+#: A pod counts as Pending if it has not started on a node this long after its admission.
+PENDING_AFTER: Final = timedelta(minutes=5)
+#: The entry of `TrialResult.unscored` for pods that may still get a score.
+WAITING: Final = "waiting for the end of the measurement and its collection"
+
+# `is_pending` is null until placements have been collected for the whole waiting time, even if the pod has started.
+_COLLECT_PODS = """
+CREATE OR REPLACE TEMP TABLE enrolled AS
+SELECT e.arm, e.holdout_share, e."at", e.unit, s.cause, t.node,
+    epoch(t.started) - epoch(least(e."at", t.started)) AS seconds_to_start,
+    CASE WHEN e."at" + $timeout <= $listed THEN coalesce(t.started > e."at" + $timeout, true) END AS is_pending
+FROM (SELECT *, {unit}::VARCHAR AS unit FROM {enrolments}) AS e
+LEFT JOIN (FROM trial_pods WHERE trial = $trial) AS t USING (enrolment)
+LEFT JOIN (FROM trial_scores WHERE trial = $trial) AS s USING (unit)
+"""
+
+_SUMMARIZE_ARMS = """
+SELECT arm, count(*), count(*) FILTER (cause = ''), count(*) FILTER (is_pending), median(seconds_to_start),
+    nullif(count(DISTINCT node), 0)::DOUBLE
+FROM enrolled GROUP BY arm
+"""
+
+_PENDING_BY_UNIT = """
+SELECT mode(arm) = 'advised' AS advised, mode(holdout_share) AS holdout_share, avg(is_pending::INTEGER) AS pending
+FROM enrolled GROUP BY unit HAVING count(is_pending) = count(*) ORDER BY min("at"), unit
+"""
+
+_SCORES = """
+SELECT arm = 'advised' AS advised, holdout_share, score, p95_score, epoch("at") AS measured_at
+FROM trial_scores WHERE trial = ? ORDER BY analyzed, "at", unit
+"""
+
+_LONG_LIVED_SHARE = """
+SELECT avg((coalesce(p.ended, p.last_seen) > t.started + $half_period)::INTEGER)
+FROM trial_pods AS t JOIN placements AS p USING (cluster, uid)
+WHERE t.trial = $trial AND t.started + $half_period < $listed
+"""
+
+
+def analyze_trial(store: Store, trial: Trial, now: datetime, *, label_prefix: str) -> TrialResult:
+    """Score the pods or periods whose data has arrived since the last call, and return the trial's result.
+
+    Args:
+        store: The store with the trial's enrolments and the cluster's history. New scores are written to it.
+        trial: The trial. A stopped trial still measures the pods that it has enrolled. A halted trial ignores data
+            from after the halt.
+        now: The current time. Later data is ignored.
+        label_prefix: The prefix of the labels that the webhook sets, without the slash.
+
+    Raises:
+        TemporaryError: If the store stays locked.
+    """
+    with store.session() as session:
+        until = min(now, trial.ended or now) if trial.state == "halted" else now
+        coverage = session.read(lambda con: read_coverage(con, trial, until))
+        update_scores(session, trial, coverage, until, label_prefix)
+        measurements = session.read(lambda con: _read_measurements(con, trial, coverage))
+    return build_result(trial, measurements, now)
+
+
+def _read_measurements(con: DuckDBPyConnection, trial: Trial, coverage: Coverage) -> Measurements:
+    is_switchback = trial.design == "switchback"
+    values = {"trial": trial.id, "listed": coverage.placements}
+    con.execute(
+        _COLLECT_PODS.format(unit=PERIOD_NUMBER if is_switchback else "enrolment", enrolments=ENROLMENTS),
+        values
+        | {"timeout": PENDING_AFTER}
+        | ({"started": trial.started, "period_s": trial.period_s} if is_switchback else {}),
+    )
+    period_nodes = dict(
+        con.execute("SELECT arm, avg(nodes) FROM trial_scores WHERE trial = ? GROUP BY arm", [trial.id]).fetchall()
+    )
+    arms = {
+        arm: ArmSummary(
+            enrolled=enrolled,
+            scored=scored,
+            pending=pending,
+            median_time_to_schedule_s=seconds,
+            nodes_used=period_nodes.get(arm) if is_switchback else nodes,
+        )
+        for arm, enrolled, scored, pending, seconds, nodes in con.execute(_SUMMARIZE_ARMS).fetchall()
+    }
+    unscored = con.execute(
+        "SELECT coalesce(cause, ?), count(*) FROM enrolled WHERE cause IS DISTINCT FROM '' GROUP BY 1 ORDER BY 1",
+        [WAITING],
+    ).fetchall()
+    [[waiting]] = con.execute("SELECT count(DISTINCT unit) FROM enrolled WHERE cause IS NULL").fetchall()
+    long_lived_share = None
+    if is_switchback:
+        half_period = timedelta(seconds=trial.period_s / 2)
+        [[long_lived_share]] = con.execute(_LONG_LIVED_SHARE, values | {"half_period": half_period}).fetchall()
+    scores = query_arrow(con, _SCORES, [trial.id])
+    return Measurements(
+        scores=_to_samples(scores, "score"),
+        p95_scores=_to_samples(scores, "p95_score"),
+        measured_at=to_floats(scores["measured_at"]),
+        pending=_to_samples(query_arrow(con, _PENDING_BY_UNIT), "pending"),
+        waiting=waiting,
+        advised=arms.get("advised", ArmSummary()),
+        held_out=arms.get("held-out", ArmSummary()),
+        unscored=dict(unscored),
+        long_lived_share=long_lived_share or 0.0,
+    )
+
+
+def _to_samples(table: pa.Table, column: str) -> Samples:
+    return Samples(to_floats(table[column]), to_mask(table["advised"]), to_floats(table["holdout_share"]))

@@ -1,0 +1,242 @@
+"""Find the pods of a trial's enrolments, and score the pods or periods whose data has been collected.
+
+A stored score never changes. A pod or period without a score is examined again if data about it arrives later.
+"""
+
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from functools import partial
+from math import isnan
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from duckdb import DuckDBPyConnection
+
+from featurestore.array_types import Floats, Mask
+from featurestore.arrow_conversion import from_floats, to_codes, to_floats, to_ints, to_micros, unique_strings
+from featurestore.store.database import Store
+from featurestore.store.decisions import CLOCK_TOLERANCE, LATE_DATA_WINDOW, MAX_SCHEDULING_DELAY
+from featurestore.store.queries import query_arrow
+from featurestore.trial import latency_queries
+from featurestore.trial.latency_queries import Coverage, Source
+from featurestore.trial.scores import LatencySeries, list_reference_lags, score_period, score_pods
+from featurestore.trial_records import ENROLMENT_LABEL, Trial
+from pipeline.records import Window
+
+NOT_STARTED: Final = "not seen on a node"
+NO_SIGNAL: Final = "no latency signal"
+NO_REFERENCE: Final = "no other replica or earlier latency to compare with"
+
+#: Pods are scored in batches of admission times, which limits the memory that a backlog needs.
+_BATCH_SECONDS: Final = 6 * 3600
+
+#: A subquery for the enrolments of ``$trial``. A decision that was delivered twice counts once.
+ENROLMENTS: Final = """(
+SELECT DISTINCT ON (enrolment) * FROM trial_enrolments WHERE trial = $trial ORDER BY enrolment, "at"
+)"""
+#: The switchback period of an enrolment. It needs the parameters ``$started`` and ``$period_s``.
+PERIOD_NUMBER: Final = 'floor((epoch_us("at") - epoch_us($started)) / 1e6 / $period_s)::BIGINT'
+
+# Only the first pod with an enrolment's label counts, because labels can be copied. Imported placements have no
+# labels, so they belong to the last decision about a pod of their name.
+_MATCH_PODS = f"""
+WITH unmatched AS (
+    FROM {ENROLMENTS} ANTI JOIN (FROM trial_pods WHERE trial = $trial) USING (enrolment)
+), candidates AS (
+    FROM placements ANTI JOIN (FROM trial_pods WHERE trial = $trial) USING (uid)
+    WHERE cluster = $cluster AND started >= (SELECT min("at") FROM unmatched) - INTERVAL 5 MINUTE
+), names AS (
+    SELECT decision, unnest([pod, namespace || '/' || pod]) AS name, "at" - $tolerance AS since FROM decisions
+    WHERE cluster = $cluster AND "at" >= $started AND pod <> '' AND EXISTS (FROM candidates WHERE namespace = '')
+), claims AS (
+    SELECT labels ->> $label AS enrolment, uid, namespace, pod, node, started FROM candidates
+    UNION ALL
+    SELECT decision, uid, namespace, pod, node, started FROM (FROM candidates WHERE namespace = '') AS c
+    ASOF JOIN names ON names.name = c.pod AND c.started >= names.since
+)
+SELECT trial, enrolment, cluster, uid, pod, node, started FROM unmatched AS e JOIN claims AS c USING (enrolment)
+WHERE c.namespace IN ('', e.namespace) AND started <= "at" + $max_delay
+QUALIFY row_number() OVER (PARTITION BY enrolment ORDER BY started, uid) = 1
+"""
+
+# A unit is open until it has a score, or has no score and no new data.
+_CLOSED_UNITS = 'SELECT unit FROM trial_scores WHERE trial = $trial AND (score IS NOT NULL OR "at" < $retry_since)'
+
+# If a source has no data at all, its pods do not wait for it.
+_DUE_PODS = f"""
+WITH open AS (
+    SELECT *, "at" + $follow_up AS deadline FROM {ENROLMENTS} WHERE enrolment NOT IN ({_CLOSED_UNITS})
+), due AS (
+    SELECT *, workload IN (
+        SELECT DISTINCT function FROM activations
+        WHERE cluster = $cluster AND "start" >= (SELECT min("at") FROM open) - $follow_up
+    ) AS is_function
+    FROM open WHERE deadline <= least(if(is_function, $activations, $windows)::TIMESTAMPTZ, $now)
+)
+SELECT enrolment AS unit, deadline AS "at", arm, holdout_share, workload, is_function, due.namespace,
+    coalesce(t.pod, d.pod, '') AS pod, t.pod IS NOT NULL AS has_started, coalesce(t.started, due."at") AS since,
+    least(deadline, p.ended) AS until, epoch(due."at")::BIGINT // {_BATCH_SECONDS} AS batch
+FROM due LEFT JOIN (FROM trial_pods WHERE trial = $trial) AS t USING (enrolment)
+LEFT JOIN (SELECT uid, ended FROM placements WHERE cluster = $cluster) AS p USING (uid)
+LEFT JOIN (
+    SELECT decision, pod FROM decisions WHERE cluster = $cluster AND "at" >= (SELECT min("at") FROM due)
+) AS d ON d.decision = enrolment
+QUALIFY row_number() OVER (PARTITION BY enrolment) = 1 ORDER BY deadline, enrolment
+"""
+
+# A period without enrolments is skipped. This adds no bias, because its arm has no effect before its first enrolment.
+_DUE_PERIODS = f"""
+SELECT {PERIOD_NUMBER} AS number, mode(arm), mode(holdout_share) FROM trial_enrolments
+WHERE trial = $trial AND number >= 0 AND number < $n_complete AND number::VARCHAR NOT IN ({_CLOSED_UNITS})
+GROUP BY number ORDER BY number
+"""
+
+
+def update_scores(store: Store, trial: Trial, coverage: Coverage, now: datetime, label_prefix: str) -> None:
+    """Store the pods of new enrolments, and the scores of the pods or periods that `coverage` now includes."""
+    values = {
+        "trial": trial.id,
+        "cluster": trial.cluster,
+        "started": trial.started,
+        "label": f"/{label_prefix}~1{ENROLMENT_LABEL}",  # a JSON pointer
+        "tolerance": CLOCK_TOLERANCE,
+        "max_delay": MAX_SCHEDULING_DELAY,
+    }
+    pods, retry_since = store.read(
+        lambda con: (query_arrow(con, _MATCH_PODS, values), _choose_retry_time(con, trial, coverage, now))
+    )
+    if pods.num_rows:
+        store.write(partial(_save_pods, pods=pods))
+    score_due_units = _score_due_pods if trial.design == "holdout" else _score_due_periods
+    for scores in score_due_units(store, trial, coverage, now, retry_since):
+        store.write(partial(_save_scores, trial=trial, scores=scores, now=now))
+
+
+def delete_scores(con: DuckDBPyConnection, trial_id: str) -> None:
+    """Delete everything that the analysis has stored about a trial."""
+    for table in ("trial_pods", "trial_scores"):
+        con.execute(f"DELETE FROM {table} WHERE trial = ?", [trial_id])
+
+
+def _choose_retry_time(con: DuckDBPyConnection, trial: Trial, coverage: Coverage, now: datetime) -> datetime:
+    """Return the time from which measurements that gave no score are repeated."""
+    [[last_run]] = con.execute("SELECT max(analyzed) FROM trial_scores WHERE trial = ?", [trial.id]).fetchall()
+    late_data = None if last_run is None else latency_queries.find_late_data(con, trial, last_run)
+    # Training assigns activations to pods some time after they have been collected.
+    default = now if coverage.activations is None else now - LATE_DATA_WINDOW
+    return min(late_data or default, default)
+
+
+def _score_due_pods(
+    store: Store, trial: Trial, coverage: Coverage, now: datetime, retry_since: datetime
+) -> Iterator[pa.Table]:
+    values = {
+        "trial": trial.id,
+        "cluster": trial.cluster,
+        "follow_up": timedelta(seconds=trial.follow_up_s),
+        "retry_since": retry_since,
+        "windows": coverage.windows,
+        "activations": coverage.activations,
+        "now": now,
+    }
+    due = store.read(lambda con: query_arrow(con, _DUE_PODS, values))
+    for batch in pc.unique(due["batch"]):
+        for source in ("windows", "activations"):
+            pods = due.filter((pc.field("batch") == batch) & (pc.field("is_function") == (source == "activations")))
+            if pods.num_rows:
+                yield _score_batch(store, trial, source, pods)
+
+
+def _score_batch(store: Store, trial: Trial, source: Source, pods: pa.Table) -> pa.Table:
+    follow_up = timedelta(seconds=trial.follow_up_s)
+    span = Window(pc.min(pods["at"]).as_py() - 2 * follow_up, pc.max(pods["at"]).as_py())
+    rows = latency_queries.read_series(store, trial, source, unique_strings(pods["workload"]).to_pylist(), span)
+    scores, is_measured = _score_column(rows, "log_latency", pods, trial)
+    causes = np.where(is_measured, NO_REFERENCE, np.where(pods["has_started"].to_numpy(), NO_SIGNAL, NOT_STARTED))
+    return (
+        pods.select(["unit", "at", "arm", "holdout_share"])
+        .append_column("score", from_floats(scores))
+        .append_column("p95_score", from_floats(_score_column(rows, "log_p95", pods, trial)[0]))
+        .append_column("cause", pa.array(np.where(np.isnan(scores), causes, "")))
+    )
+
+
+def _score_column(rows: pa.Table, column: str, pods: pa.Table, trial: Trial) -> tuple[Floats, Mask]:
+    """Call `score_pods` on one column of the rows from `read_series`."""
+    rows = rows.filter(pc.is_valid(rows[column]))
+    names = {key: unique_strings(rows[key]) for key in ("workload", "version", "pod")}
+    series = LatencySeries(
+        **{key: to_codes(rows[key], values).astype(np.int64) for key, values in names.items()},
+        start=to_ints(rows["start"], 0),
+        end=to_ints(rows["end"], 0),
+        log_latency=to_floats(rows[column]),
+    )
+    # Collected windows name a pod with its namespace, activations without it, and imported files either way.
+    qualified = to_codes(pc.binary_join_element_wise(pods["namespace"], pods["pod"], "/"), names["pod"])
+    pod = np.where(qualified >= 0, qualified, to_codes(pods["pod"], names["pod"])).astype(np.int64)
+    since, until = (to_micros(pods[key]) // 1000 for key in ("since", "until"))
+    return score_pods(series, pod, since, until, round(trial.follow_up_s * 1000))
+
+
+def _score_due_periods(
+    store: Store, trial: Trial, coverage: Coverage, now: datetime, retry_since: datetime
+) -> Iterator[pa.Table]:
+    period = timedelta(seconds=trial.period_s)
+    complete_until = min(filter(None, (coverage.windows, coverage.activations, trial.ended, now)))
+    values = {
+        "trial": trial.id,
+        "started": trial.started,
+        "period_s": trial.period_s,
+        "n_complete": (complete_until - trial.started) // period,
+        "retry_since": retry_since,
+    }
+    rows = []
+    for number, arm, share in store.read(lambda con: con.execute(_DUE_PERIODS, values).fetchall()):
+        end = trial.started + (number + 1) * period
+        measurement = store.read(partial(_measure_period, trial=trial, span=Window(end - period / 2, end)))
+        rows.append({"unit": str(number), "at": end, "arm": arm, "holdout_share": share} | measurement)
+    if rows:
+        yield pa.Table.from_pylist(rows)
+
+
+def _measure_period(con: DuckDBPyConnection, trial: Trial, span: Window) -> dict[str, object]:
+    log_latency, pods = latency_queries.read_workload_latency(con, trial, span)
+    references = [
+        latency_queries.read_workload_latency(con, trial, Window(span.since - lag, span.until - lag))[0]
+        for lag in list_reference_lags(timedelta(seconds=trial.period_s))
+    ]
+    score = score_period(log_latency, pods, references)
+    return {
+        "score": None if isnan(score) else round(score, 6),
+        "cause": "" if not isnan(score) else NO_REFERENCE if log_latency else NO_SIGNAL,
+        "nodes": latency_queries.count_nodes_in_use(con, trial, span),
+    }
+
+
+def _save_pods(con: DuckDBPyConnection, pods: pa.Table) -> None:
+    """Store the pods of enrolments, and repeat the measurements that failed while the pod was unknown."""
+    con.register("new_pods", pods)
+    con.execute("INSERT INTO trial_pods BY NAME FROM new_pods ANTI JOIN trial_pods USING (trial, enrolment)")
+    con.execute(
+        "DELETE FROM trial_scores WHERE score IS NULL AND (trial, unit) IN (SELECT trial, enrolment FROM new_pods)"
+    )
+    con.unregister("new_pods")
+
+
+def _save_scores(con: DuckDBPyConnection, trial: Trial, scores: pa.Table, now: datetime) -> None:
+    """Store new scores, unless a concurrent analysis has already stored one for the same unit."""
+    con.register("new_scores", scores)
+    con.execute(
+        "DELETE FROM trial_scores WHERE trial = ? AND score IS NULL AND unit IN (SELECT unit FROM new_scores)",
+        [trial.id],
+    )
+    con.execute(
+        """
+        INSERT INTO trial_scores BY NAME SELECT $trial AS trial, $cluster AS cluster, $now AS analyzed, *
+        FROM new_scores ANTI JOIN (FROM trial_scores WHERE trial = $trial) USING (unit)
+        """,
+        {"trial": trial.id, "cluster": trial.cluster, "now": now},
+    )
+    con.unregister("new_scores")

@@ -1,0 +1,211 @@
+"""Turn the measurements of a trial into its result: gain, verdict, reason and expected time to a verdict."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from math import expm1, isnan
+from typing import Final
+
+import numpy as np
+
+from featurestore.array_types import Floats, Mask
+from featurestore.trial.confidence_sequence import (
+    PERIOD_TUNING,
+    POD_TUNING,
+    Comparison,
+    Tuning,
+    compare_arms,
+    find_required_information,
+)
+from featurestore.trial.event_excess import shows_excess
+from featurestore.trial_records import ArmSummary, GainPoint, Interval, Trial, TrialResult, Verdict
+
+#: Probability that the Pending test ever halts a trial whose advice does not keep pods Pending.
+FALSE_PENDING_RATE: Final = 0.002
+#: No gain is claimed while advised pods lack a score more often than held-out pods at this significance level.
+_ATTRITION_LEVEL: Final = 0.01
+_MAX_HISTORY_POINTS: Final = 100
+_MAX_FORECAST_S: Final = 365 * 86400.0
+
+
+@dataclass(frozen=True, slots=True)
+class Samples:
+    """One value per pod or switchback period, in the order in which they became known. Shapes are (n_samples,).
+
+    Attributes:
+        values: The measured values.
+        advised: Whether each sample is in the advised arm.
+        holdout_share: The probability of the held-out arm at each draw.
+    """
+
+    values: Floats
+    advised: Mask
+    holdout_share: Floats
+
+    def drop_missing(self) -> "Samples":
+        """Return the samples whose value is not NaN."""
+        present = ~np.isnan(self.values)
+        return Samples(self.values[present], self.advised[present], self.holdout_share[present])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Measurements:
+    """Everything that has been measured in a trial.
+
+    Attributes:
+        scores: Latency scores of the pods or periods whose measurement has ended. NaN means no score.
+        p95_scores: The same for the 95th percentile.
+        measured_at: When each measurement ended, in epoch seconds.
+        pending: For a pod, 1 if it stayed Pending and otherwise 0. For a period, the share of such pods.
+        waiting: Number of pods or periods whose measurement has not ended or has not been collected.
+        advised: Size and cost of the advised arm.
+        held_out: Size and cost of the held-out arm.
+        unscored: Number of pods without a score, by cause.
+        long_lived_share: In a switchback, the share of pods that lived longer than half a period.
+    """
+
+    scores: Samples
+    p95_scores: Samples
+    measured_at: Floats
+    pending: Samples
+    waiting: int = 0
+    advised: ArmSummary = field(default_factory=ArmSummary)
+    held_out: ArmSummary = field(default_factory=ArmSummary)
+    unscored: Mapping[str, int] = field(default_factory=dict)
+    long_lived_share: float = 0.0
+
+
+def build_result(trial: Trial, measurements: Measurements, now: datetime) -> TrialResult:
+    """Decide what the measurements of a trial show at the time `now`."""
+    tuning = _choose_tuning(trial)
+    scores = measurements.scores.drop_missing()
+    latency = _compare(scores, tuning)
+    gain = _to_gain(latency, -1)
+    verdict, reason = _decide(trial, measurements, gain)
+    if measurements.long_lived_share > 0.25:
+        reason = (
+            f"{reason.removesuffix('.')}; {measurements.long_lived_share:.0%} of the pods live longer than half a"
+            " period, which hides part of the effect, so use a longer period or a hold-out."
+        )
+    is_open = verdict == "none" and trial.state == "running"
+    return TrialResult(
+        at=now,
+        verdict=verdict,
+        reason=reason,
+        samples=len(scores.values),
+        gain=gain,
+        p95_gain=_to_gain(_compare(measurements.p95_scores.drop_missing(), tuning), -1),
+        pending_excess=_estimate_pending_excess(measurements.pending, tuning),
+        history=_sample_history(latency, measurements.measured_at[~np.isnan(measurements.scores.values)]),
+        advised=measurements.advised,
+        held_out=measurements.held_out,
+        seconds_to_verdict=_forecast_seconds(trial, measurements, latency, now) if is_open else None,
+        unscored=dict(measurements.unscored),
+    )
+
+
+def _choose_tuning(trial: Trial) -> Tuning:
+    return POD_TUNING if trial.design == "holdout" else PERIOD_TUNING
+
+
+def _compare(samples: Samples, tuning: Tuning, prior_squares: float = 0.0) -> Comparison:
+    return compare_arms(samples.values, samples.advised, samples.holdout_share, tuning, prior_squares=prior_squares)
+
+
+def _to_gain(comparison: Comparison, index: int) -> Interval | None:
+    """Convert a difference of log latencies to a relative reduction."""
+    if not len(comparison.difference) or isnan(comparison.difference[index]):
+        return None
+    return Interval(*(0 - expm1(limit[index]) for limit in (comparison.difference, comparison.high, comparison.low)))
+
+
+def _estimate_pending_excess(pending: Samples, tuning: Tuning) -> Interval | None:
+    excess = _compare(pending, tuning, prior_squares=1.0)
+    if not len(excess.difference) or isnan(excess.difference[-1]):
+        return None
+    return Interval(*np.clip([excess.difference[-1], excess.low[-1], excess.high[-1]], -1, 1).tolist())
+
+
+def _sample_history(latency: Comparison, measured_at: Floats) -> tuple[GainPoint, ...]:
+    defined = np.flatnonzero(~np.isnan(latency.difference))
+    picks = np.linspace(0, len(defined) - 1, min(len(defined), _MAX_HISTORY_POINTS)).round().astype(int)
+    times = np.maximum.accumulate(measured_at)
+    return tuple(
+        GainPoint(datetime.fromtimestamp(times[index], UTC), index + 1, gain)
+        for index in defined[picks].tolist()
+        if (gain := _to_gain(latency, index)) is not None
+    )
+
+
+def _decide(trial: Trial, measurements: Measurements, gain: Interval | None) -> tuple[Verdict, str]:
+    """Return the verdict and its reason."""
+    units = "pods" if trial.design == "holdout" else "periods"
+    pending, scores = measurements.pending, measurements.scores
+    # A period counts as an event if more of its pods stayed Pending than in the average earlier period.
+    usual = (np.cumsum(pending.values) - pending.values) / np.maximum(np.arange(len(pending.values)), 1)
+    is_event = pending.values > (0 if trial.design == "holdout" else usual)
+    if shows_excess(is_event, pending.advised, pending.holdout_share, FALSE_PENDING_RATE):
+        return "pending", (
+            f"{measurements.advised.pending:,} of {measurements.advised.enrolled:,} advised pods stayed Pending,"
+            f" against {measurements.held_out.pending:,} of {measurements.held_out.enrolled:,} held-out pods."
+        )
+    if gain is None:
+        return "none", _explain_too_few(trial, measurements, units)
+    is_missing = np.isnan(scores.values)
+    basis = f"the scores of {np.count_nonzero(~is_missing):,} {units}"
+    if gain.high < 0:
+        return "slower", f"The whole interval is below zero, based on {basis}."
+    if gain.low <= 0:
+        return "none", f"The interval still includes zero, based on {basis}."
+    if shows_excess(is_missing, scores.advised, scores.holdout_share, _ATTRITION_LEVEL):
+        return "none", (
+            f"Advised {units} lack a latency measurement more often than held-out {units}, so the measured ones may"
+            " not be comparable; check whether advised pods fail or end early."
+        )
+    return "faster", f"The whole interval is above zero, based on {basis}."
+
+
+def _explain_too_few(trial: Trial, measurements: Measurements, units: str) -> str:
+    tuning, scores = _choose_tuning(trial), measurements.scores.drop_missing()
+    n_scored, n_advised = len(scores.values), int(scores.advised.sum())
+    if not len(measurements.scores.values) and not measurements.waiting:
+        return "No pod has been enrolled; only new pods that would get learned terms take part."
+    if n_scored >= tuning.min_samples:
+        count, arm = min((n_advised, "advised"), (n_scored - n_advised, "held-out"))
+        return f"Too few {arm} {units}: {count} of the {tuning.min_per_arm} that are needed have been measured."
+    reason = f"Too few {units}: {n_scored} of the {tuning.min_samples} that are needed have been measured"
+    if measurements.unscored:
+        cause, count = max(measurements.unscored.items(), key=lambda item: item[1])
+        reason += f"; {count:,} {'pod has' if count == 1 else 'pods have'} no score ({cause})"
+    return f"{reason}."
+
+
+def _forecast_seconds(trial: Trial, measurements: Measurements, latency: Comparison, now: datetime) -> float | None:
+    """Estimate the time to a verdict if the gain, the noise and the enrolment rate stay as they are.
+
+    Before there is an estimate, assume the effect for which the sequence is tuned.
+    """
+    tuning, share = _choose_tuning(trial), trial.holdout_share
+    n_measured, n_scored, waiting = len(measurements.measured_at), len(latency.difference), measurements.waiting
+    elapsed_s = (now - trial.started).total_seconds()
+    if elapsed_s <= 0 or not n_measured + waiting or (not n_scored and n_measured >= tuning.min_per_arm):
+        return None
+    effect, information = -tuning.effect, float(latency.information[-1]) if n_scored else 0.0
+    if n_scored and not isnan(latency.sigma[-1]):
+        effect = latency.difference[-1] / latency.sigma[-1] if latency.sigma[-1] else 0.0
+    n_advised = int(measurements.scores.drop_missing().advised.sum())
+    more_scores = max(
+        (find_required_information(effect, tuning) - information) / (share * (1 - share)),
+        tuning.min_samples - n_scored,
+        (tuning.min_per_arm - n_advised) / (1 - share),
+        (tuning.min_per_arm - (n_scored - n_advised)) / share,
+        1,
+    )
+    more_units = more_scores * (n_measured + 1) / (n_scored + 1)
+    if trial.design == "switchback":
+        seconds = more_units * max(trial.period_s, elapsed_s / (n_measured + waiting))
+    elif more_units <= waiting:
+        seconds = trial.follow_up_s * more_units / waiting
+    else:
+        seconds = trial.follow_up_s + (more_units - waiting) * elapsed_s / (n_measured + waiting)
+    return float(seconds) if seconds <= _MAX_FORECAST_S else None
