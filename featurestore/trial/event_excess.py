@@ -2,8 +2,8 @@
 
 If the advice does not cause the event, knowing whether it occurred does not help to guess a pod's arm. The test
 multiplies the likelihood ratios of such guesses, and averages the product over a grid of event rates. The result is a
-nonnegative supermartingale, so by Ville's inequality it ever reaches ``1 / alpha`` with probability at most alpha. See
-Ramdas, Grünwald, Vovk and Shafer, "Game-theoretic statistics and safe anytime-valid inference" (2023).
+nonnegative supermartingale, so by Ville's inequality it ever reaches ``1 / alpha`` with probability at most alpha.
+See Ramdas, Grünwald, Vovk and Shafer, "Game-theoretic statistics and safe anytime-valid inference" (2023).
 
 The test needs no minimum sample size, and events that affect both arms alike, such as an exhausted quota, cancel out.
 """
