@@ -18,9 +18,11 @@ from featurestore.registry.checkpoints import delete_orphan_files
 from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import activation_staging, imported_pods, queries
+from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.ingest import IMPORT_SOURCE, ingest
 from jobs.config import Settings, client_factories
+from jobs.trial.trial_store import delete_cluster_trials
 from pipeline.collectors import nodes
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.errors import BadInput
@@ -357,6 +359,7 @@ def forget_cluster(
     stored = store.read(queries.list_stored_clusters) if path.exists() else []
     if cluster not in stored:
         raise BadInput(f"cluster {cluster!r}: not found in the store; stored clusters: {', '.join(stored) or 'none'}")
+    delete_cluster_trials(ControlStore(settings.store.control, settings.store.deadline), cluster)
     with store.session() as session:
         migrate_legacy_checkpoints(session)
         deleted = queries.purge_cluster(session, cluster, progress)

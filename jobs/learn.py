@@ -14,6 +14,7 @@ from featurestore.engines.local import LocalEngine
 from featurestore.registry.checkpoints import delete_orphan_files
 from featurestore.store import decisions, imported_pods, queries, training_windows
 from featurestore.store.activation_context import count_unmatched_pods
+from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.training.config import TrainingConfig
 from featurestore.training.malloc_tuning import configure_allocator
@@ -21,6 +22,8 @@ from featurestore.training.report import TrainingReport
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
 from jobs.runtime import tracing
+from jobs.trial.trial_store import list_trials
+from pipeline.errors import ColocationError
 from pipeline.records import Window
 
 
@@ -138,6 +141,10 @@ def apply_retention(settings: Settings, store: Store, at: datetime) -> Mapping[s
     retention = queries.Retention(
         limits.retain_usage, limits.retain_activations, limits.retain_placements, limits.retain_decisions
     )
-    deleted = store.write(lambda con: queries.apply_retention(con, at, retention))
+    try:
+        trials = [stored.trial.id for stored in list_trials(ControlStore(limits.control, limits.deadline))]
+    except ColocationError:  # Training does not need the control store, and colocate doctor reports its damage.
+        trials = None
+    deleted = store.write(lambda con: queries.apply_retention(con, at, retention, trials))
     delete_orphan_files(store)
     return deleted

@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from rules.affinity.json_patch import json_patch
+from rules.affinity.json_patch import json_patch, pointer_to
 from rules.affinity.merge import collect_additions, merge_into_pod
 from rules.affinity.node_terms import is_implied, limit_required_terms, name_best_nodes, uses_node_names
 from rules.affinity.ranking_terms import encode_ranking
@@ -45,10 +45,11 @@ from rules.framework.advice import (
     Term,
 )
 from rules.framework.request import Request
-from rules.framework.result_combination import Combined, combine, combine_shared
+from rules.framework.result_combination import Combined, SparseScores, combine, combine_shared
 from rules.framework.score_scaling import PERCENT, to_display_score
 from rules.hosts.pod_rules import PodRules
 from rules.hpa.plugin import IntentInput
+from rules.plugins.no_history import NAME as NO_HISTORY_RULE
 from rules.plugins.pod_affinity_filter import NAME as POD_AFFINITY_RULE
 from rules.plugins.pod_affinity_filter import labels_exclude_nodes
 from rules.registry import RULES
@@ -61,6 +62,9 @@ MAX_EXPECTED_NODES: Final = 5
 
 #: Rules whose advice is the same for all pods with equal resources and selectors. Their combination is memoised.
 _SHARED_RULES: Final = ("usable", "capacity", "own", "least_loaded", "most_free")
+
+#: Pods that are skipped for these reasons still lose the labels of a trial that did not enrol them.
+_SKIPPED_BUT_CLEANED: Final = ("daemonset", "pinned", "prewarm")
 
 _PLAIN_JSON_DECODER: Final = msgspec.json.Decoder(tuple[dict[str, Any], tuple[dict[str, Any], ...]])
 _NO_NODES: Final = np.zeros(0, dtype=np.intp)
@@ -92,8 +96,8 @@ class Recommendation:
         disks: Summary of the disk plan.
         left_out: Rules that were skipped because they missed their deadline or failed.
         outcome: One of patched, unchanged and left_alone.
-        cause: Why the recommendation is limited: the reason for skipping the pod, or one of stale, other_cluster,
-            unsatisfiable, hpa_conflict and unknown_value. Empty otherwise.
+        cause: Why the recommendation is limited: the reason for skipping the pod, or one of halted, held_out, stale,
+            other_cluster, unsatisfiable, hpa_conflict and unknown_value. Empty otherwise.
         function: The pod's function or other workload, or empty if it is unknown.
         namespace: The pod's namespace.
         pod: The pod's name.
@@ -161,6 +165,35 @@ class Evaluation:
     notes: tuple[Reason, ...] = ()
 
     @property
+    def mode(self) -> Mode:
+        """The mode to report. It is ``observe`` after a trial was halted, although declared requirements apply."""
+        return "observe" if self.request.trial.halted else self.request.mode
+
+    @property
+    def has_learned_terms(self) -> bool:
+        """Whether any term rests on the model: anti-affinity, or a ranking to which the model contributes.
+
+        The isolation of a function without history does not count, because it rests on no evidence.
+        """
+        if self.combined is None or self.requirements_unmet:
+            return False
+        learned = [
+            advice
+            for name, advice in self.advice_by_rule.items()
+            if RULES[name].category == "learned" and name != NO_HISTORY_RULE
+        ]
+        if any(advice.terms for advice in learned):
+            return True
+        proposed = [term for advice in self.advice_by_rule.values() for term in advice.terms]
+        if not any(isinstance(term, PreferredNodeTerm) and term not in proposed for term in self.terms):
+            return False
+        all_scores = (
+            advice.scores.dense(len(self.view.nodes)) if isinstance(advice.scores, SparseScores) else advice.scores
+            for advice in learned
+        )
+        return any(scores is not None and np.ptp(scores[self.combined.order]) > 0 for scores in all_scores)
+
+    @property
     def requires_learned_terms(self) -> bool:
         """Whether the patch has required terms that rest on the model, and so on the present state of the nodes."""
         return self.combined is not None and any(
@@ -176,7 +209,7 @@ class Evaluation:
         return Recommendation(
             decision=self.decision,
             snapshot=self.view.version,
-            mode=request.mode,
+            mode=self.mode,
             satisfiable=self.satisfiable,
             affinity=affinity,
             patch=patch,
@@ -202,6 +235,7 @@ class Evaluation:
                 yield Reason("left_alone", self.request.skip_message())
             return
         yield from general_reasons(self.request, self.view, self.combined, self.stale)
+        yield from self.request.trial.reasons()
         yield from skipped_rule_reasons(self.skipped_rules)
         for advice in self.advice_by_rule.values():
             if not self.requirements_unmet or RULES[advice.rule].category != "learned":
@@ -280,7 +314,7 @@ def evaluate(
         request=request,
         view=view,
         policy=policy,
-        outcome="patched" if patch else "unchanged",
+        outcome="patched" if patch and request.mode != "observe" else "unchanged",
         cause=_cause(request, satisfiable=results.satisfiable, stale=stale),
         affinity=affinity,
         patch=patch,
@@ -334,7 +368,14 @@ def _skip(request: Request, view: View, policy: Policy, decision: str) -> Evalua
         outcome="left_alone" if request.skip_reason else "unchanged",
         cause=request.skip_reason or "hpa_conflict",
         affinity=request.pod.affinity,
+        patch=_remove_trial_marks(request, policy) if request.skip_reason in ("", *_SKIPPED_BUT_CLEANED) else (),
     )
+
+
+def _remove_trial_marks(request: Request, policy: Policy) -> tuple[Mapping[str, Any], ...]:
+    """Return the patch that removes forged or copied labels of a trial from a pod that is otherwise not changed."""
+    marks = request.trial.find_invalid_marks(request.pod.manifest, policy)
+    return tuple({"op": "remove", "path": pointer_to(f"/metadata/{part}", key)} for part, key in marks)
 
 
 def _run_rules(
@@ -401,6 +442,8 @@ def _plan_terms(request: Request, outcome: _RuleOutcome, view: View, policy: Pol
     steering = _TermPlan((), _NO_NODES)
     if outcome.satisfiable and not stale:
         steering = _steer(request, outcome, terms, view, policy)
+    if request.trial.withholds_learned_terms:
+        steering = replace(steering, top_nodes=_NO_NODES)  # Nothing draws the pod to the best nodes.
     terms += steering.terms
     if uses_karpenter(view.nodes):  # Before version 1.5, it adds no node for a pod that merely prefers a node name.
         terms = tuple(term for term in terms if _is_required(term) or not uses_node_names(term))
@@ -421,6 +464,8 @@ def _steer(
         selector = replica_selector(pod.labels, policy.label_prefix)
     spreadings = find_spreading(pod.manifest, default_spreading(pod.owner_kind, selector), policy.label_prefix)
     if request.identity.is_function and not spreadings and not request.static:
+        if request.trial.withholds_learned_terms:
+            return _TermPlan((), _NO_NODES)
         ranking = encode_ranking(view.nodes, combined, policy)
         return _TermPlan(ranking.terms, ranking.top)
 
@@ -450,9 +495,12 @@ def _build_patch(
 ) -> tuple[Mapping[str, Any], tuple[Mapping[str, Any], ...]]:
     """Merge the terms into the pod. Return its resulting affinity, and the JSON patch that the mode allows."""
     original = _mutable_fields(request.pod.manifest)
+    additions = collect_additions(plan.terms, request.advisor_labels(policy))
+    if annotations := request.trial.annotations(policy):
+        additions = replace(additions, annotations=annotations)
     merged = merge_into_pod(
         original,
-        collect_additions(plan.terms, request.advisor_labels(policy)),
+        additions,
         prefix=None if request.static else policy.label_prefix,
         decision=decision,
         expected=",".join(view.nodes.names[node] for node in plan.top_nodes[:MAX_EXPECTED_NODES].tolist()),
@@ -460,14 +508,17 @@ def _build_patch(
     )
     intents = request.inputs.get(IntentInput)
     intent_patch = () if intents is None else intents.operations
-    patch = () if request.mode == "observe" else (*intent_patch, *json_patch(original, merged))
+    if request.mode == "observe":
+        patch = _remove_trial_marks(request, policy)
+    else:
+        patch = (*intent_patch, *json_patch(original, merged))
     return (merged.get("spec") or {}).get("affinity") or {}, patch
 
 
 def _bind_rules(request: Request, view: View, policy: Policy, *, stale: bool) -> dict[str, Callable[[], Advice]]:
     """Return the rules that apply to this request, by name, each bound to its arguments."""
     disabled = set()
-    if stale or request.constraints.other_cluster:
+    if stale or request.constraints.other_cluster or request.trial.withholds_learned_terms:
         disabled.add("learned")
     if stale:
         disabled.add("preference")
@@ -480,6 +531,8 @@ def _bind_rules(request: Request, view: View, policy: Policy, *, stale: bool) ->
 
 def _cause(request: Request, *, satisfiable: bool, stale: bool) -> str:
     """Return the most important reason why the recommendation is limited, or an empty string."""
+    if request.trial.withholds_learned_terms and satisfiable:
+        return "halted" if request.trial.halted else "held_out"
     if stale:
         return "stale"
     if request.constraints.other_cluster:

@@ -1,6 +1,6 @@
-"""The control store: an SQLite database for the hardware intents and stream jobs that users submit.
+"""The control store: an SQLite database for the hardware intents, stream jobs and trials that users submit.
 
-It holds key-value settings, JSON documents (the stream jobs) and a tree of REST resources (the intents).
+It holds key-value settings, JSON documents (stream jobs and trials) and a tree of REST resources (the intents).
 
 It uses a write-ahead log, because it has many small concurrent writers. The functions that take a connection run
 inside `ControlStore.read` or `ControlStore.write`, so a check and the change that depends on it share one

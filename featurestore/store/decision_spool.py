@@ -138,6 +138,7 @@ def flush_spool(store: Store, directory: Path, *, files: int = 256) -> FlushResu
     unique = {decision.decision: decision for decision in decisions}
     with staging_connection(store.spill_directory) as con:
         con.register("spooled", _to_table(list(unique.values())))
+        con.register("enrolled", _to_enrolment_table(unique.values()))
         rows = store.write(_insert_spooled, prepared=con) if unique else 0
     for path in paths:
         path.unlink(missing_ok=True)
@@ -201,6 +202,9 @@ def _insert_spooled(con: DuckDBPyConnection) -> int:
         ) AS stored USING (decision)
         """
     ).fetchall()
+    con.execute(
+        "INSERT INTO trial_enrolments BY NAME FROM enrolled ANTI JOIN trial_enrolments USING (trial, enrolment)"
+    )
     return int(rows)
 
 
@@ -297,6 +301,27 @@ def _to_table(decisions: list[RawDecision]) -> pa.Table:
     columns["document"] = pa.array([bytes(record.document).decode() for record in decisions], pa.string())
     order = ("decision", "at", "cluster", "namespace", "pod", "function", "mode", "snapshot", "satisfiable")
     return pa.table({name: columns[name] for name in (*order, "outcome", "document")})
+
+
+def _to_enrolment_table(decisions: Iterable[Decision]) -> pa.Table:
+    rows = [
+        {
+            "trial": enrolment.trial,
+            "enrolment": enrolment.id,
+            "at": decision.at.astimezone(UTC),
+            "cluster": decision.cluster,
+            "namespace": decision.namespace,
+            "workload": decision.function,
+            "arm": enrolment.arm,
+            "holdout_share": enrolment.holdout_share,
+        }
+        for decision in decisions
+        if (enrolment := decision.trial) is not None
+    ]
+    text = dict.fromkeys(("trial", "enrolment", "cluster", "namespace", "workload", "arm"), pa.string())
+    return pa.Table.from_pylist(
+        rows, pa.schema({**text, "at": pa.timestamp("us", "UTC"), "holdout_share": pa.float64()})
+    )
 
 
 #: Forwarded decisions are rejected while this many files are waiting to be flushed.

@@ -13,12 +13,14 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.store.queries import query_arrow
+from featurestore.trial_records import Enrolment
 
 
-class Decision(msgspec.Struct, frozen=True, gc=False):
+class Decision(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The record of what the admission webhook decided for one pod.
 
-    `document` is the full recommendation, as any value that msgspec can encode.
+    `document` is the full recommendation, as any value that msgspec can encode. `trial` is set if this decision
+    enrolled the pod in a trial.
     """
 
     decision: str
@@ -32,6 +34,7 @@ class Decision(msgspec.Struct, frozen=True, gc=False):
     satisfiable: bool
     outcome: str
     document: object
+    trial: Enrolment | None = None
 
 
 class RawDecision(Decision, frozen=True, gc=False):

@@ -319,12 +319,23 @@ _RETENTION_RULES = (
 )
 
 
-def apply_retention(con: DuckDBPyConnection, now: datetime, retention: Retention) -> dict[str, int]:
-    """Delete the rows that are past their retention period, and return the number deleted per table."""
+def apply_retention(
+    con: DuckDBPyConnection, now: datetime, retention: Retention, trials: Sequence[str] | None = None
+) -> dict[str, int]:
+    """Delete the rows that are past their retention period, and return the number deleted per table.
+
+    Enrolments expire like decisions, except those of the existing `trials` (IDs). With None, no enrolment expires.
+    """
     deleted: dict[str, int] = {}
     for table, older, span in _RETENTION_RULES:
         row = con.execute(f"DELETE FROM {table} WHERE {older}", [now - getattr(retention, span)]).fetchone()
         deleted[table] = int(row[0]) if row is not None else 0
+    if trials is not None:
+        deleted["trial_enrolments"] = execute_counting(
+            con,
+            'DELETE FROM trial_enrolments WHERE "at" < $before AND NOT list_contains($trials::VARCHAR[], trial)',
+            {"before": now - retention.decisions, "trials": list(trials)},
+        )
     return deleted
 
 

@@ -6,10 +6,14 @@ import typer
 
 from jobs.cli.common import Clusters, Output, progress_bar, read_settings, report, utc_now
 from jobs.cli.output import Format, render_document, render_rows
+from jobs.cli.trial import update_trials
 from jobs.runtime.text_wrapping import wrap_text
 
 if TYPE_CHECKING:
     from jobs import collect as collection
+
+#: The sources whose data can change the result of a trial.
+_TRIAL_SOURCES = frozenset({"placements", "activations", "windows"})
 
 
 def register(app: typer.Typer) -> None:
@@ -48,6 +52,8 @@ def collect(
         outcomes = collection.run(
             settings, now=utc_now, only=sources or (), clusters=cluster or (), progress=on_result
         )
+    if not sources or not _TRIAL_SOURCES.isdisjoint(sources):
+        update_trials(settings)
     if output in (Format.json, Format.yaml):
         typer.echo(render_document(outcomes, output), nl=False)
     else:

@@ -27,7 +27,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "import nodes nodes.yaml --cluster edge",
         "import profiles profiles.parquet --cluster edge",
     ),
-    "forget": ("forget trial", "forget trial -o json"),
+    "forget": ("forget test", "forget test -o json"),
     "backup": ("backup", "backup colocation.tar"),
     "restore": ("restore colocation.tar",),
     "doctor": ("doctor", "doctor -o json"),
@@ -51,6 +51,14 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
     "serve": ("serve", "serve --no-schedule"),
     "demo": ("demo", "demo --verbose", "demo --serve --port 8080", "demo --directory demo"),
     "simulate": ("simulate", "simulate --policy advised --policy least-loaded -o json"),
+    "trial start": (
+        "trial start",
+        "trial start --namespace shop --holdout 30%",
+        "trial start --design switchback --period 6h -o json",
+    ),
+    "trial status": ("trial status", "trial status --namespace shop -o json"),
+    "trial stop": ("trial stop", "trial stop --namespace shop"),
+    "trial reset": ("trial reset", "trial reset --cluster edge --namespace shop"),
     "export openmetrics": (
         "export openmetrics history",
         "export openmetrics history --since 2026-05-01T00:00:00Z -o json",

@@ -23,6 +23,7 @@ from jobs.cli.common import (
     warn,
 )
 from jobs.cli.output import Format, render_document, render_rows
+from jobs.cli.trial import update_trials
 from jobs.runtime.json_conversion import escape_unprintable
 from pipeline.errors import BadInput
 
@@ -144,6 +145,7 @@ def learn(
                 learn_job.run_training(settings, name, now=utc_now, full=full, store=store, progress=progress)
             )
     learn_job.join_decision_outcomes(store, utc_now())
+    update_trials(settings)
     learn_job.apply_retention(settings, store, utc_now())
     for outcome in outcomes:
         if outcome.message:
@@ -292,7 +294,7 @@ def forget(
 ) -> None:
     """Delete all stored data of a cluster.
 
-    The command then publishes a snapshot without the cluster. Use it to remove a trial or a wrong import.
+    The command then publishes a snapshot without the cluster. Use it to remove a test cluster or a wrong import.
     """
     from jobs import import_history
 

@@ -23,6 +23,7 @@ from jobs.cli import (
     show,
     simulate,
     streams,
+    trial,
 )
 from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
 from jobs.cli.help_examples import add_examples, walk_commands
@@ -54,6 +55,7 @@ for _module in (
     show,
     serve,
     simulate,
+    trial,
     streams,
     regions,
     hpa,

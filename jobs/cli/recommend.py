@@ -70,13 +70,17 @@ def recommend(
     from jobs.disks.inputs import read_pods
     from jobs.hosts import job_store
     from jobs.manifest_recommendation import evaluate_manifest
+    from jobs.trial.assignment import TrialIndex
+    from jobs.trial.lifecycle import describe_halt
+    from jobs.trial.trial_store import list_trials
 
     settings = read_settings(context)
     pods = read_pods(file, read_stdin() if str(file) == "-" else None, namespace=namespace, note=warn)
     snapshot = read_snapshot(settings)
     cluster = select_cluster(cluster, settings, snapshot)
     policy = client_factories.build_policy(settings, cluster, mode=mode or "prefer")
-    hosts = job_store.load_host_rules(ControlStore(settings.store.control, settings.store.deadline), cluster)
+    control = ControlStore(settings.store.control, settings.store.deadline)
+    hosts = job_store.load_host_rules(control, cluster)
     evaluations = [
         evaluate_manifest(
             pod,
@@ -91,6 +95,10 @@ def recommend(
         )
         for pod in pods
     ]
+    trials = TrialIndex(list_trials(control))
+    for halted in dict.fromkeys(trials.halted(cluster, result.request.pod.namespace) for result in evaluations):
+        if halted is not None:
+            warn(f"this recommendation may do harm, because {describe_halt(halted)}")
     if output is RecommendationFormat.kustomize:
         _print_kustomize([pod.manifest for pod in pods], evaluations)
     else:

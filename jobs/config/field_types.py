@@ -13,7 +13,7 @@ from pipeline.errors import BadInput
 _UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
-def _parse_duration(value: object) -> object:
+def parse_duration(value: object) -> object:
     """Parse ``30s``, ``5m``, ``24h``, ``14d`` and ``1h30m``. Leave other formats to pydantic."""
     if isinstance(value, str):
         parts = re.findall(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)", value)
@@ -36,7 +36,7 @@ def _check_duration(value: timedelta) -> timedelta:
     return value
 
 
-Duration = Annotated[timedelta, BeforeValidator(_parse_duration), AfterValidator(_check_duration)]
+Duration = Annotated[timedelta, BeforeValidator(parse_duration), AfterValidator(_check_duration)]
 
 
 def _check_file_name(value: Path) -> Path:

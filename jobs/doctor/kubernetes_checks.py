@@ -5,10 +5,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from featurestore.store.control_store import ControlStore
 from jobs.config import Settings
 from jobs.doctor.finding import Finding
+from jobs.trial.trial_store import list_trials
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.errors import JSON_ERRORS, SourceError
+from pipeline.errors import JSON_ERRORS, ColocationError, SourceError
 from pipeline.source_interfaces import ListObjects
 
 _ACCESS_REVIEW_PATH: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
@@ -48,6 +50,14 @@ def _invoker_namespace(settings: Settings) -> str:
     return next(filter(None, (cluster.invoker_namespace for cluster in settings.clusters)), "")
 
 
+def _has_trials(settings: Settings) -> bool:
+    try:
+        trials = list_trials(ControlStore(settings.store.control, settings.store.deadline))
+    except ColocationError:  # The check of the control store reports this.
+        return False
+    return any(stored.trial.cluster == cluster.name for stored in trials for cluster in settings.clusters)
+
+
 #: Permissions by feature. A test checks that they match the roles in deploy/.
 FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
     "answering": FeaturePermissions(
@@ -69,6 +79,11 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
             Permission("serving.knative.dev", "services", ("get", "list")),
         ),
         "",
+    ),
+    "trials": FeaturePermissions(
+        lambda settings: settings.replica.writer is None and _has_trials(settings),
+        (Permission("", "events", ("create",)),),
+        "run colocate trial reset",
     ),
     "disks": FeaturePermissions(
         lambda settings: settings.disks.live or (settings.disks.collect and settings.replica.writer is None),

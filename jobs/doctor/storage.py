@@ -15,6 +15,8 @@ from featurestore.store.recovery import RESTORE_ADVICE
 from jobs.config import Settings, StoreSettings
 from jobs.damage import find_kept_files
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
+from jobs.trial.lifecycle import describe_halt
+from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
 from pipeline.timestamp_format import format_minute
 
@@ -42,10 +44,14 @@ def check_files(settings: Settings, now: datetime) -> Iterator[Finding]:
 
 def _check_control_store(settings: StoreSettings) -> Iterator[Finding]:
     try:
-        if settings.control.exists():
-            ControlStore(settings.control, settings.deadline).read(lambda con: None)
+        trials = [stored.trial for stored in list_trials(ControlStore(settings.control, settings.deadline))]
     except ColocationError as error:
         yield Finding("", "store", "control store", "failed", str(error), "see the message")
+        return
+    for trial in trials:
+        if trial.state == "halted":
+            fix = "run colocate trial status to see the evidence"
+            yield Finding(trial.cluster, "trial", "guardrail", "warning", describe_halt(trial), fix)
 
 
 def _list_kept_files(settings: StoreSettings) -> Iterator[Finding]:

@@ -10,6 +10,7 @@ import socket
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -63,6 +64,8 @@ from jobs.server.webhook.cached_decider import Decider
 from jobs.server.webhook.decision_log import STORE_TIMEOUT, DecisionLog, DecisionQueue
 from jobs.server.webhook.handler import AdmissionHandler
 from jobs.server.webhook.response_cache import CpuTimer
+from jobs.trial import api as trial_api
+from jobs.trial.assignment import TrialWatcher
 from jobs.trial.trial_store import list_statuses
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
@@ -71,7 +74,7 @@ from pipeline.objects import parse_node
 from pipeline.records import Pod
 from rules.view.view import View
 
-#: Interval for checking credential files and stored stream jobs for changes.
+#: Interval for checking credential files, stream jobs and trials for changes.
 _POLL_INTERVAL_S: Final = 1.0
 #: With Python's default of 5 ms, a background thread that holds the GIL would delay the webhook noticeably.
 _GIL_SWITCH_INTERVAL_S: Final = 0.0002
@@ -117,6 +120,7 @@ class Worker:
         )
         self.disk_cache = _watch_disks(kubernetes, served.name) if settings.disks.live else None
         self._intents = IntentWatcher(settings.store.control, lambda: self.state.cluster)
+        self.trials = TrialWatcher(settings.store.control)
         self._host_jobs = HostJobs(
             ControlStore(settings.store.control),
             served.name,
@@ -156,6 +160,7 @@ class Worker:
             self.state,
             policy,
             intents=lambda: self._intents.current,
+            trials=lambda: self.trials.current,
             deadline=settings.advice.deadline.total_seconds(),
             on_rule_skipped=counters.record_skipped_rule,
             volumes=None if self.disk_cache is None else self._disk_planner.volumes,
@@ -181,12 +186,16 @@ class Worker:
             self.disk_cache,
             self._intents,
             PeriodicTask("stream jobs", _POLL_INTERVAL_S, self._host_jobs.refresh),
+            PeriodicTask("trials", _POLL_INTERVAL_S, self.trials.refresh),
             _create_disk_controller(settings.disks, self.disk_cache),
         ]
         self._tasks = [task for task in tasks if task is not None]
 
     def start(self) -> None:
         """Start the background threads."""
+        # A halt must apply to the first pod. If the control store is unreadable, the periodic task reports that.
+        with suppress(ColocationError):
+            self.trials.refresh()
         for task in self._tasks:
             task.start()
 
@@ -222,6 +231,7 @@ class Worker:
             ),
             findings.create_router(self._snapshot, clusters, max(settings.schedule.learn, settings.learn.full_every)),
             trial_view.create_router(self._trial_statuses, self._snapshot, clusters),
+            trial_api.create_router(settings, advisor.select_cluster, self.trials.refresh),
             replication.create_router(settings.store),
             health_and_metrics.create_router(
                 self._metrics, partial(get_readiness, self.state, self.cluster_cache, starting_until)

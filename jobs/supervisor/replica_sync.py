@@ -66,11 +66,12 @@ class Replica:
 
     def fetch(self) -> None:
         """Download the snapshot and control store if they changed. Invalid downloads do not replace valid files."""
+        # A new replica must know of halted trials before it has a model.
         succeeded = [
+            self._attempt("control", lambda: self._fetch("control", self._install_control, self._control_digest)),
             self._attempt(
                 "snapshot", lambda: self._fetch("snapshot", self._install_snapshot, self._snapshot_digest())
             ),
-            self._attempt("control", lambda: self._fetch("control", self._install_control, self._control_digest)),
         ]
         with self._lock:
             if all(succeeded):

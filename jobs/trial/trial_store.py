@@ -6,6 +6,7 @@ documents, because the result is rewritten after each collection and the webhook
 
 import sqlite3
 from datetime import datetime
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -95,6 +96,13 @@ def delete_trial(con: sqlite3.Connection, cluster: str, namespace: str) -> None:
     """Delete the trial of a scope and its result, if there are any."""
     for kind in (_TRIAL_KIND, _RESULT_KIND):
         control_store.delete_document(con, kind, _document_name(cluster, namespace))
+
+
+def delete_cluster_trials(control: ControlStore, cluster: str) -> None:
+    """Delete all trials of a cluster and their results."""
+    for stored in list_trials(control):
+        if stored.trial.cluster == cluster:
+            control.write(partial(delete_trial, cluster=cluster, namespace=stored.trial.namespace))
 
 
 def _read_trials(con: sqlite3.Connection) -> list[StoredTrial]:

@@ -33,6 +33,7 @@ class Additions:
         anti_required: Required pod anti-affinity.
         anti_preferred: Preferred pod anti-affinity.
         labels: Labels to set. None removes a label.
+        annotations: Annotations to set. None removes an annotation.
         tolerations: Tolerations to append.
         node: The ``nodeName`` to set, or an empty string.
     """
@@ -44,6 +45,7 @@ class Additions:
     anti_required: tuple[EncodedTerm, ...] = ()
     anti_preferred: tuple[EncodedTerm, ...] = ()
     labels: dict[str, str | None] = field(default_factory=dict)
+    annotations: dict[str, str | None] = field(default_factory=dict)
     tolerations: tuple[Json, ...] = ()
     node: str = ""
 
@@ -131,11 +133,12 @@ def merge_into_pod(
     annotations, labels = _copy_field(metadata, "annotations"), _copy_field(metadata, "labels")
     earlier = frozenset(str(annotations.get(f"{prefix}/applied", "")).split(",")) - {""}
     affinity, fingerprints = _merge_affinity(_copy_field(spec, "affinity"), added, earlier, raw)
-    for key, value in added.labels.items():
-        if value is None:
-            labels.pop(key, None)
-        else:
-            labels[key] = value
+    for entries, changes in ((labels, added.labels), (annotations, added.annotations)):
+        for key, value in changes.items():
+            if value is None:
+                entries.pop(key, None)
+            else:
+                entries[key] = value
     if prefix is None:
         pass
     elif fingerprints or any(added.labels.values()) or added.alternatives:

@@ -10,6 +10,7 @@ from pipeline.records import Action, Labels, Pod, PodSelection, SpreadConstraint
 from rules.framework.function_identity import Identity, identify
 from rules.framework.pod_schema import validate_pod_schema
 from rules.framework.scheduler_model import find_unmodelled_constraints
+from rules.framework.trial_role import NO_TRIAL, TrialRole
 from rules.framework.workflow_annotations import ActionGroup, find_action_groups
 from rules.view.function_arrays import (
     HIGH,
@@ -152,6 +153,7 @@ class Request:
         invalid_values: One warning for each invalid value in the pod's or the workflow's annotations.
         add_labels: Whether the patch adds the advisor's function and workflow labels.
         static: Whether the result goes into a manifest. Its terms must then stay valid while nodes and pods change.
+        trial: How trials change the pod's patch.
         inputs: Data that only one plugin reads, such as the pod's volumes.
     """
 
@@ -164,6 +166,7 @@ class Request:
     invalid_values: tuple[str, ...] = ()
     add_labels: bool = True
     static: bool = False
+    trial: TrialRole = NO_TRIAL
     inputs: PluginInputs = field(default_factory=PluginInputs)
 
     def with_input(self, value: object) -> "Request":
@@ -171,16 +174,17 @@ class Request:
         return replace(self, inputs=self.inputs.with_value(value))
 
     def advisor_labels(self, policy: Policy) -> dict[str, str | None]:
-        """Return the labels that the webhook sets on the pod to record its function and its workflow.
+        """Return the labels that the webhook sets on the pod to record its function, workflow and trial arm.
 
         A label mapped to None is removed from the pod, so that the pod's author cannot forge it.
         """
         function = self.identity.name if self.identity.is_function else ""
         workflow = self.identity.workflow_name.rpartition("/")[2]
-        return {
+        identity_labels = {
             policy.key(key): label_value(name) if name and self.add_labels else None
             for key, name in (("function", function), ("workflow", workflow))
         }
+        return identity_labels | self.trial.labels(policy)
 
     def skip_message(self) -> str:
         """Return the sentence that tells the user why the webhook does not change this pod."""

@@ -20,7 +20,7 @@ their owner's selector, and are never required.
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -35,7 +35,7 @@ from rules.affinity.pod_terms import (
     harm_to_weight,
     workload_term,
 )
-from rules.framework.advice import Advice, EncodedTerm, NodeMetric, PodTerm, Reason, Term, empty_advice
+from rules.framework.advice import Advice, EncodedTerm, Expression, NodeMetric, PodTerm, Reason, Term, empty_advice
 from rules.framework.message_formatting import (
     describe_evidence,
     explain_preferred_only,
@@ -45,6 +45,7 @@ from rules.framework.message_formatting import (
 from rules.framework.request import Request
 from rules.framework.result_combination import Candidates, Indices, SparseScores
 from rules.framework.score_scaling import grades_to_scores
+from rules.framework.trial_role import not_held_out
 from rules.plugins.co_runner_lookup import FunctionPairs, get_co_runners, get_pairs
 from rules.plugins.node_type_factors import get_node_type_factors
 from rules.plugins.required_anti_affinity import allowed_nodes, leaves_node_for
@@ -127,12 +128,19 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
     preferred = _useful_terms(profile.terms, view, policy)
     terms, candidates = preferred, None
     if excluded := _functions_to_exclude(request, view, profile.pairs, policy):
-        required = anti_affinity_terms(
-            [view.functions.names[other] for other in excluded],
-            policy,
-            weight=None,
-            all_namespaces=_may_cross_namespaces(request, policy),
-            function_exists=view.functions.index.__contains__,
+        names_by_restriction: dict[tuple[Expression, ...], list[str]] = defaultdict(list)
+        for other in excluded:
+            names_by_restriction[_trial_restriction(other, request, view, policy)].append(view.functions.names[other])
+        required = tuple(
+            _restrict(term, restriction)
+            for restriction, names in names_by_restriction.items()
+            for term in anti_affinity_terms(
+                names,
+                policy,
+                weight=None,
+                all_namespaces=_may_cross_namespaces(request, policy),
+                function_exists=view.functions.index.__contains__,
+            )
         )
         remaining = {other: weight for other, weight in profile.weights.items() if other not in excluded}
         terms = (*required, *_useful_terms(_preferred_terms(request, view, remaining, policy), view, policy))
@@ -168,6 +176,7 @@ def get_profile(request: Request, view: View, policy: Policy) -> InterferencePro
         request.constraints.importance,
         _may_cross_namespaces(request, policy),
         request.static,
+        request.trial.spares_held_out,
         request.pod.namespace if view.snapshot.workloads.names else None,
         policy.pair_terms_key,
         _is_large_cluster(view),
@@ -313,15 +322,15 @@ def _preferred_terms(
 ) -> tuple[tuple[EncodedTerm, frozenset[Label]], ...]:
     """Build the preferred anti-affinity terms: first against workloads, then against functions, heaviest first."""
     terms: list[tuple[EncodedTerm, frozenset[Label]]] = []
-    functions: dict[int, list[str]] = defaultdict(list)
+    functions: dict[tuple[int, tuple[Expression, ...]], list[str]] = defaultdict(list)
     for other, weight in sorted(weights.items(), key=lambda item: -item[1]):
-        name = view.functions.names[other]
+        name, restriction = view.functions.names[other], _trial_restriction(other, request, view, policy)
         if view.functions.is_workload[other]:
             term = workload_term(name, view.snapshot.workloads.selectors[name], request.pod.namespace, weight, policy)
-            terms.append((term.encoded, frozenset()))
+            terms.append((_restrict(term, restriction).encoded, frozenset()))
         else:
-            functions[weight].append(name)
-    for weight, names in functions.items():
+            functions[weight, restriction].append(name)
+    for (weight, restriction), names in functions.items():
         selecting = anti_affinity_terms(
             names,
             policy,
@@ -330,8 +339,27 @@ def _preferred_terms(
             function_exists=view.functions.index.__contains__,
             split_bare=_is_large_cluster(view),
         )
-        terms += ((term.encoded, _term_labels(term, bare_action_values(names), policy)) for term in selecting)
+        terms += (
+            (_restrict(term, restriction).encoded, _term_labels(term, bare_action_values(names), policy))
+            for term in selecting
+        )
     return tuple(terms)
+
+
+def _trial_restriction(other: int, request: Request, view: View, policy: Policy) -> tuple[Expression, ...]:
+    """Return what to add to a term against another workload, so that the term does not protect held-out pods.
+
+    Only a term against a victim of the pod needs it. The pod still avoids held-out pods that merely slow it down.
+    """
+    if not request.trial.spares_held_out:
+        return ()
+    pairs = get_pairs(view, request.identity.function)
+    victims = pairs.other[pairs.victim_count :][_is_confident(view, pairs, policy)[pairs.victim_count :]]
+    return (not_held_out(policy),) if other == request.identity.function or other in victims else ()
+
+
+def _restrict(term: PodTerm, restriction: tuple[Expression, ...]) -> PodTerm:
+    return replace(term, expressions=(*term.expressions, *restriction)) if restriction else term
 
 
 def _penalties(weights: Mapping[int, int], function: int, view: View, policy: Policy) -> Floats | None:

@@ -7,12 +7,14 @@ group. `PodGroups` counts the pods of each group on each node. An update appends
 from array import array
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from operator import is_
 from types import MappingProxyType
 from typing import Final
 
 import numpy as np
 
 from featurestore.array_types import Ids, Ints, Mask
+from featurestore.trial_records import ENROLMENT_LABEL
 from pipeline.records import Labels, Pod, PodSelection, Requirement
 from rules.view.labels import matches_label
 from rules.view.memo import Memo
@@ -33,6 +35,8 @@ NamespaceLabels = Mapping[str, Labels]
 NAMESPACE_NAME_LABEL: Final = "kubernetes.io/metadata.name"
 
 _NO_NAMESPACES: Final[NamespaceLabels] = MappingProxyType({})
+
+_ENROLMENT_SUFFIX: Final = f"/{ENROLMENT_LABEL}"
 
 #: The rows are compacted when they exceed twice the number of pods by this many.
 _COMPACTION_SLACK: Final = 1000
@@ -178,6 +182,14 @@ def with_namespace_labels(groups: PodGroups, namespace_labels: NamespaceLabels) 
     return replace(groups, index=replace(groups.index, namespace_labels=namespace_labels, memo=Memo()))
 
 
+def _drop_enrolment_label(labels: Labels) -> Labels:
+    """Return a pod's labels without the ID of its enrolment in a trial, which would give each pod its own group."""
+    for key in labels:
+        if key.endswith(_ENROLMENT_SUFFIX):
+            return {name: value for name, value in labels.items() if name != key}
+    return labels
+
+
 def group_pods(pods: Iterable[Pod], nodes: Mapping[str, int]) -> PodGroups:
     """Count pods per node, grouped by namespace, labels and anti-affinity. Pods on unknown nodes are ignored."""
     empty = np.zeros(0, dtype=np.int32)
@@ -199,6 +211,7 @@ def group_pod_rows(
         node: Each pod's node index. Pods with -1 are ignored.
     """
     rows = np.flatnonzero(node >= 0)
+    label_sets = _merge_enrolled_label_sets(*label_sets)
     shape = tuple(max(len(distinct), 1) for distinct in (namespaces[0], label_sets[0], anti_affinity[0]))
     cells = np.ravel_multi_index((namespaces[1][rows], label_sets[1][rows], anti_affinity[1][rows]), shape)
     keys, group = np.unique(cells, return_inverse=True)
@@ -216,6 +229,16 @@ def group_pod_rows(
     return PodGroups(index, group.astype(np.int32), node[rows], np.ones(len(rows), dtype=np.int32))
 
 
+def _merge_enrolled_label_sets(label_sets: Sequence[Labels], positions: Ids) -> tuple[Sequence[Labels], Ids]:
+    """Merge the label sets that differ only in the ID of an enrolment. Return them, and each pod's new position."""
+    shared = list(map(_drop_enrolment_label, label_sets))
+    if all(map(is_, shared, label_sets)):
+        return label_sets, positions
+    first: dict[frozenset[Label], int] = {}
+    merged = [first.setdefault(frozenset(labels.items()), position) for position, labels in enumerate(shared)]
+    return shared, np.array(merged, dtype=np.int32)[positions]
+
+
 def apply_pod_changes(groups: PodGroups, changes: Iterable[tuple[int, Pod]], nodes: Mapping[str, int]) -> PodGroups:
     """Return the pod counts per label group and node after adding (sign 1) or removing (sign -1) the given pods."""
     index = groups.index
@@ -226,11 +249,12 @@ def apply_pod_changes(groups: PodGroups, changes: Iterable[tuple[int, Pod]], nod
         node = nodes.get(pod.node, -1)
         if node < 0:
             continue
-        key = (pod.namespace, frozenset(pod.labels.items()), pod.anti_affinity)
+        labels = _drop_enrolment_label(pod.labels)
+        key = (pod.namespace, frozenset(labels.items()), pod.anti_affinity)
         group = index.ids.get(key, new_ids.get(key))
         if group is None:
             group = new_ids[key] = len(index) + len(new_ids)
-            new_labels.append(pod.labels)
+            new_labels.append(labels)
         values.extend((group, node, sign))
     if not values:
         return groups

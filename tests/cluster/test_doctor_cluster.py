@@ -10,6 +10,7 @@ from jobs.config import ClusterSettings, DiskSettings, HostsSettings, Kubernetes
 from jobs.config.feature_settings import StreamsSettings
 from jobs.doctor import kubernetes_checks
 from jobs.doctor.check_runner import run_checks
+from jobs.trial.lifecycle import TrialOptions, start_trial
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
@@ -26,6 +27,7 @@ def test_administrator_has_all_permissions_and_clocks_agree(
         regions=RegionsSettings(manage=True, image="example"),
         streams=StreamsSettings(manage=True),
     )
+    start_trial(settings, "c", "", TrialOptions(), datetime.now(UTC))
     findings = {item.check: item for item in run_checks(settings, datetime.now(UTC)) if item.source == "kubernetes"}
     verdicts = {check: item.verdict for check, item in findings.items() if check.startswith("permissions")}
     features = set(kubernetes_checks.FEATURE_PERMISSIONS) - {"invoker logs"}  # This cluster has no OpenWhisk.

@@ -35,7 +35,7 @@ def role_rules(component: str, kind: str = "ClusterRole") -> list[Any]:
 
 
 ROLES = {
-    ("answering", "workloads"): role_rules("base"),
+    ("answering", "workloads", "trials"): role_rules("base"),
     ("disks",): role_rules("disks"),
     ("disk reservations",): role_rules("disk-reservations"),
     ("lease of disk reservations",): role_rules("disk-reservations", "Role"),

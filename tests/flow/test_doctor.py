@@ -12,6 +12,7 @@ from jobs.config import DiskSettings, HostsSettings, RegionsSettings
 from jobs.config.feature_settings import StreamsSettings
 from jobs.doctor import check_runner, kubernetes_checks
 from jobs.doctor.finding import Finding
+from jobs.trial.lifecycle import TrialOptions, start_trial
 from tests.support.fake_cluster import FakeCluster, fake_cluster, node
 from tests.support.http_server import Reply
 from tests.support.kube_server import status
@@ -81,6 +82,10 @@ def test_permissions_are_checked_only_for_enabled_features(cluster: FakeCluster)
     (source,) = config.load_settings(cluster.home / "colocate.toml").clusters
     assert source.openwhisk is not None
     openwhisk = source.openwhisk.model_copy(update={"invoker_namespace": "openwhisk"})
+    off = run_doctor(cluster, disks=DiskSettings(collect=False), regions=RegionsSettings(follow=False))
+    start_trial(
+        config.load_settings(cluster.home / "colocate.toml"), source.name, "", TrialOptions(), datetime.now(UTC)
+    )
     on = run_doctor(
         cluster,
         clusters=[source.model_copy(update={"openwhisk": openwhisk})],
@@ -89,7 +94,6 @@ def test_permissions_are_checked_only_for_enabled_features(cluster: FakeCluster)
         regions=RegionsSettings(manage=True, image="example"),
         streams=StreamsSettings(manage=True),
     )
-    off = run_doctor(cluster, disks=DiskSettings(collect=False), regions=RegionsSettings(follow=False))
     checked = [{check for _, check in findings if check.startswith("permissions: ")} for findings in (on, off)]
     assert checked[0] == {f"permissions: {name}" for name in kubernetes_checks.FEATURE_PERMISSIONS}
     assert checked[1] == {"permissions: answering", "permissions: workloads"}

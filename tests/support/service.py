@@ -20,7 +20,7 @@ from featurestore.snapshot import Snapshot, empty_snapshot
 from featurestore.store.control_store import ControlStore
 from featurestore.store.decisions import Decision
 from featurestore.trial_records import TrialStatus
-from jobs.config import DiskSettings, HostsSettings, StoreSettings
+from jobs.config import DiskSettings, HostsSettings, Settings, StoreSettings
 from jobs.config.client_factories import ServedCluster
 from jobs.disks import api as disks_api
 from jobs.disks.planning_service import DiskPlanner
@@ -48,6 +48,7 @@ from jobs.server.schemas import Readiness, RecommendationRequest
 from jobs.server.state.snapshot_loader import ServingState
 from jobs.server.webhook.admission_review import AdmissionRequest
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
+from jobs.trial import api as trial_api
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
 from rules.view.view import View
@@ -167,6 +168,7 @@ class FakeBackend:
             ui.create_data_router(get_snapshot, configured, self._directory, explain, stale_after, {}),
             findings.create_router(get_snapshot, configured, timedelta(minutes=15)),
             trial_view.create_router(lambda: self.trials, get_snapshot, configured),
+            trial_api.create_router(Settings(store=self.store), lambda name: name or "c1", lambda: None),
             replication.create_router(store or self.store),
             health_and_metrics.create_router(self.metrics, lambda: Readiness("ready", self.snapshot.version, False)),
             hosts_api.create_router(self.hosts, self.counters.record_feature_rejection),

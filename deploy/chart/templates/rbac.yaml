@@ -29,6 +29,10 @@ rules:
   - apiGroups: [serving.knative.dev]
     resources: [services]
     verbs: [get, list]
+  # The writer reports a trial that shows harm.
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create]
   {{- end }}
 ---
 {{ include "advisor.clusterRoleBinding" (list $ $account $account) }}

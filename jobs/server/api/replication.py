@@ -1,7 +1,7 @@
 """Routes through which replicas download the snapshot and user-submitted data, and upload their decisions.
 
-The user-submitted data is the control store, which holds hardware intents and stream jobs. Everything is sent as
-Arrow or JSON, never as code or a pickle.
+The user-submitted data is the control store, which holds hardware intents, stream jobs and trials. Everything is
+sent as Arrow or JSON, never as code or a pickle.
 """
 
 import os
@@ -43,7 +43,7 @@ def create_router(settings: StoreSettings) -> Router:
     @get(
         "/control",
         operation_id="replicated_control",
-        summary="Download all intents and stream jobs (for replicas; supports If-None-Match)",
+        summary="Download all intents, stream jobs and trials (for replicas; supports If-None-Match)",
         sync_to_thread=True,
     )
     def download_control_store(request: HttpRequest) -> Response[Any]:

@@ -24,6 +24,12 @@ class GroupVersionKind(msgspec.Struct, frozen=True, gc=False):
     group: str = ""
 
 
+class UserInfo(msgspec.Struct, frozen=True, gc=False):
+    """The user or controller that sent the reviewed request."""
+
+    username: str = ""
+
+
 class AdmissionRequest(msgspec.Struct, frozen=True, rename="camel"):
     """An admission request. Its `object` is null for a DELETE."""
 
@@ -34,6 +40,7 @@ class AdmissionRequest(msgspec.Struct, frozen=True, rename="camel"):
     name: str = ""
     sub_resource: str = ""
     dry_run: bool | None = None
+    user_info: UserInfo | None = None
     object: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"null"))
 
     @property

@@ -6,16 +6,21 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from featurestore.trial_records import ARM_LABEL
 from jobs.config.client_factories import ServedCluster
 from jobs.runtime.rule_runners import ADMISSION_DEADLINE_S, OnRuleSkipped, SequentialRunner, ThreadedRunner
 from jobs.server.schemas import RecommendationRequest
 from jobs.server.state.snapshot_loader import StateLoader
+from jobs.trial.assignment import TrialIndex
+from jobs.trial.lifecycle import describe_halt
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
 from rules.disks.volume_requests import PodVolumes
+from rules.framework.advice import Reason
 from rules.framework.request import Request
 from rules.framework.result_combination import SparseScores
 from rules.framework.score_scaling import to_display_score
+from rules.framework.trial_role import NO_TRIAL, TrialRole
 from rules.hpa.plugin import ConsumerIndex
 from rules.plugins.interference import score_interference
 from rules.recommend import Evaluation, Recommendation, evaluate, is_stale, recommend
@@ -42,6 +47,7 @@ class Advisor:
         policy: Policy,
         *,
         intents: Callable[[], ConsumerIndex] = ConsumerIndex,
+        trials: Callable[[], TrialIndex] = TrialIndex,
         volumes: VolumeLookup | None = None,
         served: ServedCluster | None = None,
         deadline: float = ADMISSION_DEADLINE_S,
@@ -54,6 +60,7 @@ class Advisor:
             state: Source of the current view.
             policy: Limits and modes of the rules.
             intents: Returns the current hardware intents.
+            trials: Returns the current trials.
             volumes: Looks up a pod's volumes. None disables the disk rule.
             served: Selects the cluster if an API request names none. The default is the state's cluster.
             deadline: Seconds after which an admission skips the remaining optional rules.
@@ -63,42 +70,62 @@ class Advisor:
         self.state = state
         self.policy = policy
         self.intents = intents
+        self.trials = trials
         self.volumes = volumes
         self._served = served or ServedCluster(state.cluster)
         self._admission_runner = SequentialRunner(on_rule_skipped, deadline)
         self._api_runner = ThreadedRunner(on_rule_skipped)
         self._now = now
 
-    def evaluate(self, pod: dict[str, Any], namespace: str, view: View, *, decision: str, at: datetime) -> Evaluation:
+    def evaluate(
+        self,
+        pod: dict[str, Any],
+        namespace: str,
+        view: View,
+        *,
+        decision: str,
+        at: datetime,
+        role: TrialRole = NO_TRIAL,
+    ) -> Evaluation:
         """Run the placement rules for a pod in an admission request, within the webhook's deadline.
+
+        A pod whose `role` has an arm of a trial is patched in mode ``observe`` too, as in mode ``prefer``.
 
         Raises:
             BadInput: If the pod is malformed.
         """
         request = self._with_volumes(self._build_request(pod, namespace, view), timeout=0.0)
+        if role != NO_TRIAL:
+            mode = "prefer" if role.arm is not None and request.mode == "observe" else request.mode
+            request = replace(request, trial=role, mode=mode)
         return evaluate(request, view, self.policy, decision=decision, at=at, runner=self._admission_runner)
 
     def recommend(self, body: RecommendationRequest) -> Recommendation:
         """Recommend nodes for the pod in a ``POST /v1/recommendations`` request.
 
         Mode ``observe`` never changes a pod. Unless the request names a mode, such a pod is evaluated in mode
-        ``prefer`` (preferred affinity), so that the caller sees the patch.
+        ``prefer`` (preferred affinity), so that the caller sees the patch. If a trial has switched off learned
+        terms in the pod's namespace, the first reason warns of that.
 
         Raises:
             BadInput: If the pod is malformed, or the cluster is unknown or ambiguous.
         """
-        view = self.state.view_of(self._select_cluster(body.cluster))
+        view = self.state.view_of(self.select_cluster(body.cluster))
         metadata = body.pod.get("metadata") or {}
         namespace = metadata.get("namespace") if isinstance(metadata, dict) else None
         request = self._with_volumes(self._build_request(body.pod, namespace or "default", view), _CLAIM_TIMEOUT_S)
         request = replace(request, mode=body.mode or ("prefer" if request.mode == "observe" else request.mode))
         decision = str(uuid.uuid4())
-        return recommend(request, view, self.policy, decision=decision, at=self._now(), runner=self._api_runner)
+        result = recommend(request, view, self.policy, decision=decision, at=self._now(), runner=self._api_runner)
+        if (halted := self.trials().halted(view.cluster, request.pod.namespace)) is None:
+            return result
+        return replace(result, reasons=(Reason("trial", describe_halt(halted)), *result.reasons))
 
     def interference_scores(self, pod: dict[str, Any]) -> Mapping[str, float]:
         """Score each node for a pod by the expected interference there, from 0 (worst) to 1 (none).
 
-        The result is empty if the snapshot is stale or has no slowdown estimates for the pod's function.
+        The result is empty if the snapshot is stale or has no slowdown estimates for the pod's function, or if a
+        trial withholds learned advice from the pod.
 
         Raises:
             BadInput: If the pod is malformed.
@@ -107,13 +134,18 @@ class Advisor:
         if is_stale(view, self.policy, self._now()):
             return {}
         namespace = str((pod.get("metadata") or {}).get("namespace") or "default")
-        scores = score_interference(self._build_request(pod, namespace, view), view, self.policy).scores
+        request, trials = self._build_request(pod, namespace, view), self.trials()
+        held_out = trials.has_trial(view.cluster) and request.pod.labels.get(self.policy.key(ARM_LABEL)) == "held-out"
+        if held_out or trials.halted(view.cluster, namespace) is not None:
+            return {}
+        scores = score_interference(request, view, self.policy).scores
         if scores is None:
             return {}
         dense = scores.dense(len(view.nodes)) if isinstance(scores, SparseScores) else scores
         return dict(zip(view.nodes.names, (to_display_score(dense) / 100.0).tolist(), strict=True))
 
-    def _select_cluster(self, requested: str | None) -> str:
+    def select_cluster(self, requested: str | None) -> str:
+        """Return the requested cluster, or else the served one. Raise `BadInput` if it is unknown or ambiguous."""
         in_snapshot = self.state.current.snapshot.clusters
         cluster = requested or self._served.resolve(in_snapshot)
         if cluster is None:

@@ -3,6 +3,7 @@
 from collections import OrderedDict
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -15,6 +16,7 @@ from jobs.server.webhook.handler import AdmissionResult
 from jobs.server.webhook.response_cache import (
     DECISION_PLACEHOLDER,
     CachedResponse,
+    CacheKey,
     CpuTimer,
     KeyNames,
     PodKeyFields,
@@ -23,7 +25,9 @@ from jobs.server.webhook.response_cache import (
     build_intent_key,
     decode_key_fields,
 )
+from jobs.server.webhook.trial_plan import TrialPlan, plan_trial
 from rules.affinity.merge import still_has_applied_terms
+from rules.framework.trial_role import TrialRole
 from rules.recommend import is_stale
 from rules.view.labels import MAX_NAME_LENGTH, truncate
 from rules.view.updates import Changes, apply_changes
@@ -56,11 +60,20 @@ class Decider:
     def decide(self, review: AdmissionRequest, at: datetime, *, dry_run: bool) -> AdmissionResult:
         """Decide how to patch a pod. The request's UID becomes the decision ID."""
         pod = decode_key_fields(review.object)
+        view = self._advisor.state.current.view
+        plan = plan_trial(self._advisor.trials(), self._advisor.policy, self._names, view.cluster, pod, review, at)
         earlier = (pod.metadata.annotations or {}).get(self._names.decision_annotation)
-        if earlier is not None:
-            return self._decide_again(review, at, reinvoked=earlier in self._recent_decisions)
+        if earlier is not None or plan.role.arm is not None:
+            reinvoked = plan.role.arm is not None or earlier in self._recent_decisions
+            return self._decide_again(review, view, plan, at, reinvoked=reinvoked)
 
-        response = self._get_response(pod, review, at)
+        # Eligibility is settled before the draw, so that it cannot differ between the arms.
+        role, enrolment = plan.role, None
+        response = self._get_response(pod, review, view, plan.first_role, at)
+        if response.eligible:
+            role, enrolment = plan.enrol(review.uid, at)
+        if role.arm != plan.first_role.arm:
+            response = self._get_response(pod, review, view, plan.role_with_placeholders(role.arm), at)
         self._recent_decisions[review.uid] = None
         if len(self._recent_decisions) > _MAX_RECENT_DECISIONS:
             self._recent_decisions.popitem(last=False)
@@ -78,20 +91,23 @@ class Decider:
             satisfiable=response.satisfiable,
             outcome=response.outcome,
             document=None,
+            trial=enrolment,
         )
-        return AdmissionResult(decision, response.cause or "none", response.patch_for(review.uid), cached=response)
+        patch = response.patch_for(review.uid, role.signature)
+        return AdmissionResult(decision, response.cause or "none", patch, cached=response, signature=role.signature)
 
-    def _get_response(self, pod: PodKeyFields, review: AdmissionRequest, at: datetime) -> CachedResponse:
+    def _get_response(
+        self, pod: PodKeyFields, review: AdmissionRequest, view: View, role: TrialRole, at: datetime
+    ) -> CachedResponse:
         advisor = self._advisor
-        view = advisor.state.current.view
         stale = is_stale(view, advisor.policy, at)
         if view is not self.cache.view or stale != self.cache.stale:
             self.cache = ResponseCache(view, stale=stale)
         if advisor.volumes is not None and pod.has_claims:
             # Claims belong to one pod, and disks change more often than views.
-            return self._compute_response(review, view, at)
+            return self._compute_response(review, view, role, at)
 
-        key = build_cache_key(pod, review.namespace, view, advisor.policy, self._names)
+        key: CacheKey = (role, *build_cache_key(pod, review.namespace, view, advisor.policy, self._names))
         if (intents := advisor.intents()).consumers:
             key += build_intent_key(pod, review.namespace, intents)
         response = self.cache.get(key)
@@ -100,29 +116,45 @@ class Decider:
                 return response
             # Count the pods that were sent to the best nodes, so that a burst moves on to other nodes.
             view = apply_changes(response.view, at, Changes(assumed=tuple(response.assumed_pods)))
-        response = self._compute_response(review, view, at)
+        response = self._compute_response(review, view, role, at)
         if response.complete:
             self.cache.put(key, response)
         return response
 
-    def _compute_response(self, review: AdmissionRequest, view: View, at: datetime) -> CachedResponse:
+    def _compute_response(
+        self, review: AdmissionRequest, view: View, role: TrialRole, at: datetime
+    ) -> CachedResponse:
         with self._timer:
             pod = _decode_pod(review.object)
-            evaluation = self._advisor.evaluate(pod, review.namespace, view, decision=DECISION_PLACEHOLDER, at=at)
+            evaluation = self._advisor.evaluate(
+                pod, review.namespace, view, decision=DECISION_PLACEHOLDER, at=at, role=role
+            )
             return CachedResponse(evaluation, self._timer)
 
-    def _decide_again(self, review: AdmissionRequest, at: datetime, *, reinvoked: bool) -> AdmissionResult:
+    def _decide_again(
+        self, review: AdmissionRequest, view: View, plan: TrialPlan, at: datetime, *, reinvoked: bool
+    ) -> AdmissionResult:
         """Evaluate a pod that this webhook has already annotated, bypassing the cache and counting its load once.
 
         The API server reinvokes the webhook after other webhooks change a pod. If the affinity terms that this
         webhook added are intact, the pod stays as it is, even if other new pods have changed the node ranking since.
+        A copy of an earlier pod has the annotations too. A trial treats it as a new pod.
         """
         advisor = self._advisor
-        view = advisor.state.current.view
-        evaluation = advisor.evaluate(_decode_pod(review.object), review.namespace, view, decision=review.uid, at=at)
+        evaluate = partial(
+            advisor.evaluate, _decode_pod(review.object), review.namespace, view, decision=review.uid, at=at
+        )
+        role, enrolment = plan.role, None
+        if plan.enrolling is not None and evaluate(role=plan.first_role).has_learned_terms:
+            role, enrolment = plan.enrol(review.uid, at)
+        evaluation = evaluate(role=role)
         recommendation, pod = evaluation.to_recommendation(), evaluation.request.pod
-        if reinvoked and still_has_applied_terms(
-            pod.manifest, recommendation.affinity, recommendation.patch, advisor.policy.label_prefix
+        if (
+            reinvoked
+            and not role.withholds_learned_terms
+            and still_has_applied_terms(
+                pod.manifest, recommendation.affinity, recommendation.patch, advisor.policy.label_prefix
+            )
         ):
             recommendation = replace(recommendation, affinity=pod.affinity, patch=(), outcome="unchanged")
         decision = Decision(
@@ -137,5 +169,6 @@ class Decider:
             satisfiable=recommendation.satisfiable,
             outcome=recommendation.outcome,
             document=recommendation,
+            trial=enrolment,
         )
         return AdmissionResult(decision, recommendation.cause or "none", encode_patch(recommendation.patch))

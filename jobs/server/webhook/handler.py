@@ -47,6 +47,7 @@ class AdmissionResult(msgspec.Struct, frozen=True, gc=False):
         patch: Encoded JSON patch, empty if the pod is not changed.
         warnings: Messages that the API server shows to the pod's creator.
         cached: The cached response that the decision came from.
+        signature: The signature of the pod's enrolment in a trial, which `cached` lacks.
     """
 
     decision: Decision
@@ -54,6 +55,7 @@ class AdmissionResult(msgspec.Struct, frozen=True, gc=False):
     patch: bytes = b""
     warnings: tuple[str, ...] = ()
     cached: CachedResponse | None = None
+    signature: str = ""
 
     def encode_response(self, uid: str) -> bytes:
         """Encode the AdmissionReview that responds to the request with this UID."""
@@ -67,7 +69,7 @@ class AdmissionResult(msgspec.Struct, frozen=True, gc=False):
         decision = self.decision
         if self.cached is None:
             return decision
-        document = self.cached.document_for(decision.decision, decision.namespace, decision.pod)
+        document = self.cached.document_for(decision.decision, decision.namespace, decision.pod, self.signature)
         return structs.replace(decision, document=document)
 
 

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from featurestore.trial_records import ARM_LABEL, ENROLMENT_LABEL
 from jobs.server.webhook.admission_review import encode_patch
 from pipeline.objects import EPOCH
 from pipeline.records import Pod
@@ -22,6 +23,7 @@ from rules.affinity.replica_spreading import replica_selector
 from rules.framework.function_identity import identify
 from rules.framework.request import MIRROR_ANNOTATION
 from rules.framework.scheduler_model import has_unmodelled_volume
+from rules.framework.trial_role import SIGNATURE_ANNOTATION
 from rules.hosts.label_keys import JOB_LABEL, LABEL_PREFIX
 from rules.hpa.plugin import ConsumerIndex
 from rules.recommend import Evaluation
@@ -32,6 +34,8 @@ from rules.view.view import View
 
 #: Stands for the decision ID in a cached response. It is random, so that no pod can contain it.
 DECISION_PLACEHOLDER: Final = str(uuid.uuid4())
+#: The same for the signature of an enrolment in a trial. The enrolment's ID is the decision ID.
+SIGNATURE_PLACEHOLDER: Final = str(uuid.uuid4())
 
 #: The cache is cleared when it holds this many responses.
 _MAX_RESPONSES: Final = 4096
@@ -79,13 +83,15 @@ class CachedResponse:
         """Encode the JSON patch that the rules produced. `timer` measures the later rendering for the log."""
         request = evaluation.request
         self.view = evaluation.view
-        self.mode = request.mode
+        self.mode = evaluation.mode
         self.function = request.identity.name
         self.outcome = evaluation.outcome
         self.cause = evaluation.cause
         self.satisfiable = evaluation.satisfiable
         #: Whether every rule contributed. Only a complete response may be reused.
         self.complete = not evaluation.skipped_rules
+        #: Whether a trial may enrol the pod. It is computed only for a response to an advised pod.
+        self.eligible = request.trial.arm == "advised" and evaluation.has_learned_terms
         #: The pods that received this response so far.
         self.assumed_pods: list[AssumedPod] = []
 
@@ -121,11 +127,11 @@ class CachedResponse:
         self.assumed_pods.append(assumed)
         return assumed
 
-    def patch_for(self, decision: str) -> bytes:
-        """Return the cached JSON patch, with the given decision ID in place of the placeholder."""
-        return self._patch.replace(_DECISION, msgspec.json.encode(decision))
+    def patch_for(self, decision: str, signature: str = "") -> bytes:
+        """Return the cached JSON patch, with one pod's decision ID and trial signature filled in."""
+        return _fill_placeholders(self._patch, decision, signature)
 
-    def document_for(self, decision: str, namespace: str, pod: str) -> msgspec.Raw:
+    def document_for(self, decision: str, namespace: str, pod: str, signature: str = "") -> msgspec.Raw:
         """Return the full recommendation for one pod as JSON, for the decision log.
 
         The first call is slow, so do not call this while handling an admission request.
@@ -137,12 +143,18 @@ class CachedResponse:
                     del fields["namespace"], fields["pod"]
                     self._document = msgspec.json.encode(fields)
                 self._evaluation = None  # It holds several arrays with one entry per node.
-        shared = self._document.replace(_DECISION, msgspec.json.encode(decision))
+        shared = _fill_placeholders(self._document, decision, signature)
         names = msgspec.json.encode({"namespace": namespace, "pod": pod})
         return msgspec.Raw(b"%b,%b" % (shared.removesuffix(b"}"), names.removeprefix(b"{")))
 
 
 _DECISION: Final = msgspec.json.encode(DECISION_PLACEHOLDER)
+_SIGNATURE: Final = msgspec.json.encode(SIGNATURE_PLACEHOLDER)
+
+
+def _fill_placeholders(template: bytes, decision: str, signature: str) -> bytes:
+    filled = template.replace(_DECISION, msgspec.json.encode(decision))
+    return filled.replace(_SIGNATURE, msgspec.json.encode(signature)) if signature else filled
 
 
 class ResponseCache:
@@ -212,11 +224,16 @@ class _Spec(msgspec.Struct, rename="camel"):
     runtime_class_name: msgspec.Raw = _ABSENT
 
 
+class _Status(msgspec.Struct, gc=False):
+    phase: str | None = None
+
+
 class PodKeyFields(msgspec.Struct):
-    """The fields of a pod that the cache key needs. The whole pod is decoded only after a cache miss."""
+    """The fields of a pod that the cache key and trials need. The whole pod is decoded only after a cache miss."""
 
     metadata: _Metadata
     spec: _Spec
+    status: _Status | None = None
 
     @property
     def name(self) -> str:
@@ -252,6 +269,8 @@ class KeyNames:
         annotations: Annotations that are always part of the cache key.
         identity_annotations: Annotations that name a pod's workflow or action.
         decision_annotation: Annotation that holds the decision ID.
+        mode_annotation: Annotation in which a pod chooses its mode.
+        signature_annotation: Annotation that proves an enrolment in a trial.
     """
 
     action_label: str
@@ -261,19 +280,24 @@ class KeyNames:
     annotations: frozenset[str]
     identity_annotations: frozenset[str]
     decision_annotation: str
+    mode_annotation: str
+    signature_annotation: str
 
     @classmethod
     def from_policy(cls, policy: Policy) -> "KeyNames":
         """Derive the label and annotation keys that affect a webhook response from the configured prefixes."""
-        advisor_labels = frozenset(map(policy.key, ("function", "workflow")))
+        advisor_labels = frozenset(map(policy.key, ("function", "workflow", ARM_LABEL, ENROLMENT_LABEL)))
+        annotations = map(policy.key, ("applied", "decision", "expected", "mode", SIGNATURE_ANNOTATION))
         return cls(
             action_label=policy.function_labels[1],
             namespace_label=policy.function_labels[0],
             advisor_labels=advisor_labels,
             labels=advisor_labels | {policy.key("ignore"), APP_NAME_LABEL},
-            annotations=frozenset((*map(policy.key, ("applied", "decision", "expected", "mode")), MIRROR_ANNOTATION)),
+            annotations=frozenset((*annotations, MIRROR_ANNOTATION)),
             identity_annotations=frozenset(("workflow", policy.key("action"))),
             decision_annotation=policy.key("decision"),
+            mode_annotation=policy.key("mode"),
+            signature_annotation=policy.key(SIGNATURE_ANNOTATION),
         )
 
 

@@ -1,0 +1,193 @@
+"""The ``trial`` commands, which measure whether the advice makes pods faster."""
+
+from collections.abc import Sequence
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from jobs.cli.common import Cluster, Output, read_settings, read_snapshot, select_cluster, utc_now, warn
+from jobs.cli.output import Format, render_document, render_rows
+from jobs.runtime.text_wrapping import wrap_text
+from pipeline.errors import ColocationError
+
+if TYPE_CHECKING:
+    from featurestore.trial_records import TrialStatus
+    from jobs.config import Settings
+
+
+class DesignOption(StrEnum):
+    """The values of ``--design``."""
+
+    holdout = "holdout"
+    switchback = "switchback"
+
+
+Namespace = Annotated[
+    str | None, typer.Option("--namespace", "-n", help="namespace of the trial; default: the whole cluster")
+]
+
+_CSV_COLUMNS = (
+    *("id", "cluster", "namespace", "design", "holdout_share", "state", "started", "ended"),
+    *("verdict", "reason", "samples", "gain", "gain_low", "gain_high", "advised", "held_out"),
+)
+
+
+def register(app: typer.Typer) -> None:
+    """Add the commands of this module to the application."""
+    trial = typer.Typer(help="Measure whether the advice makes pods faster.", no_args_is_help=True)
+    for command in (start, status, stop, reset):
+        trial.command()(command)
+    app.add_typer(trial, name="trial")
+
+
+def start(
+    context: typer.Context,
+    cluster: Cluster = None,
+    namespace: Namespace = None,
+    holdout: Annotated[
+        str | None, typer.Option("--holdout", help="share to hold out; default: 20%, or 50% in a switchback")
+    ] = None,
+    design: Annotated[
+        DesignOption | None, typer.Option("--design", help="hold out single pods (default), or whole periods")
+    ] = None,
+    period: Annotated[
+        str | None, typer.Option("--period", help="length of a switchback period, twice a pod's life; default: 6h")
+    ] = None,
+    follow_up: Annotated[
+        str | None, typer.Option("--follow-up", help="how long each pod's latency is measured; default: 2h")
+    ] = None,
+    output: Output = Format.table,
+) -> None:
+    """Start to compare advised pods with pods that are held out at random.
+
+    New pods that would get learned terms are enrolled, also in mode observe. Advised pods get these terms, and
+    held-out pods do not. Declared requirements apply to both. If a trial is running, this changes its hold-out share.
+    """
+    from jobs.trial.lifecycle import TrialOptions, describe_scope, start_trial
+
+    settings, now = read_settings(context), utc_now()
+    scope = _select_scope(settings, cluster, namespace)
+    options = TrialOptions(holdout=holdout, design=design and design.value, period=period, follow_up=follow_up)
+    result = start_trial(settings, *scope, options, now)
+    trial = result.trial
+    units = "periods" if trial.design == "switchback" else "new pods"
+    _print_change(
+        result,
+        output,
+        f"The trial in {describe_scope(*scope)} {'has started' if trial.started == now else 'continues'}. It holds "
+        f"out {100 * trial.holdout_share:g} % of {units}. The webhook adds learned terms to the other enrolled pods, "
+        "also in mode observe. Run colocate trial status to see the result.",
+    )
+
+
+def status(
+    context: typer.Context,
+    cluster: Annotated[str | None, typer.Option("--cluster", help="only the trials of this cluster")] = None,
+    namespace: Annotated[
+        str | None, typer.Option("--namespace", "-n", help="only the trials that cover this namespace")
+    ] = None,
+    output: Output = Format.table,
+) -> None:
+    """Analyse the trials and show their results.
+
+    The intervals are valid however often you look. A trial that shows harm is halted, as after each collection.
+    """
+    from featurestore.store.control_store import ControlStore
+    from jobs.report.trial import format_trial_status
+    from jobs.trial.trial_store import list_statuses
+
+    settings = read_settings(context)
+    cluster, namespace = _select_scope(settings, cluster, namespace, any_cluster=True)
+    update_trials(settings)
+    statuses = [
+        entry
+        for entry in list_statuses(ControlStore(settings.store.control, settings.store.deadline))
+        if cluster in ("", entry.trial.cluster) and (not namespace or entry.trial.namespace in ("", namespace))
+    ]
+    if output is Format.csv:
+        typer.echo(_render_csv(statuses), nl=False)
+    elif output is not Format.table:
+        typer.echo(render_document(statuses, output), nl=False)
+    else:
+        sections = [format_trial_status(entry, utc_now()).rstrip("\n") for entry in statuses]
+        typer.echo("\n\n".join(sections) or "There is no trial. Run colocate trial start to begin one.")
+
+
+def stop(
+    context: typer.Context, cluster: Cluster = None, namespace: Namespace = None, output: Output = Format.table
+) -> None:
+    """Stop enrolling pods, and keep the result.
+
+    New pods follow the configured mode again, unless the trial was halted because it showed harm.
+    """
+    from jobs.trial.lifecycle import describe_halt, describe_scope, stop_trial
+
+    settings = read_settings(context)
+    scope = _select_scope(settings, cluster, namespace)
+    result = stop_trial(settings, *scope, utc_now())
+    message = f"The trial in {describe_scope(*scope)} is stopped. Run colocate trial status to see its result."
+    if result.trial.state == "halted":
+        message = f"Nothing has changed, because {describe_halt(result.trial)}"
+    _print_change(result, output, message)
+
+
+def reset(
+    context: typer.Context, cluster: Cluster = None, namespace: Namespace = None, output: Output = Format.table
+) -> None:
+    """Delete a trial and its result.
+
+    This is the only way to switch learned terms on again after a trial has shown harm.
+    """
+    from jobs.trial.lifecycle import describe_scope, reset_trial
+
+    settings = read_settings(context)
+    scope = _select_scope(settings, cluster, namespace)
+    result = reset_trial(settings, *scope)
+    _print_change(result, output, f"The trial in {describe_scope(*scope)} is deleted and no longer affects new pods.")
+
+
+def update_trials(settings: "Settings") -> None:
+    """Analyse the trials and apply the guardrail. A failure is only a warning, because the next call retries."""
+    from jobs.trial import guardrail
+
+    try:
+        guardrail.update_trials(settings, utc_now())
+    except ColocationError as error:
+        warn(f"the results of trials are not up to date: {error}")
+
+
+def _select_scope(
+    settings: "Settings", cluster: str | None, namespace: str | None, *, any_cluster: bool = False
+) -> tuple[str, str]:
+    """Validate the options that select a scope. With `any_cluster`, an omitted cluster becomes an empty string."""
+    from featurestore.snapshot import empty_snapshot
+    from jobs.trial.lifecycle import validate_namespace
+
+    namespace = validate_namespace(namespace)
+    if any_cluster and cluster is None:
+        return "", namespace
+    snapshot = read_snapshot(settings) if settings.store.snapshot.exists() else empty_snapshot(utc_now())
+    return select_cluster(cluster, settings, snapshot), namespace
+
+
+def _print_change(result: "TrialStatus", output: Format, message: str) -> None:
+    if output is Format.table:
+        typer.echo(wrap_text(message))
+    else:
+        typer.echo(_render_csv([result]) if output is Format.csv else render_document(result, output), nl=False)
+
+
+def _render_csv(statuses: Sequence["TrialStatus"]) -> str:
+    from msgspec import structs
+
+    rows = []
+    for entry in statuses:
+        row = structs.asdict(entry.trial)
+        if (result := entry.result) is not None:
+            row |= {"verdict": result.verdict, "reason": result.reason, "samples": result.samples}
+            row |= {"advised": result.advised.enrolled, "held_out": result.held_out.enrolled}
+            if result.gain is not None:
+                row |= {"gain": result.gain.estimate, "gain_low": result.gain.low, "gain_high": result.gain.high}
+        rows.append(row)
+    return render_rows(_CSV_COLUMNS, rows, Format.csv)

@@ -1,0 +1,132 @@
+"""Analyses trials, and halts those in which advised pods are slower or stay Pending more often.
+
+A halted scope gets no learned terms until an operator resets its trial. The halt is reported in the log and as a
+Kubernetes Event.
+"""
+
+import sqlite3
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import Final
+
+import msgspec
+import structlog
+from msgspec import structs
+
+from featurestore.store import decision_spool
+from featurestore.store.control_store import ControlStore
+from featurestore.store.database import Store
+from featurestore.store.decisions import MAX_SCHEDULING_DELAY
+from featurestore.trial_records import Trial, TrialResult, TrialStatus
+from jobs.config import Settings, client_factories
+from jobs.trial import trial_store
+from jobs.trial.lifecycle import describe_halt
+from pipeline.clients.kubernetes import KubernetesClient
+from pipeline.errors import ColocationError, SourceError
+
+_log = structlog.get_logger(__name__)
+
+_HARMFUL_VERDICTS: Final = ("slower", "pending")
+
+#: Kubernetes keeps the Events of objects without a namespace here.
+_DEFAULT_NAMESPACE: Final = "default"
+
+
+def update_trials(settings: Settings, now: datetime) -> None:
+    """Analyse all trials, store their results, and halt those that show harm. On a replica, do nothing.
+
+    Raises:
+        ColocationError: If the store or the control store is unusable. An unreachable API server is only logged.
+    """
+    control = ControlStore(settings.store.control, settings.store.deadline)
+    if settings.replica.writer is not None or not (statuses := trial_store.list_statuses(control)):
+        return
+    # The analysis needs numerical libraries, which take long to load.
+    from featurestore.trial.analysis import analyze_trial
+
+    store = Store(settings.store.path, settings.store.deadline)
+    decision_spool.flush_spool(store, settings.store.spool)
+    for status in statuses:
+        if not _is_final(status):
+            result = analyze_trial(store, status.trial, now, label_prefix=settings.advice.label_prefix)
+            if (halted := control.write(partial(_store_result, analyzed=status.trial, result=result))) is not None:
+                _log.error(describe_halt(halted), trial=halted.id, verdict=result.verdict)
+    for stored in trial_store.list_trials(control):
+        if stored.event_due and _report_halt(settings, stored.trial):
+            control.write(partial(_clear_event_due, reported=stored.trial, now=now))
+
+
+def _is_final(status: TrialStatus) -> bool:
+    """Return whether the result includes the last enrolled pod. A later analysis would only lose expired data."""
+    trial, result = status.trial, status.result
+    if trial.ended is None or result is None:
+        return False
+    return (result.at - trial.ended - MAX_SCHEDULING_DELAY).total_seconds() > trial.follow_up_s
+
+
+def _store_result(con: sqlite3.Connection, analyzed: Trial, result: TrialResult) -> Trial | None:
+    """Store a result, unless its trial was reset during the analysis. Return the trial if this halts it."""
+    stored = trial_store.get_trial(con, analyzed.cluster, analyzed.namespace)
+    if stored is None or stored.trial.id != analyzed.id:
+        return None
+    trial_store.put_result(con, stored.trial, result)
+    if result.verdict not in _HARMFUL_VERDICTS or stored.trial.state == "halted":
+        return None
+    ended = stored.trial.ended or result.at
+    halted = structs.replace(stored.trial, state="halted", ended=ended, halt_reason=result.reason)
+    trial_store.put_trial(con, structs.replace(stored, trial=halted, event_due=True), result.at)
+    return halted
+
+
+def _clear_event_due(con: sqlite3.Connection, reported: Trial, now: datetime) -> None:
+    stored = trial_store.get_trial(con, reported.cluster, reported.namespace)
+    if stored is not None and stored.trial.id == reported.id:
+        trial_store.put_trial(con, structs.replace(stored, event_due=False), now)
+
+
+def _report_halt(settings: Settings, trial: Trial) -> bool:
+    """Create the Event about a halt, if the cluster has an API server. Return False if that must be retried."""
+    api_settings = next((entry.kubernetes for entry in settings.clusters if entry.name == trial.cluster), None)
+    if api_settings is None:
+        return True
+    try:
+        client = client_factories.connect_kubernetes(api_settings)
+        if trial.namespace:
+            with suppress(_NamespaceMissingError):
+                _create_event(client, trial, trial.namespace)
+                return True
+        _create_event(client, trial, _DEFAULT_NAMESPACE)
+    except ColocationError as error:
+        _log.warning("cannot create the Event about a halted trial; the next collection retries", error=str(error))
+        return False
+    return True
+
+
+class _NamespaceMissingError(ColocationError):
+    """The namespace of an Event does not exist."""
+
+
+def _create_event(client: KubernetesClient, trial: Trial, namespace: str) -> None:
+    """Create a Warning Event in a namespace. Its name depends only on the trial, so it is created at most once."""
+    halted_at = f"{(trial.ended or trial.started).astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
+    event = {
+        "apiVersion": "v1",
+        "kind": "Event",
+        "metadata": {"name": f"colocation-trial-halted.{trial.id}", "namespace": namespace},
+        "involvedObject": {"apiVersion": "v1", "kind": "Namespace", "name": namespace, "namespace": namespace},
+        "type": "Warning",
+        "reason": "TrialHalted",
+        "message": describe_halt(trial),
+        "source": {"component": "colocation-advisor"},
+        "firstTimestamp": halted_at,
+        "lastTimestamp": halted_at,
+        "count": 1,
+    }
+    try:
+        client.send("POST", f"/api/v1/namespaces/{namespace}/events", msgspec.json.encode(event))
+    except SourceError as error:
+        if error.reason == "status_404":
+            raise _NamespaceMissingError(str(error)) from None
+        if error.reason != "status_409":
+            raise
