@@ -27,7 +27,7 @@ Namespace = Annotated[
     str | None, typer.Option("--namespace", "-n", help="namespace of the trial; default: the whole cluster")
 ]
 
-_CSV_COLUMNS = (
+CSV_COLUMNS = (
     *("id", "cluster", "namespace", "design", "holdout_share", "state", "started", "ended"),
     *("verdict", "reason", "samples", "gain", "gain_low", "gain_high", "advised", "held_out"),
 )
@@ -190,4 +190,4 @@ def _render_csv(statuses: Sequence["TrialStatus"]) -> str:
             if result.gain is not None:
                 row |= {"gain": result.gain.estimate, "gain_low": result.gain.low, "gain_high": result.gain.high}
         rows.append(row)
-    return render_rows(_CSV_COLUMNS, rows, Format.csv)
+    return render_rows(CSV_COLUMNS, rows, Format.csv)

@@ -73,8 +73,7 @@ def _store_result(con: sqlite3.Connection, analyzed: Trial, result: TrialResult)
     trial_store.put_result(con, stored.trial, result)
     if result.verdict not in _HARMFUL_VERDICTS or stored.trial.state == "halted":
         return None
-    ended = stored.trial.ended or result.at
-    halted = structs.replace(stored.trial, state="halted", ended=ended, halt_reason=result.reason)
+    halted = structs.replace(stored.trial, state="halted", ended=result.at, halt_reason=result.reason)
     trial_store.put_trial(con, structs.replace(stored, trial=halted, event_due=True), result.at)
     return halted
 

@@ -9,9 +9,10 @@ import typer
 
 from featurestore.evaluation.findings import Findings
 from featurestore.training.report import TrainingReport
+from featurestore.trial_records import Trial, TrialResult, TrialStatus
 from jobs import collect as collection
 from jobs import import_history, model_activation
-from jobs.cli import export, learn
+from jobs.cli import export, learn, trial
 from jobs.cli.help_examples import EXAMPLES, walk_commands
 from jobs.cli.main import app
 from jobs.cli.regions import REQUEST_COLUMNS
@@ -68,6 +69,8 @@ def _field_names(dataclass: type) -> tuple[str, ...]:
 
 *_FUNCTION_COLUMNS, _CLUSTER_COLUMN = TABLE_SPECS["functions"].columns
 
+_TRIAL_FIELDS = {"": TrialStatus.__struct_fields__, "-o csv": trial.CSV_COLUMNS}
+
 #: The JSON fields, or a description of the output, by command and by the option that selects it ("" for the default).
 OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "scan": {"": Findings.__struct_fields__, "-o csv": CSV_COLUMNS},
@@ -91,6 +94,15 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "nodes": {"": TABLE_SPECS["nodes"].columns},
     "decisions": {"": tuple(DECISION_SCHEMA.names)},
     "simulate": {"": _field_names(run.SimulationResult), "outcomes": _field_names(Outcome)},
+    "trial start": _TRIAL_FIELDS,
+    "trial status": {
+        **_TRIAL_FIELDS,
+        "trial": Trial.__struct_fields__,
+        "result": TrialResult.__struct_fields__,
+        "list": "The output is a list with one such object per trial.",
+    },
+    "trial stop": _TRIAL_FIELDS,
+    "trial reset": _TRIAL_FIELDS,
     "export openmetrics": {"": export.OPENMETRICS_COLUMNS},
     "export parquet": {"": export.PARQUET_COLUMNS},
     "streams submit": {"": "The fields are those of `colocate hosts apply`."},

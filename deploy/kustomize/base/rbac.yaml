@@ -68,6 +68,12 @@ rules:
   verbs:
   - get
   - list
+- apiGroups:
+  - ''
+  resources:
+  - events
+  verbs:
+  - create
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
