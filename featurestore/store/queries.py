@@ -324,18 +324,17 @@ def apply_retention(
 ) -> dict[str, int]:
     """Delete the rows that are past their retention period, and return the number deleted per table.
 
-    Enrolments expire like decisions, except those of the existing `trials` (IDs). With None, no enrolment expires.
+    The rows of a trial expire like decisions, unless its ID is among the existing `trials`. With None, they all stay.
     """
     deleted: dict[str, int] = {}
     for table, older, span in _RETENTION_RULES:
         row = con.execute(f"DELETE FROM {table} WHERE {older}", [now - getattr(retention, span)]).fetchone()
         deleted[table] = int(row[0]) if row is not None else 0
     if trials is not None:
-        deleted["trial_enrolments"] = execute_counting(
-            con,
-            'DELETE FROM trial_enrolments WHERE "at" < $before AND NOT list_contains($trials::VARCHAR[], trial)',
-            {"before": now - retention.decisions, "trials": list(trials)},
-        )
+        values = {"before": now - retention.decisions, "trials": list(trials)}
+        for table, time in (("trial_enrolments", '"at"'), ("trial_pods", "started"), ("trial_scores", '"at"')):
+            expired = f"{time} < $before AND NOT list_contains($trials::VARCHAR[], trial)"
+            deleted[table] = execute_counting(con, f"DELETE FROM {table} WHERE {expired}", values)
     return deleted
 
 

@@ -6,7 +6,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobs.cli.common import Cluster, Output, read_settings, read_snapshot, select_cluster, utc_now, warn
+from jobs.cli.common import (
+    Cluster,
+    Output,
+    read_settings,
+    read_snapshot,
+    select_cluster,
+    utc_now,
+    validate_cluster_option,
+    warn,
+)
 from jobs.cli.output import Format, render_document, render_rows
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import ColocationError
@@ -83,7 +92,10 @@ def start(
 
 def status(
     context: typer.Context,
-    cluster: Annotated[str | None, typer.Option("--cluster", help="only the trials of this cluster")] = None,
+    cluster: Annotated[
+        str | None,
+        typer.Option("--cluster", callback=validate_cluster_option, help="only the trials of this cluster"),
+    ] = None,
     namespace: Annotated[
         str | None, typer.Option("--namespace", "-n", help="only the trials that cover this namespace")
     ] = None,

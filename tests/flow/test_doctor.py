@@ -12,7 +12,6 @@ from jobs.config import DiskSettings, HostsSettings, RegionsSettings
 from jobs.config.feature_settings import StreamsSettings
 from jobs.doctor import check_runner, kubernetes_checks
 from jobs.doctor.finding import Finding
-from jobs.trial.lifecycle import TrialOptions, start_trial
 from tests.support.fake_cluster import FakeCluster, fake_cluster, node
 from tests.support.http_server import Reply
 from tests.support.kube_server import status
@@ -31,7 +30,12 @@ def run_doctor(
     """Run the checks with some groups of settings replaced and with a shifted local clock."""
     settings = config.load_settings(cluster.home / "colocate.toml").model_copy(update=groups)
     store = settings.store.model_copy(
-        update={"path": cluster.database, "snapshot": cluster.home / "s.snapshot", "spool": cluster.home / "spool"}
+        update={
+            "path": cluster.database,
+            "snapshot": cluster.home / "s.snapshot",
+            "spool": cluster.home / "spool",
+            "control": cluster.home / settings.store.control,
+        }
     )
     findings = check_runner.run_checks(
         settings.model_copy(update={"store": store}), datetime.now(UTC), lambda: datetime.now(UTC) + clock_offset
@@ -83,9 +87,7 @@ def test_permissions_are_checked_only_for_enabled_features(cluster: FakeCluster)
     assert source.openwhisk is not None
     openwhisk = source.openwhisk.model_copy(update={"invoker_namespace": "openwhisk"})
     off = run_doctor(cluster, disks=DiskSettings(collect=False), regions=RegionsSettings(follow=False))
-    start_trial(
-        config.load_settings(cluster.home / "colocate.toml"), source.name, "", TrialOptions(), datetime.now(UTC)
-    )
+    assert cluster.colocate("trial", "start").returncode == 0
     on = run_doctor(
         cluster,
         clusters=[source.model_copy(update={"openwhisk": openwhisk})],

@@ -1,0 +1,206 @@
+"""The ``trial`` commands, the ``/v1/trials`` routes and the guardrail."""
+
+import json
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from duckdb import DuckDBPyConnection
+
+from featurestore.registry import snapshot_file
+from featurestore.store.control_store import ControlStore, dump_control_store, restore_control_store
+from featurestore.store.database import Store
+from jobs import learn
+from jobs.cli.main import main
+from jobs.config import Settings, load_settings
+from jobs.doctor import storage
+from jobs.server.main import Worker
+from jobs.trial.assignment import draw_enrolment
+from jobs.trial.lifecycle import TrialOptions, start_trial
+from jobs.trial.trial_store import list_trials
+from tests.support.kube_api import KubeApi
+from tests.support.sample_snapshot import LABELS, make_sample_snapshot, node_row
+from tests.support.service import review, serve_app
+from tests.support.stores import select
+from tests.support.trial_evidence import store_pending_advised_pods
+
+Colocate = Callable[[str], Any]
+
+POD = {
+    "apiVersion": "v1",
+    "kind": "Pod",
+    "metadata": {"name": "hello", "namespace": "shop", "labels": LABELS},
+    "spec": {"containers": [{"name": "c", "image": "x"}]},
+}
+
+
+@pytest.fixture
+def colocate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Colocate:
+    """Run a command for cluster c1. Return its JSON output, or its one-line error if it exits with code 2."""
+    monkeypatch.chdir(tmp_path)
+    Path("colocate.toml").write_text("[[clusters]]\nname = 'c1'\n")
+
+    def run(command: str) -> Any:
+        code = main([*command.split(), "-o", "json"])
+        output = capsys.readouterr()
+        assert all(stored.secret not in output.out + output.err for stored in list_trials(control_store()))
+        if code == 2:
+            [line] = output.err.splitlines()
+            return line
+        assert code == 0, output.err
+        return json.loads(output.out)
+
+    return run
+
+
+def control_store() -> ControlStore:
+    return ControlStore(Settings().store.control)
+
+
+def test_start_change_stop_and_restart(colocate: Colocate) -> None:
+    assert colocate("trial status") == []
+    assert not control_store().path.exists()
+    started = colocate("trial start")["trial"]
+    assert (started["cluster"], started["design"], started["holdout_share"]) == ("c1", "holdout", 0.2)
+    assert colocate("trial start --holdout 35%")["trial"] == {**started, "holdout_share": 0.35}
+    assert colocate("trial start")["trial"]["holdout_share"] == 0.35
+    assert "stop it first" in colocate("trial start --design switchback")
+    stopped = colocate("trial stop")["trial"]
+    assert (stopped["id"], stopped["state"]) == (started["id"], "stopped")
+    second = colocate("trial start --design switchback --period 1h30m --follow-up 10m")["trial"]
+    assert second["id"] != started["id"]
+    assert (second["holdout_share"], second["period_s"], second["follow_up_s"]) == (0.5, 5400, 600)
+    assert colocate("trial reset")["trial"] == second
+    assert list_trials(control_store()) == []
+
+
+@pytest.mark.parametrize(
+    ("command", "subject"),
+    [
+        *((f"start --holdout {share}", "holdout") for share in ("0", "100%", "20", "nan", "some")),
+        ("start --cluster moon", "moon"),
+        ("start --namespace Shop", "namespace"),
+        ("start --namespace kube-system", "excluded_namespaces"),
+        ("start --period 6h", "switchback"),
+        ("start --design switchback --period 6", "period"),
+        ("start --follow-up 0s", "follow-up"),
+        ("stop", "no trial"),
+        ("reset --namespace shop", "no trial"),
+    ],
+)
+def test_bad_input_is_one_line_and_changes_nothing(colocate: Colocate, command: str, subject: str) -> None:
+    assert subject in colocate(f"trial {command}")
+    assert list_trials(control_store()) == []
+
+
+def test_replica_shows_the_writers_trials_and_rejects_changes(colocate: Colocate) -> None:
+    started = colocate("trial start")
+    restore_control_store(ControlStore(Path("copy.sqlite")), dump_control_store(control_store()))
+    Path("colocate.toml").write_text("[store]\ncontrol = 'copy.sqlite'\n[replica]\nwriter = 'https://writer'\n")
+    assert colocate("trial status") == [started]
+    assert "https://writer" in colocate("trial stop")
+    assert list_trials(ControlStore(Path("copy.sqlite"))) == list_trials(control_store())
+
+
+def test_new_share_of_a_switchback_applies_to_periods_that_begin_a_minute_later(colocate: Colocate) -> None:
+    start = datetime(2026, 3, 1, tzinfo=UTC)
+    for minute, share in ((0, 0.5), (90, 0.4), (239.5, 0.3)):
+        options = TrialOptions(holdout=share, design="switchback", period="1h")
+        start_trial(Settings(), "c1", "", options, start + timedelta(minutes=minute))
+    [stored] = list_trials(control_store())
+    shares = [draw_enrolment(stored, "uid", start + timedelta(hours=hour)).holdout_share for hour in range(6)]
+    assert shares == [0.5, 0.5, 0.4, 0.4, 0.4, 0.3]
+
+
+def test_enrolments_of_an_existing_trial_outlive_decisions(colocate: Colocate) -> None:
+    trial = colocate("trial start")["trial"]["id"]
+    store, now = Store(Settings().store.path), datetime.now(UTC)
+
+    def insert(con: DuckDBPyConnection) -> None:
+        for name, days in ((trial, 100), ("deleted", 100), ("deleted", 1)):
+            row = [name, f"{days} days", now - timedelta(days=days)]
+            con.execute("INSERT INTO trial_enrolments VALUES (?, ?, ?, 'c1', 'shop', 'w', 'advised', 0.2)", row)
+
+    store.write(insert)
+    learn.apply_retention(Settings(), store, now)
+    assert set(select(store, "SELECT trial, enrolment FROM trial_enrolments")) == {
+        (trial, "100 days"),
+        ("deleted", "1 days"),
+    }
+
+
+@pytest.mark.slow
+def test_harm_halts_the_scope_until_it_is_reset(colocate: Colocate, capsys: pytest.CaptureFixture[str]) -> None:
+    api = KubeApi()
+    try:
+        with Path("colocate.toml").open("a") as file:
+            file.write(f"[clusters.kubernetes]\nkubeconfig = '{api.kubeconfig(Path.cwd())}'\n")
+        settings = load_settings(None)
+        trial = start_trial(settings, "c1", "", TrialOptions(), datetime.now(UTC) - timedelta(hours=2)).trial
+        store_pending_advised_pods(Store(settings.store.path), trial)
+
+        api.fault = lambda method, path: "drop" if method == "POST" else None  # The response is lost.
+        colocate("collect placements")
+        assert [(stored.trial.state, stored.event_due) for stored in list_trials(control_store())] == [
+            ("halted", True)
+        ]
+        api.fault = lambda method, path: None
+        [status] = colocate("trial status")
+        api.log.clear()
+        colocate("trial status")
+        assert not api.log
+        [event] = api.all("/api/v1/namespaces/default/events").values()
+    finally:
+        api.close()
+    assert (event["type"], event["reason"], status["result"]["verdict"]) == ("Warning", "TrialHalted", "pending")
+    assert status["trial"]["halt_reason"].removesuffix(".") in event["message"]
+    findings = storage.check_files(settings, datetime.now(UTC))
+    assert [finding.said for finding in findings if finding.source == "trial"] == [event["message"]]
+    Path("pod.json").write_text(json.dumps(POD))
+    main(["recommend", "-f", "pod.json", "-o", "kustomize"])
+    assert event["message"] in capsys.readouterr().err
+
+    assert colocate("trial stop")["trial"]["state"] == "halted"
+    assert "trial reset" in colocate("trial start")
+    assert "trial reset" in colocate("trial start --namespace shop")
+    colocate("trial reset")
+    assert colocate("trial start")["trial"]["state"] == "running"
+    assert colocate("trial status")[0]["result"]["advised"]["enrolled"] == 0
+
+
+@pytest.mark.slow
+def test_api_needs_the_token_and_a_restarted_worker_continues(colocate: Colocate) -> None:
+    settings = Settings.model_validate({"serve": {"token": "t0ken"}, "clusters": [{"name": "c1"}]})
+    snapshot_file.write_snapshot(make_sample_snapshot(nodes=[node_row("a"), node_row("b")]), settings.store.snapshot)
+    enrolments = []
+    for is_first in (True, False):
+        worker = Worker(settings, None, 0)
+        worker.start()
+        try:
+            with serve_app(worker.app) as url, httpx.Client(base_url=url) as client:
+                assert client.post("/v1/trials/start").status_code == 401
+                client.headers["Authorization"] = "Bearer t0ken"
+                if is_first:
+                    for action, body, code in (
+                        ("stop", {}, 404),
+                        ("start", {"holdout": 2}, 400),
+                        ("start", {"share": 0.1}, 400),
+                        ("start", {"cluster": "moon"}, 400),
+                        ("start", {"namespace": "shop", "holdout": "50%"}, 200),
+                        ("start", {"namespace": "shop", "design": "switchback"}, 409),
+                    ):
+                        assert client.post(f"/v1/trials/{action}", json=body).status_code == code
+                listing = client.get("/v1/trials")
+                assert [item["trial"]["namespace"] for item in listing.json()["items"]] == ["shop"]
+                assert list_trials(control_store())[0].secret not in listing.text
+                for number in range(20):
+                    client.post("/mutate", json=review(POD, namespace="shop", uid=f"u{number}"))
+                enrolments.append([result.decision.trial for result in worker.decision_queue.recent])
+        finally:
+            worker.close()
+    assert enrolments[0] == enrolments[1]
+    [status] = colocate("trial status")
+    assert status["result"]["advised"]["enrolled"] + status["result"]["held_out"]["enrolled"] == 20
