@@ -33,6 +33,7 @@ BENCHMARKS = {
     "spark": "training.spark",
     "simulated_placement": "placement.policies",
     "binding": "placement.binding",
+    "trial": "trial.verdicts",
     "regions": "regions.soak",
 }
 DEFAULT = ("demo", "ingestion")

@@ -103,7 +103,7 @@ class Pod(msgspec.Struct, frozen=True):
     Attributes:
         node: Node name, or an empty string if the pod is not bound yet.
         requests: Effective requests as the scheduler computes them, including init containers and overhead.
-        started: Start time reported by the kubelet, if any.
+        started: Start time reported by the kubelet, or until then the time of the binding to a node, if any.
         ended: Time at which the last container of a terminated pod finished, otherwise None.
         affinity: Required pod affinity terms.
         anti_affinity: Required pod anti-affinity terms.

@@ -10,7 +10,7 @@ from featurestore.arrow_conversion import to_floats, to_mask
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from featurestore.trial.latency_queries import Coverage, read_coverage
-from featurestore.trial.scoring import ENROLMENTS, PERIOD_NUMBER, update_scores
+from featurestore.trial.scoring import PERIOD_NUMBER, update_scores
 from featurestore.trial.verdict import Measurements, Samples, build_result
 from featurestore.trial_records import ArmSummary, Trial, TrialResult
 
@@ -25,7 +25,7 @@ CREATE OR REPLACE TEMP TABLE enrolled AS
 SELECT e.arm, e.holdout_share, e."at", e.unit, s.cause, t.node,
     epoch(t.started) - epoch(least(e."at", t.started)) AS seconds_to_start,
     CASE WHEN e."at" + $timeout <= $listed THEN coalesce(t.started > e."at" + $timeout, true) END AS is_pending
-FROM (SELECT *, {unit}::VARCHAR AS unit FROM {enrolments}) AS e
+FROM (SELECT *, {unit}::VARCHAR AS unit FROM trial_enrolments WHERE trial = $trial) AS e
 LEFT JOIN (FROM trial_pods WHERE trial = $trial) AS t USING (enrolment)
 LEFT JOIN (FROM trial_scores WHERE trial = $trial) AS s USING (unit)
 """
@@ -78,7 +78,7 @@ def _read_measurements(con: DuckDBPyConnection, trial: Trial, coverage: Coverage
     is_switchback = trial.design == "switchback"
     values = {"trial": trial.id, "listed": coverage.placements}
     con.execute(
-        _COLLECT_PODS.format(unit=PERIOD_NUMBER if is_switchback else "enrolment", enrolments=ENROLMENTS),
+        _COLLECT_PODS.format(unit=PERIOD_NUMBER if is_switchback else "enrolment"),
         values
         | {"timeout": PENDING_AFTER}
         | ({"started": trial.started, "period_s": trial.period_s} if is_switchback else {}),

@@ -16,8 +16,8 @@ from featurestore.array_types import Floats, Mask
 
 #: Probability that the interval ever lies below the true difference, which could wrongly claim a gain.
 FALSE_GAIN_RATE: Final = 0.025
-#: The same for the other side, which could wrongly halt a trial.
-FALSE_HARM_RATE: Final = 0.015
+#: The same for the other side, which could wrongly halt a trial. For advice with any real gain it is much lower.
+FALSE_HARM_RATE: Final = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Tuning:
 
 
 #: A gain of 10 % is about half of the standard deviation of a pod's score.
-POD_TUNING: Final = Tuning(min_samples=50, min_per_arm=5, effect=0.5, rho=0.25)
+POD_TUNING: Final = Tuning(min_samples=50, min_per_arm=5, effect=0.45, rho=0.2)
 #: A period averages over many pods, so it has much less noise.
 PERIOD_TUNING: Final = Tuning(min_samples=12, min_per_arm=3, effect=1.5, rho=0.75)
 

@@ -95,12 +95,12 @@ WITH versions AS (
     ) AS version
     FROM {_PLACEMENTS} AND workload IN (SELECT unnest($workloads))
 ), measured AS (
-    SELECT workload, pod, "time", {_WINDOW_END} AS "end", ln(latency_sum_s / requests) AS log_latency FROM windows
-    WHERE cluster = $cluster AND "time" >= $since AND "time" < $until AND {_HAS_LATENCY}
+    SELECT workload, pod, "time", seconds, {_WINDOW_END} AS "end", ln(latency_sum_s / requests) AS log_latency
+    FROM windows WHERE cluster = $cluster AND "time" >= $since AND "time" < $until AND {_HAS_LATENCY}
         AND workload IN (SELECT unnest($workloads))
 )
 SELECT workload, coalesce(version, '') AS version, m.pod, epoch_ms("time") AS "start", epoch_ms("end") AS "end",
-    log_latency, NULL::DOUBLE AS log_p95
+    floor(epoch("time") / seconds)::BIGINT AS slot, log_latency, NULL::DOUBLE AS log_p95
 FROM measured AS m ASOF LEFT JOIN versions AS v ON v.pod = m.pod AND m."end" > v.started WHERE isfinite(log_latency)
 """
 
@@ -133,10 +133,10 @@ WITH pods AS (
     ASOF LEFT JOIN only_pods AS o ON o.function = a.function AND o.place = a.place AND a."start" >= o."at"
     LEFT JOIN pods ON pods.number = o.number
 )
-SELECT function AS workload, max(version) AS version, pod, ms // $slot_ms * $slot_ms AS "start", max(ms) + 1 AS "end",
-    avg(ln(warm_ms)) AS log_latency,
+SELECT function AS workload, max(version) AS version, pod, min(ms) AS "start", max(ms) + 1 AS "end",
+    ms // $slot_ms AS slot, avg(ln(warm_ms)) AS log_latency,
     if(count(*) >= {_MIN_ACTIVATIONS_FOR_P95}, ln(quantile_cont(warm_ms, 0.95)), NULL) AS log_p95
-FROM attributed WHERE pod IS NOT NULL GROUP BY function, pod, ms // $slot_ms
+FROM attributed WHERE pod IS NOT NULL GROUP BY function, pod, slot
 """
 
 
@@ -148,7 +148,7 @@ def read_series(store: Store, trial: Trial, source: Source, workloads: Sequence[
 
     Returns:
         One row per pod and window or slot, with the columns workload, version, pod, start and end (in epoch
-        milliseconds), log_latency and log_p95. The last is null for windows and for slots with few activations.
+        milliseconds), slot, log_latency and log_p95. The last is null for windows and for slots with few activations.
     """
     slot = timedelta(seconds=max(1, min(trial.follow_up_s // 6, 600)))
 

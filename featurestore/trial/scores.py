@@ -31,7 +31,8 @@ class LatencySeries:
         workload: Index of the workload.
         version: Index of the workload's version.
         pod: Index of the pod.
-        start: Start of the slot in epoch milliseconds. Replicas that are measured together have the same value.
+        slot: Number of the time slot. Replicas with the same value are compared with each other.
+        start: Start of the measurement in epoch milliseconds.
         end: End of the measurement in epoch milliseconds.
         log_latency: Natural logarithm of the latency, finite.
     """
@@ -39,6 +40,7 @@ class LatencySeries:
     workload: Ints
     version: Ints
     pod: Ints
+    slot: Ints
     start: Ints
     end: Ints
     log_latency: Floats
@@ -117,7 +119,7 @@ def _average_siblings(series: LatencySeries) -> Floats:
 
     Values are clipped around the slot's median, so that one outlier does not spoil the scores of its siblings.
     """
-    _, slot = factorize_rows(series.workload, series.version, series.start)
+    _, slot = factorize_rows(series.workload, series.version, series.slot)
     sizes = np.bincount(slot)
     ranked, offsets = series.log_latency[np.lexsort((series.log_latency, slot))], np.cumsum(sizes) - sizes
     median = ((ranked[offsets + (sizes - 1) // 2] + ranked[offsets + sizes // 2]) / 2)[slot]

@@ -32,18 +32,14 @@ NO_REFERENCE: Final = "no other replica or earlier latency to compare with"
 #: Pods are scored in batches of admission times, which limits the memory that a backlog needs.
 _BATCH_SECONDS: Final = 6 * 3600
 
-#: A subquery for the enrolments of ``$trial``. A decision that was delivered twice counts once.
-ENROLMENTS: Final = """(
-SELECT DISTINCT ON (enrolment) * FROM trial_enrolments WHERE trial = $trial ORDER BY enrolment, "at"
-)"""
 #: The switchback period of an enrolment. It needs the parameters ``$started`` and ``$period_s``.
 PERIOD_NUMBER: Final = 'floor((epoch_us("at") - epoch_us($started)) / 1e6 / $period_s)::BIGINT'
 
 # Only the first pod with an enrolment's label counts, because labels can be copied. Imported placements have no
 # labels, so they belong to the last decision about a pod of their name.
-_MATCH_PODS = f"""
+_MATCH_PODS = """
 WITH unmatched AS (
-    FROM {ENROLMENTS} ANTI JOIN (FROM trial_pods WHERE trial = $trial) USING (enrolment)
+    FROM trial_enrolments ANTI JOIN trial_pods USING (trial, enrolment) WHERE trial = $trial
 ), candidates AS (
     FROM placements ANTI JOIN (FROM trial_pods WHERE trial = $trial) USING (uid)
     WHERE cluster = $cluster AND started >= (SELECT min("at") FROM unmatched) - INTERVAL 5 MINUTE
@@ -67,7 +63,8 @@ _CLOSED_UNITS = 'SELECT unit FROM trial_scores WHERE trial = $trial AND (score I
 # If a source has no data at all, its pods do not wait for it.
 _DUE_PODS = f"""
 WITH open AS (
-    SELECT *, "at" + $follow_up AS deadline FROM {ENROLMENTS} WHERE enrolment NOT IN ({_CLOSED_UNITS})
+    SELECT *, "at" + $follow_up AS deadline FROM trial_enrolments
+    WHERE trial = $trial AND enrolment NOT IN ({_CLOSED_UNITS})
 ), due AS (
     SELECT *, workload IN (
         SELECT DISTINCT function FROM activations
@@ -112,12 +109,6 @@ def update_scores(store: Store, trial: Trial, coverage: Coverage, now: datetime,
     score_due_units = _score_due_pods if trial.design == "holdout" else _score_due_periods
     for scores in score_due_units(store, trial, coverage, now, retry_since):
         store.write(partial(_save_scores, trial=trial, scores=scores, now=now))
-
-
-def delete_scores(con: DuckDBPyConnection, trial_id: str) -> None:
-    """Delete everything that the analysis has stored about a trial."""
-    for table in ("trial_pods", "trial_scores"):
-        con.execute(f"DELETE FROM {table} WHERE trial = ?", [trial_id])
 
 
 def _choose_retry_time(con: DuckDBPyConnection, trial: Trial, coverage: Coverage, now: datetime) -> datetime:
@@ -169,8 +160,7 @@ def _score_column(rows: pa.Table, column: str, pods: pa.Table, trial: Trial) -> 
     names = {key: unique_strings(rows[key]) for key in ("workload", "version", "pod")}
     series = LatencySeries(
         **{key: to_codes(rows[key], values).astype(np.int64) for key, values in names.items()},
-        start=to_ints(rows["start"], 0),
-        end=to_ints(rows["end"], 0),
+        **{key: to_ints(rows[key], 0) for key in ("slot", "start", "end")},
         log_latency=to_floats(rows[column]),
     )
     # Collected windows name a pod with its namespace, activations without it, and imported files either way.

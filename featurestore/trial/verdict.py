@@ -22,8 +22,8 @@ from featurestore.trial_records import ArmSummary, GainPoint, Interval, Trial, T
 
 #: Probability that the Pending test ever halts a trial whose advice does not keep pods Pending.
 FALSE_PENDING_RATE: Final = 0.002
-#: No gain is claimed while advised pods lack a score more often than held-out pods at this significance level.
-_ATTRITION_LEVEL: Final = 0.01
+#: No gain is claimed while advised pods stay Pending or lack a score more often at this significance level.
+_ATTRITION_LEVEL: Final = 0.02
 _MAX_HISTORY_POINTS: Final = 100
 _MAX_FORECAST_S: Final = 365 * 86400.0
 
@@ -82,7 +82,7 @@ def build_result(trial: Trial, measurements: Measurements, now: datetime) -> Tri
     latency = _compare(scores, tuning)
     gain = _to_gain(latency, -1)
     verdict, reason = _decide(trial, measurements, gain)
-    if measurements.long_lived_share > 0.25:
+    if measurements.long_lived_share > 0.5:
         reason = (
             f"{reason.removesuffix('.')}; {measurements.long_lived_share:.0%} of the pods live longer than half a"
             " period, which hides part of the effect, so use a longer period or a hold-out."
@@ -157,6 +157,8 @@ def _decide(trial: Trial, measurements: Measurements, gain: Interval | None) -> 
         return "slower", f"The whole interval is below zero, based on {basis}."
     if gain.low <= 0:
         return "none", f"The interval still includes zero, based on {basis}."
+    if shows_excess(is_event, pending.advised, pending.holdout_share, _ATTRITION_LEVEL):
+        return "none", "Advised pods may stay Pending more often, which could explain their lower latency."
     if shows_excess(is_missing, scores.advised, scores.holdout_share, _ATTRITION_LEVEL):
         return "none", (
             f"Advised {units} lack a latency measurement more often than held-out {units}, so the measured ones may"

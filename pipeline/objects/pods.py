@@ -52,7 +52,7 @@ def _to_record(pod: api_structs.WirePod) -> Pod:
         requests=requests,
         limits=limits,
         created=api_structs.to_utc(meta.creation_timestamp) or EPOCH,
-        started=api_structs.to_utc(status.start_time),
+        started=api_structs.to_utc(status.start_time or _binding_time(status)),
         ended=_end_time(status) if phase in ("Succeeded", "Failed") else None,
         owner_kind=owner.kind or "",
         owner_name=owner.name or "",
@@ -70,6 +70,14 @@ def _controller(owners: list[api_structs.Owner] | None) -> api_structs.Owner:
         if owner.controller:
             return owner
     return owners[0] if owners else api_structs.Owner()
+
+
+def _binding_time(status: api_structs.PodStatus) -> datetime | None:
+    """Return when the pod was bound to a node, which can be long after its creation."""
+    for entry in status.conditions or ():
+        if entry.type == "PodScheduled" and entry.status == "True":
+            return entry.last_transition_time
+    return None
 
 
 def _end_time(status: api_structs.PodStatus) -> datetime | None:

@@ -21,6 +21,8 @@ from featurestore.trial.scoring import NO_REFERENCE, NO_SIGNAL, NOT_STARTED
 from featurestore.trial_records import Trial, TrialResult
 from tests.support.stores import select
 
+pytestmark = pytest.mark.slow
+
 START = datetime(2026, 3, 2, tzinfo=UTC)
 HOLDOUT = Trial(id="t", cluster="c", started=START, follow_up_s=600)
 WEB = "shop/deployment/web"
@@ -50,10 +52,12 @@ class History:
         times = {"started": at(minute), "ended": None, "last_seen": at(9999)}
         self.add("placements", **(row | times | {"phase": "Running", "labels": json.dumps(labels)} | changes))
 
-    def measure(self, pod: str, minute: float, latencies: Sequence[float | None], **changes: object) -> None:
+    def measure(
+        self, pod: str, minute: float, latencies: Sequence[float | None], prefix: str = "shop/", **changes: object
+    ) -> None:
         """Add consecutive five-minute windows."""
         for index, latency in enumerate(latencies):
-            row = {"pod": f"shop/{pod}", "workload": WEB, "node": "n", "node_type": "", "collected": START}
+            row = {"pod": prefix + pod, "workload": WEB, "node": "n", "node_type": "", "collected": START}
             totals = {"requests": latency and 10.0, "latency_sum_s": latency and 10.0 * latency, "cpu_pressure": 0.1}
             self.add("windows", time=at(minute + 5 * index), seconds=300.0, **(row | totals | changes))
 
@@ -112,7 +116,6 @@ def test_scores_pods_against_their_version_and_names_why_others_have_no_score(hi
     assert (result.verdict, result.samples, result.gain) == ("none", 1, None)
 
 
-@pytest.mark.slow
 def test_waits_for_the_watermark_and_keeps_scores_after_retention(history: History) -> None:
     history.enrol("a", 0)
     history.place("a", 0)
@@ -131,7 +134,6 @@ def test_waits_for_the_watermark_and_keeps_scores_after_retention(history: Histo
     assert history.scores() == {"a": log(2)}
 
 
-@pytest.mark.slow
 def test_finds_imported_pods_by_name_and_scores_data_that_is_imported_later(history: History) -> None:
     for pod in ("a", "b"):
         history.enrol(pod, 0)
@@ -140,9 +142,8 @@ def test_finds_imported_pods_by_name_and_scores_data_that_is_imported_later(hist
     history.place("a", 1, uid="import:a", namespace="", labels="{}")
     assert history.analyze(60).unscored == {NO_SIGNAL: 1, NOT_STARTED: 1}
 
-    for pod, latency in (("a", 3), ("b", 1)):
-        history.measure("", 0, [latency] * 2, collected=at(70))
-        history.tables["windows"][-2:] = [{**row, "pod": pod} for row in history.tables["windows"][-2:]]
+    history.measure("a", 1, [3, 3], prefix="", collected=at(70))  # the windows of two pods need not be aligned
+    history.measure("b", 0, [1, 1], prefix="", collected=at(70))
 
     assert history.analyze(80).advised.median_time_to_schedule_s == 60
     assert history.scores() == {"a": log(3), "b": -log(3)}
@@ -166,7 +167,6 @@ def test_scores_functions_from_activations_that_belong_to_one_pod(history: Histo
     assert history.scores("p95_score") == {"a": log(2), "b": -log(2)}
 
 
-@pytest.mark.slow
 def test_pending_needs_collected_placements_and_a_difference_between_the_arms(history: History) -> None:
     for index in range(30):
         history.enrol(f"p{index}", index, "advised" if index % 5 else "held-out")
@@ -181,7 +181,6 @@ def test_pending_needs_collected_placements_and_a_difference_between_the_arms(hi
     assert history.analyze(600).verdict == "pending"
 
 
-@pytest.mark.slow
 def test_switchback_scores_the_second_half_of_periods_in_its_namespace(history: History) -> None:
     trial = msgspec.structs.replace(HOLDOUT, design="switchback", period_s=600, namespace="shop")
     history.measure("unenrolled", 0, [9, 1, 9, 2, 9, 4, 9])
@@ -199,7 +198,6 @@ def test_switchback_scores_the_second_half_of_periods_in_its_namespace(history: 
     assert "100% of the pods live longer than half a period" in result.reason
 
 
-@pytest.mark.slow
 def test_does_not_import_numba() -> None:
     code = "import sys, featurestore.trial.analysis; sys.exit('numba' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -417,3 +417,11 @@ def test_parsing_a_pod_triggers_no_imports() -> None:
     imported, requests = json.loads(done.stdout)
     assert imported == []
     assert requests == {"cpu": 0.1, "memory": 256 * 2.0**20}
+
+
+def test_a_bound_pod_starts_at_its_binding_until_the_kubelet_reports_a_start() -> None:
+    bound = a_pod("web", "node-1")
+    assert objects.pod_from_mapping(bound).started == datetime(2026, 1, 1, 0, 0, 2, tzinfo=UTC)
+
+    del bound["status"]["startTime"]
+    assert objects.pod_from_mapping(bound).started == datetime(2026, 1, 1, 0, 0, 4, tzinfo=UTC)

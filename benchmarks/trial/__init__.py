@@ -1,0 +1,1 @@
+"""Benchmarks of the trial's analysis on simulated clusters."""
