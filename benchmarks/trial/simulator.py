@@ -2,8 +2,8 @@
 
 Each replica is replaced by a new pod on a random node when its lifetime ends. A pod's log latency is the sum of its
 workload's level, daily load and drift, its node's speed, interference from the pods on its node, and noise of the pod
-and of the window. The advice multiplies an advised pod's latency by ``1 - gain``. With the defaults, a pod's score has
-a standard deviation of about 0.2.
+and of the window. The advice multiplies an advised pod's latency by ``1 - gain``. With the defaults, a pod's score
+has a standard deviation of about 0.2.
 """
 
 from dataclasses import dataclass

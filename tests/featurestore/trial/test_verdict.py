@@ -77,10 +77,12 @@ def test_switchback_needs_pending_pods_in_many_advised_periods() -> None:
     assert verdicts == ["none", "pending"]
 
 
-def test_forecasts_about_200_pods_before_there_is_an_estimate() -> None:
+def test_forecasts_the_tuned_effect_before_there_is_an_estimate() -> None:
     measurements = replace(measure(20, 1.0), waiting=4)  # one pod per hour
 
-    assert build_result(TRIAL, measurements, NOW).seconds_to_verdict == pytest.approx(200 * 3600, rel=0.15)
+    # The radius is 0.45 at an information of 41, which takes 41 / (0.2 * 0.8) = 256 pods.
+    seconds = (256 - 24) * 3600 + TRIAL.follow_up_s
+    assert build_result(TRIAL, measurements, NOW).seconds_to_verdict == pytest.approx(seconds, rel=0.03)
     assert build_result(structs.replace(TRIAL, state="stopped"), measurements, NOW).seconds_to_verdict is None
 
 
@@ -88,6 +90,6 @@ def test_forecast_matches_the_pod_at_which_a_small_gain_is_proved() -> None:
     seconds = build_result(TRIAL, measure(100, 0.98), NOW).seconds_to_verdict
 
     assert seconds is not None
-    n_pods = round(100 + (seconds - TRIAL.follow_up_s) / 864, -1)  # 100 pods per day
-    assert build_result(TRIAL, measure(int(n_pods) - 50, 0.98), NOW).verdict == "none"
-    assert build_result(TRIAL, measure(int(n_pods) + 50, 0.98), NOW).verdict == "faster"
+    n_pods = 100 + (seconds - TRIAL.follow_up_s) / 864  # 100 pods per day
+    assert build_result(TRIAL, measure(10 * round(0.09 * n_pods), 0.98), NOW).verdict == "none"
+    assert build_result(TRIAL, measure(10 * round(0.11 * n_pods), 0.98), NOW).verdict == "faster"

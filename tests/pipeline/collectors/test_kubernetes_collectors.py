@@ -148,7 +148,7 @@ class TestPlacements:
 
     def test_start_defaults_to_creation_time(self) -> None:
         document = pod("p", "n1")
-        del document["status"]["startTime"]
+        del document["status"]["startTime"], document["status"]["conditions"]
         [row] = self.collect(document)
         assert row["started"] == datetime(2026, 1, 1, tzinfo=UTC)
 
