@@ -60,6 +60,7 @@ def simulate_policies(seed: int, setting: cluster.ScenarioConfig = SETTING) -> d
             split=_START + timedelta(seconds=split),
             until=now,
             seed=seed,
+            seeds=1,
             truth=directory / "truth.parquet",
         )
     return {outcome.policy: outcome for outcome in report.outcomes}

@@ -1,7 +1,7 @@
 """The ``simulate`` command."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -10,7 +10,17 @@ from jobs.cli.output import Format, render_document, render_rows
 from pipeline.timestamp_format import format_minute
 from rules.view.policy_settings import Mode
 
+if TYPE_CHECKING:
+    from jobs.simulation.run import SimulationResult
+
 _COLUMNS = ("policy", "mean", "p95", "p99", "slowed", "pending", "delayed", "unserved", "nodes", "pods", "runs")
+_COMPARISON_COLUMNS = ("policy", "statistic", "difference", "95 % interval", "result")
+_VERDICTS = {
+    "faster": "advised is faster",
+    "slower": "advised is slower",
+    "within_noise": "within noise",
+    "not_comparable": "too few activations served",
+}
 
 
 def register(app: typer.Typer) -> None:
@@ -39,7 +49,13 @@ def simulate(
         typer.Option("--truth", help="true slowdowns (victim, aggressor, slowdown) as CSV, Parquet or JSON"),
     ] = None,
     mode: Annotated[Mode, typer.Option("--mode", help="recommendation mode")] = "prefer",
-    seed: Annotated[int, typer.Option("--seed", min=0, help="random seed for breaking ties between nodes")] = 0,
+    seed: Annotated[int, typer.Option("--seed", min=0, help="first random seed for breaking ties between nodes")] = 0,
+    seeds: Annotated[
+        int | None,
+        typer.Option(
+            "--seeds", min=1, max=1000, help="replays of each policy; default: 10, fewer for a long history"
+        ),
+    ] = None,
     cluster: Cluster = None,
     output: Output = Format.table,
 ) -> None:
@@ -50,8 +66,10 @@ def simulate(
 
     Latencies are multiples of an activation's duration when it runs alone on its best hardware. "slowed" is the share
     of activations that took over 50 % longer. "pending" pods never got a node, and "delayed" pods had to wait for
-    one.
-    "unserved" activations had no pod and are excluded from the mean. See docs/how-to/simulate.md for the policies.
+    one. "unserved" activations had no pod and are excluded from the mean.
+
+    A second table compares "advised" with each other policy, with a 95 % interval. To measure the effect on real
+    pods, use colocate trial. See docs/how-to/simulate.md for the policies.
     """
     from jobs.simulation import run
 
@@ -68,6 +86,7 @@ def simulate(
             until=parse_time("--until", until),
             policies=policy or (),
             seed=seed,
+            seeds=seeds,
             truth=truth,
             mode=mode,
             progress=lambda done, total: bar.update(task, completed=done, total=total),
@@ -83,3 +102,34 @@ def simulate(
     ]
     title = f"{result.cluster}, {format_minute(result.split)} to {format_minute(result.until)} UTC"
     typer.echo(render_rows((*_COLUMNS, "cluster"), rows, output, title=title), nl=False)
+    if output is Format.table:
+        typer.echo(_render_comparisons(result))
+
+
+def _render_comparisons(result: "SimulationResult") -> str:
+    """Render the differences between the policies, and explain what they can and cannot show."""
+    rows = []
+    for comparison in result.comparisons:
+        row = {
+            "policy": comparison.policy,
+            "statistic": comparison.statistic,
+            "result": _VERDICTS[comparison.verdict],
+        }
+        if comparison.verdict != "not_comparable":
+            row["difference"] = f"{comparison.difference:+.3f}"
+            row["95 % interval"] = f"{comparison.low:+.3f} to {comparison.high:+.3f}"
+        rows.append(row)
+    lines = [""]
+    if rows:
+        title = f"Latency of advised minus that of each policy, paired over {result.seeds} seeds"
+        lines.append(render_rows(_COMPARISON_COLUMNS, rows, Format.table, title=title))
+        lines.append("The intervals cover the scheduler's random choices and the variation over time.")
+    else:
+        lines.append("To see which differences are noise, compare advised with another policy over several seeds.")
+    lines += (
+        f"The mean of {outcome.policy} excludes {outcome.unserved:,} unserved activations."
+        for outcome in result.outcomes
+        if outcome.unserved
+    )
+    lines.append("This is a simulation. To measure the effect on your cluster, run: colocate trial start")
+    return "\n".join(lines)

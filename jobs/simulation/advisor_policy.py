@@ -8,16 +8,19 @@ from collections import deque
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.snapshot import TABLES, Snapshot
+from jobs.simulation.affinity_scoring import AffinityScorer
 from jobs.simulation.baselines import LeastLoaded
 from jobs.simulation.replay import Cluster, Measurement
 from jobs.simulation.scenario import Scenario
 from pipeline.records import Pod
+from rules.affinity.node_terms import HOSTNAME
 from rules.recommend import evaluate
 from rules.request_builder import build_request
 from rules.view.policy_settings import Policy
@@ -31,7 +34,11 @@ _HOUR_S = 3600.0
 
 
 class AdvisorPolicy(LeastLoaded):
-    """Places each pod on the node that the rules rank first."""
+    """Patches each pod as the webhook does, and places it as kube-scheduler does with the patch's terms.
+
+    The node is often not the one that the rules rank first, because the scheduler adds the scores of the pod's
+    anti-affinity, of the running pods' anti-affinity, of the node terms, and of the free resources.
+    """
 
     def __init__(self, cluster: Cluster, policy: Policy) -> None:
         super().__init__(cluster)
@@ -46,7 +53,9 @@ class AdvisorPolicy(LeastLoaded):
         # Latencies of single nodes were measured with other co-runners, so only those of node types are kept.
         latencies = indexed.tables["latencies"]
         by_node_type = latencies.filter(pc.equal(latencies["node"].cast(pa.string()), ""))
-        self._indexed = replace(indexed, tables={**indexed.tables, "latencies": by_node_type})
+        tables = {"latencies": by_node_type, "nodes": _with_host_names(indexed.tables["nodes"])}
+        self._indexed = replace(indexed, tables={**indexed.tables, **tables})
+        self._scorer = AffinityScorer()
         self._running: dict[int, Pod] = {}
         self._added: dict[int, None] = {}
         self._removed: list[Pod] = []
@@ -56,7 +65,7 @@ class AdvisorPolicy(LeastLoaded):
         self._view = self._rebuild_view(0.0)
 
     def choose(self, pod: int, fits: Mask, at: float, /) -> int:
-        """Choose the best node that fits, or the least loaded one if the rules recommend none."""
+        """Choose the node with the best scheduler score, or the least loaded one if the rules recommend none."""
         self._now = at
         view, record = self._current_view(), self._pod_record(pod, "")
         metadata = {"name": record.name, "namespace": _NAMESPACE, "labels": dict(record.labels)}
@@ -69,20 +78,24 @@ class AdvisorPolicy(LeastLoaded):
             policy=self._policy,
         )
         evaluation = evaluate(request, view, self._policy, decision=record.name, at=view.at)
-        if evaluation.combined is None or not (fits & evaluation.combined.allowed).any():
+        added_labels = {key: value for key, value in evaluation.request.advisor_labels(self._policy).items() if value}
+        self._scorer.admit(pod, {**record.labels, **added_labels}, evaluation.affinity)
+        if evaluation.combined is None or not (feasible := fits & evaluation.combined.allowed).any():
             return super().choose(pod, fits, at)
-        return self._cluster.choose_cheapest(
-            fits & evaluation.combined.allowed, -evaluation.combined.scores, *self._cluster.allocation_costs(pod)
-        )
+        requested_share, pod_counts = self._cluster.allocation_costs(pod)
+        scores = self._scorer.score(pod, view.nodes, feasible) + 100.0 * (1.0 - requested_share)
+        return self._cluster.choose_cheapest(feasible, -scores, pod_counts)
 
     def on_pod_added(self, pod: int, node: int, /) -> None:
         """Remember a newly placed pod, so that the placement rules see it at the next decision."""
         self._running[pod] = self._pod_record(pod, self._cluster.scenario.nodes.names[node])
+        self._scorer.bind(pod, node)
         self._added[pod] = None
         self._placed[pod] = self._now
 
     def on_pod_removed(self, pod: int, node: int, /) -> None:
         """Remember a pod's deletion, so that the placement rules no longer see it at the next decision."""
+        self._scorer.remove(pod, node)
         record = self._running.pop(pod)
         if pod in self._added:
             del self._added[pod]
@@ -207,7 +220,16 @@ class _Interval:
     pod_seconds: Floats
 
 
-def _replace_column(table: pa.Table, column: str, values: Floats) -> pa.Table:
+def _with_host_names(nodes: pa.Table) -> pa.Table:
+    """Add the host name label, which affinity terms need and imported nodes lack."""
+    labels = [
+        msgspec.json.encode({HOSTNAME: name, **msgspec.json.decode(text or "{}")}).decode()
+        for name, text in zip(nodes["node"].to_pylist(), nodes["labels"].to_pylist(), strict=True)
+    ]
+    return _replace_column(nodes, "labels", labels)
+
+
+def _replace_column(table: pa.Table, column: str, values: Floats | list[str]) -> pa.Table:
     return table.set_column(table.column_names.index(column), column, pa.array(values))
 
 

@@ -49,7 +49,7 @@ class Cluster:
 
     Attributes:
         scenario: The scenario that is being replayed.
-        rank: Tie-breaker between equally good nodes.
+        rank: Tie-breaker between equally good nodes. It is drawn again for each pod.
         requested: Sum of the requests on each node, shape (n_nodes, 3).
         node: Node of each pod, or -1.
         pods_by_function: For each function, its number of pods by node.
@@ -133,6 +133,7 @@ class _Scheduler:
     policy: PlacementPolicy
     state: ReplayState
     placed: Floats
+    seed: int
     waiting: dict[int, None] = field(default_factory=dict)  #: In order of creation.
 
     def try_to_place(self, pod: int, at: float) -> bool:
@@ -144,6 +145,8 @@ class _Scheduler:
             fits = self.scenario.nodes.usable & (self.cluster.free >= requests - _TOLERANCE * np.abs(requests)).all(
                 axis=1
             )
+            # The draw depends only on the seed and the pod, so that all policies get the same one.
+            self.cluster.rank = np.random.default_rng((self.seed, pod)).permutation(len(fits))
             node = self.policy.choose(pod, fits, at)
         if node < 0:
             return False
@@ -207,7 +210,7 @@ def replay_scenario(
     """
     pods, nodes = scenario.pods, scenario.nodes
     requested = np.zeros((len(nodes), 3))
-    rank = np.random.default_rng(seed).permutation(len(nodes)).astype(np.int64)
+    rank = np.arange(len(nodes), dtype=np.int64)
     cluster = Cluster(scenario, rank, requested, np.full(len(pods), -1, np.int64), [{} for _ in scenario.functions])
     scheduler = _Scheduler(
         scenario,
@@ -215,6 +218,7 @@ def replay_scenario(
         create_policy(cluster),
         evaluation_replay.create_state(scenario.load),
         np.full(len(pods), np.nan),
+        seed,
     )
     meter = _Meter(scheduler.state, max(step, scenario.duration / _MAX_MEASUREMENTS))
     waited = np.zeros(len(pods), np.bool_)

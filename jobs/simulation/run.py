@@ -2,14 +2,17 @@
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, replace
 from datetime import datetime, timedelta
+from itertools import product
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
 import pyarrow as pa
 
+from featurestore.array_types import Floats
 from featurestore.engines.base import TrainingData
 from featurestore.engines.local import fit_full
 from featurestore.store import training_windows
@@ -17,6 +20,7 @@ from featurestore.store.database import Store
 from featurestore.training.config import to_micros
 from jobs.config import Settings, client_factories
 from jobs.learn import list_clusters, training_config
+from jobs.simulation.comparison import Comparison, compare_policies, jackknife_latency
 from jobs.simulation.policy_registry import POLICIES, REQUIRES_TRUTH
 from jobs.simulation.replay import ReplayResult, replay_scenario
 from jobs.simulation.scenario import Scenario
@@ -26,10 +30,14 @@ from pipeline.errors import BadInput
 from pipeline.importers import table_conversion
 from pipeline.records import Window
 from pipeline.timestamp_format import format_minute
-from rules.view.policy_settings import Mode
+from rules.view.policy_settings import Mode, Policy
 
 #: An activation counts as slowed if its relative latency exceeds this factor.
 SLOWED_FACTOR = 1.5
+
+#: By default, each policy is replayed with as many seeds as fit into these totals, within the two limits.
+_TOTAL_PODS, _TOTAL_ACTIVATIONS = 5_000, 5_000_000
+_MIN_SEEDS, _MAX_SEEDS = 3, 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +45,8 @@ class Outcome:
     """The latency and scheduling statistics of one placement policy in a simulation.
 
     An activation's relative latency is the time from its arrival to its end, divided by its duration when it runs
-    alone on its fastest node type. It is infinite if the activation was never served.
+    alone on its fastest node type. It is infinite if the activation was never served. With several seeds, each
+    field is the mean over the replays, and counts are rounded up.
 
     Attributes:
         policy: Name of the policy.
@@ -68,26 +77,38 @@ class Outcome:
 
 def summarize_replay(policy: str, scenario: Scenario, replayed: ReplayResult) -> Outcome:
     """Compute the latency percentiles and the counts of pending and delayed pods for one simulated policy."""
-    load, state = scenario.load, replayed.state
-    latency = (state.end - load.arrival) / load.work
+    latency = _relative_latency(scenario, replayed)
     served = np.isfinite(latency)
-    with_unserved = np.where(served, latency, np.inf)
     has_function = scenario.pods.function >= 0
     pending = has_function & (replayed.node < 0)
-    p95, p99 = np.quantile(with_unserved, (0.95, 0.99), method="higher") if len(with_unserved) else (np.nan, np.nan)
+    p95, p99 = np.quantile(latency, (0.95, 0.99), method="higher") if len(latency) else (np.nan, np.nan)
     return Outcome(
         policy=policy,
         mean=float(latency[served].mean()) if served.any() else float("nan"),
         p95=float(p95),
         p99=float(p99),
-        slowed=float((with_unserved > SLOWED_FACTOR).mean()) if len(with_unserved) else float("nan"),
+        slowed=float((latency > SLOWED_FACTOR).mean()) if len(latency) else float("nan"),
         pending=int(pending.sum()),
         delayed=int((replayed.waited & ~pending & has_function).sum()),
         unserved=int((~served).sum()),
         nodes=len(np.unique(replayed.node[has_function & (replayed.node >= 0)])),
-        runs=len(with_unserved),
+        runs=len(latency),
         pods=int(has_function.sum()),
     )
+
+
+def _relative_latency(scenario: Scenario, replayed: ReplayResult) -> Floats:
+    latency = (replayed.state.end - scenario.load.arrival) / scenario.load.work
+    return np.where(np.isfinite(latency), latency, np.inf)
+
+
+def _average_outcomes(outcomes: Sequence[Outcome]) -> Outcome:
+    averages: dict[str, Any] = {}
+    for field in fields(Outcome):
+        if field.type is not str:
+            mean = float(np.mean([getattr(outcome, field.name) for outcome in outcomes]))
+            averages[field.name] = math.ceil(mean) if field.type is int else mean
+    return replace(outcomes[0], **averages)
 
 
 Progress = Callable[[int, int], None]
@@ -104,6 +125,8 @@ class SimulationResult:
         until: End of the replayed period.
         truth: Path of the true slowdowns, or "" if they were estimated from the replayed period.
         outcomes: One outcome per policy.
+        seeds: Number of replays of each policy.
+        comparisons: The policy ``advised`` against each other one. Empty without that policy, or with one seed.
     """
 
     cluster: str
@@ -112,6 +135,8 @@ class SimulationResult:
     until: datetime
     truth: str
     outcomes: tuple[Outcome, ...]
+    seeds: int
+    comparisons: tuple[Comparison, ...]
 
 
 class _Slowdown(msgspec.Struct, frozen=True):
@@ -149,6 +174,7 @@ def run_simulation(
     until: datetime | None = None,
     policies: Sequence[str] = (),
     seed: int = 0,
+    seeds: int | None = None,
     truth: Path | None = None,
     mode: Mode = "prefer",
     progress: Progress = lambda done, total: None,
@@ -163,10 +189,11 @@ def run_simulation(
         split: Start of the replay. Defaults to the middle of the window.
         until: End of the window. Defaults to just after the last activation started.
         policies: Policy names. Defaults to all that can run.
-        seed: Breaks ties between nodes.
+        seed: The first of the consecutive seeds that break ties between nodes.
+        seeds: Number of replays of each policy. Defaults to 10, or as few as 3 for a long history.
         truth: File with the true slowdowns; see `read_true_slowdowns`.
         mode: Mode in which the rules are evaluated.
-        progress: Called with the number of finished policies and their total.
+        progress: Called with the number of finished replays and their total.
 
     Raises:
         BadInput: If a policy or time is invalid, or there is nothing to replay.
@@ -194,19 +221,39 @@ def run_simulation(
     if true_slowdowns is not None and not len(scenario.load.slowdown):
         raise BadInput(f"{truth}: none of its pairs with a slowdown ran in this cluster; check the function names")
     rule_settings = client_factories.build_policy(settings, cluster, mode=mode)
-    outcomes = []
-    for done, name in enumerate(chosen):
-        progress(done, len(chosen))
-        create_policy = POLICIES[name](rule_settings)
-        outcomes.append(
-            summarize_replay(
-                name,
-                scenario,
-                replay_scenario(scenario, create_policy, seed=seed, step=settings.schedule.step.total_seconds()),
-            )
-        )
-    progress(len(chosen), len(chosen))
-    return SimulationResult(cluster, window.since, split, window.until, str(truth or ""), tuple(outcomes))
+    seeds = seeds or _count_default_seeds(scenario)
+    step = settings.schedule.step.total_seconds()
+    outcomes, comparisons = _replay_policies(
+        scenario, chosen, rule_settings, range(seed, seed + seeds), step, progress
+    )
+    return SimulationResult(
+        cluster, window.since, split, window.until, str(truth or ""), outcomes, seeds, comparisons
+    )
+
+
+def _count_default_seeds(scenario: Scenario) -> int:
+    affordable = min(_TOTAL_PODS // max(len(scenario.pods), 1), _TOTAL_ACTIVATIONS // len(scenario.load.arrival))
+    return min(max(affordable, _MIN_SEEDS), _MAX_SEEDS)
+
+
+def _replay_policies(
+    scenario: Scenario, names: Sequence[str], rule_settings: Policy, seeds: range, step: float, progress: Progress
+) -> tuple[tuple[Outcome, ...], tuple[Comparison, ...]]:
+    """Replay each policy with each seed. Return the mean outcomes, and the comparisons with ``advised``."""
+    outcomes: dict[str, list[Outcome]] = {name: [] for name in names}
+    statistics: dict[str, list[Floats]] = {name: [] for name in names}
+    total = len(names) * len(seeds)
+    for done, (name, seed) in enumerate(product(names, seeds)):
+        progress(done, total)
+        replayed = replay_scenario(scenario, POLICIES[name](rule_settings), seed=seed, step=step)
+        outcomes[name].append(summarize_replay(name, scenario, replayed))
+        statistics[name].append(jackknife_latency(_relative_latency(scenario, replayed)))
+    progress(total, total)
+    comparisons: list[Comparison] = []
+    if len(seeds) > 1 and (advised := statistics.pop("advised", None)):
+        for name, other in statistics.items():
+            comparisons += compare_policies(name, np.array(advised), np.array(other))
+    return tuple(map(_average_outcomes, outcomes.values())), tuple(comparisons)
 
 
 def read_true_slowdowns(file: Path) -> pa.Table:

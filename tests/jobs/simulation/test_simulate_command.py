@@ -42,13 +42,14 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def simulate(home: Path, *arguments: str) -> int:
-    return main(["--config", str(home / "colocate.toml"), "simulate", *arguments])
+    return main(["--config", str(home / "colocate.toml"), "simulate", "--seeds", "2", *arguments])
 
 
 def test_runs_without_options(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert simulate(home) == 0
     output = capsys.readouterr().out
     assert "as-happened" in output and "advised" in output
+    assert "within noise" in output and "colocate trial" in output
 
 
 def test_outcomes_with_true_slowdowns(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -66,6 +67,10 @@ def test_outcomes_with_true_slowdowns(home: Path, capsys: pytest.CaptureFixture[
         assert by_policy[name]["pending"] == 0
     assert {(outcome["pods"], outcome["unserved"]) for outcome in by_policy.values()} == {(3, 0)}
     assert {outcome["runs"] for outcome in by_policy.values()} == {by_policy["oracle"]["runs"]}
+    differences = {(row["policy"], row["statistic"]): row for row in result["comparisons"]}
+    assert differences["as-happened", "mean"]["difference"] == pytest.approx(-0.25, abs=1e-6)
+    assert differences["as-happened", "mean"]["verdict"] == "faster"
+    assert differences["predecessor", "p95"]["verdict"] == "within_noise"
     half = (BEGIN + timedelta(minutes=30)).replace(tzinfo=UTC)
     assert abs(datetime.fromisoformat(result["split"]) - half) < timedelta(minutes=1)
 
@@ -90,6 +95,7 @@ def test_csv_output_with_an_explicit_window(home: Path, capsys: pytest.CaptureFi
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
+        (("--seeds", "0"), "--seeds"),
         (("--policy", "best"), "--policy: unknown policy 'best'; choose from as-happened, least-loaded"),
         (("--policy", "informed"), "--policy: 'informed' needs the true slowdowns (--truth FILE)"),
         (("--policy", "oracle"), "--policy: 'oracle' needs the true slowdowns (--truth FILE)"),
