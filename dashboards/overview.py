@@ -4,6 +4,7 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from dashboards.layout import build_dashboard, cluster_variable, node_variable
 from dashboards.panels import Query, merge_replicas, stat_panel, table_panel, time_series_panel
+from dashboards.recommendations import harm_avoided_panel
 
 _CLUSTER = 'cluster=~"$cluster"'
 _NODES = f'{_CLUSTER}, node=~"$node"'
@@ -181,8 +182,9 @@ def overview() -> Dashboard:
     return build_dashboard(
         "overview",
         "cluster overview",
-        "Node load, hot spots, and the health of collection and training.",
+        "Node load, hot spots, the harm that was avoided, and the health of collection and training.",
         (cluster_variable(), node_variable()),
         ("Nodes", nodes),
+        ("Placement", (harm_avoided_panel(width=24),)),
         ("Pipeline", pipeline),
     )

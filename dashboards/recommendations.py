@@ -1,34 +1,55 @@
 """The recommendations dashboard: decisions, their outcomes and the health of the webhook."""
 
-from grafana_foundation_sdk.models.dashboard import Dashboard
+from grafana_foundation_sdk.cog.builder import Builder
+from grafana_foundation_sdk.models.dashboard import Dashboard, Panel
 
 from dashboards.layout import build_dashboard, cluster_variable
 from dashboards.panels import Query, merge_replicas, stat_panel, table_panel, time_series_panel
 
 _CLUSTER = 'cluster=~"$cluster"'
-_FOLLOWED, _NOT_FOLLOWED, _KNOWN = ', followed="yes"', ', followed="no"', ', followed!="unknown"'
+_ESTIMATE = "This is the model's estimate, not a measurement; colocate trial measures the gain."
+_ADVISED = ', mode!="observe"'
 _RATE = "[$__rate_interval]"
 _BUCKETS = f"sum by (le) (rate(colocation_webhook_duration_seconds_bucket{_RATE}))"
 
 
-def _outcome(name: str, matchers: str = "") -> str:
-    return merge_replicas(f"colocation_decided_{name}{{{_CLUSTER}{matchers}}}", "cluster", "mode", "followed")
+def _harm(name: str, matchers: str = "") -> str:
+    """Return an expression for one of the harm metrics, summed by mode."""
+    series = merge_replicas(f"colocation_estimated_harm_{name}{{{_CLUSTER}{matchers}}}", "cluster", "mode")
+    return f"sum by (mode) ({series})"
+
+
+def _avoided_share() -> str:
+    return f"{_harm('avoided')} / ({_harm('baseline')} > 0)"
+
+
+def harm_avoided_panel(width: int = 12) -> Builder[Panel]:
+    """Create the chart of the share of the estimated harm that each mode avoided."""
+    return time_series_panel(
+        "Estimated harm avoided",
+        "Reduction of the slowdown that pods suffer and cause, compared with an average node on which they could have"
+        f" run. Mode observe shows what the scheduler achieves alone. {_ESTIMATE}",
+        Query(_avoided_share(), "{{mode}}"),
+        unit="percentunit",
+        width=width,
+    )
 
 
 def recommendations() -> Dashboard:
     """Build the dashboard."""
+    remaining = f"{_harm('baseline')} - {_harm('avoided')}"
     decisions = (
         stat_panel("Decisions", "Decisions since the server started.", Query("sum(colocation_decisions_total)")),
         stat_panel(
-            "Followed",
-            "Fraction of pods that were scheduled on a top-ranked node.",
-            Query(f"sum({_outcome('pods', _FOLLOWED)}) / sum({_outcome('pods', _KNOWN)})"),
+            "Harm avoided (estimate)",
+            f"Share of the expected slowdown that pods avoided in the modes prefer and require. {_ESTIMATE}",
+            Query(f"sum({_harm('avoided', _ADVISED)}) / (sum({_harm('baseline', _ADVISED)}) > 0)"),
             unit="percentunit",
         ),
         stat_panel(
-            "Relative duration",
-            "Normalised duration of pods on a recommended node divided by that of other pods.",
-            Query(f"avg({_outcome('latency_ratio', _FOLLOWED)}) / avg({_outcome('latency_ratio', _NOT_FOLLOWED)})"),
+            "Harm per pod (estimate)",
+            f"Mean slowdown that a pod still suffers and causes on its node, in all modes. {_ESTIMATE}",
+            Query(f"sum({remaining}) / sum({_harm('pods')})"),
             unit="percentunit",
         ),
         stat_panel(
@@ -61,24 +82,21 @@ def recommendations() -> Dashboard:
         ),
     )
     outcomes = (
+        harm_avoided_panel(),
         time_series_panel(
-            "Pods by compliance",
-            "Scheduled pods, by whether they landed on a recommended node.",
-            Query(f"sum by (mode, followed) ({_outcome('pods')})", "{{mode}} followed: {{followed}}"),
-            stacked=True,
-        ),
-        time_series_panel(
-            "Duration by compliance",
-            "Median duration relative to the function's usual duration (100 %).",
-            Query(_outcome("latency_ratio"), "{{mode}} followed: {{followed}}"),
+            "Estimated harm per pod",
+            f"Mean slowdown that a pod suffers and causes. {_ESTIMATE}",
+            Query(f"({remaining}) / {_harm('pods')}", "{{mode}}: on its node"),
+            Query(f"{_harm('baseline')} / {_harm('pods')}", "{{mode}}: on an average node"),
             unit="percentunit",
         ),
         table_panel(
             "By mode",
-            "Number of pods and their relative duration.",
-            Query(f"sum by (mode, followed) ({_outcome('pods')})", "pods"),
-            Query(f"avg by (mode, followed) ({_outcome('latency_ratio')})", "run time"),
-            units={"run time": "percentunit"},
+            f"Scheduled pods with an estimate, their mean harm, and the share that was avoided. {_ESTIMATE}",
+            Query(_harm("pods"), "pods"),
+            Query(f"({remaining}) / {_harm('pods')}", "harm per pod"),
+            Query(_avoided_share(), "harm avoided"),
+            units={"harm per pod": "percentunit", "harm avoided": "percentunit"},
             width=24,
         ),
     )

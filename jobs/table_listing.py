@@ -130,6 +130,8 @@ DECISION_SCHEMA = pa.schema(
         pa.field("usual_ms", pa.float64()),
         pa.field("snapshot", pa.string()),
         pa.field("cluster", pa.string()),
+        pa.field("harm", pa.float64()),
+        pa.field("baseline_harm", pa.float64()),
     ]
 )
 

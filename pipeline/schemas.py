@@ -71,6 +71,7 @@ PLACEMENTS = make_schema(
     labels=pa.string(),
     function_from=TIME,
     workload=pa.string(),
+    decision=pa.string(),  # The ID of the webhook's decision, or null if the pod was not patched.
 )
 
 #: Prefix of the `uid` of imported placements, which have no Kubernetes UID.

@@ -32,6 +32,7 @@ from rules.affinity.replica_spreading import (
     spreading_terms,
     static_weights,
 )
+from rules.expected_harm import ExpectedHarm, estimate_harm
 from rules.framework.advice import (
     Advice,
     EncodedTerm,
@@ -94,6 +95,7 @@ class Recommendation:
         hpa: Summary of the hardware intents that match the pod.
         hosts: Node and labels of a stream job's pod.
         disks: Summary of the disk plan.
+        harm: The model's estimate of the slowdown that the pod would suffer and cause on each node, if it has one.
         left_out: Rules that were skipped because they missed their deadline or failed.
         outcome: One of patched, unchanged and left_alone.
         cause: Why the recommendation is limited: the reason for skipping the pod, or one of halted, held_out, stale,
@@ -114,6 +116,7 @@ class Recommendation:
     hpa: Mapping[str, Any] | None = None
     hosts: Mapping[str, Any] | None = None
     disks: Mapping[str, Any] | None = None
+    harm: ExpectedHarm | None = None
     left_out: tuple[str, ...] = ()
     outcome: str = "unchanged"
     cause: str = ""
@@ -218,6 +221,7 @@ class Evaluation:
             hpa=None if intents is None else intents.summary,
             hosts=None if stream_job is None else {"node": stream_job.node, "labels": stream_job.labels},
             disks=self.advice_by_rule["disks"].details() if "disks" in self.advice_by_rule else None,
+            harm=self._estimate_harm(),
             left_out=tuple(self.skipped_rules),
             outcome=self.outcome,
             cause=self.cause,
@@ -243,6 +247,11 @@ class Evaluation:
         yield from self.notes
         if any(_is_required(term) and uses_node_names(term) for term in self.terms):
             yield from named_node_reasons(self.view)
+
+    def _estimate_harm(self) -> ExpectedHarm | None:
+        if "interference" not in self.advice_by_rule:
+            return None
+        return estimate_harm(self.request.identity.function, self.view, self.advice_by_rule.values())
 
     def _rank_nodes(self) -> tuple[RankedNode, ...]:
         if self.combined is None:

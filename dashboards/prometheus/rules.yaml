@@ -16,6 +16,8 @@ groups:
     expr: >-
       sum by (cluster) (max by (cluster, mode) (colocation_decided_pods{followed="yes"}))
       / sum by (cluster) (max by (cluster, mode, followed) (colocation_decided_pods{followed!="unknown"}))
+  - record: colocation:estimated_harm_avoided:ratio
+    expr: max by (cluster, mode) (colocation_estimated_harm_avoided / (colocation_estimated_harm_baseline > 0))
 
 - name: colocation-alerts
   rules:

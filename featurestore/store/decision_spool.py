@@ -35,9 +35,10 @@ from pipeline.file_io import atomic_write
 
 #: Columns of a decision listing, and the join that provides them.
 _DECISION_COLUMNS = """decision, "at", namespace, pod, function, mode, outcome, satisfiable, node, followed,
-    activations, p50_ms, usual_ms, snapshot, cluster"""
+    activations, p50_ms, usual_ms, snapshot, cluster, harm, baseline_harm"""
 _DECISIONS_WITH_OUTCOMES = """decisions LEFT JOIN (
-    SELECT cluster, decision, node, followed, activations, p50_ms, usual_ms FROM decision_outcomes
+    SELECT cluster, decision, node, followed, activations, p50_ms, usual_ms, harm, baseline_harm
+    FROM decision_outcomes
 ) USING (cluster, decision)"""
 
 
@@ -159,7 +160,8 @@ def list_decisions(
     """Return the newest stored decisions that match all the specified filters.
 
     The result has the columns of the ``decisions`` table except the document. If the pod was found, it also has the
-    outcome: node, followed (whether the node was ranked first), activations, p50_ms and usual_ms.
+    outcome: node, followed (whether the node was ranked first), activations, p50_ms, usual_ms, and the model's
+    estimates harm and baseline_harm (see `rules.expected_harm`).
     """
     filters = {
         "cluster": cluster,

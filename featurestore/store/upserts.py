@@ -163,7 +163,7 @@ def _qualify(table: str, columns: str) -> str:
 
 _LATEST_COLUMNS = (
     "namespace, pod, node, phase, cpu_limit_cores, memory_limit_bytes, cpu_request_cores, memory_request_bytes,"
-    " other_requests, anti_affinity, labels"
+    " other_requests, anti_affinity, labels, decision"
 )
 
 # A pod keeps its first known function, even if a later list does not show it. function_from is, in order of

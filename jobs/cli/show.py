@@ -294,7 +294,8 @@ def decisions(
 ) -> None:
     """List the recorded placement decisions, newest first.
 
-    Decisions from the last few seconds may not be stored yet.
+    Decisions from the last few seconds may not be stored yet. "harm" is the model's estimate of the slowdown that the
+    pod suffers and causes on its node, and "baseline_harm" is the mean over the nodes on which it could have run.
     """
     from featurestore.store import decision_spool
     from featurestore.store.database import Store

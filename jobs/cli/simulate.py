@@ -126,10 +126,10 @@ def _render_comparisons(result: "SimulationResult") -> str:
         lines.append("The intervals cover the scheduler's random choices and the variation over time.")
     else:
         lines.append("To see which differences are noise, compare advised with another policy over several seeds.")
-    lines += (
-        f"The mean of {outcome.policy} excludes {outcome.unserved:,} unserved activations."
-        for outcome in result.outcomes
-        if outcome.unserved
-    )
+    for outcome in result.outcomes:
+        if outcome.pending or outcome.delayed:
+            lines.append(f"{outcome.policy} left pods pending, so its latency includes the wait for a pod.")
+        if outcome.unserved:
+            lines.append(f"The mean of {outcome.policy} excludes {outcome.unserved:,} unserved activations.")
     lines.append("This is a simulation. To measure the effect on your cluster, run: colocate trial start")
     return "\n".join(lines)

@@ -1,6 +1,7 @@
 """Metrics about the results of admission decisions. Live counters are in `jobs.metrics.request_counters`."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
@@ -9,10 +10,28 @@ from jobs.metrics.request_counters import DECISION_LABELS, DECISIONS_HELP
 from jobs.runtime.status_files import OutcomeStatus
 
 _OUTCOME_LABELS = ("cluster", "mode", "followed")
+#: The name, the field of `OutcomeStatus` and the description of each harm metric.
+_HARM_METRICS = (
+    (
+        "colocation_estimated_harm_pods",
+        "estimated_pods",
+        "Scheduled pods whose harm (slowdown suffered plus caused) the model estimated at admission",
+    ),
+    (
+        "colocation_estimated_harm_baseline",
+        "baseline_harm",
+        "Model estimate of the harm of these pods on the average node on which each could have run, summed over pods",
+    ),
+    (
+        "colocation_estimated_harm_avoided",
+        "avoided_harm",
+        "Model estimate, not a measurement: the baseline minus the harm on the nodes to which the pods were bound",
+    ),
+)
 
 
-def outcome_metrics(outcomes: Iterable[OutcomeStatus]) -> Iterator[Metric]:
-    """Yield gauges for how many pods ran on a recommended node, and their latency relative to the usual."""
+def outcome_metrics(outcomes: Sequence[OutcomeStatus]) -> Iterator[Metric]:
+    """Yield gauges for the harm that was avoided, the pods on a recommended node, and their relative latency."""
     pods = GaugeMetricFamily(
         "colocation_decided_pods",
         "Scheduled pods with a stored decision, by whether they ran on a top-ranked node",
@@ -29,6 +48,15 @@ def outcome_metrics(outcomes: Iterable[OutcomeStatus]) -> Iterator[Metric]:
         if outcome.latency_ratio is not None:
             latency.add_metric(labels, outcome.latency_ratio)
     yield from (pods, latency)
+    for name, field, description in _HARM_METRICS:
+        totals: dict[tuple[str, str], float] = defaultdict(float)
+        for outcome in outcomes:
+            if outcome.estimated_pods:
+                totals[outcome.cluster, outcome.mode] += getattr(outcome, field)
+        family = GaugeMetricFamily(name, description, labels=("cluster", "mode"))
+        for cluster_and_mode, total in totals.items():
+            family.add_metric(cluster_and_mode, total)
+        yield family
 
 
 def decision_counts(counts: Mapping[tuple[str, str, str], int]) -> Metric:

@@ -73,7 +73,8 @@ class OutcomeStatus(msgspec.Struct, frozen=True):
 
     `followed` tells whether the pods ran on a recommended node: ``yes``, ``no`` or ``unknown``. `pods` counts the
     pods that were scheduled. `latency_ratio` is the median over these pods of their median duration divided by their
-    function's usual duration, or None without data.
+    function's usual duration, or None without data. The model estimated the harm of `estimated_pods` of the pods.
+    `baseline_harm` is their total harm on an average node, and `avoided_harm` is how much less it is on their nodes.
     """
 
     cluster: str
@@ -81,6 +82,9 @@ class OutcomeStatus(msgspec.Struct, frozen=True):
     followed: str
     pods: int
     latency_ratio: float | None
+    estimated_pods: int = 0
+    baseline_harm: float = 0.0
+    avoided_harm: float = 0.0
 
 
 class WriterStatus(msgspec.Struct):

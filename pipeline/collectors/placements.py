@@ -14,6 +14,7 @@ from pipeline.source_interfaces import ListObjects
 
 PATH = "/api/v1/pods"
 FUNCTION_LABELS = ("openwhisk/namespace", "openwhisk/action")
+_MAX_ID_LENGTH = 128
 
 
 def collect(
@@ -79,6 +80,19 @@ def placement_row(
         canonical_json(pod.labels),
         None,
         function or workload_of_pod(pod).key,
+        _read_decision_id(pod),
+    )
+
+
+def _read_decision_id(pod: Pod) -> str | None:
+    """Return the webhook's decision annotation under any prefix, because the prefix may have been changed since."""
+    return next(
+        (
+            value
+            for key, value in pod.annotations.items()
+            if key.endswith("/decision") and len(value) <= _MAX_ID_LENGTH
+        ),
+        None,
     )
 
 

@@ -230,7 +230,7 @@ def test_decisions_match_history_newest_first(demo: Demo, page: Page, tab: Brows
     recent, older = shown[: -len(stored)], shown[-len(stored) :]
     assert [row[1] for row in recent] == ["team/p"] * 3
     assert {tuple(row[:4]) + tuple(row[5:7]) for row in older} == {
-        (local_time(at), f"{namespace}/{name}", function, mode, node, "yes" if followed else "no")
+        (local_time(at), f"{namespace}/{name}", function, mode, node, "0% / 25%" if followed else "40% / 25%")
         for at, namespace, name, function, mode, node, followed in stored
     }
     assert [row[0] for row in shown] == sorted((row[0] for row in shown), reverse=True)

@@ -119,7 +119,10 @@ def _store_decisions(demo: Demo, at: datetime) -> None:
     spool = Spool(demo.directory / "elsewhere")
     for number, (namespace, name, node, function, started) in enumerate(rows):
         ranked = [{"name": node if number % 2 else "another", "score": 9.0}, {"name": "last", "score": 1.0}]
-        document = {"nodes": ranked}
+        document = {
+            "nodes": ranked,
+            "harm": {"baseline": 0.25, "nodes": {} if number % 2 else {node: 0.4}, "sampling_interval": 1},
+        }
         decided = started.astimezone(UTC) - timedelta(seconds=1)
         spool.append(
             [Decision(f"d{number}", decided, CLUSTER, namespace, name, function or "", "prefer", "v", True,

@@ -13,7 +13,12 @@ from featurestore.store import decisions, queries
 from featurestore.store.database import Store
 from featurestore.store.decision_spool import Spool
 from featurestore.store.decisions import Decision
-from tests.support.stores import NOON, minutes, select
+from pipeline.collectors.kubernetes_helpers import rows_to_table
+from pipeline.collectors.placements import placement_row
+from pipeline.function_names import FunctionIndex
+from pipeline.objects import pod_from_mapping
+from pipeline.schemas import PLACEMENTS
+from tests.support.stores import NOON, minutes, put, select
 
 NODES = [{"name": "n1", "score": 90.0}, {"name": "n2", "score": 90.0}, {"name": "n3", "score": 80.0}]
 
@@ -23,12 +28,14 @@ def store(tmp_path: Path) -> Store:
     return Store(tmp_path / "s.duckdb")
 
 
-def decide(store: Store, tmp_path: Path, *specs: tuple[str, str, float], nodes: Any = NODES) -> None:
+def decide(
+    store: Store, tmp_path: Path, *specs: tuple[str, str, float], nodes: Any = NODES, harm: Any = None
+) -> None:
     """Store decisions, each specified as (ID, pod name, minutes after noon)."""
     spool = Spool(tmp_path / "spool")
     spool.append(
         Decision(name, NOON + minutes(at), "east", "apps", pod, "guest/hello", "prefer", "v1", True, "patched",
-                 {"nodes": nodes})
+                 {"nodes": nodes, "harm": harm})
         for name, pod, at in specs
     )  # fmt: skip
     spool.close()
@@ -170,3 +177,56 @@ def test_outcomes_expire_with_decisions(store: Store, tmp_path: Path) -> None:
     deleted = store.write(lambda con: queries.apply_retention(con, NOON + timedelta(days=1, minutes=30), retention))
     assert (deleted["decisions"], deleted["decision_outcomes"]) == (1, 1)
     assert outcomes(store, "decision") == [("d2",)]
+
+
+def collect_pods(store: Store, *pods: tuple[str, str, float, str]) -> None:
+    """Store pods through the collector, each specified as (name, node, minutes after noon, decision ID or "")."""
+    items = [
+        {
+            "metadata": {"name": name, "uid": name, "namespace": "apps",
+                         "annotations": {"colocation.internal/decision": decision} if decision else {}},
+            "spec": {"nodeName": node},
+            "status": {"phase": "Running", "startTime": (NOON + minutes(at)).isoformat()},
+        }
+        for name, node, at, decision in pods
+    ]  # fmt: skip
+    rows = [placement_row(pod_from_mapping(item), NOON + minutes(60), ("", ""), FunctionIndex()) for item in items]
+    put(store, "placements", *rows_to_table(PLACEMENTS, rows).to_pylist(), complete=False)
+
+
+def test_annotation_identifies_the_decision(store: Store, tmp_path: Path) -> None:
+    # d3 is a reinvocation for the pod of d2. The pod of d1 was pending for ten minutes.
+    decide(store, tmp_path, ("d1", "web-5d-", 0), ("d2", "web-5d-", 1), ("d3", "web-5d-", 1.01), ("d4", "web-5d-", 9))
+    collect_pods(store, ("web-5d-aaaaa", "n1", 10, "d1"), ("web-5d-bbbbb", "n2", 1.02, "d2"))
+    assert update(store) == 2
+    assert outcomes(store, "decision", "uid") == [("d1", "web-5d-aaaaa"), ("d2", "web-5d-bbbbb")]
+
+
+def test_unpatched_pods_are_matched_by_prefix_and_time(store: Store, tmp_path: Path) -> None:
+    long = "x" * 60 + "-"
+    # The pod of d1 was never created. d2 and d3 are a burst, whose second pod starts after the first update.
+    decide(store, tmp_path, ("d1", "web-", 5), ("d2", "web-", 20), ("d3", "web-", 20.001), ("d4", long, 20))
+    pods = [("web-older", "n1", 0, ""), ("web-5d-other", "n1", 21, ""), ("web-aaaaa", "n1", 20, "")]
+    collect_pods(store, *pods, (long[:58] + "aaaaa", "n1", 20, ""))
+    assert update(store) == 2
+    collect_pods(store, ("web-bbbbb", "n2", 25, ""))
+    assert update(store) == 3
+    assert outcomes(store, "decision", "uid") == [
+        ("d2", "web-aaaaa"),
+        ("d3", "web-bbbbb"),
+        ("d4", long[:58] + "aaaaa"),
+    ]
+
+
+def test_avoided_harm_is_the_baseline_minus_the_harm_on_the_bound_node(store: Store, tmp_path: Path) -> None:
+    complete = {"baseline": 0.25, "nodes": {"n.1": 0.75}, "sampling_interval": 1}
+    sampled = {"baseline": 0.5, "nodes": {"n.1": 0.125}, "sampling_interval": 4}
+    decide(store, tmp_path, ("d1", "p1", 0), ("d2", "p2", 0), nodes=[], harm=complete)
+    decide(store, tmp_path, ("d3", "p3", 0), ("d4", "p4", 0), nodes=[], harm=sampled)
+    decide(store, tmp_path, ("d5", "p5", 0), nodes=[])
+    collect_pods(store, *((f"p{number}", "n.1" if number % 2 else "n2", 1, "") for number in range(1, 6)))
+    assert update(store) == 5
+    assert outcomes(store, "harm") == [(0.75,), (0.0,), (0.125,), (None,), (None,)]
+    [summary] = store.read(decisions.summarize_outcomes).to_pylist()
+    assert (summary["pods"], summary["estimated_pods"]) == (5, 1 + 1 + 4)
+    assert (summary["baseline_harm"], summary["avoided_harm"]) == (0.25 + 0.25 + 4 * 0.5, -0.5 + 0.25 + 4 * 0.375)

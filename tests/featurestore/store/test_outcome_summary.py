@@ -28,12 +28,13 @@ def test_summary_groups_by_mode_and_compliance(tmp_path: Path) -> None:
                 [str(number), AT, mode],
             )
             con.execute(  # type: ignore[attr-defined]
-                "INSERT INTO decision_outcomes VALUES ('c1', ?, ?, 'u', 'n1', ?, NULL, ?, 5, ?, ?, ?)",
+                "INSERT INTO decision_outcomes"
+                " VALUES ('c1', ?, ?, 'u', 'n1', ?, NULL, ?, 5, ?, ?, ?, NULL, NULL, NULL)",
                 [str(number), AT, AT, was_followed, p50, usual, AT],
             )
 
     store.write(fill)
-    summary = store.read(decisions.summarize_outcomes).to_pylist()
+    summary = store.read(decisions.summarize_outcomes).select(range(5)).to_pylist()
     assert summary == [
         {"cluster": "c1", "mode": "observe", "followed": "unknown", "pods": 1, "latency_ratio": None},
         {"cluster": "c1", "mode": "prefer", "followed": "no", "pods": 1, "latency_ratio": 1.5},

@@ -207,8 +207,8 @@ FROM_HISTORY = {
                  "Collected rows", "Failing now", "Failed or partial collections", "Attribution methods"},
     "interference": {panel["title"] for panel in panels(DOCUMENTS["interference"])},
     "functions": {panel["title"] for panel in panels(DOCUMENTS["functions"])},
-    "recommendations": {"Decisions", "Followed", "Relative duration", "Pods by compliance", "By mode",
-                        "By mode and outcome", "Duration by compliance"},
+    "recommendations": {"Decisions", "Harm avoided (estimate)", "Harm per pod (estimate)", "By mode",
+                        "By mode and outcome", "Estimated harm avoided", "Estimated harm per pod"},
     "regions": {"Drain time", "Time since last drain", "Last completed drain"},
 }  # fmt: skip
 

@@ -47,7 +47,8 @@ def _fill(con: object) -> None:
         )
     for number, followed in ((1, True), (11, False), (31, False)):
         execute(
-            "INSERT INTO decision_outcomes VALUES ('c1', ?, ?, 'u', 'n1', ?, NULL, ?, 5, 80, 100, ?)",
+            "INSERT INTO decision_outcomes"
+            " VALUES ('c1', ?, ?, 'u', 'n1', ?, NULL, ?, 5, 80, 100, ?, NULL, NULL, NULL)",
             [str(number), minute(number), minute(number), followed, minute(number)],
         )
     for number, outcome, rows in ((2, "ok", 100), (22, "failed", 0), (42, "ok", 50)):

@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { byId, h, latestOnly, reconcile, setText } from "./dom.js";
-import { count, milliseconds, sentence, time } from "./format.js";
+import { NONE, count, milliseconds, percent, sentence, time } from "./format.js";
 
 const LIMIT = 200;
 const INITIAL_ROWS = 20;
@@ -13,10 +13,10 @@ const documents = new Map();
 let visibleRows = INITIAL_ROWS;
 let fetched = { total: 0, items: [] };
 
-const FOLLOWED = new Map([
-  [true, "yes"],
-  [false, "no"],
-]);
+/** Format the model's estimate of the pod's harm on its node, and on an average node on which it could have run. */
+function harm(item) {
+  return Number.isFinite(item.harm) ? `${percent(item.harm)} / ${percent(item.baseline_harm)}` : NONE;
+}
 
 function reasons(document) {
   const entries = document?.reasons ?? [];
@@ -101,7 +101,7 @@ function rows(item) {
       h("td", {}, item.mode),
       h("td", {}, outcome),
       h("td", {}, item.node ?? "–"),
-      h("td", {}, FOLLOWED.get(item.followed) ?? "–"),
+      h("td", { class: "number" }, harm(item)),
       h("td", { class: "number" }, milliseconds(item.p50_ms)),
       h("td", { class: "number" }, milliseconds(item.usual_ms)),
       h("td", {}, toggle),
