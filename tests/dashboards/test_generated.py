@@ -23,7 +23,7 @@ REQUIRED_METRICS = {
                      "model_stated_probability_ratio"},
     "workloads": {"workloads", "workload_class_info", "workload_own_slowdown_ratio"},
     "functions": {"function_class_info", "function_cpu_used_cores", "function_latency_seconds"},
-    "recommendations": {"decisions_total", "decided_pods", "decided_latency_ratio",
+    "recommendations": {"decisions_total", "estimated_harm_avoided", "estimated_harm_baseline",
                         "webhook_duration_seconds_bucket", "webhook_errors_total", "webhook_rejected_total"},
     "trial": {"trial_info", "trial_halted", "trial_gain_ratio", "trial_gain_low_ratio", "trial_gain_high_ratio",
               "trial_pods", "trial_time_to_verdict_seconds", "trial_nodes_used", "trial_time_to_schedule_seconds"},

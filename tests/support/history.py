@@ -207,6 +207,7 @@ def ingest_history(store, simulated, cluster="c1"):
         simulated.placements.drop_columns(["last_seen"])
         .append_column("at", simulated.placements["ended"])
         .append_column("named", pa.array([True] * n))
+        .append_column("decision", pa.nulls(n, pa.string()))
     )
     nodes = simulated.nodes.drop_columns(["valid_to"]).rename_columns({"valid_from": "at"})
     usage = simulated.usage.append_column("scope", pa.array(["pod"] * simulated.usage.num_rows))
