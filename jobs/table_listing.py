@@ -129,9 +129,9 @@ DECISION_SCHEMA = pa.schema(
         pa.field("p50_ms", pa.float64()),
         pa.field("usual_ms", pa.float64()),
         pa.field("snapshot", pa.string()),
-        pa.field("cluster", pa.string()),
         pa.field("harm", pa.float64()),
         pa.field("baseline_harm", pa.float64()),
+        pa.field("cluster", pa.string()),
     ]
 )
 

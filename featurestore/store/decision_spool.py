@@ -35,7 +35,7 @@ from pipeline.file_io import atomic_write
 
 #: Columns of a decision listing, and the join that provides them.
 _DECISION_COLUMNS = """decision, "at", namespace, pod, function, mode, outcome, satisfiable, node, followed,
-    activations, p50_ms, usual_ms, snapshot, cluster, harm, baseline_harm"""
+    activations, p50_ms, usual_ms, snapshot, harm, baseline_harm, cluster"""
 _DECISIONS_WITH_OUTCOMES = """decisions LEFT JOIN (
     SELECT cluster, decision, node, followed, activations, p50_ms, usual_ms, harm, baseline_harm
     FROM decision_outcomes
