@@ -19,7 +19,7 @@ from dashboards.panels import (
 _SCOPE = 'cluster=~"$cluster", namespace=~"$namespace"'
 _COMPARISON = """\
 A trial compares **advised pods against held-out pods**, which get no learned advice. The gain is how much lower the \
-latency of advised pods is. There is a verdict once its interval excludes zero.
+latency of advised pods is. Only the verdict `faster` proves a gain.
 
 In a **hold-out**, both arms compete for the same nodes, so the gain does not show that the cluster as a whole is \
 faster. Only a **switchback**, which compares whole periods, can show that. The namespace `_all` is the whole cluster.
@@ -81,7 +81,7 @@ def trial() -> Dashboard:
     gain = (
         _current_value(
             "Gain",
-            "An estimate, which is proven only if the lower bound is above zero.",
+            "An estimate, which is proven only if the verdict is `faster`.",
             Query(_gauge("gain_ratio")),
             unit="percentunit",
         ),
@@ -158,7 +158,7 @@ def trial() -> Dashboard:
         ),
         interval_panel(
             "Pending, advised minus held-out share",
-            "The guardrail halts the trial if this interval lies above zero.",
+            "Above zero, advised pods stay Pending more often. The guardrail's own test may react earlier.",
             *_interval("pending_excess"),
         ),
     )

@@ -154,7 +154,7 @@ def _decide(trial: Trial, measurements: Measurements, gain: Interval | None) -> 
     is_missing = np.isnan(scores.values)
     basis = f"the scores of {np.count_nonzero(~is_missing):,} {units}"
     if gain.high < 0:
-        return "slower", f"The whole interval is below zero, based on {basis}."
+        return "slower", f"Advised {units} were slower: the whole interval is below zero, based on {basis}."
     if gain.low <= 0:
         return "none", f"The interval still includes zero, based on {basis}."
     if shows_excess(is_event, pending.advised, pending.holdout_share, _ATTRITION_LEVEL):

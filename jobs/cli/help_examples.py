@@ -56,7 +56,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "trial start --namespace shop --holdout 30%",
         "trial start --design switchback --period 6h -o json",
     ),
-    "trial status": ("trial status", "trial status --namespace shop -o json"),
+    "trial status": ("trial status", "trial status --html trial.html", "trial status --namespace shop -o json"),
     "trial stop": ("trial stop", "trial stop --namespace shop"),
     "trial reset": ("trial reset", "trial reset --cluster edge --namespace shop"),
     "export openmetrics": (

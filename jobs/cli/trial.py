@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from enum import StrEnum
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -11,6 +12,7 @@ from jobs.cli.common import (
     Output,
     read_settings,
     read_snapshot,
+    report,
     select_cluster,
     utc_now,
     validate_cluster_option,
@@ -99,6 +101,10 @@ def status(
     namespace: Annotated[
         str | None, typer.Option("--namespace", "-n", help="only the trials that cover this namespace")
     ] = None,
+    html: Annotated[
+        Path | None,
+        typer.Option("--html", metavar="FILE", help="write a self-contained report with plots; - prints only that"),
+    ] = None,
     output: Output = Format.table,
 ) -> None:
     """Analyse the trials and show their results.
@@ -107,6 +113,8 @@ def status(
     """
     from featurestore.store.control_store import ControlStore
     from jobs.report.trial import format_trial_status
+    from jobs.report.trial_html import render_trial_report
+    from jobs.report.trial_wording import NO_TRIALS, sort_statuses
     from jobs.trial.trial_store import list_statuses
 
     settings = read_settings(context)
@@ -117,13 +125,18 @@ def status(
         for entry in list_statuses(ControlStore(settings.store.control, settings.store.deadline))
         if cluster in ("", entry.trial.cluster) and (not namespace or entry.trial.namespace in ("", namespace))
     ]
-    if output is Format.csv:
+    prints_html = html == Path("-")
+    if html is not None and not prints_html:
+        _write_report(render_trial_report(statuses, utc_now()), html)
+    if prints_html:
+        typer.echo(render_trial_report(statuses, utc_now()), nl=False)
+    elif output is Format.csv:
         typer.echo(_render_csv(statuses), nl=False)
     elif output is not Format.table:
         typer.echo(render_document(statuses, output), nl=False)
     else:
-        sections = [format_trial_status(entry, utc_now()).rstrip("\n") for entry in statuses]
-        typer.echo("\n\n".join(sections) or "There is no trial. Run colocate trial start to begin one.")
+        sections = [format_trial_status(entry, utc_now()) for entry in sort_statuses(statuses)]
+        typer.echo("\n\n".join(sections) or wrap_text(NO_TRIALS))
 
 
 def stop(
@@ -181,6 +194,14 @@ def _select_scope(
         return "", namespace
     snapshot = read_snapshot(settings) if settings.store.snapshot.exists() else empty_snapshot(utc_now())
     return select_cluster(cluster, settings, snapshot), namespace
+
+
+def _write_report(document: str, path: Path) -> None:
+    from jobs.scan import output_files
+
+    output_files.check_destinations(path, None)
+    output_files.write_html(document, path)
+    report(f"Wrote the report to {path}.")
 
 
 def _print_change(result: "TrialStatus", output: Format, message: str) -> None:

@@ -30,8 +30,8 @@ _TRIAL_GAUGES: Final = (
 _INFO_GAUGE: Final = (
     "info",
     "colocation_trial_info",
-    "Always 1. Without a verdict, the reason is not_analysed, no_pods, no_pods_measured, too_few_samples or"
-    " inconclusive",
+    "Always 1. Without a verdict, the reason is not_analysed, no_pods, no_pods_measured, too_few_samples,"
+    " arms_not_comparable or inconclusive",
 )
 _ARM_GAUGES: Final = (
     ("enrolled", "colocation_trial_pods", "Pods that were enrolled in the arm"),
@@ -127,4 +127,7 @@ def _classify_reason(result: TrialResult | None) -> str:
         return "no_pods"
     if not result.advised.scored + result.held_out.scored:
         return "no_pods_measured"
-    return "too_few_samples" if result.gain is None else "inconclusive"
+    if result.gain is None:
+        return "too_few_samples"
+    # The analysis withholds a verdict that the interval supports if advised pods lack measurements more often.
+    return "arms_not_comparable" if result.gain.low > 0 else "inconclusive"

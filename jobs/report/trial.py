@@ -8,6 +8,7 @@ from jobs.report import trial_wording
 from jobs.report.trial_wording import TextTable
 from jobs.runtime.json_conversion import escape_unprintable
 from jobs.runtime.text_wrapping import wrap_text
+from jobs.trial.lifecycle import format_reset_command
 
 
 def format_trial_status(status: TrialStatus, now: datetime) -> str:
@@ -23,11 +24,11 @@ def format_trial_status(status: TrialStatus, now: datetime) -> str:
 def _paragraphs(status: TrialStatus, now: datetime) -> Iterator[list[str]]:
     trial, result = status.trial, status.result
     yield [
-        wrap_text(f"Trial in {trial_wording.describe_scope(trial)}"),
+        wrap_text(trial_wording.format_title(trial)),
         wrap_text(trial_wording.describe_setup(trial)),
     ]
     if trial.state == "halted":
-        command = escape_unprintable(trial_wording.format_reset_command(trial))
+        command = escape_unprintable(format_reset_command(trial))
         yield [wrap_text(trial_wording.describe_halt(trial), "HALTED  "), f"        {command}"]
     yield [
         wrap_text(text)

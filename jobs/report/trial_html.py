@@ -10,6 +10,7 @@ from jobs.report.html import build_table, render_document
 from jobs.report.markup import element, to_html
 from jobs.report.plots import render_gain_plot
 from jobs.report.trial_wording import TextTable
+from jobs.trial.lifecycle import format_reset_command
 
 
 def render_trial_report(statuses: Iterable[TrialStatus], now: datetime) -> str:
@@ -32,10 +33,10 @@ def _trials(statuses: Iterable[TrialStatus], now: datetime, level: int) -> Eleme
 
 def _card(status: TrialStatus, now: datetime, level: int) -> Iterator[Element]:
     trial, result = status.trial, status.result
-    yield element(f"h{level}", "", f"Trial in {trial_wording.describe_scope(trial)}")
+    yield element(f"h{level}", "", trial_wording.format_title(trial))
     yield element("p", "quiet", trial_wording.describe_setup(trial))
     if trial.state == "halted":
-        command = element("code", "", trial_wording.format_reset_command(trial))
+        command = element("code", "", format_reset_command(trial))
         yield element("p", "halt", element("strong", "", "Halted. "), trial_wording.describe_halt(trial), command)
     yield element("p", f"verdict {result.verdict if result else 'none'}", trial_wording.describe_verdict(status))
     yield element("p", "", trial_wording.describe_reason(status))
@@ -56,6 +57,6 @@ def _table(table: TextTable, trial: Trial, level: int) -> Element:
         "div",
         "",
         element(f"h{level}", "", table.title),
-        build_table(f"{table.title} in {trial_wording.describe_scope(trial)}", headers, table.rows),
+        build_table(f"{trial_wording.format_title(trial)}: {table.title}", headers, table.rows),
         element("p", "quiet", table.note) if table.note else None,
     )

@@ -4,17 +4,17 @@ A hold-out compares pods that compete for the same nodes, so its sentences speak
 Only a switchback is described as a change of the whole cluster or namespace.
 """
 
-import shlex
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
 from featurestore.trial_records import ArmSummary, Interval, Trial, TrialResult, TrialStatus
 from jobs.report.wording import capitalize, count_noun, format_duration
+from jobs.trial.lifecycle import describe_scope
 from pipeline.timestamp_format import format_minute
 
 NO_TRIALS: Final = (
-    "No trial has been started. A trial withholds the learned advice from a random share of new pods, and measures"
+    "There is no trial. A trial withholds the learned advice from a random share of new pods, and measures"
     " whether the other pods are faster. Start one with: colocate trial start"
 )
 
@@ -42,10 +42,9 @@ def sort_statuses(statuses: Iterable[TrialStatus]) -> list[TrialStatus]:
     )
 
 
-def describe_scope(trial: Trial) -> str:
-    """Name the cluster or namespace whose pods a trial enrols."""
-    cluster = f"cluster {trial.cluster}" if trial.cluster else "the cluster"
-    return f"namespace {trial.namespace} of {cluster}" if trial.namespace else cluster
+def format_title(trial: Trial) -> str:
+    """Name a trial after the cluster or namespace whose pods it enrols."""
+    return f"Trial in {describe_scope(trial.cluster, trial.namespace)}"
 
 
 def describe_setup(trial: Trial) -> str:
@@ -62,16 +61,9 @@ def describe_setup(trial: Trial) -> str:
 def describe_halt(trial: Trial) -> str:
     """Say that the guardrail halted a trial, why, and what that means for new pods."""
     return (
-        f"The guardrail returned {describe_scope(trial)} to observe mode. {_as_sentence(trial.halt_reason)}"
-        " New pods there get no learned advice until you reset the trial:"
-    ).replace("  ", " ")
-
-
-def format_reset_command(trial: Trial) -> str:
-    """Return the shell command that lifts the halt of a trial."""
-    cluster = ["--cluster", trial.cluster] if trial.cluster else []
-    namespace = ["--namespace", trial.namespace] if trial.namespace else []
-    return shlex.join(["colocate", "trial", "reset", *cluster, *namespace])
+        f"The guardrail returned {describe_scope(trial.cluster, trial.namespace)} to observe mode."
+        f" {_as_sentence(trial.halt_reason)} New pods there get no learned advice until you reset the trial:"
+    )
 
 
 def describe_verdict(status: TrialStatus) -> str:
@@ -124,8 +116,8 @@ def list_facts(status: TrialStatus, now: datetime) -> Iterator[tuple[str, str]]:
         if result.pending_excess is not None:
             excess = _format_estimate(result.pending_excess, "points")
             yield "Pending", f"{excess}, advised minus held-out share"
-        if causes := [f"{cause.replace('_', ' ')}: {count:,}" for cause, count in result.unscored.items() if count]:
-            yield "Pods not measured", "; ".join(causes)
+        if causes := [f"{count:,} ({cause})" for cause, count in result.unscored.items()]:
+            yield "Pods not measured", ", ".join(causes)
         age = now - result.at
         is_stale = trial.state == "running" and age > _STALE_AFTER
         warning = f" ({format_duration(age.total_seconds())} ago; run colocate doctor to check the collection)"

@@ -41,8 +41,13 @@ def check_destinations(report: Path | None, patches: Path | None) -> None:
 
 
 def write_report(result: ScanResult, path: Path) -> None:
-    """Write the HTML report atomically. Raises `BadInput` if that fails."""
-    _write(Path(os.path.realpath(path)), render_report(result.findings, result.plots, result.source))
+    """Write the HTML report of a scan atomically. Raises `BadInput` if that fails."""
+    write_html(render_report(result.findings, result.plots, result.source), path)
+
+
+def write_html(document: str, path: Path) -> None:
+    """Write a document atomically, following symbolic links. Raises `BadInput` if that fails."""
+    _write(Path(os.path.realpath(path)), document)
 
 
 def write_patches(result: ScanResult, directory: Path) -> WrittenPatches:

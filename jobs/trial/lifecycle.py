@@ -2,6 +2,7 @@
 
 import re
 import secrets
+import shlex
 import sqlite3
 import uuid
 from dataclasses import dataclass
@@ -64,12 +65,17 @@ def describe_scope(cluster: str, namespace: str) -> str:
 
 def describe_halt(trial: Trial) -> str:
     """Say in one line that the guardrail has switched off learned terms, why, and how to switch them on again."""
-    namespace = f" --namespace {trial.namespace}" if trial.namespace else ""
     return (
         f"a trial switched off learned terms in {describe_scope(trial.cluster, trial.namespace)}: "
         f"{trial.halt_reason.removesuffix('.')}; "
-        f"to switch them on again, run colocate trial reset --cluster {trial.cluster}{namespace}"
+        f"to switch them on again, run {format_reset_command(trial)}"
     )
+
+
+def format_reset_command(trial: Trial) -> str:
+    """Return the shell command that lifts the halt of a trial."""
+    namespace = ["--namespace", trial.namespace] if trial.namespace else []
+    return shlex.join(["colocate", "trial", "reset", "--cluster", trial.cluster, *namespace])
 
 
 def validate_namespace(namespace: str | None) -> str:

@@ -30,7 +30,7 @@ def sample_result(gain: float = 0.1, /, **changes: Any) -> TrialResult:
         advised=ArmSummary(enrolled=208, scored=200, pending=2, median_time_to_schedule_s=1.5, nodes_used=19),
         held_out=ArmSummary(enrolled=52, scored=50, median_time_to_schedule_s=0.0, nodes_used=12),
         seconds_to_verdict=3 * 86_400,
-        unscored={"no_latency_signal": 10},
+        unscored={"no latency signal": 10},
     )
     return replace(result, **changes)
 

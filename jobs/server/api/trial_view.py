@@ -10,8 +10,9 @@ from featurestore.snapshot import Snapshot
 from featurestore.trial_records import TrialStatus
 from jobs.config.client_factories import require_known_cluster
 from jobs.report.trial_html import render_trial_fragment
-from jobs.report.trial_wording import describe_halt, format_reset_command
+from jobs.report.trial_wording import describe_halt
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
+from jobs.trial.lifecycle import format_reset_command
 from pipeline.errors import CorruptFileError, SourceError
 
 

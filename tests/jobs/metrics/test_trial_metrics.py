@@ -48,6 +48,10 @@ def test_unknown_gain_has_a_reason_and_no_sample(result: TrialResult | None, rea
     assert not [name for name in samples if "gain" in name]
 
 
+def test_withheld_verdict_is_not_reported_as_inconclusive() -> None:
+    assert "info _all running none arms_not_comparable" in read_samples(sample_status(sample_result(verdict="none")))
+
+
 def test_limit_does_not_drop_a_halted_trial() -> None:
     samples = read_samples(*(sample_status(None, namespace=f"n{number}") for number in range(300)), halted_status())
     assert sum(name.startswith("halted") for name in samples) == MAX_TRIALS

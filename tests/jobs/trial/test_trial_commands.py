@@ -96,6 +96,17 @@ def test_bad_input_is_one_line_and_changes_nothing(colocate: Colocate, command: 
     assert list_trials(control_store()) == []
 
 
+@pytest.mark.slow
+def test_status_writes_a_report(colocate: Colocate, capsys: pytest.CaptureFixture[str]) -> None:
+    colocate("trial start --namespace shop")
+    assert "--html" in colocate("trial status --html missing/trial.html")
+    assert len(colocate("trial status --html trial.html")) == 1
+    assert main(["trial", "status", "--html", "-"]) == 0
+    for document in (Path("trial.html").read_text(), capsys.readouterr().out):
+        assert document.startswith("<!doctype html>") and document.endswith("</html>\n")
+        assert "namespace shop of cluster c1" in document
+
+
 def test_replica_shows_the_writers_trials_and_rejects_changes(colocate: Colocate) -> None:
     started = colocate("trial start")
     restore_control_store(ControlStore(Path("copy.sqlite")), dump_control_store(control_store()))
