@@ -34,6 +34,7 @@ BENCHMARKS = {
     "simulated_placement": "placement.policies",
     "binding": "placement.binding",
     "trial": "trial.verdicts",
+    "closed_loop": "placement.closed_loop",
     "regions": "regions.soak",
 }
 DEFAULT = ("demo", "ingestion")
