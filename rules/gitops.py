@@ -7,7 +7,7 @@ from typing import Any, Final
 from pipeline.objects.workloads import Workload
 from pipeline.records import POD_TEMPLATE_PATHS
 from rules.affinity.merge import collect_additions, merge_into_pod
-from rules.affinity.pod_terms import anti_affinity_terms, explain_missing_selector, harm_to_weight, workload_term
+from rules.affinity.pod_terms import anti_affinity_terms, explain_missing_selector, harms_to_weights, workload_term
 from rules.affinity.replica_spreading import default_spreading, spreading_terms, static_weights
 from rules.framework.advice import Json, PodTerm
 from rules.recommend import Evaluation
@@ -67,8 +67,9 @@ def build_workload_patch(
         return WorkloadPatch(None, notes=(_explain_unsupported(victim, workload),))
     terms: list[PodTerm] = []
     avoided, notes = [], []
-    for aggressor, slowdown in sorted(slowdowns.items(), key=lambda item: (-item[1], item[0])):
-        weight = harm_to_weight(slowdown)
+    weights = harms_to_weights(slowdowns)
+    for aggressor in sorted(slowdowns, key=lambda name: (-slowdowns[name], name)):
+        weight = weights[aggressor]
         if aggressor in functions:
             terms += anti_affinity_terms(
                 [aggressor], policy, weight=weight, all_namespaces=True, function_exists=functions.__contains__

@@ -17,7 +17,8 @@ import numpy.typing as npt
 from rules.affinity.json_patch import json_patch, pointer_to
 from rules.affinity.merge import collect_additions, merge_into_pod
 from rules.affinity.node_terms import is_implied, limit_required_terms, name_best_nodes, uses_node_names
-from rules.affinity.ranking_terms import encode_ranking
+from rules.affinity.patch_agreement import Agreement, reconcile, sum_pod_weights
+from rules.affinity.ranking_terms import Ranking, encode_ranking
 from rules.affinity.recommendation_warnings import (
     general_reasons,
     named_node_reasons,
@@ -25,6 +26,7 @@ from rules.affinity.recommendation_warnings import (
     uses_karpenter,
 )
 from rules.affinity.replica_spreading import (
+    Spreading,
     current_weights,
     default_spreading,
     find_spreading,
@@ -47,7 +49,7 @@ from rules.framework.advice import (
 )
 from rules.framework.request import Request
 from rules.framework.result_combination import Combined, SparseScores, combine, combine_shared
-from rules.framework.score_scaling import PERCENT, to_display_score
+from rules.framework.score_scaling import PERCENT, Criterion, find_deciding_criterion, to_display_score
 from rules.hosts.pod_rules import PodRules
 from rules.hpa.plugin import IntentInput
 from rules.plugins.no_history import NAME as NO_HISTORY_RULE
@@ -66,6 +68,12 @@ _SHARED_RULES: Final = ("usable", "capacity", "own", "least_loaded", "most_free"
 
 #: Pods that are skipped for these reasons still lose the labels of a trial that did not enrol them.
 _SKIPPED_BUT_CLEANED: Final = ("daemonset", "pinned", "prewarm")
+
+#: Why a node ranks below another one, by the criterion that decides between them.
+_RANK_CAUSES: Final[Mapping[Criterion | None, str]] = {
+    "interference": "its expected slowdown, from interference and the node type, counts first",
+    "preferences": "the workflow's preferences count first",
+}
 
 _PLAIN_JSON_DECODER: Final = msgspec.json.Decoder(tuple[dict[str, Any], tuple[dict[str, Any], ...]])
 _NO_NODES: Final = np.zeros(0, dtype=np.intp)
@@ -147,6 +155,7 @@ class Evaluation:
         skipped_rules: The cause for each rule that was skipped.
         terms: The terms that the patch adds.
         notes: Explanations of the choice of terms.
+        n_demoted: Number of nodes after the first one that rank below it only because the patch prefers it.
     """
 
     decision: str
@@ -166,6 +175,7 @@ class Evaluation:
     skipped_rules: Mapping[str, SkipCause] = field(default_factory=dict)
     terms: tuple[ResolvedTerm, ...] = ()
     notes: tuple[Reason, ...] = ()
+    n_demoted: int = 0
 
     @property
     def mode(self) -> Mode:
@@ -241,9 +251,11 @@ class Evaluation:
         yield from general_reasons(self.request, self.view, self.combined, self.stale)
         yield from self.request.trial.reasons()
         yield from skipped_rule_reasons(self.skipped_rules)
+        listed = self.combined.ranked(self.policy.max_ranked_nodes)
         for advice in self.advice_by_rule.values():
             if not self.requirements_unmet or RULES[advice.rule].category != "learned":
                 yield from advice.reasons()
+                yield from advice.comparisons(listed, partial(self._explain_rank, self.combined))
         yield from self.notes
         if any(_is_required(term) and uses_node_names(term) for term in self.terms):
             yield from named_node_reasons(self.view)
@@ -252,6 +264,13 @@ class Evaluation:
         if "interference" not in self.advice_by_rule:
             return None
         return estimate_harm(self.request.identity.function, self.view, self.advice_by_rule.values())
+
+    def _explain_rank(self, combined: Combined, position: int) -> str:
+        """Return why the node at a position in the ranking is not the first."""
+        if position <= self.n_demoted:
+            return f"the patch's terms make the scheduler prefer {self.view.nodes.names[combined.order[0]]}"
+        criterion = find_deciding_criterion(combined.sorted_scores[0], combined.sorted_scores[position])
+        return _RANK_CAUSES.get(criterion, "the other criteria count for more")
 
     def _rank_nodes(self) -> tuple[RankedNode, ...]:
         if self.combined is None:
@@ -264,6 +283,8 @@ class Evaluation:
                 for sentences, value, note in zip(reasons, metric.values.tolist(), notes, strict=True):
                     if not math.isnan(value):
                         sentences.append(f"{metric.describe(value)}{note}")
+        for position, sentences in enumerate(reasons[1 : self.n_demoted + 1], start=1):
+            sentences.append(f"score lowered, because {self._explain_rank(self.combined, position)}")
         scores = to_display_score(self.combined.sorted_scores[: len(best)]).tolist()
         return tuple(
             RankedNode(self.view.nodes.names[node], score, tuple(sentences))
@@ -329,13 +350,14 @@ def evaluate(
         patch=patch,
         satisfiable=results.satisfiable,
         advice_by_rule=results.advice_by_rule,
-        combined=results.combined,
+        combined=plan.agreement.combined,
         stale=stale,
         requirements_unmet=results.requirements_unmet,
-        top_nodes=plan.top_nodes,
+        top_nodes=plan.agreement.ranking.top,
         skipped_rules=results.skipped,
         terms=plan.terms,
-        notes=(*results.notes, *plan.notes),
+        notes=(*results.notes, *plan.notes, *plan.agreement.notes),
+        n_demoted=plan.agreement.n_demoted,
     )
 
 
@@ -360,10 +382,10 @@ class _RuleOutcome:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _TermPlan:
-    """The terms to add to a pod, the nodes on which it is then expected, and explanations."""
+    """The terms to add to a pod, the ranking that agrees with them, and explanations."""
 
     terms: tuple[ResolvedTerm, ...]
-    top_nodes: npt.NDArray[np.intp]
+    agreement: Agreement
     notes: tuple[Reason, ...] = ()
 
 
@@ -448,49 +470,83 @@ def _plan_terms(request: Request, outcome: _RuleOutcome, view: View, policy: Pol
         if not stale or _is_required(term)
     ]
     terms = tuple(_resolve_terms(proposed, request, outcome, view, policy))
-    steering = _TermPlan((), _NO_NODES)
-    if outcome.satisfiable and not stale:
-        steering = _steer(request, outcome, terms, view, policy)
-    if request.trial.withholds_learned_terms:
-        steering = replace(steering, top_nodes=_NO_NODES)  # Nothing draws the pod to the best nodes.
-    terms += steering.terms
     if uses_karpenter(view.nodes):  # Before version 1.5, it adds no node for a pod that merely prefers a node name.
         terms = tuple(term for term in terms if _is_required(term) or not uses_node_names(term))
-    return replace(steering, terms=terms)
+    unsteered = Agreement(outcome.combined, Ranking((), _NO_NODES))
+    if stale or not outcome.satisfiable:
+        return _TermPlan(terms, unsteered)
+
+    spreadings = _find_spreadings(request, view, policy)
+    spreading = _spread_replicas(spreadings, request, outcome, terms, view)
+    message = "anti-affinity among the replicas keeps them spread, even if some must run on a less suitable node"
+    terms, notes = (*terms, *spreading), (Reason("spreading", message),) if spreading else ()
+    if request.trial.withholds_learned_terms or not outcome.combined.order.size:
+        return _TermPlan(terms, unsteered, notes)
+    # All replicas would get the same preference for the same nodes, and a manifest would soon be out of date.
+    ranks_nodes = request.identity.is_function and not spreadings and not request.static
+    agreement = _steer(request, outcome, terms, view, policy, ranks_nodes=ranks_nodes)
+    return _TermPlan((*terms, *agreement.ranking.terms), agreement, notes)
 
 
 def _steer(
-    request: Request, outcome: _RuleOutcome, terms: Sequence[ResolvedTerm], view: View, policy: Policy
-) -> _TermPlan:
-    """Return the terms that express the ranking of the nodes, or those that keep the pod's replicas spread.
+    request: Request,
+    outcome: _RuleOutcome,
+    terms: Sequence[ResolvedTerm],
+    view: View,
+    policy: Policy,
+    *,
+    ranks_nodes: bool,
+) -> Agreement:
+    """Express the ranking as node terms if `ranks_nodes` is set, and make it agree with the patch's other terms."""
+    combined, scores = outcome.combined, outcome.combined.sorted_scores
+    if ranks_nodes:
+        ranking = encode_ranking(view.nodes, combined, policy)
+    else:
+        ranking = Ranking((), combined.order[: np.count_nonzero(scores >= scores[0] - PERCENT)])
+    may_name_nodes = ranks_nodes and not uses_karpenter(view.nodes)
+    if not may_name_nodes:
+        ranking = replace(ranking, tiers=tuple(tier for tier in ranking.tiers if not uses_node_names(tier[0])))
 
-    Only a function's pod that is not one of several replicas gets the ranking. All replicas would get the same
-    preference for the same nodes, and a ranking in a manifest would soon be out of date.
-    """
-    combined, pod = outcome.combined, request.pod
+    encoded = (advice.encoded_weights() for advice in outcome.advice_by_rule.values())
+    pod_weights = sum((weights for weights in encoded if weights is not None), sum_pod_weights(terms, request, view))
+    declared = (advice for name, advice in outcome.advice_by_rule.items() if RULES[name].category != "learned")
+    return reconcile(
+        combined,
+        ranking,
+        view.nodes,
+        node_terms=[term for term in terms if isinstance(term, PreferredNodeTerm)],
+        pod_weights=pod_weights,
+        may_name_nodes=may_name_nodes,
+        may_override=all(_is_required(term) for advice in declared for term in advice.terms),
+    )
+
+
+def _find_spreadings(request: Request, view: View, policy: Policy) -> list[Spreading]:
+    pod = request.pod
     selector = view.snapshot.workloads.selectors.get(request.identity.name)
     if selector is None and pod.owner_kind:
         selector = replica_selector(pod.labels, policy.label_prefix)
-    spreadings = find_spreading(pod.manifest, default_spreading(pod.owner_kind, selector), policy.label_prefix)
-    if request.identity.is_function and not spreadings and not request.static:
-        if request.trial.withholds_learned_terms:
-            return _TermPlan((), _NO_NODES)
-        ranking = encode_ranking(view.nodes, combined, policy)
-        return _TermPlan(ranking.terms, ranking.top)
+    return find_spreading(pod.manifest, default_spreading(pod.owner_kind, selector), policy.label_prefix)
 
-    scores = combined.sorted_scores
-    top_nodes = combined.order[: np.count_nonzero(scores >= scores.max(initial=0.0) - PERCENT)]
+
+def _spread_replicas(
+    spreadings: Sequence[Spreading],
+    request: Request,
+    outcome: _RuleOutcome,
+    terms: Sequence[ResolvedTerm],
+    view: View,
+) -> tuple[PodTerm, ...]:
+    """Return the terms that keep the pod's replicas spread despite the other terms."""
+    combined = outcome.combined
     by_rule = [advice.penalties() for advice in outcome.advice_by_rule.values()] if spreadings else []
     penalties = [penalty for penalty in by_rule if penalty is not None]
     if not penalties:
-        return _TermPlan((), top_nodes)
+        return ()
     minimums = [0] * len(spreadings)
     if request.static:
         minimums = static_weights(spreadings, _heaviest_anti_affinity(terms), len(combined.order) or None)
     weights = current_weights(spreadings, np.sum(penalties, axis=0), combined.allowed, view.nodes, minimums)
-    message = "anti-affinity among the replicas keeps them spread, even if some must run on a less suitable node"
-    notes = (Reason("spreading", message),) if any(weights) else ()
-    return _TermPlan(tuple(spreading_terms(spreadings, weights)), top_nodes, notes)
+    return tuple(spreading_terms(spreadings, weights))
 
 
 def _heaviest_anti_affinity(terms: Iterable[ResolvedTerm]) -> int:
@@ -512,7 +568,9 @@ def _build_patch(
         additions,
         prefix=None if request.static else policy.label_prefix,
         decision=decision,
-        expected=",".join(view.nodes.names[node] for node in plan.top_nodes[:MAX_EXPECTED_NODES].tolist()),
+        expected=",".join(
+            view.nodes.names[node] for node in plan.agreement.ranking.top[:MAX_EXPECTED_NODES].tolist()
+        ),
         raw=True,
     )
     intents = request.inputs.get(IntentInput)

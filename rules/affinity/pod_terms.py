@@ -8,7 +8,8 @@ The scheduler compares every term with every pod. Preferred terms for several Op
 merged, as long as the merged term selects no other existing function.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final, TypeVar
 
 from rules.framework.advice import Expression, PodTerm
 from rules.view.function_arrays import action_of, namespace_of
@@ -16,18 +17,44 @@ from rules.view.labels import is_valid_label_value, label_value
 from rules.view.policy_settings import Policy
 from rules.view.workloads import KINDS, LabelSelector, parse_workload_name
 
+K = TypeVar("K")
+
+_MAX_WEIGHT: Final = 100
+#: A sum above `_MAX_WEIGHT` takes several terms. Equal terms would be merged, so each has another weight.
+_SPLIT_WEIGHTS: Final = range(_MAX_WEIGHT, _MAX_WEIGHT - 6, -1)
+MAX_TOTAL_WEIGHT: Final = sum(_SPLIT_WEIGHTS)
+#: The weight of a slowdown of 100 %.
+_WEIGHT_PER_HARM: Final = 50.0
+#: Slowdowns that differ by this factor never get the same weight.
+DISTINCT_HARM_RATIO: Final = 1.25
+
 #: OpenWhisk namespaces, and the actions to select in them.
 _NamespaceActions = tuple[tuple[str, ...], set[str]]
 
 
-def harm_to_weight(slowdown: float) -> int:
-    """Convert an expected slowdown to the weight of a preferred term: the percentage of speed that is lost.
+def harms_to_weights(harms: Mapping[K, float]) -> dict[K, int]:
+    """Convert the slowdowns that one pod should avoid, as fractions, to the weights of preferred terms.
 
-    The weight is 15 for a slowdown of 18 %, 50 for 100 % and 85 for 571 %. It never reaches the limit of 100, so a
-    more harmful aggressor always counts more.
+    The scheduler adds a term's weight once for each matching pod, so weights are proportional to the slowdowns: 9 for
+    18 % and 50 for 100 %. If a slowdown exceeds 200 %, all are scaled down so that it gets the limit of 100. A weight
+    is raised if rounding would give it to a clearly smaller slowdown too.
     """
-    harm = max(slowdown, 0.0)
-    return max(round(100.0 * harm / (1.0 + harm)), 1)
+    scale = _MAX_WEIGHT / max((_MAX_WEIGHT / _WEIGHT_PER_HARM, *harms.values()))
+    weights: dict[K, int] = {}
+    weight, lowest_harm = 0, 0.0  # The last weight, and the lowest harm that has it.
+    for key, harm in sorted(harms.items(), key=lambda item: item[1]):
+        if round(scale * harm) > weight or harm >= DISTINCT_HARM_RATIO * lowest_harm:
+            weight, lowest_harm = max(round(scale * harm), weight + 1), harm
+        weights[key] = min(weight, _MAX_WEIGHT)
+    return weights
+
+
+def split_weight(total: int) -> Iterator[int]:
+    """Yield distinct weights of at most 100 that add up to `total`, or to `MAX_TOTAL_WEIGHT` if that is less."""
+    for limit in _SPLIT_WEIGHTS:
+        if total > 0:
+            yield min(total, limit)
+        total -= limit
 
 
 def workload_term(workload: str, selector: LabelSelector, pod_namespace: str, weight: int, policy: Policy) -> PodTerm:

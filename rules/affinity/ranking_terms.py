@@ -5,6 +5,7 @@ weights add up to more.
 """
 
 import math
+from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
@@ -13,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from rules.affinity.node_terms import HOSTNAME, describe_prefixes
+from rules.affinity.pod_terms import split_weight
 from rules.framework.advice import Expression, PreferredNodeTerm
 from rules.framework.result_combination import Combined, Scores
 from rules.framework.score_scaling import PERCENT
@@ -45,13 +47,31 @@ class Ranking:
     """A ranking of nodes, expressed as preferred node affinity terms.
 
     Attributes:
-        terms: The preferred terms, best tier first.
+        tiers: The preferred terms of each tier, best tier first.
         top: The nodes on which the pod is expected, best first: the best tier, or all allowed nodes if there is no
             term. In a large cluster it includes the next nodes, because the scheduler scores only a sample.
     """
 
-    terms: tuple[PreferredNodeTerm, ...]
+    tiers: tuple[tuple[PreferredNodeTerm, ...], ...]
     top: npt.NDArray[np.intp]
+
+    @property
+    def terms(self) -> tuple[PreferredNodeTerm, ...]:
+        """The terms for the patch. Terms that select the same node in several tiers are added up."""
+        totals: Counter[tuple[Expression, ...]] = Counter()
+        for tier in self.tiers:
+            for term in tier:
+                totals[term.expressions] += term.weight
+        return tuple(
+            PreferredNodeTerm(weight, expressions)
+            for expressions, total in totals.items()
+            for weight in split_weight(total)
+        )
+
+
+def prefer_node(name: str, weight: int) -> tuple[PreferredNodeTerm, ...]:
+    """Return a tier of one node. The weight may exceed 100, because `Ranking.terms` splits it."""
+    return (PreferredNodeTerm(weight, (Expression("metadata.name", "In", (name,), field=True),)),)
 
 
 def encode_ranking(nodes: Nodes, combined: Combined, policy: Policy) -> Ranking:
@@ -76,12 +96,12 @@ def encode_ranking(nodes: Nodes, combined: Combined, policy: Policy) -> Ranking:
         if (sampled := count_scored_nodes(len(nodes)) / len(nodes)) < 1
         else 1
     )
-    terms: list[PreferredNodeTerm] = []
+    terms: list[tuple[PreferredNodeTerm, ...]] = []
     below, top = float(scores[-1]), best
     for size, alternatives in _select_tiers(tiers, scores, len(nodes), budget):
         threshold = float(scores[size - 1])
         weight = min(100, max(_MIN_WEIGHT, round((threshold - below) / PERCENT)))
-        terms[:0] = [PreferredNodeTerm(weight, expressions) for expressions in alternatives]
+        terms.insert(0, tuple(PreferredNodeTerm(weight, expressions) for expressions in alternatives))
         below, top = threshold, best[: max(size, min_top)]
     return Ranking(tuple(terms), top)
 

@@ -21,6 +21,7 @@ from featurestore.array_types import Floats, Mask
 from pipeline.objects.workloads import REVISION_LABELS
 from pipeline.records import Labels
 from rules.affinity.node_terms import HOSTNAME
+from rules.affinity.pod_terms import split_weight
 from rules.framework.advice import PodTerm, user_terms
 from rules.view.node_arrays import Nodes
 from rules.view.workloads import LabelSelector
@@ -38,9 +39,6 @@ _REPLICATED_KINDS: Final = frozenset(
 #: Labels that differ between the pods of one workload.
 _PER_POD_LABELS: Final = REVISION_LABELS | {"statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/pod-index"}
 
-_MAX_WEIGHT: Final = 100
-#: A weight above `_MAX_WEIGHT` takes several terms, but no more than this.
-_MAX_TERMS: Final = 6
 _PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 
 
@@ -173,11 +171,8 @@ def spreading_terms(spreadings: Sequence[Spreading], weights: Sequence[int]) -> 
     for spreading, total in zip(spreadings, weights, strict=True):
         # The API server rejects a key that occurs both in the selector and in matchLabelKeys.
         keys = tuple(key for key in spreading.match_label_keys if key not in spreading.selector.keys)
-        # Equal terms would be merged, so each has another weight.
-        for limit in range(_MAX_WEIGHT, _MAX_WEIGHT - _MAX_TERMS, -1):
-            if total > 0:
-                yield PodTerm.avoiding(spreading.selector, spreading.topology_key, min(total, limit), keys=keys)
-            total -= limit
+        for weight in split_weight(total):
+            yield PodTerm.avoiding(spreading.selector, spreading.topology_key, weight, keys=keys)
 
 
 def _weight(gap: float, max_skew: int) -> int:

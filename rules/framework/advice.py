@@ -250,6 +250,10 @@ class Advice:
         details: Returns the rule's own section of the recommendation.
         penalties: Returns, for each node, the sum of the weights of the rule's preferred pod terms over the pods
             there, with affinity counted as negative. None means that the terms need not keep replicas spread.
+        encoded_weights: Returns, for each node, the sum of the weights of the rule's pre-encoded pod terms over the
+            pods there, with anti-affinity counted as negative.
+        comparisons: Returns explanations that compare the listed nodes. Its arguments are those nodes, best first,
+            and a function that says why a node ranks below the first one.
     """
 
     rule: str
@@ -262,6 +266,8 @@ class Advice:
     fallback_terms: tuple[Term, ...] = ()
     details: Callable[[], Mapping[str, Any] | None] = lambda: None
     penalties: Callable[[], Floats | None] = lambda: None
+    encoded_weights: Callable[[], Floats | None] = lambda: None
+    comparisons: Callable[[npt.NDArray[np.intp], Callable[[int], str]], Iterable[Reason]] = lambda nodes, why: ()
 
 
 @lru_cache(maxsize=64)

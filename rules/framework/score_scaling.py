@@ -54,6 +54,15 @@ def to_display_score(score: S) -> S:
     return score / PERCENT
 
 
+def find_deciding_criterion(score: float, other: float) -> Criterion | None:
+    """Return the first criterion in which two total scores differ, or None if they are equal."""
+    for position, criterion in enumerate(CRITERIA):
+        step = _STEP / 101.0**position
+        if score // step != other // step:
+            return criterion
+    return None
+
+
 def format_score(score: float) -> str:
     """Format a display score with one decimal. Further digits come from the criteria that break ties."""
     return f"{math.floor(score * _STEPS_PER_PERCENT + _EPSILON) / _STEPS_PER_PERCENT:.1f}"

@@ -21,7 +21,6 @@ their owner's selector, and are never required.
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -29,10 +28,11 @@ import numpy as np
 from featurestore.array_types import Floats, Mask
 from pipeline.records import Labels
 from rules.affinity.pod_terms import (
+    DISTINCT_HARM_RATIO,
     anti_affinity_terms,
     bare_action_values,
     explain_missing_selector,
-    harm_to_weight,
+    harms_to_weights,
     workload_term,
 )
 from rules.framework.advice import Advice, EncodedTerm, Expression, NodeMetric, PodTerm, Reason, Term, empty_advice
@@ -61,11 +61,8 @@ NAME = "interference"
 #: term with every running pod, which takes about 0.6 microseconds per comparison.
 _LARGE_CLUSTER: Final = 250
 
-#: Functions share a term unless their weights differ by this factor, and up to this number of weights is used.
-_WEIGHT_RATIO: Final = 1.2
-_MAX_WEIGHTS: Final = 5
-_LARGE_CLUSTER_WEIGHT_RATIO: Final = 2.0
-_LARGE_CLUSTER_MAX_WEIGHTS: Final = 2
+#: In a large cluster, functions share a term unless their harms differ by this factor.
+_LARGE_CLUSTER_HARM_RATIO: Final = 2.0
 
 #: A smaller cost does not change a score.
 _NEGLIGIBLE: Final = 0.0005
@@ -102,6 +99,7 @@ class InterferenceProfile:
         weighted_cost: Each pair's cost, weighted by the victim's importance and the ratio of durations.
         confident: The pairs that produce terms and explanations, most costly first.
         weights: The weight of the anti-affinity to each function or workload that the terms can select.
+        mutual_weights: The higher of each weight and that of the other side's term against this function.
         terms: The preferred anti-affinity terms, each with the action name labels that it selects, if any.
     """
 
@@ -109,6 +107,7 @@ class InterferenceProfile:
     weighted_cost: Floats
     confident: tuple[ConfidentPair, ...]
     weights: Mapping[int, int]
+    mutual_weights: Mapping[int, int]
     terms: tuple[tuple[EncodedTerm, frozenset[Label]], ...]
 
 
@@ -165,7 +164,12 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
         node_metrics=lambda nodes: _node_metrics(function, view, profile, nodes),
         hard=False,
         fallback_terms=preferred,
-        penalties=lambda: _penalties(profile.weights, function, view, policy),
+        penalties=lambda: _sum_over_pods(
+            {other: weight for other, weight in profile.mutual_weights.items() if other != function}, view, policy
+        ),
+        encoded_weights=lambda: _sum_over_pods(
+            {other: -weight for other, weight in profile.weights.items()}, view, policy
+        ),
     )
 
 
@@ -222,7 +226,8 @@ def _build_profile(request: Request, view: View, policy: Policy) -> Interference
     ]
     confident.sort(key=lambda pair: (-pair.cost, pair.row))
     selectable = (pair for pair in confident if not _explain_unselectable(pair.other, request, view, policy))
-    weights = _weights(list(selectable)[: policy.max_pairs], view)
+    harms = _group_harms(list(selectable)[: policy.max_pairs], function, view)
+    weights = harms_to_weights(harms)
     weighted_cost = cost * _duration_ratios(view, pairs, function)
     weighted_cost[as_victim][pairs.other[as_victim] == function] *= 2.0  # Two pods of one function slow each other.
     return InterferenceProfile(
@@ -230,6 +235,10 @@ def _build_profile(request: Request, view: View, policy: Policy) -> Interference
         weighted_cost=weighted_cost,
         confident=tuple(confident[: policy.max_pairs]),
         weights=weights,
+        # The other side's weight is highest if this function is all that it avoids.
+        mutual_weights={
+            other: max(weights[other], *harms_to_weights({other: harm}).values()) for other, harm in harms.items()
+        },
         terms=_preferred_terms(request, view, weights, policy),
     )
 
@@ -296,25 +305,23 @@ def _explain_unselectable(other: int, request: Request, view: View, policy: Poli
     return ""
 
 
-def _weights(pairs: Iterable[ConfidentPair], view: View) -> dict[int, int]:
-    """Return the weight of the anti-affinity to each function or workload, from its cost in both directions.
+def _group_harms(pairs: Iterable[ConfidentPair], function: int, view: View) -> dict[int, float]:
+    """Return the harm of sharing a node with each function or workload, which is the cost in both directions.
 
-    Each workload needs its own term. Functions of similar cost get their mean weight, so that they can share one.
+    Each workload needs its own term. Functions of similar harm get their mean, so that they can share one.
     """
-    costs: dict[int, float] = defaultdict(float)
+    harms: dict[int, float] = defaultdict(float)
     for pair in pairs:
-        costs[pair.other] += pair.cost
-    weights = {other: harm_to_weight(cost) for other, cost in costs.items()}
-    functions = sorted((other for other in weights if not view.functions.is_workload[other]), key=weights.__getitem__)
-    large = _is_large_cluster(view)
-    min_ratio = _LARGE_CLUSTER_WEIGHT_RATIO if large else _WEIGHT_RATIO
-    ratios = {cut: weights[upper] / weights[lower] for cut, (lower, upper) in enumerate(pairwise(functions), start=1)}
-    widest = sorted((cut for cut in ratios if ratios[cut] >= min_ratio), key=lambda cut: -ratios[cut])
-    cuts = sorted(widest[: (_LARGE_CLUSTER_MAX_WEIGHTS if large else _MAX_WEIGHTS) - 1])
-    for start, end in pairwise((0, *cuts, len(functions)) if functions else ()):
-        group = functions[start:end]
-        weights |= dict.fromkeys(group, round(sum(weights[other] for other in group) / len(group)))
-    return weights
+        harms[pair.other] += 2.0 * pair.cost if pair.other == function else pair.cost
+    ratio = _LARGE_CLUSTER_HARM_RATIO if _is_large_cluster(view) else DISTINCT_HARM_RATIO
+    groups: list[list[int]] = []
+    for other in sorted((other for other in harms if not view.functions.is_workload[other]), key=harms.__getitem__):
+        if not groups or harms[other] >= ratio * harms[groups[-1][0]]:
+            groups.append([])
+        groups[-1].append(other)
+    for group in groups:
+        harms |= dict.fromkeys(group, sum(harms[other] for other in group) / len(group))
+    return harms
 
 
 def _preferred_terms(
@@ -362,16 +369,15 @@ def _restrict(term: PodTerm, restriction: tuple[Expression, ...]) -> PodTerm:
     return replace(term, expressions=(*term.expressions, *restriction)) if restriction else term
 
 
-def _penalties(weights: Mapping[int, int], function: int, view: View, policy: Policy) -> Floats | None:
-    """Sum the weights of the terms over the pods in each node's topology domain, except the function's own pods."""
-    others = {other: weight for other, weight in weights.items() if other != function}
-    if not others:
+def _sum_over_pods(weights: Mapping[int, int], view: View, policy: Policy) -> Floats | None:
+    """Sum the weight of each function or workload over its pods in each node's topology domain."""
+    if not weights:
         return None
-    penalties = np.zeros(len(view.nodes))
-    for other, weight in others.items():
+    totals = np.zeros(len(view.nodes))
+    for other, weight in weights.items():
         pods = view.pods.running.for_function(other)
-        penalties[pods.node] += weight * pods.pods
-    return view.nodes.sum_by_domain(policy.topology_key, penalties)
+        totals[pods.node] += weight * pods.pods
+    return view.nodes.sum_by_domain(policy.topology_key, totals)
 
 
 def _term_labels(term: PodTerm, bare_actions: tuple[str, ...], policy: Policy) -> frozenset[Label]:

@@ -6,19 +6,22 @@ A node's estimate is the first of these that exists:
 2. Its median on that node type with the same co-runners.
 3. Its baseline, times one plus the slowdown by the current co-runners. The baseline is the median without co-runners
    on the node or its type, or else the median of all activations on the node, on its type, or anywhere.
+
+Two durations count as equal unless they differ by at least 5 %, and by more than sampling error can explain. A node's
+baseline is used only if it differs from that of its type in this sense.
 """
 
-import itertools
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+import statistics
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from featurestore.array_types import Floats, Ids, Ints
+from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.co_runner_hashes import NO_CO_RUNNERS
 from rules.framework.advice import Advice, NodeMetric, Reason, empty_advice
 from rules.framework.message_formatting import format_number, format_slowdown
@@ -37,6 +40,15 @@ _MIN_NODE_ACTIVATIONS: Final = 10
 #: Smaller slowdowns are ignored.
 _NEGLIGIBLE: Final = 0.005
 
+#: Durations count as equal unless their ratio is at least this.
+_MIN_RATIO: Final = 1.05
+#: They must also differ by this many standard errors, which is a two-sided test at the 1 % level.
+_MIN_Z: Final = 2.58
+#: The 95th percentile of the standard normal distribution.
+_Z_95: Final = 1.645
+#: The standard deviation of log durations that is assumed for a function without percentiles.
+_DEFAULT_SPREAD: Final = 0.45
+
 #: The source of an estimate, as an index into `_DESCRIPTIONS`.
 _CO_RUNNERS_ON_NODE, _CO_RUNNERS_ON_TYPE, _ALONE_ON_NODE, _ALONE_ON_TYPE, _ON_NODE, _ON_TYPE, _PREDICTED = range(7)
 _DESCRIPTIONS: Final = (
@@ -50,7 +62,15 @@ _DESCRIPTIONS: Final = (
 )
 Sources = npt.NDArray[np.int8]
 
-_NO_MATCHES: Final[tuple[Ids, Floats, Sources]] = (np.zeros(0, np.int32), np.zeros(0), np.zeros(0, np.int8))
+_NO_MATCHES: Final[tuple[Ids, Ints, Sources]] = (np.zeros(0, np.int32), np.zeros(0, np.int64), np.zeros(0, np.int8))
+
+
+class Estimate(NamedTuple):
+    """A duration in milliseconds, how it was estimated, and the standard error of its logarithm."""
+
+    milliseconds: float
+    source: int
+    error: float
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -60,31 +80,44 @@ class LatencyEstimates:
     Attributes:
         by_type: The estimate for each node type.
         type_source: The source of each of those estimates.
+        type_error: The standard error of the logarithm of each of those estimates.
         nodes: The nodes that have their own estimate, in any order and possibly repeated.
         by_node: The estimate for each of those nodes.
         node_source: The source of each of those estimates.
+        node_error: The standard error of the logarithm of each of those estimates.
+        spread: The standard deviation of the function's log durations.
     """
 
     by_type: Floats
     type_source: Sources
+    type_error: Floats
     nodes: Indices
     by_node: Floats
     node_source: Sources
+    node_error: Floats
+    spread: float
 
-    def for_nodes(self, nodes: Indices, view: View) -> Iterator[tuple[float, int]]:
-        """Yield the function's estimated duration in milliseconds on each node, and how it was estimated."""
+    def for_nodes(self, nodes: Indices, view: View) -> Iterator[Estimate]:
+        """Yield the function's estimated duration on each node."""
         row_of = np.full(len(view.nodes), -1)
         row_of[self.nodes] = np.arange(len(self.nodes))
         for row, node_type in zip(row_of.take(nodes).tolist(), view.nodes.type_of.take(nodes).tolist(), strict=True):
             if row < 0:
-                yield float(self.by_type[node_type]), int(self.type_source[node_type])
+                yield self.for_type(node_type)
             else:
-                yield float(self.by_node[row]), int(self.node_source[row])
+                yield Estimate(float(self.by_node[row]), int(self.node_source[row]), float(self.node_error[row]))
+
+    def for_type(self, index: int) -> Estimate:
+        """Return the function's estimated duration on a node type."""
+        return Estimate(float(self.by_type[index]), int(self.type_source[index]), float(self.type_error[index]))
 
 
-_NO_ESTIMATES: Final = LatencyEstimates(
-    np.zeros(0), np.zeros(0, np.int8), np.zeros(0, np.intp), np.zeros(0), np.zeros(0, np.int8)
-)
+def _to_columns(estimates: Sequence[Estimate]) -> tuple[Floats, Sources, Floats]:
+    milliseconds, sources, errors = np.array(estimates, dtype=np.float64).reshape(-1, 3).T
+    return milliseconds, sources.astype(np.int8), errors
+
+
+_NO_ESTIMATES: Final = LatencyEstimates(*_to_columns(()), np.zeros(0, np.intp), *_to_columns(()), _DEFAULT_SPREAD)
 
 
 def score_latency(request: Request, view: View, policy: Policy) -> Advice:
@@ -97,19 +130,47 @@ def score_latency(request: Request, view: View, policy: Policy) -> Advice:
         return empty_advice(NAME)
     current = _estimate_current(function, baseline, view)
     estimates = np.concatenate((current.by_type, current.by_node))
-    lowest = float(np.fmin.reduce(estimates))
+    errors = np.concatenate((current.type_error, current.node_error))
     overall = view.functions.p50[function]
     default = float(overall) if overall > 0 else float(np.nanmedian(estimates))
-    scores = grades_to_scores("speed", lowest / np.maximum(np.where(np.isnan(estimates), default, estimates), lowest))
+    scores = grades_to_scores("speed", 1.0 / relative_durations(estimates, errors, default), step=_MIN_RATIO - 1.0)
     n_types = len(current.by_type)
     return Advice(
         NAME,
         scores=SparseScores(scores[:n_types], current.nodes, scores[n_types:], view.nodes.type_of),
-        reasons=lambda: (Reason(NAME, _describe_fastest(request.identity.name, current, view)),),
+        comparisons=partial(_compare_with_first, request.identity.name, current, view),
         node_metrics=lambda nodes: _node_metrics(
             list(current.for_nodes(nodes, view)), list(baseline.for_nodes(nodes, view)), default
         ),
     )
+
+
+def relative_durations(milliseconds: Floats, errors: Floats, default: float) -> Floats:
+    """Return each duration divided by the shortest one, or 1 if it is not clearly longer.
+
+    Args:
+        milliseconds: The durations, shape (n,). At least one must not be NaN.
+        errors: The standard errors of their logarithms, same shape.
+        default: The duration to use in place of NaN.
+    """
+    shortest = int(np.nanargmin(milliseconds))
+    ratios = np.where(np.isnan(milliseconds), default, milliseconds) / milliseconds[shortest]
+    return np.where(_is_clearly_longer(ratios, np.hypot(errors, errors[shortest])), ratios, 1.0)
+
+
+def _is_clearly_longer(ratio: Floats | float, error: Floats | float) -> Mask:
+    """Return whether a ratio of durations is material and significant, given the standard error of its logarithm."""
+    longer: Mask = ratio >= np.maximum(_MIN_RATIO, np.exp(_MIN_Z * error))
+    return longer
+
+
+def _is_slower(first: Estimate, second: Estimate) -> bool:
+    return bool(_is_clearly_longer(first.milliseconds / second.milliseconds, math.hypot(first.error, second.error)))
+
+
+def _standard_error(spread: float, activations: int) -> float:
+    """Return the standard error of the logarithm of a median, for log-normal durations."""
+    return spread * math.sqrt(math.pi / 2.0 / max(activations, 1))
 
 
 def get_baseline(function: int, view: View) -> LatencyEstimates:
@@ -122,59 +183,62 @@ def _compute_baseline(function: int, view: View) -> LatencyEstimates:
 
     A median measured without co-runners is preferred to a general one, and then a node's median to that of its type.
     """
-    by_type = [math.nan] * max(len(view.nodes.types), 1)
-    type_source = [_ON_TYPE] * len(by_type)
-    by_node: dict[int, tuple[float, int]] = {}
+    by_type = [Estimate(math.nan, _ON_TYPE, 0.0)] * max(len(view.nodes.types), 1)
+    by_node: dict[int, Estimate] = {}
 
     # A function has few rows, so Python loops are faster than NumPy here.
     medians = view.latency.medians
     rows = medians.rows_of(function)
+    percentiles = zip(medians.p50[rows].tolist(), medians.p95[rows].tolist(), strict=True)
+    spreads = [math.log(p95 / p50) / _Z_95 for p50, p95 in percentiles if p95 >= p50 > 0]
+    spread = statistics.median(spreads) if spreads else _DEFAULT_SPREAD
     columns = (column[rows].tolist() for column in (medians.node, medians.type_of, medians.activations, medians.p50))
     for node, node_type, activations, median in zip(*columns, strict=True):
         if median > 0 and node >= 0 and activations >= _MIN_NODE_ACTIVATIONS:
-            by_node[node] = (median, _ON_NODE)
+            by_node[node] = Estimate(median, _ON_NODE, _standard_error(spread, activations))
         elif median > 0 and node < 0 <= node_type:
-            by_type[node_type] = median
+            by_type[node_type] = Estimate(median, _ON_TYPE, _standard_error(spread, activations))
 
     table = view.latency.by_co_runners
     rows = table.rows_of(function)
-    columns = (column[rows].tolist() for column in (table.node, table.type_of, table.co_runner_set, table.p50))
-    for node, node_type, co_runner_set, median in zip(*columns, strict=True):
-        if co_runner_set == NO_CO_RUNNERS and median > 0:
-            if node >= 0:
-                by_node[node] = (median, _ALONE_ON_NODE)
-            else:
-                by_type[node_type], type_source[node_type] = median, _ALONE_ON_TYPE
+    alone = rows.start + np.flatnonzero((table.co_runner_set[rows] == NO_CO_RUNNERS) & (table.p50[rows] > 0))
+    columns = (column[alone].tolist() for column in (table.node, table.type_of, table.activations, table.p50))
+    for node, node_type, activations, median in zip(*columns, strict=True):
+        if node >= 0:
+            by_node[node] = Estimate(median, _ALONE_ON_NODE, _standard_error(spread, activations))
+        else:
+            by_type[node_type] = Estimate(median, _ALONE_ON_TYPE, _standard_error(spread, activations))
 
-    nodes = sorted(
-        node
-        for node, (_, source) in by_node.items()
-        if source != _ON_NODE or type_source[view.nodes.type_of[node]] != _ALONE_ON_TYPE
-    )
-    if not nodes and all(map(math.isnan, by_type)):
+    nodes = sorted(node for node in by_node if _replaces(by_node[node], by_type[view.nodes.type_of[node]]))
+    if not nodes and all(math.isnan(estimate.milliseconds) for estimate in by_type):
         return _NO_ESTIMATES
-    return LatencyEstimates(
-        np.array(by_type),
-        np.array(type_source, dtype=np.int8),
-        np.array(nodes, dtype=np.intp),
-        np.array([by_node[node][0] for node in nodes], dtype=np.float64),
-        np.array([by_node[node][1] for node in nodes], dtype=np.int8),
-    )
+    node_columns = _to_columns([by_node[node] for node in nodes])
+    return LatencyEstimates(*_to_columns(by_type), np.array(nodes, dtype=np.intp), *node_columns, spread)
+
+
+def _replaces(on_node: Estimate, on_type: Estimate) -> bool:
+    """Return whether a node's own baseline is used instead of that of its type."""
+    if on_node.source == _ON_NODE and on_type.source == _ALONE_ON_TYPE:
+        return False
+    return math.isnan(on_type.milliseconds) or _is_slower(on_node, on_type) or _is_slower(on_type, on_node)
 
 
 def _estimate_current(function: int, baseline: LatencyEstimates, view: View) -> LatencyEstimates:
     """Return the function's duration with each node's current co-runners."""
     slowed, slowdowns = _predicted_slowdowns(function, view)
-    rows = view.latency.by_co_runners.rows_of(function)
-    matched, medians, median_sources = _NO_MATCHES if rows.start == rows.stop else _match_co_runner_sets(rows, view)
+    table = view.latency.by_co_runners
+    rows = table.rows_of(function)
+    matched, matches, match_sources = _NO_MATCHES if rows.start == rows.stop else _match_co_runner_sets(rows, view)
     if not slowed.size and not matched.size:
         return baseline
     nodes = np.unique(np.concatenate((baseline.nodes, slowed, matched.astype(np.intp))))
     node_types = view.nodes.type_of[nodes]
     estimates, sources = baseline.by_type[node_types], baseline.type_source[node_types]
+    errors = baseline.type_error[node_types]
 
     positions = np.searchsorted(nodes, baseline.nodes)
     estimates[positions], sources[positions] = baseline.by_node, baseline.node_source
+    errors[positions] = baseline.node_error
 
     positions = np.searchsorted(nodes, slowed)
     unslowed = estimates[positions]
@@ -183,8 +247,9 @@ def _estimate_current(function: int, baseline: LatencyEstimates, view: View) -> 
     estimates[positions], sources[positions] = unslowed * (1.0 + slowdowns), _PREDICTED
 
     positions = np.searchsorted(nodes, matched)
-    estimates[positions], sources[positions] = medians, median_sources
-    return LatencyEstimates(baseline.by_type, baseline.type_source, nodes, estimates, sources)
+    estimates[positions], sources[positions] = table.p50[rows][matches], match_sources
+    errors[positions] = [_standard_error(baseline.spread, n) for n in table.activations[rows][matches].tolist()]
+    return replace(baseline, nodes=nodes, by_node=estimates, node_source=sources, node_error=errors)
 
 
 def _predicted_slowdowns(function: int, view: View) -> tuple[Indices, Floats]:
@@ -198,10 +263,10 @@ def _predicted_slowdowns(function: int, view: View) -> tuple[Indices, Floats]:
     return nodes[significant], slowdowns[significant]
 
 
-def _match_co_runner_sets(rows: slice, view: View) -> tuple[Ids, Floats, Sources]:
+def _match_co_runner_sets(rows: slice, view: View) -> tuple[Ids, Ints, Sources]:
     """Return the nodes that run a set of functions for which a past median duration is stored.
 
-    The result also has that median, and whether it was measured on the node or on its type.
+    The result also has that median's position among `rows`, and whether it was measured on the node or on its type.
     """
     table = view.latency.by_co_runners
     node, node_type, co_runner_set, p50 = (
@@ -214,7 +279,7 @@ def _match_co_runner_sets(rows: slice, view: View) -> tuple[Ids, Floats, Sources
 
     per_node = np.flatnonzero(usable & (node >= 0))
     per_node = per_node[view.pods.co_runner_sets[node[per_node]] == co_runner_set[per_node]]
-    nodes, medians = [node[per_node]], [p50[per_node]]
+    nodes, positions = [node[per_node]], [per_node]
     sources = [np.full(len(per_node), _CO_RUNNERS_ON_NODE, dtype=np.int8)]
 
     per_type = np.flatnonzero(usable & (node < 0))
@@ -226,11 +291,11 @@ def _match_co_runner_sets(rows: slice, view: View) -> tuple[Ids, Floats, Sources
             matches = order[start:end]
             matches = matches[view.nodes.type_of[matches] == node_type[row]]
             nodes.append(matches.astype(np.int32))
-            medians.append(np.full(len(matches), p50[row]))
+            positions.append(np.full(len(matches), row))
             sources.append(np.full(len(matches), _CO_RUNNERS_ON_TYPE, dtype=np.int8))
     # np.unique returns the first occurrence, so a node's own median wins over that of its type.
     unique, first_index = np.unique(np.concatenate(nodes), return_index=True)
-    return unique, np.concatenate(medians)[first_index], np.concatenate(sources)[first_index]
+    return unique, np.concatenate(positions)[first_index], np.concatenate(sources)[first_index]
 
 
 def _sort(values: Ints) -> tuple[Indices, Ints]:
@@ -242,60 +307,45 @@ def _describe(source: int, milliseconds: float) -> str:
     return _DESCRIPTIONS[source].format(format_number(milliseconds))
 
 
-def _describe_fastest(function: str, estimates: LatencyEstimates, view: View) -> str:
-    # Each option is an estimate, the first node that has it, and its source.
-    options = list(_fastest_node(estimates))
-    first_nodes = _first_remaining_by_type(estimates.nodes, view)
-    for estimate, node, source in zip(
-        estimates.by_type.tolist(), first_nodes, estimates.type_source.tolist(), strict=False
-    ):
-        if node >= 0 and not math.isnan(estimate):
-            options.append((estimate, node, source))
-    if not options:
-        return f"{function} has never run on any of the current node types"
-    estimate, node, source = min(options)
-    return (
-        f"{function} is fastest on node {view.nodes.names[node]}: {_describe(source, estimate)};"
-        " latency only breaks ties in interference, so another node may rank first"
-    )
+def _compare_with_first(
+    function: str, estimates: LatencyEstimates, view: View, ranked: Indices, explain_rank: Callable[[int], str]
+) -> Iterator[Reason]:
+    """Report a listed node on which the function was clearly faster than on the first one, or else clearly slower.
+
+    Only measured medians are compared. A prediction merely repeats the expected interference.
+    """
+    listed = list(estimates.for_nodes(ranked, view))
+    measured = [position for position, estimate in enumerate(listed) if estimate.source != _PREDICTED]
+    if 0 not in measured:
+        return
+
+    def describe_node(position: int) -> str:
+        milliseconds, source, _ = listed[position]
+        return f"node {view.nodes.names[ranked[position]]} ({_describe(source, milliseconds)})"
+
+    def compare(faster: int, slower: int) -> str:
+        return f"{function} is faster on {describe_node(faster)} than on {describe_node(slower)}"
+
+    if faster := [position for position in measured if _is_slower(listed[0], listed[position])]:
+        fastest = min(faster, key=listed.__getitem__)
+        name = view.nodes.names[ranked[fastest]]
+        yield Reason(NAME, f"{compare(fastest, 0)}, but {name} ranks lower, because {explain_rank(fastest)}")
+    elif slower := [position for position in measured if _is_slower(listed[position], listed[0])]:
+        yield Reason(NAME, compare(0, slower[0]))
 
 
-def _fastest_node(estimates: LatencyEstimates) -> Iterator[tuple[float, int, int]]:
-    """Yield the shortest per-node duration estimate, if any, with its node and how it was estimated."""
-    if estimates.by_node.size and not math.isnan(lowest := float(np.fmin.reduce(estimates.by_node))):
-        rows = np.flatnonzero(estimates.by_node == lowest)
-        row = int(rows[estimates.nodes[rows].argmin()])
-        yield lowest, int(estimates.nodes[row]), int(estimates.node_source[row])
-
-
-def _first_remaining_by_type(excluded: Indices, view: View) -> list[int]:
-    """Return, for each node type, the index of its first node that is not in `excluded`, or -1 if there is none."""
-    by_type = view.nodes.memo.get_or_compute("nodes by type", lambda: _nodes_by_type(view.nodes.type_of))
-    is_excluded = np.zeros(len(view.nodes), dtype=np.bool_)
-    is_excluded[excluded] = True
-    return [next((node for node in nodes if not is_excluded[node]), -1) for nodes in by_type]
-
-
-def _nodes_by_type(type_of: Ids) -> list[list[int]]:
-    order = np.argsort(type_of, kind="stable")
-    start = np.searchsorted(type_of[order], np.arange(int(type_of.max(initial=-1)) + 2)).tolist()
-    return [order[first:last].tolist() for first, last in itertools.pairwise(start)]
-
-
-def _node_metrics(
-    current: Sequence[tuple[float, int]], baseline: Sequence[tuple[float, int]], default: float
-) -> Iterator[NodeMetric]:
+def _node_metrics(current: Sequence[Estimate], baseline: Sequence[Estimate], default: float) -> Iterator[NodeMetric]:
     """Yield the estimated durations that explain the node scores, grouped by how they were estimated.
 
     A prediction also shows the baseline that it is based on.
     """
-    for source in sorted({source for _, source in current}):
-        values = [estimate if other == source else math.nan for estimate, other in current]
+    for source in sorted({estimate.source for estimate in current}):
+        values = [estimate.milliseconds if estimate.source == source else math.nan for estimate in current]
         notes = []
         if source == _PREDICTED:
             notes = [
                 "" if math.isnan(value) else _describe_increase(value, default if math.isnan(alone) else alone)
-                for value, (alone, _) in zip(values, baseline, strict=True)
+                for value, (alone, _, _) in zip(values, baseline, strict=True)
             ]
         yield NodeMetric(partial(_describe, source), np.array(values), notes)
 

@@ -234,12 +234,14 @@ class Latencies(_RowsByFunction):
         type_of: The node type's index, or -1 if no current node has that type.
         activations: Number of activations behind the median.
         p50: The median in milliseconds.
+        p95: The 95th percentile in milliseconds.
     """
 
     node: Ids
     type_of: Ids
     activations: Ints
     p50: Floats
+    p95: Floats
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -249,6 +251,7 @@ class CoRunnerLatencies(_RowsByFunction):
     node: Ids
     type_of: Ids
     co_runner_set: Ints
+    activations: Ints
     p50: Floats
 
 

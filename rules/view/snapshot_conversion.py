@@ -281,6 +281,7 @@ def _read_medians(table: pa.Table, functions: Sequence[str], nodes: Nodes) -> La
         type_of=_lookup(table["node_type"], nodes.types)[order],
         activations=to_ints(table["activations"], 0)[order],
         p50=to_floats(table["p50_ms"])[order],
+        p95=to_floats(table["p95_ms"])[order],
     )
 
 
@@ -293,6 +294,7 @@ def _read_co_runner_medians(table: pa.Table, functions: Sequence[str], nodes: No
         node=node[order],
         type_of=node_type[order],
         co_runner_set=to_ints(table["company"], 0)[order],
+        activations=to_ints(table["activations"], 0)[order],
         p50=to_floats(table["p50_ms"])[order],
     )
 

@@ -71,10 +71,10 @@ def test_ranking_never_selects_nodes_by_zone():
 
 @pytest.mark.parametrize("mode", ["prefer", "require"])
 def test_victim_and_aggressor_avoid_each_other(mode):
-    """The weight is the percentage of speed lost: 100 * 0.8 * 0.99 / (1 + 0.8 * 0.99) = 44."""
+    """The weight is 50 times the expected slowdown: 50 * 0.8 * 0.99 = 40."""
     victim, aggressor = (cluster().advise(replica(name), mode) for name in (WEB, HOG))
-    assert victim.affinity == {"podAntiAffinity": {PREFERRED: [avoiding("hog", 44)]}}
-    assert aggressor.affinity == {"podAntiAffinity": {PREFERRED: [avoiding("web", 44)]}}
+    assert victim.affinity == {"podAntiAffinity": {PREFERRED: [avoiding("hog", 40)]}}
+    assert aggressor.affinity == {"podAntiAffinity": {PREFERRED: [avoiding("web", 40)]}}
     assert ranked_names(victim)[-1] == "n0"
     patched = jsonpatch.apply_patch(replica(WEB), list(victim.patch))
     assert patched["metadata"]["labels"] == replica(WEB)["metadata"]["labels"]
@@ -86,7 +86,7 @@ def test_weights_follow_the_harm():
         (WEB, ETL): {"slowdown": 0.18, "probability": 1.0},
     }
     recommendation = cluster(slowdowns=slowdowns).advise(replica(WEB), across_namespaces=frozenset({"shop"}))
-    assert preferred(recommendation) == [avoiding("hog", 85), avoiding("etl", 15, namespaces=["data"])]
+    assert preferred(recommendation) == [avoiding("hog", 100), avoiding("etl", 3, namespaces=["data"])]
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """An independent, node-by-node implementation of the Kubernetes scheduler's affinity checks."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from fractions import Fraction
 from typing import Any
 
 from pipeline.records import Node, Pod
@@ -191,3 +192,19 @@ def preference_score(pod: Mapping[str, Any], node: Node, nodes: Sequence[Node], 
                 sign * term["weight"] * count_matching_pods(term["podAffinityTerm"], node, nodes, pods, namespace)
             )
     return total
+
+
+def assert_patch_favours(
+    best: str, pod: Mapping[str, Any], nodes: Sequence[Node], pods: Sequence[Pod], *, by_sum: bool = True
+) -> None:
+    """Assert that no node gets more than `best`, in the scheduler's normalised scores and in the sum of weights."""
+    totals = {node.name: preference_score(pod, node, nodes, pods) for node in nodes}
+    by_nodes = {node.name: node_weight(pod["spec"].get("affinity") or {}, node) for node in nodes}
+    by_pods = {name: totals[name] - by_nodes[name] for name in totals}
+    highest, low, high = max(by_nodes.values()), min(by_pods.values()), max(by_pods.values())
+    scores = {
+        name: Fraction(by_nodes[name], highest or 1) + Fraction(by_pods[name] - low, high - low or 1)
+        for name in totals
+    }
+    assert scores[best] == max(scores.values()), (best, by_nodes, by_pods)
+    assert not by_sum or totals[best] == max(totals.values()), (best, totals)

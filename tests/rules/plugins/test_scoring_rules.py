@@ -320,15 +320,58 @@ def test_number_of_pairs_per_pod_is_bounded():
 
 def test_node_median_takes_precedence_over_type_median():
     nodes = [node("A", kind="t1"), node("B", kind="t1"), node("C", kind="t2"), node("D", kind="t3")]
-    scenario = Scenario(nodes, medians={("f", "t1"): 100.0, ("f", "t2"): 90.0, ("f", "A"): 80.0})
+    scenario = Scenario(nodes, medians={("f", "t1"): 100.0, ("f", "t2"): 90.0, ("f", "A"): 60.0})
     recommendation = scenario.advise(pod("f"))
-    assert ranked_names(recommendation)[:2] == ["A", "C"]
+    assert ranked_names(recommendation)[0] == "A"
     reasons = {ranked.name: ranked.reasons for ranked in recommendation.nodes}
-    assert "median 80 ms on this node" in reasons["A"]
+    assert "median 60 ms on this node" in reasons["A"]
     assert "median 100 ms on this node type" in reasons["B"]
     assert not any("median" in reason for reason in reasons["D"])
     [sentence] = [reason.sentence for reason in recommendation.reasons if reason.rule == "fastest"]
-    assert "80 ms on this node" in sentence and "node A" in sentence
+    assert sentence.startswith("f is faster on node A (median 60 ms on this node) than on node ")
+
+
+def latency_reasons(recommendation):
+    return [reason.sentence for reason in recommendation.reasons if reason.rule == "fastest"]
+
+
+@pytest.mark.parametrize("where", [("t1", "t2"), ("A", "B")], ids=["types", "nodes"])
+@pytest.mark.parametrize(("on_a", "counts"), [(1999.0, False), (1700.0, False), (1600.0, True)])
+def test_latency_difference_counts_only_if_it_is_significant(where, on_a, counts):
+    """With p95 = 2 * p50 and 100 activations each, the limit is exp(2.58 * 0.42 * 1.25 * sqrt(2 / 100)) = 1.21."""
+    medians = {("f", where[0]): on_a, ("f", where[1]): 2000.0}
+    scenario = Scenario([node("A", kind="t1"), node("B", kind="t2")], medians=medians, load={"A": 0.6, "B": 0.2})
+    recommendation = scenario.advise(pod("f"))
+    assert ranked_names(recommendation)[0] == ("A" if counts else "B")
+    assert bool(latency_reasons(recommendation)) is counts
+
+
+def test_significant_but_tiny_latency_difference_does_not_count():
+    class Constant(Scenario):
+        def snapshot(self):
+            snapshot = super().snapshot()
+            table = snapshot["latencies"]
+            constant = table.set_column(table.column_names.index("p95_ms"), "p95_ms", table["p50_ms"])
+            return replace(snapshot, tables={**snapshot.tables, "latencies": constant})
+
+    for on_a, counts in ((1999.0, False), (1900.0, True)):
+        scenario = Constant([node("A"), node("B")], medians={("f", "t1"): 2000.0, ("f", "A"): on_a})
+        recommendation = scenario.advise(pod("f"))
+        assert bool(latency_reasons(recommendation)) is counts
+        assert ("median 2,000 ms on this node type" in recommendation.nodes[0].reasons) is not counts
+
+
+def test_faster_node_that_ranks_lower_says_what_outweighs_its_speed():
+    scenario = Scenario(
+        [node("A"), node("B")],
+        pods=[running_pod("victim", "B")],
+        slowdowns={("victim", "f"): 0.5},
+        medians={("f", "A"): 100.0, ("f", "B"): 50.0},
+    )
+    recommendation = scenario.advise(pod("f"))
+    [sentence] = latency_reasons(recommendation)
+    assert ranked_names(recommendation) == ["A", "B"]
+    assert sentence.startswith("f is faster on node B") and "B ranks lower, because its expected slowdown" in sentence
 
 
 HERE, ON_TYPE = "on this node with its current co-runners", "on this node type with the same co-runners"
@@ -341,7 +384,7 @@ def test_latency_uses_node_then_type_with_the_same_co_runners_then_a_prediction(
         nodes,
         pods=[running_pod("x", "A"), running_pod("x", "B"), running_pod("x", "C")],
         slowdowns={("f", "x"): {"slowdown": 0.5, "probability": 1.0}},
-        medians={("f", "t1"): 130.0, ("f", "t2"): 110.0},
+        medians={("f", "t1"): 130.0, ("f", "t2"): 124.0},
         co_runner_medians={
             ("f", "t1", ()): 100.0,
             ("f", "t1", ("x",)): 120.0,
@@ -353,16 +396,14 @@ def test_latency_uses_node_then_type_with_the_same_co_runners_then_a_prediction(
     reasons = {ranked.name: ranked.reasons for ranked in recommendation.nodes}
     assert f"median 170 ms {HERE}" in reasons["A"]
     assert f"median 120 ms {ON_TYPE}" in reasons["B"]
-    # 110 * (1 + .5)
-    assert "predicted 165 ms with the current co-runners (+50 % over the baseline of 110 ms)" in reasons["C"]
-    assert "takes 1.1 times as long on this node type as on its fastest" in reasons["C"]  # 110 / 100
-    assert "median 110 ms on this node type" in reasons["D"]
-    [sentence] = [reason.sentence for reason in recommendation.reasons if reason.rule == "fastest"]
-    expected = (
-        "median 110 ms on this node type; latency only breaks ties in interference, so another node may rank first"
-    )
-    assert sentence.endswith(f"node D: {expected}")
-    # A and B tie on interference, and B has the lower median. C's node type is 10 % slower than theirs.
+    # 124 * (1 + .5)
+    assert "predicted 186 ms with the current co-runners (+50 % over the baseline of 124 ms)" in reasons["C"]
+    assert "takes 1.24 times as long on this node type as on its fastest" in reasons["C"]  # 124 / 100
+    assert "median 124 ms on this node type" in reasons["D"]
+    assert latency_reasons(recommendation) == [
+        f"f is faster on node D (median 124 ms on this node type) than on node A (median 170 ms {HERE})"
+    ]
+    # A and B tie on interference, and B has the lower median. C's node type is 24 % slower than theirs.
     assert ranked_names(recommendation) == ["D", "B", "A", "C"]
 
 
@@ -378,9 +419,9 @@ def test_median_without_co_runners_is_the_baseline():
     reasons = {ranked.name: ranked.reasons for ranked in scenario.advise(pod("f")).nodes}
     assert "predicted 150 ms with the current co-runners (+50 % over the baseline of 100 ms)" in reasons["A"]
     assert "median 100 ms alone on this node type" in reasons["B"]
-    there = replace(scenario, co_runner_medians={("f", "A", ()): 90.0, ("f", "t1", ()): 100.0})
+    there = replace(scenario, co_runner_medians={("f", "A", ()): 60.0, ("f", "t1", ()): 100.0})
     assert (
-        "predicted 135 ms with the current co-runners (+50 % over the baseline of 90 ms)"
+        "predicted 90 ms with the current co-runners (+50 % over the baseline of 60 ms)"
         in {ranked.name: ranked.reasons for ranked in there.advise(pod("f")).nodes}["A"]
     )
 
@@ -391,12 +432,12 @@ def test_function_with_low_concurrency_is_not_in_the_co_runner_set():
         [node("A")],
         pods=[running_pod("x", "A")],
         concurrency={("A", "x"): 0.25},
-        co_runner_medians={("f", "A", ()): 90.0, ("f", "A", ("x",)): 300.0},
+        co_runner_medians={("f", "A", ()): 60.0, ("f", "A", ("x",)): 300.0},
         functions=("x",),
         medians={("f", "t1"): 100.0},
     )
     [recommendation] = scenario.advise(pod("f")).nodes
-    assert "median 90 ms alone on this node" in recommendation.reasons
+    assert "median 60 ms alone on this node" in recommendation.reasons
     [recommendation] = replace(scenario, concurrency={("A", "x"): 0.75}).advise(pod("f")).nodes
     assert f"median 300 ms {HERE}" in recommendation.reasons
 
@@ -496,13 +537,13 @@ def test_small_slowdowns_add_up():
 @pytest.mark.parametrize(
     ("n_pods", "cheap", "weights"),
     [
-        (250, 0.5, {"costly": 47, "cheap": 33}),
-        (251, 0.5, {"costly": 40, "cheap": 40}),
-        (251, 0.2, {"costly": 47, "cheap": 17}),
+        (250, 0.5, {"costly": 45, "cheap": 25}),
+        (251, 0.5, {"costly": 35, "cheap": 35}),
+        (251, 0.2, {"costly": 45, "cheap": 10}),
     ],
 )
 def test_large_cluster_uses_one_weight_for_similar_pairs(n_pods, cheap, weights):
-    """A weight is 100 * slowdown / (1 + slowdown), and a shared one is the mean."""
+    """A weight is 50 * slowdown, and a shared one is the mean."""
     scenario = Scenario(
         [node("A"), node("B")],
         pods=[running_pod("bystander", "A", number, cpu=0.0, memory=0.0) for number in range(n_pods)],
