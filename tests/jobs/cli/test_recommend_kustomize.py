@@ -22,7 +22,7 @@ OWN_AFFINITY = {
     "nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [LINUX]}},
     "podAntiAffinity": {PREFERRED: [OWN_TERM]},
 }
-#: Half of the speed is lost with a slowdown of 100 %.
+#: A slowdown of 100 % has the weight 50.
 HOG_TERM = {
     "weight": 50,
     "podAffinityTerm": {
