@@ -49,7 +49,7 @@ WITH unmatched AS (
 ), claims AS (
     SELECT labels ->> $label AS enrolment, uid, namespace, pod, node, started FROM candidates
     UNION ALL
-    SELECT decision, uid, namespace, pod, node, started FROM (FROM candidates WHERE namespace = '') AS c
+    SELECT names.decision, uid, namespace, pod, node, started FROM (FROM candidates WHERE namespace = '') AS c
     ASOF JOIN names ON names.name = c.pod AND c.started >= names.since
 )
 SELECT trial, enrolment, cluster, uid, pod, node, started FROM unmatched AS e JOIN claims AS c USING (enrolment)
