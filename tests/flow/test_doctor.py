@@ -34,7 +34,7 @@ def run_doctor(
             "path": cluster.database,
             "snapshot": cluster.home / "s.snapshot",
             "spool": cluster.home / "spool",
-            "control": cluster.home / settings.store.control,
+            "control": cluster.home / settings.store.control.name,
         }
     )
     findings = check_runner.run_checks(

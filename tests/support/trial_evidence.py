@@ -20,7 +20,7 @@ def store_pending_advised_pods(store: Store, trial: Trial) -> None:
 
     def write(con: DuckDBPyConnection) -> None:
         for number in range(100):
-            name, at = f"p{number}", trial.started + timedelta(seconds=number)
+            name, at = f"{trial.id}-{number}", trial.started + timedelta(seconds=number)
             arm = "advised" if number % 5 else "held-out"
             enrolment = {"trial": trial.id, "enrolment": name, "at": at, "arm": arm, "holdout_share": 0.2}
             insert(con, "trial_enrolments", **identity, **enrolment, workload="web")
@@ -28,6 +28,7 @@ def store_pending_advised_pods(store: Store, trial: Trial) -> None:
                 labels = json.dumps({"colocation.internal/trial-enrolment": name})
                 pod = {"uid": name, "pod": name, "node": "n", "phase": "Running", "labels": labels}
                 insert(con, "placements", **identity, **pod, started=at, last_seen=collected)
+        con.execute("DELETE FROM watermarks")
         insert(con, "watermarks", cluster=trial.cluster, source="placements", scope="", at=collected)
 
     store.write(write)
