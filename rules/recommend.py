@@ -560,12 +560,9 @@ def _build_patch(
 ) -> tuple[Mapping[str, Any], tuple[Mapping[str, Any], ...]]:
     """Merge the terms into the pod. Return its resulting affinity, and the JSON patch that the mode allows."""
     original = _mutable_fields(request.pod.manifest)
-    additions = collect_additions(plan.terms, request.advisor_labels(policy))
-    if annotations := request.trial.annotations(policy):
-        additions = replace(additions, annotations=annotations)
     merged = merge_into_pod(
         original,
-        additions,
+        collect_additions(plan.terms, request.advisor_labels(policy), request.trial.annotations(policy)),
         prefix=None if request.static else policy.label_prefix,
         decision=decision,
         expected=",".join(

@@ -1,13 +1,14 @@
 """The ``trial`` commands, which measure whether the advice makes pods faster."""
 
 from collections.abc import Sequence
-from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from jobs.cli.common import (
+    EXIT_OK,
+    EXIT_PARTIAL,
     Cluster,
     Output,
     read_settings,
@@ -25,13 +26,6 @@ from pipeline.errors import ColocationError
 if TYPE_CHECKING:
     from featurestore.trial_records import TrialStatus
     from jobs.config import Settings
-
-
-class DesignOption(StrEnum):
-    """The values of ``--design``."""
-
-    holdout = "holdout"
-    switchback = "switchback"
 
 
 Namespace = Annotated[
@@ -60,7 +54,8 @@ def start(
         str | None, typer.Option("--holdout", help="share to hold out; default: 20%, or 50% in a switchback")
     ] = None,
     design: Annotated[
-        DesignOption | None, typer.Option("--design", help="hold out single pods (default), or whole periods")
+        Literal["holdout", "switchback"] | None,
+        typer.Option("--design", help="hold out single pods (default), or whole periods"),
     ] = None,
     period: Annotated[
         str | None, typer.Option("--period", help="length of a switchback period, twice a pod's life; default: 6h")
@@ -79,7 +74,7 @@ def start(
 
     settings, now = read_settings(context), utc_now()
     scope = _select_scope(settings, cluster, namespace)
-    options = TrialOptions(holdout=holdout, design=design and design.value, period=period, follow_up=follow_up)
+    options = TrialOptions(holdout=holdout, design=design, period=period, follow_up=follow_up)
     result = start_trial(settings, *scope, options, now)
     trial = result.trial
     units = "periods" if trial.design == "switchback" else "new pods"
@@ -110,6 +105,7 @@ def status(
     """Analyse the trials and show their results.
 
     The intervals are valid however often you look. A trial that shows harm is halted, as after each collection.
+    Exits with code 3 if the analysis fails, and then shows the previous results.
     """
     from featurestore.store.control_store import ControlStore
     from jobs.report.trial import format_trial_status
@@ -119,7 +115,7 @@ def status(
 
     settings = read_settings(context)
     cluster, namespace = _select_scope(settings, cluster, namespace, any_cluster=True)
-    update_trials(settings)
+    is_current = update_trials(settings)
     statuses = [
         entry
         for entry in list_statuses(ControlStore(settings.store.control, settings.store.deadline))
@@ -137,6 +133,7 @@ def status(
     else:
         sections = [format_trial_status(entry, utc_now()) for entry in sort_statuses(statuses)]
         typer.echo("\n\n".join(sections) or wrap_text(NO_TRIALS))
+    raise typer.Exit(EXIT_OK if is_current else EXIT_PARTIAL)
 
 
 def stop(
@@ -172,14 +169,16 @@ def reset(
     _print_change(result, output, f"The trial in {describe_scope(*scope)} is deleted and no longer affects new pods.")
 
 
-def update_trials(settings: "Settings") -> None:
-    """Analyse the trials and apply the guardrail. A failure is only a warning, because the next call retries."""
+def update_trials(settings: "Settings") -> bool:
+    """Analyse the trials and apply the guardrail. If that fails, print a warning and return False."""
     from jobs.trial import guardrail
 
     try:
         guardrail.update_trials(settings, utc_now())
     except ColocationError as error:
         warn(f"the results of trials are not up to date: {error}")
+        return False
+    return True
 
 
 def _select_scope(
@@ -187,11 +186,16 @@ def _select_scope(
 ) -> tuple[str, str]:
     """Validate the options that select a scope. With `any_cluster`, an omitted cluster becomes an empty string."""
     from featurestore.snapshot import empty_snapshot
+    from featurestore.store.control_store import ControlStore
     from jobs.trial.lifecycle import validate_namespace
+    from jobs.trial.trial_store import list_trials
 
     namespace = validate_namespace(namespace)
     if any_cluster and cluster is None:
         return "", namespace
+    trials = list_trials(ControlStore(settings.store.control, settings.store.deadline))
+    if cluster is not None and any(stored.trial.cluster == cluster for stored in trials):
+        return cluster, namespace  # The cluster may have been removed from the settings since.
     snapshot = read_snapshot(settings) if settings.store.snapshot.exists() else empty_snapshot(utc_now())
     return select_cluster(cluster, settings, snapshot), namespace
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 from litestar import Router, get, post
@@ -60,7 +60,7 @@ def create_router(
         on_change()
         return status
 
-    def change_route(action: str, summary: str, body_type: type, problem: int) -> Any:
+    def change_route(action: str, summary: str, body_type: type, problem: int) -> post:
         return post(
             f"/{action}",
             operation_id=f"trial_{action}",

@@ -51,7 +51,7 @@ def update_trials(settings: Settings, now: datetime) -> None:
         if not _is_final(status):
             result = analyze_trial(store, status.trial, now, label_prefix=settings.advice.label_prefix)
             if (halted := control.write(partial(_store_result, analyzed=status.trial, result=result))) is not None:
-                _log.error(describe_halt(halted), trial=halted.id, verdict=result.verdict)
+                _log.error("trial halted because the advice does harm", trial=halted.id, detail=describe_halt(halted))
     for stored in trial_store.list_trials(control):
         if stored.event_due and _report_halt(settings, stored.trial):
             control.write(partial(_clear_event_due, reported=stored.trial, now=now))

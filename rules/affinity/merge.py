@@ -50,10 +50,12 @@ class Additions:
     node: str = ""
 
 
-def collect_additions(terms: Iterable[ResolvedTerm], labels: dict[str, str | None]) -> Additions:
+def collect_additions(
+    terms: Iterable[ResolvedTerm], labels: dict[str, str | None], annotations: Mapping[str, str | None] | None = None
+) -> Additions:
     """Group the rules' affinity terms by the pod field that they go into, and remove duplicates.
 
-    `labels` holds the labels to set on the pod. A value of None removes that label from the pod.
+    `labels` and `annotations` are set on the pod. A value of None removes that key from the pod.
     """
     required: list[RequiredNodeTerm] = []
     fields: list[PodFields] = []
@@ -74,6 +76,7 @@ def collect_additions(terms: Iterable[ResolvedTerm], labels: dict[str, str | Non
     return Additions(
         alternatives=_expand_alternatives(dict.fromkeys(required)),
         labels={**labels, **{key: value for extra in fields for key, value in extra.labels.items()}},
+        annotations=dict(annotations or {}),
         tolerations=tuple(toleration for extra in fields for toleration in extra.tolerations),
         node=next((extra.node for extra in fields if extra.node), ""),
         **{name: tuple(entries) for name, entries in lists.items()},

@@ -12,7 +12,7 @@ SIGNATURE_ANNOTATION: Final = "trial-signature"
 
 
 class TrialRole(NamedTuple):
-    """How trials change the patch of one pod. The default changes nothing.
+    """The changes that trials make to the patch of one pod. The default changes nothing.
 
     Attributes:
         arm: The pod's arm, or None if the pod is not enrolled.
