@@ -24,6 +24,7 @@ from featurestore.trial_records import ArmSummary, GainPoint, Interval, Trial, T
 FALSE_PENDING_RATE: Final = 0.002
 #: No gain is claimed while advised pods stay Pending or lack a score more often at this significance level.
 _ATTRITION_LEVEL: Final = 0.02
+_MAX_LOG_RATIO: Final = 100.0
 _MAX_HISTORY_POINTS: Final = 100
 _MAX_FORECAST_S: Final = 365 * 86400.0
 
@@ -116,7 +117,9 @@ def _to_gain(comparison: Comparison, index: int) -> Interval | None:
     """Convert a difference of log latencies to a relative reduction."""
     if not len(comparison.difference) or isnan(comparison.difference[index]):
         return None
-    return Interval(*(0 - expm1(limit[index]) for limit in (comparison.difference, comparison.high, comparison.low)))
+    limits = (comparison.difference, comparison.high, comparison.low)
+    # A tiny hold-out share gives single pods a huge weight, which could make the exponential overflow.
+    return Interval(*(0 - expm1(min(limit[index], _MAX_LOG_RATIO)) for limit in limits))
 
 
 def _estimate_pending_excess(pending: Samples, tuning: Tuning) -> Interval | None:

@@ -37,24 +37,41 @@ def update_trials(settings: Settings, now: datetime) -> None:
     """Analyse all trials, store their results, and halt those that show harm. On a replica, do nothing.
 
     Raises:
-        ColocationError: If the store or the control store is unusable. An unreachable API server is only logged.
+        ColocationError: If a store is unusable or an analysis fails. An unreachable API server is only logged.
     """
     control = ControlStore(settings.store.control, settings.store.deadline)
     if settings.replica.writer is not None or not (statuses := trial_store.list_statuses(control)):
         return
+    store = Store(settings.store.path, settings.store.deadline)
+    try:
+        decision_spool.flush_spool(store, settings.store.spool)
+        analyzed = [
+            _analyze(settings, store, control, status.trial, now) for status in statuses if not _is_final(status)
+        ]
+    finally:
+        for stored in trial_store.list_trials(control):
+            if stored.event_due and _report_halt(settings, stored.trial):
+                control.write(partial(_clear_event_due, reported=stored.trial, now=now))
+    if not all(analyzed):
+        raise ColocationError("the analysis of a trial failed unexpectedly; please report the logged error")
+
+
+def _analyze(settings: Settings, store: Store, control: ControlStore, trial: Trial, now: datetime) -> bool:
+    """Analyse one trial and store the result. Return False after an unexpected error."""
     # The analysis needs numerical libraries, which take long to load.
     from featurestore.trial.analysis import analyze_trial
 
-    store = Store(settings.store.path, settings.store.deadline)
-    decision_spool.flush_spool(store, settings.store.spool)
-    for status in statuses:
-        if not _is_final(status):
-            result = analyze_trial(store, status.trial, now, label_prefix=settings.advice.label_prefix)
-            if (halted := control.write(partial(_store_result, analyzed=status.trial, result=result))) is not None:
-                _log.error("trial halted because the advice does harm", trial=halted.id, detail=describe_halt(halted))
-    for stored in trial_store.list_trials(control):
-        if stored.event_due and _report_halt(settings, stored.trial):
-            control.write(partial(_clear_event_due, reported=stored.trial, now=now))
+    try:
+        result = analyze_trial(store, trial, now, label_prefix=settings.advice.label_prefix)
+        halted = control.write(partial(_store_result, analyzed=trial, result=result))
+    except ColocationError:
+        raise
+    except Exception:  # A bug that one trial triggers must not stop the guardrail of the others, or the caller.
+        _log.exception("trial analysis failed", trial=trial.id)
+        return False
+    if halted is not None:
+        _log.error("trial halted because the advice does harm", trial=halted.id, detail=describe_halt(halted))
+    return True
 
 
 def _is_final(status: TrialStatus) -> bool:

@@ -13,6 +13,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.registry import snapshot_file
 from featurestore.store.control_store import ControlStore, dump_control_store, restore_control_store
 from featurestore.store.database import Store
+from featurestore.trial_records import Trial, TrialResult
 from jobs import learn
 from jobs.cli.main import main
 from jobs.config import Settings, load_settings
@@ -180,6 +181,20 @@ def test_harm_halts_the_scope_until_it_is_reset(colocate: Colocate, capsys: pyte
     colocate("trial reset")
     assert colocate("trial start")["trial"]["state"] == "running"
     assert colocate("trial status")[0]["result"]["advised"]["enrolled"] == 0
+
+
+@pytest.mark.slow
+def test_failing_analysis_does_not_affect_other_trials(colocate: Colocate, monkeypatch: pytest.MonkeyPatch) -> None:
+    def analyze(store: Store, trial: Trial, now: datetime, *, label_prefix: str) -> TrialResult:
+        if trial.namespace == "a":
+            raise ZeroDivisionError
+        return TrialResult(at=now, verdict="slower", reason="Advised pods are slower.")
+
+    monkeypatch.setattr("featurestore.trial.analysis.analyze_trial", analyze)
+    for namespace in ("a", "b"):
+        colocate(f"trial start --namespace {namespace}")
+    assert main(["trial", "status"]) == 3
+    assert [stored.trial.state for stored in list_trials(control_store())] == ["running", "halted"]
 
 
 @pytest.mark.slow

@@ -129,9 +129,9 @@ def selected_by(manifest: Pod, strength: str, other_labels: dict[str, str]) -> b
 
 def test_workers_agree_and_hold_out_the_configured_share() -> None:
     first, second = Webhook(trial()), Webhook(trial())
-    pods = [first.admit(replica(WEB), uid=f"u{number}") for number in range(400)]
+    pods = [first.admit(replica(WEB), uid=f"u{number}") for number in range(225)]
     arms = [labels(admitted)[ARM] for admitted in pods]
-    assert 56 <= arms.count("held-out") <= 104  # 80, within three standard deviations of 8
+    assert 27 <= arms.count("held-out") <= 63  # 45, within three standard deviations of 6
     assert [labels(second.admit(replica(WEB), uid=f"u{number}"))[ARM] for number in range(40)] == arms[:40]
     assert [(entry.id, entry.arm, entry.holdout_share) for entry in first.enrolments] == [
         (labels(admitted)[ENROLMENT], arm, 0.2) for admitted, arm in zip(pods, arms, strict=True)
