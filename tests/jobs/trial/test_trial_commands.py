@@ -127,6 +127,7 @@ def test_new_share_of_a_switchback_applies_to_periods_that_begin_a_minute_later(
     assert shares == [0.5, 0.5, 0.4, 0.4, 0.4, 0.3]
 
 
+@pytest.mark.slow
 def test_enrolments_of_an_existing_trial_outlive_decisions(colocate: Colocate) -> None:
     trial = colocate("trial start")["trial"]["id"]
     store, now = Store(Settings().store.path), datetime.now(UTC)
