@@ -107,7 +107,7 @@ class ArmSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What a trial has shown so far.
+    """The result of a trial so far.
 
     Attributes:
         at: Time of the analysis.

@@ -1,4 +1,4 @@
-"""How often and how soon a trial reaches each verdict, in simulated clusters that are read after every pod.
+"""Error rates and speed of a trial's verdicts, in simulated clusters that are read after every pod.
 
 The clusters are analysed in memory with the product's scoring and test functions. A few also go through a store and
 `analyze_trial`, to show that both paths agree.
@@ -20,7 +20,7 @@ from featurestore.store.database import Store
 
 #: Lower seeds were used for tuning.
 _FIRST_SEED: Final = 100_000
-_SWITCHBACK: Final = Scenario(design="switchback", lifetime_h=3, days=20, shares=(0.5, 0.5))
+_SWITCHBACK: Final = Scenario(design="switchback", lifetime_h=3, days=15, shares=(0.5, 0.5))
 
 _WITHOUT_GAIN: Final = {
     "default cluster": Scenario(),
@@ -91,7 +91,7 @@ def _measure_speed(n_clusters: int) -> Iterator[Figure]:
 
 
 def _measure_false_halts(n_clusters: int) -> Iterator[Figure]:
-    for series, scenario in enumerate((Scenario(gain=0.1), Scenario(gain=0.01, days=30)), 40):
+    for series, scenario in enumerate((Scenario(gain=0.1), Scenario(gain=0.01, days=20)), 40):
         days = [min(r.days_to_slower, r.days_to_pending) for r in _simulate(scenario, n_clusters, series)]
         yield _report_share(f"clusters that halt advice with a gain of {100 * scenario.gain:g} %", days, 1, scenario)
 

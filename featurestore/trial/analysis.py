@@ -17,7 +17,9 @@ from featurestore.trial_records import ArmSummary, Trial, TrialResult
 #: A pod counts as Pending if it has not started on a node this long after its admission.
 PENDING_AFTER: Final = timedelta(minutes=5)
 #: The entry of `TrialResult.unscored` for pods that may still get a score.
-WAITING: Final = "waiting for the end of the measurement and its collection"
+WAITING: Final = "measurement still running or not yet collected"
+#: The same for pods that will not get one, because the trial was halted or their switchback period was cut short.
+CUT_SHORT: Final = "trial ended first"
 
 # `is_pending` is null until placements have been collected for the whole waiting time, even if the pod has started.
 _COLLECT_PODS = """
@@ -98,7 +100,7 @@ def _read_measurements(con: DuckDBPyConnection, trial: Trial, coverage: Coverage
     }
     unscored = con.execute(
         "SELECT coalesce(cause, ?), count(*) FROM enrolled WHERE cause IS DISTINCT FROM '' GROUP BY 1 ORDER BY 1",
-        [WAITING],
+        [CUT_SHORT if trial.state == "halted" or (is_switchback and trial.state == "stopped") else WAITING],
     ).fetchall()
     [[waiting]] = con.execute("SELECT count(DISTINCT unit) FROM enrolled WHERE cause IS NULL").fetchall()
     long_lived_share = None

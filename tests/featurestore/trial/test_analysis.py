@@ -16,7 +16,7 @@ import pytest
 from duckdb import DuckDBPyConnection
 
 from featurestore.store.database import Store
-from featurestore.trial.analysis import WAITING, analyze_trial
+from featurestore.trial.analysis import CUT_SHORT, WAITING, analyze_trial
 from featurestore.trial.scoring import NO_REFERENCE, NO_SIGNAL, NOT_STARTED
 from featurestore.trial_records import Trial, TrialResult
 from tests.support.stores import select
@@ -126,6 +126,9 @@ def test_waits_for_the_watermark_and_keeps_scores_after_retention(history: Histo
     assert history.analyze(60).unscored == {WAITING: 1}
 
     history.collect_until("windows", 11)
+    halted = msgspec.structs.replace(HOLDOUT, state="halted", ended=at(9))
+    assert history.analyze(60, halted).unscored == {CUT_SHORT: 1}
+
     history.collect_until("placements", 11)
     before = history.analyze(61)
     history.store.write(lambda con: con.execute("DELETE FROM windows; DELETE FROM placements"))
