@@ -133,7 +133,7 @@ def run(scale: float = 1.0) -> list[Figure]:
             "the same fraction with the true slowdowns",
             informed_share,
             "",
-            note="same rules and times, so the difference is due to estimation error",
+            note="same rules and times; one replay per cluster, so chance contributes to the difference",
         ),
         Figure(
             "additional pending pods compared with least loaded, worst seed",

@@ -236,8 +236,8 @@ def _replace_column(table: pa.Table, column: str, values: Floats | list[str]) ->
 class InformedAdvisorPolicy(AdvisorPolicy):
     """Places pods with the advisor's rules, but gives them the true slowdowns instead of the learned ones.
 
-    Its advantage over `AdvisorPolicy` is the cost of estimation errors. Its gap to `Oracle` is the cost of not
-    knowing the future load.
+    Its mean advantage over `AdvisorPolicy` is the cost of estimation errors. Its gap to `Oracle` is the cost of
+    not knowing the future load.
     """
 
     def __init__(self, cluster: Cluster, policy: Policy) -> None:
