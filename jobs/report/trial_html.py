@@ -39,7 +39,8 @@ def _card(status: TrialStatus, now: datetime, level: int) -> Iterator[Element]:
         command = element("code", "", format_reset_command(trial))
         yield element("p", "halt", element("strong", "", "Halted. "), trial_wording.describe_halt(trial), command)
     yield element("p", f"verdict {result.verdict if result else 'none'}", trial_wording.describe_verdict(status))
-    yield element("p", "", trial_wording.describe_reason(status))
+    if reason := trial_wording.describe_reason(status):
+        yield element("p", "", reason)
     if result is not None and result.history:
         yield render_gain_plot(result.history)
     facts = trial_wording.list_facts(status, now)

@@ -82,10 +82,10 @@ def describe_verdict(status: TrialStatus) -> str:
 
 
 def describe_reason(status: TrialStatus) -> str:
-    """Say what the verdict rests on, or why there is none."""
+    """Say what the verdict rests on, or why there is none. This is empty if `describe_halt` has the same reason."""
     if status.result is None:
         return "The trial has not been analysed yet. This happens after each collection."
-    return _as_sentence(status.result.reason)
+    return "" if status.result.reason == status.trial.halt_reason else _as_sentence(status.result.reason)
 
 
 def describe_comparison(trial: Trial) -> str:

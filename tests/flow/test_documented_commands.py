@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import typer
 
-from jobs.cli.main import app
+from jobs.cli.main import app, main
 from tests.support.disks import capacity, storage_classes
 from tests.support.documented_commands import COMMANDS, DOCUMENTED, ROOT, split_command
 from tests.support.fake_cluster import FakeCluster, activation, fake_cluster, node
@@ -163,6 +163,16 @@ def test_json_has_the_documented_fields(words: str, name: str, cluster: FakeClus
     fields = OUTPUT_FIELDS[name]["--list" if "--list" in words else ""]
     assert rows
     assert {tuple(row) for row in rows} == {tuple(fields)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", ["README.md", "tutorial-trial.md", "trial.md"])
+def test_trial_commands_succeed_in_their_order(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    commands = [words for name, words in DOCUMENTED if name == page and words[0] == "trial"]
+    assert commands
+    for words in commands:
+        assert main(words) == 0, words
 
 
 @pytest.mark.slow
