@@ -41,7 +41,8 @@ class Conditions:
     busy: float = 1.2  #: mean concurrency per node without slowdowns
     node_given: bool = True  #: whether the records name their node
     invoker_logs: bool = False
-    dispatch: str = "recent"  #: which idle pod is chosen: "recent", "oldest", "fixed" (arbitrary order) or "random"
+    #: which idle pod is chosen: "recent", "least recent", "oldest", "fixed" (arbitrary order) or "random"
+    dispatch: str = "recent"
     step_s: int = 300  #: length of a usage window
     other_pods: bool = False  #: four batch pods burst, two of them together with an innocent function
     workflows: bool = False  #: synchronous calls, a sequence and a fan-out, each with a shared input size
@@ -235,6 +236,7 @@ class _Cluster:
         if idle := [pod for pod in self.warm[function] if pod.idle_since is not None and pod.node in allowed]:
             keys = {
                 "recent": [pod.idle_since for pod in idle],
+                "least recent": [-(pod.idle_since or 0.0) for pod in idle],
                 "oldest": [-pod.start for pod in idle],
                 "fixed": [pod.priority for pod in idle],
                 "random": self.rng.random(len(idle)),

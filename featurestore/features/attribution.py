@@ -1,8 +1,8 @@
 """Attribution: find the pod and node of each activation from the history of pod placements.
 
 A pod is a candidate if it belongs to the activation's function and was alive for the whole activation. A pod gets its
-function label when it is initialised, so a cold start needs the label only from the end of its initialisation. Clock
-skew is tolerated only if there is no candidate without it. The candidates decide the attribution method:
+function label when it is initialised, so a cold start needs the label only from the end of its initialisation. For a
+warm start, clock skew is tolerated only if there is no candidate without it. The candidates decide the method:
 
 * ``exact``: there is one candidate.
 * ``node``: all candidates are on one node, so only the node is certain.
@@ -41,6 +41,7 @@ from featurestore.arrow_conversion import (
 from featurestore.features import joint_assignment
 from featurestore.features.attribution_jit import Matches, PodLifetimes, match_group
 from featurestore.features.grouping import group_by_code
+from featurestore.features.pod_busy_time import Pods
 from featurestore.features.pod_usage_samples import PodSamples, build_pod_samples
 from featurestore.schemas import (
     AMBIGUOUS,
@@ -56,6 +57,8 @@ from featurestore.schemas import (
 DEFAULT_STEP_US = 300_000_000
 #: A node or pod counts as certain if it has this share of the draws.
 _CERTAIN_SHARE = 0.95
+#: The joint assignment considers that a pod's recorded start or end may be off by this much.
+_LIFETIME_MARGIN_US = 10_000_000
 
 
 class _PodIndex(NamedTuple):
@@ -275,9 +278,7 @@ class _JointAssigner:
         self._pods, self._skew_us, self._step_us = pods, skew_us, step_us
         self._node, self._pod, self._method = node, pod, method
         self._start, self._ready, self._end = _read_times(activations)
-        self._function = np.where(
-            (method >= 0) & (method != NONE), to_codes(activations["function"], pods.functions), -1
-        )
+        self._function = np.where(method >= 0, to_codes(activations["function"], pods.functions), -1)
         has_limit = "concurrency" in activations.column_names
         self._concurrent = to_ints(activations["concurrency"], 1) > 1 if has_limit else np.zeros(len(node), bool)
         self._draws = np.repeat(node[:, None], joint_assignment.N_DRAWS, axis=1)
@@ -306,27 +307,25 @@ class _JointAssigner:
         pods = np.flatnonzero((self._pods.function == function) & alive).astype(np.int32)
         candidates = self._find_candidates(rows, pods)
         rows, candidates = rows[candidates.any(axis=1)], candidates[candidates.any(axis=1)]
-        wanted = (self._method[rows] == AMBIGUOUS) & (self._start[rows] // ASSIGNMENT_BLOCK_US == block)
         start, end, cold = self._start[rows], self._end[rows], self._ready[rows] > self._start[rows]
-        draws = None
-        if wanted.any():
-            draws = joint_assignment.draw_assignments(
-                joint_assignment.Requests(start, end, cold, candidates, bool(self._concurrent[rows].any())),
-                joint_assignment.Pods(lifetimes.labelled[pods], lifetimes.ended[pods], pods, self._pods.cpu),
-                span,
-                self._step_us,
-                seed=zlib.crc32(f"{self._pods.functions[function]} {block}".encode()),
-            )
-        if draws is None:
+        wanted = (self._method[rows] == AMBIGUOUS) & (start // ASSIGNMENT_BLOCK_US == block)
+        if not wanted.any():
             return rows[:0], np.zeros((0, joint_assignment.N_DRAWS), np.int32)
+        draws = joint_assignment.draw_assignments(
+            joint_assignment.Requests(start, end, cold, candidates, bool(self._concurrent[rows].any())),
+            Pods(lifetimes.labelled[pods], lifetimes.ended[pods], pods, self._pods.cpu),
+            span,
+            self._step_us,
+            seed=zlib.crc32(f"{self._pods.functions[function]} {block}".encode()),
+        )
         return rows[wanted], pods[draws[wanted]]
 
     def _find_candidates(self, rows: Ints, pods: Ids) -> Mask:
         """Return which pods may have served each activation, shape (len(rows), len(pods))."""
-        started, labelled, ended, node = (values[pods] for values in self._pods.lifetimes)
-        start, ready, end = (times[rows, None] for times in (self._start, self._ready, self._end))
-        skew = np.maximum(np.maximum(started - start, labelled - ready), end - np.minimum(ended, end))
-        candidates: Mask = skew <= np.where((skew == 0).any(axis=1, keepdims=True), 0, self._skew_us)
+        _, labelled, ended, node = (values[pods] for values in self._pods.lifetimes)
+        margin = max(self._skew_us, _LIFETIME_MARGIN_US)
+        candidates: Mask = (labelled <= self._ready[rows, None] + margin) & (ended > self._start[rows, None] - margin)
+        is_recorded = self._method[rows, None] == GIVEN
         for recorded, codes in ((self._node[rows, None], node), (self._pod[rows, None], self._pods.name[pods])):
-            candidates &= (recorded < 0) | (recorded == codes)
+            candidates &= ~is_recorded | (recorded < 0) | (recorded == codes)
         return candidates

@@ -76,6 +76,8 @@ def match_group(
 
         n_remaining = n_candidates = 0
         min_skew = max_skew + 1
+        # A cold start is the first activation of a new pod, whose recorded start can easily be a little later.
+        is_warm = ready[i] == start[i]
         for position in range(n_alive):
             pod = alive[position]
             has_ended = pods.ended[pod] != OPEN_END
@@ -86,11 +88,11 @@ def match_group(
             skew = max(0, pods.started[pod] - start[i], pods.labelled[pod] - ready[i])
             if has_ended and end[i] - pods.ended[pod] > skew:
                 skew = end[i] - pods.ended[pod]
-            if skew > max_skew or (min_skew == 0 and skew > 0):
+            if skew > max_skew or (is_warm and min_skew == 0 and skew > 0):
                 continue
             if skew < min_skew:
                 min_skew = skew
-                if skew == 0:
+                if is_warm and skew == 0:
                     n_candidates = 0  # A pod that needs no skew replaces all that need some.
             candidates[n_candidates] = pod
             n_candidates += 1

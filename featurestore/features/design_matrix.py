@@ -52,7 +52,7 @@ class _PendingDesign(NamedTuple):
 def compute_exposure(activations: Activations, threads: int = 1, on_nodes: Mask | None = None) -> Exposure:
     """Compute how much each activation overlapped with each function and other workload on its node.
 
-    If nodes are uncertain, the result is the mean over their draws. Activations without any node are omitted.
+    If nodes are uncertain, the result is the expected exposure according to their draws. Activations without any node are omitted.
     `Exposure.rows` indexes `activations`.
 
     Args:
@@ -81,6 +81,13 @@ def compute_exposure(activations: Activations, threads: int = 1, on_nodes: Mask 
     total = sparse.csr_array(shape, dtype=np.complex128)
     for node, _ in draws:
         total += to_matrix(_sweep(activations, node, threads), shape)
+    if len(draws) > 1:
+        # Functions are assigned independently, so any draw of one may be paired with any draw of another. Pairing only
+        # equal draws would add noise to the exposures, which biases slowdowns towards zero.
+        own = sparse.csr_array((np.ones(shape[0]), activations.function, np.arange(shape[0] + 1)), shape)
+        all_pairs = _sweep_all_pairs(activations, np.column_stack([node for node, _ in draws]), threads) / len(draws)
+        total = total * own + (all_pairs - all_pairs * own)
+    for node, _ in draws:
         if activations.other_pods is not None:
             total += activations.other_pods.measure_exposure(node, activations.start, activations.end, shape[1])
     return from_matrix(total / len(draws), placed, saturation)
@@ -94,6 +101,18 @@ def _sweep(activations: Activations, node: Ids, threads: int) -> Exposure:
     placed = np.flatnonzero(node >= 0).astype(np.int32)
     exposure = sweep(node[placed], start[placed], end[placed], function[placed])
     return replace(exposure, rows=placed[exposure.rows])
+
+
+def _sweep_all_pairs(activations: Activations, draws: Ids, threads: int) -> sparse.csr_array:
+    """Sum the exposures over all pairs of a draw of the activation and a draw of its co-runners, as a `to_matrix`."""
+    row, draw = np.nonzero(draws >= 0)
+    counts = sparse.csr_array((np.ones(len(row), np.int64), (row, draws[row, draw])), (len(draws), len(activations.nodes))).tocoo()
+    start, end, function = (values[counts.row] for values in (activations.start, activations.end, activations.function))
+    n_functions = len(activations.functions)
+    exposure = sweep_exposure(counts.col, start, end, function, functions=n_functions, threads=threads, weight=counts.data)
+    weight = np.repeat(counts.data[exposure.rows], np.diff(exposure.indptr))
+    weighted = replace(exposure, rows=counts.row[exposure.rows], values=weight * exposure.values, end_counts=weight * exposure.end_counts)
+    return to_matrix(weighted, (len(draws), n_functions))
 
 
 def add_pressure_covariates(activations: Activations, usage: pa.Table, step: int) -> Activations:

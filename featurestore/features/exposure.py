@@ -62,6 +62,7 @@ def sweep_exposure(
     functions: int,
     horizon: int | None = None,
     threads: int = 1,
+    weight: Ints | None = None,
 ) -> Exposure:
     """Compute the mean number of activations of each function that ran alongside each activation on its node.
 
@@ -73,6 +74,7 @@ def sweep_exposure(
         functions: Number of functions.
         horizon: Time at which open activations are cut off. Defaults to the latest time in the input.
         threads: Number of nodes to process concurrently. It does not affect the result.
+        weight: How many times each activation counts as a co-runner. Defaults to once.
 
     Raises:
         ValueError: If the arrays differ in length or a value is out of range.
@@ -82,7 +84,8 @@ def sweep_exposure(
     order, offsets = group_by_code(node)
 
     def sweep(members: Ids) -> Exposure:
-        return _sweep_node(members, start[members], end[members], function[members], functions)
+        weights = np.ones(len(members), np.int64) if weight is None else weight[members]
+        return _sweep_node(members, start[members], end[members], function[members], weights, functions)
 
     nodes = [order[first:last] for first, last in pairwise(offsets) if first < last]
     with ThreadPoolExecutor(threads, "exposure") as pool:
@@ -145,7 +148,7 @@ def _index_type(functions: int) -> type[np.uint16 | np.int32]:
     return np.uint16 if functions <= 1 << 16 else np.int32
 
 
-def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, functions: int) -> Exposure:
+def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Ints, functions: int) -> Exposure:
     """Compute the overlaps between the activations of one node. All arrays contain only that node's activations."""
     start, end = start - start.min(), end - start.min()
     lasting, instant = np.flatnonzero(end > start), np.flatnonzero(end <= start)
@@ -154,7 +157,7 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, functions: 
     time = np.concatenate([end[lasting], start[lasting], start[instant]])
     order = np.argsort(time, kind="stable")
     activation = np.concatenate([lasting, lasting, instant])[order]
-    step = np.repeat([-1, 1, 0], [len(lasting), len(lasting), len(instant)])[order]
+    step = np.concatenate([-weight[lasting], weight[lasting], np.zeros_like(instant)])[order]
     events = (time[order], step, function[activation].astype(np.int32, copy=False), start[activation])
 
     n_breakpoints = 1 + 2 * np.bincount(function[lasting], minlength=functions)

@@ -65,7 +65,7 @@ def sweep_node(
 
     Args:
         time: Time of each event, ascending and not negative, shape (n_events,).
-        step: 1 for a start, -1 for an end, and 0 for an activation of zero length.
+        step: The activation's weight for a start, its negative for an end, and 0 for an activation of zero length.
         function: Function of the event's activation.
         start: Start time of the event's activation.
         breakpoints: Work space, shape (n_breakpoints, 3).
@@ -122,8 +122,8 @@ def sweep_node(
                 if breakpoints[last, TIME] == now:
                     count = breakpoints[last - 1, RUNNING]
                 if other == own:
-                    overlap -= length
-                    count -= 1
+                    overlap += step[event] * length
+                    count += step[event]
                 exposure = overlap / length
             if exposure > 0:
                 if entry == len(values):

@@ -7,9 +7,13 @@ One activation says little about its pod, but all of them together are constrain
 * In each sampling interval, a pod's CPU time is proportional to the time for which it served activations.
 * The platform chooses among idle pods by a rule, such as "the most recently used one". The rule is not known.
 
-A particle filter replays the activations once for each rule in `joint_assignment_jit`, and measures how well the rule
-explains the CPU samples. The result is a set of equally likely assignments (draws), taken from the rules in
-proportion to that evidence. Callers average over the draws, which carries the uncertainty into the exposures.
+A particle filter replays the activations under each rule, once with exact and once with inexact times, and measures how
+well that hypothesis explains the records. One run ends with almost a single history and hides its errors, so the
+likely hypotheses are run repeatedly. If the choice looks random, a Gibbs sampler takes over.
+
+The result is a set of equally likely assignments (draws). Callers average over them, which carries the uncertainty
+into the exposures. The share of the draws must be a calibrated probability: overconfidence and sampling noise both
+bias slowdowns towards zero.
 
 Each clock hour is assigned on its own, with a fixed random seed. The result for an hour therefore does not depend on
 how much other history was loaded.
@@ -17,30 +21,40 @@ how much other history was loaded.
 References:
     Doucet and Johansen, A Tutorial on Particle Filtering and Smoothing (2011).
     Lin, Chen and Liu, Statist. Sci. 28 (2013) 69, for looking ahead to the end of the interval.
+    Welling, International Conference on Machine Learning (2009) 1121, for herding.
 """
 
-from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
-from scipy import optimize, special
+from scipy import special
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.features import joint_assignment_jit
-from featurestore.features.joint_assignment_jit import RANDOM, RULES, Replay
-from featurestore.features.pod_usage_samples import PodSamples
+from featurestore.features.joint_assignment_jit import FIXED_ORDER, RANDOM, ROUNDING_S, RULES, Replay
+from featurestore.features.pod_busy_time import BusyTime, Pods, estimate_busy_time
 from featurestore.schemas import ASSIGNMENT_BLOCK_US, ASSIGNMENT_WARM_UP_US
 
 N_DRAWS = 32
-_PARTICLES = 64
-#: With more candidate pods per activation, the CPU samples say too little to justify the run time.
-_MAX_CANDIDATES = 64
-#: CPU samples are ignored if a running activation uses fewer cores than this.
-_MIN_BUSY_CORES = 0.01
-#: A pod's usage in an interval is known if samples cover this share of the time for which it existed.
-_MIN_COVERAGE = 0.9
-#: The evidence for the rules is multiplied by this factor, because the filter's estimate of it is noisy.
-_EVIDENCE_WEIGHT = 0.5
+#: With more candidate pods per activation, a replay says too little to justify its run time.
+_MAX_CANDIDATES = 32
+#: If this share of the activations finds all pods busy, the pods must be serving several at a time.
+_MAX_EXCESS_SHARE = 0.1
+
+#: Particles per run of the filter, additional runs of the likely hypotheses, and assignments to keep from each run.
+_PARTICLES, _REPEATS, _PATHS = 32, 10, 4
+#: If times are inexact, a pod's true end differs from the recorded one by up to one of these numbers of seconds.
+_END_ERRORS_S = (-30.0, -8.0, -1.0, 1.0, 8.0)
+#: The filter's log likelihoods are noisy, so they are scaled down: when hypotheses are compared, and when runs are
+#: compared in one interval. The second comparison uses all intervals, and gives nearby ones additional weight.
+_HYPOTHESIS_WEIGHT, _RUN_WEIGHT, _NEARBY_WEIGHT, _NEARBY_S = 0.5, 0.05, 0.2, 300.0
+
+#: Gibbs sweeps that are discarded, and sweeps that estimate the probabilities.
+_BURN_IN, _SWEEPS = 6, 96
+#: In one sweep, a pod is paired with about this many others.
+_PARTNERS = 6
+#: Herding raises the log odds of a pod by this much for each draw that it lacks.
+_HERDING = 1.0
 
 
 class Requests(NamedTuple):
@@ -51,7 +65,7 @@ class Requests(NamedTuple):
         end: End times.
         cold: Whether each was a cold start.
         candidates: Whether each pod may have served each activation, shape (n, n_pods).
-        concurrent: Whether a pod may serve several activations at a time.
+        concurrent: Whether the records say that a pod may serve several activations at a time.
     """
 
     start: Ints
@@ -61,14 +75,23 @@ class Requests(NamedTuple):
     concurrent: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Pods:
-    """The pods of one function: when each began and ceased to serve it, and its row in `cpu`, shape (n_pods,)."""
+class _Hypothesis(NamedTuple):
+    """A rule by which the platform chooses among idle pods, and whether the recorded times are exact."""
 
-    since: Ints
-    until: Ints
-    rows: Ids
-    cpu: PodSamples
+    rule: int
+    is_exact: bool
+
+
+class _Run(NamedTuple):
+    """One run of the filter: the log likelihood of each interval, and a few assignments, shape (n, _PATHS)."""
+
+    hypothesis: _Hypothesis
+    log_likelihood: Floats
+    pods: Ids
+
+
+_RANDOM_CHOICE = _Hypothesis(RANDOM, False)
+_RULE_BASED = tuple(_Hypothesis(rule, is_exact) for rule in RULES if rule != RANDOM for is_exact in (True, False))
 
 
 def block_range(block: int, step_us: int) -> tuple[int, int]:
@@ -76,7 +99,7 @@ def block_range(block: int, step_us: int) -> tuple[int, int]:
     return block * ASSIGNMENT_BLOCK_US - ASSIGNMENT_WARM_UP_US, (block + 1) * ASSIGNMENT_BLOCK_US + step_us
 
 
-def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step_us: int, seed: int) -> Ids | None:
+def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step_us: int, seed: int) -> Ids:
     """Draw equally likely assignments of activations to pods.
 
     Args:
@@ -87,109 +110,52 @@ def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step
         seed: Seed of the random numbers.
 
     Returns:
-        Indices into `pods`, shape (n, N_DRAWS), or None if there are too many candidates.
+        Indices into `pods`, shape (n, N_DRAWS).
     """
-    if requests.candidates.sum() > _MAX_CANDIDATES * len(requests.start):
-        return None
-    replay, rng = _prepare_replay(requests, pods, span, step_us), np.random.default_rng(seed)
-    choices = np.empty((len(RULES), len(requests.start), _PARTICLES), np.int32)
-
-    def run(rule: int, resample: bool) -> float:
-        return joint_assignment_jit.filter_particles(
-            replay, rule, resample, int(rng.integers(1 << 31)), choices[rule]
-        )
-
-    weight = special.softmax([_EVIDENCE_WEIGHT * run(rule, True) for rule in RULES])
-    rule_of_draw = np.searchsorted(np.cumsum(weight), (np.arange(N_DRAWS) + 0.5) / N_DRAWS)
-    if RANDOM in rule_of_draw:
-        # Resampling leaves few distinct histories, which would understate the uncertainty if the choice is random.
-        run(RANDOM, False)
-    draws: Ids = choices[rule_of_draw, :, np.arange(N_DRAWS) * (_PARTICLES // N_DRAWS)].T
+    busy, rng = estimate_busy_time(requests.start, requests.end, pods, span, step_us), np.random.default_rng(seed)
+    if np.count_nonzero(requests.candidates) > _MAX_CANDIDATES * len(requests.start):
+        return _draw_by_busy_time(requests, busy, rng)
+    replay = _prepare_replay(requests, pods, busy, span[0])
+    random_run, *runs = (_run_filter(replay, busy, each, rng) for each in (_RANDOM_CHOICE, *_RULE_BASED))
+    while True:
+        evidence = [np.mean([run.log_likelihood.sum() for run in runs if run.hypothesis == each]) for each in _RULE_BASED]
+        log_weight = _HYPOTHESIS_WEIGHT * (np.array(evidence) - random_run.log_likelihood.sum())
+        n_random = round(N_DRAWS * special.expit(-special.logsumexp(log_weight)))
+        if n_random == N_DRAWS or len(runs) == len(_RULE_BASED) + _REPEATS:
+            break
+        hypothesis = _RULE_BASED[rng.choice(len(_RULE_BASED), p=special.softmax(log_weight))]
+        runs.append(_run_filter(replay, busy, hypothesis, rng))
+    draws = _combine_runs(replay, runs, N_DRAWS - n_random)
+    if n_random:
+        draws = np.hstack([draws, _draw_random_choices(replay, random_run.pods[:, 0].copy(), n_random, rng)])
     return draws
 
 
-def _prepare_replay(requests: Requests, pods: Pods, span: tuple[int, int], step_us: int) -> Replay:
-    """Convert times to seconds since the first interval, and CPU samples to the busy time that they imply."""
-    ends = np.concatenate([pods.cpu.end[slice(*pods.cpu.offsets[row : row + 2])] for row in pods.rows])
-    phases, counts = np.unique(ends[(ends > span[0]) & (ends <= span[1])] % step_us, return_counts=True)
-    origin = span[0] - (span[0] - (int(phases[counts.argmax()]) if len(phases) else 0)) % step_us
-    edges = np.arange(origin, span[1] + step_us, step_us)
+def _prepare_replay(requests: Requests, pods: Pods, busy: BusyTime, first_start: int) -> Replay:
+    """Convert times to seconds since the first interval, and index the activations and their candidates."""
+    origin, step_us = busy.edges[0], busy.edges[1] - busy.edges[0]
     start, end, step = (requests.start - origin) / 1e6, (requests.end - origin) / 1e6, step_us / 1e6
     interval = (requests.start - origin) // step_us
-
-    alive, cpu_time = _measure_cpu_time(pods, edges, span)
-    times = np.sort(np.concatenate([start, end]))
-    running = np.searchsorted(np.sort(start), times, "right") - np.searchsorted(np.sort(end), times, "right")
-    integral = np.concatenate([[0.0], np.cumsum(running[:-1] * np.diff(times))])
-    busy = np.diff(np.interp((edges - origin) / 1e6, times, integral))
-    target, variance = _convert_to_busy_time(cpu_time, alive, busy, float(np.mean(end - start)))
-
     length = np.minimum(end, (interval + 1) * step) - start
     row, pod = np.nonzero(requests.candidates)
+    n_running = np.arange(len(start)) - np.searchsorted(np.sort(end), start + ROUNDING_S)
     return Replay(
         start=start,
         end=end,
         length=length,
         cold=requests.cold,
-        first_in_interval=np.searchsorted(interval, np.arange(len(edges))),
+        first_in_interval=np.searchsorted(interval, np.arange(len(busy.edges))),
         first_candidate=np.searchsorted(row, np.arange(len(start) + 1)),
         candidate=np.ascontiguousarray(pod),
-        share=_balance_shares(row, pod, interval, length, target),
+        share=_balance_shares(row, pod, interval, length, busy.seconds),
         since=(pods.since - origin) / 1e6,
-        is_new=pods.since > span[0],
-        target=target,
-        variance=variance,
-        utilization=np.nan_to_num(target) / np.maximum(alive, 1e-3),
+        until=pods.until / 1e6 - origin / 1e6,
+        is_new=pods.since > first_start,
+        target=busy.seconds,
+        variance=busy.variance,
         step=step,
-        concurrent=requests.concurrent,
+        concurrent=requests.concurrent or bool(np.mean(n_running >= np.bincount(row)) > _MAX_EXCESS_SHARE),
     )
-
-
-def _measure_cpu_time(pods: Pods, edges: Ints, span: tuple[int, int]) -> tuple[Floats, Floats]:
-    """Return the seconds for which each pod existed, and its CPU seconds (NaN if unknown), by interval and pod."""
-    lifetime = np.clip(edges[:, None], pods.since, pods.until)
-    alive = np.diff(lifetime, axis=0) / 1e6
-    cpu_time = np.full(alive.shape, np.nan)
-    for column, row in enumerate(pods.rows):
-        samples = np.arange(*pods.cpu.offsets[row : row + 2])
-        samples = samples[(pods.cpu.begin[samples] >= span[0]) & (pods.cpu.end[samples] <= span[1])]
-        if not len(samples):
-            continue
-        knots = np.column_stack([pods.cpu.begin[samples], pods.cpu.end[samples]])
-        seconds = (knots[:, 1] - knots[:, 0]) / 1e6
-        covered, used = (
-            np.diff(np.interp(at, knots.ravel(), np.repeat(np.append(0.0, np.cumsum(amount)), 2)[1:-1]))
-            for at, amount in ((lifetime[:, column], seconds), (edges, seconds * pods.cpu.value[samples]))
-        )
-        is_known = (covered >= _MIN_COVERAGE * alive[:, column]) & (alive[:, column] > 0)
-        cpu_time[is_known, column] = used[is_known]
-    return alive, cpu_time
-
-
-def _convert_to_busy_time(
-    cpu_time: Floats, alive: Floats, busy: Floats, mean_duration: float
-) -> tuple[Floats, Floats]:
-    """Estimate for how long each pod served activations in each interval, and the variance of that estimate.
-
-    The total CPU time of all pods is regressed on the total busy time and the total lifetime. This gives the cores of
-    a running activation, the cores of an idle pod, and the noise.
-    """
-    is_known = np.isfinite(cpu_time)
-    complete = (alive * is_known).sum(axis=1) > _MIN_COVERAGE * alive.sum(axis=1)
-    unknown = np.full(cpu_time.shape, np.nan), np.ones(cpu_time.shape)
-    if not busy[complete].any():
-        return unknown
-    total, busy, lifetime = np.nansum(cpu_time[complete], axis=1), busy[complete], alive[complete].sum(axis=1)
-    idle_cores = optimize.nnls(np.column_stack([busy, lifetime]), total)[0][1] if len(busy) > 3 else 0.0
-    idle_cores = min(idle_cores, float(np.quantile(cpu_time[is_known] / alive[is_known], 0.1)))
-    cores = (total.sum() - idle_cores * lifetime.sum()) / busy.sum()
-    if cores < _MIN_BUSY_CORES:
-        return unknown
-    residual = (total - idle_cores * lifetime) / cores - busy
-    # The prior has the weight of two intervals, and assumes that an activation's CPU time varies by 30 %.
-    noise = (residual @ residual + 2 * 0.3**2 * mean_duration * busy.mean()) / (busy.sum() + 2 * busy.mean())
-    target = np.maximum(cpu_time - idle_cores * alive, 0.0) / cores
-    return target, noise * (np.nan_to_num(target) + 0.1 * mean_duration) + 1e-9
 
 
 def _balance_shares(row: Ints, pod: Ints, interval: Ints, length: Floats, target: Floats) -> Floats:
@@ -203,3 +169,88 @@ def _balance_shares(row: Ints, pod: Ints, interval: Ints, length: Floats, target
         assigned = np.bincount(cell, share * length[row], len(wanted))
         share *= np.nan_to_num((wanted + 1e-3) / (assigned + 1e-3), nan=1.0)[cell]
     return share / np.bincount(row, share)[row]
+
+
+def _run_filter(replay: Replay, busy: BusyTime, hypothesis: _Hypothesis, rng: np.random.Generator) -> _Run:
+    until = np.tile(replay.until, (_PARTICLES, 1))
+    if not hypothesis.is_exact:
+        until += rng.choice(_END_ERRORS_S, until.shape) * rng.random(until.shape)
+    choices, seed = np.empty((len(replay.start), _PARTICLES), np.int32), int(rng.integers(1 << 31))
+    log_likelihood = joint_assignment_jit.filter_particles(
+        replay, hypothesis.rule, hypothesis.is_exact, until, _draw_order(busy, rng), seed, choices
+    )
+    if hypothesis.rule == FIXED_ORDER:
+        # The order comes from the samples that it has to explain, so it is charged for the choice of each pod's place.
+        n_measured = np.count_nonzero(np.isfinite(busy.seconds).any(axis=0))
+        log_likelihood -= n_measured * np.log(len(replay.candidate) / len(replay.start)) / len(log_likelihood)
+    return _Run(hypothesis, log_likelihood, choices[:, :: _PARTICLES // _PATHS].copy())
+
+
+def _draw_order(busy: BusyTime, rng: np.random.Generator) -> Floats:
+    """Draw a plausible fixed order of the pods: in each interval, how many others each pod precedes, shape (s, p).
+
+    A pod precedes another if it was busier while both existed.
+    """
+    seconds = np.nan_to_num(rng.normal(busy.seconds, np.sqrt(busy.variance)))
+    lead = seconds.T @ (busy.alive * np.isfinite(busy.seconds))
+    wins: Floats = np.sign(busy.alive) @ np.sign(lead - lead.T).T + rng.random(len(lead))
+    return wins
+
+
+def _combine_runs(replay: Replay, runs: list[_Run], n_draws: int) -> Ids:
+    """Take each interval's draws from the runs that best explain the records around that interval."""
+    time = replay.step * np.arange(len(replay.target))
+    kernel = _RUN_WEIGHT + _NEARBY_WEIGHT * np.exp(-np.abs(time - time[:, None]) / _NEARBY_S)
+    weights = special.softmax(kernel @ np.column_stack([run.log_likelihood for run in runs]), axis=1)
+    pods, draws = np.stack([run.pods for run in runs], axis=1), np.empty((len(replay.start), n_draws), np.int32)
+    for interval, weight in enumerate(weights):
+        rows = slice(*replay.first_in_interval[interval : interval + 2])
+        run = np.searchsorted(np.cumsum(weight), (np.arange(n_draws) + 0.5) / max(n_draws, 1))
+        draws[rows] = pods[rows, run, np.arange(n_draws) % _PATHS]
+    return draws
+
+
+def _draw_random_choices(replay: Replay, pod_of: Ids, n_draws: int, rng: np.random.Generator) -> Ids:
+    """Draw assignments under the random rule by Gibbs sampling, beginning with the assignment `pod_of`.
+
+    A few draws would represent the probabilities poorly. These are therefore estimated first, and each draw then
+    favours the pods that an activation has had too rarely so far (herding).
+    """
+    row, pod = np.repeat(np.arange(len(pod_of)), np.diff(replay.first_candidate)), replay.candidate
+    too_early = replay.since[pod] - replay.start[row]
+    misfit_s = np.where(replay.cold[row], np.abs(too_early), np.maximum(too_early, 0.0))
+    misfit_s += np.maximum(replay.end[row] - replay.until[pod], 0.0)
+    fit, weight = 1.0 / (1.0 + 3.0 * misfit_s) ** 2, np.zeros((len(pod_of), len(replay.since)))
+    overlapping = np.less.outer(replay.since, replay.until)
+    pairs = np.argwhere(np.triu(overlapping & overlapping.T, 1))
+    n_pairs = int(np.ceil(len(pairs) * _PARTNERS * len(pod_of) / len(pod)))
+
+    def sweep() -> Mask:
+        seed = int(rng.integers(1 << 31))
+        joint_assignment_jit.swap_chains(replay, weight, rng.permutation(pairs)[:n_pairs], seed, pod_of)
+        return np.equal(pod_of[row], pod)
+
+    weight[row, pod] = fit
+    for _ in range(_BURN_IN):
+        sweep()
+    n_sweeps = _SWEEPS * n_draws // N_DRAWS
+    probability, deficit = sum(sweep() / n_sweeps for _ in range(n_sweeps)), np.zeros(len(pod))
+    draws = np.empty((len(pod_of), n_draws), np.int32)
+    for draw in range(n_draws):
+        weight[row, pod] = fit * np.exp(_HERDING * deficit)
+        deficit += probability - sweep()
+        draws[:, draw] = pod_of
+    return draws
+
+
+def _draw_by_busy_time(requests: Requests, busy: BusyTime, rng: np.random.Generator) -> Ids:
+    """Draw each activation's pod on its own, in proportion to the share of the time for which the pods were busy."""
+    is_measured = np.isfinite(busy.seconds)
+    typical = np.nansum(busy.seconds) / max(busy.alive[is_measured].sum(), 1e-3)
+    utilization = np.where(is_measured, busy.seconds / np.maximum(busy.alive, 1e-3), typical) + 1e-6
+    interval = np.searchsorted(busy.edges, requests.start, "right") - 1
+    draws = np.empty((len(interval), N_DRAWS), np.int32)
+    for i, candidates in enumerate(requests.candidates):
+        cumulative = np.cumsum(utilization[interval[i]] * candidates)
+        draws[i] = np.searchsorted(cumulative, (np.arange(N_DRAWS) + rng.random()) * (cumulative[-1] / N_DRAWS))
+    return rng.permuted(draws, axis=1)

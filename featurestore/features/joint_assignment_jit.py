@@ -1,4 +1,4 @@
-"""The particle filter of `joint_assignment`. Each activation depends on the previous ones, so NumPy cannot help."""
+"""The samplers of `joint_assignment`. Each activation depends on the previous ones, so NumPy cannot help."""
 
 from typing import NamedTuple
 
@@ -7,21 +7,23 @@ import numpy as np
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.numeric.jit import jit
 
-#: The rules by which a platform may choose among idle pods. `BUSIEST` stands for any fixed order of the pods.
-RULES = MOST_RECENT, LEAST_RECENT, OLDEST, NEWEST, BUSIEST, RANDOM = range(6)
+#: The rules by which a platform may choose among idle pods.
+RULES = MOST_RECENT, LEAST_RECENT, OLDEST, NEWEST, FIXED_ORDER, RANDOM = range(6)
 
 #: Probability that the platform departs from its rule.
 _DEPARTURE = 0.02
-#: Weights of choices that the records contradict. They are not zero, because records can be incomplete.
-_BUSY_POD, _COLD_ON_USED_POD, _WARM_ON_NEW_POD = 1e-5, 1e-3, 1e-2
-#: Seconds by which consecutive activations of one pod may overlap because of rounding.
-_ROUNDING_S = 0.002
+#: Weights of choices that the records contradict. They are not zero, because records can be wrong or incomplete.
+_BUSY_POD, _ENDED_POD, _COLD_ON_USED_POD, _WARM_ON_NEW_POD, _COLD_DESPITE_IDLE_POD = 1e-5, 1e-3, 1e-3, 1e-2, 0.2
+#: Seconds by which even exact times may be off because of rounding.
+ROUNDING_S = 0.002
+#: If times are inexact, a pod becomes idle up to this many seconds before or after the recorded end.
+_JITTER_S = 0.05
 #: A rule sends runs of activations to one pod, so the rest of an interval is this many times as variable.
 _RUN_LENGTH = 10.0
 
 
 class Replay(NamedTuple):
-    """The input of the filter for n activations, p pods and s sampling intervals. Times are in seconds.
+    """The input of the samplers for n activations, p pods and s sampling intervals. Times are in seconds.
 
     Attributes:
         start: Start times, ascending, shape (n,).
@@ -33,10 +35,10 @@ class Replay(NamedTuple):
         candidate: The pods that may have served the activations.
         share: A rough probability of each entry of `candidate`.
         since: When each pod began to serve the function, shape (p,).
-        is_new: Whether that was after the beginning of the replay.
+        until: When it ended.
+        is_new: Whether it began after the beginning of the replay.
         target: Busy time according to the CPU samples, NaN if unknown, shape (s, p).
         variance: Its variance.
-        utilization: `target` as a share of the time for which the pod existed.
         step: Length of an interval.
         concurrent: Whether a pod may serve several activations at a time.
     """
@@ -50,10 +52,10 @@ class Replay(NamedTuple):
     candidate: Ints
     share: Floats
     since: Floats
+    until: Floats
     is_new: Mask
     target: Floats
     variance: Floats
-    utilization: Floats
     step: float
     concurrent: bool
 
@@ -61,36 +63,46 @@ class Replay(NamedTuple):
 @jit
 def _likelihood(gap: float, variance: float) -> float:
     """Return the Student t density with three degrees of freedom, up to a factor, or 1 if the gap is unknown."""
-    return 1.0 if np.isnan(gap) else 1.0 / (1.0 + gap * gap / (3.0 * variance)) ** 2
+    return 1.0 if np.isnan(gap) else (3.0 * variance / (3.0 * variance + gap * gap)) ** 2
 
 
 @jit
-def _weigh_candidates(replay: Replay, rule: int, i: int, interval: int, free_at: Floats, prior: Floats) -> None:
-    """Fill `prior` with the probability that the rule sends activation i to each of its candidates."""
+def _weigh_candidates(
+    replay: Replay, rule: int, i: int, order: Floats, free_at: Floats, until: Floats, prior: Floats
+) -> None:
+    """Fill `prior` with the probability that the rule sends activation i to each candidate, for each particle."""
     first, n_candidates = replay.first_candidate[i], replay.first_candidate[i + 1] - replay.first_candidate[i]
-    n_idle, favorite, highest_rank = 0, -1, -np.inf
-    for k in range(n_candidates):
-        pod = replay.candidate[first + k]
-        is_unused = free_at[pod] == -np.inf
-        if free_at[pod] > replay.start[i] + _ROUNDING_S and not replay.concurrent:
-            prior[k] = _BUSY_POD
-        elif replay.cold[i]:
-            prior[k] = 1.0 / (1.0 + abs(replay.start[i] - replay.since[pod])) if is_unused else _COLD_ON_USED_POD
-        elif is_unused:
-            prior[k] = _WARM_ON_NEW_POD
-        else:
-            prior[k] = -1.0
-            n_idle += 1
-            rank = replay.utilization[interval, pod]
-            if rule < BUSIEST:
-                rank = free_at[pod] if rule < OLDEST else -replay.since[pod]
-                rank = -rank if rule in (LEAST_RECENT, NEWEST) else rank
-            if rank > highest_rank:
-                favorite, highest_rank = k, rank
+    start, end, cold = replay.start[i], replay.end[i], replay.cold[i]
     departure = 1.0 if rule == RANDOM else _DEPARTURE
-    for k in range(n_candidates):
-        if prior[k] < 0.0:
-            prior[k] = departure / n_idle + (1.0 - departure) * (k == favorite)
+    for particle in range(len(prior)):
+        n_idle, favorite, highest_rank = 0, -1, -np.inf
+        for k in range(n_candidates):
+            pod = replay.candidate[first + k]
+            if free_at[particle, pod] > start + ROUNDING_S and not replay.concurrent:
+                prior[particle, k] = _BUSY_POD
+            elif start >= until[particle, pod]:
+                prior[particle, k] = 1.0  # The penalty for an ended pod follows below.
+            elif free_at[particle, pod] == -np.inf:
+                closeness = 1.0 / (1.0 + abs(start - replay.since[pod]))
+                prior[particle, k] = closeness if cold or start < replay.since[pod] else 1.0
+                prior[particle, k] *= 1.0 if cold else _WARM_ON_NEW_POD
+            else:
+                prior[particle, k] = -1.0
+                n_idle += 1
+                rank = order[pod]
+                if rule < FIXED_ORDER:
+                    rank = free_at[particle, pod] if rule < OLDEST else -replay.since[pod]
+                    rank = -rank if rule in (LEAST_RECENT, NEWEST) else rank
+                if rank > highest_rank:
+                    favorite, highest_rank = k, rank
+        for k in range(n_candidates):
+            if prior[particle, k] < 0.0:
+                by_rule = departure / n_idle + (1.0 - departure) * (k == favorite)
+                prior[particle, k] = _COLD_ON_USED_POD if cold else by_rule
+            elif cold and n_idle:
+                prior[particle, k] *= _COLD_DESPITE_IDLE_POD
+            if end > until[particle, replay.candidate[first + k]] + ROUNDING_S:
+                prior[particle, k] *= _ENDED_POD
 
 
 @jit
@@ -114,28 +126,34 @@ def _resample(weight: Floats, parent: Ids, free_at: Floats, load: Floats) -> Non
 
 
 @jit
-def filter_particles(replay: Replay, rule: int, resample: bool, seed: int, choices: Ids) -> float:
-    """Replay the activations under one rule, and return the log likelihood of the CPU samples, up to a constant.
+def filter_particles(replay: Replay, rule: int, is_exact: bool, until: Floats, order: Floats, seed: int, choices: Ids) -> Floats:
+    """Replay the activations under one rule with a particle filter.
 
     Within an interval, a particle is weighted by how well its pods' busy times can still reach their targets.
 
     Args:
         replay: The activations, pods and samples.
         rule: One of `RULES`.
-        resample: Whether to resample. If not, the particles are independent and only guided by the samples.
+        is_exact: Whether a pod becomes idle exactly at the recorded end of its activation.
+        until: When each pod ended according to each particle, shape (n_particles, p).
+        order: The rank of each pod in each interval under `FIXED_ORDER`, shape (s, p). The highest is preferred.
         seed: Seed of the random numbers.
         choices: Output: the pod of each activation in each particle, shape (n, n_particles).
+
+    Returns:
+        The log likelihood of each interval's records, up to a constant, shape (s,).
     """
     np.random.seed(seed)
-    n_particles, n_pods = choices.shape[1], len(replay.since)
-    free_at, load = np.empty((n_particles, n_pods)), np.empty((n_particles, n_pods))
-    parents, weight, prior = np.empty(choices.shape, np.int32), np.empty(n_particles), np.empty(n_pods)
+    n_particles, n_pods = until.shape
+    free_at, load, prior = np.empty(until.shape), np.empty(until.shape), np.empty(until.shape)
+    parents, weight = np.empty(choices.shape, np.int32), np.empty(n_particles)
     gap, variance = np.empty(n_pods), np.empty(n_pods)
     for particle in range(n_particles):
         weight[particle] = 1.0
         for pod in range(n_pods):
             free_at[particle, pod] = -np.inf if replay.is_new[pod] else -np.random.random()
-    dispersion, log_likelihood = 1.0 if rule == RANDOM else _RUN_LENGTH, 0.0
+    dispersion, log_likelihood = 1.0 if rule == RANDOM else _RUN_LENGTH, np.zeros(len(replay.target))
+    jitter = 0.0 if is_exact else 2.0 * _JITTER_S
 
     for interval in range(len(replay.target)):
         first, stop = replay.first_in_interval[interval], replay.first_in_interval[interval + 1]
@@ -157,44 +175,99 @@ def filter_particles(replay: Replay, rule: int, resample: bool, seed: int, choic
         for i in range(first, stop):
             offset, length = replay.first_candidate[i], replay.length[i]
             n_candidates, total, squares = replay.first_candidate[i + 1] - offset, 0.0, 0.0
-            for particle in range(n_particles):
-                _weigh_candidates(replay, rule, i, interval, free_at[particle], prior)
-                cumulative = 0.0
-                for k in range(n_candidates):
-                    pod, expected = replay.candidate[offset + k], replay.share[offset + k] * length
+            _weigh_candidates(replay, rule, i, order[interval], free_at, until, prior)
+            for k in range(n_candidates):
+                pod, expected = replay.candidate[offset + k], replay.share[offset + k] * length
+                remaining = max(variance[pod] - dispersion * expected * length, replay.variance[interval, pod])
+                for particle in range(n_particles):
                     before = gap[pod] - load[particle, pod]
-                    remaining = max(variance[pod] - dispersion * expected * length, replay.variance[interval, pod])
                     if_skipped = _likelihood(before + expected, remaining)
                     weight[particle] *= if_skipped / _likelihood(before, variance[pod])
-                    cumulative += prior[k] * _likelihood(before + expected - length, remaining) / if_skipped
-                    prior[k] = cumulative
+                    prior[particle, k] *= _likelihood(before + expected - length, remaining) / if_skipped
+                    prior[particle, k] += prior[particle, k - 1] if k else 0.0
+                gap[pod], variance[pod] = gap[pod] + expected, remaining
+            for particle in range(n_particles):
+                cumulative = prior[particle, n_candidates - 1]
                 threshold, k = cumulative * np.random.random(), 0
-                while k < n_candidates - 1 and prior[k] < threshold:
+                while k < n_candidates - 1 and prior[particle, k] < threshold:
                     k += 1
                 choices[i, particle] = pod = replay.candidate[offset + k]
-                free_at[particle, pod] = max(free_at[particle, pod], replay.end[i])
+                idle_at = replay.end[i] + (jitter * (np.random.random() - 0.5) if jitter else 0.0)
+                free_at[particle, pod] = max(free_at[particle, pod], idle_at)
                 load[particle, pod] += length
                 weight[particle] = weight[particle] * cumulative + 1e-250
                 total += weight[particle]
-            for entry in range(offset, offset + n_candidates):
-                pod, expected = replay.candidate[entry], replay.share[entry] * length
-                gap[pod] += expected
-                variance[pod] = max(variance[pod] - dispersion * expected * length, replay.variance[interval, pod])
 
-            log_likelihood += np.log(total / n_particles)
+            log_likelihood[interval] += np.log(total / n_particles)
             for particle in range(n_particles):
                 weight[particle] *= n_particles / total
                 squares += weight[particle] ** 2
                 parents[i, particle] = particle
-            if resample and (squares > 2 * n_particles or i == stop - 1):
+            if squares > 2 * n_particles or i == len(choices) - 1:
                 _resample(weight, parents[i], free_at, load)
 
-        # Replace the interval's choices by those of each surviving particle's ancestors.
-        ancestor, traced = np.arange(n_particles), np.empty(n_particles, np.int32)
-        for i in range(stop - 1, first - 1, -1):
-            for particle in range(n_particles):
-                ancestor[particle] = parents[i, ancestor[particle]]
-                traced[particle] = choices[i, ancestor[particle]]
-            for particle in range(n_particles):
-                choices[i, particle] = traced[particle]
+    # Replace the choices by those of each surviving particle's ancestors.
+    ancestor, traced = np.arange(n_particles), np.empty(n_particles, np.int32)
+    for i in range(len(choices) - 1, -1, -1):
+        for particle in range(n_particles):
+            ancestor[particle] = parents[i, ancestor[particle]]
+            traced[particle] = choices[i, ancestor[particle]]
+        for particle in range(n_particles):
+            choices[i, particle] = traced[particle]
     return log_likelihood
+
+
+@jit
+def _add_busy_time(start: float, end: float, step: float, sign: float, busy: Floats) -> None:
+    """Add an activation's duration, times `sign`, to the intervals in which it ran."""
+    for interval in range(int(start / step), min(int(end / step) + 1, len(busy))):
+        busy[interval] += sign * (min(end, (interval + 1) * step) - max(start, interval * step))
+
+
+@jit
+def swap_chains(replay: Replay, weight: Floats, pairs: Ints, seed: int, pod_of: Ids) -> None:
+    """Update an assignment by Gibbs sampling, assuming that the platform chooses among idle pods at random.
+
+    All assignments without a conflict are then equally likely before the CPU samples are considered. The activations
+    of two pods form chains that are linked by overlaps (Kempe chains). Swapping the pods of a chain adds no conflict.
+
+    Args:
+        replay: The activations, pods and samples.
+        weight: How well each activation fits each pod's lifetime, shape (n, p).
+        pairs: The pairs of pods to visit, shape (k, 2).
+        seed: Seed of the random numbers.
+        pod_of: The pod of each activation, which is updated in place.
+    """
+    np.random.seed(seed)
+    start, end, step, target, variance = replay.start, replay.end, replay.step, replay.target, replay.variance
+    n_intervals, n_pods = target.shape
+    load, moved, members = np.zeros((n_pods, n_intervals)), np.zeros(n_intervals), np.empty(len(start), np.int64)
+    for i in range(len(start)):
+        _add_busy_time(start[i], end[i], step, 1.0, load[pod_of[i]])
+    for pair in range(len(pairs)):
+        a, b, n_members, stop = pairs[pair, 0], pairs[pair, 1], 0, 0
+        for i in range(len(start)):
+            members[n_members] = i
+            n_members += (pod_of[i] == a) | (pod_of[i] == b)
+        while stop < n_members:
+            first, chain_end, odds = stop, -np.inf, 1.0
+            while stop == first or (
+                stop < n_members and start[members[stop]] < chain_end - ROUNDING_S and not replay.concurrent
+            ):
+                i, stop = members[stop], stop + 1
+                chain_end = max(chain_end, end[i])
+                odds *= weight[i, a + b - pod_of[i]] / weight[i, pod_of[i]]
+                _add_busy_time(start[i], end[i], step, 1.0 if pod_of[i] == a else -1.0, moved)
+            intervals = range(int(start[members[first]] / step), min(int(chain_end / step) + 1, n_intervals))
+            for interval in intervals:
+                for pod, change in ((a, moved[interval]), (b, -moved[interval])):
+                    gap = target[interval, pod] - load[pod, interval]
+                    odds *= _likelihood(gap + change, variance[interval, pod])
+                    odds /= _likelihood(gap, variance[interval, pod])
+            is_swapped = np.random.random() * (1.0 + odds) < odds
+            for interval in intervals:
+                load[a, interval] -= is_swapped * moved[interval]
+                load[b, interval] += is_swapped * moved[interval]
+                moved[interval] = 0.0
+            for member in range(first, stop if is_swapped else first):
+                pod_of[members[member]] = a + b - pod_of[members[member]]
