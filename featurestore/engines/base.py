@@ -14,7 +14,7 @@ from typing import Any, Protocol, TypeVar
 
 import pyarrow as pa
 
-from featurestore.features.attribution import DEFAULT_STEP_US
+from featurestore.features.attribution.matching import DEFAULT_STEP_US
 from featurestore.model.incremental.checkpoint import Checkpoint
 from featurestore.model.incremental.update import DEFAULT_MEMORY
 from featurestore.model.types import EstimatorOptions

@@ -16,7 +16,7 @@ from featurestore.engines.cluster_traits import apply_traits
 from featurestore.evaluation.holdout import holdout_mask
 from featurestore.features import resource_usage
 from featurestore.features.activation_arrays import Activations, build_activations, sort_by_start
-from featurestore.features.attribution import attribute_activations, summarize_attribution
+from featurestore.features.attribution.matching import attribute_activations, summarize_attribution
 from featurestore.features.design_matrix import add_pressure_covariates
 from featurestore.model.incremental.checkpoint import CheckpointHeader
 

@@ -10,7 +10,7 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import OPEN_END, Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import factorize, to_codes, to_floats, to_ints, to_mask, to_micros, unique_strings
-from featurestore.features.attribution import find_most_frequent, list_nodes, read_node_draws
+from featurestore.features.attribution.matching import find_most_frequent, list_nodes, read_node_draws
 from featurestore.features.grouping import join_as_of
 from featurestore.features.other_pods import OtherPods
 from featurestore.features.saturation import NodeCapacity

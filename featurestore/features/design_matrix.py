@@ -106,12 +106,23 @@ def _sweep(activations: Activations, node: Ids, threads: int) -> Exposure:
 def _sweep_all_pairs(activations: Activations, draws: Ids, threads: int) -> sparse.csr_array:
     """Sum the exposures over all pairs of a draw of the activation and a draw of its co-runners, as a `to_matrix`."""
     row, draw = np.nonzero(draws >= 0)
-    counts = sparse.csr_array((np.ones(len(row), np.int64), (row, draws[row, draw])), (len(draws), len(activations.nodes))).tocoo()
-    start, end, function = (values[counts.row] for values in (activations.start, activations.end, activations.function))
+    counts = sparse.csr_array(
+        (np.ones(len(row), np.int64), (row, draws[row, draw])), (len(draws), len(activations.nodes))
+    ).tocoo()
+    start, end, function = (
+        values[counts.row] for values in (activations.start, activations.end, activations.function)
+    )
     n_functions = len(activations.functions)
-    exposure = sweep_exposure(counts.col, start, end, function, functions=n_functions, threads=threads, weight=counts.data)
+    exposure = sweep_exposure(
+        counts.col, start, end, function, functions=n_functions, threads=threads, weight=counts.data
+    )
     weight = np.repeat(counts.data[exposure.rows], np.diff(exposure.indptr))
-    weighted = replace(exposure, rows=counts.row[exposure.rows], values=weight * exposure.values, end_counts=weight * exposure.end_counts)
+    weighted = replace(
+        exposure,
+        rows=counts.row[exposure.rows],
+        values=weight * exposure.values,
+        end_counts=weight * exposure.end_counts,
+    )
     return to_matrix(weighted, (len(draws), n_functions))
 
 

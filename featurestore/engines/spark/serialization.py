@@ -20,10 +20,10 @@ import pyarrow as pa
 
 from featurestore.array_types import Counts, Floats, Ids, Ints, Mask
 from featurestore.features.activation_arrays import Activations
+from featurestore.features.attribution.joint_assignment import N_DRAWS
 from featurestore.features.concurrency import ClusterEvents
 from featurestore.features.exposure import Exposure, from_matrix, take_csr_rows, to_matrix
 from featurestore.features.grouping import group_by_code
-from featurestore.features.joint_assignment import N_DRAWS
 
 #: Columns of a packed batch: the destination group, the kind of content, and the payload.
 BATCH_COLUMNS: Mapping[str, str] = {"key": "int", "part": "string", "body": "binary"}

@@ -41,7 +41,7 @@ from featurestore.evaluation.holdout import holdout_mask
 from featurestore.evaluation.naive_estimate import NaiveComparison
 from featurestore.features import resource_classifier, resource_profiles
 from featurestore.features.activation_arrays import Activations, build_activations, build_os_kernels, sort_by_start
-from featurestore.features.attribution import attribute_activations, summarize_attribution
+from featurestore.features.attribution.matching import attribute_activations, summarize_attribution
 from featurestore.features.concurrency import MIN_DURATION_US, ClusterEvents
 from featurestore.features.design_matrix import add_pressure_covariates, compute_exposure
 from featurestore.features.exposure import Exposure

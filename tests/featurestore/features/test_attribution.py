@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from featurestore.arrow_conversion import to_codes
-from featurestore.features.attribution import (
+from featurestore.features.attribution.matching import (
     attribute_activations,
     find_most_frequent,
     read_node_draws,
@@ -282,7 +282,7 @@ def test_chunks_and_threads_do_not_change_the_result(monkeypatch):
     )
     activations = pa.concat_tables([make_activations(*records), *named])
     whole = attribute_activations(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND)
-    monkeypatch.setattr("featurestore.features.attribution.CHUNK_ROWS", 4)
+    monkeypatch.setattr("featurestore.features.attribution.matching.CHUNK_ROWS", 4)
     for threads in (1, 3):
         parts = attribute_activations(
             activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND, threads=threads

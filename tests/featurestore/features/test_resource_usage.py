@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.features.attribution import attribute_activations
+from featurestore.features.attribution.matching import attribute_activations
 from featurestore.features.resource_usage import measure_usage
 from featurestore.schemas import RESOURCE_USAGE
 

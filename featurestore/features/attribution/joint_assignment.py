@@ -30,9 +30,9 @@ import numpy as np
 from scipy import special
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
-from featurestore.features import joint_assignment_jit
-from featurestore.features.joint_assignment_jit import FIXED_ORDER, RANDOM, ROUNDING_S, RULES, Replay
-from featurestore.features.pod_busy_time import BusyTime, Pods, estimate_busy_time
+from featurestore.features.attribution import joint_assignment_jit
+from featurestore.features.attribution.joint_assignment_jit import FIXED_ORDER, RANDOM, ROUNDING_S, RULES, Replay
+from featurestore.features.attribution.pod_busy_time import BusyTime, Pods, estimate_busy_time
 from featurestore.schemas import ASSIGNMENT_BLOCK_US, ASSIGNMENT_WARM_UP_US
 
 N_DRAWS = 32
@@ -118,7 +118,9 @@ def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step
     replay = _prepare_replay(requests, pods, busy, span[0])
     random_run, *runs = (_run_filter(replay, busy, each, rng) for each in (_RANDOM_CHOICE, *_RULE_BASED))
     while True:
-        evidence = [np.mean([run.log_likelihood.sum() for run in runs if run.hypothesis == each]) for each in _RULE_BASED]
+        evidence = [
+            np.mean([run.log_likelihood.sum() for run in runs if run.hypothesis == each]) for each in _RULE_BASED
+        ]
         log_weight = _HYPOTHESIS_WEIGHT * (np.array(evidence) - random_run.log_likelihood.sum())
         n_random = round(N_DRAWS * special.expit(-special.logsumexp(log_weight)))
         if n_random == N_DRAWS or len(runs) == len(_RULE_BASED) + _REPEATS:

@@ -38,10 +38,10 @@ from featurestore.arrow_conversion import (
     to_micros,
     unique_strings,
 )
-from featurestore.features import joint_assignment
-from featurestore.features.attribution_jit import Matches, PodLifetimes, match_group
+from featurestore.features.attribution import joint_assignment
+from featurestore.features.attribution.matching_jit import Matches, PodLifetimes, match_group
+from featurestore.features.attribution.pod_busy_time import Pods
 from featurestore.features.grouping import group_by_code
-from featurestore.features.pod_busy_time import Pods
 from featurestore.features.pod_usage_samples import PodSamples, build_pod_samples
 from featurestore.schemas import (
     AMBIGUOUS,

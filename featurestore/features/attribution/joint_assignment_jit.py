@@ -126,7 +126,9 @@ def _resample(weight: Floats, parent: Ids, free_at: Floats, load: Floats) -> Non
 
 
 @jit
-def filter_particles(replay: Replay, rule: int, is_exact: bool, until: Floats, order: Floats, seed: int, choices: Ids) -> Floats:
+def filter_particles(
+    replay: Replay, rule: int, is_exact: bool, until: Floats, order: Floats, seed: int, choices: Ids
+) -> Floats:
     """Replay the activations under one rule with a particle filter.
 
     Within an interval, a particle is weighted by how well its pods' busy times can still reach their targets.

@@ -1,4 +1,4 @@
-"""JIT kernel that finds the pod of each activation. See `attribution` for the rules."""
+"""JIT kernel that finds the pod of each activation. See `matching` for the rules."""
 
 from typing import NamedTuple
 
