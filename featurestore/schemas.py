@@ -16,10 +16,10 @@ from pipeline.schemas import WINDOWS, WORKLOAD_CALLS, WORKLOADS, make_schema
 _STRING, _NUMBER, _FLAG = pa.string(), pa.float64(), pa.bool_()
 
 #: Ways to find the node of an activation. `featurestore.features.attribution.matching` defines each method.
-ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given")
-EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN = range(6)
+ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given", "logged")
+EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN, LOGGED = range(7)
 #: The methods whose node is certain.
-CERTAIN_METHODS = (EXACT, NODE, INFERRED, GIVEN)
+CERTAIN_METHODS = (EXACT, NODE, INFERRED, GIVEN, LOGGED)
 
 #: Activations without a certain pod are assigned in blocks of one clock hour, after a warm-up. Both are microseconds.
 ASSIGNMENT_BLOCK_US, ASSIGNMENT_WARM_UP_US = 3_600_000_000, 1_500_000_000
@@ -158,6 +158,7 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
             *(("start", TIME), ("end", TIME), ("duration_ms", _NUMBER), ("init_ms", _NUMBER)),
             *(("status_code", pa.int32()), ("memory_mb", pa.int32()), ("timeout_ms", pa.int64())),
             *(("composite", _FLAG), ("pod", _STRING), ("node_type", _STRING), ("concurrency", pa.int32())),
+            ("logged", _FLAG),
         ]
     ),
     "placements": pa.schema(

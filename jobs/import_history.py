@@ -3,6 +3,10 @@
 An import validates all files before it writes anything, so one invalid file leaves the store unchanged.
 """
 
+import codecs
+import gzip
+import io
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -222,19 +226,20 @@ def _parse_invoker_logs(files: Sequence[Path], at: datetime, done: Callable[[Pat
     for file in files:
         log = InvokerLog()
         try:
-            # A carriage return in user data must not start a new line.
-            with file.open(encoding="utf-8-sig", errors="replace", newline="\n") as lines:
-                log.read(lines)
+            log.read(_read_log_lines(file))
+        except (EOFError, zlib.error, gzip.BadGzipFile):
+            notes.append(f"{file}: the gzip file is damaged or cut off; only its first lines were read")
         except OSError as error:
             raise BadInput(f"{file}: {error.strerror}") from None
         tables.append(log.to_table())
-        problems = (
-            (log.unknown_lines, "lines are not in the format of an OpenWhisk invoker and were skipped"),
-            (log.incomplete, "activations lack a line, because the log was rotated, filtered or cut off"),
-            (log.docker_containers, "activations ran in Docker containers, whose node only colocate collect finds"),
-        )
-        notes += [f"{file}: {count:,} {problem}" for count, problem in problems if count]
-        if not log.containers:
+        notes += [f"{file}: {problem}" for problem in log.describe_problems()]
+        if n_docker := log.docker_containers:
+            notes.append(
+                f"{file}: {n_docker:,} activations ran in Docker containers, whose node only colocate collect finds"
+            )
+        if log.unknown_lines and not log.recognized_lines:
+            notes.append(f"{file}: not an invoker's log; save the output of kubectl logs as text or gzip")
+        elif not log.containers:
             notes.append(
                 f"{file}: no activation found; the invoker must log at level INFO,"
                 " and the log must include its 'containerStart' and 'sending arguments' lines"
@@ -243,6 +248,16 @@ def _parse_invoker_logs(files: Sequence[Path], at: datetime, done: Callable[[Pat
     if notes:
         notes.append("activations that no log covers are assigned to pods by their timing and CPU usage")
     return _Parsed((Batch("logged_pods", rows=pa.concat_tables(tables)),), notes=tuple(notes))
+
+
+def _read_log_lines(file: Path) -> Iterator[str]:
+    """Yield the lines of a log. Rotated logs are often compressed, and Windows PowerShell writes UTF-16."""
+    with file.open("rb") as raw:
+        stream = gzip.GzipFile(fileobj=raw) if raw.peek(2).startswith(b"\x1f\x8b") else raw
+        is_utf16 = stream.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        # A carriage return in user data must not start a new line.
+        with io.TextIOWrapper(stream, "utf-16" if is_utf16 else "utf-8-sig", "replace", newline="\n") as lines:
+            yield from lines
 
 
 def _parse_profiles(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:

@@ -52,8 +52,8 @@ class _PendingDesign(NamedTuple):
 def compute_exposure(activations: Activations, threads: int = 1, on_nodes: Mask | None = None) -> Exposure:
     """Compute how much each activation overlapped with each function and other workload on its node.
 
-    If nodes are uncertain, the result is the expected exposure according to their draws. Activations without any node are omitted.
-    `Exposure.rows` indexes `activations`.
+    If nodes are uncertain, the result is the expectation under their draws. Activations without any node are
+    omitted. `Exposure.rows` indexes `activations`.
 
     Args:
         activations: The activations.
@@ -82,8 +82,8 @@ def compute_exposure(activations: Activations, threads: int = 1, on_nodes: Mask 
     for node, _ in draws:
         total += to_matrix(_sweep(activations, node, threads), shape)
     if len(draws) > 1:
-        # Functions are assigned independently, so any draw of one may be paired with any draw of another. Pairing only
-        # equal draws would add noise to the exposures, which biases slowdowns towards zero.
+        # Functions are assigned independently, so any draw of one may be paired with any draw of another. Pairing
+        # only equal draws would add noise to the exposures, which biases slowdowns towards zero.
         own = sparse.csr_array((np.ones(shape[0]), activations.function, np.arange(shape[0] + 1)), shape)
         all_pairs = _sweep_all_pairs(activations, np.column_stack([node for node, _ in draws]), threads) / len(draws)
         total = total * own + (all_pairs - all_pairs * own)

@@ -42,7 +42,7 @@ _TIME_COLUMNS: Mapping[str, str] = {"activations": '"start"', "usage": '"at"', "
 #: Activation columns that training reads.
 _TRAINING_COLUMNS = (
     'activation_id, function, version, "start", "end", duration_ms, init_ms, status_code, memory_mb, timeout_ms,'
-    " composite, node, pod, node_type, concurrency"
+    " composite, node, pod, node_type, concurrency, false AS logged"
 )
 
 
@@ -202,7 +202,7 @@ def read_activations(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.
     The column ``end`` is null for OpenWhisk triggers and if it is unknown. ``composite`` marks records that only
     invoke other functions (sequences, conductors and triggers). A ``status_code`` of 0 means success and -1 means
     unknown. A missing node and pod are taken from the invokers' logs, if the logged pod matches a recorded placement
-    that does not belong to another function.
+    that does not belong to another function. ``logged`` is then true.
     """
     query = f"""
     SELECT {_TRAINING_COLUMNS} FROM activations WHERE cluster = $cluster AND "start" >= $since AND "start" < $until
@@ -211,7 +211,8 @@ def read_activations(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.
         # The join has only an equality, because further conditions would turn it into a nested loop.
         applies = "a.node IS NULL AND l.node IS NOT NULL AND coalesce(l.function, a.function) = a.function"
         query = f"""
-        SELECT a.* REPLACE (if({applies}, l.node, a.node) AS node, if({applies}, l.pod, a.pod) AS pod)
+        SELECT a.* REPLACE (if({applies}, l.node, a.node) AS node, if({applies}, l.pod, a.pod) AS pod,
+            coalesce({applies}, false) AS logged)
         FROM ({query}) AS a LEFT JOIN {activation_context.LOGGED_PODS} AS l USING (activation_id)
         """
     activations = query_arrow(con, query, {"cluster": cluster, "since": span.since, "until": span.until})

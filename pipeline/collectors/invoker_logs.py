@@ -59,7 +59,8 @@ def collect(
         overlap: The first part of the window, which the previous collection has already read.
 
     Returns:
-        A batch that lists each unreadable log as a failure, and each rotated log as a rejection.
+        A batch that lists each unreadable log as a failure, and each log that was rotated or has unusable lines
+        as a rejection, with the counts and reasons.
 
     Raises:
         SourceError: If there is no invoker, or no log can be read.
@@ -72,24 +73,28 @@ def collect(
         message = f"no running pod in namespace {namespace} has a container named {_CONTAINER}"
         raise PermanentError("kubernetes", "no_invokers", f"{message}; check openwhisk.invoker_namespace")
 
-    tables, failures, rotated = [], list[SourceError](), []
+    tables, failures, incomplete = [], list[SourceError](), []
     for pod in invokers:
         name, log_path = pod.metadata.name, f"{path}/{pod.metadata.name}/log"
         try:
             head = InvokerLog()
             head.read(_split(get(log_path, container=_CONTAINER, limitBytes=str(_HEAD_BYTES))))
-            tables.append(_read_log(get, log_path, window.since).to_table(pod.spec.node_name))
+            log = _read_log(get, log_path, window.since)
         except SourceError as error:
             failures.append(error)
             continue
+        tables.append(log.to_table(pod.spec.node_name))
+        problems = log.describe_problems(is_excerpt=True)
         needed_from = max(window.since + overlap, pod.metadata.creation_timestamp + _STARTUP)
         if head.first_time is not None and head.first_time > needed_from:
-            why = f"the rotated log starts at {head.first_time:%Y-%m-%d %H:%M} UTC; earlier pods are inferred"
-            rotated.append(Rejection(f"pods/{namespace}/{name}", why))
+            problems.insert(0, f"the rotated log starts at {head.first_time:%Y-%m-%d %H:%M} UTC")
+        if problems:
+            why = "; ".join([*problems, "activations that no log covers are inferred"])
+            incomplete.append(Rejection(f"pods/{namespace}/{name}", why))
     if not tables:
         raise failures[0]
     rows = pa.concat_tables([LOGGED_PODS.empty_table(), *tables])
-    return Batch("logged_pods", rows, rejected=tuple(rotated), watermark=window.until, failures=tuple(failures))
+    return Batch("logged_pods", rows, rejected=tuple(incomplete), watermark=window.until, failures=tuple(failures))
 
 
 def _parse_pod(raw: msgspec.Raw) -> _Pod:

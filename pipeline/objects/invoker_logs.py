@@ -79,6 +79,20 @@ class InvokerLog:
         """The number of activations that ran in a Docker container instead of a pod."""
         return sum(bool(_DOCKER_ID.fullmatch(container)) for _, container in self.containers.values())
 
+    def describe_problems(self, *, is_excerpt: bool = False) -> list[str]:
+        """Return a count and a reason for each kind of line that could not be used.
+
+        An excerpt, which the previous and next ones overlap, is expected to lack lines at its ends.
+        """
+        problems = (
+            (self.unknown_lines, "lines are not in the format of an OpenWhisk invoker and were skipped"),
+            (
+                0 if is_excerpt else self.incomplete,
+                "activations lack a line, because the log was rotated, filtered or cut off",
+            ),
+        )
+        return [f"{count:,} {problem}" for count, problem in problems if count]
+
     def read(self, lines: Iterable[str]) -> None:
         """Add consecutive lines of a log."""
         for raw_line in lines:

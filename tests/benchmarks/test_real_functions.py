@@ -73,7 +73,7 @@ def test_logs_imported_after_training_raise_the_usable_share(tmp_path):
     (tmp_path / "log").write_text("\n".join(lines))
     run_command(tmp_path, "import", "invoker-logs", str(tmp_path / "log"), "--cluster", "simulated")
     [after] = json.loads(run_command(tmp_path, "learn", "-o", "json"))
-    assert after["attribution"]["given"] == len(history.nodes) - n_unknown
+    assert after["attribution"]["logged"] == len(history.nodes) - n_unknown
     assert f"{n_unknown} pod names in the invoker logs match no recorded placement" in after["message"]
 
 

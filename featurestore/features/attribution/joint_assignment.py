@@ -7,8 +7,8 @@ One activation says little about its pod, but all of them together are constrain
 * In each sampling interval, a pod's CPU time is proportional to the time for which it served activations.
 * The platform chooses among idle pods by a rule, such as "the most recently used one". The rule is not known.
 
-A particle filter replays the activations under each rule, once with exact and once with inexact times, and measures how
-well that hypothesis explains the records. One run ends with almost a single history and hides its errors, so the
+A particle filter replays the activations under each rule, once with exact and once with inexact times, and measures
+how well that hypothesis explains the records. One run ends with almost a single history and hides its errors, so the
 likely hypotheses are run repeatedly. If the choice looks random, a Gibbs sampler takes over.
 
 The result is a set of equally likely assignments (draws). Callers average over them, which carries the uncertainty
@@ -133,7 +133,7 @@ def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step
     return draws
 
 
-def _prepare_replay(requests: Requests, pods: Pods, busy: BusyTime, first_start: int) -> Replay:
+def _prepare_replay(requests: Requests, pods: Pods, busy: BusyTime, span_start: int) -> Replay:
     """Convert times to seconds since the first interval, and index the activations and their candidates."""
     origin, step_us = busy.edges[0], busy.edges[1] - busy.edges[0]
     start, end, step = (requests.start - origin) / 1e6, (requests.end - origin) / 1e6, step_us / 1e6
@@ -152,7 +152,7 @@ def _prepare_replay(requests: Requests, pods: Pods, busy: BusyTime, first_start:
         share=_balance_shares(row, pod, interval, length, busy.seconds),
         since=(pods.since - origin) / 1e6,
         until=pods.until / 1e6 - origin / 1e6,
-        is_new=pods.since > first_start,
+        is_new=pods.since > (span_start if requests.cold[0] else requests.start[0]),
         target=busy.seconds,
         variance=busy.variance,
         step=step,
@@ -182,7 +182,7 @@ def _run_filter(replay: Replay, busy: BusyTime, hypothesis: _Hypothesis, rng: np
         replay, hypothesis.rule, hypothesis.is_exact, until, _draw_order(busy, rng), seed, choices
     )
     if hypothesis.rule == FIXED_ORDER:
-        # The order comes from the samples that it has to explain, so it is charged for the choice of each pod's place.
+        # The order comes from the samples that it has to explain, so it pays for the choice of each pod's place.
         n_measured = np.count_nonzero(np.isfinite(busy.seconds).any(axis=0))
         log_likelihood -= n_measured * np.log(len(replay.candidate) / len(replay.start)) / len(log_likelihood)
     return _Run(hypothesis, log_likelihood, choices[:, :: _PARTICLES // _PATHS].copy())

@@ -83,9 +83,11 @@ def _weigh_candidates(
             elif start >= until[particle, pod]:
                 prior[particle, k] = 1.0  # The penalty for an ended pod follows below.
             elif free_at[particle, pod] == -np.inf:
-                closeness = 1.0 / (1.0 + abs(start - replay.since[pod]))
-                prior[particle, k] = closeness if cold or start < replay.since[pod] else 1.0
-                prior[particle, k] *= 1.0 if cold else _WARM_ON_NEW_POD
+                too_early = replay.since[pod] - start
+                if cold:
+                    prior[particle, k] = 1.0 / (1.0 + abs(too_early))
+                else:
+                    prior[particle, k] = _WARM_ON_NEW_POD / (1.0 + max(too_early, 0.0)) ** 2
             else:
                 prior[particle, k] = -1.0
                 n_idle += 1

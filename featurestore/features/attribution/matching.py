@@ -9,7 +9,8 @@ warm start, clock skew is tolerated only if there is no candidate without it. Th
 * ``inferred``: the candidates are on several nodes, but `joint_assignment` leaves only one of them.
 * ``ambiguous``: several nodes remain. Training weights each of them by its probability.
 * ``none``: there is no candidate.
-* ``given``: an imported record or an invoker log names its node or pod.
+* ``given``: an imported record names its node or pod.
+* ``logged``: an invoker's log names its pod.
 
 Composites and triggers do not run in a pod and get no method.
 """
@@ -50,6 +51,7 @@ from featurestore.schemas import (
     CERTAIN_METHODS,
     GIVEN,
     INFERRED,
+    LOGGED,
     NONE,
 )
 
@@ -88,8 +90,9 @@ def attribute_activations(
     """Find the node and pod of each activation.
 
     Args:
-        activations: Records with the columns function, start, end, composite, node, pod, and optionally init_ms and
-            concurrency. An activation without an end is attributed by its start.
+        activations: Records with the columns function, start, end, composite, node, pod, and optionally init_ms,
+            concurrency and logged (whether the node comes from an invoker's log). An activation without an end is
+            attributed by its start.
         placements: Rows of the store's placements table.
         cpu: CPU samples in cores, with the columns namespace, name, at and value.
         skew_us: Tolerated clock skew.
@@ -119,6 +122,8 @@ def attribute_activations(
         draws = None
         if np.any(method == AMBIGUOUS):
             draws = _JointAssigner(activations, pods, node, pod, method, skew_us, step_us).run(pool)
+    if "logged" in activations.column_names:
+        method[to_mask(activations["logged"]) & (method == GIVEN)] = LOGGED
     columns = {
         "node": from_codes(node, pods.nodes),
         "pod": from_codes(pod, pods.names),

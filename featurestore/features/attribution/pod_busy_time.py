@@ -86,7 +86,7 @@ def estimate_busy_time(start: Ints, end: Ints, pods: Pods, span: tuple[int, int]
 
 
 def _measure_cpu_time(pods: Pods, edges: Ints, lifetime: Ints, span: tuple[int, int]) -> Floats:
-    """Return the CPU seconds by interval and pod, NaN if unknown. `lifetime` is `edges` clipped to each pod's life."""
+    """Return the CPU seconds by interval and pod, NaN if unknown. `lifetime` is `edges` within each pod's life."""
     alive = np.diff(lifetime, axis=0) / 1e6
     cpu_time = np.full(alive.shape, np.nan)
     for column, row in enumerate(pods.rows):

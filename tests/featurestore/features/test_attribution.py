@@ -146,7 +146,8 @@ def test_busy_pod_cannot_serve_another_activation():
 def test_pod_with_a_concurrency_limit_can_serve_several_activations():
     placements = make_placements(("p1", "n1", "f", 0, None), ("p2", "n2", "f", 15, None))
     activations = make_activations(("f", 10, 40), ("f", 20, 25)).append_column("concurrency", pa.array([8, 8]))
-    assert attribute_activations(activations, placements, skew_us=SECOND)["node"].to_pylist() == ["n1", "n1"]
+    table = attribute_activations(activations, placements, skew_us=SECOND)
+    assert find_most_frequent(build_draws(table))[0].tolist() == [0, 0]
 
 
 def test_cpu_times_must_add_up():
@@ -155,6 +156,36 @@ def test_cpu_times_must_add_up():
     usage = make_cpu_samples(("p1", 20, 0.6), ("p2", 20, 0.3))
     table = attribute_activations(activations, TWO_NODES, usage, skew_us=SECOND, step_us=10 * SECOND)
     assert find_most_frequent(build_draws(table))[0].tolist() == [0, 1]
+
+
+def test_cold_start_belongs_to_a_pod_whose_start_was_rounded_up():
+    placements = make_placements(("old", "n1", "f", 0, None), ("new", "n2", "f", 21, None))
+    activations = make_activations(("f", 1, 5), ("f", 20.6, 25)).append_column("init_ms", pa.array([200.0, 200.0]))
+    assert attribute_activations(activations, placements, skew_us=SECOND)["pod"].to_pylist() == ["old", "new"]
+
+
+@pytest.mark.parametrize("lag", [0, 10])
+def test_cpu_samples_may_be_stamped_one_step_late(lag):
+    """Each step has one activation of a different length. It runs on p2 in every third step."""
+    lengths = [2, 7, 3, 8, 1, 6, 2, 9, 4, 1, 8, 3]
+    activations = make_activations(*(("f", 10 * i, 10 * i + length) for i, length in enumerate(lengths)))
+    pods = ["p1", "p1", "p2"] * 4
+    samples = [
+        (pod, 10 * i + 10 + lag, lengths[i] / 10 * (pod == pods[i])) for i in range(12) for pod in ("p1", "p2")
+    ]
+    table = attribute_activations(
+        activations, TWO_NODES, make_cpu_samples(*samples), skew_us=SECOND, step_us=10 * SECOND
+    )
+    assert find_most_frequent(build_draws(table))[0].tolist() == [0, 0, 1] * 4
+
+
+def test_function_with_very_many_pods_is_assigned_by_busy_time():
+    """The 25 pods on n1 used three times as much CPU each as the 75 on n2, so both nodes are equally likely."""
+    placements = make_placements(*((f"p{i}", "n1" if i < 25 else "n2", "f", 0, None) for i in range(100)))
+    usage = make_cpu_samples(*((f"p{i}", 20, 0.03 if i < 25 else 0.01) for i in range(100)))
+    activations = make_activations(*(("f", 10, 15),) * 3)
+    table = attribute_activations(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND)
+    assert build_draws(table).mean() == pytest.approx(0.5, abs=0.05)
 
 
 def build_draws(table):

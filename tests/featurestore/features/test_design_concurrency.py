@@ -9,6 +9,7 @@ from featurestore.engines.base import TrainingData, TrainingOptions
 from featurestore.engines.preparation import prepare_data
 from featurestore.features import design_matrix
 from featurestore.features.concurrency import build_integrals
+from featurestore.features.exposure import to_matrix
 from featurestore.model.regression.victim_fit import fit_victim
 from tests.support.concurrency import add_cluster_concurrency, mean_concurrency
 from tests.support.history import BEGIN_US, simulate_history
@@ -55,3 +56,19 @@ def test_concurrency_matches_the_reference(runs, monkeypatch, values):
             np.testing.assert_allclose(getattr(fit, name), getattr(reference, name), rtol=1e-9, atol=1e-9)
         n_fitted += not fit.reason
     assert n_fitted > 1
+
+
+def test_exposure_pairs_all_draws_of_different_functions_but_equal_draws_of_one(runs):
+    """Three activations run at the same time. The first two belong to one function and never share a node."""
+    draws = np.array([[0, 0, 0, 1], [1, 1, 1, 0], [0, 0, 1, 0]], np.int32)
+    activations = replace(
+        runs.take(np.arange(3)),
+        function=np.array([0, 0, 1], np.int32),
+        start=np.zeros(3, np.int64),
+        end=np.full(3, 1000),
+        node=draws[:, 0],
+        node_draws=draws,
+        node_type_draws=np.zeros_like(draws),
+    )
+    exposure = to_matrix(design_matrix.compute_exposure(activations), (3, 2)).toarray().real
+    np.testing.assert_allclose(exposure, [[0, 9 / 16 + 1 / 16], [0, 3 / 16 + 3 / 16], [1, 0]])

@@ -1,5 +1,6 @@
 """Test reading invoker logs, from files and through the Kubernetes API. The line formats are OpenWhisk's."""
 
+import gzip
 import json
 from datetime import UTC, datetime, timedelta
 
@@ -69,6 +70,26 @@ def test_a_carriage_return_in_user_data_cannot_forge_a_line_of_a_file(tmp_path):
     assert batch.rows["pod"].to_pylist() == ["pod-1"]
 
 
+def import_log(file, content):
+    file.write_bytes(content)
+    parsed = IMPORT_KINDS["invoker-logs"]([file], NOON, lambda _: None)
+    return parsed.batches[0].rows["pod"].to_pylist(), " ".join(parsed.notes)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_reads_compressed_and_utf16_files(tmp_path, encoding, pack):
+    content = f"\ufeff{start('a1')}\r\n{send('pod-1')}\r\n".encode(encoding)
+    assert import_log(tmp_path / "log", pack(content)) == (["pod-1"], "")
+
+
+def test_names_the_problem_of_a_damaged_or_foreign_file(tmp_path):
+    names, notes = import_log(tmp_path / "log", gzip.compress(f"{start('a1')}\n{send('pod-1')}\n".encode())[:-8])
+    assert names == ["pod-1"] and "damaged or cut off" in notes
+    names, notes = import_log(tmp_path / "log", b"PK\x03\x04\xff\n")
+    assert not names and "not an invoker's log" in notes and "INFO" not in notes
+
+
 def test_parallel_cold_starts_in_one_transaction_are_not_guessed():
     log = read(start("a1"), start("a2"), send("pod-1"), send("pod-2"))
     assert (pods(log), log.incomplete) == ({}, 2)
@@ -120,6 +141,11 @@ def test_collects_in_pages_and_places_docker_containers_on_the_invokers_node(mon
         (None, "n1"),
     ]
     assert "rotated log starts at 2026-01-05 12:00" in batch.rejected[0].why
+
+
+def test_collection_counts_skipped_lines():
+    [rejection] = collect([["secret", "\tat scala.concurrent.Future", start("a1"), send("pod-1")]]).rejected
+    assert "2 lines are not in the format" in rejection.why and "secret" not in rejection.why
 
 
 def test_unreadable_logs_are_failures_with_a_reason():
