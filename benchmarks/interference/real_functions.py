@@ -37,6 +37,9 @@ CONDITIONS: Mapping[str, Conditions] = {
     "no node": _NO_NODE,
     "no node, pods in a fixed order": replace(_NO_NODE, dispatch="fixed"),
     "no node, pods chosen at random": replace(_NO_NODE, dispatch="random"),
+    "no node, pods in rotation": replace(_NO_NODE, dispatch="least recent"),
+    "no node, inexact records": replace(_NO_NODE, inexact_records=True),
+    "no node, no interference": replace(_NO_NODE, dispatch="random", interfering=0.0),
     "no node, invoker logs": replace(_NO_NODE, invoker_logs=True),
     "other pods": Conditions(other_pods=True, step_s=60),
     "workflows": Conditions(workflows=True),
@@ -161,15 +164,23 @@ ROWS = (
     Row("node given", "precision", 0.99),
     Row("node given", "recall", 0.90),
     Row("node given", _COVERAGE, 0.81, 0.85),
-    Row("no node", "recall", 0.02, 0.65),
-    Row("no node", "precision", None, 0.90),
-    Row("no node", "relative bias", None, -0.3, 0.3),
-    Row("no node", _COVERAGE),
     *(
-        Row(f"no node, pods {order}", metric)
-        for order in ("in a fixed order", "chosen at random")
-        for metric in ("recall", "precision", "relative bias", _COVERAGE)
+        row
+        for variant in (
+            "",
+            ", pods in a fixed order",
+            ", pods chosen at random",
+            ", pods in rotation",
+            ", inexact records",
+        )
+        for row in (
+            Row(f"no node{variant}", "recall", None if variant else 0.02, 0.65),
+            Row(f"no node{variant}", "precision", None, 0.90),
+            Row(f"no node{variant}", "relative bias", None, -0.3, 0.3),
+            Row(f"no node{variant}", _COVERAGE),
+        )
     ),
+    Row("no node, no interference", "pairs flagged"),
     Row("no node, invoker logs", "precision"),
     Row("no node, invoker logs", "recall"),
     Row("no node, invoker logs", _COVERAGE, None, 0.85),

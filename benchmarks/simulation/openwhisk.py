@@ -43,6 +43,8 @@ class Conditions:
     invoker_logs: bool = False
     #: which idle pod is chosen: "recent", "least recent", "oldest", "fixed" (arbitrary order) or "random"
     dispatch: str = "recent"
+    #: pod times are a little early or late and rounded to seconds; CPU usage is noisy, and a fifth of it is missing
+    inexact_records: bool = False
     step_s: int = 300  #: length of a usage window
     other_pods: bool = False  #: four batch pods burst, two of them together with an innocent function
     workflows: bool = False  #: synchronous calls, a sequence and a fan-out, each with a shared input size
@@ -351,11 +353,7 @@ class _Cluster:
         for activation in finished:
             overlaps[activation.pod.workload] += activation.overlap / (activation.end - activation.start)
         horizon = max(activation.end for activation in finished)
-        placements = [
-            self._describe_pod(pod)
-            | {"start": _to_millis(pod.start), "end": _to_millis(pod.end) if pod.end < horizon else None}
-            for pod in self.pods
-        ]
+        placements = [self._describe_pod(pod) | self._describe_lifetime(pod, horizon) for pod in self.pods]
         return History(
             activations=pa.Table.from_pylist([self._describe_activation(activation) for activation in finished]),
             placements=pa.Table.from_pylist(placements),
@@ -371,6 +369,12 @@ class _Cluster:
         workload, node = self.names[pod.workload], pod.node
         return {"pod": pod.name, "workload": workload, "node": f"node{node}", "node_type": f"type{node % 2}"}
 
+    def _describe_lifetime(self, pod: _Pod, horizon: float) -> dict[str, object]:
+        start, end = pod.start, min(pod.end, horizon)
+        if self.conditions.inexact_records:
+            start, end = round(start - self.rng.uniform(0.0, 2.0)), round(end + self.rng.uniform(0.0, 5.0))
+        return {"start": _to_millis(start), "end": _to_millis(end) if pod.end < horizon else None}
+
     def _describe_activation(self, activation: _Activation) -> dict[str, object]:
         pod = self._describe_pod(activation.pod)
         row = {
@@ -385,11 +389,15 @@ class _Cluster:
         return row | ({name: pod[name] for name in ("node", "node_type")} if self.conditions.node_given else {})
 
     def _measure_pod(self, pod: _Pod, horizon: float) -> list[dict[str, object]]:
-        """Return a pod's CPU usage per window, with an idle usage of 0.005 cores and 5 % of noise."""
+        """Return a pod's CPU usage per window, including its idle usage and noise."""
         step, end, rows = self.conditions.step_s, min(pod.end, horizon), []
+        is_inexact = self.conditions.inexact_records
+        idle_cores, noise = (self.rng.uniform(0.01, 0.03), 0.2) if is_inexact else (0.005, 0.05)
         for window in range(int(pod.start // step), int(end // step) + 1):
+            if is_inexact and self.rng.random() < 0.2:
+                continue
             alive = min(end, (window + 1) * step) - max(pod.start, window * step)
-            cores = (pod.cpu_seconds.get(window, 0.0) + 0.005 * alive) / step * self.rng.lognormal(0.0, 0.05)
+            cores = (pod.cpu_seconds.get(window, 0.0) + idle_cores * alive) / step * self.rng.lognormal(0.0, noise)
             rows.append(self._describe_pod(pod) | {"time": _to_millis(window * step), "cpu_cores": cores})
         return rows
 
