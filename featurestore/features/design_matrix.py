@@ -73,6 +73,7 @@ def compute_exposure(activations: Activations, threads: int = 1, on_nodes: Mask 
         for node, node_type in draws:
             share = capacity.shares(activations.function, node_type)
             saturation += measure_saturation(node, activations.start, activations.end, share) / len(draws)
+        saturation *= min(capacity.response, 1.0)
     if len(draws) == 1 and activations.other_pods is None:
         exposure = _sweep(activations, activations.node, threads)
         return exposure if saturation is None else replace(exposure, saturation=saturation[exposure.rows])

@@ -2,7 +2,7 @@
 
 Each running activation demands a share of its node. While the shares add up to more than 1, the node is full and all
 activations advance at the inverse of that sum (processor sharing). The log of the factor by which this lengthens an
-activation is a covariate of the regression, so that the functions that happened to fill the node are not blamed.
+activation is subtracted before the regression, so that the functions that happened to fill the node are not blamed.
 
 Demands and capacities are fitted to the durations, because limits and requests are often missing or far from the real
 usage. All functions are pooled, and each one's response to its co-runners is removed first. What identifies a

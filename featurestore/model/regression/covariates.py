@@ -28,7 +28,7 @@ CPU_THROTTLING = "CPU throttling"  # How much the pod was throttled at its CPU l
 MEMORY_PRESSURE = "memory pressure"  # The pod's memory pressure.
 NODE_SLOWNESS = "pace of the node"  # How slow the function's earlier and later activations on the node were.
 NODE_LOAD = "load of the node"  # How many co-runners its previous and next activation on the node had.
-FULL_NODE = "full node"  # How much the demand on the node exceeded its capacity.
+FULL_NODE = "full node"  # How much more than the typical function this one suffers on a full node.
 TIME_OF_DAY = "time of day"  # A daily cycle, as sines and cosines.
 CLUSTER_LOAD = "load of the cluster"  # The number of activations running in the whole cluster.
 PLACEBO = "same neighbours on other nodes"  # Each aggressor's number of activations in the whole cluster.
@@ -40,7 +40,7 @@ PRIOR_SD = {
     NODE_PERIOD: 0.05,
     NODE_SLOWNESS: 0.1,
     NODE_LOAD: 0.05,
-    FULL_NODE: 1.0,
+    FULL_NODE: 0.15,
     TIME_OF_DAY: 0.05,
     CLUSTER_LOAD: 0.05,
     PLACEBO: 0.007,
@@ -99,8 +99,13 @@ class _SparseColumns:
 
 
 def log_durations(design: VictimDesign, rows: Ints) -> Floats:
-    """Return the regression's response: the log of the execution time in seconds."""
-    return np.log(np.maximum(design.execution[rows], _MIN_DURATION_S))
+    """Return the regression's response: the log of the execution time in seconds, as if the node was never full.
+
+    The effect of a full node is taken from the whole cluster. One function's data can hardly separate it from
+    interference, because both grow with the number of co-runners.
+    """
+    log_duration = np.log(np.maximum(design.execution[rows], _MIN_DURATION_S))
+    return log_duration if design.saturation is None else log_duration - design.saturation[rows, 0]
 
 
 def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_blocks: int) -> Covariates:
@@ -181,8 +186,9 @@ def covariate_effects(covariates: Covariates, coefficients: Floats) -> dict[str,
     """
     groups = {name: columns for name, columns in covariates.groups.items() if name not in (NODE_TYPE, PLACEBO)}
     by_group = np.zeros((len(coefficients), len(groups)))
-    for index, columns in enumerate(groups.values()):
-        by_group[columns, index] = coefficients[columns]
+    for index, (name, columns) in enumerate(groups.items()):
+        # `log_durations` has already subtracted the effect of a full node once.
+        by_group[columns, index] = coefficients[columns] + (name == FULL_NODE)
     return dict(zip(groups, covariates.matrix.dot(by_group).std(axis=0).tolist(), strict=True))
 
 
