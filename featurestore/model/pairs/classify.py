@@ -61,9 +61,9 @@ _DOUBT_WIDENING = 0.8
 
 #: Beta prior of the share of pairs with an effect on only some activations: this many pairs with one, and without.
 _TAIL_PRIOR_PAIRS = (0.2, 20.0)
-#: Few activations reveal such an effect, so its absence is weak evidence. Upper bounds use odds this many times
-#: higher.
-_TAIL_CAUTION = 8.0
+#: Few activations reveal such an effect, so its absence is weak evidence. Upper bounds use odds that are higher by a
+#: factor. It rises between these shares of pairs with such an effect, from the first value to the second.
+_TAIL_CAUTION_SHARES, _TAIL_CAUTION = (0.005, 0.03), (8.0, 20.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,7 +305,7 @@ def _weigh_tail_effects(fits: Sequence[SparseFit], pairs: PairEstimates) -> tupl
     examined_keys = np.concatenate([_pair_keys(fit.victim, fit.tail.aggressors) for fit in examined])
     _, rows, sources = np.intersect1d(keys, examined_keys, assume_unique=True, return_indices=True)
     tail[rows] = values[sources]
-    cautious, odds = tail.copy(), _TAIL_CAUTION * tail[:, 0]
+    cautious, odds = tail.copy(), np.interp(share, _TAIL_CAUTION_SHARES, _TAIL_CAUTION) * tail[:, 0]
     cautious[:, 0] = odds / (odds + 1.0 - tail[:, 0])
     return tail, cautious
 

@@ -284,7 +284,8 @@ def summarize_posterior(
             beyond = (cumulative[pairs, cell] - level) / masses[pairs, cell]
             quantiles[row, rows] = _CELL_EDGES[cell + 1] - beyond * np.diff(_CELL_EDGES)[cell]
     median, low, high = quantiles
-    return probability, median, low, high
+    # The first cell stands for no slowdown at all, which the interval of a harmless pair must include.
+    return probability, median, np.where(low < _CELL_EDGES[1], 0.0, low), high
 
 
 def _add_tail_effects(masses: Floats, tail: Floats) -> None:

@@ -11,14 +11,15 @@ N_i sums S_b over the co-runners at the activation's end. The last factor is the
 respect to the log duration. The mean slowdown is q S_b.
 
 Both q and S_b are integrated out on a grid. Aggressors are selected one at a time, so that an innocent function that
-often runs next to the culprit gets no credit for the same outliers.
+often runs next to the culprit gets no credit for the same outliers. A further aggressor may hit the same activations
+as those already selected, or others at random. Both cases count as equally likely.
 """
 
 from dataclasses import dataclass
 
 import numpy as np
 from scipy import special
-from scipy.sparse import csc_array
+from scipy.sparse import csc_array, csr_array
 
 from featurestore.array_types import Floats, Ints
 from featurestore.model.regression.duration_modes import estimate_density
@@ -40,8 +41,6 @@ _MAX_SELECTED = 8
 _MIN_DENSITY = 2e-3
 #: At most this many activations are examined.
 _MAX_ROWS = 8_000
-#: With at least this many activations, the search is skipped if they include no more outliers than normal noise has.
-_SCREENING_ROWS = 3_000
 
 
 def find_tail_effects(residual: Floats, exposures: Exposures, factor: Floats, aggressors: Ints) -> TailEffects:
@@ -53,7 +52,7 @@ def find_tail_effects(residual: Floats, exposures: Exposures, factor: Floats, ag
         factor: The duration factor that the regression already explains, shape (n,).
         aggressors: Function codes, shape (m,).
     """
-    if exposures.end_counts is None or (len(residual) >= _SCREENING_ROWS and not _has_outliers(residual)):
+    if exposures.end_counts is None:
         return TailEffects()
     rows = np.linspace(0, len(residual) - 1, min(len(residual), _MAX_ROWS)).astype(np.int64)
     entries = exposures.with_entries(np.arange(exposures.matrix.nnz))[rows][:, : len(aggressors)].tocsc()
@@ -65,7 +64,7 @@ def find_tail_effects(residual: Floats, exposures: Exposures, factor: Floats, ag
 
     selected: dict[int, int] = {}
     for _ in range(_MAX_SELECTED):
-        log_joint = search.log_joint(selected, np.arange(len(aggressors)))
+        log_joint = search.log_joint(selected, range(len(aggressors)))
         log_ratio = special.logsumexp(log_joint, axis=(1, 2))
         log_ratio[list(selected)] = -np.inf
         if log_ratio[best := int(log_ratio.argmax())] < _SELECTION_LOG_RATIO:
@@ -73,7 +72,7 @@ def find_tail_effects(residual: Floats, exposures: Exposures, factor: Floats, ag
         selected[best] = int(special.logsumexp(log_joint[best], axis=1).argmax())
     for column in selected:
         others = {other: size for other, size in selected.items() if other != column}
-        log_joint[column] = search.log_joint(others, np.array([column]), density_from=selected)[0]
+        log_joint[column] = search.log_joint(others, range(column, column + 1), density_from=selected)[0]
     return TailEffects(aggressors, _summarize(log_joint, search.residual))
 
 
@@ -92,13 +91,6 @@ def _estimate_coverage(entries: csc_array, exposure: Floats, end_counts: Floats)
     return covered
 
 
-def _has_outliers(residual: Floats) -> bool:
-    """Return whether clearly more residuals exceed three standard deviations than in a normal distribution."""
-    lower, median = np.quantile(residual, special.ndtr([-1.0, 0.0]))
-    expected = len(residual) * special.ndtr(-3.0)
-    return bool(np.count_nonzero(residual > median + 3 * (median - lower)) > 2 * expected + 2 * np.sqrt(expected))
-
-
 @dataclass(frozen=True, slots=True)
 class _Search:
     """The residuals and exposures of one victim, and the likelihood of tail effects given them.
@@ -112,7 +104,7 @@ class _Search:
     added_at_end: Floats
 
     def log_joint(
-        self, selected: dict[int, int], columns: Ints, density_from: dict[int, int] | None = None
+        self, selected: dict[int, int], columns: range, density_from: dict[int, int] | None = None
     ) -> Floats:
         """Return the log of the prior times the likelihood ratio of one more tail effect for each of `columns`.
 
@@ -131,17 +123,22 @@ class _Search:
                 density = estimate_density(self.residual, 1.0 / (1.0 + odds))
 
         total, at_end = self._sum_terms(selected)
-        without = np.log1p(_SHARES * (ratio(self.residual, total, at_end)[:, None] - 1.0))
-        log_joint = np.empty((len(columns), *_LOG_PRIOR.shape))
-        for index, column in enumerate(columns):
-            part = slice(*self.entries.indptr[column : column + 2])
-            rows = self.entries.indices[part, None]
-            with_it = ratio(
-                self.residual[rows], total[rows] + self.added[part], at_end[rows] + self.added_at_end[part]
-            )
-            log_joint[index] = np.log1p(_SHARES * (with_it[..., None] - 1.0)).sum(axis=0) - without[rows].sum(axis=0)
-        weighted: Floats = log_joint + _LOG_PRIOR + special.log_softmax(without.sum(axis=0)) + np.log(len(_SHARES))
-        return weighted
+        by_selected = ratio(self.residual, total, at_end)[:, None]
+        offsets = self.entries.indptr[columns.start : columns.stop + 1]
+        part = slice(offsets[0], offsets[-1])
+        rows, added, added_at_end = self.entries.indices[part], self.added[part], self.added_at_end[part]
+        by_column = csr_array((np.ones(len(rows)), np.arange(len(rows)), offsets - offsets[0]), (len(columns), len(rows)))
+
+        by_all = ratio(self.residual[rows, None], total[rows, None] + added, at_end[rows, None] + added_at_end)
+        log_likelihood = np.dstack([by_column @ np.log(1.0 - q + q * by_all) for q in _SHARES])
+        if selected:
+            by_one = ratio(self.residual[rows, None], 1.0 + added, 1.0 + added_at_end) + by_selected[rows]
+            independent = [by_column @ np.log((1 - q) ** 2 + q * (1 - q) * by_one + q**2 * by_all) for q in _SHARES]
+            log_likelihood = np.logaddexp(log_likelihood, np.dstack(independent)) - np.log(2.0)
+        without = np.log(1.0 - _SHARES + _SHARES * by_selected)
+        log_prior = _LOG_PRIOR + special.log_softmax(without.sum(axis=0)) + np.log(len(_SHARES))
+        log_joint: Floats = log_prior + log_likelihood - (by_column @ without[rows])[:, None]
+        return log_joint
 
     def _sum_terms(self, selected: dict[int, int]) -> tuple[Floats, Floats]:
         """Return 1 + G and 1 + N of every activation."""
