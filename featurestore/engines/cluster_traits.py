@@ -14,7 +14,7 @@ from featurestore.arrow_conversion import to_codes, to_floats, unique_strings
 from featurestore.engines.base import TrainingData
 from featurestore.features.activation_arrays import Activations, extend_names
 from featurestore.features.other_pods import build_other_pods, measure_busy_usage
-from featurestore.features.related_pairs import find_related_by_timing
+from featurestore.features.related_pairs import find_related_by_declaration, find_related_by_timing
 from featurestore.features.saturation import Executions, NodeCapacity, fit_capacity
 from featurestore.model.incremental.checkpoint import ClusterTraits
 from featurestore.model.types import RelatedPairs
@@ -37,7 +37,7 @@ def find_traits(
         executions: All activations of the training window.
         functions: The names that their function codes refer to.
         node_types: The names that their node type codes refer to.
-        data: Only its recorded lineage and the usage of other pods are read.
+        data: Only its recorded lineage, its workflows and the usage of other pods are read.
     """
     names = functions.to_pylist()
     active = {names[code] for code in np.flatnonzero(np.bincount(executions.function)).tolist()}
@@ -49,17 +49,18 @@ def find_traits(
             capacity=dict(zip([*node_types.to_pylist(), ""], fit.capacity.tolist(), strict=True)),
             full_node_response=float(fit.response),
         )
-    return add_related(traits, executions, functions, data.lineage)
+    return add_related(traits, executions, functions, data)
 
 
 def add_related(
-    traits: ClusterTraits, executions: Executions, functions: pa.Array, lineage: pa.Table
+    traits: ClusterTraits, executions: Executions, functions: pa.Array, data: TrainingData
 ) -> ClusterTraits:
-    """Return the traits with the pairs that the recorded lineage or the timing of the activations relates."""
+    """Return the traits with the pairs that timing, recorded lineage or Workflow resources relate."""
     names = functions.to_pylist()
     by_timing = find_related_by_timing(executions.function, executions.start, executions.end)
     pairs, calls = ({(names[a], names[b]) for a, b in codes} for codes in (by_timing.pairs, by_timing.calls))
-    for link in lineage.to_pylist():
+    pairs |= find_related_by_declaration(data.workflows, names)
+    for link in data.lineage.to_pylist():
         pairs |= {(link["first"], link["second"]), (link["second"], link["first"])}
         if link["is_call"]:
             calls.add((link["first"], link["second"]))

@@ -97,7 +97,7 @@ def fit_increment(
     with_holdout = prepare_data(data, options, header)
     prepared = with_holdout.without_holdout
     activations = prepared.activations
-    traits = add_related(header.traits, select_executions(activations), activations.functions, data.lineage)
+    traits = add_related(header.traits, select_executions(activations), activations.functions, data)
     checkpoint = replace(checkpoint, header=replace(header, traits=traits))
     new_ends = activations.end[partition_mask(activations, data.since, OPEN_END)]
     complete, incomplete = _split_partitions(new_ends, data, MAX_INCREMENT_ROWS)

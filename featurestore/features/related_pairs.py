@@ -1,18 +1,24 @@
-"""Find functions that belong to one workflow from the timing of their activations.
+"""Find functions that belong to one workflow, from Workflow resources or the timing of their activations.
 
 A caller waits for its callee, and the branches of a fan-out share an input, so their durations rise together without
-any interference. Two functions are related if one starts inside the other, together with it, or right after it, far
-more often than chance allows. Nodes play no part in the test.
+any interference. Timing relates two functions if one starts inside the other, together with it, or right after it,
+far more often than chance allows. Nodes play no part in the test.
 
 Chance is measured by shifting the same intervals in time. Short shifts preserve bursts that both functions share, and
 a shift by the usual time between activations preserves timers that merely fire on the same schedule.
 """
 
+from collections.abc import Iterable
+from itertools import permutations
+
+import msgspec
 import numpy as np
+import pyarrow as pa
 
 from featurestore.array_types import Floats, Ids, Ints
 from featurestore.features.grouping import expand_ranges, group_by_code
 from featurestore.model.types import RelatedPairs
+from pipeline.records import Workflow
 
 #: A start counts as simultaneous with an event, or as following it, if it is this close, in microseconds.
 _LAG_US = 200_000
@@ -24,6 +30,27 @@ _STARTS_PER_ACTIVATION = 4
 _MIN_RATIO, _MIN_SD = 1.3, 6.0
 #: The excess must involve this share of the activations of the less frequent function.
 _MIN_SHARE = 0.2
+
+
+def find_related_by_declaration(workflows: pa.Table, functions: Iterable[str]) -> set[tuple[str, str]]:
+    """Return the pairs of functions that one Workflow resource lists as its actions, in both orders.
+
+    An action matches the functions whose name ends in "/" and the action's name. Several users may have such a
+    function, so only those in the same OpenWhisk namespace are related.
+    """
+    by_action: dict[str, list[str]] = {}
+    for name in functions:
+        by_action.setdefault(name.rpartition("/")[2], []).append(name)
+    related = set()
+    for document in workflows["document"].to_pylist():
+        actions = {action.name for action in msgspec.json.decode(document, type=Workflow).actions}
+        for first, second in permutations(actions & by_action.keys(), 2):
+            related |= {(a, b) for a in by_action[first] for b in by_action[second] if _namespace(a) == _namespace(b)}
+    return related
+
+
+def _namespace(function: str) -> str:
+    return function.partition("/")[0] if "/" in function else ""
 
 
 def find_related_by_timing(function: Ids, start: Ints, end: Ints) -> RelatedPairs:

@@ -35,6 +35,8 @@ _MIN_START_RESPONSE, _MIN_RESPONSE_SE = 0.3, 5.0
 _MIN_RESPONSE = 0.55
 #: Prior standard deviations of a slowdown, and of the log of a demand or capacity.
 _SLOWDOWN_SD, _LOG_SIZE_SD = 0.2, 0.4
+#: The response to one co-runner has the shape that this slowdown would give.
+_TYPICAL_SLOWDOWN = 0.5
 _ITERATIONS, _MAX_STEP = 6, 0.3
 
 
@@ -146,7 +148,7 @@ def _sample_node_hours(executions: Executions) -> Executions:
 
 @dataclass(frozen=True, slots=True)
 class _Victim:
-    """One function's linear regression of its log duration on node types and exposures.
+    """One function's regression of its log duration on node types and exposures.
 
     Attributes:
         code: The function's code.
@@ -172,15 +174,16 @@ def _build_victims(sample: Executions, exposure: sparse.csr_array) -> list[_Vict
     victims = []
     for code in frequent[counts[frequent] >= _MIN_VICTIM_ROWS].tolist():
         rows = np.flatnonzero(usable & (sample.function == code))
-        totals = exposure[rows].sum(axis=0)
-        columns = np.flatnonzero(totals.real >= 2.0)
+        own_exposure, response = exposure[rows], np.log(sample.execution[rows])
+        columns = np.flatnonzero(own_exposure.sum(axis=0).real >= 2.0)
         types = sample.node_type[rows, None] == np.unique(sample.node_type[rows])
-        exposures, response = exposure[rows][:, columns].toarray().real, np.log(sample.execution[rows])
-        # Slowdowns that add up make the log duration concave in the load. A low capacity must not stand in for that.
-        load = exposure[rows].sum(axis=1)
-        regressors = np.column_stack([types, np.log1p(load.real), exposures])
-        load_change = np.sum((load.imag - load.real) / (1.0 + load.real))
-        change = np.concatenate([np.zeros(types.shape[1]), [load_change], (totals.imag - totals.real)[columns]])
+        # Slowdowns that add up make the log duration concave in the load and in each exposure. Capacities and demands
+        # must not stand in for that.
+        counts = np.column_stack([own_exposure.sum(axis=1), own_exposure[:, columns].toarray()])
+        bend = np.append(1.0, np.full(len(columns), _TYPICAL_SLOWDOWN))
+        regressors = np.column_stack([types, np.log1p(bend * counts.real) / bend])
+        by_duration = (counts.imag - counts.real) / (1.0 + bend * counts.real)
+        change = np.append(np.zeros(types.shape[1]), by_duration.sum(axis=0))
         penalty = np.repeat([1e-6, response.var() / _SLOWDOWN_SD**2 + 1e-6], [types.shape[1], 1 + len(columns)])
         cholesky = Cholesky(regressors.T @ regressors, penalty)
         residual = response - regressors @ cholesky.solve(response @ regressors)

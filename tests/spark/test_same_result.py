@@ -125,11 +125,9 @@ def test_spark_matches_local_after_losing_a_worker(tmp_path: Path, cluster: Clus
     assert spark.read(lambda con: models.list_models(con, "c1")) == [spark_model]
 
 
-def test_spark_matches_local_with_uncertain_nodes_other_pods_and_workflows(tmp_path: Path, cluster: Cluster) -> None:
-    conditions = replace(
-        CONDITIONS["all together, no logs"], activations=4_000, functions=12, busy=1.0, bimodal=False
-    )
-    import_history(simulate(1, conditions), tmp_path)
+def test_spark_matches_local_under_all_conditions_of_real_clusters(tmp_path: Path, cluster: Cluster) -> None:
+    conditions = replace(CONDITIONS["all together, no logs"], activations=4_000, functions=12, busy=1.0)
+    import_history(simulate(2, conditions), tmp_path)
     (tmp_path / "store.duckdb").rename(tmp_path / "local.duckdb")
     shutil.copy(tmp_path / "local.duckdb", tmp_path / "spark.duckdb")
     local, spark = (Store(tmp_path / f"{name}.duckdb") for name in ("local", "spark"))
@@ -149,8 +147,10 @@ def test_spark_matches_local_with_uncertain_nodes_other_pods_and_workflows(tmp_p
         return models.read_table(con, models.list_models(con, "simulated")[0], "pairs")
 
     assert_same(spark.read(read_pairs), local.read(read_pairs))
-    traits = spark.read(lambda con: checkpoints.read_manifest(con, "simulated")).header.traits
-    assert traits.related and traits.busy_usage
+    manifest = spark.read(lambda con: checkpoints.read_manifest(con, "simulated"))
+    traits, points = manifest.header.traits, checkpoints.load_checkpoint(spark, "simulated", manifest).points
+    assert traits.related and traits.busy_usage and traits.capacity
+    assert any(len(point.modes.centers) > 1 for point in points.values())
 
 
 def _long_activation(activations: pa.Table) -> pa.Table:

@@ -17,7 +17,7 @@ import numpy as np
 from scipy import special
 
 from featurestore.array_types import Floats, Mask
-from featurestore.model.pairs.systematic_error import RELATIVE_ERROR, SYSTEMATIC_ERROR
+from featurestore.model.pairs.systematic_error import RELATIVE_ERROR, RELATIVE_ERROR_UP_TO, SYSTEMATIC_ERROR
 
 #: The share of interfering pairs that is assumed before any data is seen.
 TYPICAL_SHARE = 0.12
@@ -37,8 +37,10 @@ _CELL_EDGES = np.concatenate([GRID[:1], (GRID[1:] + GRID[:-1]) / 2, GRID[-1:]])
 
 #: The harmless component is mixed from half-normal distributions with these standard deviations.
 _NULL_SDS = np.geomspace(0.003, 0.04, 12)
-#: The interfering component is mixed from lognormal distributions with these medians and this log-scale deviation.
-_INTERFERING_MEDIANS, _INTERFERING_LOG_SD = np.geomspace(0.11, 40.0, 20), 0.25
+#: The interfering component is mixed from lognormal distributions with these medians and log-scale deviations. Large
+#: slowdowns are rare, so their distributions are wider. Otherwise one such pair would attract the estimates of others.
+_INTERFERING_MEDIANS = np.geomspace(0.11, 40.0, 20)
+_INTERFERING_LOG_SDS = np.interp(_INTERFERING_MEDIANS, [1.0, 3.0], [0.25, 0.7])
 #: Prior standard deviation of the shift that is common to the log odds of all pairs.
 _SHIFT_SD = 1.0
 _EM_ITERATIONS = 60
@@ -121,7 +123,8 @@ def basis_masses(min_effect: float) -> tuple[Floats, Floats]:
     """
     null = [component_masses(float(sd), 0.0, 1.0, min_effect)[0] for sd in _NULL_SDS]
     interfering = [
-        component_masses(1.0, np.log(median), _INTERFERING_LOG_SD, min_effect)[1] for median in _INTERFERING_MEDIANS
+        component_masses(1.0, np.log(median), log_sd, min_effect)[1]
+        for median, log_sd in zip(_INTERFERING_MEDIANS, _INTERFERING_LOG_SDS, strict=True)
     ]
     return np.stack(null), np.stack(interfering)
 
@@ -160,7 +163,7 @@ def grid_likelihood(estimate: Floats, error: Floats) -> Floats:
 
 
 def _total_variance(estimate: Floats, error: Floats) -> Floats:
-    return error**2 + SYSTEMATIC_ERROR**2 + (RELATIVE_ERROR * np.maximum(estimate, 0.0)) ** 2
+    return error**2 + SYSTEMATIC_ERROR**2 + (RELATIVE_ERROR * np.clip(estimate, 0.0, RELATIVE_ERROR_UP_TO)) ** 2
 
 
 def marginal_likelihoods(estimate: Floats, error: Floats, masses: Floats) -> Floats:

@@ -97,8 +97,8 @@ def _fit_effects(victim: Ints, aggressor: Ints, estimate: Floats, weight: Floats
         row = fit_side(victim, column[aggressor])
         column = fit_side(aggressor, row[victim])
         term, rest = row[victim] * column[aggressor], estimate - row[victim] - column[aggressor]
-        # A product of sensitivity and pressure gives k = 1 / mean, and a sum gives k = 0.
+        # A product of sensitivity and pressure gives k = 1 / mean, and a sum gives about k = -1.
         slope = (weight * term) @ (rest - mean) / ((weight * term) @ term + 1e-12)
-        product = float(np.clip(slope, 0.0, 1.0 / max(mean, 0.01)))
+        product = float(np.clip(slope, -1.0, 1.0 / max(mean, 0.01)))
         mean = float(np.average(rest - product * term, weights=weight))
     return SizeModel(mean, row, column, product)

@@ -12,6 +12,8 @@ SYSTEMATIC_ERROR: Final = 0.016
 #: Standard deviation of the error that is proportional to log(1 + slowdown), because the regression only approximates
 #: how partial and multiple overlaps add up.
 RELATIVE_ERROR: Final = 0.09
+#: That error stops growing at this value of log(1 + slowdown), where it is already a fixed share of the slowdown.
+RELATIVE_ERROR_UP_TO: Final = 1.5
 #: Half the width of a 90 % interval, in standard deviations.
 Z_90: Final = 1.645
 

@@ -1,11 +1,13 @@
 """Test related pairs, full nodes and the exposure to other pods against worked cases."""
 
+import json
+
 import numpy as np
 import pyarrow as pa
 import pytest
 
 from featurestore.features.other_pods import build_other_pods, measure_busy_usage
-from featurestore.features.related_pairs import find_related_by_timing
+from featurestore.features.related_pairs import find_related_by_declaration, find_related_by_timing
 from featurestore.features.saturation import measure_saturation
 from featurestore.schemas import OTHER_PODS
 
@@ -47,6 +49,13 @@ def test_shared_bursts_and_timers_are_not_related():
     timer = np.arange(200) * 60.0
     assert not find_related((bursts[0], 2), (bursts[1], 2)).pairs
     assert not find_related((timer, 2), (timer + 0.01, 2)).pairs
+
+
+def test_workflow_resource_relates_its_actions_within_a_namespace():
+    workflow = {"namespace": "n", "name": "flow", "actions": [{"name": name} for name in ("a", "b", "never-ran")]}
+    functions = ["shop/a", "shop/package/b", "shop/c", "other/b"]
+    related = find_related_by_declaration(pa.table({"document": [json.dumps(workflow)]}), functions)
+    assert related == {("shop/a", "shop/package/b"), ("shop/package/b", "shop/a")}
 
 
 def windows(**cores_by_workload):
