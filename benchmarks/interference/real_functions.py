@@ -207,12 +207,11 @@ ROWS = (
 
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Return the figures as means over ``5 * scale`` seeds. Conditions without a goal get at most two seeds."""
+    """Return the figures as means over ``5 * scale`` seeds."""
     values: dict[Row, list[float]] = {row: [] for row in ROWS}
     for name, conditions in CONDITIONS.items():
         rows = [row for row in ROWS if row.condition == name]
-        has_goal = any(np.isfinite([row.at_least, row.at_most]).any() for row in rows)
-        for seed in SEEDS[: max(1, round(len(SEEDS) * scale))][: None if has_goal else 2]:
+        for seed in SEEDS[: max(1, round(len(SEEDS) * scale))]:
             print(f"{name}: seed {seed}", file=sys.stderr, flush=True)
             history = simulate(seed, conditions)
             with tempfile.TemporaryDirectory() as directory:

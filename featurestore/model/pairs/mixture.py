@@ -38,7 +38,7 @@ _CELL_EDGES = np.concatenate([GRID[:1], (GRID[1:] + GRID[:-1]) / 2, GRID[-1:]])
 #: The harmless component is mixed from half-normal distributions with these standard deviations.
 _NULL_SDS = np.geomspace(0.003, 0.04, 12)
 #: The interfering component is mixed from lognormal distributions with these medians and log-scale deviations. Large
-#: slowdowns are rare, so their distributions are wider. Otherwise one such pair would attract the estimates of others.
+#: slowdowns are rare, so their distributions are wider. Otherwise one such pair would attract the others' estimates.
 _INTERFERING_MEDIANS = np.geomspace(0.11, 40.0, 20)
 _INTERFERING_LOG_SDS = np.interp(_INTERFERING_MEDIANS, [1.0, 3.0], [0.25, 0.7])
 #: Prior standard deviation of the shift that is common to the log odds of all pairs.

@@ -127,7 +127,8 @@ class _Search:
         offsets = self.entries.indptr[columns.start : columns.stop + 1]
         part = slice(offsets[0], offsets[-1])
         rows, added, added_at_end = self.entries.indices[part], self.added[part], self.added_at_end[part]
-        by_column = csr_array((np.ones(len(rows)), np.arange(len(rows)), offsets - offsets[0]), (len(columns), len(rows)))
+        n = len(rows)
+        by_column = csr_array((np.ones(n), np.arange(n), offsets - offsets[0]), (len(columns), n))
 
         by_all = ratio(self.residual[rows, None], total[rows, None] + added, at_end[rows, None] + added_at_end)
         log_likelihood = np.dstack([by_column @ np.log(1.0 - q + q * by_all) for q in _SHARES])
