@@ -17,7 +17,7 @@ import numpy.typing as npt
 from rules.affinity.json_patch import json_patch, pointer_to
 from rules.affinity.merge import collect_additions, merge_into_pod
 from rules.affinity.node_terms import is_implied, limit_required_terms, name_best_nodes, uses_node_names
-from rules.affinity.patch_agreement import Agreement, reconcile, sum_pod_weights
+from rules.affinity.patch_agreement import Agreement, PodBurst, pod_terms_suffice, reconcile, sum_pod_weights
 from rules.affinity.ranking_terms import Ranking, encode_ranking
 from rules.affinity.recommendation_warnings import (
     general_reasons,
@@ -499,6 +499,11 @@ def _steer(
 ) -> Agreement:
     """Express the ranking as node terms if `ranks_nodes` is set, and make it agree with the patch's other terms."""
     combined, scores = outcome.combined, outcome.combined.sorted_scores
+    by_rule = (advice.encoded_weights() for advice in outcome.advice_by_rule.values())
+    learned = [weights for weights in by_rule if weights is not None]
+    pod_weights = sum(learned, sum_pod_weights(terms, request, view))
+    if learned and view.inputs.get(PodBurst) is not None and pod_terms_suffice(combined, pod_weights):
+        ranks_nodes = False
     if ranks_nodes:
         ranking = encode_ranking(view.nodes, combined, policy)
     else:
@@ -507,8 +512,6 @@ def _steer(
     if not may_name_nodes:
         ranking = replace(ranking, tiers=tuple(tier for tier in ranking.tiers if not uses_node_names(tier[0])))
 
-    encoded = (advice.encoded_weights() for advice in outcome.advice_by_rule.values())
-    pod_weights = sum((weights for weights in encoded if weights is not None), sum_pod_weights(terms, request, view))
     declared = (advice for name, advice in outcome.advice_by_rule.items() if RULES[name].category != "learned")
     return reconcile(
         combined,

@@ -1,4 +1,4 @@
-"""How much interference the webhook avoids when a real kube-scheduler places the pods.
+"""Measure the interference that the webhook avoids when a real kube-scheduler places the pods.
 
 The same 200 pods of 20 functions are placed by the default scheduler alone, by the scheduler with the webhook in mode
 ``prefer``, and by a greedy oracle. The oracle knows the true slowdowns and puts each pod, in order, on the node where
@@ -6,6 +6,9 @@ it adds the least harm. The harm of a placement is the mean slowdown of its pods
 reduction in harm as a share of the oracle's, both relative to the default scheduler.
 
 The webhook runs as ``colocate serve``, watches the cluster, and has a nearly perfect model. All pods are always busy.
+
+A pod's first-ranked node is the first one in its ``expected`` annotation. Many nodes tie, and the ranking ages
+quickly, so few pods land there even when the placement is good.
 
 The benchmark needs a disposable cluster without other nodes: set ``COLOCATION_DISPOSABLE_CLUSTER=1`` and
 ``KUBECONFIG``. The API server must be able to reach ``localhost``.

@@ -32,7 +32,13 @@ from rules.view.view import View
 
 #: A node that leads by less is not worth overriding the anti-affinity against its pods, which may become busy.
 _MIN_LEAD: Final = PERCENT
+#: While pods are created rapidly, a smaller lead is not worth node terms, which may already be out of date.
+_MIN_LEAD_IN_BURST: Final = 5 * PERCENT
 _TOLERANCE: Final = 1e-9
+
+
+class PodBurst:
+    """Marks, in `View.inputs`, that pods are created faster than the view can follow."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -65,6 +71,16 @@ def sum_pod_weights(terms: Iterable[ResolvedTerm], request: Request, view: View)
             by_node = counts * float(-term.weight if term.anti else term.weight)
             weights += view.nodes.sum_by_domain(term.topology_key, by_node)
     return weights
+
+
+def pod_terms_suffice(combined: Combined, pod_weights: Floats) -> bool:
+    """Return whether every node that the pod terms favour most is nearly as good as the best-ranked node.
+
+    The scheduler evaluates pod terms against the live cluster. In a burst, node terms would then only draw pods to
+    nodes that other new pods have already filled.
+    """
+    by_pods, scores = pod_weights.take(combined.order), combined.sorted_scores
+    return bool(scores[0] - scores[by_pods == by_pods.max()].min() < _MIN_LEAD_IN_BURST)
 
 
 def reconcile(

@@ -1,8 +1,8 @@
 """Decide how to patch a new pod: reuse a cached response, or else run the placement rules."""
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final
 
@@ -10,6 +10,7 @@ import msgspec
 
 from featurestore.store.decisions import Decision
 from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.state.snapshot_loader import StateLoader
 from jobs.server.webhook.admission_review import AdmissionRequest, encode_patch
 from jobs.server.webhook.advisor import Advisor
 from jobs.server.webhook.handler import AdmissionResult
@@ -27,6 +28,7 @@ from jobs.server.webhook.response_cache import (
 )
 from jobs.server.webhook.trial_plan import TrialPlan, plan_trial
 from rules.affinity.merge import still_has_applied_terms
+from rules.affinity.patch_agreement import PodBurst
 from rules.framework.trial_role import TrialRole
 from rules.recommend import is_stale
 from rules.view.labels import MAX_NAME_LENGTH, truncate
@@ -35,6 +37,10 @@ from rules.view.view import View
 
 #: Number of recent decision IDs that are remembered to recognise a reinvocation of the webhook.
 _MAX_RECENT_DECISIONS: Final = 4096
+
+#: A burst is more patched pods than nodes, and at least this many, within the usual maximum age of a view.
+_MIN_BURST_PODS: Final = 30
+_BURST_WINDOW: Final = timedelta(seconds=StateLoader.MAX_INTERVAL_S)
 
 _decode_pod = msgspec.json.Decoder(dict[str, Any]).decode
 
@@ -56,6 +62,7 @@ class Decider:
         self._names = KeyNames.from_policy(advisor.policy)
         self.cache = ResponseCache(advisor.state.current.view, stale=False)
         self._recent_decisions: OrderedDict[str, None] = OrderedDict()
+        self._recently_patched: deque[datetime] = deque()
 
     def decide(self, review: AdmissionRequest, at: datetime, *, dry_run: bool) -> AdmissionResult:
         """Decide how to patch a pod. The request's UID becomes the decision ID."""
@@ -79,6 +86,8 @@ class Decider:
             self._recent_decisions.popitem(last=False)
         if not dry_run and (assumed := response.assume_pod(review.uid)) is not None:
             self._assumed_pods.add(assumed)
+            self._recently_patched.append(at)
+            self._forget_old_patches(at)
         decision = Decision(
             decision=review.uid,
             at=at,
@@ -116,10 +125,21 @@ class Decider:
                 return response
             # Count the pods that were sent to the best nodes, so that a burst moves on to other nodes.
             view = apply_changes(response.view, at, Changes(assumed=tuple(response.assumed_pods)))
+        if self._is_burst(view, at):
+            view = view.with_input(PodBurst())
         response = self._compute_response(review, view, role, at)
         if response.complete:
             self.cache.put(key, response)
         return response
+
+    def _is_burst(self, view: View, at: datetime) -> bool:
+        """Return whether pods are patched faster than the view can follow."""
+        self._forget_old_patches(at)
+        return len(self._recently_patched) >= max(len(view.nodes), _MIN_BURST_PODS)
+
+    def _forget_old_patches(self, at: datetime) -> None:
+        while self._recently_patched and at - self._recently_patched[0] > _BURST_WINDOW:
+            self._recently_patched.popleft()
 
     def _compute_response(
         self, review: AdmissionRequest, view: View, role: TrialRole, at: datetime

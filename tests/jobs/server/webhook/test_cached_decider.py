@@ -491,3 +491,20 @@ def test_replaced_view_is_freed_without_garbage_collection(rendered):
         assert [reference() is None for reference in references] == [True] * len(references)
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize(("on_slow_type", "expected"), [(100.0, False), (200.0, True)])
+def test_burst_keeps_node_terms_only_if_they_add_to_the_anti_affinity(on_slow_type, expected):
+    scenario = Scenario(
+        [node("n0"), node("n1"), node("n2", kind="t2")],
+        pods=[running_pod("guest/batch", "n0")],
+        slowdowns={("guest/hello", "guest/batch"): 0.8},
+        medians={("guest/hello", "t1"): 100.0, ("guest/hello", "t2"): on_slow_type},
+    )
+    state = FixedState(scenario)
+    decider = Decider(Advisor(state, POLICY, deadline=60.0), AssumedPods())
+    patches = [decider.decide(make_review(_hello(), "ow", i), NOW, dry_run=False).patch for i in range(31)]
+    state.set_view(scenario.view())
+    patches.append(decider.decide(make_review(_hello(), "ow", 31), NOW + timedelta(seconds=11), dry_run=False).patch)
+    assert all(b"podAntiAffinity" in patch for patch in patches)
+    assert [b"nodeAffinity" in patch for patch in patches[-3:]] == [True, expected, True]
