@@ -13,7 +13,7 @@ from featurestore.engines.base import Engine, Progress, no_progress
 from featurestore.engines.local import LocalEngine
 from featurestore.registry.checkpoints import delete_orphan_files
 from featurestore.store import decisions, imported_pods, queries, training_windows
-from featurestore.store.activation_context import count_unmatched_pods
+from featurestore.store.activation_context import count_cold_starts_and_pods, count_unmatched_pods
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.training.config import TrainingConfig
@@ -62,6 +62,9 @@ def run_training(
         report = Trainer(session, config, cluster, now, engine, progress).train(full=full)
         window = Window(report.window_start, report.window_end)
         report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, window)))
+        if report.attribution.get("ambiguous"):
+            counts = session.read(lambda con: count_cold_starts_and_pods(con, cluster, window))
+            report = report.with_missing_pods(*counts)
         traced_fields = ("model", "activations", "evidence", "functions", "snapshot", "held_back")
         set_attributes({name: getattr(report, name) for name in traced_fields})
         return report

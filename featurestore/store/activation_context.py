@@ -87,6 +87,22 @@ def count_unmatched_pods(con: DuckDBPyConnection, cluster: str, span: Window) ->
     return int(count)
 
 
+def count_cold_starts_and_pods(con: DuckDBPyConnection, cluster: str, span: Window) -> tuple[int, int]:
+    """Count the cold starts without a recorded node in a time range, and the recorded pods of their functions."""
+    query = """
+    WITH cold AS (
+        SELECT function FROM activations WHERE cluster = $cluster AND "start" >= $since AND "start" < $until
+            AND init_ms > 0 AND node IS NULL AND NOT composite
+    )
+    SELECT (SELECT count(*) FROM cold), count(*) FROM placements WHERE cluster = $cluster AND function IN (FROM cold)
+        AND started < $until AND coalesce(ended, $since) >= $since
+    """
+    [[cold_starts, pods]] = con.execute(
+        query, {"cluster": cluster, "since": span.since, "until": span.until}
+    ).fetchall()
+    return int(cold_starts), int(pods)
+
+
 def count_late_logs(con: DuckDBPyConnection, cluster: str, before: datetime, collected_after: datetime) -> int:
     """Count the activations that were logged before `before`, but whose logs arrived after `collected_after`."""
     query = 'SELECT count(*) FROM logged_pods WHERE cluster = ? AND "at" < ? AND collected > ?'

@@ -65,6 +65,14 @@ class TrainingReport:
         note = f"{count:,} pod names in the invoker logs match no recorded placement and were not used"
         return replace(self, message=_join(self.message, note)) if count else self
 
+    def with_missing_pods(self, cold_starts: int, pods: int) -> "TrainingReport":
+        """Return the report with a warning if there are clearly more cold starts than recorded pods."""
+        note = (
+            f"{cold_starts:,} cold starts but only {pods:,} recorded pods: the placements are incomplete, so inferred"
+            " nodes can be wrong and slowdowns too low; collect or import the placements of all pods"
+        )
+        return replace(self, message=_join(self.message, note)) if cold_starts > 1.05 * pods + 2 else self
+
     def after_backfill(self, n_chunks: int) -> "TrainingReport":
         """Return the report with a note that the history was too long for one fit and was trained in chunks."""
         note = (

@@ -51,7 +51,9 @@ def read_activations(file: Path) -> ImportedTable:
         BadInput: For the first invalid row.
     """
     raw = add_partition_node(read_table(file, required=("activation_id", "function", "start", "end")))
-    return raw.convert(_convert_activations), unknown_columns(raw, ACTIVATIONS)
+    # An export says which nodes came from invoker logs. Once imported, they count like any other recorded node.
+    ignored = tuple(name for name in unknown_columns(raw, ACTIVATIONS) if name != "logged")
+    return raw.convert(_convert_activations), ignored
 
 
 def _convert_activations(raw: RawTable) -> pa.Table:

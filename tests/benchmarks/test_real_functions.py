@@ -66,6 +66,7 @@ def test_logs_imported_after_training_raise_the_usable_share(tmp_path):
     history = simulate(1, replace(SMALL, activations=1_500, node_given=False, dispatch="random", invoker_logs=True))
     import_history(replace(history, invoker_log=[]), tmp_path)
     [before] = json.loads(run_command(tmp_path, "learn", "-o", "json"))
+    assert "cold starts" not in before["message"]
     assert "usable share" in before["message"] and "import invoker-logs" in before["message"]
 
     lines = [line.replace("invoker-00-1-", "unknown-") for line in history.invoker_log]
@@ -75,6 +76,14 @@ def test_logs_imported_after_training_raise_the_usable_share(tmp_path):
     [after] = json.loads(run_command(tmp_path, "learn", "-o", "json"))
     assert after["attribution"]["logged"] == len(history.nodes) - n_unknown
     assert f"{n_unknown} pod names in the invoker logs match no recorded placement" in after["message"]
+
+
+def test_warns_if_placements_are_incomplete(tmp_path):
+    history = simulate(1, replace(SMALL, activations=600, node_given=False))
+    n_pods = history.placements.num_rows
+    import_history(replace(history, placements=history.placements.take(np.arange(0, n_pods, 2))), tmp_path)
+    [report] = json.loads(run_command(tmp_path, "learn", "-o", "json"))
+    assert f"{n_pods} cold starts but only {(n_pods + 1) // 2} recorded pods" in report["message"]
 
 
 def test_checkpoint_can_be_recomputed_from_single_partitions(tmp_path, monkeypatch):

@@ -41,6 +41,10 @@ _MAX_CANDIDATES = 32
 #: If this share of the activations finds all pods busy, the pods must be serving several at a time.
 _MAX_EXCESS_SHARE = 0.1
 
+#: The clock offset is at most this large. The cold starts that reveal it, of which this many are examined, agree
+#: within the spread.
+_MAX_OFFSET_US, _MAX_COLD_STARTS, _OFFSET_SPREAD_US = 120_000_000, 200, 2_000_000
+
 #: Particles per run of the filter, additional runs of the likely hypotheses, and assignments to keep from each run.
 _PARTICLES, _REPEATS, _PATHS = 32, 10, 4
 #: If times are inexact, a pod's true end differs from the recorded one by up to one of these numbers of seconds.
@@ -97,6 +101,20 @@ _RULE_BASED = tuple(_Hypothesis(rule, is_exact) for rule in RULES if rule != RAN
 def block_range(block: int, step_us: int) -> tuple[int, int]:
     """Return the range of start times that `draw_assignments` needs for a block, given in blocks since the epoch."""
     return block * ASSIGNMENT_BLOCK_US - ASSIGNMENT_WARM_UP_US, (block + 1) * ASSIGNMENT_BLOCK_US + step_us
+
+
+def estimate_clock_offset(cold_starts: Ints, pod_starts: Ints) -> int:
+    """Return how far the clock of the placements is ahead, or 0 unless it is clearly off. All are microseconds.
+
+    Each cold start creates a pod, so most cold starts precede some pod's start by about this offset.
+    """
+    differences = np.sort(np.subtract.outer(pod_starts, cold_starts[:_MAX_COLD_STARTS]), axis=None)
+    differences = differences[np.abs(differences) <= _MAX_OFFSET_US]
+    votes = np.searchsorted(differences, differences + _OFFSET_SPREAD_US) - np.arange(len(differences))
+    n_without_offset = np.count_nonzero(np.abs(differences) <= 2 * _OFFSET_SPREAD_US)
+    if votes.max(initial=0) <= max(2, min(len(cold_starts), _MAX_COLD_STARTS) / 2, 2 * n_without_offset):
+        return 0
+    return int(differences[votes.argmax() + votes.max() // 2])
 
 
 def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step_us: int, seed: int) -> Ids:
@@ -201,9 +219,10 @@ def _draw_order(busy: BusyTime, rng: np.random.Generator) -> Floats:
 
 def _combine_runs(replay: Replay, runs: list[_Run], n_draws: int) -> Ids:
     """Take each interval's draws from the runs that best explain the records around that interval."""
-    time = replay.step * np.arange(len(replay.target))
-    kernel = _RUN_WEIGHT + _NEARBY_WEIGHT * np.exp(-np.abs(time - time[:, None]) / _NEARBY_S)
-    weights = special.softmax(kernel @ np.column_stack([run.log_likelihood for run in runs]), axis=1)
+    distance_s = replay.step * np.abs(np.arange(1 - len(replay.target), len(replay.target)))
+    kernel = _RUN_WEIGHT + _NEARBY_WEIGHT * np.exp(-distance_s / _NEARBY_S)
+    scores = np.column_stack([np.convolve(kernel, run.log_likelihood, "valid") for run in runs])
+    weights = special.softmax(scores, axis=1)
     pods, draws = np.stack([run.pods for run in runs], axis=1), np.empty((len(replay.start), n_draws), np.int32)
     for interval, weight in enumerate(weights):
         rows = slice(*replay.first_in_interval[interval : interval + 2])

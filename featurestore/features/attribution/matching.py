@@ -310,7 +310,10 @@ class _JointAssigner:
         rows = rows[slice(*np.searchsorted(self._start[rows], span))]
         alive = (lifetimes.started < span[1]) & (lifetimes.ended > span[0])
         pods = np.flatnonzero((self._pods.function == function) & alive).astype(np.int32)
-        candidates = self._find_candidates(rows, pods)
+        cold_starts = self._start[rows][self._ready[rows] > self._start[rows]]
+        offset = joint_assignment.estimate_clock_offset(cold_starts, lifetimes.labelled[pods])
+        since, until = lifetimes.labelled[pods] - offset, np.minimum(lifetimes.ended[pods], OPEN_END // 2) - offset
+        candidates = self._find_candidates(rows, pods, since, until)
         rows, candidates = rows[candidates.any(axis=1)], candidates[candidates.any(axis=1)]
         start, end, cold = self._start[rows], self._end[rows], self._ready[rows] > self._start[rows]
         wanted = (self._method[rows] == AMBIGUOUS) & (start // ASSIGNMENT_BLOCK_US == block)
@@ -318,18 +321,17 @@ class _JointAssigner:
             return rows[:0], np.zeros((0, joint_assignment.N_DRAWS), np.int32)
         draws = joint_assignment.draw_assignments(
             joint_assignment.Requests(start, end, cold, candidates, bool(self._concurrent[rows].any())),
-            Pods(lifetimes.labelled[pods], lifetimes.ended[pods], pods, self._pods.cpu),
+            Pods(since, until, pods, self._pods.cpu),
             span,
             self._step_us,
             seed=zlib.crc32(f"{self._pods.functions[function]} {block}".encode()),
         )
         return rows[wanted], pods[draws[wanted]]
 
-    def _find_candidates(self, rows: Ints, pods: Ids) -> Mask:
+    def _find_candidates(self, rows: Ints, pods: Ids, since: Ints, until: Ints) -> Mask:
         """Return which pods may have served each activation, shape (len(rows), len(pods))."""
-        _, labelled, ended, node = (values[pods] for values in self._pods.lifetimes)
-        margin = max(self._skew_us, _LIFETIME_MARGIN_US)
-        candidates: Mask = (labelled <= self._ready[rows, None] + margin) & (ended > self._start[rows, None] - margin)
+        node, margin = self._pods.lifetimes.node[pods], max(self._skew_us, _LIFETIME_MARGIN_US)
+        candidates: Mask = (since <= self._ready[rows, None] + margin) & (until > self._start[rows, None] - margin)
         is_recorded = self._method[rows, None] == GIVEN
         for recorded, codes in ((self._node[rows, None], node), (self._pod[rows, None], self._pods.name[pods])):
             candidates &= ~is_recorded | (recorded < 0) | (recorded == codes)

@@ -2,12 +2,14 @@
 
 import datetime as dt
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from featurestore.arrow_conversion import to_codes
+from featurestore.features.attribution.joint_assignment import estimate_clock_offset
 from featurestore.features.attribution.matching import (
     attribute_activations,
     find_most_frequent,
@@ -186,6 +188,13 @@ def test_function_with_very_many_pods_is_assigned_by_busy_time():
     activations = make_activations(*(("f", 10, 15),) * 3)
     table = attribute_activations(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND)
     assert build_draws(table).mean() == pytest.approx(0.5, abs=0.05)
+
+
+@pytest.mark.parametrize("offset", [0, 30, -30])
+def test_cold_starts_reveal_a_clock_offset(offset):
+    cold_starts = np.array([100, 130, 400, 910, 1500]) * SECOND
+    pod_starts = np.append(cold_starts[1:], 700 * SECOND) + offset * SECOND
+    assert estimate_clock_offset(cold_starts, pod_starts) == offset * SECOND
 
 
 def build_draws(table):
