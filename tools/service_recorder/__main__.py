@@ -20,6 +20,7 @@ import numpy as np
 from tools.recorder.assemble import write_json
 from tools.service_recorder import scenario
 from tools.service_recorder.container import PORT
+from tools.service_recorder.kubectl import kubectl, list_objects
 from tools.service_recorder.measurement import measure_slowdown
 
 #: Seconds between creating the pods and the start of the recording.
@@ -54,9 +55,9 @@ def record(options: argparse.Namespace) -> None:
         name: [*intervals, *((at, at + scenario.SLOT_S) for at, worker in slots if worker == name)]
         for name, intervals in bursts.items()
     }
-    nodes = [node["metadata"]["name"] for node in json.loads(_kubectl("get", "nodes", "-o", "json"))["items"]]
+    nodes = [node["metadata"]["name"] for node in list_objects("nodes")]
     objects = scenario.build_manifests(options.image, nodes, busy)
-    _kubectl("create", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
+    kubectl("create", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
 
     options.out.mkdir(parents=True, exist_ok=True)
     period = [datetime.fromtimestamp(at, UTC).isoformat() for at in (start, end)]
@@ -64,7 +65,7 @@ def record(options: argparse.Namespace) -> None:
     (options.out / "manifest.json").write_text(json.dumps(manifest) + "\n", encoding="utf-8")
     time.sleep(slots[-1][0] + scenario.SLOT_S - time.time())
 
-    items = json.loads(_kubectl("get", "nodes,namespaces,deployments,replicasets,pods", "-A", "-o", "json"))["items"]
+    items = list_objects("nodes,namespaces,deployments,replicasets,pods", "-A")
     for item in items:  # Image lists and IDs describe the recording machine, and nothing reads them.
         for field in ("images", "containerStatuses"):
             item["status"].pop(field, None)
@@ -82,7 +83,7 @@ def _measure_pairs(pods: Sequence[dict[str, Any]], slots: Sequence[tuple[float, 
     for service in scenario.SERVICES:
         for pod in pods_of(service.name):
             path = "/api/v1/namespaces/{namespace}/pods/{name}".format_map(pod["metadata"])
-            requests = np.array(json.loads(_kubectl("get", "--raw", f"{path}:{PORT}/proxy/requests")))
+            requests = np.array(json.loads(kubectl("get", "--raw", f"{path}:{PORT}/proxy/requests")))
             for worker in scenario.BATCH_WORKERS:
                 slowdown, low, high = (round(value, 4) for value in measure_slowdown(requests, slots, worker.name))
                 yield {
@@ -93,10 +94,6 @@ def _measure_pairs(pods: Sequence[dict[str, Any]], slots: Sequence[tuple[float, 
                     "low": low,
                     "high": high,
                 }
-
-
-def _kubectl(*arguments: str, stdin: str | None = None) -> str:
-    return subprocess.run(["kubectl", *arguments], input=stdin, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
 if __name__ == "__main__":

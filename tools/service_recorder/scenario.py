@@ -76,7 +76,11 @@ def draw_slots(rng: random.Random, period: Interval) -> list[tuple[float, str]]:
 
 
 def build_manifests(
-    image: str, nodes: Sequence[str], bursts: Mapping[str, Sequence[Interval]]
+    image: str,
+    nodes: Sequence[str],
+    bursts: Mapping[str, Sequence[Interval]],
+    services: Sequence[Service] = SERVICES,
+    workers: Sequence[BatchWorker] = BATCH_WORKERS,
 ) -> list[dict[str, Any]]:
     """Build all objects of the scenario.
 
@@ -86,6 +90,8 @@ def build_manifests(
         image: An image with Python 3.11 or later.
         nodes: Names of the nodes.
         bursts: The intervals in which each batch worker is busy.
+        services: The services, which a load generator calls.
+        workers: The batch workers.
     """
     program = Path(container.__file__).read_text(encoding="utf-8")
     objects: list[dict[str, Any]] = []
@@ -93,7 +99,7 @@ def build_manifests(
         objects.append({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
         metadata = {"name": "program", "namespace": namespace}
         objects.append({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"main.py": program}})
-    for index, service in enumerate(SERVICES):
+    for index, service in enumerate(services):
         node = nodes[index % len(nodes)] if service.replicas == 1 else None
         arguments = ("service", {"task": service.task})
         objects.append(_deployment(SERVICE_NAMESPACE, service.name, image, arguments, node, service.replicas))
@@ -105,12 +111,12 @@ def build_manifests(
                 "spec": {"clusterIP": "None", "selector": {"app": service.name}},
             }
         )
-    for index, worker in enumerate(BATCH_WORKERS):
+    for index, worker in enumerate(workers):
         parameters = {"task": worker.task, "pause_s": worker.pause_s, "bursts": bursts[worker.name]}
         objects.append(
             _deployment(BATCH_NAMESPACE, worker.name, image, ("batch", parameters), nodes[index % len(nodes)])
         )
-    rates = {service.name: service.replicas * service.requests_per_s for service in SERVICES}
+    rates = {service.name: service.replicas * service.requests_per_s for service in services}
     objects.append(_deployment(SERVICE_NAMESPACE, "load-generator", image, ("load", {"rates": rates}), nodes[0]))
     return objects
 
