@@ -6,6 +6,11 @@ latency is measured independently of the advisor, from the services' own records
 
 Prometheus must scrape port 8080 of the pods in the namespace ``shop``. The namespaces ``shop`` and ``batch`` are
 created and left in place.
+
+Install the chart in mode observe, with these settings::
+
+    advice: {across_namespaces: [shop]}
+    clusters: [{prometheus: {window_seconds: 15}}]
 """
 
 import argparse
