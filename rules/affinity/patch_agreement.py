@@ -68,7 +68,7 @@ def sum_pod_weights(terms: Iterable[ResolvedTerm], request: Request, view: View)
     for term in dict.fromkeys(term for term in terms if isinstance(term, PodTerm)):
         if term.weight is not None:
             counts = groups.count_by_node(groups.index.select(_to_selection(term, request)), len(weights))
-            by_node = counts * float(-term.weight if term.anti else term.weight)
+            by_node = (counts * (-term.weight if term.anti else term.weight)).astype(np.float64)
             weights += view.nodes.sum_by_domain(term.topology_key, by_node)
     return weights
 
