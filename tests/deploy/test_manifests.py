@@ -95,12 +95,13 @@ def test_the_sample_pod_gets_the_constraints_of_its_workflow() -> None:
 READ = {"get", "list", "watch"}
 
 
-def test_the_writer_and_the_replicas_have_read_only_roles() -> None:
+def test_the_default_roles_write_nothing_but_events() -> None:
     roles = {role["metadata"]["name"]: role for role in _objects("ClusterRole")}
     assert _objects("Role") == []
     resources = ("namespaces", "nodes", "pods", "services", "workflows")
     assert _verbs_by_resource([roles["colocation-advisor-webhook"]]) == dict.fromkeys(resources, READ)
     writer = _verbs_by_resource([roles["colocation-advisor"]])
+    assert writer.pop("events") == {"create"}  # for a halted trial
     assert set(writer) == {*resources, "daemonsets", "deployments", "replicasets", "statefulsets", "cronjobs", "jobs"}
     assert all(verbs <= READ for verbs in writer.values())
     for binding in _objects("ClusterRoleBinding"):

@@ -200,15 +200,20 @@ def build_usage(function, node, start, end, where, hours, step=300):
     )
 
 
-def ingest_history(store, simulated, cluster="c1"):
-    """Ingest a whole simulated history, as a collector would."""
+def collected_placements(simulated):
+    """Return a history's placements with the columns that the collector produces."""
     n = simulated.placements.num_rows
-    placements = (
+    return (
         simulated.placements.drop_columns(["last_seen"])
         .append_column("at", simulated.placements["ended"])
         .append_column("named", pa.array([True] * n))
         .append_column("decision", pa.nulls(n, pa.string()))
     )
+
+
+def ingest_history(store, simulated, cluster="c1"):
+    """Ingest a whole simulated history, as a collector would."""
+    placements = collected_placements(simulated)
     nodes = simulated.nodes.drop_columns(["valid_to"]).rename_columns({"valid_from": "at"})
     usage = simulated.usage.append_column("scope", pa.array(["pod"] * simulated.usage.num_rows))
     collected = BEGIN + dt.timedelta(hours=36)
@@ -232,9 +237,8 @@ def ingest_rows(store, name, rows, at):
 
 def ingest_placements(store, simulated, at=BEGIN):
     """Ingest the nodes and placements of a history."""
-    placements = simulated.placements.drop_columns(["last_seen"]).append_column("at", simulated.placements["ended"])
     ingest_rows(store, "nodes", simulated.nodes.drop_columns(["valid_to"]).rename_columns({"valid_from": "at"}), at)
-    ingest_rows(store, "placements", placements.append_column("named", pa.array([True] * placements.num_rows)), at)
+    ingest_rows(store, "placements", collected_placements(simulated), at)
 
 
 def activations_ended_between(simulated, since, until):

@@ -15,7 +15,7 @@ from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 from tests.support.checkpoints import recomputation_error, stored_checkpoint
-from tests.support.history import BEGIN, simulate_history
+from tests.support.history import BEGIN, collected_placements, simulate_history
 
 pytestmark = pytest.mark.slow
 
@@ -43,8 +43,7 @@ def upgraded(tmp_path_factory):
     place = StoreSettings(path=directory / "history.duckdb", snapshot=directory / "snapshot")
     settings = Settings(store=place, learn=LearnSettings(full_every=dt.timedelta(days=9)))
     store, simulated = Store(place.path), simulate_history(slowdown=0.6, hours=30, an_hour=40)
-    placements = simulated.placements.drop_columns(["last_seen"]).append_column("at", simulated.placements["ended"])
-    put(store, "placements", placements.append_column("named", pa.array([True] * len(placements))), BEGIN)
+    put(store, "placements", collected_placements(simulated), BEGIN)
     ingest_nodes(store, simulated.nodes, "6.1.0", BEGIN)
     ingest_nodes(store, simulated.nodes, "6.8.0", BEGIN + 12 * HOUR)
     snapshots = []
