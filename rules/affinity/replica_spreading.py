@@ -180,7 +180,12 @@ def _weight(gap: float, max_skew: int) -> int:
 
     Each replica counts twice, through its own term and through that of the new pod.
     """
-    return int(gap / (2 * max_skew - 1)) + 1 if gap > 0 else 0
+    if gap <= 0:
+        return 0
+    if max_skew == 1:
+        return int(gap) + 1
+    # Always rounding up would bring one replica fewer so close to the gap that topology spreading tips the balance.
+    return max(round(gap / (2 * max_skew - 1)), int(gap / (2 * max_skew)) + 1)
 
 
 def _lowest_by_domain(topology_key: str, penalties: Floats, allowed: Mask, nodes: Nodes) -> Floats:
