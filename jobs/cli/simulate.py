@@ -119,7 +119,10 @@ def _render_comparisons(result: "SimulationResult") -> str:
             row["difference"] = f"{comparison.difference:+.3f}"
             row["95 % interval"] = f"{comparison.low:+.3f} to {comparison.high:+.3f}"
         rows.append(row)
-    lines = [""]
+    lines = [
+        "Latencies are multiples of the duration alone. slowed: the share of activations that took over 50 % longer.",
+        "",
+    ]
     if rows:
         title = f"Latency of advised minus that of each policy, paired over {result.seeds} seeds"
         lines.append(render_rows(_COMPARISON_COLUMNS, rows, Format.table, title=title))

@@ -70,6 +70,7 @@ def start(
     New pods that would get learned terms are enrolled, also in mode observe. Advised pods get these terms, and
     held-out pods do not. Declared requirements apply to both. If a trial is running, this changes its hold-out share.
     """
+    from jobs.trial.eligibility import check_eligibility
     from jobs.trial.lifecycle import TrialOptions, describe_scope, start_trial
 
     settings, now = read_settings(context), utc_now()
@@ -78,13 +79,17 @@ def start(
     result = start_trial(settings, *scope, options, now)
     trial = result.trial
     units = "periods" if trial.design == "switchback" else "new pods"
+    eligibility = check_eligibility(settings, trial, now)
+    participants = eligibility.describe_workloads() or "No workload is known whose pods would take part yet."
     _print_change(
         result,
         output,
         f"The trial in {describe_scope(*scope)} {'has started' if trial.started == now else 'continues'}. It holds "
         f"out {100 * trial.holdout_share:g} % of {units}. The webhook adds learned terms to the other enrolled pods, "
-        "also in mode observe. Run colocate trial status to see the result.",
+        f"also in mode observe. {participants} Run colocate trial status to see the result.",
     )
+    for problem in eligibility.problems:
+        warn(problem)
 
 
 def status(

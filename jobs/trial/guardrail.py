@@ -60,9 +60,12 @@ def _analyze(settings: Settings, store: Store, control: ControlStore, trial: Tri
     """Analyse one trial and store the result. Return False after an unexpected error."""
     # The analysis needs numerical libraries, which take long to load.
     from featurestore.trial.analysis import analyze_trial
+    from jobs.trial.eligibility import check_eligibility
 
     try:
         result = analyze_trial(store, trial, now, label_prefix=settings.advice.label_prefix)
+        if trial.state == "running" and not result.advised.enrolled + result.held_out.enrolled:
+            result = structs.replace(result, reason=check_eligibility(settings, trial, now).explain_empty_trial())
         halted = control.write(partial(_store_result, analyzed=trial, result=result))
     except ColocationError:
         raise

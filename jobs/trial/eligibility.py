@@ -1,0 +1,153 @@
+"""Predicts from the model which pods a trial can enrol, and explains what to do if it can enrol none.
+
+A trial enrols only pods that would get learned terms. The checks here mirror the conditions of the rule
+``interference`` for a whole scope. They only produce messages: the webhook decides about each pod.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from featurestore.registry import snapshot_file
+from featurestore.snapshot import Snapshot, iter_rows
+from featurestore.trial_records import Trial
+from jobs.config import Settings
+from pipeline.errors import ColocationError
+from pipeline.timestamp_format import format_minute
+from rules.affinity.pod_terms import explain_missing_selector
+from rules.view.function_arrays import namespace_of
+from rules.view.snapshot_conversion import read_workloads, select_cluster
+
+_MAX_NAMES: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Eligibility:
+    """What a trial can enrol.
+
+    Attributes:
+        workloads: The workloads and functions in the trial's scope whose new pods would get learned anti-affinity.
+        problems: Why other pods get none, or why the trial cannot show a gain. Each is a clause with its remedy.
+    """
+
+    workloads: tuple[str, ...] = ()
+    problems: tuple[str, ...] = ()
+
+    def describe_workloads(self) -> str:
+        """Say which pods take part, or return an empty string if none is known."""
+        return f"New pods of {_list_names(self.workloads)} take part." if self.workloads else ""
+
+    def explain_empty_trial(self) -> str:
+        """Explain why no pod has been enrolled, and what to do."""
+        if not self.workloads:
+            causes = (f"{problem[0].upper()}{problem[1:]}." for problem in self.problems)
+            return " ".join(("No pod has been enrolled.", *causes))
+        return (
+            f"No pod has been enrolled. {self.describe_workloads()} Running pods do not, so wait for new ones or"
+            " restart a workload. If colocate decisions does not list the new pods, check that the API server calls"
+            " the webhook."
+        )
+
+
+def check_eligibility(settings: Settings, trial: Trial, now: datetime) -> Eligibility:
+    """Check the trial's scope against the published snapshot. A missing or unreadable snapshot is a problem."""
+    if not settings.store.snapshot.exists():
+        return Eligibility(problems=("there is no model yet; run colocate collect, then colocate learn",))
+    try:
+        snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
+    except ColocationError as error:
+        return Eligibility(problems=(f"the model cannot be read: {error}",))
+    if now - snapshot.created > settings.advice.stale_after:
+        problem = (
+            f"the snapshot of {format_minute(snapshot.created)} UTC is older than advice.stale_after, so no pod gets"
+            " learned terms; run colocate learn"
+        )
+        return Eligibility(problems=(problem,))
+    return _check_scope(settings, snapshot, trial)
+
+
+def _check_scope(settings: Settings, snapshot: Snapshot, trial: Trial) -> Eligibility:
+    tables = select_cluster(snapshot, trial.cluster)
+    workloads, pairs = read_workloads(tables), _list_confident_pairs(tables["pairs"], settings)
+    function_namespaces = _find_function_namespaces(tables["placements"])
+
+    def namespaces_of(name: str) -> Collection[str]:
+        # A function's name has its OpenWhisk namespace. If it has no pod now, its next one could be in any namespace.
+        return {namespace_of(name)} if name in workloads.names else function_namespaces.get(name, {trial.namespace})
+
+    def is_in_scope(name: str) -> bool:
+        namespaces = set(namespaces_of(name)) - set(settings.advice.excluded_namespaces)
+        return trial.namespace in namespaces if trial.namespace else bool(namespaces)
+
+    eligible: set[str] = set()
+    unlisted: set[str] = set()
+    without_selector: set[str] = set()
+    for name, other in (*pairs, *(pair[::-1] for pair in pairs)):
+        if not is_in_scope(name):
+            continue
+        blocked: set[str] = set()
+        if other in workloads.names:
+            if other not in workloads.selectors:
+                without_selector.add(other)
+                continue
+            blocked = set(namespaces_of(name)) - {"", namespace_of(other), *settings.advice.across_namespaces}
+        unlisted |= blocked
+        if not blocked:
+            eligible.add(name)
+
+    problems = [explain_missing_selector(name) for name in sorted(without_selector)[:_MAX_NAMES]]
+    if unlisted:
+        problems.append(
+            f"pods in {_list_names(unlisted)} get no terms against workloads in other namespaces; add"
+            f" {', '.join(sorted(unlisted))} to the setting advice.across_namespaces and restart the advisor"
+        )
+    victims = {victim for victim, _ in pairs}
+    if not any(map(is_in_scope, victims)):
+        elsewhere = {namespace for victim in victims for namespace in namespaces_of(victim)}
+        problems.append(_explain_no_victim(trial, elsewhere - set(settings.advice.excluded_namespaces)))
+    return Eligibility(tuple(sorted(eligible)), tuple(problems))
+
+
+def _list_confident_pairs(pairs: pa.Table, settings: Settings) -> list[tuple[str, str]]:
+    """Return the victim and the aggressor of each pair that is certain and large enough for anti-affinity."""
+    likely = pairs.filter(
+        (pc.field("probability") >= settings.advice.probability) & (pc.field("slowdown") >= settings.learn.min_effect)
+    )
+
+    def select() -> Iterator[tuple[str, str]]:
+        for row in iter_rows(likely, ("victim", "aggressor", "status", "signal", "effective_overlaps")):
+            has_evidence = row["signal"] or (row["effective_overlaps"] or 0) >= settings.learn.min_overlaps
+            if row["status"] == "predicted" or (row["status"] == "observed" and has_evidence):
+                yield row["victim"], row["aggressor"]
+
+    return list(select())
+
+
+def _find_function_namespaces(placements: pa.Table) -> Mapping[str, set[str]]:
+    """Return the Kubernetes namespaces in which each function has pods. Imported pods may have no namespace."""
+    namespaces: dict[str, set[str]] = defaultdict(set)
+    for row in iter_rows(placements, ("function", "namespace")):
+        if row["function"] and row["namespace"]:
+            namespaces[row["function"]].add(row["namespace"])
+    return namespaces
+
+
+def _explain_no_victim(trial: Trial, elsewhere: Collection[str]) -> str:
+    scope = f"namespace {trial.namespace}" if trial.namespace else "this cluster"
+    problem = f"the model knows of no workload in {scope} that a neighbour slows down"
+    if trial.namespace and elsewhere:
+        return f"{problem}; start the trial in a Kubernetes namespace that has victims: {_list_names(elsewhere)}"
+    return (
+        f"{problem}; wait until colocate interference lists a pair with a probability of at least advice.probability,"
+        " and run colocate doctor to see whether data is missing"
+    )
+
+
+def _list_names(names: Collection[str]) -> str:
+    more = f" and {len(names) - _MAX_NAMES:,} more" if len(names) > _MAX_NAMES else ""
+    return ", ".join(sorted(names)[:_MAX_NAMES]) + more
