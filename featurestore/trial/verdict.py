@@ -177,8 +177,8 @@ def _explain_too_few(trial: Trial, measurements: Measurements, units: str) -> st
         return "No pod has been enrolled; only new pods that would get learned terms take part."
     if n_scored >= tuning.min_samples:
         count, arm = min((n_advised, "advised"), (n_scored - n_advised, "held-out"))
-        return f"Too few {arm} {units}: {count} of the {tuning.min_per_arm} that are needed have been measured."
-    reason = f"Too few {units}: {n_scored} of the {tuning.min_samples} that are needed have been measured"
+        return f"Too few {arm} {units} for a first estimate: {count} of {tuning.min_per_arm} have been measured."
+    reason = f"Too few {units} for a first estimate: {n_scored} of {tuning.min_samples} have been measured"
     if measurements.unscored:
         cause, count = max(measurements.unscored.items(), key=lambda item: item[1])
         reason += f"; {count:,} {'pod has' if count == 1 else 'pods have'} no score ({cause})"

@@ -69,6 +69,7 @@ def start(
 
     New pods that would get learned terms are enrolled, also in mode observe. Advised pods get these terms, and
     held-out pods do not. Declared requirements apply to both. If a trial is running, this changes its hold-out share.
+    A stopped trial is replaced, and its result is deleted.
     """
     from jobs.trial.eligibility import check_eligibility
     from jobs.trial.lifecycle import TrialOptions, describe_scope, start_trial
@@ -78,14 +79,16 @@ def start(
     options = TrialOptions(holdout=holdout, design=design, period=period, follow_up=follow_up)
     result = start_trial(settings, *scope, options, now)
     trial = result.trial
-    units = "periods" if trial.design == "switchback" else "new pods"
+    units, others = (
+        ("periods", "in the other periods") if trial.design == "switchback" else ("new pods", "to the others")
+    )
     eligibility = check_eligibility(settings, trial, now)
     participants = eligibility.describe_workloads() or "No workload is known whose pods would take part yet."
     _print_change(
         result,
         output,
         f"The trial in {describe_scope(*scope)} {'has started' if trial.started == now else 'continues'}. It holds "
-        f"out {100 * trial.holdout_share:g} % of {units}. The webhook adds learned terms to the other enrolled pods, "
+        f"out {100 * trial.holdout_share:g} % of {units}. The webhook adds learned terms {others}, "
         f"also in mode observe. {participants} Run colocate trial status to see the result.",
     )
     for problem in eligibility.problems:
@@ -153,7 +156,10 @@ def stop(
     settings = read_settings(context)
     scope = _select_scope(settings, cluster, namespace)
     result = stop_trial(settings, *scope, utc_now())
-    message = f"The trial in {describe_scope(*scope)} is stopped. Run colocate trial status to see its result."
+    message = (
+        f"The trial in {describe_scope(*scope)} is stopped. {_describe_mode(settings, scope[1])} Run colocate trial"
+        " status to see the result, which remains until you start another trial there."
+    )
     if result.trial.state == "halted":
         message = f"Nothing has changed, because {describe_halt(result.trial)}"
     _print_change(result, output, message)
@@ -171,7 +177,8 @@ def reset(
     settings = read_settings(context)
     scope = _select_scope(settings, cluster, namespace)
     result = reset_trial(settings, *scope)
-    _print_change(result, output, f"The trial in {describe_scope(*scope)} is deleted and no longer affects new pods.")
+    message = f"The trial in {describe_scope(*scope)} is deleted and no longer affects new pods."
+    _print_change(result, output, f"{message} {_describe_mode(settings, scope[1])}")
 
 
 def update_trials(settings: "Settings") -> bool:
@@ -203,6 +210,13 @@ def _select_scope(
         return cluster, namespace  # The cluster may have been removed from the settings since.
     snapshot = read_snapshot(settings) if settings.store.snapshot.exists() else empty_snapshot(utc_now())
     return select_cluster(cluster, settings, snapshot), namespace
+
+
+def _describe_mode(settings: "Settings", namespace: str) -> str:
+    """Say what the configured mode means for new pods once a trial no longer decides."""
+    mode = settings.advice.namespaces.get(namespace, settings.advice.mode)
+    effect = "changes no pod" if mode == "observe" else "adds learned terms"
+    return f"The {'configured' if namespace else 'default'} mode there is {mode}, which {effect}."
 
 
 def _write_report(document: str, path: Path) -> None:

@@ -15,7 +15,8 @@ from featurestore.store.recovery import RESTORE_ADVICE
 from jobs.config import Settings, StoreSettings
 from jobs.damage import find_kept_files
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
-from jobs.trial.lifecycle import describe_halt
+from jobs.trial.eligibility import check_eligibility
+from jobs.trial.lifecycle import describe_halt, describe_scope
 from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
 from pipeline.timestamp_format import format_minute
@@ -33,7 +34,7 @@ def check_files(settings: Settings, now: datetime) -> Iterator[Finding]:
         except ColocationError as error:
             yield _unreadable_store(error)
         yield from _check_disk_space(settings.store.path)
-    yield from _check_control_store(settings.store)
+    yield from _check_trials(settings, now)
     snapshot_fix = "see the writer below" if replica else "run colocate learn"
     try:
         yield from _check_snapshot(settings, now, snapshot_fix)
@@ -42,9 +43,11 @@ def check_files(settings: Settings, now: datetime) -> Iterator[Finding]:
     yield from _list_kept_files(settings.store)
 
 
-def _check_control_store(settings: StoreSettings) -> Iterator[Finding]:
+def _check_trials(settings: Settings, now: datetime) -> Iterator[Finding]:
+    """Check that the control store is readable, and warn about trials that are halted or can enrol no pod."""
     try:
-        trials = [stored.trial for stored in list_trials(ControlStore(settings.control, settings.deadline))]
+        control = ControlStore(settings.store.control, settings.store.deadline)
+        trials = [stored.trial for stored in list_trials(control)]
     except ColocationError as error:
         yield Finding("", "store", "control store", "failed", str(error), "see the message")
         return
@@ -52,6 +55,9 @@ def _check_control_store(settings: StoreSettings) -> Iterator[Finding]:
         if trial.state == "halted":
             fix = "run colocate trial status to see the evidence"
             yield Finding(trial.cluster, "trial", "guardrail", "warning", describe_halt(trial), fix)
+        elif trial.state == "running" and not (eligibility := check_eligibility(settings, trial, now)).workloads:
+            message = f"no workload is known whose pods take part in {describe_scope(trial.cluster, trial.namespace)}"
+            yield Finding(trial.cluster, "trial", "enrolment", "warning", message, eligibility.problems[0])
 
 
 def _list_kept_files(settings: StoreSettings) -> Iterator[Finding]:

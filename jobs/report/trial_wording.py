@@ -118,6 +118,9 @@ def list_facts(status: TrialStatus, now: datetime) -> Iterator[tuple[str, str]]:
             yield "Pending", f"{excess}, advised minus held-out share"
         if causes := [f"{count:,} ({cause})" for cause, count in result.unscored.items()]:
             yield "Pods not measured", ", ".join(causes)
+        if result.verdict == "faster" and trial.state != "halted":
+            setting = f"advice.namespaces.{trial.namespace}" if trial.namespace else "advice.mode"
+            yield "Next step", f"To give all new pods the advice, set {setting} to prefer and end the trial."
         age = now - result.at
         is_stale = trial.state == "running" and age > _STALE_AFTER
         warning = f" ({format_duration(age.total_seconds())} ago; run colocate doctor to check the collection)"

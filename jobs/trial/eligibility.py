@@ -95,7 +95,8 @@ def _check_scope(settings: Settings, snapshot: Snapshot, trial: Trial) -> Eligib
             if other not in workloads.selectors:
                 without_selector.add(other)
                 continue
-            blocked = set(namespaces_of(name)) - {"", namespace_of(other), *settings.advice.across_namespaces}
+            own = {trial.namespace} if trial.namespace else set(namespaces_of(name))
+            blocked = own - {"", namespace_of(other), *settings.advice.across_namespaces}
         unlisted |= blocked
         if not blocked:
             eligible.add(name)

@@ -198,7 +198,10 @@ def _require_same_design(
     ):
         if wanted not in (None, current):
             scope = describe_scope(trial.cluster, trial.namespace)
-            raise TrialConflictError(f"{name}: cannot be changed while the trial in {scope} runs; stop it first")
+            raise TrialConflictError(
+                f"{name}: cannot be changed while the trial in {scope} runs; stop it first, and save its result,"
+                " because a new trial replaces it"
+            )
 
 
 def _change_share(stored: StoredTrial, share: float, now: datetime) -> StoredTrial:

@@ -45,8 +45,8 @@ def test_reports_the_relative_reduction_of_latency(ratio: float, verdict: str) -
     ("measurements", "reason"),
     [
         (measure(0, 0.5), "No pod has been enrolled"),
-        (measure(49, 0.5), "Too few pods: 49 of the 50"),
-        (measure(200, 0.5, one_in=50), "Too few held-out pods: 4 of the 5"),
+        (measure(49, 0.5), "Too few pods for a first estimate: 49 of 50"),
+        (measure(200, 0.5, one_in=50), "Too few held-out pods for a first estimate: 4 of 5"),
     ],
 )
 def test_gives_no_verdict_on_too_few_pods(measurements: Measurements, reason: str) -> None:

@@ -36,6 +36,7 @@ def test_shows_gain_history_arms_and_cost(render: Render) -> None:
     assert "Advised Held out Pods enrolled 208 52 Pods measured 200 50 Stayed Pending 2 (1.0 %) 0" in text
     assert "Median time to schedule 1.5 s 0 s Nodes used 19 12" in text
     assert "Time to a verdict" not in text
+    assert "Next step" in text and "Next step" not in render(halted_status())
 
 
 @both_media

@@ -11,6 +11,7 @@ from featurestore.registry import snapshot_file
 from featurestore.trial_records import Trial
 from jobs.cli.main import main
 from jobs.config import Settings
+from jobs.doctor.storage import check_files
 from jobs.trial.eligibility import check_eligibility
 from tests.support.sample_snapshot import AGGRESSOR, VICTIM, make_sample_snapshot, placement_row
 from tests.support.snapshots import snapshot
@@ -32,7 +33,9 @@ def publish(*, age_h: int = 0, selectors: tuple[str, ...] = (SEARCH, ENCODER), *
         "pairs": [pair],
         "selectors": [{"cluster": "c1", "workload": name, "selector": selector} for name in selectors],
     }
-    snapshot_file.write_snapshot(snapshot(datetime.now(UTC) - timedelta(hours=age_h), rows), Settings().store.snapshot)
+    snapshot_file.write_snapshot(
+        snapshot(datetime.now(UTC) - timedelta(hours=age_h), rows), Settings().store.snapshot
+    )
 
 
 def check(namespace: str, across: tuple[str, ...] = ()) -> tuple[tuple[str, ...], str]:
@@ -93,6 +96,8 @@ def test_start_and_status_say_what_to_do(capsys: pytest.CaptureFixture[str]) -> 
     publish()
     assert main(["trial", "status"]) == 0
     assert "advice.across_namespaces" in capsys.readouterr().out
+    [finding] = (finding for finding in check_files(Settings(), datetime.now(UTC)) if finding.source == "trial")
+    assert "advice.across_namespaces" in finding.fix
     Path("colocate.toml").write_text("[[clusters]]\nname = 'c1'\n[advice]\nacross_namespaces = ['shop']\n")
     assert main(["trial", "status"]) == 0
     assert SEARCH in capsys.readouterr().out
