@@ -28,7 +28,7 @@ _MAX_NAMES: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Eligibility:
-    """What a trial can enrol.
+    """The workloads whose pods a trial can enrol, and the problems that exclude others.
 
     Attributes:
         workloads: The workloads and functions in the trial's scope whose new pods would get learned anti-affinity.

@@ -1,4 +1,4 @@
-"""What ``trial start`` and ``trial status`` say about the pods that a trial can enrol."""
+"""Tests of the messages that explain which pods a trial can enrol."""
 
 import json
 from datetime import UTC, datetime, timedelta
