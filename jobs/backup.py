@@ -24,6 +24,7 @@ from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from jobs.config import StoreSettings
 from jobs.runtime.digest_headers import sha256_path
+from jobs.trial import trial_store
 from pipeline.errors import BadInput, CorruptFileError
 
 _FORMAT: Final = 1
@@ -107,7 +108,8 @@ def restore_backup(
 ) -> tuple[BackupManifest, list[Path]]:
     """Replace the installation's data with a backup, and publish a snapshot of it.
 
-    The archive is verified before anything changes. An interrupted restore can be repeated.
+    The archive is verified before anything changes. An interrupted restore can be repeated. Trials that are halted
+    stay halted, even if the backup is older than the halt.
 
     Args:
         settings: Locations of the files.
@@ -137,6 +139,7 @@ def restore_backup(
         with checkpoints.lock_directory(store):
             checkpoints.adopt_files(store, list(restored.checkpoint_directory.glob("*.arrow")))
             replaced = _replace_database(store, restored.path)
+        dump = _add_halted_trials(control, ControlStore(directory / "control.sqlite"), now)
         replaced += control_store.replace_control_store(control, dump)
         settings.spool.mkdir(parents=True, exist_ok=True)
         for path in directory.glob("spool/*"):
@@ -144,6 +147,15 @@ def restore_backup(
     decision_spool.flush_spool(store, settings.spool)
     publish_snapshot(store, settings.snapshot, now)
     return manifest, replaced
+
+
+def _add_halted_trials(current: ControlStore, restored: ControlStore, now: datetime) -> bytes:
+    """Return a dump of the restored control store with the current halts, which only an operator may lift."""
+    with suppress(CorruptFileError):
+        for status in trial_store.list_statuses(current):
+            if status.trial.state == "halted":
+                trial_store.save_status(restored, status, now)
+    return control_store.dump_control_store(restored)
 
 
 def _replace_database(store: Store, new: Path) -> list[Path]:

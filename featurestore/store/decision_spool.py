@@ -137,6 +137,8 @@ def flush_spool(store: Store, directory: Path, *, files: int = 256) -> FlushResu
     if not paths:
         return FlushResult()
     unique = {decision.decision: decision for decision in decisions}
+    # A reinvocation that repeats the request's UID has no enrolment, and must not replace the decision that has one.
+    unique |= {decision.decision: decision for decision in reversed(decisions) if decision.trial is not None}
     with staging_connection(store.spill_directory) as con:
         con.register("spooled", _to_table(list(unique.values())))
         con.register("enrolled", _to_enrolment_table(unique.values()))

@@ -30,7 +30,8 @@ def backup(
 ) -> None:
     """Save the stored data in one archive.
 
-    It holds the history, the models, the intents and the stream jobs, but no settings. The server may keep running.
+    It holds the history, the models, the intents, the stream jobs and the trials, but no settings. The server may
+    keep running.
     """
     from jobs.backup import is_backup, write_backup
 

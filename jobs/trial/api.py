@@ -6,6 +6,7 @@ from typing import TypeVar
 
 import msgspec
 from litestar import Router, get, post
+from litestar.exceptions import PermissionDeniedException
 from litestar.params import RawBody
 
 from featurestore.store.control_store import ControlStore
@@ -53,6 +54,14 @@ def create_router(
         on_change: Called after a trial has changed.
     """
 
+    async def require_token(*_: object) -> None:
+        """Reject a change if no token is configured. Otherwise, the server's middleware has verified the token."""
+        if settings.serve.token is None and settings.serve.token_file is None:
+            raise PermissionDeniedException(
+                "changing a trial over HTTP requires a token, and none is configured; "
+                "set serve.token or serve.token_file, or use the colocate trial commands"
+            )
+
     def resolve(scope: TrialScope) -> tuple[str, str]:
         return select_cluster(scope.cluster), lifecycle.validate_namespace(scope.namespace)
 
@@ -67,7 +76,8 @@ def create_router(
             summary=summary,
             status_code=200,
             body_types=(body_type,),
-            problems=(problem,),
+            problems=(403, problem),
+            guards=[require_token],
             sync_to_thread=True,
         )
 

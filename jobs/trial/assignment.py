@@ -17,6 +17,7 @@ from featurestore.store.control_store import ControlStore
 from featurestore.trial_records import Arm, Enrolment, Trial
 from jobs.runtime.periodic import FileSignature, file_signature
 from jobs.trial.trial_store import StoredTrial, list_trials
+from pipeline.errors import ColocationError
 
 #: The API server ends a request after at most 34 seconds. The remainder allows for clocks that differ.
 _SIGNATURE_LIFETIME_S: Final = 60
@@ -83,9 +84,14 @@ def _keyed_hash(stored: StoredTrial, *fields: object) -> bytes:
 
 
 class TrialIndex:
-    """Finds the trial that applies to a namespace. It is immutable, so any thread may use it."""
+    """Finds the trial that applies to a namespace. It is immutable, so any thread may use it.
 
-    def __init__(self, trials: Iterable[StoredTrial] = ()) -> None:
+    Attributes:
+        is_unreadable: Whether the trials could not be loaded, so that any namespace might be halted.
+    """
+
+    def __init__(self, trials: Iterable[StoredTrial] = (), *, is_unreadable: bool = False) -> None:
+        self.is_unreadable = is_unreadable
         self._by_scope = {(stored.trial.cluster, stored.trial.namespace): stored for stored in trials}
         self._clusters = {cluster for cluster, _ in self._by_scope}
         self._running = {
@@ -107,8 +113,9 @@ class TrialIndex:
                 yield stored
 
     def in_effect(self, cluster: str, namespace: str) -> StoredTrial | None:
-        """Return the running or halted trial of the namespace, or else that of the whole cluster."""
-        return next((stored for stored in self.covering(cluster, namespace) if stored.trial.state != "stopped"), None)
+        """Return the halted trial that covers a namespace, or else the running one. Its own trial comes first."""
+        active = (stored for stored in self.covering(cluster, namespace) if stored.trial.state != "stopped")
+        return min(active, key=lambda stored: stored.trial.state != "halted", default=None)
 
     def halted(self, cluster: str, namespace: str) -> Trial | None:
         """Return the trial whose guardrail has switched off learned terms in the namespace, if there is one."""
@@ -130,6 +137,12 @@ class TrialWatcher:
         """Reload the trials if the file has changed. After an error, the previous trials stay in effect."""
         with self._lock:
             signature = file_signature(self._files)
-            if signature != self._signature:
+            if signature == self._signature:
+                return
+            try:
                 self.current = TrialIndex(list_trials(self._control))
-                self._signature = signature
+            except ColocationError:
+                if not self._signature:  # There are no previous trials.
+                    self.current = TrialIndex(is_unreadable=True)
+                raise
+            self._signature = signature

@@ -22,6 +22,7 @@ class TrialRole(NamedTuple):
         spares_held_out: Whether the pod's terms against its victims must not select held-out pods. The scheduler
             applies the terms of running pods to new pods too, which would protect the held-out pods.
         removes_marks: Whether to remove a trial's labels and annotation if the pod has them and is not enrolled.
+        is_unknown: Whether `halted` is only a precaution, because the stored trials cannot be read.
     """
 
     arm: Arm | None = None
@@ -30,6 +31,7 @@ class TrialRole(NamedTuple):
     halted: bool = False
     spares_held_out: bool = False
     removes_marks: bool = False
+    is_unknown: bool = False
 
     @property
     def withholds_learned_terms(self) -> bool:
@@ -60,7 +62,9 @@ class TrialRole(NamedTuple):
 
     def reasons(self) -> tuple[Reason, ...]:
         """Explain the role, if it changes which terms the pod gets."""
-        if self.halted:
+        if self.is_unknown:
+            message = "no learned terms, because the unreadable control store may hold a halt; run colocate doctor"
+        elif self.halted:
             message = "no learned terms, because a trial found that they do harm; see colocate trial status"
         elif self.arm == "held-out":
             message = "no learned terms, because a trial holds this pod out to compare it with advised pods"

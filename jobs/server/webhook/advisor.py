@@ -136,7 +136,7 @@ class Advisor:
         namespace = str((pod.get("metadata") or {}).get("namespace") or "default")
         request, trials = self._build_request(pod, namespace, view), self.trials()
         held_out = trials.has_trial(view.cluster) and request.pod.labels.get(self.policy.key(ARM_LABEL)) == "held-out"
-        if held_out or trials.halted(view.cluster, namespace) is not None:
+        if held_out or trials.is_unreadable or trials.halted(view.cluster, namespace) is not None:
             return {}
         scores = score_interference(request, view, self.policy).scores
         if scores is None:

@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from featurestore.store.decisions import Decision
+from featurestore.trial_records import Enrolment
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.snapshot_loader import StateLoader
 from jobs.server.webhook.admission_review import AdmissionRequest, encode_patch
@@ -35,7 +36,7 @@ from rules.view.labels import MAX_NAME_LENGTH, truncate
 from rules.view.updates import Changes, apply_changes
 from rules.view.view import View
 
-#: Number of recent decision IDs that are remembered to recognise a reinvocation of the webhook.
+#: Number of recent decision IDs that are remembered to recognise a reinvocation or a repeated request.
 _MAX_RECENT_DECISIONS: Final = 4096
 
 #: A burst is more patched pods than nodes, and at least this many, within the usual maximum age of a view.
@@ -61,7 +62,7 @@ class Decider:
         self._timer = timer or CpuTimer()
         self._names = KeyNames.from_policy(advisor.policy)
         self.cache = ResponseCache(advisor.state.current.view, stale=False)
-        self._recent_decisions: OrderedDict[str, None] = OrderedDict()
+        self._recent_decisions: OrderedDict[str, Enrolment | None] = OrderedDict()
         self._recently_patched: deque[datetime] = deque()
 
     def decide(self, review: AdmissionRequest, at: datetime, *, dry_run: bool) -> AdmissionResult:
@@ -78,10 +79,10 @@ class Decider:
         role, enrolment = plan.role, None
         response = self._get_response(pod, review, view, plan.first_role, at)
         if response.eligible:
-            role, enrolment = plan.enrol(review.uid, at)
+            role, enrolment = plan.enrol(review.uid, at, self._recent_decisions.get(review.uid))
         if role.arm != plan.first_role.arm:
             response = self._get_response(pod, review, view, plan.role_with_placeholders(role.arm), at)
-        self._recent_decisions[review.uid] = None
+        self._recent_decisions[review.uid] = enrolment
         if len(self._recent_decisions) > _MAX_RECENT_DECISIONS:
             self._recent_decisions.popitem(last=False)
         if not dry_run and (assumed := response.assume_pod(review.uid)) is not None:
@@ -166,7 +167,7 @@ class Decider:
         )
         role, enrolment = plan.role, None
         if plan.enrolling is not None and evaluate(role=plan.first_role).has_learned_terms:
-            role, enrolment = plan.enrol(review.uid, at)
+            role, enrolment = plan.enrol(review.uid, at, self._recent_decisions.get(review.uid))
         evaluation = evaluate(role=role)
         recommendation, pod = evaluation.to_recommendation(), evaluation.request.pod
         if (

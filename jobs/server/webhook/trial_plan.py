@@ -30,11 +30,16 @@ class TrialPlan(NamedTuple):
         """Return the role of any pod in an arm, for a cached response. None means that the pod is not enrolled."""
         return self.role if arm is None else _enrolled_role(arm, DECISION_PLACEHOLDER, SIGNATURE_PLACEHOLDER)
 
-    def enrol(self, request_uid: str, at: datetime) -> tuple[TrialRole, Enrolment]:
-        """Draw the arm of an eligible pod. Return its role, and the enrolment to record."""
+    def enrol(self, request_uid: str, at: datetime, earlier: Enrolment | None) -> tuple[TrialRole, Enrolment]:
+        """Draw the arm of an eligible pod. Return its role, and the enrolment to record.
+
+        A repeated request keeps its `earlier` enrolment, even if the share or the switchback period has changed.
+        """
         assert self.enrolling is not None
         stored, origin = self.enrolling
-        enrolment = draw_enrolment(stored, request_uid, at)
+        enrolment = earlier
+        if enrolment is None or enrolment.trial != stored.trial.id:
+            enrolment = draw_enrolment(stored, request_uid, at)
         signature = sign_enrolment(stored, enrolment.id, enrolment.arm, origin, at)
         return _enrolled_role(enrolment.arm, enrolment.id, signature), enrolment
 
@@ -57,15 +62,15 @@ def plan_trial(
     at: datetime,
 ) -> TrialPlan:
     """Return how the trials affect a new pod. Only a valid signature counts as an arm, never the pod's labels."""
-    if not trials.has_trial(cluster):
+    if not trials.has_trial(cluster) and not trials.is_unreadable:
         return _WITHOUT_TRIALS
     namespace, annotations = review.namespace, pod.metadata.annotations or {}
     mode_annotation = annotations.get(names.mode_annotation)
     observes = policy.mode_of(namespace, mode_annotation) == "observe"
     stored = trials.in_effect(cluster, namespace)
-    if stored is not None and stored.trial.state == "halted":
+    if trials.is_unreadable or (stored is not None and stored.trial.state == "halted"):
         # Mode observe changes no pod anyway, and its decisions keep showing the learned terms.
-        role = NO_TRIAL if observes else TrialRole(halted=True, removes_marks=True)
+        role = NO_TRIAL if observes else TrialRole(halted=True, removes_marks=True, is_unknown=trials.is_unreadable)
         return TrialPlan(role, role)
 
     user, phase = review.user_info and review.user_info.username, pod.status and pod.status.phase

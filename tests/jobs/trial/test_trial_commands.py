@@ -18,13 +18,14 @@ from jobs import learn
 from jobs.cli.main import main
 from jobs.config import Settings, load_settings
 from jobs.doctor import storage
+from jobs.server.auth import Token
 from jobs.server.main import Worker
 from jobs.trial.assignment import draw_enrolment
 from jobs.trial.lifecycle import TrialOptions, start_trial
 from jobs.trial.trial_store import list_trials
 from tests.support.kube_api import KubeApi
 from tests.support.sample_snapshot import LABELS, make_sample_snapshot, node_row
-from tests.support.service import review, serve_app
+from tests.support.service import FakeBackend, review, serve_app
 from tests.support.stores import select
 from tests.support.trial_evidence import store_pending_advised_pods
 
@@ -231,3 +232,63 @@ def test_api_needs_the_token_and_a_restarted_worker_continues(colocate: Colocate
     assert enrolments[0] == enrolments[1]
     [status] = colocate("trial status")
     assert status["result"]["advised"]["enrolled"] + status["result"]["held_out"]["enrolled"] == 20
+
+
+def test_api_rejects_changes_if_no_token_is_configured(tmp_path: Path) -> None:
+    control = tmp_path / "control.sqlite"
+    with serve_app(FakeBackend(control=control).app()) as url, httpx.Client(base_url=url) as client:
+        for action in ("start", "stop", "reset"):
+            response = client.post(f"/v1/trials/{action}")
+            assert (response.status_code, "serve.token" in response.text) == (403, True)
+        assert client.get("/v1/trials").json() == {"items": []}
+    assert not control.exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("credentials", [{"token": Token("t")}, {"replica_token": Token("t")}, {"client_ca": True}])
+def test_secret_needs_credentials_if_any_are_configured(colocate: Colocate, credentials: dict[str, Any]) -> None:
+    colocate("trial start")
+    [stored] = list_trials(control_store())
+    app = FakeBackend(control=control_store().path).app(open_admission=True, **credentials)
+    with serve_app(app) as url, httpx.Client(base_url=url) as client:
+        assert client.get("/v1/replication/control").status_code == 401
+        assert stored.secret not in client.get("/page/%2e%2e/v1/replication/control").text
+        with_token = client.get("/v1/replication/control", headers={"Authorization": "Bearer t"})
+        assert (stored.secret in with_token.text) == ("client_ca" not in credentials)
+
+
+def start_harmful_trial(cluster: str = "c1") -> None:
+    trial = start_trial(Settings(), cluster, "", TrialOptions(), datetime.now(UTC) - timedelta(hours=2)).trial
+    store_pending_advised_pods(Store(Settings().store.path), trial)
+
+
+@pytest.mark.slow
+def test_restore_continues_a_trial_and_never_lifts_a_halt(
+    colocate: Colocate, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run(command: str) -> list[str]:
+        assert main(command.split()) == 0
+        capsys.readouterr()
+        return [stored.trial.state for stored in list_trials(control_store())]
+
+    start_harmful_trial()
+    running = list_trials(control_store())
+    assert run("backup running.tar") == ["running"]
+    assert run("trial status") == run("backup halted.tar") == run("restore running.tar") == ["halted"]
+    assert run("trial reset") == []
+    assert run("restore halted.tar") == ["halted"]
+    run("trial reset")
+    run("restore running.tar")
+    assert list_trials(control_store()) == running  # with the same secret, and so the same draws
+    assert colocate("trial status")[0]["result"]["advised"]["pending"] == 80
+
+
+@pytest.mark.slow
+def test_forget_deletes_only_the_trials_of_its_cluster(colocate: Colocate) -> None:
+    start_harmful_trial()
+    start_harmful_trial("old")
+    assert len(colocate("trial status")) == 2
+    assert {"trial_enrolments", "trial_pods"} <= {entry["table"] for entry in colocate("forget --cluster old")}
+    assert [stored.trial.cluster for stored in list_trials(control_store())] == ["c1"]
+    for table in ("trial_enrolments", "trial_pods", "trial_scores"):
+        assert select(Store(Settings().store.path), f"SELECT DISTINCT cluster FROM {table}") == [("c1",)]

@@ -22,8 +22,9 @@ from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.webhook.advisor import Advisor
 from jobs.server.webhook.cached_decider import Decider
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
-from jobs.trial.assignment import TrialIndex
+from jobs.trial.assignment import TrialIndex, TrialWatcher
 from jobs.trial.trial_store import StoredTrial
+from pipeline.errors import CorruptFileError
 from pipeline.objects import pod_from_mapping
 from rules.view.policy_settings import Mode, Policy
 from rules.view.view import load_view
@@ -43,6 +44,7 @@ from tests.support.scenarios import (
 )
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 from tests.support.service import FixedState, encode_json, review
+from tests.support.stores import select
 
 Pod = dict[str, Any]
 
@@ -79,13 +81,13 @@ class Webhook:
         self.results: list[AdmissionResult] = []
         self.set_trials(*trials)
         policy_settings = Policy(mode=mode, stale_after=timedelta(days=99), **policy)
-        advisor = Advisor(STATE, policy_settings, trials=lambda: self._trials, deadline=60.0)
+        advisor = Advisor(STATE, policy_settings, trials=lambda: self.trials, deadline=60.0)
         self.decider = Decider(advisor, self.assumed)
         self.counters = InspectableCounters()
         self._handler = AdmissionHandler(self.decider.decide, self._record, self.counters, lambda: self.now)
 
     def set_trials(self, *trials: StoredTrial) -> None:
-        self._trials = TrialIndex(trials)
+        self.trials = TrialIndex(trials)
 
     def _record(self, result: AdmissionResult) -> bool:
         self.results.append(result)
@@ -293,6 +295,28 @@ def test_halted_scope_gets_only_declared_requirements_and_reports_mode_observe()
     assert Webhook(trial(state="halted")).admit(pod("guest/hello")) == pod("guest/hello")
 
 
+def test_halt_of_the_cluster_also_covers_a_namespace_with_a_running_trial() -> None:
+    webhook = Webhook(trial(state="halted"), trial(SHARES["advised"], namespace="shop"), mode="prefer")
+    assert "affinity" not in webhook.admit(replica(WEB))["spec"]
+    assert not webhook.enrolments
+
+
+def test_control_store_that_is_damaged_at_startup_does_not_lift_a_halt(tmp_path: Path) -> None:
+    path = tmp_path / "control.sqlite"
+    path.write_bytes(b"not a database" * 100)
+    watcher, webhook = TrialWatcher(path), Webhook(mode="prefer")
+    with pytest.raises(CorruptFileError):
+        watcher.refresh()
+    webhook.trials = watcher.current
+    admitted = webhook.admit(workflow_pod("hello", labels={"openwhisk/namespace": "guest"}))
+    assert {kind: list(terms) for kind, terms in admitted["spec"]["affinity"].items()} == {"nodeAffinity": [REQUIRED]}
+
+    path.unlink()
+    watcher.refresh()
+    webhook.trials = watcher.current
+    assert anti_affinity(webhook.admit(replica(WEB)))
+
+
 def test_stopped_trial_leaves_its_namespace_to_the_trial_of_the_cluster() -> None:
     stopped = trial(SHARES["advised"], state="stopped", namespace="shop")
     assert Webhook(stopped).admit(replica(WEB)) == replica(WEB)
@@ -311,6 +335,21 @@ def test_enrolment_is_stored_once(tmp_path: Path) -> None:
     assert store.read(lambda con: con.execute("FROM trial_enrolments").fetchall()) == [
         ("t1", "first", NOW, "c1", "shop", WEB, "held-out", SHARES["held-out"])
     ]
+
+
+def test_repeated_request_keeps_its_arm_and_is_enrolled_once(tmp_path: Path) -> None:
+    webhook, store = Webhook(trial(SHARES["held-out"])), Store(tmp_path / "store.duckdb")
+    admitted = webhook.admit(replica(WEB), uid="same")
+    webhook.set_trials(trial(SHARES["advised"]))
+    webhook.now += timedelta(seconds=1)
+    for manifest in (replica(WEB), admitted):
+        assert labels(webhook.admit(manifest, uid="same")) == labels(admitted)
+    for results in (webhook.results, webhook.results[1:2]):
+        spool = decision_spool.Spool(tmp_path / "spool")
+        spool.append(result.to_record() for result in results)
+        spool.close()
+        decision_spool.flush_spool(store, tmp_path / "spool")
+        assert select(store, 'SELECT enrolment, "at", arm FROM trial_enrolments') == [("same", NOW, "held-out")]
 
 
 def test_enrolment_labels_do_not_split_pod_groups() -> None:
