@@ -129,9 +129,10 @@ def restore_backup(
     with _work_directory(settings) as directory:
         manifest = _extract(source, name, directory)
         restored, dump = Store(directory / _DATABASE, settings.deadline), (directory / _CONTROL).read_bytes()
+        restored_control = ControlStore(directory / "control.sqlite")
         try:
             restored.read(lambda con: None)  # migrates an older schema and rejects a newer one
-            control_store.restore_control_store(ControlStore(directory / "control.sqlite"), dump)
+            control_store.restore_control_store(restored_control, dump)
         except BadInput as error:
             raise BadInput(f"{name}: {str(error).removeprefix(f'{restored.path}: ')}") from None
         with restored.path.open("rb") as file:
@@ -139,23 +140,15 @@ def restore_backup(
         with checkpoints.lock_directory(store):
             checkpoints.adopt_files(store, list(restored.checkpoint_directory.glob("*.arrow")))
             replaced = _replace_database(store, restored.path)
-        dump = _add_halted_trials(control, ControlStore(directory / "control.sqlite"), now)
-        replaced += control_store.replace_control_store(control, dump)
+        with suppress(CorruptFileError):
+            trial_store.copy_halted_trials(control, restored_control, now)
+        replaced += control_store.replace_control_store(control, control_store.dump_control_store(restored_control))
         settings.spool.mkdir(parents=True, exist_ok=True)
         for path in directory.glob("spool/*"):
             decision_spool.receive_decisions(settings.spool, path.read_bytes())
     decision_spool.flush_spool(store, settings.spool)
     publish_snapshot(store, settings.snapshot, now)
     return manifest, replaced
-
-
-def _add_halted_trials(current: ControlStore, restored: ControlStore, now: datetime) -> bytes:
-    """Return a dump of the restored control store with the current halts, which only an operator may lift."""
-    with suppress(CorruptFileError):
-        for status in trial_store.list_statuses(current):
-            if status.trial.state == "halted":
-                trial_store.save_status(restored, status, now)
-    return control_store.dump_control_store(restored)
 
 
 def _replace_database(store: Store, new: Path) -> list[Path]:

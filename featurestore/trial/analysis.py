@@ -10,26 +10,51 @@ from featurestore.arrow_conversion import to_floats, to_mask
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from featurestore.trial.latency_queries import Coverage, read_coverage
-from featurestore.trial.scoring import PERIOD_NUMBER, update_scores
+from featurestore.trial.scoring import ENROLLED_NAMES, NAME_PREFIX, NO_REFERENCE, PERIOD_NUMBER, update_scores
 from featurestore.trial.verdict import Measurements, Samples, build_result
 from featurestore.trial_records import ArmSummary, Trial, TrialResult
 
-#: A pod counts as Pending if it has not started on a node this long after its admission.
+#: A pod counts as Pending if it has not started on a node this long after its admission, or within its follow-up.
 PENDING_AFTER: Final = timedelta(minutes=5)
 #: The entry of `TrialResult.unscored` for pods that may still get a score.
 WAITING: Final = "measurement still running or not yet collected"
 #: The same for pods that will not get one, because the trial was halted or their switchback period was cut short.
 CUT_SHORT: Final = "trial ended first"
+#: The same for pods whose data may have been imported already, but is ignored until its time has come.
+FUTURE_DATA: Final = "data dated in the future is not used yet; wait, or use a shorter --follow-up or --period"
+#: The same for pods whose imported placement cannot be matched with their admission.
+_STARTS_EARLY: Final = "the imported placement starts before the pod's admission"
+_AMBIGUOUS_NAME: Final = "generated name is ambiguous; import placements with the column trial_enrolment"
 
 # `is_pending` is null until placements have been collected for the whole waiting time, even if the pod has started.
-_COLLECT_PODS = """
+# It is also null if an imported placement may be the pod's. A pod with measured latency has run, even without one.
+_COLLECT_PODS = f"""
 CREATE OR REPLACE TEMP TABLE enrolled AS
-SELECT e.arm, e.holdout_share, e."at", e.unit, s.cause, t.node,
+WITH unclaimed AS (
+    SELECT pod, if(started >= $started - INTERVAL 5 MINUTE, {NAME_PREFIX}, NULL) AS prefix
+    FROM placements ANTI JOIN (FROM trial_pods WHERE trial = $trial) USING (uid)
+    WHERE cluster = $cluster AND namespace = '' AND decision IS NULL
+), unidentified AS (
+    SELECT enrolment, if(bool_or(name LIKE '%-'), $ambiguous, $starts_early) AS problem FROM {ENROLLED_NAMES}
+    WHERE name IN (SELECT unnest([pod, prefix]) FROM unclaimed)
+        AND enrolment NOT IN (SELECT enrolment FROM trial_pods WHERE trial = $trial)
+    GROUP BY enrolment
+)
+SELECT e.arm, e.holdout_share, e."at", e.unit, t.node, s.unit IS NULL AS is_waiting,
+    if(s.cause = '' OR e.unit <> e.enrolment, s.cause, coalesce(u.problem, s.cause)) AS cause,
     epoch(t.started) - epoch(least(e."at", t.started)) AS seconds_to_start,
-    CASE WHEN e."at" + $timeout <= $listed THEN coalesce(t.started > e."at" + $timeout, true) END AS is_pending
-FROM (SELECT *, {unit}::VARCHAR AS unit FROM trial_enrolments WHERE trial = $trial) AS e
+    e.unit = e.enrolment AND coalesce(s.cause IN ('', $no_reference), false) AS has_latency,
+    CASE WHEN e."at" + $timeout <= $listed AND u.problem IS NULL
+        THEN coalesce(t.started > e."at" + $timeout, NOT has_latency) END AS is_pending
+FROM (SELECT *, {{unit}}::VARCHAR AS unit FROM trial_enrolments WHERE trial = $trial) AS e
 LEFT JOIN (FROM trial_pods WHERE trial = $trial) AS t USING (enrolment)
+LEFT JOIN unidentified AS u USING (enrolment)
 LEFT JOIN (FROM trial_scores WHERE trial = $trial) AS s USING (unit)
+"""
+
+_HAS_FUTURE_DATA = """
+SELECT EXISTS (FROM windows WHERE cluster = $cluster AND "time" > $now + INTERVAL 1 MINUTE)
+    OR EXISTS (FROM activations WHERE cluster = $cluster AND "start" > $now + INTERVAL 1 MINUTE)
 """
 
 _SUMMARIZE_ARMS = """
@@ -72,18 +97,20 @@ def analyze_trial(store: Store, trial: Trial, now: datetime, *, label_prefix: st
         until = min(now, trial.ended or now) if trial.state == "halted" else now
         coverage = session.read(lambda con: read_coverage(con, trial, until))
         update_scores(session, trial, coverage, until, label_prefix)
-        measurements = session.read(lambda con: _read_measurements(con, trial, coverage))
+        measurements = session.read(lambda con: _read_measurements(con, trial, coverage, now))
     return build_result(trial, measurements, now)
 
 
-def _read_measurements(con: DuckDBPyConnection, trial: Trial, coverage: Coverage) -> Measurements:
+def _read_measurements(con: DuckDBPyConnection, trial: Trial, coverage: Coverage, now: datetime) -> Measurements:
     is_switchback = trial.design == "switchback"
     values = {"trial": trial.id, "listed": coverage.placements}
     con.execute(
         _COLLECT_PODS.format(unit=PERIOD_NUMBER if is_switchback else "enrolment"),
         values
-        | {"timeout": PENDING_AFTER}
-        | ({"started": trial.started, "period_s": trial.period_s} if is_switchback else {}),
+        | {"cluster": trial.cluster, "started": trial.started}
+        | {"timeout": min(PENDING_AFTER, timedelta(seconds=trial.follow_up_s))}
+        | {"ambiguous": _AMBIGUOUS_NAME, "starts_early": _STARTS_EARLY, "no_reference": NO_REFERENCE}
+        | ({"period_s": trial.period_s} if is_switchback else {}),
     )
     period_nodes = dict(
         con.execute("SELECT arm, avg(nodes) FROM trial_scores WHERE trial = ? GROUP BY arm", [trial.id]).fetchall()
@@ -100,9 +127,9 @@ def _read_measurements(con: DuckDBPyConnection, trial: Trial, coverage: Coverage
     }
     unscored = con.execute(
         "SELECT coalesce(cause, ?), count(*) FROM enrolled WHERE cause IS DISTINCT FROM '' GROUP BY 1 ORDER BY 1",
-        [CUT_SHORT if trial.state == "halted" or (is_switchback and trial.state == "stopped") else WAITING],
+        [_explain_waiting(con, trial, now)],
     ).fetchall()
-    [[waiting]] = con.execute("SELECT count(DISTINCT unit) FROM enrolled WHERE cause IS NULL").fetchall()
+    [[waiting]] = con.execute("SELECT count(DISTINCT unit) FROM enrolled WHERE is_waiting").fetchall()
     long_lived_share = None
     if is_switchback:
         half_period = timedelta(seconds=trial.period_s / 2)
@@ -119,6 +146,14 @@ def _read_measurements(con: DuckDBPyConnection, trial: Trial, coverage: Coverage
         unscored=dict(unscored),
         long_lived_share=long_lived_share or 0.0,
     )
+
+
+def _explain_waiting(con: DuckDBPyConnection, trial: Trial, now: datetime) -> str:
+    """Return why some pods have not been measured."""
+    if trial.state == "halted" or (trial.design == "switchback" and trial.state == "stopped"):
+        return CUT_SHORT
+    [[has_future_data]] = con.execute(_HAS_FUTURE_DATA, {"cluster": trial.cluster, "now": now}).fetchall()
+    return FUTURE_DATA if has_future_data else WAITING
 
 
 def _to_samples(table: pa.Table, column: str) -> Samples:

@@ -35,26 +35,47 @@ _BATCH_SECONDS: Final = 6 * 3600
 #: The switchback period of an enrolment. It needs the parameters ``$started`` and ``$period_s``.
 PERIOD_NUMBER: Final = 'floor((epoch_us("at") - epoch_us($started)) / 1e6 / $period_s)::BIGINT'
 
-# Only the first pod with an enrolment's label counts, because labels can be copied. Imported placements have no
-# labels, so they belong to the last decision about a pod of their name.
-_MATCH_PODS = """
+#: The ``generateName`` prefix of a pod's name.
+NAME_PREFIX: Final = "regexp_replace(pod, '[^-]+$', '')"
+
+#: The name or ``generateName`` prefix of each enrolled pod, with and without its namespace. It needs the parameters
+#: ``$trial``, ``$cluster`` and ``$started``.
+ENROLLED_NAMES: Final = """(
+    SELECT DISTINCT enrolment, e."at", unnest([pod, e.namespace || '/' || pod]) AS name
+    FROM trial_enrolments AS e JOIN decisions AS d ON d.decision = e.enrolment
+    WHERE trial = $trial AND d.cluster = $cluster AND d."at" >= $started AND pod <> ''
+)"""
+
+# Only the first pod with an enrolment's label counts, because labels can be copied. An imported placement has no
+# labels. Unless it names its enrolment, it belongs to the last one with its name, or to the only one with its name
+# prefix in the five minutes before. The first pod of a name may seem to start early, because files round times.
+_MATCH_PODS = f"""
 WITH unmatched AS (
     FROM trial_enrolments ANTI JOIN trial_pods USING (trial, enrolment) WHERE trial = $trial
 ), candidates AS (
     FROM placements ANTI JOIN (FROM trial_pods WHERE trial = $trial) USING (uid)
     WHERE cluster = $cluster AND started >= (SELECT min("at") FROM unmatched) - INTERVAL 5 MINUTE
+), imported AS (
+    SELECT *, {NAME_PREFIX} AS prefix FROM candidates WHERE namespace = '' AND decision IS NULL
 ), names AS (
-    SELECT decision, unnest([pod, namespace || '/' || pod]) AS name, "at" - $tolerance AS since FROM decisions
-    WHERE cluster = $cluster AND "at" >= $started AND pod <> '' AND EXISTS (FROM candidates WHERE namespace = '')
+    SELECT *, lag("at") OVER (PARTITION BY name ORDER BY "at") AS previous,
+        "at" - if(previous IS NULL AND name NOT LIKE '%-', INTERVAL 5 MINUTE, $tolerance) AS since
+    FROM {ENROLLED_NAMES} WHERE EXISTS (FROM imported)
 ), claims AS (
-    SELECT labels ->> $label AS enrolment, uid, namespace, pod, node, started FROM candidates
+    SELECT if(namespace = '', decision, labels ->> $label) AS enrolment, uid, namespace, pod, node, started
+    FROM candidates
     UNION ALL
-    SELECT names.decision, uid, namespace, pod, node, started FROM (FROM candidates WHERE namespace = '') AS c
-    ASOF JOIN names ON names.name = c.pod AND c.started >= names.since
+    SELECT enrolment, uid, namespace, pod, node, started
+    FROM imported AS c ASOF JOIN names ON names.name = c.pod AND c.started >= names.since
+    WHERE coalesce(c.ended > names."at" - $tolerance, true)
+    UNION ALL
+    SELECT enrolment, uid, namespace, pod, node, started
+    FROM imported AS c ASOF JOIN names ON names.name = c.prefix AND c.started >= names.since
+    WHERE coalesce(previous < c.started - INTERVAL 5 MINUTE, true)
 )
 SELECT trial, enrolment, cluster, uid, pod, node, started FROM unmatched AS e JOIN claims AS c USING (enrolment)
 WHERE c.namespace IN ('', e.namespace) AND started <= "at" + $max_delay
-QUALIFY row_number() OVER (PARTITION BY enrolment ORDER BY started, uid) = 1
+QUALIFY row_number() OVER (PARTITION BY enrolment ORDER BY started < "at" - $tolerance, started, uid) = 1
 """
 
 # A unit is open until it has a score, or has no score and no new data.

@@ -1,7 +1,7 @@
 """Turn the measurements of a trial into its result: gain, verdict, reason and expected time to a verdict."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from math import expm1, isnan
 from typing import Final
@@ -22,7 +22,7 @@ from featurestore.trial_records import ArmSummary, GainPoint, Interval, Trial, T
 
 #: Probability that the Pending test ever halts a trial whose advice does not keep pods Pending.
 FALSE_PENDING_RATE: Final = 0.002
-#: No gain is claimed while advised pods stay Pending or lack a score more often at this significance level.
+#: No gain is claimed while advised pods stay Pending, or one arm lacks scores, more often at this significance level.
 _ATTRITION_LEVEL: Final = 0.02
 _MAX_LOG_RATIO: Final = 100.0
 _MAX_HISTORY_POINTS: Final = 100
@@ -156,25 +156,49 @@ def _decide(trial: Trial, measurements: Measurements, gain: Interval | None) -> 
         return "none", _explain_too_few(trial, measurements, units)
     is_missing = np.isnan(scores.values)
     basis = f"the scores of {np.count_nonzero(~is_missing):,} {units}"
-    if gain.high < 0:
+    # Swapping the arms tests for an excess among the held-out pods.
+    held_out_lack_scores = shows_excess(is_missing, ~scores.advised, 1 - scores.holdout_share, _ATTRITION_LEVEL)
+    if gain.high < 0 and (not held_out_lack_scores or _is_slower_despite_missing(scores, _choose_tuning(trial))):
         return "slower", f"Advised {units} were slower: the whole interval is below zero, based on {basis}."
-    if gain.low <= 0:
+    if gain.low <= 0 <= gain.high:
         return "none", f"The interval still includes zero, based on {basis}."
+    if held_out_lack_scores:
+        return "none", _explain_missing("held-out", "advised", units)
     if shows_excess(is_event, pending.advised, pending.holdout_share, _ATTRITION_LEVEL):
         return "none", "Advised pods may stay Pending more often, which could explain their lower latency."
     if shows_excess(is_missing, scores.advised, scores.holdout_share, _ATTRITION_LEVEL):
-        return "none", (
-            f"Advised {units} lack a latency measurement more often than held-out {units}, so the measured ones may"
-            " not be comparable; check whether advised pods fail or end early."
-        )
+        return "none", _explain_missing("advised", "held-out", units)
     return "faster", f"The whole interval is above zero, based on {basis}."
+
+
+def _is_slower_despite_missing(scores: Samples, tuning: Tuning) -> bool:
+    """Return whether the advised arm is slower even if the held-out samples without a score were the slowest.
+
+    This drops the same share of the slowest advised samples. See Lee, "Training, wages, and sample selection:
+    estimating sharp bounds on treatment effects" (2009).
+    """
+    is_scored = ~np.isnan(scores.values)
+    share = min(is_scored[~scores.advised].mean() / is_scored[scores.advised].mean(), 1.0)
+    is_dropped = scores.advised & (scores.values > np.nanquantile(scores.values[scores.advised], share))
+    trimmed = replace(scores, values=np.where(is_dropped, np.nan, scores.values))
+    return bool(_compare(trimmed.drop_missing(), tuning).low[-1] > 0)
+
+
+def _explain_missing(arm: str, other_arm: str, units: str) -> str:
+    return (
+        f"{arm.capitalize()} {units} lack a latency measurement more often than {other_arm} {units}, so the measured"
+        f" ones may not be comparable; check whether {arm} pods fail or end early."
+    )
 
 
 def _explain_too_few(trial: Trial, measurements: Measurements, units: str) -> str:
     tuning, scores = _choose_tuning(trial), measurements.scores.drop_missing()
     n_scored, n_advised = len(scores.values), int(scores.advised.sum())
     if not len(measurements.scores.values) and not measurements.waiting:
-        return "No pod has been enrolled; only new pods that would get learned terms take part."
+        return (
+            "No pod has been enrolled; only new pods that would get learned terms take part, and colocate recommend"
+            " shows whether a pod would."
+        )
     if n_scored >= tuning.min_samples:
         count, arm = min((n_advised, "advised"), (n_scored - n_advised, "held-out"))
         return f"Too few {arm} {units} for a first estimate: {count} of {tuning.min_per_arm} have been measured."

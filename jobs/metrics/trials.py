@@ -129,5 +129,5 @@ def _classify_reason(result: TrialResult | None) -> str:
         return "no_pods_measured"
     if result.gain is None:
         return "too_few_samples"
-    # The analysis withholds a verdict that the interval supports if advised pods are missing more often.
-    return "arms_not_comparable" if result.gain.low > 0 else "inconclusive"
+    # The analysis withholds a verdict that the interval supports if one arm lacks more scores.
+    return "inconclusive" if result.gain.low <= 0 <= result.gain.high else "arms_not_comparable"

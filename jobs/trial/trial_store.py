@@ -105,6 +105,19 @@ def delete_cluster_trials(control: ControlStore, cluster: str) -> None:
             control.write(partial(delete_trial, cluster=cluster, namespace=stored.trial.namespace))
 
 
+def copy_halted_trials(source: ControlStore, target: ControlStore, now: datetime) -> None:
+    """Copy the halted trials and their results to another control store, replacing the trials of their scopes."""
+
+    def copy(con: sqlite3.Connection, stored: StoredTrial) -> None:
+        put_trial(con, stored, now)
+        if (result := source.read(partial(read_status, trial=stored.trial)).result) is not None:
+            put_result(con, stored.trial, result)
+
+    for stored in list_trials(source):
+        if stored.trial.state == "halted":
+            target.write(partial(copy, stored=stored))
+
+
 def _read_trials(con: sqlite3.Connection) -> list[StoredTrial]:
     return [msgspec.convert(entry.body, StoredTrial) for entry in control_store.list_documents(con, _TRIAL_KIND)]
 

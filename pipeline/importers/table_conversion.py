@@ -73,7 +73,13 @@ def _convert_activations(raw: RawTable) -> pa.Table:
 
 #: The columns of a file of pod placements.
 PLACEMENT_FILE = make_schema(
-    pod=pa.string(), node=pa.string(), workload=pa.string(), start=_TIME, end=_TIME, node_type=pa.string()
+    pod=pa.string(),
+    node=pa.string(),
+    workload=pa.string(),
+    start=_TIME,
+    end=_TIME,
+    node_type=pa.string(),
+    trial_enrolment=pa.string(),
 )
 
 
@@ -110,6 +116,7 @@ def to_placement_rows(rows: pa.Table, at: datetime) -> pa.Table:
         "uid": pc.binary_join_element_wise(IMPORTED_UID_PREFIX, rows["pod"], "@", start_text, ""),
         "started": rows["start"],
         "ended": rows["end"],
+        "decision": rows["trial_enrolment"],  # An enrolment has the ID of the first decision about its pod.
         "phase": pc.if_else(pc.is_null(rows["end"]), "Running", "Succeeded"),
     }
     return pa.table({name: columns.get(name, pa.nulls(rows.num_rows)) for name in PLACEMENTS.names}).cast(PLACEMENTS)

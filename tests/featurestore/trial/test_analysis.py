@@ -16,7 +16,7 @@ import pytest
 from duckdb import DuckDBPyConnection
 
 from featurestore.store.database import Store
-from featurestore.trial.analysis import CUT_SHORT, WAITING, analyze_trial
+from featurestore.trial.analysis import CUT_SHORT, FUTURE_DATA, WAITING, analyze_trial
 from featurestore.trial.scoring import NO_REFERENCE, NO_SIGNAL, NOT_STARTED
 from featurestore.trial_records import Trial, TrialResult
 from tests.support.stores import select
@@ -45,6 +45,13 @@ class History:
     def enrol(self, pod: str, minute: float, arm: str = "advised", workload: str = WEB, share: float = 0.2) -> None:
         identity = {"trial": "t", "enrolment": f"id-{pod}", "namespace": "shop", "workload": workload}
         self.add("trial_enrolments", **identity, at=at(minute), arm=arm, holdout_share=share)
+
+    def decide(self, decision: str, name: str, minute: float) -> None:
+        texts = dict.fromkeys(("function", "mode", "snapshot", "outcome", "document"), "")
+        self.add("decisions", decision=decision, at=at(minute), namespace="shop", pod=name, satisfiable=True, **texts)
+
+    def place_imported(self, pod: str, minute: float, decision: str | None = None) -> None:
+        self.place(pod, minute, uid=f"import:{pod}", namespace="", labels="{}", decision=decision)
 
     def place(self, pod: str, minute: float, version: str = "v1", **changes: object) -> None:
         labels = {"example.org/trial-enrolment": f"id-{pod}", "pod-template-hash": version}
@@ -140,16 +147,60 @@ def test_waits_for_the_watermark_and_keeps_scores_after_retention(history: Histo
 def test_finds_imported_pods_by_name_and_scores_data_that_is_imported_later(history: History) -> None:
     for pod in ("a", "b"):
         history.enrol(pod, 0)
-        texts = dict.fromkeys(("function", "mode", "snapshot", "outcome", "document"), "")
-        history.add("decisions", decision=f"id-{pod}", at=at(0), namespace="shop", pod=pod, satisfiable=True, **texts)
-    history.place("a", 1, uid="import:a", namespace="", labels="{}")
+        history.decide(f"id-{pod}", pod, 0)
+    history.place_imported("a", 1)
     assert history.analyze(60).unscored == {NO_SIGNAL: 1, NOT_STARTED: 1}
 
     history.measure("a", 1, [3, 3], prefix="", collected=at(70))  # the windows of two pods need not be aligned
     history.measure("b", 0, [1, 1], prefix="", collected=at(70))
 
-    assert history.analyze(80).advised.median_time_to_schedule_s == 60
+    advised = history.analyze(80).advised
+    assert (advised.median_time_to_schedule_s, advised.pending) == (60, 0)  # b has no placement, but it has run
     assert history.scores() == {"a": log(3), "b": -log(3)}
+
+
+def test_matches_imported_placements_only_if_the_pod_is_certain(history: History) -> None:
+    for enrolment, name, pod, minute in (
+        ("reinvoked", "reinvoked", "reinvoked", 1),
+        ("rounded", "rounded", "rounded", -1),
+        ("past", "past", "past", -600),
+        ("alone", "alone-", "alone-x7k2p", 1),
+        ("burst-1", "burst-", "burst-aaaaa", 1),
+        ("burst-2", "burst-", "burst-bbbbb", 1),
+        ("stated", "stated-", "any-name", 1),
+        ("stuck", "stuck-", None, 0),
+    ):
+        history.enrol(enrolment, 0)
+        history.decide(f"id-{enrolment}", name, 0)
+        if pod is not None:
+            history.place_imported(pod, minute, "id-stated" if enrolment == "stated" else None)
+    history.decide("reinvocation", "reinvoked", 0.01)
+    history.collect_until("placements", 60)
+
+    result = history.analyze(60)
+
+    assert dict(select(history.store, "SELECT enrolment, pod FROM trial_pods")) == {
+        "id-reinvoked": "reinvoked",
+        "id-rounded": "rounded",
+        "id-alone": "alone-x7k2p",
+        "id-stated": "any-name",
+    }
+    assert result.advised.pending == 1
+    for words, count in (("before the pod's admission", 1), ("trial_enrolment", 2), (NOT_STARTED, 1)):
+        assert [pods for cause, pods in result.unscored.items() if words in cause] == [count]
+
+
+def test_says_that_data_from_the_future_is_not_used(history: History) -> None:
+    history.enrol("a", 0)
+    history.measure("a", 0, [1, 1, 1])
+    assert history.analyze(1).unscored == {FUTURE_DATA: 1}
+
+
+def test_short_follow_up_also_limits_the_time_to_start(history: History) -> None:
+    history.enrol("a", 0)
+    history.collect_until("placements", 2)
+    assert history.analyze(2).advised.pending == 0
+    assert history.analyze(2, msgspec.structs.replace(HOLDOUT, follow_up_s=60)).advised.pending == 1
 
 
 def test_scores_functions_from_activations_that_belong_to_one_pod(history: History) -> None:

@@ -66,6 +66,21 @@ def test_claims_no_gain_if_advised_pods_lack_scores_more_often() -> None:
     assert "lack a latency measurement" in result.reason
 
 
+@pytest.mark.parametrize(
+    ("ratio", "lost", "verdict"), [(1.0, "fast", "none"), (1.0, "slow", "none"), (1.5, "slow", "slower")]
+)
+def test_missing_held_out_pods_fake_neither_gain_nor_harm(ratio: float, lost: str, verdict: str) -> None:
+    measurements = measure(400, ratio)
+    scores = measurements.scores
+    scores.values[~scores.advised & ((scores.values > 0) == (lost == "slow"))] = np.nan
+
+    result = build_result(TRIAL, measurements, NOW)
+
+    assert result.gain is not None
+    assert not result.gain.low <= 0 <= result.gain.high
+    assert (result.verdict, "Held-out pods lack" in result.reason) == (verdict, verdict == "none")
+
+
 def test_switchback_needs_pending_pods_in_many_advised_periods() -> None:
     trial = structs.replace(TRIAL, design="switchback", period_s=3600)
     verdicts = []
