@@ -33,7 +33,7 @@ CREATE OR REPLACE TEMP TABLE enrolled AS
 WITH unclaimed AS (
     SELECT pod, if(started >= $started - INTERVAL 5 MINUTE, {NAME_PREFIX}, NULL) AS prefix
     FROM placements ANTI JOIN (FROM trial_pods WHERE trial = $trial) USING (uid)
-    WHERE cluster = $cluster AND namespace = '' AND decision IS NULL
+    WHERE cluster = $cluster AND namespace = '' AND decision IS NULL AND last_seen >= $started
 ), unidentified AS (
     SELECT enrolment, if(bool_or(name LIKE '%-'), $ambiguous, $starts_early) AS problem FROM {ENROLLED_NAMES}
     WHERE name IN (SELECT unnest([pod, prefix]) FROM unclaimed)

@@ -48,7 +48,7 @@ ENROLLED_NAMES: Final = """(
 
 # Only the first pod with an enrolment's label counts, because labels can be copied. An imported placement has no
 # labels. Unless it names its enrolment, it belongs to the last one with its name, or to the only one with its name
-# prefix in the five minutes before. The first pod of a name may seem to start early, because files round times.
+# prefix in the five minutes before. A named pod may seem to start early, because files often round times.
 _MATCH_PODS = f"""
 WITH unmatched AS (
     FROM trial_enrolments ANTI JOIN trial_pods USING (trial, enrolment) WHERE trial = $trial
@@ -58,8 +58,8 @@ WITH unmatched AS (
 ), imported AS (
     SELECT *, {NAME_PREFIX} AS prefix FROM candidates WHERE namespace = '' AND decision IS NULL
 ), names AS (
-    SELECT *, lag("at") OVER (PARTITION BY name ORDER BY "at") AS previous,
-        "at" - if(previous IS NULL AND name NOT LIKE '%-', INTERVAL 5 MINUTE, $tolerance) AS since
+    SELECT *, count(*) OVER (PARTITION BY name ORDER BY "at" RANGE INTERVAL 5 MINUTE PRECEDING) = 1 AS is_alone,
+        "at" - if(is_alone AND name NOT LIKE '%-', INTERVAL 5 MINUTE, $tolerance) AS since
     FROM {ENROLLED_NAMES} WHERE EXISTS (FROM imported)
 ), claims AS (
     SELECT if(namespace = '', decision, labels ->> $label) AS enrolment, uid, namespace, pod, node, started
@@ -67,11 +67,11 @@ WITH unmatched AS (
     UNION ALL
     SELECT enrolment, uid, namespace, pod, node, started
     FROM imported AS c ASOF JOIN names ON names.name = c.pod AND c.started >= names.since
-    WHERE coalesce(c.ended > names."at" - $tolerance, true)
+    WHERE c.started >= names."at" - $tolerance OR least(c.ended, c.last_seen) > names."at"
     UNION ALL
     SELECT enrolment, uid, namespace, pod, node, started
     FROM imported AS c ASOF JOIN names ON names.name = c.prefix AND c.started >= names.since
-    WHERE coalesce(previous < c.started - INTERVAL 5 MINUTE, true)
+    WHERE is_alone
 )
 SELECT trial, enrolment, cluster, uid, pod, node, started FROM unmatched AS e JOIN claims AS c USING (enrolment)
 WHERE c.namespace IN ('', e.namespace) AND started <= "at" + $max_delay
@@ -94,7 +94,7 @@ WITH open AS (
     FROM open WHERE deadline <= least(if(is_function, $activations, $windows)::TIMESTAMPTZ, $now)
 )
 SELECT enrolment AS unit, deadline AS "at", arm, holdout_share, workload, is_function, due.namespace,
-    coalesce(t.pod, d.pod, '') AS pod, t.pod IS NOT NULL AS has_started, coalesce(t.started, due."at") AS since,
+    coalesce(t.pod, d.pod, '') AS pod, t.pod IS NOT NULL AS has_started, greatest(t.started, due."at") AS since,
     least(deadline, p.ended) AS until, epoch(due."at")::BIGINT // {_BATCH_SECONDS} AS batch
 FROM due LEFT JOIN (FROM trial_pods WHERE trial = $trial) AS t USING (enrolment)
 LEFT JOIN (SELECT uid, ended FROM placements WHERE cluster = $cluster) AS p USING (uid)
