@@ -69,8 +69,10 @@ FROM enrolled GROUP BY unit HAVING count(is_pending) = count(*) ORDER BY min("at
 """
 
 _SCORES = """
-SELECT arm = 'advised' AS advised, holdout_share, score, p95_score, epoch("at") AS measured_at
-FROM trial_scores WHERE trial = ? ORDER BY analyzed, "at", unit
+SELECT arm = 'advised' AS advised, holdout_share, score, p95_score, epoch("at") AS measured_at,
+    bool_or(score IS NOT NULL) OVER (PARTITION BY workload) AS has_signal
+FROM trial_scores LEFT JOIN (SELECT trial, enrolment AS unit, workload FROM trial_enrolments) USING (trial, unit)
+WHERE trial = ? ORDER BY analyzed, "at", unit
 """
 
 _LONG_LIVED_SHARE = """
@@ -145,6 +147,7 @@ def _read_measurements(con: DuckDBPyConnection, trial: Trial, coverage: Coverage
         held_out=arms.get("held-out", ArmSummary()),
         unscored=dict(unscored),
         long_lived_share=long_lived_share or 0.0,
+        has_signal=to_mask(scores["has_signal"]),
     )
 
 

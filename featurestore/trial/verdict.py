@@ -1,7 +1,7 @@
 """Turn the measurements of a trial into its result: gain, verdict, reason and expected time to a verdict."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from math import expm1, isnan
 from typing import Final
@@ -45,8 +45,11 @@ class Samples:
 
     def drop_missing(self) -> "Samples":
         """Return the samples whose value is not NaN."""
-        present = ~np.isnan(self.values)
-        return Samples(self.values[present], self.advised[present], self.holdout_share[present])
+        return self.select(~np.isnan(self.values))
+
+    def select(self, mask: Mask) -> "Samples":
+        """Return the samples for which a mask is true."""
+        return Samples(self.values[mask], self.advised[mask], self.holdout_share[mask])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +66,7 @@ class Measurements:
         held_out: Size and cost of the held-out arm.
         unscored: Number of pods without a score, by cause.
         long_lived_share: In a switchback, the share of pods that lived longer than half a period.
+        has_signal: For each entry of `scores`, whether any pod of its workload has a score. None means all.
     """
 
     scores: Samples
@@ -74,6 +78,7 @@ class Measurements:
     held_out: ArmSummary = field(default_factory=ArmSummary)
     unscored: Mapping[str, int] = field(default_factory=dict)
     long_lived_share: float = 0.0
+    has_signal: Mask | None = None
 
 
 def build_result(trial: Trial, measurements: Measurements, now: datetime) -> TrialResult:
@@ -154,11 +159,13 @@ def _decide(trial: Trial, measurements: Measurements, gain: Interval | None) -> 
         )
     if gain is None:
         return "none", _explain_too_few(trial, measurements, units)
-    is_missing = np.isnan(scores.values)
+    if measurements.has_signal is not None:  # Other workloads would hide a difference in missing scores.
+        scores = scores.select(measurements.has_signal)
+    is_missing, tuning = np.isnan(scores.values), _choose_tuning(trial)
     basis = f"the scores of {np.count_nonzero(~is_missing):,} {units}"
     # Swapping the arms tests for an excess among the held-out pods.
     held_out_lack_scores = shows_excess(is_missing, ~scores.advised, 1 - scores.holdout_share, _ATTRITION_LEVEL)
-    if gain.high < 0 and (not held_out_lack_scores or _is_slower_despite_missing(scores, _choose_tuning(trial))):
+    if gain.high < 0 and (not held_out_lack_scores or _holds_despite_missing(scores, tuning, "slower")):
         return "slower", f"Advised {units} were slower: the whole interval is below zero, based on {basis}."
     if gain.low <= 0 <= gain.high:
         return "none", f"The interval still includes zero, based on {basis}."
@@ -168,20 +175,28 @@ def _decide(trial: Trial, measurements: Measurements, gain: Interval | None) -> 
         return "none", "Advised pods may stay Pending more often, which could explain their lower latency."
     if shows_excess(is_missing, scores.advised, scores.holdout_share, _ATTRITION_LEVEL):
         return "none", _explain_missing("advised", "held-out", units)
+    if not _holds_despite_missing(scores, tuning, "faster"):
+        return "none", f"The {units} without a latency measurement could still explain the gain, based on {basis}."
     return "faster", f"The whole interval is above zero, based on {basis}."
 
 
-def _is_slower_despite_missing(scores: Samples, tuning: Tuning) -> bool:
-    """Return whether the advised arm is slower even if the held-out samples without a score were the slowest.
+def _holds_despite_missing(scores: Samples, tuning: Tuning, verdict: Verdict) -> bool:
+    """Return whether a verdict holds in the worst case about the scores that one arm lacks more often.
 
-    This drops the same share of the slowest advised samples. See Lee, "Training, wages, and sample selection:
-    estimating sharp bounds on treatment effects" (2009).
+    This drops the same share from the other arm, beginning with the scores that support the verdict most. See Lee,
+    "Training, wages, and sample selection: estimating sharp bounds on treatment effects" (2009).
     """
     is_scored = ~np.isnan(scores.values)
-    share = min(is_scored[~scores.advised].mean() / is_scored[scores.advised].mean(), 1.0)
-    is_dropped = scores.advised & (scores.values > np.nanquantile(scores.values[scores.advised], share))
-    trimmed = replace(scores, values=np.where(is_dropped, np.nan, scores.values))
-    return bool(_compare(trimmed.drop_missing(), tuning).low[-1] > 0)
+    weights = np.where(scores.advised, scores.holdout_share, 1 - scores.holdout_share)  # as in `compare_arms`
+    advised, held_out = (
+        np.average(is_scored[arm], weights=weights[arm]) for arm in (scores.advised, ~scores.advised)
+    )
+    candidates = np.flatnonzero(is_scored & (scores.advised == (advised > held_out)))
+    support = np.where(scores.advised == (verdict == "slower"), scores.values, -scores.values)[candidates]
+    n_remaining = round(len(candidates) * min(advised, held_out) / max(advised, held_out))
+    is_scored[candidates[np.argsort(support)[n_remaining:]]] = False
+    comparison = _compare(scores.select(is_scored), tuning)
+    return bool(comparison.low[-1] > 0 if verdict == "slower" else comparison.high[-1] < 0)
 
 
 def _explain_missing(arm: str, other_arm: str, units: str) -> str:

@@ -15,7 +15,7 @@ from jobs.config import Settings
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, parse_object, read_query
 from jobs.trial import lifecycle, trial_store
 from jobs.trial.lifecycle import TrialConflictError, TrialNotFoundError, TrialOptions
-from pipeline.errors import BadInput, TemporaryError
+from pipeline.errors import BadInput, CorruptFileError, TemporaryError
 
 
 class TrialScope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -109,6 +109,7 @@ def create_router(
             TrialNotFoundError: as_problem(404),
             TrialConflictError: as_problem(409),
             TemporaryError: as_problem(503),
+            CorruptFileError: as_problem(503),
         },
     )
 

@@ -81,6 +81,27 @@ def test_missing_held_out_pods_fake_neither_gain_nor_harm(ratio: float, lost: st
     assert (result.verdict, "Held-out pods lack" in result.reason) == (verdict, verdict == "none")
 
 
+def test_gain_must_not_rest_on_a_few_missing_pods() -> None:
+    verdicts = []
+    for ratio in (0.95, 0.8):
+        measurements = measure(200, ratio)
+        measurements.scores.values[1::10] = np.nan  # 20 slow advised pods, which could be chance
+        result = build_result(TRIAL, measurements, NOW)
+        assert result.gain is not None
+        assert result.gain.low > 0
+        verdicts.append(result.verdict)
+
+    assert verdicts == ["none", "faster"]
+
+
+def test_workloads_without_a_signal_do_not_delay_the_verdict() -> None:
+    measurements = measure(400, 0.8)
+    measurements.scores.values[1::5] = np.nan
+    has_signal = ~np.isnan(measurements.scores.values)
+
+    assert build_result(TRIAL, replace(measurements, has_signal=has_signal), NOW).verdict == "faster"
+
+
 def test_switchback_needs_pending_pods_in_many_advised_periods() -> None:
     trial = structs.replace(TRIAL, design="switchback", period_s=3600)
     verdicts = []
