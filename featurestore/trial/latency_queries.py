@@ -26,7 +26,8 @@ _MIN_ACTIVATIONS_FOR_P95: Final = 20
 
 _HAS_LATENCY = "requests > 0 AND latency_sum_s > 0"
 _WINDOW_END = '"time" + to_microseconds(round(seconds * 1e6)::BIGINT)'
-_WARM_MS = "duration_ms - coalesce(init_ms, 0)"
+#: Imported activations need not have a duration.
+_WARM_MS = 'coalesce(duration_ms, (epoch_us("end") - epoch_us("start")) / 1000) - coalesce(init_ms, 0)'
 _USABLE_ACTIVATIONS = f"""
 activations WHERE cluster = $cluster AND "start" >= $since AND "start" < $until AND status_code = 0 AND NOT composite
     AND {_WARM_MS} > 0

@@ -68,9 +68,9 @@ class History:
             totals = {"requests": latency and 10.0, "latency_sum_s": latency and 10.0 * latency, "cpu_pressure": 0.1}
             self.add("windows", time=at(minute + 5 * index), seconds=300.0, **(row | totals | changes))
 
-    def activate(self, minute: float, duration_ms: float, **changes: object) -> None:
+    def activate(self, minute: float, duration_ms: float | None, **changes: object) -> None:
         row = {"function": "ns/f", "version": "1", "kind": "", "caused_by": "", "composite": False, "status_code": 0}
-        place = {"node": None, "pod": None, "init_ms": None, "collected": START}
+        place = {"node": None, "pod": None, "end": None, "init_ms": None, "collected": START}
         name = f"a{len(self.tables.get('activations', ()))}"
         self.add(
             "activations", activation_id=name, start=at(minute), duration_ms=duration_ms, **(row | place | changes)
@@ -209,7 +209,7 @@ def test_scores_functions_from_activations_that_belong_to_one_pod(history: Histo
         history.place(pod, 0, function="ns/f", node=node)
     for duration in range(1, 22):  # the 95th percentile of 1 to 21 is 20
         history.activate(1, duration + 500.0, node="n1", init_ms=500.0)
-        history.activate(1, 10.0, pod="b")
+        history.activate(1, None, pod="b", end=at(1) + timedelta(milliseconds=10))
     history.activate(1, 999.0, node="n2")
     history.activate(1, 999.0)
     history.activate(1, 999.0, pod="b", status_code=1)
