@@ -61,11 +61,11 @@ class ResponseRecorder:
         self._uncached_views: dict[int, View] = {}
         original = CachedResponse.patch_for
 
-        def patch_for(entry: CachedResponse, uid: str) -> bytes:
+        def patch_for(entry: CachedResponse, uid: str, signature: str = "") -> bytes:
             if self._recording:
                 self._entries[id(entry)] = entry
                 self._entry_ids[uid] = id(entry)
-            return original(entry, uid)
+            return original(entry, uid, signature)
 
         CachedResponse.patch_for = patch_for  # type: ignore[method-assign,assignment]
 

@@ -228,6 +228,8 @@ def test_install_upgrade_and_reinstall(chart_options: list[str]) -> None:
     with step("delete the writer's pod"):
         kubectl("delete", "pod", f"{RELEASE}-0")
         assert is_function_patched(), "the replicas serve without the writer"
+        # The StatefulSet's status can still describe the deleted pod.
+        poll(lambda: attempt("kubectl", "-n", SYSTEM, "exec", f"{RELEASE}-0", "--", "true").returncode == 0)
         kubectl("rollout", "status", WRITER, f"--timeout={TIMEOUT_S}s")
         assert "newcomer" in decided_pods()
 
