@@ -103,7 +103,7 @@ manifests: $(INSTALLED_DEV)
 
 pins: $(INSTALLED)
 	$(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-header --no-annotate \
-		--extra otel --group dev --output-file constraints.txt pyproject.toml $(ARGS)
+		--group dev --output-file constraints.txt pyproject.toml $(ARGS)
 
 clean:
 	rm -rf .venv .venv-spark build dist .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis

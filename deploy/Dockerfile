@@ -4,7 +4,7 @@ FROM python:3.11-slim AS requirements
 WORKDIR /src
 COPY pyproject.toml ./
 RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-print(*project['dependencies'], *project['optional-dependencies']['otel'], sep='\n')" > requirements.txt
+print(*project['dependencies'], sep='\n')" > requirements.txt
 
 FROM python:3.11-slim AS dependencies
 WORKDIR /src

@@ -23,7 +23,6 @@ from featurestore.store.database import Store
 from featurestore.store.ingest import IngestResult
 from jobs.config import ClusterSettings, Settings
 from jobs.config.client_factories import SOURCES, Collector, Source, configured_sources
-from jobs.runtime import tracing
 from jobs.window_collection import configured_window_sources
 from pipeline.errors import BadInput, ColocationError, SourceError
 from pipeline.records import Batch, Gap, Window
@@ -107,7 +106,7 @@ def run(
 
         def collect_one(cluster: str, source: Source, after: list[Future[CollectionResult]]) -> CollectionResult:
             wait(after)
-            outcome = _collect_traced(settings, cluster, source, store, now)
+            outcome = _collect_source(settings, cluster, source, store, now)
             progress(outcome)
             return outcome
 
@@ -180,17 +179,6 @@ def _select_clusters(settings: Settings, names: Sequence[str]) -> list[ClusterSe
         if name not in by_name:
             raise BadInput(f"cluster {name!r}: not configured; the configured clusters are {', '.join(by_name)}")
     return [by_name[name] for name in names] if names else list(settings.clusters)
-
-
-def _collect_traced(
-    settings: Settings, cluster: str, source: Source, store: Store, now: Callable[[], datetime]
-) -> CollectionResult:
-    attributes = {"cluster": cluster, "source": source.name, "scope": source.scope}
-    with tracing.span(f"collect {source.name}", attributes) as set_attributes:
-        outcome = _collect_source(settings, cluster, source, store, now)
-        counts = {"rows": outcome.rows, "duplicates": outcome.duplicates, "refused": outcome.refused}
-        set_attributes({**counts, "outcome": outcome.outcome, "reason": outcome.reason})
-        return outcome
 
 
 def _collect_source(

@@ -21,7 +21,6 @@ from featurestore.training.malloc_tuning import configure_allocator
 from featurestore.training.report import TrainingReport
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
-from jobs.runtime import tracing
 from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError
 from pipeline.records import Window
@@ -55,7 +54,7 @@ def run_training(
         configure_allocator(settings.learn.activations)
         engine = LocalEngine()
     store = store or Store(settings.store.path, settings.store.deadline)
-    with store.session() as session, tracing.span("learn", {"cluster": cluster, "full": full}) as set_attributes:
+    with store.session() as session:
         config = training_config(settings)
         if imported_step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
             config = replace(config, usage_step=imported_step)
@@ -65,8 +64,6 @@ def run_training(
         if report.attribution.get("ambiguous"):
             counts = session.read(lambda con: count_cold_starts_and_pods(con, cluster, window))
             report = report.with_missing_pods(*counts)
-        traced_fields = ("model", "activations", "evidence", "functions", "snapshot", "held_back")
-        set_attributes({name: getattr(report, name) for name in traced_fields})
         return report
 
 

@@ -11,8 +11,6 @@ import tempfile
 PACKAGES = ("pipeline", "featurestore", "rules", "jobs")
 #: Libraries that the advisor imports only inside functions.
 LAZY_IMPORTS = (
-    "opentelemetry.exporter.otlp.proto.http.trace_exporter",
-    "opentelemetry.sdk.trace",
     "ortools.sat.python.cp_model",
     "uvicorn.protocols.http.httptools_impl",
 )

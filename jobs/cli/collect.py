@@ -38,10 +38,9 @@ def collect(
     Several collections may run at the same time. Exits with code 3 if some sources fail.
     """
     from jobs import collect as collection
-    from jobs.runtime import tracing
 
     settings = read_settings(context)
-    with tracing.session(settings.trace, "collect"), progress_bar() as bar:
+    with progress_bar() as bar:
         task = bar.add_task("collecting", total=None)
 
         def on_result(outcome: collection.CollectionResult) -> None:

@@ -59,10 +59,6 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
     "trial status": ("trial status", "trial status --html trial.html", "trial status --namespace shop -o json"),
     "trial stop": ("trial stop", "trial stop --namespace shop"),
     "trial reset": ("trial reset", "trial reset --cluster edge --namespace shop"),
-    "export openmetrics": (
-        "export openmetrics history",
-        "export openmetrics history --since 2026-05-01T00:00:00Z -o json",
-    ),
     "export parquet": ("export parquet tables", "export parquet tables --cluster edge --since 2026-05-01T00:00:00Z"),
     "streams submit": (
         "streams submit -f job.yaml --change-nodes",

@@ -101,7 +101,6 @@ def learn(
     from featurestore.store.database import Store
     from jobs import learn as learn_job
     from jobs.config import client_factories
-    from jobs.runtime import tracing
 
     modes = (("--full", full), ("--list", list_models), ("--use", use is not None), ("--refold", refold))
     if conflicts := [name for name, enabled in modes if enabled][1:]:
@@ -116,7 +115,6 @@ def learn(
     elif conflicts := [name for name, value in (("--from", tables), ("--master", master)) if value is not None]:
         raise BadInput(f"{conflicts[0]}: requires --engine spark")
     settings = read_settings(context)
-    tracing.check_settings(settings.trace)
     store = Store(settings.store.path, settings.store.deadline)
     available = learn_job.list_clusters(settings, store) if settings.clusters or settings.store.path.exists() else []
     for name in cluster or ():
@@ -134,7 +132,7 @@ def learn(
             EXIT_OK if _verify_checkpoints(settings, store, cluster or available, output) else EXIT_NEGATIVE
         )
     outcomes = []
-    with tracing.session(settings.trace, "learn"), progress_bar() as bar:
+    with progress_bar() as bar:
         for name in cluster or available:
             if tables is not None:
                 steps = track_progress(bar, f"learning {name}", "steps")

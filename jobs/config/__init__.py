@@ -13,7 +13,7 @@ from jobs.config.feature_settings import (
     StoreSettings,
 )
 from jobs.config.field_types import Duration, File, SettingsGroup
-from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings, TraceSettings
+from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings
 from jobs.config.settings import Settings, load_settings, served_cluster_name
 from jobs.config.sources import (
     ClusterSettings,
@@ -43,7 +43,6 @@ __all__ = [
     "Settings",
     "SettingsGroup",
     "StoreSettings",
-    "TraceSettings",
     "load_settings",
     "served_cluster_name",
 ]

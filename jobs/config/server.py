@@ -1,11 +1,11 @@
-"""Settings for long-running processes: the HTTP server, replicas, logging and tracing."""
+"""Settings for long-running processes: the HTTP server, replicas and logging."""
 
 from datetime import timedelta
 from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from jobs.config.field_types import Duration, File, Headers, Secret, SettingsGroup, base_url_validator
+from jobs.config.field_types import Duration, File, Secret, SettingsGroup, base_url_validator
 from jobs.config.sources import CLUSTER_NAME_PATTERN
 
 
@@ -77,19 +77,3 @@ class LogSettings(SettingsGroup):
         "info",
         description="minimum log level of servers; other commands use it only with `--verbose`",
     )
-
-
-class TraceSettings(SettingsGroup):
-    """Export of OpenTelemetry traces."""
-
-    endpoint: Annotated[str, base_url_validator("set headers instead")] | None = Field(
-        None,
-        description="base URL of an OTLP/HTTP receiver for OpenTelemetry traces, such as http://collector:4318; "
-        "requires the `otel` extra",
-    )
-    headers: Headers = Field(default_factory=dict, description="extra headers, such as Authorization")
-    ca_file: File | None = Field(None, description="CA bundle for verifying the receiver")
-    ratio: float = Field(
-        1.0, ge=0, le=1, description="fraction of traces to sample, unless the caller has already decided"
-    )
-    timeout: Duration = Field(timedelta(seconds=5), description="timeout for exporting one batch, including retries")

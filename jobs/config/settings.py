@@ -27,7 +27,7 @@ from jobs.config.feature_settings import (
     StoreSettings,
     StreamsSettings,
 )
-from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings, TraceSettings
+from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings
 from jobs.config.sources import ClusterSettings
 from pipeline import file_io
 from pipeline.errors import BadInput
@@ -66,7 +66,6 @@ class Settings(BaseSettings):
     streams: StreamsSettings = StreamsSettings()
     replica: ReplicaSettings = ReplicaSettings()
     log: LogSettings = LogSettings()
-    trace: TraceSettings = TraceSettings()
 
     @classmethod
     def settings_customise_sources(

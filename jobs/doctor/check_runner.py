@@ -66,7 +66,7 @@ def _check_everything(settings: Settings, now: datetime, clock: endpoint_checks.
         seen = usage_checks.Observations()
         for source, check in _SOURCE_CHECKS.items():
             yield from _run_guarded(cluster.name, source, partial(check, settings, cluster, now, clock, seen))
-    yield from endpoint_checks.check_peers(settings.replica, settings.trace)
+    yield from endpoint_checks.check_writer(settings.replica)
     if not settings.clusters and settings.replica.writer is None:
         cluster_findings = _run_guarded("", "settings", partial(storage.check_without_clusters, settings.store))
         failed = {(finding.source, finding.check) for finding in file_findings if finding.verdict == "failed"}

@@ -1,8 +1,7 @@
-"""Doctor checks of remote endpoints: Prometheus metrics, clock skew, a replica's writer and the trace receiver."""
+"""Doctor checks of remote endpoints: Prometheus metrics, clock skew and a replica's writer."""
 
 import ssl
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
 from queue import Empty, SimpleQueue
 from threading import Thread
@@ -11,9 +10,8 @@ from typing import Final, NamedTuple, TypeVar
 import httpx
 import pyarrow.compute as pc
 
-from jobs.config import ReplicaSettings, TraceSettings
+from jobs.config import ReplicaSettings
 from jobs.doctor.finding import PRESSURE_FIX, Finding, Verdict, suggest_fix
-from jobs.runtime import tracing
 from jobs.runtime.digest_headers import REPLICATION_PREFIX
 from jobs.supervisor.replica_sync import connect_to_writer
 from pipeline.clients.http_helpers import CertificateProblem, find_certificate_problem
@@ -179,74 +177,32 @@ def _format_seconds(span: timedelta) -> str:
 _WRITER_PROBE_PATH: Final = f"{REPLICATION_PREFIX}control"
 
 
-def check_peers(replica: ReplicaSettings, trace: TraceSettings) -> Iterator[Finding]:
-    """Check that the primary server (a replica's "writer") and the trace collector respond, if configured."""
-    writer = replica.writer
-    if writer is not None:
-        url = writer.rstrip("/") + _WRITER_PROBE_PATH
-        yield _probe_peer(
-            "writer",
-            url,
-            replica.timeout,
-            lambda: connect_to_writer(replica),
-            lambda client: client.stream("GET", url),
-            _has_digest,
-        )
-    if trace.endpoint is not None:
-        url = tracing.traces_url(trace.endpoint)
-        yield _probe_peer(
-            "traces",
-            url,
-            trace.timeout,
-            lambda: tracing.create_client(trace),
-            tracing.probe_request(url),
-            _is_not_html,
-        )
+def check_writer(replica: ReplicaSettings) -> Iterator[Finding]:
+    """Check that a replica's writer responds, if one is configured."""
+    if replica.writer is not None:
+        yield _probe_writer(replica, replica.writer.rstrip("/") + _WRITER_PROBE_PATH)
 
 
-def _probe_peer(
-    source: str,
-    url: str,
-    timeout: timedelta,
-    connect: Callable[[], httpx.Client],
-    send: Callable[[httpx.Client], AbstractContextManager[httpx.Response]],
-    is_expected: Callable[[httpx.Response], bool],
-) -> Finding:
-    """Send one request and check only its status and headers. `is_expected` recognizes the right kind of server."""
+def _probe_writer(replica: ReplicaSettings, url: str) -> Finding:
+    """Send one request and check only its status and the ``Repr-Digest`` header, which identifies a writer."""
 
     def probe() -> tuple[int, bool]:
-        with connect() as client, send(client) as response:
-            return response.status_code, is_expected(response)
+        with connect_to_writer(replica) as client, client.stream("GET", url) as response:
+            return response.status_code, "Repr-Digest" in response.headers
 
     try:
-        status, recognized = call_with_timeout(timeout, probe)
+        status, is_writer = call_with_timeout(replica.timeout, probe)
     except BadInput as error:
-        return Finding("", source, "settings", "failed", str(error), "correct the setting")
+        return Finding("", "writer", "settings", "failed", str(error), "correct the setting")
     except (httpx.HTTPError, httpx.InvalidURL, ssl.SSLError, TimeoutError) as error:
         failure = _classify_error(error)
-        return Finding("", source, "reach", "failed", f"{url}: {failure.message}", suggest_fix(failure.reason))
-    if 200 <= status < 300:
-        if recognized:
-            return Finding("", source, "reach", "ok", url)
-        return Finding(
-            "",
-            source,
-            "reach",
-            "failed",
-            f"{url}: unexpected response from a different kind of server",
-            suggest_fix("not_json"),
-        )
-    return Finding("", source, "reach", "failed", f"{url}: status {status}", suggest_fix(f"status_{status}"))
-
-
-def _has_digest(response: httpx.Response) -> bool:
-    """Return whether a response has the ``Repr-Digest`` header, which identifies the advisor's primary server."""
-    return "Repr-Digest" in response.headers
-
-
-def _is_not_html(response: httpx.Response) -> bool:
-    """Return whether a response could come from a trace receiver, which never sends HTML."""
-    return not response.headers.get("Content-Type", "").startswith("text/html")
+        return Finding("", "writer", "reach", "failed", f"{url}: {failure.message}", suggest_fix(failure.reason))
+    if not 200 <= status < 300:
+        return Finding("", "writer", "reach", "failed", f"{url}: status {status}", suggest_fix(f"status_{status}"))
+    if not is_writer:
+        message = f"{url}: unexpected response from a different kind of server"
+        return Finding("", "writer", "reach", "failed", message, suggest_fix("not_json"))
+    return Finding("", "writer", "reach", "ok", url)
 
 
 def _classify_error(error: Exception) -> CertificateProblem:

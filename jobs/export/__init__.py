@@ -1,1 +1,1 @@
-"""Export of the stored history as OpenMetrics or Parquet files."""
+"""Export of the stored history as Parquet files."""

@@ -1,12 +1,11 @@
 """Metrics about the results of admission decisions. Live counters are in `jobs.metrics.request_counters`."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from jobs.metrics.request_counters import DECISION_LABELS, DECISIONS_HELP
 from jobs.runtime.status_files import OutcomeStatus
 
 _OUTCOME_LABELS = ("cluster", "mode", "followed")
@@ -57,11 +56,3 @@ def outcome_metrics(outcomes: Sequence[OutcomeStatus]) -> Iterator[Metric]:
         for cluster_and_mode, total in totals.items():
             family.add_metric(cluster_and_mode, total)
         yield family
-
-
-def decision_counts(counts: Mapping[tuple[str, str, str], int]) -> Metric:
-    """Build the ``colocation_decisions`` counter from stored admission decisions, for the OpenMetrics export."""
-    family = CounterMetricFamily("colocation_decisions", DECISIONS_HELP, labels=DECISION_LABELS)
-    for labels, count in sorted(counts.items()):
-        family.add_metric(labels, count)
-    return family

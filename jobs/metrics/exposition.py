@@ -108,23 +108,12 @@ def snapshot_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     """
     yield from model.version_metrics(snapshot)
     yield from cluster.node_metrics(snapshot)
-    yield from _training_families(snapshot, limit)
-    yield from model.workload_metrics(snapshot, limit)
-    yield from cluster.disk_metrics(snapshot, limit)
-
-
-def model_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
-    """Yield the Prometheus metric families that describe the trained models in a snapshot."""
-    yield model.model_info(snapshot)
-    yield cluster.running_activations(snapshot)
-    yield from _training_families(snapshot, limit)
-
-
-def _training_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     yield from model.pair_metrics(snapshot, limit)
     yield from model.function_metrics(snapshot, limit)
     yield from model.attribution_metrics(snapshot)
     yield from model.training_metrics(snapshot, limit)
+    yield from model.workload_metrics(snapshot, limit)
+    yield from cluster.disk_metrics(snapshot, limit)
 
 
 def render_families(families: Iterable[Metric]) -> bytes:

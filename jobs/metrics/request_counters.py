@@ -17,8 +17,6 @@ from prometheus_client.multiprocess import MultiProcessCollector
 #: Upper bounds of the latency buckets in seconds. The admission timeout is 2 s.
 LATENCY_BUCKETS: Final = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0)
 
-DECISIONS_HELP: Final = "Admission decisions about pods"
-DECISION_LABELS: Final = ("mode", "outcome", "reason")
 
 #: Callback for a rejected request. It receives the feature, which is "hpa" (hardware intents), "hosts" or "disks",
 #: and a short cause.
@@ -39,7 +37,7 @@ class ServerCounters:
     """The request counters of one worker. All methods are thread-safe."""
 
     def __init__(self) -> None:
-        self._decisions = _counter("decisions", DECISIONS_HELP, *DECISION_LABELS)
+        self._decisions = _counter("decisions", "Admission decisions about pods", "mode", "outcome", "reason")
         self._errors = _counter("webhook_errors", "Pods admitted unchanged because of an error or overload", "cause")
         self._rejections = _counter(
             "webhook_rejected",

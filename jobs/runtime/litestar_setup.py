@@ -46,8 +46,6 @@ ExceptionHandler = Callable[[HttpRequest, Exception], Response[bytes]]
 
 #: YAML parsing is slow, and hand-written manifests have only a few kilobytes.
 MAX_YAML_BYTES: Final = 1024 * 1024
-#: Key in ``scope["state"]`` for the class name of an unhandled exception.
-ERROR_TYPE_KEY: Final = "error_type"
 
 _METHODS: Final = ("DELETE", "GET", "HEAD", "POST", "PUT")
 _COUNT_PARAMETERS: Final = frozenset({"limit", "offset", "size"})
@@ -143,7 +141,6 @@ def _handle_http_exception(_request: HttpRequest, error: HTTPException) -> Respo
 
 
 def _handle_internal_error(request: HttpRequest, error: Exception) -> Response[bytes]:
-    request.scope["state"][ERROR_TYPE_KEY] = type(error).__name__
     _log.error("request failed", path=request.scope["path"], error=f"{type(error).__name__}: {error}")
     return problem(500, "internal error; see the server log for details")
 

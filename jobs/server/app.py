@@ -10,11 +10,10 @@ from litestar.exceptions import HTTPException
 from litestar.handlers import BaseRouteHandler, HTTPRouteHandler
 from litestar.openapi import ResponseSpec
 
-from jobs.runtime import tracing
 from jobs.runtime.http_errors import ASGIApp, Receive, Scope, Send
 from jobs.runtime.litestar_setup import Api
 from jobs.server.auth import WEBHOOK_PATH, AuthMiddleware, AuthPolicy
-from jobs.server.middleware import RequestIdMiddleware, TracingMiddleware, add_version_prefix
+from jobs.server.middleware import RequestIdMiddleware, add_version_prefix
 from jobs.server.openapi import build_openapi
 from jobs.server.webhook.admission_review import AdmissionReview, AdmissionReviewResponse
 
@@ -28,8 +27,7 @@ def create_app(
 ) -> ASGIApp:
     """Create the application of one worker.
 
-    A request passes through request IDs, tracing (if enabled) and authentication, and then goes to the webhook or
-    to Litestar.
+    A request passes through request IDs and authentication, and then goes to the webhook or to Litestar.
 
     Args:
         webhook: Handles ``/mutate`` as a raw ASGI application, without the overhead of the framework.
@@ -60,14 +58,11 @@ def create_app(
         else:
             await api({**scope, "path": add_version_prefix(scope["path"])}, receive, send)
 
-    app: ASGIApp = AuthMiddleware(dispatch, auth, on_unauthorized)
-    if (tracer := tracing.get_tracer()) is not None:
-        app = TracingMiddleware(app, tracer, api.find_route)
-    return RequestIdMiddleware(app)
+    return RequestIdMiddleware(AuthMiddleware(dispatch, auth, on_unauthorized))
 
 
 def _describe_webhook(webhook: ASGIApp) -> HTTPRouteHandler:
-    """Return the route that represents the webhook in the OpenAPI document and in span names."""
+    """Return the route that represents the webhook in the OpenAPI document."""
 
     @post(
         WEBHOOK_PATH,

@@ -36,7 +36,7 @@ from jobs.hpa.intent_store import IntentStore, IntentWatcher
 from jobs.metrics.exposition import MetricsExporter
 from jobs.metrics.request_counters import ServerCounters, enable_multiprocess_mode
 from jobs.pair_explanation_data import explain
-from jobs.runtime import logs, tracing
+from jobs.runtime import logs
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status_files import WatchStatus
@@ -54,7 +54,6 @@ from jobs.server.api import (
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy
 from jobs.server.connection_balancing import BalancingServer, ConnectionCounts
-from jobs.server.middleware import trace_decisions
 from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from jobs.server.state.cluster_cache import ClusterCache
 from jobs.server.state.snapshot_loader import StateLoader, get_load_stats, get_readiness
@@ -170,7 +169,7 @@ class Worker:
         self._decision_log = DecisionLog(settings.store)
         self.decision_queue = DecisionQueue(self._decision_log.append, counters.record_dropped)
         self.app = create_app(
-            AdmissionHandler(trace_decisions(decider.decide), self.decision_queue, counters),
+            AdmissionHandler(decider.decide, self.decision_queue, counters),
             [*self._core_routers(advisor), *self._feature_routers(advisor, counters)],
             self._auth,
             counters.record_unauthorized,
@@ -336,7 +335,6 @@ def _create_disk_controller(settings: DiskSettings, cache: DiskCache | None) -> 
 
 def run(settings: Settings, sock: socket.socket, directory: Path | None, slot: int) -> None:
     """Run a worker until it receives SIGTERM or SIGINT."""
-    tracing.start(settings.trace, "serve")
     if directory is not None:
         enable_multiprocess_mode(directory, slot)
     worker = Worker(settings, directory, slot)
@@ -349,7 +347,6 @@ def run(settings: Settings, sock: socket.socket, directory: Path | None, slot: i
         worker.create_server().run(sockets=[sock])
     finally:
         worker.close()
-        tracing.close()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -21,7 +21,7 @@ from featurestore.store.database import Store
 from jobs.config import Settings, served_cluster_name
 from jobs.damage import find_kept_files
 from jobs.regions.operator_deployer import RegionServices
-from jobs.runtime import listen_socket, logs, status_files, tracing
+from jobs.runtime import listen_socket, logs, status_files
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.signals import ShutdownEvent, install_shutdown_handlers
 from jobs.runtime.status_files import health_from_table
@@ -64,7 +64,6 @@ def serve(settings: Settings, config_path: Path | None, *, schedule: bool) -> in
     logs.configure(logs.LEVELS[settings.log.level], settings.log.form)
     served_cluster_name(settings)
     create_tls_context(settings.serve)
-    tracing.check_settings(settings.trace)
     schedule = schedule and settings.schedule.built_in and settings.replica.writer is None
     jobs = plan_jobs(settings, config_path) if schedule else []
     with (

@@ -25,7 +25,7 @@ from tools.docgen.commands import OUTPUT_FIELDS
 #: Commands that work against the fake cluster.
 RUNNABLE = {
     *("collect", "learn", "import", "doctor", "recommend", "interference", "functions", "nodes", "decisions"),
-    *("export openmetrics", "export parquet", "hpa place", "hpa apply", "disks plan", "workloads"),
+    *("export parquet", "hpa place", "hpa apply", "disks plan", "workloads"),
 }
 #: Values for the placeholders in the documentation.
 PLACEHOLDERS = {
@@ -151,7 +151,6 @@ def test_documented_command_succeeds(words: list[str], cluster: FakeCluster) -> 
         ("recommend -f pod.yaml", "recommend"),
         ("functions", "functions"),
         ("nodes", "nodes"),
-        ("export openmetrics series", "export openmetrics"),
         ("export parquet tables", "export parquet"),
     ],
 )

@@ -108,7 +108,6 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     },
     "trial stop": _TRIAL_FIELDS,
     "trial reset": _TRIAL_FIELDS,
-    "export openmetrics": {"": export.OPENMETRICS_COLUMNS},
     "export parquet": {"": export.PARQUET_COLUMNS},
     "streams submit": {"": "The fields are those of `colocate hosts apply`."},
     "streams status": {

@@ -19,7 +19,6 @@ import structlog
 from featurestore.registry.snapshot_file import load_last_copy, load_snapshot
 from featurestore.snapshot import NEVER, Snapshot, empty_snapshot
 from jobs.metrics.pipeline_health import SnapshotLoadStatus
-from jobs.runtime import tracing
 from jobs.runtime.periodic import FileSignature, PeriodicTask, file_signature
 from jobs.server.schemas import Readiness
 from jobs.server.state.cluster_cache import ClusterCache
@@ -295,7 +294,6 @@ class StateLoader(Generic[V]):
         for listener in self._listeners:
             listener(snapshot)
         if self.has_snapshot:
-            tracing.record_finished_span("snapshot swap", seconds, {"snapshot": snapshot.version})
             _log.info(
                 "snapshot loaded", version=snapshot.version, created=str(snapshot.created), seconds=round(seconds, 3)
             )

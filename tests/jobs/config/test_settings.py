@@ -90,7 +90,6 @@ CLUSTER = '[[clusters]]\nname = "a"\n'
     ("setting", "field", "instead"),
     [
         ("[replica]\nwriter", "replica.writer", "set token or token_file instead"),
-        ("[trace]\nendpoint", "trace.endpoint", "set headers instead"),
         (
             f"{CLUSTER}[clusters.prometheus]\nurl",
             "clusters.0.prometheus.url",
@@ -288,11 +287,10 @@ def test_command_reports_deleted_working_directory(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("value", ['[{"key": "hunter2"', '["hunter2",' + "[" * 30_000, '{"a":' * 30_000, "1" * 5000])
-@pytest.mark.parametrize("variable", ["COLOCATE_STORE", "COLOCATE_CLUSTERS", "COLOCATE_TRACE__HEADERS"])
+@pytest.mark.parametrize("variable", ["COLOCATE_STORE", "COLOCATE_CLUSTERS"])
 def test_invalid_json_variable_is_named_without_its_value(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str, value: str
 ) -> None:
-    monkeypatch.setenv("COLOCATE_TRACE__ENDPOINT", "http://127.0.0.1:9")
     monkeypatch.setenv(variable, value)
     assert error_for(tmp_path, "") == f"environment variable {variable}: invalid JSON"
 
@@ -313,11 +311,3 @@ def test_excessive_nesting_in_merged_sources_is_rejected(tmp_path: Path, monkeyp
     monkeypatch.setenv("COLOCATE_STORE" + "__A" * 5000, "x")
     message = error_for(tmp_path, f"store{'.a' * 5000} = 1\n")
     assert message == f"{tmp_path / 'colocate.toml'} or environment: nested too deeply"
-
-
-def test_mapping_values_from_variables_are_not_parsed_as_json(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("COLOCATE_TRACE__HEADERS__AUTHORIZATION", "[not JSON")
-    [(name, value)] = load_text(tmp_path, "").trace.headers.items()
-    assert (name, value.get_secret_value()) == ("authorization", "[not JSON")

@@ -4,7 +4,6 @@ import json
 import re
 import time
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 
 import httpx
@@ -15,7 +14,6 @@ from prometheus_client.parser import text_string_to_metric_families
 from dashboards.generate import documents
 from dashboards.registry import DASHBOARDS
 from featurestore.registry import snapshot_file
-from jobs.cli import main
 from jobs.metrics import model
 from jobs.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from jobs.metrics.request_counters import ServerCounters
@@ -198,47 +196,3 @@ def test_every_rule_expression_is_valid(scraped: PanelChecker, repository: Path)
         result = scraped.series(rule["expr"])
         if "record" in rule:
             assert result, rule["record"]
-
-
-#: Panels that exported history can fill. The others show live data of the process.
-FROM_HISTORY = {
-    "overview": {"Ready nodes", "CPU utilisation", "CPU by node", "Memory by node", "Hot spots",
-                 "Concurrent activations", "Nodes by type and state", "Active models", "Time since last success",
-                 "Collected rows", "Failing now", "Failed or partial collections", "Attribution methods"},
-    "interference": {panel["title"] for panel in panels(DOCUMENTS["interference"])},
-    "functions": {panel["title"] for panel in panels(DOCUMENTS["functions"])},
-    "recommendations": {"Decisions", "Harm avoided (estimate)", "Harm per pod (estimate)", "By mode",
-                        "By mode and outcome", "Estimated harm avoided", "Estimated harm per pod"},
-    "regions": {"Drain time", "Time since last drain", "Last completed drain"},
-}  # fmt: skip
-
-
-@pytest.fixture(scope="module")
-def trained_at(demo: Demo) -> float:
-    [[at]] = demo.store.read(lambda con: con.execute("SELECT epoch(min(created)) FROM models").fetchall())
-    return float(at)
-
-
-@pytest.fixture(scope="module")
-def exported(demo: Demo, trained_at: float, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp("exported")
-    # Exclude the decisions that the tests made today.
-    until = datetime.fromtimestamp(trained_at + 1200, UTC).isoformat()
-    names = ["export", "openmetrics", str(directory), "--until", until, "--step", "60"]
-    assert main(["--config", str(demo.directory / "colocate.toml"), *names]) == 0
-    [day] = directory.iterdir()
-    return day
-
-
-@needs_prometheus
-@pytest.mark.prometheus
-def test_exported_history_fills_the_panels(exported: Path, trained_at: float) -> None:
-    with start_prometheus(exported) as url:
-        # Gauges end at the training time, while rates need two later samples.
-        clients = PanelChecker(url, trained_at + 90), PanelChecker(url, trained_at + 900)
-        for name, expected in FROM_HISTORY.items():
-            empty = [set(client.empty(DOCUMENTS[name], {"__rate_interval": "10m"})) for client in clients]
-            assert not expected & empty[0] & empty[1], name
-        before = PanelChecker(url, trained_at - 1800)
-        assert not {"CPU by node", "Memory by node", "Ready nodes"} & set(before.empty(DOCUMENTS["overview"]))
-        assert "Median duration by node type" not in set(before.empty(DOCUMENTS["functions"]))

@@ -111,7 +111,7 @@ def _certificate(file: Path, until: timedelta) -> Path:
     return file
 
 
-SOURCES = ("kubernetes", "prometheus", "openwhisk", "writer", "traces")
+SOURCES = ("kubernetes", "prometheus", "openwhisk", "writer")
 
 
 def _run_doctor(directory: Path, url: str, trusted: Path | None = None) -> dict[str, list[Finding]]:
@@ -151,11 +151,6 @@ writer = "{url}"
 timeout = "300ms"
 {ca}
 token = "s3cret"
-[trace]
-endpoint = "{url}"
-timeout = "300ms"
-{ca}
-headers = {{Authorization = "s3cret"}}
 """,
         encoding="utf-8",
     )
@@ -185,8 +180,8 @@ def test_each_misbehaving_source_gives_one_finding_with_a_fix(
 ) -> None:
     with _serving(handler) as url:
         findings = _run_doctor(tmp_path, url)
-    # These two checks read only the status and headers, so a slow body does not affect them.
-    headers_only = {"writer", "traces"} if handler in (_endless, _trickling) else set()
+    # This check reads only the status and headers, so a slow body does not affect it.
+    headers_only = {"writer"} if handler in (_endless, _trickling) else set()
     assert set(findings) - headers_only == set(SOURCES) - headers_only
     for source in set(SOURCES) - headers_only:
         [one] = findings[source]

@@ -1,11 +1,11 @@
-"""Checks of `colocate doctor` on a replica's writer and on the trace receiver."""
+"""Checks of `colocate doctor` on a replica's writer."""
 
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from jobs.config import ReplicaSettings, Settings, TraceSettings, load_settings
+from jobs.config import ReplicaSettings, Settings, load_settings
 from jobs.doctor import check_runner, endpoint_checks
 from jobs.doctor.finding import Finding
 from jobs.runtime import digest_headers
@@ -13,16 +13,15 @@ from pipeline.errors import BadInput
 from tests.jobs.doctor.test_check_runner import NOW
 from tests.support.certificate import make_certificate
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
-from tests.support.otlp import run_otlp_receiver
 
 
-def check_peers(settings: Settings) -> list[Finding]:
-    return list(endpoint_checks.check_peers(settings.replica, settings.trace))
+def check_writer(settings: Settings) -> list[Finding]:
+    return list(endpoint_checks.check_writer(settings.replica))
 
 
-def only_finding(**options: ReplicaSettings | TraceSettings) -> tuple[str, str, str]:
+def only_finding(**options: ReplicaSettings) -> tuple[str, str, str]:
     """Return the source, verdict and check of the only finding."""
-    [finding] = check_peers(Settings.model_validate(options))
+    [finding] = check_writer(Settings.model_validate(options))
     return finding.source, finding.verdict, finding.check
 
 
@@ -34,39 +33,24 @@ def writer(request: ReceivedRequest) -> Reply:
 
 
 def test_unconfigured_peers_give_no_findings() -> None:
-    assert check_peers(Settings()) == []
-
-
-def test_trace_probe_sends_headers_and_no_spans() -> None:
-    with run_otlp_receiver() as receiver:
-        options = TraceSettings.model_validate({"endpoint": f"{receiver.url}/", "headers": {"X-Tenant": "t1"}})
-        assert only_finding(trace=options) == ("traces", "ok", "reach")
-        assert (receiver.spans, receiver.headers[0]["x-tenant"]) == ([], "t1")
-        receiver.unavailable = True
-        [finding] = check_peers(Settings(trace=options))
-        assert (finding.verdict, "503" in finding.said) == ("failed", True)
-        [finding] = check_peers(Settings(trace=TraceSettings(endpoint=f"{receiver.url}/elsewhere")))
-        assert finding.verdict == "failed"
-    [finding] = check_peers(Settings(trace=options))
-    assert finding.said == f"{receiver.url}/v1/traces: connection failed"
-    assert finding.fix
+    assert check_writer(Settings()) == []
 
 
 def test_writer_probe_uses_replica_token() -> None:
     with serve_http(writer) as url:
         assert only_finding(replica=ReplicaSettings.model_validate({"writer": url, "token": "s3cret"}))[1] == "ok"
-        [finding] = check_peers(Settings(replica=ReplicaSettings(writer=url)))
+        [finding] = check_writer(Settings(replica=ReplicaSettings(writer=url)))
     assert (finding.verdict, finding.said) == ("failed", f"{url}/v1/replication/control: status 401")
     assert "token" in finding.fix
 
 
 def test_html_server_is_not_accepted_as_a_peer(tmp_path: Path) -> None:
-    options = {"replica": {"writer": ""}, "trace": {"endpoint": ""}}
+    options = {"replica": {"writer": ""}}
     headers = {"Content-Type": "text/html; charset=utf-8"}
     with serve_http(lambda request: Reply("<html></html>", headers=headers)) as url:
-        options["replica"]["writer"] = options["trace"]["endpoint"] = url
-        findings = check_peers(Settings.model_validate(options))
-    assert [(item.source, item.verdict) for item in findings] == [("writer", "failed"), ("traces", "failed")]
+        options["replica"]["writer"] = url
+        findings = check_writer(Settings.model_validate(options))
+    assert [(item.source, item.verdict) for item in findings] == [("writer", "failed")]
     assert findings[0].said == f"{url}/v1/replication/control: unexpected response from a different kind of server"
 
 
@@ -75,7 +59,7 @@ def test_untrusted_certificate_is_reported(tmp_path: Path) -> None:
     certificate, key = make_certificate(tmp_path)
     with serve_http(writer, (certificate, key)) as url:
         options = {"writer": url, "token": "s3cret"}
-        [finding] = check_peers(Settings(replica=ReplicaSettings.model_validate(options)))
+        [finding] = check_writer(Settings(replica=ReplicaSettings.model_validate(options)))
         assert (finding.said, finding.fix) == (
             f"{url}/v1/replication/control: the certificate could not be verified: self-signed certificate",
             "set ca_file to the server's certificate authority",
@@ -86,7 +70,7 @@ def test_untrusted_certificate_is_reported(tmp_path: Path) -> None:
 def test_silent_writer_times_out() -> None:
     with serve_http(lambda request: Reply(pause=0.6)) as url:
         options = ReplicaSettings.model_validate({"writer": url, "timeout": "100ms"})
-        [finding] = check_peers(Settings(replica=options))
+        [finding] = check_writer(Settings(replica=options))
     assert finding.said.endswith("timed out")
 
 
@@ -95,24 +79,25 @@ def test_invalid_token_file_is_named_without_its_content(tmp_path: Path, what: s
     file = tmp_path / "token"
     if what != "missing":
         file.write_text("hidden\nhidden" if what == "two lines" else f"hidden{what}")
-    [finding] = check_peers(Settings(replica=ReplicaSettings(writer="http://127.0.0.1:9", token_file=file)))
+    [finding] = check_writer(Settings(replica=ReplicaSettings(writer="http://127.0.0.1:9", token_file=file)))
     assert (finding.verdict, finding.check) == ("failed", "settings")
     assert str(file) in finding.said
     assert "hidden" not in finding.said
 
 
-@pytest.mark.parametrize("of", ["replica", "trace"])
-def test_invalid_ca_file_is_named(tmp_path: Path, of: str) -> None:
+def test_invalid_ca_file_is_named(tmp_path: Path) -> None:
     file = tmp_path / "ca"
     file.write_text("none")
-    where = {"replica": "writer", "trace": "endpoint"}[of]
-    [finding] = check_peers(Settings.model_validate({of: {where: "https://127.0.0.1:9", "ca_file": file}}))
-    assert (finding.check, finding.said) == ("settings", f"{of}.ca_file: {file}: the file contains no certificates")
+    [finding] = check_writer(Settings.model_validate({"replica": {"writer": "https://127.0.0.1:9", "ca_file": file}}))
+    assert (finding.check, finding.said) == (
+        "settings",
+        f"replica.ca_file: {file}: the file contains no certificates",
+    )
 
 
 @pytest.mark.parametrize("value", ["two\\nlines", "ключ", " before"])
-@pytest.mark.parametrize("group", ["[trace]", "[[clusters]]\nname = 'c'\n[clusters.prometheus]\nurl = 'http://h'"])
-def test_invalid_header_is_rejected_without_its_value(tmp_path: Path, group: str, value: str) -> None:
+def test_invalid_header_is_rejected_without_its_value(tmp_path: Path, value: str) -> None:
+    group = "[[clusters]]\nname = 'c'\n[clusters.prometheus]\nurl = 'http://h'"
     file = tmp_path / "colocate.toml"
     file.write_text(f'{group}\nheaders = {{ X-Key = "hidden{value}hidden{" " if value[0] == " " else ""}" }}\n')
     with pytest.raises(BadInput, match="X-Key") as caught:

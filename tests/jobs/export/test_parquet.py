@@ -232,7 +232,7 @@ def test_command_reports_partitions(
     assert f"{tmp_path}/file" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("command", [["export", "parquet", "to"], ["export", "openmetrics", "to"], ["learn"]])
+@pytest.mark.parametrize("command", [["export", "parquet", "to"], ["learn"]])
 @pytest.mark.slow
 def test_commands_report_corrupt_store_in_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], command: list[str]
