@@ -137,10 +137,7 @@ def parse_affinities(annotations: Mapping[str, str], namespace: str) -> Affiniti
 
 
 def _parse_types(annotations: Mapping[str, str], key: str) -> dict[str, Strength]:
-    """Return whether each disk rule in a `types` annotation is required, preferred or absent ("").
-
-    Required overrides preferred.
-    """
+    """Return whether each rule in a `types` annotation is required, preferred or absent (""). Required wins."""
     category, valid_types = _TYPES_BY_ANNOTATION[key]
     strengths: dict[str, Strength] = dict.fromkeys(valid_types, "")
     for token in _split_entries(annotations, key):

@@ -19,10 +19,7 @@ PROVISIONAL: Final = "affinity.csi-baremetal.dell.com/provisional"
 
 @dataclass(frozen=True, slots=True)
 class TaintChange:
-    """A pending change to the taint that dedicates a drive to one application.
-
-    The taint is provisional while the drive is only reserved. ``keep`` confirms it, and ``drop`` removes it.
-    """
+    """A pending change to an automatic taint: `keep` confirms it, and `drop` removes it."""
 
     capacity: str
     action: Literal["drop", "keep"]
@@ -52,10 +49,7 @@ def taint_changes(inventory: Inventory) -> Iterator[TaintChange]:
 
 
 def has_automatic_taint(capacity: Capacity) -> bool:
-    """Return whether the taint that dedicates a drive to an application was set automatically, not by hand.
-
-    An automatic taint is stored as an annotation plus a label with its hash. A manual taint is a plain label.
-    """
+    """Return whether a capacity's taint is automatic (an annotation and its hash), not manual (a plain label)."""
     text = capacity.annotations.get(TAINT, "")
     return bool(text) and capacity.labels.get(TAINT) == encode_taint(text)
 

@@ -38,10 +38,7 @@ class DictionaryColumn:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CandidateList:
-    """The drives that could hold one volume, as rows of `CapacityColumns`, and the node of each.
-
-    They are sorted by node and then by preference.
-    """
+    """The rows of `CapacityColumns` that could hold one volume, and their nodes, sorted by node and preference."""
 
     capacity: Int64s
     node: Int64s
@@ -49,11 +46,9 @@ class CandidateList:
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class CapacityColumns:
-    """One row per AvailableCapacity (a drive's free space), sorted by drive load, then size, then name.
+    """One row per capacity, sorted by drive load, then size, then name.
 
     Attributes:
-        capacities: The capacity records.
-        names: Capacity names.
         index: Row by capacity name.
         nodes: Node index by node name.
         node: Node index of each row.
@@ -99,9 +94,9 @@ def build_columns(
     free_space: Callable[[str], tuple[int, int]],
     holders: Mapping[str, frozenset[str]],
 ) -> CapacityColumns:
-    """Convert sorted AvailableCapacity records, which describe free drive space, to NumPy columns.
+    """Convert sorted capacities to columns.
 
-    `free_space` takes a record's name, and returns the bytes available in a volume group and as a whole drive.
+    `free_space` takes a capacity's name, and returns the bytes available in a volume group and as a whole drive.
     """
     nodes: dict[str, int] = {}
     free = np.array([free_space(capacity.name) for capacity in ranked], dtype=np.int64).reshape(len(ranked), 2)

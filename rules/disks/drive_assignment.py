@@ -31,11 +31,7 @@ _NodeProblem = tuple[tuple[_FreeBytes, ...], tuple[tuple[int, ...], ...]]
 
 @dataclass(slots=True)
 class SearchBudget:
-    """Limits the backtracking search that assigns one pod's volumes to drives.
-
-    It holds the number of attempts left for all nodes, and caches solutions so that identical nodes are searched
-    once.
-    """
+    """The search attempts left for one pod on all nodes, and a cache so that identical nodes are searched once."""
 
     attempts: int = MAX_ATTEMPTS
     solutions: dict[_NodeProblem, tuple[int, ...]] = field(default_factory=dict)

@@ -1,7 +1,7 @@
-"""The input of a disk plan, and the drives and nodes that remain candidates while the filters run.
+"""The input of a disk plan, and the capacities and nodes that remain candidates while the filters run.
 
-Drives are represented by their capacities (AvailableCapacity objects). Each volume request has an ordered list of
-candidate capacities on each node. A filter removes a capacity from all lists, so one mask describes what remains.
+Each volume request has an ordered list of candidate capacities on each node. A filter removes a capacity from all
+lists, so one mask describes what remains.
 """
 
 from collections.abc import Callable, Mapping
@@ -25,10 +25,7 @@ class PlanRequest:
     """Everything that the filters need to know about one pod.
 
     Attributes:
-        pod: The pod.
         volumes: Its requested and bound volumes.
-        affinities: Its disk placement rules.
-        inventory: The cluster's disks.
         app_taint: Taint of the pod's application, or "" if no label identifies the application.
         reservation: Name of the pod's reservation, whose bookings are ignored.
         avoided: Capacities excluded by the pod's anti-affinity, with reasons.

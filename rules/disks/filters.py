@@ -1,7 +1,5 @@
 """Filters that remove the drives on which a pod may not put its volumes.
 
-Each drive is represented by its capacity: the AvailableCapacity object that records its free space.
-
 All filters except `filter_pod_bound` look at single capacities and commute. `filter_pod_bound` runs on what they
 leave, and `rules.disks.drive_assignment` checks sizes last.
 """

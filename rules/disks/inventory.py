@@ -72,10 +72,7 @@ class Booking:
 class Inventory:
     """Lookup tables over a cluster's disk objects. Keys without entries are omitted.
 
-    A capacity is an AvailableCapacity object: the free space of one drive or volume group.
-
     Attributes:
-        objects: The source objects.
         node_names: Node name by the driver's node id.
         node_ids: The driver's node id by node name.
         drive_by_group: Drive of each logical volume group.
@@ -90,11 +87,7 @@ class Inventory:
         classes: Storage classes by name.
         pods: Pods by (namespace, name).
         anti_affinity_pods: Pods with required disk anti-affinity, and their selectors.
-        drives_by_pod: Drives that each pod uses.
         pods_by_label: Pods that use drives, by (namespace, label key) and then by label value.
-        capacities_by_node: Capacities on each node.
-        capacities_by_drive: Capacities on each drive.
-        columns: All capacities as arrays.
     """
 
     objects: DiskObjects
@@ -272,13 +265,10 @@ def _collect_bookings(
 
 
 def free_bytes(capacity: Capacity, bookings: Iterable[Booking], *, shared: bool, ignoring: str = "") -> int:
-    """Return how many bytes a new volume can use on a drive, after subtracting reserved space.
+    """Return how many bytes of a capacity a new volume can use, after subtracting its bookings.
 
-    Args:
-        capacity: The drive's AvailableCapacity object, which records its free space.
-        bookings: Existing bookings of the capacity.
-        shared: True for a volume in a volume group, False for one that takes the whole drive.
-        ignoring: Name of a reservation whose bookings do not count.
+    `shared` is true for a volume in a volume group, and false for one that takes the whole drive. Bookings of the
+    reservation named by `ignoring` do not count.
     """
     used = 0
     for booking in bookings:
@@ -309,10 +299,7 @@ def _holders_by_drive(
 def _load_rank(
     drive: str, utilization: Mapping[str, float], users: Mapping[str, Iterable[DriveUser]], heavy_pods: frozenset[Key]
 ) -> int:
-    """Return an integer that rates how busy a drive is, so that less busy drives can be preferred.
-
-    It is the drive's utilization scaled to 0-10 (0 if not measured), plus 2 for each pod on it with high disk usage.
-    """
+    """Return a drive's utilization scaled to 0-10 (0 if not measured), plus 2 for each pod with high disk usage."""
     tenths = round(10 * min(1.0, max(0.0, utilization.get(drive, 0.0))))
     return tenths + 2 * len({user.key for user in users.get(drive, ())} & heavy_pods)
 

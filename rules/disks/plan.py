@@ -33,7 +33,7 @@ Status = Literal["RESERVED", "REJECTED", "REQUEUE"]
 class Plan:
     """The drives chosen for one pod's volumes on each node.
 
-    The field names are published as JSON. A capacity is the AvailableCapacity object of a drive.
+    The field names are published as JSON.
 
     Attributes:
         status: RESERVED if some node fits, REJECTED if none does, or REQUEUE if planning must wait.
@@ -222,12 +222,8 @@ def _build_plan(
 def score_nodes(violated: Mapping[str, int], inventory: Inventory, preferences: int) -> Mapping[str, int]:
     """Score nodes from 0 to 10: fewer violated preferences first, then a smaller used fraction of disk space.
 
-    The score range is split into one band per number of violations. Within a band, nodes are ranked by used fraction.
-
-    Args:
-        violated: Number of violated preferences by node.
-        inventory: The cluster's disks.
-        preferences: Total number of preferences that the pod has.
+    `violated` holds, by node, how many of the pod's `preferences` are violated. The score range is split into one
+    band per number of violations. Within a band, nodes are ranked by used fraction.
     """
     width = (MAX_SCORE + 1) // (preferences + 1)
     shares = {node: _used_fraction(node, inventory) for node in violated}

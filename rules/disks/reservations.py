@@ -41,12 +41,9 @@ def reservation_name(namespace: str, pod: str) -> str:
 
 
 def next_step(reservation: Reservation | None, names: Sequence[str], node_ids: Mapping[str, str]) -> ExtenderStep:
-    """Decide from a pod's disk reservation what the scheduler extender writes and which nodes it passes.
+    """Decide what the scheduler extender writes and which of the offered nodes (`names`) it passes.
 
-    Args:
-        reservation: The pod's reservation, or None if it has none.
-        names: The nodes that the scheduler offers.
-        node_ids: The driver's node id by node name.
+    `reservation` is None if the pod has none. `node_ids` holds the driver's node id by node name.
     """
     if reservation is None:
         return ExtenderStep("create")
@@ -68,10 +65,7 @@ def next_step(reservation: Reservation | None, names: Sequence[str], node_ids: M
 def requested_spec(
     namespace: str, requests: Sequence[CapacityRequest], nodes: Sequence[str], affinities: Affinities
 ) -> Json:
-    """Build the spec of a new AvailableCapacityReservation, which requests disk space for a pod's volumes.
-
-    `nodes` are the candidate nodes, identified by the csi-baremetal driver's node IDs.
-    """
+    """Build the spec of a new reservation for a pod's volumes. `nodes` holds the driver's node ids."""
     spec: Json = {
         "Namespace": namespace,
         "Status": "REQUESTED",

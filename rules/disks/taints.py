@@ -25,10 +25,7 @@ def encode_taint(text: str) -> str:
 
 
 def taint_of(capacity: Capacity) -> str:
-    """Return the taint that dedicates a drive to an application, or "" if it has none.
-
-    The full text in the annotation takes precedence over the label value.
-    """
+    """Return a capacity's taint, or "" if it has none. The annotation takes precedence over the label."""
     return capacity.annotations.get(TAINT) or capacity.labels.get(TAINT, "")
 
 

@@ -1,10 +1,10 @@
-"""Assign a stream job's pods to nodes: a greedy pass, bipartite matching, and the model for an exact solver.
+"""Assign units to nodes: a greedy pass, bipartite matching, and the model for an exact solver.
 
-A unit is a group of processing elements (PEs) that must share a node.
+Units that share an exlocation token need different nodes, and a unit can have several tokens. This is list colouring,
+which is NP-hard, but the greedy pass solves ordinary jobs. Before the exact solver runs, units with more available
+nodes than neighbours are removed, because they can always be placed last.
 
-Units that share an exlocation token need different nodes, and a unit can have several tokens. This is list
-colouring, which is NP-hard, but the greedy pass solves ordinary jobs. Before the exact solver runs, units with more
-available nodes than neighbours are removed, because they can always be placed last.
+Mappings such as `allowed`, the nodes that each unit may use, are keyed by unit number.
 """
 
 from collections import Counter
@@ -24,16 +24,9 @@ def place_greedily(
     *,
     spread: bool = False,
 ) -> dict[int, int] | None:
-    """Try to give each group of co-located PEs a node, most constrained first.
+    """Return a node for each unit, placing the most constrained first. None does not prove that no placement exists.
 
-    Args:
-        units: The groups of processing elements (PEs, one pod each) that must share a node.
-        allowed: The nodes that each unit may use, by unit number.
-        fixed: Nodes that some of the units must get.
-        spread: Choose the node with the fewest pods instead of the first one.
-
-    Returns:
-        The node of each unit, or None. None does not prove that no placement exists.
+    The units in `fixed` get their given nodes. `spread` chooses the node with the fewest pods instead of the first.
     """
     allowed = {**allowed, **{number: 1 << node for number, node in (fixed or {}).items()}}
     degree = {unit.number: len(unit.exlocations) + len(units) * bool(unit.isolated) for unit in units}
@@ -63,12 +56,9 @@ def place_greedily(
 def allowed_nodes(
     units: Sequence[Unit], pools: Mapping[str, Sequence[int]], exclusive: Sequence[str]
 ) -> dict[int, NodeSet]:
-    """Return the nodes that each unit may use, by unit number, once the host pools have their nodes.
+    """Return the nodes that each unit may use, given the members of the fixed-size `pools`.
 
-    Args:
-        units: The groups of processing elements (PEs, one pod each) that must share a node.
-        pools: The nodes chosen for each host pool that has a fixed number of nodes.
-        exclusive: Names of the pools that non-members may not use.
+    `exclusive` names the exclusive pools.
     """
     pool_sets = {name: sum(1 << node for node in nodes) for name, nodes in pools.items()}
     return {unit.number: _allowed_nodes(unit, pools, pool_sets, exclusive) for unit in units}
@@ -200,11 +190,7 @@ def find_placement(
 ) -> dict[int, int] | None:
     """Return a node for each unit, or None if there is no placement or the solver runs out of time.
 
-    Args:
-        units: The groups of processing elements (PEs, one pod each) that must share a node.
-        allowed: The nodes that each unit may use, by unit number.
-        current: The nodes on which units already run. As many as possible stay there.
-        solve: Exact solver, called only if the greedy search fails.
+    As many units as possible stay on their `current` nodes. `solve` is called only if the greedy pass fails.
     """
     current = {number: node for number, node in current.items() if allowed[number] >> node & 1}
     placement = place_greedily(units, allowed, current, spread=True) or place_greedily(units, allowed, current)
@@ -272,11 +258,7 @@ def hard_units(units: Sequence[Unit], slots: PoolSlots) -> list[Unit]:
 
 
 def _easy_units(units: Sequence[Unit], slots: PoolSlots, keep: Container[int] = ()) -> dict[int, None]:
-    """Return the numbers of the units that can be placed last, in the order of their removal.
-
-    A unit with more available nodes than units to avoid can always be placed last, so it is removed, unless it is in
-    `keep`. This repeats until no more can be removed.
-    """
+    """Repeatedly remove the units that can be placed last, except `keep`, and return their numbers in that order."""
     neighbours = separation_sets(units)
     available = {unit.number: 0 if unit.number in keep else _min_available_nodes(unit, slots) for unit in units}
     degrees = {unit.number: neighbours[unit.number].bit_count() for unit in units}

@@ -187,7 +187,7 @@ def _operators_with_exlocation(pe: Pe, token: str) -> list[str]:
 
 
 def unit_conflicts(job: Job, unit: Unit, unplaceable: Container[PeId]) -> Iterator[Conflict]:
-    """Yield the reasons why a group of co-located PEs (a unit) cannot run on one node.
+    """Yield the reasons why a unit cannot run on one node.
 
     `unplaceable` lists the PEs for which the lack of a node has already been reported.
     """
@@ -229,10 +229,9 @@ def unit_conflicts(job: Job, unit: Unit, unplaceable: Container[PeId]) -> Iterat
 def restrict_by_other_jobs(
     job: Job, cluster: Cluster, units: Sequence[Unit], pod_labels: Mapping[PeId, Mapping[str, str]]
 ) -> Iterator[Conflict]:
-    """Remove the nodes that other jobs' pods rule out, and yield a conflict if a group of pods has none left.
+    """Remove the nodes that other jobs' pods rule out, and yield a conflict if a unit has none left.
 
-    Each of `units` is a group of processing elements (PEs, one pod each) that must share a node, and is modified in
-    place. `pod_labels` holds the labels of each PE's pod.
+    `pod_labels` holds the labels of each PE's pod. The units are modified in place.
     """
     for unit in units:
         remaining = unit.nodes
@@ -249,8 +248,7 @@ def restrict_by_other_jobs(
 def restrict_by_size(cluster: Cluster, units: Sequence[Unit]) -> Iterator[Conflict]:
     """Remove the nodes that are too small for a unit's pods, and yield a conflict if a unit has none left.
 
-    Requests are compared with allocatable resources, whatever else runs on the nodes. The units are modified
-    in place.
+    Requests are compared with allocatable resources, whatever else runs on the nodes. Units are modified in place.
     """
     for unit in units:
         for resource, amount in _sum_requests(unit.pes).items():
@@ -311,10 +309,9 @@ def _units_by_fixed_host(cluster: Cluster, units: Sequence[Unit]) -> Mapping[str
 
 
 def node_count_conflicts(job: Job, units: Sequence[Unit], reported: Sequence[Conflict]) -> Iterator[Conflict]:
-    """Yield conflicts in which a stream job's pods that must run apart outnumber the available nodes.
+    """Yield conflicts in which units that must run apart outnumber the available nodes.
 
-    Each of `units` is a group of pods that must share a node. Groups that appear together in an already `reported`
-    conflict count once, so that consequences of that conflict are not reported again.
+    Units that appear together in a `reported` conflict count once, so that its consequences are not reported again.
     """
     by_token: dict[str, list[Conflict]] = {}
     for conflict in reported:

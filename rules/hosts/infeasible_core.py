@@ -20,12 +20,9 @@ T = TypeVar("T")
 
 
 def explain_infeasible(units: Sequence[Unit], slots: PoolSlots, solve: Solver) -> Conflict:
-    """Return a conflict from which no pod group and no token can be removed, unless the solver runs out of time.
+    """Return a conflict from which no unit and no token can be removed, unless the solver runs out of time.
 
-    Args:
-        units: The groups of pods that must share a node. They must have no valid placement.
-        slots: The host pools whose nodes are still to be chosen.
-        solve: Exact solver.
+    The `units` must have no valid placement. `slots` holds the host pools whose nodes are still to be chosen.
     """
 
     def is_impossible(subset: Sequence[Unit]) -> bool:

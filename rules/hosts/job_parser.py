@@ -43,11 +43,7 @@ class _JobDocument(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
 
 
 def parse_job(document: object, source: str) -> Job:
-    """Convert a job document to a `Job`.
-
-    Args:
-        document: Decoded YAML or JSON.
-        source: Prefix for error messages, such as a file name.
+    """Convert a job document to a `Job`. `source`, such as a file name, is the prefix of error messages.
 
     Raises:
         BadInput: If the document is invalid. The message names the field.

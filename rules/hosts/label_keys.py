@@ -1,7 +1,6 @@
-"""Keys of the labels and taints that enforce a stream job's constraints on where its pods run.
+"""Keys of the labels and taints that enforce a stream job's host constraints.
 
-A constraint refers to a stream operator's name or to a token (a user-chosen group name). These can be too long for a
-label key, so keys contain their hash and values contain the name.
+Operator names and tokens can be too long for a label key, so keys contain their hash and values contain the name.
 """
 
 import hashlib

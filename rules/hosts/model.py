@@ -47,11 +47,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The placement constraints of one stream operator.
-
-    Operators with the same colocation token run together, and those with the same exlocation token run apart. Tokens
-    are unique and in source order.
-    """
+    """The placement constraints of one operator. Tokens are unique and in source order."""
 
     hosts: tuple[Host, ...] = ()
     colocations: tuple[str, ...] = ()
@@ -149,14 +145,11 @@ class Job:
     """A stream job.
 
     Attributes:
-        name: Job name.
-        namespace: Namespace of the job's pods.
-        pes: Processing elements.
         pools: Host pools by name.
         token_scope: Whether colocation, separation and isolation constraints also apply to the pods of other jobs.
         prefer_colocation: Whether colocation is preferred instead of required.
-        fused: Whether the PEs were derived from Streams Processing Language (SPL) source, so that its constraints
-            on which operators share a process apply.
+        fused: Whether the PEs were derived from SPL source, so that its constraints on which operators share a
+            process apply.
     """
 
     name: str
@@ -197,11 +190,7 @@ def describe_pes(pes: Iterable[Pe]) -> str:
 def group_by_shared_token(tokens: Iterable[Iterable[str]]) -> list[list[int]]:
     """Group items that share a token, directly or transitively (union-find).
 
-    Args:
-        tokens: The tokens of each item.
-
-    Returns:
-        Lists of item indices, ordered by their first item.
+    `tokens` holds the tokens of each item. The groups are lists of item indices, ordered by their first item.
     """
     parent: list[int] = []
     first: dict[str, int] = {}

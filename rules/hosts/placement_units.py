@@ -11,10 +11,9 @@ from rules.hosts.node_bitsets import Cluster, NodeSet
 
 @dataclass(frozen=True, slots=True)
 class ResolvedHost:
-    """The nodes on which a stream job's `host()` constraint allows a pod to run.
+    """The nodes that a `host()` clause allows.
 
-    If `pool` is set, it names a host pool with a fixed number of nodes. The pod is then further limited to the nodes
-    that the planner chooses for that pool, or to the one at position `index`.
+    If `pool` names a fixed-size pool, the pod is further limited to its members, or to the one at position `index`.
     """
 
     host: Host
@@ -30,16 +29,15 @@ class ResolvedHost:
 
 @dataclass(slots=True, kw_only=True)
 class Unit:
-    """A group of a stream job's processing elements (PEs, one pod each) that must share a node, or a single PE.
+    """A unit and its constraints.
 
     Attributes:
         number: Index of the unit in the job.
-        pes: The unit's PEs.
         hosts: The resolved `host()` clauses of all PEs.
         host_nodes: Nodes that satisfy all `host()` clauses.
         nodes: The subset of `host_nodes` on which all pods can run.
-        tokens: The `hostColocation` names that hold the PEs together.
-        exlocations: The `hostExlocation` names. Units with a common name must run on different nodes.
+        tokens: The `hostColocation` tokens that hold the PEs together.
+        exlocations: The `hostExlocation` tokens.
         isolated: Names of isolated operators.
         pools: Fixed-size host pools that the node must belong to.
         slots: The positions in host pools, as (pool, index), that the node must occupy.
@@ -72,7 +70,7 @@ class Unit:
 
 
 def resolve_host(job: Job, cluster: Cluster, pools: Mapping[str, NodeSet], host: Host) -> ResolvedHost | None:
-    """Find the nodes that a stream job's `host()` constraint allows, or None if its node or pool index is unknown.
+    """Find the nodes that a `host()` clause allows, or None if its node or pool index is unknown.
 
     `pools` holds the candidate nodes of each pool.
     """

@@ -26,8 +26,7 @@ class Plan:
     """The placement of a stream job.
 
     Attributes:
-        job: The job.
-        pools: The nodes chosen for each host pool that has a size.
+        pools: The members of each fixed-size pool.
         rules: The labels, tolerations and affinity of each PE's pod.
         steering: The node affinity in `rules` that only keeps the scheduler out of dead ends, by PE.
         misplaced: The PEs whose pods are bound to a node that this plan does not allow them.
@@ -61,13 +60,9 @@ def plan_job(job: Job, cluster: Cluster, solve: Solver, previous: PoolMembers | 
     """Plan a job, or return every conflict that prevents it.
 
     The result is exact: a plan has a valid placement and a rejected job has none, except that a solver timeout gives
-    the conflict `undecided`.
+    the conflict `undecided`. `solve` is called only if the greedy search fails.
 
-    Args:
-        job: The job.
-        cluster: The nodes and the pods of other jobs.
-        solve: Exact solver, called only if the greedy search fails.
-        previous: Pool members from the last submission. Defaults to what the node labels record.
+    `previous` holds the pool members from the last submission, and defaults to what the node labels record.
     """
     users = pes_by_pool(job)
     candidates = {pool.name: pool_candidates(cluster, pool, users.get(pool.name, ())) for pool in job.pools.values()}
@@ -161,7 +156,6 @@ class NodeAction:
     """The desired state of one node for a job.
 
     Attributes:
-        name: Node name.
         labels: Labels that the node should have, whether or not it already does.
         taints: Taints that the node should have.
         stale_labels: Keys of labels to remove.

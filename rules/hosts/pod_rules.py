@@ -12,10 +12,9 @@ from rules.hosts.label_keys import JOB_LABEL, PE_LABEL
 
 @dataclass(frozen=True, slots=True)
 class PodRules:
-    """The labels, tolerations and affinity that are added to the pod of one processing element of a stream job.
+    """The labels, tolerations and affinity that are added to the pod of one PE.
 
     Attributes:
-        labels: Pod labels.
         node: Value of `nodeName`, or "" to let the scheduler choose.
         tolerations: Tolerations for exclusive pools.
         needs: Required node affinity terms.
@@ -68,10 +67,7 @@ class StreamJobRules:
 
 
 def rules_for_pod(host_rules: HostRules, namespace: str, labels: Labels) -> PodRules | None:
-    """Look up the planned labels and affinity of a stream job's pod, by its job and processing element (PE) labels.
-
-    The value of the PE label may be `JOB-PE` or `PE`.
-    """
+    """Look up a pod's rules by its job and PE labels. The value of the PE label may be `JOB-PE` or `PE`."""
     job = labels.get(JOB_LABEL)
     if job is None or not host_rules:
         return None

@@ -12,11 +12,11 @@ PoolMembers = Mapping[str, Sequence[str | None]]
 
 
 def pool_candidates(cluster: Cluster, pool: Pool, users: Iterable[Pe]) -> NodeSet:
-    """Return the nodes that may belong to a stream job's host pool. `users` are the pods that refer to the pool.
+    """Return the nodes that may belong to a pool. `users` are the pods that refer to it.
 
-    A pool with a fixed number of nodes uses Ready, uncordoned nodes whose taints at least one of those pods tolerates
-    and that are not reserved for another job. An exclusive pool, which reserves its nodes, also avoids nodes that
-    run another job's pods or belong to another job's pool.
+    A fixed-size pool uses Ready, uncordoned nodes whose taints at least one of those pods tolerates and that are not
+    reserved for another job. An exclusive pool also avoids nodes that run another job's pods or belong to another
+    job's pool.
     """
     if pool.literal:
         indices = [cluster.find_node(host) for host in pool.hosts]
@@ -33,10 +33,7 @@ def pool_candidates(cluster: Cluster, pool: Pool, users: Iterable[Pe]) -> NodeSe
 
 
 def members_from_labels(job: Job, cluster: Cluster) -> PoolMembers:
-    """Read from node labels which nodes currently belong to each of a stream job's fixed-size host pools.
-
-    Each pool gets a list of node names by position in the pool, with None for a vacant position.
-    """
+    """Read the members of each fixed-size pool from node labels: node names by position, with None for a vacancy."""
     members_by_pool: dict[str, Sequence[str | None]] = {}
     for pool in sized_pools(job):
         slots: list[str | None] = [None] * (pool.size or 0)

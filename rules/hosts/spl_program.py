@@ -104,10 +104,7 @@ def _find_main(cursor: Cursor, composites: Mapping[str, _Composite]) -> _Composi
 def _expanded_size(
     composite: _Composite, composites: Mapping[str, _Composite], sizes: dict[str, int], depth: int
 ) -> int:
-    """Count the stream operators and nested composites in a composite (a reusable subgraph), memoised in `sizes`.
-
-    Recursive composites are not detected here; `_expand` reports them.
-    """
+    """Count the operators and nested composites in a composite, memoised in `sizes`. `_expand` reports recursion."""
     if depth > _MAX_DEPTH:
         return 0
     if composite.name not in sizes:
@@ -221,10 +218,7 @@ def _read_invocation(cursor: Cursor) -> _Invocation:
 
 
 def _read_stream(cursor: Cursor, first: str) -> str:
-    """Parse one `stream<...> NAME` output of a stream operator, and return the name of its first output.
-
-    That name, which is `first` if an output has already been parsed, is the operator's default name.
-    """
+    """Parse one `stream<...> NAME` output, and return the operator's default name: `first` if set, otherwise NAME."""
     if not cursor.at("stream"):
         cursor.fail(f"expected an operator, such as stream<...> NAME = ..., not {cursor.next}")
     cursor.take()

@@ -35,14 +35,8 @@ def steer_units(
 ) -> Steering | None:
     """Narrow the units' nodes until every order of scheduling binds all pods. Without a dead end, nothing changes.
 
-    Args:
-        units: The groups of pods that must share a node. A valid placement must exist.
-        allowed: The nodes that each unit may use, by unit number.
-        current: The nodes on which units already run. As many as possible stay there.
-        solve: Exact solver, called only if a greedy search finds no placement.
-
-    Returns:
-        The nodes of each unit, or None if the solver ran out of time.
+    A valid placement must exist. The arguments are those of `find_placement`. The result is None if the solver runs
+    out of time.
     """
     by_number = {unit.number: unit for unit in units}
     rivals = separation_sets(units)

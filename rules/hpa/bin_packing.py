@@ -1,11 +1,10 @@
 """Decide, for each cluster, whether a set of replicated pods fits on its nodes (vector bin packing).
 
-This checks whether a cluster can meet a hardware intent. An item is a group of identical pods.
-
-The problem is NP-hard, so cheap vectorised tests run first. A cluster is rejected if one item does not fit by itself
-or if total demand exceeds total capacity. It is accepted if every replica can have a node of its own (Hall's theorem)
-or if a best-fit packing succeeds. Remaining clusters are solved exactly by dynamic programming over the number of
-replicas placed, up to `MAX_STATES` states; larger problems are reported as undecided.
+An item is a group of identical pods. The problem is NP-hard, so cheap vectorised tests run first. A cluster is
+rejected if one item does not fit by itself or if total demand exceeds total capacity. It is accepted if every replica
+can have a node of its own (Hall's theorem) or if a best-fit packing succeeds. Remaining clusters are solved exactly
+by dynamic programming over the number of replicas placed, up to `MAX_STATES` states; larger problems are reported as
+undecided.
 
 Items and nodes are ordered by their contents, so the result does not depend on the input order.
 """
@@ -41,15 +40,9 @@ class PackItem:
 
 
 def pack(fleet: Fleet, items: Sequence[PackItem], included: npt.NDArray[np.bool_] | None = None) -> Verdicts:
-    """Decide for each cluster whether all the given groups of identical pods (`items`) fit on its nodes together.
+    """Return for each cluster whether all items fit on its nodes together: `YES`, `NO` or `UNDECIDED`.
 
-    Args:
-        fleet: The clusters.
-        items: The pods to place.
-        included: Which items to place on which cluster, shape (n_items, n_clusters). Defaults to all.
-
-    Returns:
-        `YES`, `NO` or `UNDECIDED` for each cluster.
+    `included` selects the items to place on each cluster, shape (n_items, n_clusters). It defaults to all.
     """
     clusters = len(fleet)
     verdicts = np.full(clusters, YES, dtype=np.int8)

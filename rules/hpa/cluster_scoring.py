@@ -102,10 +102,9 @@ def _grant_optional(
 
 
 def subsets_by_weight(pattern: int, weights: Sequence[int]) -> Iterator[int]:
-    """Yield combinations of optional hardware requirements as bit masks, highest total weight first.
+    """Yield the non-empty subsets of the bit mask `pattern`, highest total weight first.
 
-    Each is a non-empty subset of the bit mask `pattern`. With more than `MAX_EXACT_OPTIONAL` requirements, only the
-    sets of the k highest weights are yielded.
+    With more than `MAX_EXACT_OPTIONAL` requirements, only the sets of the k highest weights are yielded.
     """
     members = [index for index in range(len(weights)) if pattern >> index & 1]
     if len(members) > MAX_EXACT_OPTIONAL:

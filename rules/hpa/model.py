@@ -1,7 +1,6 @@
 """Immutable model of hardware intents, built from validated API request bodies.
 
-An intent belongs to a deployment intent group, which lists the target clusters. It contains consumers (a Kubernetes
-object or container), and each consumer has requirements (a resource amount or a node label).
+An intent belongs to a deployment intent group, which lists the target clusters of a set of applications.
 """
 
 from collections.abc import Iterable, Mapping
@@ -72,7 +71,7 @@ class Consumer:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """The clusters that a set of applications (a deployment intent group in the API) may be deployed to.
+    """A deployment intent group.
 
     `clusters` is None if any cluster may be used. With `all_of`, applications must fit on every listed cluster.
     """
@@ -84,12 +83,12 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Intents:
-    """The hardware intents (declared resource and node label needs) of applications, with their target clusters.
+    """The hardware intents of all applications.
 
     Attributes:
-        groups: The target clusters of each set of applications (deployment intent group), by API path.
+        groups: Deployment intent groups by API path.
         apps: (group path, application name) of every intent, including intents without consumers.
-        consumers: The Kubernetes objects and containers that have requirements, sorted by API path.
+        consumers: All consumers, sorted by API path.
     """
 
     groups: Mapping[str, Group]

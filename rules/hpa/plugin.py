@@ -34,10 +34,9 @@ _HASH_LABEL: Final = "pod-template-hash"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ConsumerIndex:
-    """Finds the hardware intents that apply to a pod, by the namespace, kind and name of its owner.
+    """Finds the consumers that apply to a pod, by the namespace, kind and name of its owner.
 
-    A consumer is the part of an intent that names a Kubernetes object and lists its requirements. `version` changes
-    whenever the stored intents change.
+    `version` changes whenever the stored intents change.
     """
 
     consumers: tuple[Consumer, ...] = ()
@@ -102,15 +101,14 @@ def candidate_owners(owner: tuple[str, str], name: str, labels: Mapping[str, str
 
 @dataclass(frozen=True, slots=True, eq=False)
 class IntentInput:
-    """The effect of the stored hardware intents (declared resource and node label needs) on one pod.
+    """The effect of the stored hardware intents on one pod.
 
     Attributes:
-        consumers: API paths of the intent entries that name the pod's owner or its containers.
+        consumers: API paths of the consumers that name the pod's owner or its containers.
         wanted: The requirements that apply.
         amounts: The resources that a node needs, in millicores, bytes and items.
         labels: The labels that a node needs.
         withheld: The optional requirements that no node can meet.
-        warnings: Warnings about the changed pod.
         operations: The JSON Patch for the pod's resources and nodeSelector.
         conflict: Why the intents cannot be applied. If it is set, the pod is not changed.
     """

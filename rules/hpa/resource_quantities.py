@@ -62,13 +62,10 @@ def requires_equal_limit(resource: str) -> bool:
 
 
 def parse_amount(resource: str, raw: RawAmount, units: str | None, field: str) -> int:
-    """Convert the amount in a requirement to whole millicores, bytes or items.
+    """Convert a number or a Kubernetes quantity string to whole millicores, bytes or items.
 
-    Args:
-        resource: Resource name.
-        raw: A number or a Kubernetes quantity string.
-        units: Unit of a value without a suffix. Defaults to cores for CPU and MB for memory.
-        field: Field name for error messages.
+    `units` applies to a value without a suffix, and defaults to cores for CPU and MB for memory. `field` names the
+    value in error messages.
 
     Raises:
         WrongType: If the value is not a quantity.

@@ -85,10 +85,7 @@ def validate_group(document: object) -> Body:
 
 
 def validate_intent(document: object) -> Body:
-    """Validate the request body of a hardware intent, which names the application that has hardware requirements.
-
-    GET responses list the intent's workloads under `resourceConsumers`. In a request, that field must be empty.
-    """
+    """Validate the request body of an intent. `resourceConsumers`, which GET responses fill in, must be empty."""
     body = _validate_envelope(document)
     spec = _resolve_aliases(_get_object(body, "spec"), "spec", {"app": "appName", "app-name": "appName"})
     if spec.pop("resourceConsumers", None):

@@ -33,10 +33,7 @@ class OperatorDrain(NamedTuple):
 
 
 class OperatorReset(NamedTuple):
-    """Event: a stream operator or a user asks the region to roll back to its last checkpoint.
-
-    `healthy` is the region's health, or None if unknown.
-    """
+    """A stream operator or a user requests a reset. `healthy` is the region's health, or None if unknown."""
 
     operator: str
     force: bool
@@ -124,12 +121,9 @@ class Notification(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """Result of applying an event to a region.
+    """The region after an event, with the notification to send to its PEs and the timer to start.
 
     Attributes:
-        region: The region after the transition.
-        notification: Message to send to the region's PEs.
-        timer: Timer to start.
         clear_notifications: Whether the region's earlier notifications must be withdrawn.
         ignored: Whether no transition matched the event.
     """

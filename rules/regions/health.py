@@ -44,14 +44,8 @@ def region_health(
 ) -> Health | None:
     """Return a region's health: healthy if every PE is fully connected and its current pod is running.
 
-    Args:
-        pes: IDs of the region's PEs.
-        elements: ProcessingElement resources by PE ID.
-        pods: Pods by PE ID.
-
-    Returns:
-        The health, or None if a PE or the pod of its current launch is missing. A missing pod may be about to be
-        replaced, so it does not count as unhealthy.
+    `elements` and `pods` are keyed by the IDs in `pes`. The result is None if a PE or the pod of its current launch
+    is missing. A missing pod may be about to be replaced, so it does not count as unhealthy.
     """
     healthy = clean = True
     for pe in pes:

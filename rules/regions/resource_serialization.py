@@ -26,11 +26,7 @@ PE_KIND, PE_PLURAL = "ProcessingElement", "streamspes"
 
 
 def parse_region_spec(value: Mapping[str, Any], where: str) -> RegionSpec:
-    """Parse and validate a region's spec.
-
-    Args:
-        value: The decoded `spec` object.
-        where: Location of the spec, used as the prefix of error messages.
+    """Parse and validate a region's decoded `spec`. `where` is the prefix of error messages.
 
     Raises:
         BadInput: If a field is missing or invalid.
@@ -59,11 +55,7 @@ def parse_region_spec(value: Mapping[str, Any], where: str) -> RegionSpec:
 
 
 def parse_region(resource: Mapping[str, Any], where: str) -> tuple[Region, bool]:
-    """Parse and validate a ConsistentRegion resource.
-
-    Args:
-        resource: The decoded resource.
-        where: Location of the resource, used as the prefix of error messages.
+    """Parse and validate a decoded ConsistentRegion resource. `where` is the prefix of error messages.
 
     Returns:
         The region, and whether the resource had a status. Without one, the region is in its initial state.

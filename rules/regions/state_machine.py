@@ -37,14 +37,9 @@ _RESET_STATES = (RESETTING, MAX)
 
 
 class Transition(NamedTuple):
-    """One row of the transition table. The first matching row applies.
+    """One row of the transition table. The first row whose `states`, `event` type and `guard` match applies.
 
-    Attributes:
-        states: States in which the row applies.
-        event: Event type that the row handles.
-        guard: Additional condition.
-        action: Effect of the transition.
-        next: Possible resulting states. Empty if the state does not change.
+    `next` lists the possible resulting states. It is empty if the state does not change.
     """
 
     states: tuple[State, ...]

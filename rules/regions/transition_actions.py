@@ -240,10 +240,7 @@ def _resume_after_blocking(region: Region, event: Any, now: int) -> Outcome:
 
 
 def _complete_reset(region: Region, event: Any, now: int) -> Outcome:
-    """Resume processing after all PEs have rolled back to the last checkpoint.
-
-    The reset attempts stay counted until the next checkpoint completes and proves recovery.
-    """
+    """Resume processing. Reset attempts stay counted until the next checkpoint completes and proves recovery."""
     status = region.status
     duration = max(0, now - status.reset_start_timestamp)
     average = _add_sample(status.avg_reset_time, duration)
