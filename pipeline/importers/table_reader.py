@@ -36,7 +36,6 @@ class RawTable:
     """The unvalidated contents of a CSV or Parquet file.
 
     Attributes:
-        file: Path of the file.
         table: The columns. All columns of a CSV file are strings.
         locate_row: Converts a row index to a location for messages, such as ``line 3``.
         first_malformed_row: The first CSV row that has the wrong number of values, if any.

@@ -73,10 +73,7 @@ def record_name(record: DiskRecord) -> str:
 
 
 class _Fields:
-    """Reads and type-checks the fields of one part of a Kubernetes object, such as its ``spec``.
-
-    Any field may be missing or null.
-    """
+    """Reads and type-checks the fields of one part of an object, such as its ``spec``. Any may be missing or null."""
 
     def __init__(self, path: str, values: Mapping[str, Any]) -> None:
         self.path = path

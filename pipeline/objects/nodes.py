@@ -39,10 +39,8 @@ def parse_node(
 ) -> Node:
     """Parse a node from JSON.
 
-    Args:
-        raw: The Node object.
-        bandwidth_label: Label whose value is the network bandwidth, as a quantity in bits per second.
-        disk_label: Label whose value is the disk type, such as ``ssd``.
+    `bandwidth_label` names the label with the network bandwidth, as a quantity in bits per second, and `disk_label`
+    the one with the disk type, such as ``ssd``.
 
     Raises:
         BadInput: If the node is malformed.

@@ -125,10 +125,7 @@ def _required_terms(terms: api_structs.PodTerms | None, namespace: str, labels: 
 
 
 def _selection(term: api_structs.PodTerm, namespace: str, labels: Labels) -> PodSelection:
-    """Convert a pod affinity term to a `PodSelection`, which describes the pods that the term matches.
-
-    A term without namespaces or a namespace selector applies to the pod's own namespace.
-    """
+    """Convert a pod affinity term. Without namespaces or a namespace selector, it applies to the pod's namespace."""
     named = tuple(term.namespaces or ())
     selector = term.namespace_selector
     return PodSelection(

@@ -52,11 +52,7 @@ def parse_workflow(raw: bytes | msgspec.Raw) -> Workflow:
 
 
 def parse_workflow_yaml(text: str, where: str) -> Iterator[Workflow]:
-    """Parse all workflows in a YAML text, even if the text has lost its indentation.
-
-    Args:
-        text: One or more YAML documents.
-        where: File name for error messages.
+    """Parse all workflows in a YAML text, even if it has lost its indentation. `where` names the file in errors.
 
     Raises:
         BadInput: If a workflow is malformed or a mapping has a duplicate key.

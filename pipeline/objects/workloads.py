@@ -109,10 +109,7 @@ def workload_of_pod(pod: Pod, owners: Owners | None = None) -> Workload:
 def guess_workload(namespace: str, pod: str, known: Mapping[tuple[str, str], Workload] | None = None) -> Workload:
     """Guess the workload of a pod of which only the name is known.
 
-    Args:
-        namespace: Namespace of the pod.
-        pod: Name of the pod.
-        known: Existing workloads by namespace and name. They decide between kinds that name their pods alike.
+    The `known` workloads, by namespace and name, decide between kinds that name their pods alike.
 
     Returns:
         The workload. Its kind is ``Controller`` if the name fits both a DaemonSet and a Job, and ``Pod`` if the name
@@ -151,15 +148,10 @@ def _derive_owner(owned: Workload, labels: Labels) -> Workload | None:
 
 
 def stable_selector(workload: Workload, spec: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return a label selector that matches the pods of all revisions and runs of a workload.
+    """Return a ``LabelSelector`` that matches the pods of all revisions and runs of a workload.
 
-    Args:
-        workload: The workload.
-        spec: The ``spec`` of the workload's object, or of one of its ReplicaSets.
-
-    Returns:
-        A Kubernetes ``LabelSelector``, or None if no label identifies the pods. The result is never empty, because
-        an empty selector matches every pod.
+    `spec` is that of the workload's object, or of one of its ReplicaSets. The result is None if no label identifies
+    the pods. It is never empty, because an empty selector matches every pod.
     """
     if workload.kind == "Service":
         return {"matchLabels": {KNATIVE_SERVICE_LABEL: workload.name}}

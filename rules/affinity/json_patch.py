@@ -10,12 +10,7 @@ def json_patch(before: Any, after: Any, pointer: str = "") -> list[Operation]:
     """Return the operations that turn one document into another.
 
     A missing parent is added as a whole. Items that are appended to a list are added one by one, and any other change
-    replaces the list.
-
-    Args:
-        before: The original document.
-        after: The desired document.
-        pointer: The JSON Pointer (RFC 6901) of both documents within a larger one.
+    replaces the list. `pointer` is the JSON Pointer (RFC 6901) of both documents within a larger one.
     """
     return list(_diff(before, after, pointer))
 

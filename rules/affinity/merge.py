@@ -27,11 +27,6 @@ class Additions:
 
     Attributes:
         alternatives: Required node terms, of which a node must match one.
-        node_preferred: Preferred node affinity.
-        pod_required: Required pod affinity.
-        pod_preferred: Preferred pod affinity.
-        anti_required: Required pod anti-affinity.
-        anti_preferred: Preferred pod anti-affinity.
         labels: Labels to set. None removes a label.
         annotations: Annotations to set. None removes an annotation.
         tolerations: Tolerations to append.
@@ -53,10 +48,7 @@ class Additions:
 def collect_additions(
     terms: Iterable[ResolvedTerm], labels: dict[str, str | None], annotations: Mapping[str, str | None] | None = None
 ) -> Additions:
-    """Group the rules' affinity terms by the pod field that they go into, and remove duplicates.
-
-    `labels` and `annotations` are set on the pod. A value of None removes that key from the pod.
-    """
+    """Group the rules' affinity terms by the pod field that they go into, and remove duplicates."""
     required: list[RequiredNodeTerm] = []
     fields: list[PodFields] = []
     lists: dict[str, list[EncodedTerm]] = {}
@@ -84,11 +76,7 @@ def collect_additions(
 
 
 def _expand_alternatives(terms: Iterable[RequiredNodeTerm]) -> tuple[Json, ...]:
-    """Combine several required node affinities into one list of ``nodeSelectorTerms``.
-
-    A node must meet every input, and it meets an input by matching any of its alternatives. Kubernetes ORs the terms
-    of the list, so the result has one term for each way to pick one alternative from every input.
-    """
+    """Combine required node affinities into ``nodeSelectorTerms``: one per way to pick an alternative from each."""
     combined = [
         tuple(dict.fromkeys(expression for alternative in chosen for expression in alternative))
         for chosen in product(*(term.alternatives for term in terms))
@@ -121,16 +109,11 @@ def merge_into_pod(
     """Return a copy of a pod with the advisor's affinity terms, labels and tolerations merged in.
 
     The annotation ``{prefix}/applied`` lists the fingerprints of the added terms, so that a later merge can replace
-    them. The annotations ``{prefix}/decision`` and ``{prefix}/expected`` are updated only if the pod changes.
+    them. ``{prefix}/decision`` (the decision ID) and ``{prefix}/expected`` (the comma-separated nodes on which the
+    pod is expected) are updated only if the pod changes. If `prefix` is None, there are no annotations, and the terms
+    count as the user's later.
 
-    Args:
-        pod: The pod as JSON.
-        added: The additions.
-        prefix: Prefix of the annotations. With None there are no annotations, and the terms count as the user's
-            later.
-        decision: The decision ID.
-        expected: Comma-separated names of the nodes on which the pod is expected.
-        raw: Whether to insert terms as pre-encoded JSON. This is faster, but the result can only be encoded.
+    `raw` inserts the terms as pre-encoded JSON. This is faster, but the result can only be encoded.
     """
     metadata, spec = _copy_field(pod, "metadata"), _copy_field(pod, "spec")
     annotations, labels = _copy_field(metadata, "annotations"), _copy_field(metadata, "labels")
@@ -176,11 +159,7 @@ def merge_into_pod(
 
 
 def _merge_affinity(affinity: Json, added: Additions, earlier: frozenset[str], raw: bool) -> tuple[Json, list[str]]:
-    """Add the advisor's terms to a pod's affinity. Return the result and the hashes of the added terms.
-
-    The hashes let a later merge tell the advisor's terms from the user's. `earlier` holds those of the previous
-    merge.
-    """
+    """Return the merged affinity and the added terms' fingerprints. `earlier` has those of the previous merge."""
     applied: list[str] = []
     if added.alternatives:
         node = _copy_field(affinity, "nodeAffinity")
@@ -207,11 +186,7 @@ def _merge_affinity(affinity: Json, added: Additions, earlier: frozenset[str], r
 
 
 def _merge_required(existing: Mapping[str, Any] | None, alternatives: Sequence[Json]) -> Json:
-    """Restrict a pod's required node affinity, so that a node must also match one of the advisor's terms.
-
-    Kubernetes ORs node selector terms, so each of the user's terms is ANDed with each of the advisor's
-    `alternatives`.
-    """
+    """AND each of the user's required node terms with each of the advisor's `alternatives`."""
     if existing is None:
         return {"nodeSelectorTerms": [dict(item) for item in alternatives]}
     terms: list[Any] = []
@@ -252,15 +227,10 @@ def still_has_applied_terms(
 ) -> bool:
     """Return whether a pod that the webhook has already patched needs no new patch.
 
-    The pod must still have every term in its ``applied`` annotation. A new patch may differ in preferred terms and in
-    pod affinity, which follow the changing cluster, but not in required node affinity, labels or other fields. It
-    also must not drop required anti-affinity, which another webhook's change may have made unsafe.
-
-    Args:
-        pod: The pod as JSON.
-        affinity: The affinity that the pod would have after the new patch.
-        patch: The new patch.
-        prefix: Prefix of the advisor's annotations.
+    The pod must still have every term in its ``applied`` annotation. The new `patch`, which would result in
+    `affinity`, may differ in preferred terms and in pod affinity, which follow the changing cluster, but not in
+    required node affinity, labels or other fields. It also must not drop required anti-affinity, which another
+    webhook's change may have made unsafe.
     """
     metadata = pod.get("metadata") or {}
     applied = str((metadata.get("annotations") or {}).get(f"{prefix}/applied", ""))

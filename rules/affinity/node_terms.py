@@ -1,7 +1,7 @@
 """Builds short node selector expressions for a set of nodes.
 
-A label that separates the set from the other nodes is preferred. Otherwise the nodes are listed by name, and if
-there are too many, only the best ones are.
+A label that separates the set from the other nodes is preferred. Otherwise the nodes are listed by name, and if there
+are more than `limit`, only the best ones are. `best` always lists the allowed nodes, best first.
 """
 
 import re
@@ -50,16 +50,10 @@ def describe_nodes(
 def describe_subset(
     nodes: Nodes, wanted: Numbers, rest: Numbers, limit: int | None, *, deny: bool = True
 ) -> tuple[Expression, ...] | None:
-    """Return expressions that match the wanted nodes and none of the rest.
+    """Return expressions that match the `wanted` node indices and none of the `rest`.
 
-    The result uses one label if possible, and host names otherwise. It uses In or NotIn, whichever is shorter.
-
-    Args:
-        nodes: All nodes.
-        wanted: Indices of the nodes that must match.
-        rest: Indices of the nodes that must not match.
-        limit: Maximum number of host names, or None for no limit.
-        deny: Whether NotIn is allowed. It also matches future nodes that lack the label.
+    The result uses one label if possible, and otherwise up to `limit` host names (None for no limit). It uses In or,
+    if `deny` allows it, NotIn, whichever is shorter. NotIn also matches future nodes that lack the label.
 
     Returns:
         The expressions, or None if there are too many names or a node has no host name label.
@@ -214,13 +208,7 @@ def is_implied(
     """Return whether the pod's node affinity already names only nodes that belong to a required set.
 
     This is the case after an earlier run of the webhook. Label selectors do not count, because they may match other
-    nodes later.
-
-    Args:
-        node_set: The required set.
-        nodes: All nodes.
-        allowed: The nodes that the pod's own constraints allow.
-        affinity: The pod's node affinity.
+    nodes later. `allowed` holds the nodes that the pod's own constraints allow.
     """
     terms = (affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or {}).get("nodeSelectorTerms") or []
     if allowed is None or not len(allowed) or not all(_names_nodes(term or {}) for term in terms) or not terms:
@@ -255,12 +243,6 @@ def limit_required_terms(
     A single term may have any number of alternatives, such as the nodes of a stream job's host pool. If there are too
     many combinations, the best nodes that meet all terms are named. If no node does, each term keeps only its first
     alternative.
-
-    Args:
-        terms: The required terms.
-        nodes: All nodes.
-        best: The allowed nodes, best first.
-        limit: Maximum number of node names.
     """
     counts = [len(term.alternatives) for term in terms]
     if prod(counts) <= max(_MAX_REQUIRED_TERMS, *counts, 0):
@@ -279,14 +261,7 @@ def name_best_nodes(
     """Build a required node affinity term that lists the best nodes of a set that is too large to list in full.
 
     If no node of the set is allowed now, the term names nodes that the pod could wait for, unless one of the set's
-    alternatives matches an allowed node.
-
-    Args:
-        node_set: The required set.
-        nodes: All nodes.
-        best: The allowed nodes, best first.
-        admitted: Masks of the nodes that each user-specified constraint allows.
-        limit: Maximum number of node names.
+    alternatives matches an allowed node. `admitted` holds a node mask for each user-specified constraint.
     """
     chosen = best[node_set.nodes[best]][:limit]
     if not chosen.size and not (node_set.alternatives and best.size):

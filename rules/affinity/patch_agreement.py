@@ -59,11 +59,7 @@ class Agreement:
 
 
 def sum_pod_weights(terms: Iterable[ResolvedTerm], request: Request, view: View) -> Floats:
-    """Add up each preferred `PodTerm` over the running pods that it selects, with anti-affinity as negative.
-
-    Returns:
-        The sum for each node, shape (n_nodes,).
-    """
+    """Sum the preferred `PodTerm` weights over each node's pods, shape (n_nodes,). Anti-affinity is negative."""
     weights, groups = np.zeros(len(view.nodes)), view.pods.groups
     for term in dict.fromkeys(term for term in terms if isinstance(term, PodTerm)):
         if term.weight is not None:

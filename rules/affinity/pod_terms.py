@@ -84,10 +84,9 @@ def explain_missing_selector(workload: str) -> str:
 
 
 def function_label_values(functions: Iterable[str]) -> tuple[str, ...]:
-    """Return the label values that a selector must list to match the pods of the given OpenWhisk functions.
+    """Return the values that the advisor's function label can have on the pods of the given functions.
 
-    The webhook labels each pod with its function. The value is the full function name, or only the action name if the
-    pod's OpenWhisk namespace was unknown at admission, so both forms are returned.
+    These are the full name, and the bare action name for a pod whose OpenWhisk namespace was unknown at admission.
     """
     return tuple(sorted({label_value(name) for function in functions for name in (function, action_of(function))}))
 
@@ -137,11 +136,7 @@ def openwhisk_affinity_terms(
     all_namespaces: bool,
     function_exists: Callable[[str], bool],
 ) -> tuple[PodTerm, ...]:
-    """Return preferred pod affinity terms that attract a pod to the pods of the given functions.
-
-    The terms select pods by the labels that OpenWhisk sets. They exclude pods that also have the function label that
-    the advisor's webhook sets, so that no pod counts twice.
-    """
+    """Return preferred pod affinity terms that select the functions' pods by the labels that OpenWhisk sets."""
     selectors = _openwhisk_selectors(sorted(set(functions)), policy, function_exists)
     return tuple(PodTerm(False, selector, policy.topology_key, weight, all_namespaces) for selector in selectors)
 

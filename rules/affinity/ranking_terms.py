@@ -134,9 +134,8 @@ def count_scored_nodes(nodes: int) -> int:
 
 
 def _select_tiers(tiers: Collection[_Tier], scores: Scores, nodes: int, budget: int) -> list[_Tier]:
-    """Choose which sets of top-ranked nodes (tiers) get an affinity term, within the scheduler's cost budget.
+    """Choose the tiers with the highest gain that fit the scheduler's cost budget, and return them largest first.
 
-    The tiers with the highest gain are returned, largest first.
     A tier's gain is its mean score above the overall mean, times the probability that the scheduler samples one of
     its nodes.
     """
@@ -169,7 +168,7 @@ def _cost(alternatives: tuple[tuple[Expression, ...], ...]) -> int:
 
 
 def _tier_sizes(scores: Scores, max_names: int) -> list[int]:
-    """Return where to cut descending node scores into sets of top nodes (tiers), as sizes, largest first.
+    """Return the sizes of the tiers for descending node scores, largest first.
 
     With few distinct scores, each one starts a tier. Otherwise the tiers end at the widest gaps, which separate nodes
     by interference or type, and at two ranks: after the best few nodes and before the worst few.

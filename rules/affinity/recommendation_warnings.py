@@ -48,10 +48,7 @@ _SKIP_DESCRIPTIONS: Final[Mapping[SkipCause, str]] = {"deadline": "missed its de
 
 
 def general_reasons(request: Request, view: View, combined: Combined, stale: bool) -> Iterator[Reason]:
-    """Yield the explanations and warnings of a recommendation that do not come from any single rule.
-
-    They report, for example, which function the pod runs, that the advisor only observes, or that its data is stale.
-    """
+    """Yield general remarks, such as the pod's function, that the advisor only observes, or that data is stale."""
     identity = request.identity
     workflow = f"workflow {identity.workflow_name}"
     if identity.name:

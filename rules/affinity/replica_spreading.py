@@ -113,12 +113,8 @@ def current_weights(
 ) -> list[int]:
     """Compute the weight that each spreading needs in the cluster as it is now. Zero means that no term is needed.
 
-    Args:
-        spreadings: The result of `find_spreading`.
-        penalties: The sum of the weights of the advisor's terms over the pods on each node, shape (n_nodes,).
-        allowed: The nodes on which the pod can run, same shape.
-        nodes: The nodes.
-        minimums: The lowest weight of each spreading.
+    `penalties` sums the weights of the advisor's terms over the pods on each node, and `allowed` marks the nodes on
+    which the pod can run; both have shape (n_nodes,). `minimums` holds the lowest weight of each spreading.
     """
     weights: list[int] = []
     for spreading, minimum in zip(spreadings, minimums, strict=True):
@@ -147,10 +143,8 @@ def _needed_weight(spreading: Spreading, costs: Floats, inner_weight: int) -> in
 def static_weights(spreadings: Sequence[Spreading], penalty: int, n_nodes: int | None) -> list[int]:
     """Compute the weight of each spreading for a patch that must keep working while pods move.
 
-    Args:
-        spreadings: The result of `find_spreading`.
-        penalty: The largest weight among the patch's other terms.
-        n_nodes: The number of nodes on which the pods can run, or None if it is unknown.
+    `penalty` is the largest weight among the patch's other terms. `n_nodes` is the number of nodes on which the pods
+    can run, or None if it is unknown.
     """
     weights: list[int] = []
     for spreading in spreadings:

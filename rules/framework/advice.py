@@ -239,11 +239,8 @@ class Advice:
     Explanations are callables, so that the webhook does not spend time on them while a pod waits.
 
     Attributes:
-        rule: The rule's name.
         candidates: The nodes that the rule allows. None allows all nodes.
         scores: The rule's scores, from `rules.framework.score_scaling.grades_to_scores`.
-        terms: The terms to add to the pod.
-        reasons: Returns the rule's explanations.
         node_metrics: Returns the values that explain the scores of the given nodes.
         hard: If False, `candidates` is ignored when it would leave too few nodes.
         fallback_terms: Replaces `terms` if `candidates` is ignored.
@@ -272,8 +269,5 @@ class Advice:
 
 @lru_cache(maxsize=64)
 def empty_advice(rule: str) -> Advice:
-    """Return the result of a placement rule that allows all nodes and adds no scores or affinity terms.
-
-    Repeated calls for a rule return the same object.
-    """
+    """Return the shared `Advice` of a rule that allows all nodes and adds no scores or terms."""
     return Advice(rule)

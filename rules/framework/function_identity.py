@@ -128,10 +128,7 @@ def _is_openwhisk_pod(pod: Pod) -> bool:
 
 
 def _from_matches(matches: tuple[int, ...], functions: Functions, named_by: str, fallback_name: str = "") -> Identity:
-    """Build a pod's identity from the functions that match it.
-
-    Unless exactly one function matches, the identity has the fallback name and no function index.
-    """
+    """Build a pod's identity. Unless exactly one function matches, it has the fallback name and no function index."""
     if len(matches) == 1:
         return Identity(function=matches[0], name=functions.names[matches[0]], named_by=named_by)
     ambiguous = tuple(functions.names[match] for match in matches)

@@ -73,8 +73,6 @@ class PendingPod:
         name: The pod's name, or its ``generateName`` prefix.
         namespace: The namespace in which the pod is created.
         requests: The resources that the scheduler counts for the pod, including ``pods``.
-        labels: The pod's labels.
-        tolerations: The pod's tolerations.
         pod_affinity: The pod's required affinity to other pods.
         pod_anti_affinity: The pod's required anti-affinity to other pods.
         spread: The pod's hard topology spread constraints.
@@ -131,11 +129,7 @@ class Constraints:
 
     @property
     def strict(self) -> bool:
-        """Whether the pod's workflow declares the optimization goal Performance and the importance High for it.
-
-        Only then may the advisor use required instead of preferred anti-affinity to protect the pod from
-        interference.
-        """
+        """Whether the goal is Performance and the importance High, which permits required learned anti-affinity."""
         return self.goal == PERFORMANCE and self.importance == HIGH
 
 
@@ -144,11 +138,7 @@ class Request:
     """A request to place one pod.
 
     Attributes:
-        pod: The pod.
-        identity: The pod's function and workflow.
-        constraints: The workflow's constraints.
         cluster: Name of the served cluster.
-        mode: The pod's mode.
         skip_reason: Why no rule applies to the pod, or an empty string.
         invalid_values: One warning for each invalid value in the pod's or the workflow's annotations.
         add_labels: Whether the patch adds the advisor's function and workflow labels.
@@ -227,10 +217,7 @@ def parse_request(
 
 
 def services_used_by(workflow: Workflow, action: Action) -> tuple[str, ...]:
-    """Return the names of the services that a workflow's function declares that it uses (``usesService``).
-
-    Services that are declared for the whole workflow are included.
-    """
+    """Return the services that an action, or its whole workflow, declares that it uses (``usesService``)."""
     shared = (name for value in workflow_annotation_values(workflow, "usesService") for name in _parse_names(value))
     return tuple(dict.fromkeys((*action.uses_service, *shared)))
 

@@ -20,7 +20,7 @@ Indices = npt.NDArray[np.intp]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Candidates:
-    """The nodes (or clusters) that a rule allows, stored as an allow list or a deny list, whichever is shorter.
+    """The candidates that a rule allows, stored as an allow list or a deny list, whichever is shorter.
 
     Attributes:
         allow: Whether `ids` lists the allowed candidates or the denied ones.
@@ -69,7 +69,7 @@ class Candidates:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SparseScores:
-    """A rule's scores for all nodes (or clusters), stored as a default score and a few exceptions.
+    """A rule's scores for all candidates, stored as a default score and a few exceptions.
 
     Attributes:
         default: The default score, or one default per group if `group_of` is set.
@@ -176,13 +176,10 @@ def _empty_shared(size: int) -> SharedResults:
 def combine(
     results: Sequence[RuleResult], size: int, remaining: int = 1, shared: SharedResults | None = None
 ) -> Combined:
-    """Intersect the filters and add the scores of rule results. The order of the results does not matter.
+    """Intersect the filters and add the scores of rule results over `size` candidates.
 
-    Args:
-        results: The results of the rules.
-        size: The total number of candidates.
-        remaining: The number of candidates that a soft filter must leave. Soft filters are tried by rule name.
-        shared: Further results, from `combine_shared`.
+    The order of the results does not matter. Soft filters are tried by rule name, and apply only if they leave
+    `remaining` candidates. `shared` holds further results, from `combine_shared`.
     """
     shared = shared or _empty_shared(size)
     allowed, changed = shared.allowed, False
@@ -251,10 +248,7 @@ def _sum_scores(shared: SharedResults, results: Iterable[RuleResult], groups: _G
 
 
 def _as_intp(group_of: Ids, shared: SharedResults) -> npt.NDArray[np.intp]:
-    """Convert each node's group number (such as its node type) to `np.intp`, and cache the array.
-
-    NumPy indexes several times faster with this integer type.
-    """
+    """Return the group numbers as a cached `np.intp` array, with which NumPy indexes several times faster."""
     # The memo keeps `group_of` alive, so that its ID cannot be reused.
     return shared.memo.get_or_compute(id(group_of), lambda: (group_of.astype(np.intp), group_of))[0]
 
@@ -262,10 +256,7 @@ def _as_intp(group_of: Ids, shared: SharedResults) -> npt.NDArray[np.intp]:
 def _presort_by_group(
     ids: npt.NDArray[np.intp], scores: Scores, group_of: Ids, shared: SharedResults | None
 ) -> npt.NDArray[np.intp]:
-    """Order nodes by the default score of their group (such as their node type), best first.
-
-    The later sort by total score is faster on this nearly sorted input.
-    """
+    """Order candidates by their group's default score, best first, which speeds up the sort by total score."""
     order = sorted(range(len(scores)), key=(-scores).tolist().__getitem__)
 
     def compute() -> tuple[npt.NDArray[np.intp], Ids]:
@@ -303,10 +294,7 @@ def _apply_filter(allowed: Mask, candidates: Candidates | None) -> None:
 
 
 def _minimal_conflict(hard: Sequence[RuleResult], size: int) -> tuple[str, ...]:
-    """Return the names of a minimal set of rules whose filters together exclude every node or cluster.
-
-    This explains why no placement is possible. Redundant rules are dropped in order of name.
-    """
+    """Return a minimal set of rules that together exclude all candidates, dropping redundant ones in name order."""
     ordered = sorted(hard, key=lambda result: result.rule)
     denials = {result.rule: result.candidates.denied() for result in ordered if result.candidates is not None}
     counts = np.zeros(size, dtype=np.int32)

@@ -24,14 +24,10 @@ _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
 def find_unmodelled_constraints(pod: Mapping[str, Any], label_prefix: str) -> tuple[str, ...]:
-    """Describe each scheduling constraint of a pod that may exclude nodes without the advisor's knowledge.
+    """Return a phrase, such as "a host port", for each constraint of a pod that the advisor does not model.
 
-    Args:
-        pod: The pod as JSON, checked by `rules.framework.pod_schema.validate_pod_schema`.
-        label_prefix: Prefix of the advisor's annotations, which identify the terms that it added earlier.
-
-    Returns:
-        Phrases such as "a host port". The result is empty if the advisor models all of the pod's constraints.
+    The pod must have passed `rules.framework.pod_schema.validate_pod_schema`. `label_prefix` is that of the advisor's
+    annotations, which identify the terms that it added earlier.
     """
     return tuple(_find(pod, pod.get("spec") or {}, label_prefix))
 

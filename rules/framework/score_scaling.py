@@ -30,13 +30,10 @@ _EPSILON: Final = 1e-9
 def grades_to_scores(
     criterion: Criterion, grades: Scores, *, step: float | None = None, share: float = 1.0
 ) -> Scores:
-    """Scale node ratings from 0 to 1 (grades) to whole-number scores, weighted by the criterion's priority.
+    """Scale one grade per node to whole-number scores, weighted by the criterion's priority.
 
-    Args:
-        criterion: The criterion that the grades belong to.
-        grades: One grade from 0 to 1 per node.
-        step: Resolution of the grades. The default is that of the criterion.
-        share: The rule's share of the criterion, if several rules contribute to it.
+    `step` is the resolution of the grades, by default that of the criterion. `share` is the rule's share of the
+    criterion, if several rules contribute to it.
     """
     steps = 100.0 * _STEPS_PER_PERCENT if criterion == CRITERIA[0] else 100.0
     scores = np.minimum(grades, 1.0)

@@ -27,13 +27,9 @@ _ALL_ACTIONS = ("", "all", "true", "yes")
 
 @dataclass(frozen=True, slots=True)
 class ActionGroup:
-    """Actions of one workflow that run on the same node or on different nodes.
+    """Actions of one workflow that are required or preferred to run on the same node, or `apart`.
 
-    Attributes:
-        apart: Whether the actions run on different nodes.
-        required: Whether the constraint is required, as opposed to preferred.
-        actions: The names of the actions.
-        source: Where the constraint comes from, for explanations.
+    `source` says where the constraint comes from, for explanations.
     """
 
     apart: bool
@@ -69,11 +65,7 @@ def find_action_groups(workflow: Workflow, action: Action) -> tuple[ActionGroup,
 
 
 def _parse_annotations(annotations: Mapping[str, object]) -> Iterator[tuple[bool, bool, tuple[str, ...]]]:
-    """Parse the annotations that ask for a workflow's actions to run on the same node or on different nodes.
-
-    Each result says whether the actions run apart or together, whether that is required or only preferred, and which
-    actions are meant. An empty tuple of names means all actions.
-    """
+    """Yield (apart, required, action names) for each annotation. No names means all actions."""
     for key, value in annotations.items():
         normalized = re.sub(r"[^a-z]", "", key.rpartition("/")[2].lower())
         matched = _KEY.fullmatch(normalized)

@@ -1,7 +1,4 @@
-"""Finds the functions that slow a given function or are slowed by it, and the nodes on which they run.
-
-Each such relation is a pair: one row of the model's table of slowdowns by victim and aggressor.
-"""
+"""Finds the functions that slow a given function or are slowed by it, and the nodes on which they run."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -17,7 +14,7 @@ _EMPTY: Final[Ints] = np.zeros(0, dtype=np.int64)
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class FunctionPairs:
-    """The slowdown estimates that involve one function: first those it suffers, then those it causes.
+    """The pairs that involve one function: first the slowdowns that it suffers, then those that it causes.
 
     Attributes:
         rows: Rows of the pair table.
@@ -36,7 +33,7 @@ class FunctionPairs:
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class CoRunners:
-    """Where the functions that interfere with one function run, with one entry per slowdown estimate and node.
+    """Where the functions that interfere with one function run, with one entry per pair and node.
 
     Attributes:
         node: The node's index.
@@ -89,7 +86,7 @@ def _collect_pairs(view: View, function: int) -> FunctionPairs:
 def get_co_runners(view: View, function: int) -> CoRunners:
     """Return the nodes and concurrency of the functions that slow this function or are slowed by it.
 
-    On each node, a slowdown estimate for that node's type replaces the estimate for all node types.
+    On each node, a pair for that node's type replaces the pair for all node types.
     """
     return view.memo.get_or_compute(
         ("co-runners", function), lambda: _find_co_runners(view, get_pairs(view, function))
@@ -110,10 +107,7 @@ def _find_co_runners(view: View, pairs: FunctionPairs) -> CoRunners:
 
 
 def _matches_node_type(view: View, pairs: FunctionPairs, pair: Ints, node: Ints) -> Mask:
-    """Return a mask of the entries whose slowdown estimate applies to their node.
-
-    An estimate for the node's own type takes precedence over one for all node types.
-    """
+    """Return a mask of the entries whose pair applies to their node's type."""
     pair_type, node_type = view.pairs.type_of[pairs.rows], view.nodes.type_of[node]
     # The other function can be both victim and aggressor, so the key includes the direction.
     key = (2 * pairs.other + (np.arange(len(pair_type)) < pairs.victim_count)) * len(view.nodes.types)

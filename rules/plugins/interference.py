@@ -1,18 +1,13 @@
 """Rule ``interference``: ranks nodes by the slowdown that the pod would suffer and cause, and adds anti-affinity.
 
 A node's cost sums, over the functions on it, slowdown * concurrency * importance of the victim (High 1.5, Medium 1,
-Low 0.5). Its grade is ``1 / (h * (1 + cost))``, where h is the function's duration on the node's type relative to its
-fastest type. Interference and hardware share one grade because both lengthen an activation. With separate grades,
-one percent less interference would outweigh a node of half the speed.
+Low 0.5). Its grade (see `rules.framework.score_scaling`) is ``1 / (h * (1 + cost))``, where h is the function's
+duration on the node's type relative to its fastest type. Interference and hardware share one grade because both
+lengthen an activation. With separate grades, one percent less interference would outweigh a node of half the speed. A
+node that is often full gets a lower grade too. No co-runner causes that slowdown, so it adds no anti-affinity.
 
-A node that is often full gets a lower grade too. That slowdown is no neighbour's fault, so it adds no anti-affinity.
-
-A grade is a rating from 0 (worst) to 1 (best). `rules.framework.score_scaling` scales it to a score, which can be
-added to the scores of other rules. A pair is the estimated slowdown of one function (the victim) by another (the
-aggressor).
-
-Every activation counts equally, by its relative slowdown. One activation of the pod slows many short activations of
-a co-runner, or only part of a long one, so the cost of a victim is scaled by the ratio of their median durations.
+Every activation counts equally, by its relative slowdown. One activation of the pod slows many short activations of a
+co-runner, or only part of a long one, so the cost of a victim is scaled by the ratio of their median durations.
 
 Other workloads, such as Deployments, are treated like functions whose pods are always busy. Terms select them by
 their owner's selector, and are never required.
@@ -95,7 +90,6 @@ class InterferenceProfile:
     None of this depends on where pods run, so it is cached across pod changes.
 
     Attributes:
-        pairs: The slowdown estimates (pairs) in which the function is the victim or the aggressor.
         weighted_cost: Each pair's cost, weighted by the victim's importance and the ratio of durations.
         confident: The pairs that produce terms and explanations, most costly first.
         weights: The weight of the anti-affinity to each function or workload that the terms can select.
@@ -381,7 +375,7 @@ def _sum_over_pods(weights: Mapping[int, int], view: View, policy: Policy) -> Fl
 
 
 def _term_labels(term: PodTerm, bare_actions: tuple[str, ...], policy: Policy) -> frozenset[Label]:
-    """Return the fallback labels, which hold only an OpenWhisk action name, that an anti-affinity term selects.
+    """Return the `fallback_labels` that an anti-affinity term selects.
 
     The result is empty if the term selects full function names (``namespace/action``), or action names that were
     hashed and so look like full names.

@@ -148,10 +148,8 @@ def score_latency(request: Request, view: View, policy: Policy) -> Advice:
 def relative_durations(milliseconds: Floats, errors: Floats, default: float) -> Floats:
     """Return each duration divided by the shortest one, or 1 if it is not clearly longer.
 
-    Args:
-        milliseconds: The durations, shape (n,). At least one must not be NaN.
-        errors: The standard errors of their logarithms, same shape.
-        default: The duration to use in place of NaN.
+    `errors` holds the standard errors of the logarithms of `milliseconds`; both have shape (n,). `default` replaces
+    NaN, and at least one duration must not be NaN.
     """
     shortest = int(np.nanargmin(milliseconds))
     ratios = np.where(np.isnan(milliseconds), default, milliseconds) / milliseconds[shortest]

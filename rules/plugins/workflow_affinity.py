@@ -62,10 +62,7 @@ def _describe(group: ActionGroup, function: str, enforced: bool) -> str:
 
 
 def _merge_required_groups(groups: tuple[ActionGroup, ...]) -> tuple[ActionGroup, ...]:
-    """Merge all groups of functions that the pod is required to run with into one group.
-
-    With one affinity term per group, the scheduler would need a single running pod that is in all of them.
-    """
+    """Merge the groups that the pod must run with, because one running pod would have to match all their terms."""
     together = [group for group in groups if group.required and not group.apart]
     if len(together) < 2:
         return groups
