@@ -27,7 +27,7 @@ from jobs.runtime.digest_headers import sha256_path
 from jobs.trial import trial_store
 from pipeline.errors import BadInput, CorruptFileError
 
-_FORMAT: Final = 1
+_FORMAT: Final = 2
 _MANIFEST, _DATABASE, _CONTROL = "manifest.json", "store.duckdb", "control.json"
 #: All files that an archive may contain. Nothing else is extracted.
 _MEMBER: Final = re.compile(
@@ -121,7 +121,7 @@ def restore_backup(
         The backup's manifest, and the new names of the files that were replaced.
 
     Raises:
-        BadInput: If the archive is damaged, is not a backup, or comes from a newer version.
+        BadInput: If the archive is damaged, is not a backup, or has another format.
     """
     store, control = Store(settings.path, settings.deadline), ControlStore(settings.control, settings.deadline)
     for path in (settings.path, settings.control, settings.snapshot):
@@ -184,7 +184,7 @@ def _extract(source: BinaryIO, name: str, directory: Path) -> BackupManifest:
     except (*_ARCHIVE_ERRORS, RecursionError, msgspec.MsgspecError):
         raise invalid from None
     if manifest.format != _FORMAT:
-        raise BadInput(f"{name}: has backup format {manifest.format}, but this version reads format {_FORMAT}")
+        raise BadInput(f"{name}: has backup format {manifest.format}, not {_FORMAT}; use the version that wrote it")
     if digests != manifest.files or not {_DATABASE, _CONTROL} <= digests.keys():
         raise invalid
     return manifest

@@ -12,7 +12,6 @@ def find_kept_files(settings: StoreSettings) -> dict[str, list[DamagedFile]]:
     """Return the damaged files that were moved aside and have not been deleted yet, by kind of file."""
     database = settings.path.resolve()
     files = {
-        "database": database,
         "log": log_path(database),
         "control": settings.control,
         "snapshot": settings.snapshot,

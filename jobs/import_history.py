@@ -19,7 +19,6 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.registry.checkpoints import delete_orphan_files
-from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import activation_staging, imported_pods, queries
 from featurestore.store.control_store import ControlStore
@@ -376,7 +375,6 @@ def forget_cluster(
         raise BadInput(f"cluster {cluster!r}: not found in the store; stored clusters: {', '.join(stored) or 'none'}")
     delete_cluster_trials(ControlStore(settings.store.control, settings.store.deadline), cluster)
     with store.session() as session:
-        migrate_legacy_checkpoints(session)
         deleted = queries.purge_cluster(session, cluster, progress)
         delete_orphan_files(session)
         publish_snapshot(session, settings.store.snapshot, now())

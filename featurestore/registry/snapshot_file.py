@@ -33,7 +33,8 @@ _COPY_SUFFIX: Final = ".copy"
 #: A temporary file of this age was left behind by a killed process.
 _STALE_TEMP_FILE_S: Final = 3600.0
 
-_MAGIC, _PREVIOUS_MAGIC = b"COLOSNP2", b"COLOSNP1"
+#: The last byte is the version of the format.
+_MAGIC: Final = b"COLOSNP3"
 #: Bytes before the header.
 _PREAMBLE_BYTES: Final = 24
 _ALIGN = 64
@@ -48,7 +49,7 @@ class _Header(msgspec.Struct, frozen=True):
     tables: dict[str, tuple[int, int]]
     size: int
     checksum: int
-    learning: dict[str, dict[str, dict[str, float]]] = {}
+    learning: dict[str, dict[str, dict[str, float]]]
 
 
 class TruncatedFile(OSError):
@@ -216,7 +217,7 @@ def _read_header(path: Path, file: FileIO) -> tuple[_Header, int, str]:
     """
     preamble = file.read(_PREAMBLE_BYTES)
     if preamble[:8] != _MAGIC:
-        raise (BadInput if preamble[:8] == _PREVIOUS_MAGIC else CorruptFileError)(
+        raise (BadInput if preamble[:7] == _MAGIC[:7] else CorruptFileError)(
             f"{path}: not a snapshot in the current format; run colocate learn to publish one"
         )
     if len(preamble) < _PREAMBLE_BYTES:

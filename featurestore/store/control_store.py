@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from featurestore.store import control_integrity, damaged_files, migrations
+from featurestore.store import damaged_files, migrations
 from pipeline.errors import JSON_ERRORS, BadInput, ColocationError, CorruptFileError, PermanentError, TemporaryError
 from pipeline.retry import retry_while_locked
 
@@ -27,15 +27,11 @@ T = TypeVar("T")
 
 _MIGRATIONS_FOLDER = "control"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-#: The version that added the checksum.
-_CHECKSUM_VERSION: Final = 3
-#: Errors that the environment causes. Any other error while opening or verifying the file means damage.
+#: Errors that the environment causes. Any other error while opening the file means damage.
 _ENVIRONMENT_CODES: Final = (
     *(sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY),
     *(sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_PERM, sqlite3.SQLITE_PROTOCOL),
 )
-#: The state of each file when this process last knew it to be intact. It saves reading all rows per transaction.
-_verified: dict[Path, object] = {}
 
 
 class RevisionConflictError(ColocationError):
@@ -75,48 +71,20 @@ class ControlStore:
         return result
 
     def _try_transaction(self, work: Callable[[sqlite3.Connection], T], writing: bool, until: float) -> T:
-        if not self.path.exists():
-            with suppress(OSError):
-                control_integrity.commit_count_path(self.path).unlink()
-        state, min_commits, is_open = self._file_state(), control_integrity.read_commit_count(self.path), False
+        is_open = False
         try:
             with closing(self._open(until)) as con:
                 self._migrate(con)
                 with con:  # commits, or rolls back after an exception
                     con.execute("BEGIN IMMEDIATE" if writing else "BEGIN")
-                    if _verified.get(self.path) != state and (
-                        problem := control_integrity.find_damage(con, min_commits)
-                    ):
-                        raise self._damage_error(f"corrupt SQLite database: {problem}")
-                    _verified[self.path], is_open = state, True
-                    if not writing:
-                        return work(con)
-                    control_integrity.track_changes(con)
-                    changes = con.total_changes
-                    result = work(con)
-                    if con.total_changes == changes:
-                        return result
-                    [[commits]] = con.execute(
-                        "UPDATE integrity SET commits = commits + 1 RETURNING commits"
-                    ).fetchall()
+                    is_open = True
+                    return work(con)
         except (UnicodeDecodeError, MemoryError):  # SQLite quotes a corrupt schema, or believes a corrupt length
             if is_open:
                 raise
             raise self._damage_error("corrupt SQLite database") from None
         except sqlite3.DatabaseError as error:
             raise self._translate_error(error, is_open) from error
-        control_integrity.write_commit_count(self.path, commits)
-        _verified[self.path] = self._file_state()
-        return result
-
-    def _file_state(self) -> object:
-        """Return a value that changes whenever the database or its log is written."""
-        states = []
-        for path in (self.path, Path(f"{self.path}-wal")):
-            with suppress(OSError):
-                stat = path.stat()
-                states.append((stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) if stat.st_size else ())
-        return [state for state in states if state]
 
     def _damage_error(self, problem: str) -> CorruptFileError:
         advice = (
@@ -143,17 +111,12 @@ class ControlStore:
         con.execute("BEGIN IMMEDIATE")
         try:
             [version] = con.execute("PRAGMA user_version").fetchone()  # another process may have migrated it
-            if version > latest:
-                raise BadInput(
-                    f"{self.path}: written by a newer version (schema {version}, supported up to {latest})"
-                )
+            migrations.check_version(self.path, version, _MIGRATIONS_FOLDER)
             for number, script in migrations.load_scripts(_MIGRATIONS_FOLDER):
                 if number > version:
                     for statement in _split_statements(script):
                         con.execute(statement)
                     con.execute(f"PRAGMA user_version = {number:d}")
-            if version < _CHECKSUM_VERSION:
-                con.execute("UPDATE integrity SET checksum = ?", [control_integrity.compute_checksum(con)])
             con.execute("COMMIT")
         except BaseException:
             if con.in_transaction:
@@ -398,9 +361,13 @@ class _Dump(msgspec.Struct, array_like=True):
     resources: list[tuple[str, str | None, str, str, int, int]] = []
 
 
-_DUMP_COLUMNS: Final = {table: ", ".join(columns) for table, columns in control_integrity.COLUMNS.items()}
+_DUMP_COLUMNS: Final = {
+    "settings": "key, value",
+    "documents": "kind, name, body, updated, revision",
+    "resources": "path, parent, collection, body, updated, revision",
+}
 #: The last version that changed the columns of a dump.
-_DUMP_VERSION: Final = 2
+_DUMP_VERSION: Final = 4
 
 
 def dump_control_store(control: ControlStore) -> bytes:
@@ -460,7 +427,6 @@ def replace_control_store(control: ControlStore, content: bytes) -> list[Path]:
         if (previous := dump_control_store(control)) not in (content, msgspec.json.encode(_Dump(_DUMP_VERSION))):
             kept.append(damaged_files.name_kept_file(control.path, ".replaced-"))
             restore_control_store(ControlStore(kept[0]), previous)
-            control_integrity.commit_count_path(kept[0]).unlink(missing_ok=True)
     restore_control_store(control, content)
     # Servers reload when the counter changes, and the restored value might equal the one that they know.
     control.write(lambda con: set_setting(con, _CHANGE_COUNTER_KEY, str(time.time_ns() // 1000)))

@@ -235,7 +235,7 @@ class Store:
 
         Raises:
             BadInput: If the file is not a valid store.
-            CorruptFileError: If the file is damaged. If possible, it has been repaired for the next call.
+            CorruptFileError: If the file is damaged.
             TemporaryError: If the file is still locked when the deadline passes.
         """
         if prepared is not None:
@@ -303,7 +303,7 @@ class Store:
             except duckdb.Error as error:
                 if recovery.is_damage(error):
                     problem = f"corrupt DuckDB database ({_first_line(error)})"
-                    raise CorruptFileError(f"{self.path}: {problem}; {recovery.salvage(self.path)}") from error
+                    raise CorruptFileError(f"{self.path}: {problem}; {recovery.RESTORE_ADVICE}") from error
                 if isinstance(error, duckdb.IOException):
                     raise _translate_error(self.path, error) from error
                 if isinstance(error, duckdb.OutOfMemoryException):

@@ -228,7 +228,7 @@ def _read_spool_file(path: Path) -> tuple[list[RawDecision], int]:
         content = path.read_bytes()
     except FileNotFoundError:  # a concurrent flush has deleted it
         return [], 0
-    for decision in _expand_references(map(_decode_line, content.splitlines())):
+    for decision in map(_decode_line, content.splitlines()):
         if decision is None:
             refused += 1
         else:
@@ -241,42 +241,6 @@ def _read_spool_file(path: Path) -> tuple[list[RawDecision], int]:
     return decisions, refused
 
 
-def _expand_references(decisions: Iterable[RawDecision | None]) -> Iterator[RawDecision | None]:
-    """Restore recommendations that an earlier version stored only as a reference to another decision.
-
-    Earlier versions replaced a document with the ID of an earlier decision in the same file, if the two documents
-    differed only in the decision ID, the namespace and the pod. Yields None if a reference cannot be resolved.
-    """
-
-    def ending(decision: RawDecision) -> bytes:
-        return b"," + _ENCODER.encode({"namespace": decision.namespace, "pod": decision.pod})[1:]
-
-    complete: dict[str, RawDecision] = {}
-    for decision in decisions:
-        if decision is None:
-            yield None
-        elif not bytes(decision.document).startswith(b'"'):
-            complete[decision.decision] = decision
-            yield decision
-        elif (first := complete.get(msgspec.json.decode(decision.document, type=str))) is None:
-            yield None
-        else:
-            old_id, new_id = (_ENCODER.encode(record.decision)[1:-1] for record in (first, decision))
-            document = bytes(first.document).removesuffix(ending(first)).replace(old_id, new_id) + ending(decision)
-            yield msgspec.structs.replace(decision, document=msgspec.Raw(document))
-
-
-def _expanded_lines(content: bytes) -> Iterator[bytes]:
-    """Yield the JSON lines of a file of buffered webhook decisions, each with its full recommendation.
-
-    Earlier versions stored a repeated recommendation as a reference to another line, which is resolved here. Invalid
-    lines are unchanged.
-    """
-    lines = content.splitlines(keepends=True)
-    for line, decision in zip(lines, _expand_references(map(_decode_line, lines)), strict=True):
-        yield line if decision is None else _encode_line(decision)
-
-
 def is_decision(line: bytes) -> bool:
     """Return whether a line of JSON is a valid record of a webhook decision."""
     return _decode_line(line) is not None
@@ -285,7 +249,7 @@ def is_decision(line: bytes) -> bool:
 def _decode_line(line: bytes) -> RawDecision | None:
     line = line.rstrip(b"\r\n")
     fields, ending = line[:-_CHECKSUM_BYTES], line[-_CHECKSUM_BYTES:]
-    if ending.startswith(b',"crc32":') and ending != _CHECKSUM_FIELD % zlib.crc32(fields):  # older lines have none
+    if ending.startswith(b',"crc32":') and ending != _CHECKSUM_FIELD % zlib.crc32(fields):
         return None
     try:
         decision = _DECODER.decode(line)
@@ -380,7 +344,7 @@ def read_batches(path: Path, size: int) -> Iterator[bytes]:
     """Yield the lines of a spool file in batches of at most `size` bytes. A longer line is its own batch."""
     batch: list[bytes] = []
     batch_bytes = 0
-    for line in _expanded_lines(path.read_bytes()):
+    for line in path.read_bytes().splitlines(keepends=True):
         if batch and batch_bytes + len(line) > size:
             yield b"".join(batch)
             batch, batch_bytes = [], 0

@@ -1,4 +1,7 @@
-"""Schema migrations: numbered SQL scripts, each applied once and in order."""
+"""Schema migrations: numbered SQL scripts, each applied once and in order.
+
+The first script of a folder creates the whole schema. Files with a lower version cannot be migrated.
+"""
 
 import contextlib
 import functools
@@ -29,6 +32,14 @@ def latest_version(folder: str = "") -> int:
     return load_scripts(folder)[-1][0]
 
 
+def check_version(path: Path, version: int, folder: str = "") -> None:
+    """Raise `BadInput` if a file's schema version cannot be migrated. Version 0 is an empty file."""
+    if 0 < version < load_scripts(folder)[0][0]:
+        raise BadInput(f"{path}: written by an earlier build (schema {version}); move it away to start a new store")
+    if version > (latest := latest_version(folder)):
+        raise BadInput(f"{path}: written by a newer version (schema {version}, supported up to {latest})")
+
+
 def current_version(con: DuckDBPyConnection) -> int:
     """Return the schema version of the current database, or 0 if it is empty or not a store."""
     try:
@@ -47,13 +58,12 @@ def migrate(con: DuckDBPyConnection, path: Path, *, read_only: bool = False) -> 
         Whether the schema is up to date. This is False only if migrations are pending and `read_only` is set.
 
     Raises:
-        BadInput: If the database belongs to another application or was written by a newer version.
+        BadInput: If the database belongs to another application or has an unsupported schema version.
     """
     version = current_version(con)
     if not version and _count_relations(con):
         raise BadInput(f"{path}: this DuckDB file is not a Co-location Advisor store")
-    if version > latest_version():
-        raise BadInput(f"{path}: written by a newer version (schema {version}, supported up to {latest_version()})")
+    check_version(path, version)
     if version == latest_version() or read_only:
         return version == latest_version()
     con.execute("BEGIN")

@@ -1,8 +1,7 @@
-"""Recover from a damaged DuckDB write-ahead log or database file.
+"""Detect a damaged DuckDB file, and recover from a damaged write-ahead log.
 
 Rows and their watermark are committed together, so the database without its log is consistent, and the next
-collection fetches what the log held. From a damaged database file, the readable rows are copied into a new one, and
-the time ranges of the others become gaps. The damaged file is always kept (`featurestore.store.damaged_files`).
+collection fetches what the log held. The damaged log is kept (`featurestore.store.damaged_files`).
 
 Files are replaced under a shared lock, which excludes writers. The lock belongs to the process, and closing any
 descriptor of the file releases it. The caller must therefore exclude the other threads.
@@ -18,17 +17,14 @@ from typing import BinaryIO, Final
 import duckdb
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import damaged_files, migrations
+from featurestore.store import damaged_files
 from pipeline.errors import TemporaryError
 
-#: Advice for a file from which nothing can be recovered.
+#: Advice for a damaged database file.
 RESTORE_ADVICE: Final = "run colocate restore with a backup, or move the file away to start with an empty store"
 
 #: DuckDB has no exception type for damage, so it is recognised by its messages.
 _DAMAGE_MESSAGES: Final = ("Corrupt database file", "Could not read enough bytes")
-_ROW_GROUP_ROWS: Final = 122_880
-#: The time column of each table that can be collected again. The source has the name of the table.
-_TIME_COLUMNS: Final = {"usage": "at", "activations": "start", "windows": "time"}
 
 
 def is_damage(error: duckdb.Error) -> bool:
@@ -103,28 +99,6 @@ def _find_log_damage(path: Path, content: bytes) -> str | None:
         return None if replay(content[:-1] + bytes([content[-1] ^ 0xFF])) else "was truncated or corrupt"
 
 
-def salvage(path: Path) -> str:
-    """Replace a damaged database file with a new one that has all readable rows. Return the outcome as a sentence."""
-    path = path.resolve()
-    new = path.with_name(f".{path.name}.{os.getpid()}.salvage")
-    try:
-        with _alias(path) as alias:
-            before = alias.stat()
-            with _attached(alias) as con:
-                lost = _copy_readable_rows(con, new)
-                if not os.path.samestat(before, after := path.stat()) or before.st_mtime_ns != after.st_mtime_ns:
-                    return "another process changed the file meanwhile; run the command again"
-                outcome = f"the readable data was copied to a new file; {_describe_loss(lost)}"
-                kept = damaged_files.keep(path, f"the database file was corrupt; {outcome}", log=False)
-                replace_database(path, new, kept)
-    except (duckdb.Error, OSError) as error:
-        return "run the command again" if "Could not set lock" in str(error) else RESTORE_ADVICE
-    finally:
-        new.unlink(missing_ok=True)
-        log_path(new).unlink(missing_ok=True)
-    return f"{outcome}; the damaged file is kept as {kept.name}; run the command again"
-
-
 def replace_database(path: Path, new: Path, kept: Path) -> None:
     """Move a new database into place, and the old one's log next to `kept`. Writers must be excluded."""
     with suppress(FileNotFoundError):
@@ -163,105 +137,3 @@ def _attached(path: Path) -> Iterator[DuckDBPyConnection]:
         con.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
         con.execute("ATTACH ? AS damaged (READ_ONLY)", [str(path)])
         yield con
-
-
-def _copy_readable_rows(con: DuckDBPyConnection, new: Path) -> dict[str, int]:
-    """Create a store with the readable rows of the attached database. Return the number of lost rows by table."""
-    new.unlink(missing_ok=True)
-    migrations.create_store(new)
-    con.execute("ATTACH ? AS store", [str(new)])
-    con.execute("USE store")
-    query = "SELECT table_name, estimated_size FROM duckdb_tables() WHERE database_name = 'damaged'"
-    sizes: dict[str, int] = dict(con.execute(query).fetchall())
-    unreadable: dict[str, list[tuple[int, int]]] = {}
-    for table in list_tables(con):
-        if table == "schema_version" or table not in sizes:
-            continue
-        insert = f'INSERT INTO "{table}" BY NAME FROM damaged."{table}"'
-        if _execute_if_readable(con, insert) is None:
-            for first in range(0, sizes[table] + 1, _ROW_GROUP_ROWS):
-                last = first + _ROW_GROUP_ROWS - 1 if first + _ROW_GROUP_ROWS <= sizes[table] else 2**62
-                if _execute_if_readable(con, f"{insert} WHERE rowid BETWEEN {first} AND {last}") is None:
-                    unreadable.setdefault(table, []).append((first, last))
-    lost = {
-        table: sum(min(last + 1, sizes[table]) - first for first, last in ranges)
-        for table, ranges in unreadable.items()
-    }
-    _drop_incomplete_models(con, lost)
-    if "gaps" in lost:
-        con.execute("DELETE FROM collection_progress")
-    for table in _TIME_COLUMNS.keys() & unreadable.keys():
-        for first, last in unreadable[table]:
-            _schedule_collection(con, table, first, last)
-    con.execute("USE memory; DETACH store")
-    return lost
-
-
-def _execute_if_readable(con: DuckDBPyConnection, statement: str) -> list[tuple[object, ...]] | None:
-    try:
-        return con.execute(statement).fetchall()
-    except duckdb.Error as error:
-        if not is_damage(error):
-            raise
-        return None
-
-
-def _drop_incomplete_models(con: DuckDBPyConnection, lost: dict[str, int]) -> None:
-    """Delete all models and checkpoints if a part of a model was lost, so that the next training run starts over."""
-    query = "SELECT table_name FROM duckdb_columns() WHERE database_name = 'store' AND column_name = 'model'"
-    tables = [name for (name,) in con.execute(query).fetchall()]
-    if lost.keys() & set(tables):
-        for table in (*tables, "checkpoints"):
-            if table in tables:
-                lost.pop(table, None)
-            con.execute(f'DELETE FROM "{table}"')
-        lost["models"] = 0
-
-
-def _schedule_collection(con: DuckDBPyConnection, table: str, first: int, last: int) -> None:
-    """Record the time range of some lost rows as a gap of their source, and move its watermarks back.
-
-    If even the times are unreadable, the source starts like a new one, and the time since its first run is a gap.
-    """
-    column = f'"{_TIME_COLUMNS[table]}"'
-    span = _execute_if_readable(
-        con,
-        f"SELECT min({column}), max({column}) + INTERVAL 1 SECOND FROM damaged.{table}"
-        f" WHERE rowid BETWEEN {first} AND {last}",
-    )
-    since, until = span[0] if span else (None, None)
-    con.execute(
-        """
-        CREATE OR REPLACE TEMP TABLE positions AS
-        SELECT cluster, source, scope, max("at") AS "at" FROM (FROM watermarks UNION ALL FROM collection_progress)
-        WHERE source = ? GROUP BY ALL
-        """,
-        [table],
-    )
-    con.execute(
-        """
-        INSERT INTO gaps SELECT * FROM (
-            SELECT cluster, source, scope, coalesce($since, first_run) AS since, least($until, "at") AS until,
-                'damaged_store', 'the rows were in a damaged part of the database', now(), now(), false
-            FROM positions LEFT JOIN (SELECT cluster, source, min(started) AS first_run FROM runs GROUP BY ALL)
-                USING (cluster, source)
-        ) WHERE since < until
-        """,
-        {"since": since, "until": until},
-    )
-    con.execute("DELETE FROM collection_progress WHERE source = ?", [table])
-    if since is None:
-        con.execute("DELETE FROM watermarks WHERE source = ?", [table])
-    else:
-        con.execute("INSERT INTO collection_progress FROM positions")
-        con.execute('UPDATE watermarks SET "at" = least("at", ?) WHERE source = ?', [since, table])
-
-
-def _describe_loss(lost: dict[str, int]) -> str:
-    if not lost:
-        return "no rows were lost"
-    tables = ", ".join(f"{table} (about {rows:,} rows)" if rows else table for table, rows in sorted(lost.items()))
-    return (
-        f"lost: {tables}; colocate collect fetches what the sources still have and colocate learn rebuilds the"
-        " models, but repeat any imports, or run colocate restore with a backup"
-    )

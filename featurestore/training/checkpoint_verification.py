@@ -16,7 +16,6 @@ from featurestore.model.incremental.checkpoint import Checkpoint, PartitionStats
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.registry import checkpoints
 from featurestore.registry.checkpoints import CheckpointConflict
-from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
 from featurestore.store import late_data_queries, training_windows
 from featurestore.store.database import Store
 from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros, to_micros
@@ -39,7 +38,6 @@ def verify_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> flo
     Raises:
         CheckpointDamaged: If a checkpoint file is missing or corrupt.
     """
-    migrate_legacy_checkpoints(store)
     checkpoint = _load_latest(store, cluster)
     if checkpoint is None:
         return 0.0

@@ -30,7 +30,6 @@ from featurestore.engines.incremental import FullFitRequired, commit_chunk, fit_
 from featurestore.engines.result_assembly import Coverage, build_empty_result
 from featurestore.registry import checkpoints, models
 from featurestore.registry.checkpoints import CheckpointConflict, CheckpointDamaged, Manifest
-from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
 from featurestore.registry.models import Model
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.schemas import DETAIL_TABLES
@@ -92,7 +91,6 @@ class Trainer:
         Raises:
             BadInput: If the store, the checkpoint directory or the snapshot cannot be written.
         """
-        migrate_legacy_checkpoints(self.store)
         if self._reads_export:
             return self._run(full=True)
         while True:

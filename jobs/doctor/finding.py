@@ -52,7 +52,6 @@ _REMEDIES: Final[Mapping[str, str]] = {
     "partial_response": "repair the store that the server names, or set prometheus.ignore_warnings if it is harmless",
     "too_large": "raise the server's query limit, or narrow the queries with prometheus.match",
     "missing_usage": "check that Prometheus scrapes the kubelet's /metrics/cadvisor on these nodes",
-    "damaged_store": "run colocate collect",
     "proxy": "check the address and the routes of the proxy in front of the server",
     "status_407": "add the proxy's credentials to HTTPS_PROXY, or add the server to NO_PROXY",
 }

@@ -310,7 +310,7 @@ class _Cache:
         return True
 
     def _is_intact(self) -> bool:
-        """Return whether the store exists and has never lost rows. Raises `CorruptFileError` if it is damaged."""
+        """Return whether the store exists and has never lost its log. Raises `CorruptFileError` if it is damaged."""
         if not self._store.path.exists():
             return False
         self._store.verify()

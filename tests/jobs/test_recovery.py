@@ -9,13 +9,10 @@ import io
 import os
 import random
 import shutil
-import sqlite3
 import subprocess
 import sys
 import tarfile
-from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 import duckdb
@@ -23,7 +20,7 @@ import pytest
 
 from featurestore.registry import checkpoints
 from featurestore.registry.snapshot_file import load_snapshot
-from featurestore.store import control_store, decision_spool, gaps, queries, recovery
+from featurestore.store import control_store, decision_spool, queries, recovery
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.decisions import Decision
@@ -143,68 +140,29 @@ def test_damaged_log_is_kept_and_its_range_is_collected_again(copy, damaged_copi
             assert (rows, kept_kinds(directory)) == ([(0, NOW)], set() if is_empty else {"log"})
 
 
-def test_damaged_database_is_salvaged_or_gives_an_instruction(intact, damaged_copies, record_property):
-    expected, outcomes = read_content(intact), Counter()
+def test_damaged_database_is_read_correctly_or_gives_an_instruction(intact, damaged_copies):
+    expected = read_content(intact)
     for directory in damaged_copies(intact, DATABASE):
         try:
             assert read_content(directory) == expected
-            outcomes["harmless"] += 1
-            continue
         except CorruptFileError as error:
-            message = str(error)
-        outcomes["instruction" if recovery.RESTORE_ADVICE in message else "salvaged"] += 1
-        if recovery.RESTORE_ADVICE not in message:
-            content = read_content(directory)
-            assert kept_kinds(directory) == {"database"}
-            for table in expected.keys() - {"gaps", "watermarks", "collection_progress"}:
-                assert content[table] <= expected[table]
-                assert content[table] == expected[table] or table in message or "models" in message
-            if content["activations"] != expected["activations"]:
-                store = Store(directory / DATABASE)
-                assert (store.read(lambda con: queries.oldest_watermark(con, "c1", "activations")) or BEGIN) < NOW
-            learn.run_training(settings_in(directory), "c1", now=lambda: NOW)
-    record_property("outcomes", dict(outcomes))
+            assert "colocate restore" in str(error)
 
 
-def test_only_the_range_of_a_damaged_row_group_becomes_a_gap(tmp_path):
-    store, rows = Store(tmp_path / DATABASE), 3 * 122_880
-    insert = "INSERT INTO usage SELECT 'c', 'pod', '', 'p', 'm', to_timestamp(range), random() FROM range(?)"
-    end = dt.datetime.fromtimestamp(rows, dt.UTC)
-    store.write(lambda con: (con.execute(insert, [rows]), queries.advance_watermark(con, "c", "usage", "pod", end)))
-    blocks = "SELECT block_id FROM pragma_storage_info('usage') WHERE column_name = 'value' AND row_group_id = 1"
-    [(block,)] = select(store, f"{blocks} AND segment_type = 'DOUBLE' AND segment_id = 1")
-    with store.path.open("r+b") as file:
-        file.seek(3 * 4096 + block * 262_144 + 1000)
-        file.write(b"damage")
-    with pytest.raises(CorruptFileError, match="lost: usage"):
-        store.verify()
-    [gap] = store.read(gaps.summarize_gaps)
-    assert (gap.since.timestamp(), gap.until.timestamp()) == (122_880, 2 * 122_880)
-    assert store.read(lambda con: queries.read_watermark(con, "c", "usage", "pod")) == gap.since
-    assert select(store, "SELECT count(*) FROM usage") == [(2 * 122_880,)]
+@pytest.mark.parametrize("length", [100, 5_000, 20_000])
+def test_truncated_control_store_gives_an_instruction(copy, length):
+    os.truncate(copy / CONTROL, length)
+    with pytest.raises(CorruptFileError, match="colocate restore"):
+        read_documents(copy)
 
 
-@pytest.mark.parametrize("pattern", [CONTROL, f"{CONTROL}-wal", f"{CONTROL}.commits"])
-def test_damaged_control_store_is_never_read(copy, tmp_path, damaged_copies, pattern):
-    expected, source = DOCUMENTS, copy
-    if pattern.endswith("-wal"):  # a copy taken while a connection is open is what a crash leaves
-        with closing(sqlite3.connect(copy / CONTROL)) as con:
-            con.execute("SELECT * FROM settings").fetchall()
-            put_documents(copy, {"last": {}})
-            expected = DOCUMENTS | {"last": {}}
-            source = shutil.copytree(copy, tmp_path / "crashed", ignore=shutil.ignore_patterns("*-shm"))
-    for directory in damaged_copies(source, pattern):
-        try:
-            assert read_documents(directory) == expected
-        except BadInput as error:
-            assert "colocate restore" in str(error) or "newer version" in str(error), error
-
-
-def test_control_store_of_the_previous_version_gets_a_checksum(copy):
-    with closing(sqlite3.connect(copy / CONTROL)) as con:
-        con.executescript("DROP TABLE integrity; PRAGMA user_version = 2")
-    (copy / f"{CONTROL}.commits").unlink()
-    assert read_documents(copy) == DOCUMENTS
+def test_backup_of_an_earlier_build_is_rejected(copy, monkeypatch):
+    settings, archive = settings_in(copy).store, io.BytesIO()
+    with monkeypatch.context() as patch:
+        patch.setattr("jobs.backup._FORMAT", 1)
+        write_backup(settings, archive, NOW)
+    with pytest.raises(BadInput, match=r"backup\.tar: has backup format 1"):
+        restore_backup(settings, io.BytesIO(archive.getvalue()), "backup.tar", NOW)
 
 
 def test_damaged_spool_file_is_kept_and_only_intact_decisions_are_stored(intact, damaged_copies):

@@ -285,15 +285,11 @@ def pack_points(points: PointsByVictim) -> list[bytes]:
 
 
 def unpack_points(parts: Iterable[Blob]) -> dict[int, LinearizationPoint]:
-    """Deserialise the Arrow streams from `pack_points` into a `LinearizationPoint` per function code.
-
-    Fields that older versions did not store get their defaults.
-    """
+    """Deserialise the Arrow streams from `pack_points` into a `LinearizationPoint` per function code."""
     points = {}
     for victim, fields in _unpack_records(parts, _POINT_COLUMNS):
-        if "modes.centers" in fields:
-            fields["modes"] = DurationModes(fields.pop("modes.boundaries"), fields.pop("modes.centers"))
-            fields["tail"] = TailEffects(fields.pop("tail.aggressors"), fields.pop("tail.values").reshape(-1, 4))
+        fields["modes"] = DurationModes(fields.pop("modes.boundaries"), fields.pop("modes.centers"))
+        fields["tail"] = TailEffects(fields.pop("tail.aggressors"), fields.pop("tail.values").reshape(-1, 4))
         points[victim] = LinearizationPoint(victim=victim, **fields)
     return points
 
@@ -310,18 +306,11 @@ def pack_predictions(predictions: PairPredictions | None) -> list[bytes]:
 
 
 def unpack_predictions(parts: Sequence[Blob]) -> PairPredictions | None:
-    """Deserialise the probabilities of interference that `pack_predictions` wrote.
-
-    Older versions stored only one stream, with a matrix over all functions.
-    """
+    """Deserialise the probabilities of interference that `pack_predictions` wrote."""
     if not parts:
         return None
-    *functions, flat = (pa.ipc.open_stream(part).read_all()["value"].to_numpy() for part in parts)
-    size = round(len(flat) ** 0.5)
-    matrix = flat.reshape(size, size).copy()
-    return (
-        PairPredictions(functions[0].astype(np.int64), matrix) if functions else PairPredictions.from_matrix(matrix)
-    )
+    functions, flat = (pa.ipc.open_stream(part).read_all()["value"].to_numpy() for part in parts)
+    return PairPredictions(functions.astype(np.int64), flat.reshape(len(functions), len(functions)).copy())
 
 
 def _pack_records(records: StatsByVictim | PointsByVictim, columns: _Columns) -> Iterator[bytes]:
@@ -347,7 +336,6 @@ def _unpack_records(parts: Iterable[Blob], columns: _Columns) -> Iterator[tuple[
         fields = {
             attribute: _to_arrays(table[name]) if pa.types.is_large_list(data_type) else table[name].to_pylist()
             for attribute, (name, data_type) in columns.items()
-            if name in table.column_names
         }
         for row, victim in enumerate(table["victim"].to_pylist()):
             yield victim, {attribute: values[row] for attribute, values in fields.items()}

@@ -1,4 +1,4 @@
-"""Checkpoint files: crash safety, concurrent runs, damage, clean-up and migration from the old format."""
+"""Checkpoint files: crash safety, concurrent runs, damage and clean-up."""
 
 import datetime as dt
 import shutil
@@ -6,25 +6,21 @@ import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import astuple, replace
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
-import msgspec
-import numpy as np
 import pytest
 
-from featurestore.model.incremental.checkpoint import FORMAT_VERSION, pack_points, pack_predictions, pack_stats
-from featurestore.model.types import PairPredictions
+from featurestore.model.incremental.checkpoint import pack_points, pack_predictions, pack_stats
 from featurestore.registry import checkpoints, models
-from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.import_history import forget_cluster
 from pipeline.errors import BadInput
-from tests.support.checkpoints import recomputation_error, stored_checkpoint, stored_manifest
+from tests.support.checkpoints import stored_checkpoint, stored_manifest
 from tests.support.history import BEGIN, ingest_history, simulate_history
 from tests.support.stores import select
 
@@ -275,83 +271,3 @@ def test_forget_deletes_only_that_clusters_files(directory):
         store.write(lambda con: checkpoints.commit_manifest(con, "c2", other))
     forget_cluster(settings_in(directory), "c1", now=lambda: SECOND_RUN)
     assert files_on_disk(directory) == {file.name for file in other.files()}
-
-
-def write_legacy_rows(store, checkpoint, inline_entry):
-    """Store a checkpoint as schema version 14 did, with every blob over 2,000 bytes split into pieces."""
-    old_keys = "model made since closed code_version basis outside names node_types"
-    old_keys += " rows fitted drift serial aged past read"
-    old_header = dict(zip(old_keys.split(), astuple(checkpoint.header)[:-1], strict=True))
-    header = msgspec.json.encode({"layout": FORMAT_VERSION, "head": old_header})
-    groups = [
-        ("head", 0, 0, 0, 0.0, [header]),
-        ("point", 0, 0, 0, 0.0, pack_points(checkpoint.points)),
-        ("current", 0, 0, 0, 0.0, pack_stats(checkpoint.current)),
-        ("aged", 0, 0, 0, 0.0, pack_stats(checkpoint.carried_over)),
-        ("predictions", 0, 0, 0, 0.0, pack_predictions(checkpoint.predictions)),
-    ]
-    for number, partition in enumerate(checkpoint.partitions, start=1):
-        bounds = (number, partition.since, partition.until, partition.rows)
-        groups.append(("step", *bounds, pack_stats(partition.stats)))
-        if partition.running_kernels:
-            groups.append(("running", *bounds, [msgspec.json.encode(partition.running_kernels)]))
-    groups += [("former", 1, 0, until, 0.0, pack_points(old)) for until, old in checkpoint.previous_points.items()]
-
-    def insert(con):
-        con.execute("DELETE FROM checkpoints")
-        parts = [(group, part, blob) for *group, blobs in groups for part, blob in enumerate(blobs)]
-        for entry, ((kind, number, since, until, rows), part, blob) in enumerate(parts, start=1):
-            location = (blob, inline_entry)
-            if len(blob) > 2_000 and inline_entry is not None:
-                location = (None, entry)
-                pieces = [(entry, at // 1024, blob[at : at + 1024]) for at in range(0, len(blob), 1024)]
-                con.executemany("INSERT INTO folded_pieces VALUES (?, ?, ?)", pieces[::-1])
-            row = [kind, number, part, since, until, rows, *location]
-            con.execute("INSERT INTO folded VALUES ('c1', ?, ?, ?, ?, ?, ?, ?, ?)", row)
-
-    store.write(insert)
-    shutil.rmtree(checkpoints.checkpoint_directory(store))
-
-
-@pytest.mark.parametrize("inline_entry", [0, None], ids=["with pieces", "before pieces existed"])
-def test_migration_preserves_every_field(directory, inline_entry):
-    store = store_in(directory)
-    trained = stored_checkpoint(store)
-    first, *others = trained.partitions
-    checkpoint = replace(
-        trained,
-        predictions=PairPredictions.from_matrix(np.random.default_rng(1).uniform(0.05, 0.2, (5, 5))),
-        carried_over=trained.current,
-        partitions=[replace(first, running_kernels=("6.1", "6.8")), *others],
-        previous_points={first.until: trained.points},
-    )
-    with checkpoints.write_lock(store):
-        manifest = checkpoints.write_checkpoint(store, checkpoint)
-        store.write(lambda con: checkpoints.commit_manifest(con, "c1", manifest))
-    expected = checkpoint_content(directory)
-    np.testing.assert_array_equal(
-        stored_checkpoint(store).predictions.probability, checkpoint.predictions.probability
-    )
-
-    write_legacy_rows(store, checkpoint, inline_entry)
-    migrate_legacy_checkpoints(store)
-    assert checkpoint_content(directory) == expected
-    assert select(store, "SELECT (FROM folded SELECT count(*)), (FROM folded_pieces SELECT count(*))") == [(0, 0)]
-
-
-def test_training_continues_from_a_legacy_checkpoint(directory):
-    store = store_in(directory)
-    write_legacy_rows(store, stored_checkpoint(store), 0)
-    train(directory, FIRST_RUN + 24 * HOUR)
-    assert newest_reason(directory).startswith("newer history")
-    assert recomputation_error(settings_in(directory), store) <= 1e-9
-
-
-@pytest.mark.slow
-def test_incomplete_legacy_checkpoint_leads_to_a_full_fit(directory):
-    store = store_in(directory)
-    write_legacy_rows(store, stored_checkpoint(store), 0)
-    store.write(lambda con: con.execute("DELETE FROM folded_pieces"))
-    train(directory)
-    assert newest_reason(directory) == "there is no checkpoint to continue from"
-    assert not orphans(directory)

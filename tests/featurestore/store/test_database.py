@@ -58,7 +58,6 @@ def read_markers(store: Store) -> list[str]:
 def test_new_file_applies_every_migration_once(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     applied = store.read(lambda con: con.execute("SELECT version FROM schema_version ORDER BY version").fetchall())
-    assert applied == [(number,) for number in range(1, migrations.latest_version() + 1)]
     assert [number for number, _ in migrations.load_scripts()] == [number for (number,) in applied]
     assert sorted(path.name for path in tmp_path.iterdir()) == ["s.duckdb"]
 
@@ -321,17 +320,20 @@ def test_rejects_newer_schema(tmp_path: Path) -> None:
         assert "written by a newer version (schema 9001" in error_detail(caught, store.path)
 
 
-def test_migration_preserves_rows(tmp_path: Path) -> None:
-    path = tmp_path / "old.duckdb"
-    with duckdb.connect(str(path)) as con:
-        con.execute("CREATE TABLE schema_version (version INTEGER NOT NULL, applied TIMESTAMPTZ NOT NULL)")
-        con.execute(migrations.load_scripts()[0][1])
-        con.execute("INSERT INTO schema_version VALUES (1, now())")
-        con.execute("INSERT INTO watermarks VALUES ('c', 'old', '', now())")
-    store = Store(path)
+def test_rejects_store_of_an_earlier_build(tmp_path: Path) -> None:
+    store = Store(tmp_path / "s.duckdb")
+    store.write(lambda con: con.execute("UPDATE schema_version SET version = 24"))
+    with pytest.raises(BadInput, match=r"s\.duckdb: written by an earlier build .*; move it away"):
+        store.read(lambda con: None)
+
+
+def test_migration_preserves_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = Store(tmp_path / "s.duckdb")
+    store.write(insert_marker("old"))
+    scripts = (*migrations.load_scripts(), (migrations.latest_version() + 1, "CREATE TABLE added (a INTEGER)"))
+    monkeypatch.setattr(migrations, "load_scripts", lambda folder="": scripts)
     assert read_markers(store) == ["old"]
-    assert store.read(migrations.current_version) == migrations.latest_version()
-    assert store.read(lambda con: con.execute("SELECT count(*) FROM pairs").fetchall()) == [(0,)]
+    assert select(store, "FROM added") == []
 
 
 def test_failed_migration_is_rolled_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
