@@ -43,7 +43,6 @@ from jobs.server.api import (
 )
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy, Token
-from jobs.server.middleware import trace_decisions
 from jobs.server.schemas import Readiness, RecommendationRequest
 from jobs.server.state.snapshot_loader import ServingState
 from jobs.server.webhook.admission_review import AdmissionRequest
@@ -181,7 +180,7 @@ class FakeBackend:
             client_ca=client_ca,
             open_admission=open_admission,
         )
-        webhook = AdmissionHandler(trace_decisions(self.decide), self.record, self.counters)
+        webhook = AdmissionHandler(self.decide, self.record, self.counters)
         return create_app(webhook, routers, auth, self.counters.record_unauthorized, writer)
 
 
