@@ -30,7 +30,6 @@ class OsKernels:
     """The operating system kernel release that each node ran over time, with one row per node specification.
 
     Attributes:
-        names: Names of the releases.
         node: Node code of each row.
         since: Start of the row's validity in microseconds.
         until: End of the row's validity, exclusive.
@@ -68,9 +67,6 @@ class Activations:
 
     Attributes:
         functions: Function names, and the names of the workloads in `other_pods`.
-        nodes: Node names.
-        node_types: Node type names.
-        pods: Pod names.
         versions: Version names. A version is an action version with its memory and CPU limits.
         function: Index into `functions`.
         node: Index into `nodes`. If the node is uncertain, this is the most likely one.
@@ -79,7 +75,6 @@ class Activations:
         start: Start time in microseconds.
         end: End time in microseconds, never `OPEN_END`.
         execution: Duration without initialisation in seconds, NaN if unknown.
-        cold: Whether the activation was a cold start.
         version: Index into `versions`.
         is_training_row: Whether the model may learn from the activation: it succeeded, it has a node, and its
             duration is known and at most a day. Other activations count only as co-runners.
@@ -202,10 +197,7 @@ def build_activations(
 
 
 def build_os_kernels(specs: pa.Table, nodes: pa.Array) -> OsKernels:
-    """Read each node's operating system kernel release over time from the node specifications.
-
-    The node codes in the result are indices into `nodes`.
-    """
+    """Read each node's kernel release over time from the node specifications. Node codes index `nodes`."""
     if "kernel" not in specs.column_names or not len(names := unique_strings(specs["kernel"])):
         return OsKernels()
     node, since = to_codes(specs["node"], nodes).astype(np.int64), to_micros(specs["valid_from"])
@@ -264,10 +256,7 @@ def _execution_seconds(activations: pa.Table, start: Ints, end: Ints, init_ms: F
 
 
 def _encode_versions(activations: pa.Table, cpu_limit: Floats | None) -> tuple[tuple[str, ...], Ints]:
-    """Label each combination of action version, memory limit and CPU limit.
-
-    Return the labels, and each activation's index into them.
-    """
+    """Return a label per combination of action version, memory limit and CPU limit, and each activation's code."""
     action_versions = unique_strings(activations["version"])
     key = to_codes(activations["version"], action_versions).astype(np.int64)
     key += 1

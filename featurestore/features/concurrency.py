@@ -41,16 +41,13 @@ class ClusterEvents(NamedTuple):
 
 
 class ConcurrencyQuery(NamedTuple):
-    """A request to compute how busy selected functions were, cluster-wide, while given activations ran.
-
-    `sweep_concurrency` answers it with each selected function's mean number of running activations. A victim is a
-    function whose duration is being modelled, and each victim selects its own functions.
+    """The activations to report on, and the functions whose cluster-wide concurrency each victim needs.
 
     Attributes:
-        activation: Indices of the activations to report on, in any order, shape (n_rows,).
-        victim: The victim that each of these activations belongs to, numbered within this query.
+        activation: Indices of the activations, in any order, shape (n_rows,).
+        victim: The victim that each of them belongs to, numbered within this query.
         offsets: Victim ``v`` selects the functions ``columns[offsets[v]:offsets[v + 1]]``.
-        columns: Integer IDs of the selected functions.
+        columns: Function codes.
     """
 
     activation: Ints

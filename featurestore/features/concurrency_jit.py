@@ -1,7 +1,4 @@
-"""Numba kernel that computes how many activations ran in the whole cluster during each activation.
-
-It makes one pass over all start and end events. See `concurrency` for how the result is used.
-"""
+"""Numba kernel of `concurrency`. It makes one pass over all start and end events."""
 
 import numpy as np
 import numpy.typing as npt

@@ -1,8 +1,4 @@
-"""Build the regression input (design matrix) of each function from its activations and their co-runners.
-
-The function whose duration is modelled is the victim. Its exposure to another function is the mean number of that
-function's activations that ran on the same node at the same time.
-"""
+"""Build each victim's design matrix from its activations and their exposure (see `exposure`) to co-runners."""
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -38,11 +34,7 @@ _ROW_FIELDS = (
 
 
 class _PendingDesign(NamedTuple):
-    """One function's design matrix that still lacks the covariates for load in the whole cluster.
-
-    `rows` holds the indices of its activations. `columns` lists the functions whose cluster-wide number of running
-    activations has yet to be computed and added.
-    """
+    """A design matrix, its activations (`rows`), and the functions whose cluster-wide concurrency it still lacks."""
 
     design: VictimDesign
     rows: Ints
@@ -50,15 +42,13 @@ class _PendingDesign(NamedTuple):
 
 
 def compute_exposure(activations: Activations, threads: int = 1, on_nodes: Mask | None = None) -> Exposure:
-    """Compute how much each activation overlapped with each function and other workload on its node.
+    """Compute each activation's exposure to each function and other workload on its node.
 
-    If nodes are uncertain, the result is the expectation under their draws. Activations without any node are
-    omitted. `Exposure.rows` indexes `activations`.
+    If nodes are uncertain, the result is the expectation under their draws. Activations without any node are omitted.
+    `Exposure.rows` indexes `activations`.
 
-    Args:
-        activations: The activations.
-        threads: Number of nodes to process concurrently.
-        on_nodes: If given, draws on other nodes count as zero, so that results for separate sets of nodes add up.
+    With `on_nodes`, draws on other nodes count as zero, so that results for separate sets of nodes add up. `threads`
+    nodes are processed concurrently.
     """
     placed = np.flatnonzero(activations.node >= 0).astype(np.int32)
     draws = [(activations.node, activations.node_type)]
@@ -130,10 +120,8 @@ def _sweep_all_pairs(activations: Activations, draws: Ids, threads: int) -> spar
 def add_pressure_covariates(activations: Activations, usage: pa.Table, step: int) -> Activations:
     """Add CPU throttling and memory pressure from the first sample that each pod has after an activation's start.
 
-    Args:
-        activations: The activations to extend.
-        usage: Pod samples with the columns name, metric, at and value.
-        step: Sampling interval in microseconds. Samples more than two steps after the start are ignored.
+    `usage` holds pod samples with the columns name, metric, at and value. `step` is the sampling interval in
+    microseconds. Samples more than two steps after the start are ignored.
     """
     return replace(
         activations,
@@ -185,10 +173,7 @@ def iter_designs(
 
 
 def build_design(victim: int, activations: Activations, exposure: Exposure, rows: Ids) -> VictimDesign:
-    """Build the regression input of one function (the victim) from the given rows of `exposure`.
-
-    The cluster-wide concurrency is not filled in.
-    """
+    """Build a victim's design matrix from the given rows of `exposure`, without the cluster-wide concurrency."""
     indptr, entries = take_csr_rows(rows, exposure.indptr)
     selected = exposure.rows[rows].astype(np.int64)
     return VictimDesign(
@@ -238,10 +223,7 @@ def select_rows(design: VictimDesign, rows: Ints) -> VictimDesign:
 def _iter_local_designs(
     activations: Activations, exposure: Exposure, include_empty: bool
 ) -> Iterator[tuple[VictimDesign, Ints]]:
-    """Yield each function's design matrix, and the positions of its rows in `activations`.
-
-    The matrices contain only overlaps on the same node. `_add_concurrency` adds the cluster-wide concurrency.
-    """
+    """Yield each design matrix without the cluster-wide concurrency, and its rows' positions in `activations`."""
     exposure_row = np.full(len(activations), -1, np.int32)
     exposure_row[exposure.rows] = np.arange(len(exposure.rows), dtype=np.int32)
     # Activations that are not training rows go into an extra group after the last function.
@@ -258,11 +240,7 @@ def _iter_local_designs(
 def _batch(
     designs: Iterable[tuple[VictimDesign, Ints]], min_overlaps: float, max_values: int
 ) -> Iterator[list[_PendingDesign]]:
-    """Group the functions' design matrices into batches, to limit the memory for the covariates added next.
-
-    Those covariates hold one number per activation and co-located function: how many activations of that function ran
-    in the whole cluster. A batch needs at most `max_values` such numbers, or contains a single matrix.
-    """
+    """Group design matrices so that a batch needs at most `max_values` concurrency values, or has only one matrix."""
     batch, n_values = list[_PendingDesign](), 0
     for design, rows in designs:
         overlaps = np.bincount(design.indices, design.values)
@@ -302,11 +280,7 @@ def _add_concurrency(
 
 
 def _sample_after_start(activations: Activations, usage: pa.Table, metric: str, step: int) -> Floats | None:
-    """Return the first sample of a metric that each activation's pod has after the activation's start.
-
-    The value is NaN if there is no sample within two sampling intervals (`step`, in microseconds). The result is None
-    if the metric has no samples at all.
-    """
+    """Return each activation's sample, NaN if there is none in time, or None if the metric has no samples at all."""
     samples = usage.filter(pc.equal(usage["metric"], metric))
     if samples.num_rows == 0 or len(activations) == 0:
         return None
@@ -320,10 +294,7 @@ def _sample_after_start(activations: Activations, usage: pa.Table, metric: str, 
 
 
 def _recode_versions(version: Ints) -> Ints | None:
-    """Renumber the version IDs of one function's activations from 0, giving 0 to the last activation's version.
-
-    Return None if all activations ran the same version of the function.
-    """
+    """Renumber one function's versions, giving 0 to that of the last activation. Return None if there is only one."""
     if not len(version) or (version == version[0]).all():
         return None
     versions, code = np.unique(version, return_inverse=True)

@@ -32,9 +32,7 @@ _ENTRIES_PER_ROW = 32
 
 @dataclass(frozen=True, slots=True)
 class Exposure:
-    """How much each activation (row) overlapped with each function (column) on its node, in CSR format.
-
-    An entry is the mean number of the function's other activations that ran at the same time.
+    """The exposure of each activation (row) to each function (column), in CSR format.
 
     Attributes:
         rows: The input activation that each row describes. Rows are ordered by node, then by end time.
@@ -64,7 +62,7 @@ def sweep_exposure(
     threads: int = 1,
     weight: Ints | None = None,
 ) -> Exposure:
-    """Compute the mean number of activations of each function that ran alongside each activation on its node.
+    """Compute each activation's exposure to each function.
 
     Args:
         node: Node code of each activation, shape (n_activations,). Activations may be in any order.
@@ -200,10 +198,7 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Int
 
 
 def _concatenate(parts: deque[Exposure], functions: int) -> Exposure:
-    """Stack the exposure matrices of several nodes into one.
-
-    Each part is released after it is copied, so that the matrix is never in memory twice.
-    """
+    """Stack the nodes' exposures, releasing each part once copied so that the matrix is never in memory twice."""
     n_rows, n_entries = sum(len(part.rows) for part in parts), sum(len(part.values) for part in parts)
     stacked = Exposure(
         rows=np.empty(n_rows, np.int32),

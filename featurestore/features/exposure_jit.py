@@ -1,7 +1,4 @@
-"""Numba kernel that computes how much each activation overlapped with other functions on its node.
-
-It makes one pass over the node's start and end events. See `exposure` for the formula.
-"""
+"""Numba kernel of `exposure`, which has the formula. It makes one pass over a node's start and end events."""
 
 import numpy as np
 

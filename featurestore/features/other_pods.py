@@ -60,14 +60,10 @@ class OtherPods:
 
 
 def measure_busy_usage(windows: pa.Table, functions: Collection[str]) -> dict[str, tuple[float, ...]]:
-    """Select the workloads that can be tested as aggressors, and return their busy usage.
+    """Select the workloads that can be tested as aggressors, and return their busy usage by name.
 
-    Args:
-        windows: Usage windows with the schema `featurestore.schemas.OTHER_PODS`.
-        functions: Names of the functions, which are never selected.
-
-    Returns:
-        The busy usage of CPU, network and disk by workload name, with 0 for a resource that it hardly uses.
+    `windows` has the schema `featurestore.schemas.OTHER_PODS`. The `functions` are never selected. The usage is that
+    of CPU, network and disk, with 0 for a resource that the workload hardly uses.
     """
     names = unique_strings(windows["workload"])
     order, offsets = group_by_code(to_codes(windows["workload"], names))

@@ -1,7 +1,7 @@
 """Predict the resource usage levels of functions that have no usage measurements.
 
-A level is "low", "medium" or "high", for each of CPU, memory, network and disk. The dominant resource, which the
-function uses most, is predicted too.
+The targets are the level ("low", "medium" or "high") of each of CPU, memory, network and disk, and the dominant
+resource, which the function uses most.
 
 A logistic regression learns from the measured functions. Its features are the memory limit, timeout, runtime and
 duration of a function, and its slowdowns by and of the functions of each dominant resource. A target is predicted
@@ -40,10 +40,7 @@ _MAX_LOG_ERROR = 0.25
 
 @dataclass(frozen=True, slots=True)
 class PredictedLevels:
-    """Predicted resource usage levels of functions, with the cross-validation scores of the classifiers.
-
-    Both mappings are keyed by target: a resource, whose labels are "low", "medium" and "high", or "dominant", whose
-    label names the resource that a function uses most.
+    """The predictions and scores of the classifiers, keyed by target: a resource or "dominant".
 
     Attributes:
         predicted: The label of each function, or "" if it is not predicted.
@@ -55,13 +52,10 @@ class PredictedLevels:
 
 
 def build_function_features(activations: Activations, records: pa.Table) -> Floats:
-    """Build the classifier's features from each function's memory limit, timeout, runtime and duration.
+    """Build the features that need no usage samples, shape (n_functions, n_features).
 
-    They need no usage samples. The shape is (n_functions, n_features).
-
-    Args:
-        activations: The activations as arrays.
-        records: Activation records with the columns function, memory_mb, timeout_ms, and optionally kind (runtime).
+    `records` holds activation records with the columns function, memory_mb, timeout_ms, and optionally kind
+    (runtime).
     """
     return np.concatenate([_limit_features(activations.functions, records), _duration_features(activations)], axis=1)
 
@@ -69,13 +63,10 @@ def build_function_features(activations: Activations, records: pa.Table) -> Floa
 def classify_unmeasured(
     features: Floats, measured: Profiles, thresholds: Floats, fits: Sequence[SparseFit]
 ) -> PredictedLevels:
-    """Predict the usage levels (low, medium or high) and the most used resource of unmeasured functions.
+    """Predict the levels and the dominant resource of unmeasured functions.
 
-    Args:
-        features: The result of `build_function_features`.
-        measured: The measured profiles, which provide the labels.
-        thresholds: The result of `resource_profiles.fit_level_thresholds`.
-        fits: The regression results of the victims.
+    `features` comes from `build_function_features`, and `thresholds` from `resource_profiles.fit_level_thresholds`.
+    The `measured` profiles provide the labels, and the victims' `fits` the slowdowns.
     """
     n_functions = len(features)
     targets: dict[str, list[str]] = {name: [""] * n_functions for name in ("dominant", *RESOURCES)}
@@ -89,9 +80,7 @@ def classify_unmeasured(
 
 
 def interference_features(effect: sparse.coo_matrix, dominant: Sequence[str]) -> Floats:
-    """Build classifier features from how much each function slows down others and is slowed down by them.
-
-    The effects are averaged over the other functions that have the same dominant (most used) resource.
+    """Average each function's slowdowns by and of the other functions of each dominant resource.
 
     Args:
         effect: Victim-by-aggressor matrix. Stored zeros count as known, and the diagonal is ignored.
@@ -114,7 +103,7 @@ def interference_features(effect: sparse.coo_matrix, dominant: Sequence[str]) ->
 def fit_predict_levels(features: Floats, targets: Mapping[str, Sequence[str]]) -> PredictedLevels:
     """Train one classifier per target on the labelled functions, and predict those whose label is "".
 
-    A target is a resource's usage level or the dominant resource. NaN features are replaced by the median.
+    NaN features are replaced by the median.
     """
     predicted: dict[str, list[str]] = {}
     scores: dict[str, Mapping[str, float]] = {}

@@ -2,10 +2,10 @@
 
 For each step, function and node, the usage of the function's pods is divided by the time that its activations ran
 there. Quantiles over these steps are weighted by the same time, so that idle pods do not distort the profile. Memory
-is a level, not a rate: it is the working set of one pod.
+is not a rate: it is the working set of one pod.
 
 A share is an amount divided by a node's capacity. If nodes do not report their network or disk bandwidth, the highest
-observed usage stands in for it.
+observed usage stands in for it. A level rates a share as "low", "medium" or "high".
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -114,20 +114,14 @@ def measure_amounts(
 
 
 def add_node_shares(profiles: Profiles, peak_usage: Floats, specs: pa.Table, node_types: pa.Array) -> Profiles:
-    """Fill in `Profiles.share`: each function's median resource usage divided by a node's capacity.
-
-    `profiles` and `peak_usage` come from `measure_amounts`, and the capacities from the node specifications.
-    """
+    """Fill in `Profiles.share`. `profiles` and `peak_usage` come from `measure_amounts`."""
     return replace(
         profiles, share=profiles.p50 / node_capacity(specs, peak_usage, node_types)[profiles.node_type + 1]
     )
 
 
 def find_dominant_resource(share: Sequence[float] | Floats) -> str:
-    """Return the resource that a function uses most, given its usage as fractions of a node's capacity.
-
-    The result is "mixed" unless one fraction is at least 1.5 times every other, and "" if nothing was used.
-    """
+    """Return the resource whose share is at least 1.5 times every other, else "mixed", or "" if nothing was used."""
     ranked = [(float(value), name) for value, name in zip(share, RESOURCES, strict=True) if np.isfinite(value)]
     ranked.sort(key=lambda pair: -pair[0])
     if not ranked or ranked[0][0] <= 0:
@@ -138,16 +132,10 @@ def find_dominant_resource(share: Sequence[float] | Floats) -> str:
 
 
 def fit_level_thresholds(share: Floats) -> Floats:
-    """Fit the two thresholds between low, medium and high usage of each resource.
+    """Fit the two thresholds between the levels of each resource, shape (4, 2), to shares of shape (n_functions, 4).
 
     The thresholds divide the log shares into the three groups with the least sum of squares (Fisher, J. Am. Statist.
     Assoc. 53 (1958) 789). With fewer than three distinct shares, they are a tenth and a third of a node.
-
-    Args:
-        share: Shares of shape (n_functions, 4).
-
-    Returns:
-        Thresholds of shape (4, 2).
     """
     thresholds = np.tile([0.1, 1 / 3], (len(RESOURCES), 1))
     for resource, shares in enumerate(share.T):
@@ -158,10 +146,7 @@ def fit_level_thresholds(share: Floats) -> Floats:
 
 
 def classify_levels(share: Floats, thresholds: Floats) -> list[str]:
-    """Rate one function's usage of each resource as "low", "medium" or "high", or "" if it is unknown.
-
-    `share` holds the usage as fractions of a node's capacity, and `thresholds` comes from `fit_level_thresholds`.
-    """
+    """Return the level of each of a function's shares, or "" if unknown. See `fit_level_thresholds`."""
     return [
         ("low", "medium", "high")[int(np.sum(value > limits))] if np.isfinite(value) else ""
         for value, limits in zip(share, thresholds, strict=True)
@@ -169,7 +154,7 @@ def classify_levels(share: Floats, thresholds: Floats) -> list[str]:
 
 
 def read_declared_levels(workflows: pa.Table, functions: Iterable[str]) -> dict[str, dict[str, str]]:
-    """Return the usage levels (low, medium or high) that workflows declare, by function and resource.
+    """Return the levels that workflows declare, by function and resource.
 
     A workflow action applies to the functions whose name, after the last "/", equals the action's name.
     """
@@ -185,9 +170,7 @@ def read_declared_levels(workflows: pa.Table, functions: Iterable[str]) -> dict[
 
 
 def describe_declared_mismatches(functions: pa.Table, workflows: pa.Table) -> pa.Array:
-    """Describe, for each function, the usage levels that a workflow declares but measurements contradict.
-
-    The result has one string per row of a snapshot's functions table.
+    """Describe the declared levels that measurements contradict, for each row of a snapshot's functions table.
 
     An example is "cpu low, disk high". The string is empty if nothing differs or nothing was measured.
     """
@@ -210,10 +193,7 @@ def describe_declared_mismatches(functions: pa.Table, workflows: pa.Table) -> pa
 def find_declared_mismatches(
     functions: pa.Array, measured: Profiles, thresholds: Floats, declared: Mapping[str, Mapping[str, str]]
 ) -> list[dict[str, str]]:
-    """Return a record for each function and resource whose declared and measured usage levels differ.
-
-    A level is "low", "medium" or "high".
-    """
+    """Return a record for each function and resource whose declared and measured levels differ."""
     mismatches = []
     for row in np.flatnonzero(measured.node_type < 0):
         name = functions[int(measured.function[row])].as_py()
@@ -280,10 +260,7 @@ def _usage_by_step(
 
 
 def _function_samples(activations: Activations, placements: pa.Table, usage: pa.Table) -> pa.Table:
-    """Join pod resource usage samples with each pod's function and node, replacing names with integer IDs.
-
-    Samples are dropped if they lie outside the pod's lifetime, or if its function or node is unknown.
-    """
+    """Add function and node codes to usage samples. Drop those without either, or outside their pod's lifetime."""
     function = to_codes(placements["function"], activations.functions)
     node = to_codes(placements["node"], activations.nodes)
     row, pod = join_usage_to_pods(placements, usage)
@@ -315,10 +292,7 @@ class _BusyTime:
         self._integrals = build_integrals(code, start, end, len(self._keys))
 
     def between(self, function: Ints, node: Ints, since: Ints, until: Ints) -> Floats:
-        """Return how many seconds a function's activations ran in total on a node between `since` and `until`.
-
-        The arrays hold one query per element. `since` and `until` are in microseconds.
-        """
+        """Return the seconds that a function's activations ran on a node, per query. Bounds are in microseconds."""
         key = function * self._n_nodes + node
         seconds = np.zeros(len(key))
         order = np.argsort(key, kind="stable")
@@ -360,11 +334,7 @@ def _mean_execution(activations: Activations) -> Floats:
 
 
 def _weighted_quantiles(group: Ints, steps: _StepUsage, n_groups: int) -> Floats:
-    """Return the median and 95th percentile of resource usage in each group, shape (n_groups, 2).
-
-    `group` labels each usage sample, for example with its function. A sample is weighted by the time that the
-    function ran during its sampling interval. An empty group gives NaN.
-    """
+    """Return each group's time-weighted median and 95th percentile, shape (n_groups, 2), NaN for an empty group."""
     order = np.lexsort((steps.value, group))
     value, cumulative = steps.value[order], np.concatenate([[0.0], np.cumsum(steps.busy_seconds[order])])
     offsets = np.searchsorted(group[order], np.arange(n_groups + 1))

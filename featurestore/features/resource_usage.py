@@ -35,10 +35,7 @@ _COLUMN_SOURCES: Mapping[str, str] = {
 
 
 class _Intervals(NamedTuple):
-    """Where and when each activation ran: its pod, its pool, its start and its end.
-
-    A pool is the set of one function's pods on one node. An unknown pod or pool is -1.
-    """
+    """Each activation's pod, pool, start and end. An unknown pod or pool is -1."""
 
     pod: Ints
     pool: Ints
@@ -114,10 +111,7 @@ def measure_usage(
 def _locate(
     activations: pa.Table, attributed: pa.Table, pods: pa.Table, start: Ints, end: Ints
 ) -> tuple[_Intervals, Ints]:
-    """Find each activation's row in `pods` and its pool, which is the set of its function's pods on its node.
-
-    Also return the pool of each pod.
-    """
+    """Find each activation's row in `pods` and its pool. Also return the pool of each pod."""
     nodes, names, functions = (unique_strings(pods[column]) for column in ("node", "pod", "function"))
     pod_node, node = (to_codes(table["node"], nodes).astype(np.int64) for table in (pods, attributed))
 
@@ -142,10 +136,7 @@ def _locate(
 def _measure_pods(
     intervals: _Intervals, has_ended: Mask, pool_of_pod: Ints, pods: pa.Table, usage: pa.Table, step_us: int
 ) -> dict[str, Floats | None]:
-    """Compute each activation's resource limits and usage from the limits and usage samples of its pod.
-
-    Return one array per output column name, such as "memory_bytes", or None for a column without any data.
-    """
+    """Return the activations' limits and usage by output column, with None for a column without any data."""
     columns = {
         "vcores": _pod_limit(to_floats(pods["cpu_limit_cores"]), intervals, pool_of_pod),
         "memory_limit_bytes": _pod_limit(to_floats(pods["memory_limit_bytes"]), intervals, pool_of_pod),
@@ -177,10 +168,7 @@ def _mean_level(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints) -
 
 
 def _share_of_rate(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints) -> Floats:
-    """Divide a pod's usage of a rate metric, such as CPU, among its activations by how long each ran.
-
-    Return each activation's total, for example in CPU seconds.
-    """
+    """Return each activation's part of a rate metric as a total, for example in CPU seconds."""
 
     def share(series: PodSamples, owner: Ints, included: Mask) -> Floats:
         overlaps = _find_overlaps(series, owner, intervals)
@@ -201,10 +189,7 @@ def _share_of_rate(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints
 
 
 def _find_overlaps(samples: PodSamples, owner: Ints, intervals: _Intervals) -> _Overlaps:
-    """Find the usage samples that overlap each activation in time, and the length of each overlap.
-
-    `owner` selects each activation's time series in `samples`, or is -1 for none.
-    """
+    """Overlap each activation with its time series in `samples`, which `owner` selects (-1 for none)."""
     rows = np.flatnonzero(owner >= 0)
     series, start, end = owner[rows], intervals.start[rows], intervals.end[rows]
     sample_series = np.repeat(np.arange(len(samples.offsets) - 1), np.diff(samples.offsets))
@@ -231,10 +216,7 @@ def _sum_by_activation(overlaps: _Overlaps, values: Floats) -> Floats:
 
 
 def _sum_by_pool(samples: PodSamples, pool_of_pod: Ints) -> tuple[PodSamples, Ints]:
-    """Add up the simultaneous usage samples of the pods that one function has on one node (a pool).
-
-    Also return the index of the sum to which each sample contributed.
-    """
+    """Add up the simultaneous samples of each pool. Also return the index of the sum that each sample went into."""
     pool = np.repeat(pool_of_pod, np.diff(samples.offsets))
     order = np.lexsort((samples.end, pool))
     is_first = (np.diff(pool[order], prepend=-1) != 0) | (np.diff(samples.end[order], prepend=0) != 0)
@@ -251,10 +233,7 @@ def _sum_by_pool(samples: PodSamples, pool_of_pod: Ints) -> tuple[PodSamples, In
 
 
 def _pod_limit(limit: Floats, intervals: _Intervals, pool_of_pod: Ints) -> Floats | None:
-    """Return the CPU or memory limit of each activation's pod.
-
-    If the pod is uncertain, all of the function's pods on the node must have the same limit, or the result is NaN.
-    """
+    """Return the limit of each activation's pod. If the pod is uncertain, it is NaN unless the whole pool agrees."""
     if not np.isfinite(limit).any():
         return None
     lowest, highest = np.full(pool_of_pod.max() + 1, np.inf), np.full(pool_of_pod.max() + 1, -np.inf)

@@ -24,9 +24,8 @@ _MIN_NODE_CAPACITY = np.array([2.0, 8.0 * 2**30, 0.0, 0.0])
 def build_workload_profiles(windows: pa.Table, specs: pa.Table) -> pa.Table:
     """Measure and classify the resource usage of every workload.
 
-    Args:
-        windows: Rows with the columns of `pipeline.schemas.WINDOWS`.
-        specs: Node specifications. If they lack a capacity, the highest usage of any node stands in for it.
+    `windows` has the columns of `pipeline.schemas.WINDOWS`. If the node `specs` lack a capacity, the highest usage of
+    any node stands in for it.
 
     Returns:
         A `WORKLOAD_PROFILES` table with one row per workload, sorted by name. An amount that was never measured is

@@ -118,17 +118,10 @@ def estimate_clock_offset(cold_starts: Ints, pod_starts: Ints) -> int:
 
 
 def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step_us: int, seed: int) -> Ids:
-    """Draw equally likely assignments of activations to pods.
+    """Draw equally likely assignments of activations to pods, as indices into `pods`, shape (n, N_DRAWS).
 
-    Args:
-        requests: The activations that started within `span`. Each has at least one candidate.
-        pods: Their candidate pods.
-        span: The result of `block_range`.
-        step_us: Interval between CPU samples.
-        seed: Seed of the random numbers.
-
-    Returns:
-        Indices into `pods`, shape (n, N_DRAWS).
+    `requests` holds the activations that started within `span`, the result of `block_range`. Each must have at least
+    one candidate. `step_us` is the interval between CPU samples.
     """
     busy, rng = estimate_busy_time(requests.start, requests.end, pods, span, step_us), np.random.default_rng(seed)
     if np.count_nonzero(requests.candidates) > _MAX_CANDIDATES * len(requests.start):

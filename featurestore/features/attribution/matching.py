@@ -199,10 +199,7 @@ def _index_pods(activations: pa.Table, placements: pa.Table, cpu: pa.Table | Non
 
 
 def _attribute_chunk(activations: pa.Table, pods: _PodIndex, skew_us: int) -> tuple[npt.NDArray[np.integer], ...]:
-    """Find where a slice of activations ran.
-
-    Return each one's node code, pod code, attribution method and clock skew, with -1 for unknown.
-    """
+    """Return each activation's node code, pod code, method and clock skew, with -1 for unknown."""
     composite = to_mask(activations["composite"])
     recorded_node = to_codes(cast_null_to_string(activations["node"]), pods.nodes)
     recorded_pod = to_codes(cast_null_to_string(activations["pod"]), pods.names)
@@ -230,10 +227,9 @@ def _attribute_chunk(activations: pa.Table, pods: _PodIndex, skew_us: int) -> tu
 
 
 def _match_pods(group: Ids, pod_group: Ids, times: tuple[Ints, Ints, Ints], pods: _PodIndex, skew_us: int) -> Matches:
-    """Find the pod and node that ran each activation, from the lifetimes of the candidate pods.
+    """Match each activation with the pods whose `pod_group` equals its `group`.
 
-    A pod is a candidate if its `pod_group` equals the activation's `group`. Both are integer IDs of either a function
-    or a pod name. An activation whose `group` is -1 stays unmatched.
+    Both are codes of either a function or a pod name. An activation whose `group` is -1 stays unmatched.
     """
     start, ready, end = times
     n_rows, n_pods = len(group), len(pod_group)
@@ -251,10 +247,7 @@ def _match_pods(group: Ids, pod_group: Ids, times: tuple[Ints, Ints, Ints], pods
 
 
 def _sort_by_group_and_time(group: Ids, time: Ints) -> tuple[Ints, Ints]:
-    """Return the row indices sorted by group code and time, and the offset at which each group starts.
-
-    Rows with a negative group code are omitted.
-    """
+    """Return the row indices sorted by group and time, and each group's offset. Negative groups are omitted."""
     rows = np.flatnonzero(group >= 0)
     rows = rows[np.argsort(time[rows], kind="stable")]
     order, offsets = group_by_code(group[rows])

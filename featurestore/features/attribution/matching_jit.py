@@ -11,7 +11,6 @@ class PodLifetimes(NamedTuple):
     """The lifetime and node of each pod. Times are in microseconds.
 
     Attributes:
-        started: When the pod started.
         labelled: When the pod was assigned to its function.
         ended: When the pod ended, or `OPEN_END`.
         node: Node code.
