@@ -1,7 +1,7 @@
-"""Measure and correct the calibration of the predicted probabilities that one function slows down another.
+"""Measure and correct the calibration of the pairs' probabilities.
 
 True labels are never available, so each probability is checked against data that was not used to compute it. A
-prediction from other function pairs is checked against the pair's own measurements. An estimate from one half of the
+prediction from other pairs is checked against the pair's own measurements. An estimate from one half of the
 measurements is checked against the other half. Errors that affect both halves alike cannot be detected.
 
 References:
@@ -39,8 +39,6 @@ class Calibration:
         pairs: Number of pairs in each bin.
         predicted: Mean predicted probability in each bin, NaN if the bin is empty.
         observed: Estimated share of interfering pairs in each bin.
-        intercept: Intercept of the correction.
-        slope: Slope of the correction.
     """
 
     pairs: Floats = field(default_factory=lambda: np.zeros(BINS))
@@ -62,10 +60,7 @@ class Calibration:
         return calibrated
 
     def to_document(self) -> Mapping[str, Any]:
-        """Return the intercept, slope, error and reliability curve as JSON values to store with the model.
-
-        Empty bins are omitted.
-        """
+        """Return the intercept, slope, error and reliability curve (without empty bins) as JSON values."""
         return {
             "intercept": self.intercept,
             "slope": self.slope,
@@ -79,10 +74,7 @@ class Calibration:
 
 
 def parse_calibration(document: Mapping[str, Any] | None) -> Calibration:
-    """Restore the intercept and slope of a probability calibration from `Calibration.to_document`.
-
-    The reliability curve is not restored. None gives a calibration that changes nothing.
-    """
+    """Restore only the intercept and slope from `Calibration.to_document`. None gives the identity."""
     document = document or {}
     return Calibration(intercept=float(document.get("intercept", 0.0)), slope=float(document.get("slope", 1.0)))
 
@@ -94,10 +86,7 @@ def clipped_logit(probability: Floats) -> Floats:
 
 
 def estimate_share(log_ratio: Floats) -> float:
-    """Estimate, by maximum likelihood, the fraction of function pairs in which one function slows down the other.
-
-    The input is each pair's log likelihood ratio of interference against no interference.
-    """
+    """Estimate the share of interfering pairs by maximum likelihood, from each pair's log likelihood ratio."""
     excess = np.expm1(np.clip(log_ratio, -_MAX_LOG_RATIO, _MAX_LOG_RATIO))
     low, high = 0.0, 1.0
     for _ in range(50):  # The log likelihood is concave, so bisect on the sign of its derivative.
@@ -110,11 +99,9 @@ def estimate_share(log_ratio: Floats) -> float:
 
 
 def calibrate(probability: Floats, log_ratio: Floats) -> Calibration:
-    """Fit a reliability curve and a Platt scaling for predicted probabilities of interference.
+    """Fit a reliability curve and a Platt scaling for predicted probabilities.
 
-    There are no true labels, so `log_ratio` gives each pair's log likelihood ratio of interfering, from independent
-    data. NaN values are ignored.
-
+    `log_ratio` gives each pair's log likelihood ratio of interfering, from independent data. NaN values are ignored.
     The correction is the identity if there are fewer than `MIN_PAIRS` pairs, or if the Bayesian information criterion
     does not favour another one.
     """
@@ -131,10 +118,7 @@ def calibrate(probability: Floats, log_ratio: Floats) -> Calibration:
 
 
 def _fit_correction(probability: Floats, log_ratio: Floats) -> tuple[float, float]:
-    """Fit the intercept and slope that recalibrate the log odds of the probabilities (Platt scaling).
-
-    This is a maximum a posteriori estimate, found by EM with one Newton step per iteration.
-    """
+    """Return the maximum a posteriori intercept and slope, found by EM with one Newton step per iteration."""
     features = np.stack([np.ones(len(probability)), clipped_logit(probability)], axis=1)
     log_ratio = np.clip(log_ratio, -_MAX_LOG_RATIO, _MAX_LOG_RATIO)
     theta, prior_precision = _PRIOR_MEAN, 1.0 / _PRIOR_SD**2

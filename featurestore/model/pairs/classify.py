@@ -68,7 +68,7 @@ _TAIL_CAUTION_SHARES, _TAIL_CAUTION = (0.005, 0.03), (8.0, 20.0)
 
 @dataclass(frozen=True, slots=True)
 class PairTable:
-    """The estimated slowdown of one function (victim) by another (aggressor), with one row per pair.
+    """The estimated slowdowns, with one row per pair.
 
     Only pairs that ran together or have a prediction are listed. All other pairs are unknown.
 
@@ -121,14 +121,10 @@ class PairTable:
 def estimate_pairs(
     fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None
 ) -> PairTable:
-    """Estimate the slowdown and the probability of interference of all function pairs from the regressions.
+    """Estimate the slowdown and the probability of all pairs from one fit per function, in order of function code.
 
-    This runs `fit_pair_prior`, calibrates the probabilities, and calls `classify_pairs`.
-
-    Args:
-        fits: One fit per function, in order of function code.
-        profiles: Resource profiles in any non-negative units, shape (n_functions, n_resources), NaN if unknown.
-        options: Hyperparameters.
+    This runs `fit_pair_prior`, calibrates the probabilities, and calls `classify_pairs`. `profiles` holds resource
+    profiles in any non-negative units, shape (n_functions, n_resources), NaN if unknown.
     """
     options = options or EstimatorOptions()
     prior = fit_pair_prior(fits, profiles, options)
@@ -139,7 +135,7 @@ def estimate_pairs(
 def fit_pair_prior(
     fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None
 ) -> PairPredictions | None:
-    """Predict each function pair's probability of interfering from resource profiles and the other pairs.
+    """Predict each pair's probability from resource profiles and the other pairs.
 
     The probabilities are calibrated and out-of-fold, so they can serve as priors. The result is None if too few pairs
     have data.
@@ -160,10 +156,7 @@ def measure_calibration(
     prior: PairPredictions | None,
     cached: Posterior | None = None,
 ) -> Mapping[str, Any]:
-    """Measure how well calibrated the probabilities of interference are, and return the result as JSON values.
-
-    Observed and predicted pairs each get an entry if their calibration can be measured.
-    """
+    """Return the calibration of the observed and of the predicted pairs as JSON values, each if it is measurable."""
     posterior = fit_posterior(fits, options, prior, cached)
     observed = calibrate_split_half(fits, options, prior, posterior)
     by_status = {} if observed is None else {OBSERVED: observed.to_document()}
@@ -182,9 +175,7 @@ def classify_pairs(
     cached: Posterior | None = None,
     related: RelatedPairs = NO_RELATED_PAIRS,
 ) -> PairTable:
-    """Compute the slowdown, probability of interference and status of each pair of functions.
-
-    The result covers every pair that ran together or has a prediction.
+    """Compute the slowdown, probability and status of each pair that ran together or has a prediction.
 
     Args:
         fits: One fit per victim.
@@ -337,10 +328,9 @@ def _predict_unmeasured(
 
 
 def _add_predicted_pairs(pairs: PairEstimates, prior: PairPredictions) -> tuple[PairEstimates, Ints]:
-    """Extend the table of slowdown estimates with the function pairs that have only a predicted probability.
+    """Add the pairs that have only a prediction, with NaN estimates.
 
-    These pairs have no regression result, so their estimates are NaN. Return the sorted table and the new positions
-    of the original rows.
+    Return the sorted table and the new positions of the original rows.
     """
     victim, aggressor = prior.pairs()
     estimated_keys, predicted_keys = _pair_keys(pairs.victim, pairs.aggressor), _pair_keys(victim, aggressor)

@@ -60,7 +60,7 @@ _BATCH_PAIRS = 500
 
 @dataclass(frozen=True, slots=True)
 class Mixture:
-    """The prior distribution of slowdowns: a mixture of harmless and interfering pairs of functions.
+    """The prior distribution of slowdowns.
 
     Attributes:
         null: Masses of the harmless component on `GRID`.
@@ -75,20 +75,13 @@ class Mixture:
     error_scale: float
 
     def rescale_prior(self, probability: Floats) -> Floats:
-        """Adjust prior probabilities of interference to the share of pairs that interfere in this cluster.
-
-        The log odds are shifted from the default base rate, `TYPICAL_SHARE`, to the fitted `share`.
-        """
+        """Shift the log odds of prior probabilities from the base rate `TYPICAL_SHARE` to the fitted `share`."""
         log_odds = special.logit(np.clip(probability, 1e-4, 1 - 1e-4)) + special.logit(self.share)
         rescaled: Floats = special.expit(log_odds - special.logit(TYPICAL_SHARE))
         return rescaled
 
     def prior_masses(self, prior: Floats) -> Floats:
-        """Return each function pair's prior distribution over a grid of slowdowns, shape (n_pairs, n_grid).
-
-        `prior` holds each pair's probability of interfering. It weights the distribution for interfering pairs
-        against that for harmless pairs.
-        """
+        """Mix the two components by each pair's `prior` probability, shape (n_pairs, n_grid)."""
         return prior[:, None] * self.interfering + (1 - prior[:, None]) * self.null
 
 
@@ -104,10 +97,7 @@ def benjamini_hochberg(p_values: Floats, level: float) -> Mask:
 
 
 def component_masses(null_sd: float, log_median: float, log_sd: float, min_effect: float) -> tuple[Floats, Floats]:
-    """Return two prior distributions over a grid of slowdowns: for function pairs without and with interference.
-
-    The first is a half-normal up to `min_effect`, and the second a lognormal above it.
-    """
+    """Return a harmless component (half-normal up to `min_effect`) and an interfering one (lognormal above it)."""
     null = np.where(min_effect >= GRID, np.exp(-0.5 * (GRID / null_sd) ** 2), 0.0) * CELL_WIDTH
     positive = np.maximum(GRID, 1e-3)
     z = (np.log(positive) - log_median) / log_sd
@@ -116,10 +106,9 @@ def component_masses(null_sd: float, log_median: float, log_sd: float, min_effec
 
 
 def basis_masses(min_effect: float) -> tuple[Floats, Floats]:
-    """Return the fixed distributions from which the prior distribution of slowdowns is built as a weighted sum.
+    """Return the basis distributions, each set of shape (n_basis, n_grid).
 
-    There are two sets: half-normals for function pairs that do not interfere, and lognormals for those that do. Each
-    holds probability masses on a grid of slowdown values, shape (n_basis, n_grid).
+    The harmless component is a weighted sum of half-normals, and the interfering one of lognormals.
     """
     null = [component_masses(float(sd), 0.0, 1.0, min_effect)[0] for sd in _NULL_SDS]
     interfering = [
@@ -186,12 +175,10 @@ def log_likelihood_ratio(mixture: Mixture, estimate: Floats, error: Floats) -> F
 
 
 def class_likelihoods(mixture: Mixture, estimate: Floats, error: Floats, n_classes: int) -> Floats:
-    """Return the likelihood of each function pair's slowdown estimate under each of several classes of severity.
+    """Return the likelihood of each pair's estimate under each class of severity, shape (n_pairs, 1 + n_classes).
 
-    The first class is "no interference". The other `n_classes` divide the prior distribution of real slowdowns into
-    equally probable ranges, lowest first.
-
-    The shape is (n_pairs, 1 + n_classes). Each row is scaled to a maximum of 1.
+    The first class is harmless. The others divide the interfering component into equally probable ranges, lowest
+    first. Each row is scaled to a maximum of 1.
     """
     quantile = np.cumsum(mixture.interfering) - mixture.interfering / 2
     class_of_cell = np.minimum((quantile * n_classes).astype(np.int64), n_classes - 1)
@@ -206,9 +193,7 @@ def class_likelihoods(mixture: Mixture, estimate: Floats, error: Floats, n_class
 def fit_mixture(
     estimate: Floats, error: Floats, min_effect: float, prior: Floats, error_scale: float | None = None
 ) -> Mixture:
-    """Fit the prior distribution of slowdowns (harmless and interfering pairs) to the estimates of all pairs.
-
-    The EM algorithm maximises the penalised marginal likelihood.
+    """Fit the mixture to the estimates of all pairs, maximising the penalised marginal likelihood by EM.
 
     Args:
         estimate: Estimates, shape (n_pairs,). Pairs with a NaN estimate or an error of 1 or more are ignored.
@@ -305,10 +290,7 @@ def _add_tail_effects(masses: Floats, tail: Floats) -> None:
 
 
 def log_marginal_likelihood(mixture: Mixture, estimate: Floats, error: Floats, prior: Floats) -> float:
-    """Return the log likelihood of all slowdown estimates under the mixture prior, up to a constant.
-
-    The standard errors are not multiplied by `Mixture.error_scale`.
-    """
+    """Return the log likelihood of all estimates up to a constant, without applying `Mixture.error_scale`."""
     null, interfering = marginal_likelihoods(estimate, error, np.stack([mixture.null, mixture.interfering])).T
     # Undo the scaling of each row, which divided by the density at the nearest grid point.
     variance = _total_variance(estimate, error)
@@ -319,10 +301,7 @@ def log_marginal_likelihood(mixture: Mixture, estimate: Floats, error: Floats, p
 
 
 def _estimate_error_scale(mixture: Mixture, estimate: Floats, error: Floats, prior: Floats) -> float:
-    """Estimate the factor by which the standard errors of the slowdowns are too small or too large.
-
-    The result is the candidate in `_ERROR_SCALES` with the highest penalised likelihood.
-    """
+    """Return the factor on the standard errors, among `_ERROR_SCALES`, with the highest penalised likelihood."""
     sample = np.linspace(0, len(estimate) - 1, min(len(estimate), _MAX_ERROR_SCALE_PAIRS)).astype(np.int64)
     probability = mixture.rescale_prior(prior[sample])
 
@@ -335,11 +314,7 @@ def _estimate_error_scale(mixture: Mixture, estimate: Floats, error: Floats, pri
 
 
 def _pseudo_counts() -> tuple[Floats, Floats]:
-    """Return the Dirichlet pseudo-counts that regularise the weights of the mixture distribution of slowdowns.
-
-    There is one count per distribution in the mixture: first those for function pairs that do not interfere, then
-    those for pairs that do.
-    """
+    """Return the Dirichlet pseudo-counts for the weights of the harmless and the interfering basis distributions."""
 
     def spread(values: Floats, median: float, log_sd: float, total: float) -> Floats:
         weights = np.exp(-0.5 * (np.log(values / median) / log_sd) ** 2) + 1e-3

@@ -1,10 +1,9 @@
 """Ordered probit regression with uncertain labels, fitted by expectation propagation.
 
-It predicts whether, and how much, one function slows down another.
-
-Each function pair has a normal latent score u with mean ``features @ theta`` and variance 1. The pair is harmless if
-u is below zero. Above zero, its slowdown grows with u. The class of u is not observed; only the likelihood of each
-class is. Groups of coefficients have normal priors whose variances are estimated from the data.
+Each pair has a normal latent score u with mean ``features @ theta`` and variance 1. The pair is harmless if u is
+below zero. Above zero, its slowdown grows with u. A class is a range of u between two edges. It is not observed; only
+the likelihood of each class is. Groups of coefficients have normal priors whose variances are estimated from the
+data.
 
 References:
     McCullagh, J. R. Statist. Soc. B 42 (1980) 109 (ordered classes of a latent variable).
@@ -52,30 +51,20 @@ class ProbitFit:
 
 
 def harm_probability(mean: Floats, variance: Floats) -> Floats:
-    """Return the probability that a pair of functions interferes, according to the probit model.
-
-    `mean` and `variance` describe the linear predictor. A pair interferes if that plus standard normal noise is
-    positive.
-    """
+    """Return the probability that u is positive, given the mean and variance of ``features @ theta``."""
     probability: Floats = special.ndtr(mean / np.sqrt(1.0 + variance))
     return probability
 
 
 def class_edges(mean: float, sd: float, n_classes: int) -> Floats:
-    """Return the thresholds that divide the probit model's normal latent variable into ordered classes.
-
-    Values below zero mean no interference. Those above zero are divided into `n_classes` equally probable ranges.
-    """
+    """Return the edges that divide the positive values of u into `n_classes` equally probable ranges."""
     harmful_share = special.ndtr(mean / sd)
     inner = mean - sd * special.ndtri(harmful_share * (1.0 - np.arange(1, n_classes) / n_classes))
     return np.concatenate([[-np.inf, 0.0], inner, [np.inf]])
 
 
 def latent_moments(mean: Floats, variance: Floats, edges: Floats, likelihoods: Floats) -> tuple[Floats, Floats]:
-    """Return the posterior mean and variance of normal latent variables whose class is uncertain.
-
-    A class is a range between two `edges`, and `likelihoods` gives each variable's likelihood of each class.
-    """
+    """Return the posterior mean and variance of each latent score, given its likelihood of each class."""
     mean, sd = mean[:, None], np.sqrt(variance)[:, None]
     z = (edges - mean) / sd
     density = np.exp(-0.5 * z**2) / np.sqrt(2 * np.pi)

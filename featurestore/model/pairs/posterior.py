@@ -59,7 +59,7 @@ _MIN_OWN_PRECISION = 0.05
 
 @dataclass(frozen=True, slots=True)
 class PairEstimates:
-    """The regression estimates of how much one function (aggressor) slows another (victim), one row per pair.
+    """The regression estimates, with one row per pair.
 
     Attributes:
         victim: Function code of the victim.
@@ -84,17 +84,14 @@ class PairEstimates:
 
 @dataclass(frozen=True, slots=True)
 class Posterior:
-    """The prior distribution of slowdowns fitted by empirical Bayes, and each pair's estimate under it.
-
-    Arrays have one element per row of `pairs`.
+    """The fitted mixture, and each pair's estimate under it. Arrays have one element per row of `pairs`.
 
     Attributes:
         fits: The input.
         corrected_fits: The fits after the correction for reverse causation.
         pairs: The estimates of `corrected_fits`.
         prior_probability: Prior probability of interfering, at a base rate of `TYPICAL_SHARE`.
-        mixture: The fitted mixture.
-        estimate: Estimate of log(1 + slowdown) with the victim's other aggressors integrated out.
+        estimate: Estimate of log(1 + slowdown) with the victim's other aggressors marginalised.
         error: Its standard error.
     """
 
@@ -113,15 +110,10 @@ def fit_posterior(
     prior: PairPredictions | None = None,
     cached: Posterior | None = None,
 ) -> Posterior:
-    """Fit the prior distribution of slowdowns to all function pairs, and refine each pair's estimate with it.
+    """Fit the mixture to all pairs, from one fit per victim, and refine each pair's estimate with `marginalize`.
 
-    Refining integrates out the effects of the victim's other aggressors; see `marginalize`.
-
-    Args:
-        fits: One fit per victim.
-        options: Hyperparameters.
-        prior: Predicted probabilities of interfering. Other pairs get `TYPICAL_SHARE`.
-        cached: An earlier result for the same options and prior. It is reused if its fits have the same estimates.
+    Pairs without a prediction in `prior` get `TYPICAL_SHARE`. `cached` is an earlier result for the same options and
+    prior. It is reused if its fits have the same estimates.
     """
     if cached is not None and _have_same_estimates(cached.fits, fits):
         return cached
@@ -147,9 +139,7 @@ def compute_evidence(
     prior: PairPredictions | None = None,
     cached: Posterior | None = None,
 ) -> tuple[PairEvidence, float]:
-    """Return how strongly each function pair's data indicates interference, as likelihood ratios.
-
-    Also return the estimated share of pairs that interfere.
+    """Return each pair's likelihood ratio of interfering, and the estimated share of pairs that interfere.
 
     The prior affects a pair's evidence only through the other pairs. The arguments are those of `fit_posterior`.
     """
@@ -224,18 +214,12 @@ def exclude_aggressors(fit: SparseFit, aggressors: Collection[int]) -> SparseFit
 
 
 def predicted_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> Floats:
-    """Look up, for each pair of functions, the predicted probability that one slows down the other.
-
-    A pair without a prediction gets NaN.
-    """
+    """Return each pair's predicted probability, or NaN if it has none."""
     return np.full(len(pairs.victim), np.nan) if prior is None else prior.lookup(pairs.victim, pairs.aggressor)
 
 
 def prior_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> Floats:
-    """Return, for each pair of functions, the prior probability that one slows down the other.
-
-    This is the predicted probability if there is one, and otherwise the default base rate (`TYPICAL_SHARE`).
-    """
+    """Return each pair's predicted probability, or the base rate `TYPICAL_SHARE` if it has none."""
     predicted = predicted_probabilities(pairs, prior)
     return np.where(np.isfinite(predicted), predicted, TYPICAL_SHARE)
 
@@ -319,11 +303,9 @@ def _grid_moments(masses: Floats) -> tuple[Floats, Floats]:
 def _marginalize_all(
     fits: Sequence[SparseFit], prior: Floats, mixture: Mixture, options: EstimatorOptions, half: int | None = None
 ) -> tuple[Floats, Floats]:
-    """Estimate log(1 + slowdown) and its standard error for every function pair, one pair at a time.
+    """Apply `marginalize` to every victim, and return each pair's log(1 + slowdown) and its standard error.
 
-    Several functions can slow down the same function, so their estimates are correlated. For each of them,
-    `marginalize` integrates out the effects of the others. `half` selects the data from the even (0) or odd (1) time
-    intervals, or all data (None).
+    `half` selects the data from the even (0) or odd (1) time intervals, or all data (None).
     """
     estimate, error = np.full(len(prior), np.nan), np.full(len(prior), np.nan)
     first_row = 0
@@ -354,10 +336,7 @@ def _collect_estimates(fits: Sequence[SparseFit]) -> PairEstimates:
 
 
 def _have_same_estimates(fits: Sequence[VictimFit | SparseFit], others: Sequence[VictimFit | SparseFit]) -> bool:
-    """Return whether two lists of per-function regression results share the same estimate arrays, by identity.
-
-    If they do, a posterior that was computed from one list can be reused for the other.
-    """
+    """Return whether two lists of fits share their estimate arrays, by identity, so that a posterior is reusable."""
     return len(fits) == len(others) and all(
         type(fit) is type(other) and getattr(fit, name) is getattr(other, name)
         for fit, other in zip(fits, others, strict=True)

@@ -59,9 +59,7 @@ def standardize_profiles(profiles: Floats) -> Floats:
 def predict_pairs(
     evidence: PairEvidence, profiles: Floats | None, share: float, *, trees: bool = True
 ) -> PairPredictions | None:
-    """Predict whether one function slows down another, from their resource usage and the results of other pairs.
-
-    A pair's own measurements are left out, so its predicted probability can serve as a prior.
+    """Predict the pairs' probabilities from resource profiles and the results of other pairs.
 
     Args:
         evidence: Likelihood ratios of interference for the pairs that ran together.
@@ -103,10 +101,7 @@ def predict_pairs(
 
 
 def _select_functions(evidence: PairEvidence, informative: Mask, profiles: Floats) -> Ints:
-    """Choose the functions to make predictions for: those with a resource profile or a well measured pair.
-
-    If there are too many, those with the most data are preferred.
-    """
+    """Choose the functions with a profile or a well measured pair. If there are too many, prefer more data."""
     weight = np.where(informative, evidence.weight, 0.0)
     total = np.bincount(evidence.victim, weight, evidence.functions)
     total += np.bincount(evidence.aggressor, weight, evidence.functions)
@@ -116,10 +111,9 @@ def _select_functions(evidence: PairEvidence, informative: Mask, profiles: Float
 
 @dataclass(frozen=True, slots=True)
 class _PairFeatures:
-    """Builds the feature matrix from which the probit model predicts whether two functions interfere.
+    """Builds the probit model's feature matrix.
 
-    `resources` holds the standardised resource profiles. `effect` is each function's one-hot column, or -1 if it has
-    none.
+    `resources` holds the standardised profiles. `effect` is each function's one-hot column, or -1 if it has none.
     """
 
     resources: Floats
@@ -141,10 +135,7 @@ class _PairFeatures:
         return sparse.hstack([intercept, victim_effect, aggressor_effect, *slopes, profiles], format="csr")
 
     def groups(self) -> Ints:
-        """Return the group number of each column of the feature matrix, except the intercept.
-
-        The regression coefficients of a group share one prior standard deviation, which is listed in `_GROUP_SD`.
-        """
+        """Return the index into `_GROUP_SD` of each column except the intercept."""
         effects, resources = self.n_effects, self.resources.shape[1]
         sizes = [effects, effects, effects * resources, resources, resources, resources, resources**2]
         return np.repeat(np.arange(len(sizes)), sizes)
@@ -155,10 +146,7 @@ class _PairFeatures:
 
 
 def _predict_probit(likelihoods: Floats, weight: Floats, observed: Mask, resources: Floats, share: float) -> Floats:
-    """Fit the probit model, and return every function pair's probability of interfering.
-
-    Pairs that are part of the training data get leave-one-out predictions.
-    """
+    """Fit the probit model and return every pair's probability, leave-one-out for the training pairs."""
     n_functions = len(observed)
     total_weight = weight.sum(axis=0) + weight.sum(axis=1)
     best = np.argsort(-total_weight, kind="stable")[:_MAX_FUNCTIONS_WITH_EFFECTS]
@@ -178,10 +166,7 @@ def _predict_probit(likelihoods: Floats, weight: Floats, observed: Mask, resourc
 
 
 def _blend_with_trees(probit: Floats, log_odds: Floats, weight: Floats, observed: Mask, resources: Floats) -> Floats:
-    """Average the probit model's probabilities of interference with those of an ExtraTrees model.
-
-    The average is taken over log odds, with the weight that has the best Bayesian information criterion.
-    """
+    """Average the log odds of both models, with the weight that has the best Bayesian information criterion."""
     probit_score = special.logit(np.clip(probit, 1e-4, 1 - 1e-4))
     trees = _predict_trees(special.expit(probit_score + log_odds), weight, observed, resources, probit_score)
     tree_score = special.logit(np.clip(trees, 0.003, 0.997))
@@ -198,10 +183,7 @@ def _blend_with_trees(probit: Floats, log_odds: Floats, weight: Floats, observed
 
 
 def _predict_trees(label: Floats, weight: Floats, observed: Mask, resources: Floats, score: Floats) -> Floats:
-    """Fit an ExtraTrees model, and return each function pair's out-of-bag probability of interfering.
-
-    A pair that every tree was trained on keeps the probit model's probability, whose log odds are `score`.
-    """
+    """Return each pair's out-of-bag probability. A pair that is in every tree keeps the probit log odds `score`."""
     n_functions = len(label)
     victim, aggressor = np.divmod(np.arange(n_functions**2), n_functions)
     own, other = resources[victim], resources[aggressor]

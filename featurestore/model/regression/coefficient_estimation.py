@@ -31,7 +31,7 @@ _REJECTION_SE = 3.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegressionEstimate:
-    """The result of regressing one function's log duration on q covariates and its overlap with m functions.
+    """The fitted coefficients of one victim and their uncertainty.
 
     Attributes:
         beta: Covariate coefficients, shape (q,).
@@ -43,7 +43,7 @@ class RegressionEstimate:
         residual: Residuals of the log duration, shape (n,).
         factor: The factor by which co-runners lengthened each activation, shape (n,).
         halves: Slowdowns and their precision, estimated from each half of the data alone.
-        end_corrected: Whether the correction for underestimated slowdowns (`end_correction`) was applied.
+        end_corrected: Whether `end_correction` was applied.
     """
 
     beta: Floats
@@ -63,14 +63,11 @@ def fit_regression(
 ) -> RegressionEstimate:
     """Fit the robust (Huber) regression, and estimate the variances of its coefficients.
 
-    A singular problem gives large variances, not a warning. The problem may include a correction for underestimated
-    slowdowns (see `end_correction`). If that fit diverges or fails a Hausman test, it is repeated without it.
+    A singular problem gives large variances, not a warning. If a fit with `end_correction` diverges or fails a
+    Hausman test, it is repeated without the correction.
 
-    Args:
-        problem: The regression to solve.
-        error_cluster: Code from 0 of each row's cluster, shape (n,). Errors may be correlated within a cluster.
-        half: The half of the data (0 or 1) to which each row belongs, shape (n,).
-        options: Estimator options.
+    `error_cluster` numbers each row's cluster from 0; errors may be correlated within a cluster. `half` assigns each
+    row to half 0 or 1 of the data. Both have shape (n,).
     """
     result = run_irls(problem, options)
     diverged = not (
@@ -86,11 +83,7 @@ def fit_regression(
 def _estimate_uncertainty(
     problem: RegressionProblem, result: SolverResult, error_cluster: Ints, half: Ints, options: EstimatorOptions
 ) -> RegressionEstimate | None:
-    """Compute the variances of the fitted coefficients, and separate estimates from each half of the data.
-
-    Return None if the fit used the optional correction for underestimated slowdowns (see `end_correction`) and a
-    statistical test shows that it does not suit the data.
-    """
+    """Compute the variances and the split-half estimates, or return None if the data rejects `end_correction`."""
     q = problem.covariates.n_columns
     threshold = options.huber * result.scale
     inlier = np.abs(result.residual) <= threshold
@@ -139,12 +132,10 @@ def _estimate_uncertainty(
 
 
 def _rejects_end_correction(uncorrected: Cholesky, score: Floats, dispersion: float, q: int) -> bool:
-    """Test whether the regression should be refitted without its correction for underestimated slowdowns.
+    """Return whether one Newton step without `end_correction` would make some slowdown significantly larger.
 
-    The correction (see `end_correction`) is meant to raise slowdown estimates, which are otherwise biased towards
-    zero. It is rejected if one Newton step without it would make some slowdown significantly larger.
-
-    Slowdowns may not decrease in that step. Otherwise one estimate could rise merely because a correlated one falls.
+    The correction is meant to raise the estimates. Slowdowns may not decrease in that step; otherwise one estimate
+    could rise merely because a correlated one falls.
     """
     step = constrained_step(uncorrected, score, non_negative=np.arange(len(score)) >= q)[q:]
     standard_error = np.sqrt(uncorrected.inverse_diagonal()[q:] * dispersion)
@@ -152,11 +143,7 @@ def _rejects_end_correction(uncorrected: Cholesky, score: Floats, dispersion: fl
 
 
 def _variance_inflation(cluster_influence: Floats, model_variance: Floats) -> Floats:
-    """Return the factor by which correlated errors increase the variance of each slowdown estimate.
-
-    This is the cluster-robust (sandwich) variance over the model variance, reduced by what chance explains and at
-    least 1.
-    """
+    """Return the sandwich variance over the model variance, reduced by what chance explains, and at least 1."""
     n_clusters = len(cluster_influence)
     squares = cluster_influence**2
     sandwich = squares.sum(axis=0) * n_clusters / max(n_clusters - 1, 1)

@@ -109,7 +109,7 @@ def log_durations(design: VictimDesign, rows: Ints) -> Floats:
 
 
 def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_blocks: int) -> Covariates:
-    """Build the regressors other than overlaps (node type, cold start, load, time) for a function's activations.
+    """Build the covariates (node type, cold start, load, time) of a victim's activations.
 
     Args:
         design: The victim's training data.
@@ -335,10 +335,7 @@ def _node_columns(design: VictimDesign, rows: Ints, node_index: Ints, category: 
 def _scan_earlier(
     start: Floats, end: Floats, node: Ints, by_start: Ints, by_end: Ints, value: Floats
 ) -> tuple[Ints, Floats]:
-    """For each activation, find the previous one on its node and a decaying sum of `value` over earlier ones.
-
-    This allocates the outputs of `scan_earlier_activations` and runs it.
-    """
+    """Run `scan_earlier_activations`, and return the previous activations and the decaying sums of `value`."""
     previous, sums = np.empty(len(start), np.int64), np.zeros((len(start), 4))
     latest_on_node = np.full(node.max() + 1, -1)
     scan_earlier_activations(

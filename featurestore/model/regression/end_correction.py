@@ -38,10 +38,7 @@ from featurestore.model.types import VictimDesign
 
 @dataclass(frozen=True, kw_only=True)
 class EndCorrection:
-    """Extra terms for the normal equations that keep the regression from underestimating slowdowns.
-
-    The bias arises because overlaps are averaged over the duration that is being predicted. Callers multiply the
-    terms by the correction weight; see the module docstring.
+    """The correction's terms for the normal equations. Callers multiply them by the correction weight.
 
     Attributes:
         exposures: Exposures of n activations to m aggressors.
@@ -60,31 +57,18 @@ class EndCorrection:
     load_change: Floats
 
     def gram(self, terms: SlowdownTerms, weight: Floats) -> Floats:
-        """Return the term to add to the regression's X'WX so that it does not underestimate slowdowns.
-
-        The term covers only the m slowdown coefficients, shape (m, m). `weight` holds one weight per activation.
-        """
+        """Return the term to add to the slowdowns' block of X'WX, shape (m, m). `weight` has shape (n,)."""
         jacobian_at_end = self.end_counts / self._end_factor(terms)[self.exposures.entry_rows]
         change = self.exposures.with_entries(jacobian_at_end - terms.jacobian.data)
         return weighted_product(change, change, weight)
 
     def score(self, terms: SlowdownTerms) -> Floats:
-        """Return the term to add to the regression's X'Wy so that it does not underestimate slowdowns.
-
-        It has one entry for each of the q covariates and m slowdown coefficients, shape (q + m,).
-        """
+        """Return the term to add to X'Wy, shape (q + m,)."""
         score: Floats = self.group_scores(terms, self._single_group)[0]
         return score
 
     def group_scores(self, terms: SlowdownTerms, groups: csr_array) -> Floats:
-        """Return, per group of activations, the term to add to X'Wy so that slowdowns are not underestimated.
-
-        The shape is (n_groups, q + m), for a regression with q covariates and m slowdown coefficients.
-
-        Args:
-            terms: The slowdown model at the current estimate.
-            groups: Indicator matrix of the groups, shape (n, n_groups).
-        """
+        """Return `score` per group, shape (n_groups, q + m). `groups` is an indicator matrix, shape (n, n_groups)."""
         exposures, exposure = self.exposures, self.exposures.matrix.data
         # Derivatives with respect to log time.
         d_exposure = self.end_counts - exposure
@@ -112,10 +96,7 @@ class EndCorrection:
 def build_end_correction(
     design: VictimDesign, rows: Ints, exposures: Exposures, covariates: Covariates
 ) -> EndCorrection | None:
-    """Prepare the extra terms that keep the duration regression from underestimating slowdowns.
-
-    The terms need the number of other activations that were running on the node when each activation ended. Return
-    None if these numbers are unknown.
+    """Prepare the correction, or return None if the numbers of co-runners at the activations' ends are unknown.
 
     The concurrency on other nodes is assumed to be constant during an activation.
     """

@@ -51,17 +51,15 @@ class RandomEffect:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegressionProblem:
-    """The input of the regression that estimates how much other functions lengthen one function's activations.
-
-    The model is ``log_duration = covariates @ beta + log(factor(exposures, slowdowns)) + noise``.
+    """The input of the regression ``log_duration = covariates @ beta + log(factor(exposures, slowdowns)) + noise``.
 
     Attributes:
         log_duration: The response, shape (n,).
-        covariates: Covariate matrix, shape (n, q).
-        exposures: How much each activation overlapped on its node with each of m functions.
+        covariates: Shape (n, q).
+        exposures: Shape (n, m).
         cold: Whether each activation was a cold start, shape (n,). Cold starts have their own noise level.
         random_effects: The penalised covariates. All others are fixed effects.
-        end_correction: Terms that keep slowdowns from being underestimated, or None to fit without them.
+        end_correction: None fits without the correction.
     """
 
     log_duration: Floats
@@ -85,7 +83,7 @@ class SolverResult:
         scale: Robust standard deviation of `residual`.
         null_scale: The same for a model with only the fixed effects.
         degrees_of_freedom: Residual degrees of freedom.
-        correction_weight: Scale of the correction for underestimated slowdowns (`end_correction`), or 0 without it.
+        correction_weight: The weight of `end_correction`, or 0 without it.
     """
 
     coefficients: Floats
@@ -214,10 +212,7 @@ def constrained_step(cholesky: Cholesky, score: Floats, non_negative: Mask, froz
 
 @dataclass(frozen=True, slots=True)
 class _Objective:
-    """The loss that one iteration of the robust regression minimises: Huber loss plus a ridge penalty.
-
-    A term that is linear in the coefficients is subtracted, to correct the bias towards too small slowdowns.
-    """
+    """The loss of one iteration: Huber loss plus a ridge penalty, minus the linear term of `end_correction`."""
 
     relative_noise: Floats
     threshold: float
@@ -268,10 +263,7 @@ def _robust_scale(residual: Floats) -> float:
 
 
 def _relative_noise(residual: Floats, cold: Mask) -> Floats:
-    """Return each row's residual standard deviation as a ratio, since cold and warm starts differ in noise.
-
-    The more frequent of the two kinds has the ratio 1.
-    """
+    """Return each row's residual standard deviation relative to the more frequent of cold and warm starts."""
     minority = ~cold if 2 * np.count_nonzero(cold) > len(cold) else cold
     reference = _robust_scale(residual[~minority])
     if np.count_nonzero(minority) < _MIN_CLASS_ROWS or reference <= _MIN_SCALE:
@@ -280,11 +272,7 @@ def _relative_noise(residual: Floats, cold: Mask) -> Floats:
 
 
 def _correction_weight(weight: Floats, residual: Floats, degrees_of_freedom: float, null_scale: float) -> float:
-    """Estimate the factor that scales the regression's correction for underestimated slowdowns.
-
-    The factor is the Huber-weighted variance of the residuals, E[psi(e) e]; see `end_correction`. It is capped
-    because a diverging fit would otherwise reinforce its own correction.
-    """
+    """Estimate E[psi(e) e] for `end_correction`, capped so that a diverging fit cannot reinforce its correction."""
     mean = float(weight @ residual**2) / max(degrees_of_freedom, _MIN_DEGREES_FRACTION * len(residual))
     return min(mean, _MAX_CORRECTION_WEIGHT * null_scale**2)
 

@@ -1,7 +1,6 @@
 """Weighted normal equations for the design matrix ``[X, J]``.
 
-X holds the q covariates and is the same in every iteration. J is the sparse Jacobian of the m slowdowns. Coefficient
-vectors have length p = q + m, with the covariates first.
+X holds the covariates and is the same in every iteration. J is the sparse Jacobian of the slowdowns.
 """
 
 from dataclasses import dataclass
@@ -97,10 +96,7 @@ def compute_gram(covariates: CovariateMatrix, jacobian: csr_array, weight: Float
 
 
 def compute_score(covariates: CovariateMatrix, jacobian: csr_array, values: Floats) -> Floats:
-    """Return the right-hand side of the normal equations, ``[X, J].T @ values``, shape (p,).
-
-    X holds the covariates, and J is the Jacobian with respect to the slowdowns.
-    """
+    """Return the right-hand side of the normal equations, ``[X, J].T @ values``, shape (p,)."""
     return np.concatenate([covariates.transpose_dot(values), jacobian.T @ values])
 
 

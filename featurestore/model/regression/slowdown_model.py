@@ -28,7 +28,7 @@ MIN_FACTOR = 0.2
 
 @dataclass(frozen=True)
 class Exposures:
-    """How much each of n activations overlapped with each of the m functions (aggressors) in a regression.
+    """The exposures of a victim's activations to the aggressors in its regression.
 
     Attributes:
         matrix: Exposures with 64-bit indices, shape (n, m).
@@ -75,10 +75,7 @@ class SlowdownTerms:
 
 
 def evaluate_slowdowns(exposures: Exposures, slowdowns: Floats, *, correct_exposure: bool) -> SlowdownTerms:
-    """Compute the factor by which co-runners lengthen each activation, and its derivatives.
-
-    `slowdowns` holds one slowdown per aggressor, shape (m,).
-    """
+    """Compute each activation's factor and its derivatives for `slowdowns` of shape (m,)."""
     exposure = exposures.matrix.data
     slowdown = slowdowns[exposures.matrix.indices]
     corrected_slowdown = slowdown * (exposure < 1.0) if correct_exposure else np.zeros(len(exposure))
@@ -89,31 +86,21 @@ def evaluate_slowdowns(exposures: Exposures, slowdowns: Floats, *, correct_expos
 
 
 def count_overlaps(design: VictimDesign) -> tuple[Floats, Ints]:
-    """Measure how much one function's activations overlapped with each function in the cluster.
-
-    Return, per function, the summed exposure (mean concurrent activations) and the number of overlapped activations.
-    """
+    """Return, per function, the victim's summed exposure to it and the number of activations that overlapped it."""
     effective_overlaps = _sum_by_index(design.indices, design.values, design.functions)
     return effective_overlaps, np.bincount(design.indices[design.values > 0], minlength=design.functions)
 
 
 def select_aggressors(effective_overlaps: Floats, min_overlaps: float, max_count: int) -> Ints:
-    """Choose the co-running functions that get their own regression coefficient, and return their codes.
-
-    Those that overlap most are preferred. The codes are sorted.
-    """
+    """Return the sorted codes of the co-runners that get their own coefficient, preferring the most overlap."""
     aggressors = np.flatnonzero(effective_overlaps >= min_overlaps)
     return np.sort(aggressors[np.argsort(-effective_overlaps[aggressors], kind="stable")[:max_count]])
 
 
 def select_exposures(design: VictimDesign, rows: Ints, aggressors: Ints, *, pool_others: bool) -> Exposures:
-    """Build the matrix of how much selected activations overlapped on their node with selected functions.
+    """Select the exposures of the activations `rows` (ascending) to the functions with the codes `aggressors`.
 
-    Args:
-        design: One function's activations and their overlaps with all functions.
-        rows: Indices of the activations to keep, ascending.
-        aggressors: Codes of the functions that get their own column.
-        pool_others: Whether to add a last column with the total exposure to all other functions, if that varies.
+    `pool_others` adds a last column with the total exposure to all other functions, if that varies.
     """
     n, m = len(rows), len(aggressors)
     entry_rows = _positions(rows, len(design.execution)).repeat(np.diff(design.indptr))
@@ -142,10 +129,7 @@ def select_exposures(design: VictimDesign, rows: Ints, aggressors: Ints, *, pool
 
 
 def sum_design_rows(design: VictimDesign, entries: Floats) -> Floats:
-    """Sum `entries` per activation, for example to get the total overlap of each activation with all functions.
-
-    `entries` has one number for each stored element of the sparse activation-by-function overlap matrix in `design`.
-    """
+    """Sum `entries`, which has one value per stored exposure of `design`, for each activation."""
     n = len(design.execution)
     return _sum_by_index(np.repeat(np.arange(n), np.diff(design.indptr)), entries, n)
 

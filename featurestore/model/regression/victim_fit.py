@@ -49,7 +49,7 @@ _MODE_ROUNDS = 2
 
 
 def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
-    """Estimate by regression how much one function (the victim) is slowed down by each function on its node.
+    """Estimate the victim's slowdown by each of its co-runners.
 
     The result is deterministic. Insufficient data causes no exception or warning: the estimates are NaN, and
     `VictimFit.reason` says why. The check for shared causes (placebo estimates) needs the cluster-wide concurrency
@@ -127,10 +127,7 @@ def _fit_without_estimates(design: VictimDesign, n_rows: int) -> VictimFit:
 def _with_estimates(
     fit: VictimFit, estimate: RegressionEstimate, aggressors: Ints, covariates: Covariates, options: EstimatorOptions
 ) -> VictimFit:
-    """Return a copy of `fit` with the slowdowns, standard errors and diagnostics from the regression.
-
-    Functions that rarely overlapped with this one may share one pooled coefficient, which is not reported.
-    """
+    """Return a copy of `fit` with the regression's results, except the pooled coefficient of rare co-runners."""
     m, q = len(aggressors), len(estimate.beta)
     slowdown, inflation = estimate.slowdown[:m], estimate.inflation[:m]
     se = np.sqrt(estimate.variance[q : q + m] * inflation)
@@ -171,11 +168,7 @@ def _with_estimates(
 
 
 def _drift(residual: Floats, time_block: Ints) -> float:
-    """Measure how far a function's most recent run times deviate from the regression's predictions.
-
-    The training period is divided into intervals. The result is the mean residual of the newest one, divided by its
-    standard error.
-    """
+    """Return the mean residual of the newest time block, divided by its standard error."""
     newest = residual[time_block == time_block.max()]
     spread = float(np.std(residual))
     return float(np.mean(newest) / spread * np.sqrt(len(newest))) if spread > 0 else 0.0
