@@ -85,12 +85,9 @@ WHERE t.trial = $trial AND t.started + $half_period < $listed
 def analyze_trial(store: Store, trial: Trial, now: datetime, *, label_prefix: str) -> TrialResult:
     """Score the pods or periods whose data has arrived since the last call, and return the trial's result.
 
-    Args:
-        store: The store with the trial's enrolments and the cluster's history. New scores are written to it.
-        trial: The trial. A stopped trial still measures the pods that it has enrolled. A halted trial ignores data
-            from after the halt.
-        now: The current time. Later data is ignored.
-        label_prefix: The prefix of the labels that the webhook sets, without the slash.
+    New scores are written to the store. Data after `now` is ignored. A stopped trial still measures the pods that it
+    has enrolled, and a halted trial ignores data from after the halt. `label_prefix` is the prefix of the labels that
+    the webhook sets, without the slash.
 
     Raises:
         TemporaryError: If the store stays locked.

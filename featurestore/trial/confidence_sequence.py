@@ -124,9 +124,7 @@ def compare_arms(
 def find_required_information(effect: float, tuning: Tuning) -> float:
     """Return the effective sample size from which the sequence would exclude zero, or infinity if it is huge.
 
-    Args:
-        effect: The difference between the arms, in standard deviations of one sample.
-        tuning: The sequence's tuning.
+    `effect` is the difference between the arms, in standard deviations of one sample.
     """
     sizes = np.geomspace(1, 1e7, 2000)
     excludes_zero = compute_radius(sizes, FALSE_HARM_RATE if effect > 0 else FALSE_GAIN_RATE, tuning) < abs(effect)

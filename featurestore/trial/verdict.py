@@ -34,7 +34,6 @@ class Samples:
     """One value per pod or switchback period, in the order in which they became known. Shapes are (n_samples,).
 
     Attributes:
-        values: The measured values.
         advised: Whether each sample is in the advised arm.
         holdout_share: The probability of the held-out arm at each draw.
     """

@@ -37,13 +37,8 @@ class CertificateSet:
 def rotate_certificates(current: CertificateSet, name: str, hosts: Sequence[str], now: datetime) -> CertificateSet:
     """Return the certificates that should be in use at `now`.
 
-    Malformed certificates are replaced. The result equals `current` if nothing is due.
-
-    Args:
-        current: The stored certificates.
-        name: Common name for a new CA.
-        hosts: Host names of the server.
-        now: Current time.
+    Malformed certificates are replaced. The result equals `current` if nothing is due. `name` is the common name for
+    a new CA, and `hosts` are the server's host names.
     """
     ca = (
         current.ca

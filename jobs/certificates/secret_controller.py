@@ -175,12 +175,9 @@ def _key_pair_to_data(name: str, pair: KeyPair | None) -> dict[str, bytes]:
 
 
 def run_controller(controller: CertificateController, wait: Callable[[float], bool], interval: float) -> None:
-    """Reconcile periodically, and sooner after a failure.
+    """Reconcile every `interval` seconds, and sooner after a failure.
 
-    Args:
-        controller: The controller to run.
-        wait: Sleeps for the given seconds, and returns True if the loop should stop.
-        interval: Seconds between successful runs.
+    `wait` sleeps for the given seconds, and returns True if the loop should stop.
     """
     pause = 0.0
     while not wait(pause):

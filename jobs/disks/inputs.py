@@ -1,4 +1,4 @@
-"""Load what is needed to place volumes on drives: the pods, and an index of storage objects (the inventory)."""
+"""Load the pods whose volumes are to be placed on drives, and the inventory (see `rules.disks.inventory`)."""
 
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -231,10 +231,7 @@ def inventory_from_objects(
 def inventory_from_records(
     records: Iterable[disk_parsing.DiskRecord | None], utilization: Mapping[str, float], heavy_pods: frozenset[Key]
 ) -> Inventory:
-    """Index parsed drives, volumes, claims and other storage objects for placing volumes.
-
-    `utilization` says how busy each drive is, and `heavy_pods` identifies the pods with high disk usage.
-    """
+    """Build the inventory from parsed records. `rules.disks.inventory.DiskObjects` describes the other arguments."""
     by_field: dict[str, dict[object, Any]] = {field: {} for field in _FIELD_BY_TYPE.values()}
     for record in records:
         if record is not None:
@@ -281,10 +278,7 @@ def parse_pod_with_claims(pod: Mapping[str, Any], namespace: str) -> DiskPod | N
 
 
 def with_claims(inventory: Inventory, claims: Iterable[Claim]) -> Inventory:
-    """Add unbound PersistentVolumeClaims to the index of storage objects without rebuilding it.
-
-    Existing claims take precedence.
-    """
+    """Add unbound claims to the inventory without rebuilding it. Existing claims take precedence."""
     added = {(claim.namespace, claim.name): claim for claim in claims}
     return replace(inventory, claims=ChainMap(inventory.claims, added)) if added else inventory  # type: ignore[arg-type]
 
@@ -324,9 +318,6 @@ def _cluster_rows(snapshot: Snapshot, table: str, cluster: str) -> list[dict[str
 
 
 def _record_key(record: disk_parsing.DiskRecord) -> tuple[str, ...]:
-    """Return the namespace, name and UID that identify a parsed storage object among those of its Python type.
-
-    The UID is set only for Node and CSINode objects, which have the same name and are parsed into the same type.
-    """
+    """Return a record's namespace and name, and a UID that only tells a Node from the CSINode of the same name."""
     uid = record.uid if isinstance(record, CsiNode) else ""
     return getattr(record, "namespace", ""), disk_parsing.record_name(record), uid

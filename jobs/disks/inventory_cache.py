@@ -1,4 +1,4 @@
-"""Watch the cluster's drives, volumes and claims, and keep an index of them (the inventory) for placing volumes."""
+"""Watch the cluster's drives, volumes and claims, and keep the inventory up to date."""
 
 import time
 from collections.abc import Mapping
@@ -82,7 +82,7 @@ class DiskCache(WatchCacheGroup):
         return all(cache.absent or cache.staleness() < _MAX_STALENESS_S for cache in self._caches.values())
 
     def inventory_for(self, pod: DiskPod, timeout: float = _CLAIM_TIMEOUT_S) -> Inventory | None:
-        """Return the index of drives and volumes, plus any of the pod's volume claims that are newer than the index.
+        """Return the inventory, plus any of the pod's claims that are newer than it.
 
         Pods and their claims are often created together. Waiting up to `timeout` seconds for the claims avoids a
         scheduler retry, which can take a minute.

@@ -10,10 +10,7 @@ from rules.disks.replicas import ReplicaPlan
 
 
 def plan_document(plan: Plan) -> dict[str, Any]:
-    """Convert the drives chosen for a pod's volumes (a disk plan) to a dictionary for JSON output.
-
-    The key ``waits`` is present only if the choice is postponed, and lists what it is waiting for.
-    """
+    """Convert a plan to JSON values. The key ``waits`` is present only if the plan is postponed."""
     document = asdict(plan)
     if not plan.waits:
         del document["waits"]
@@ -37,10 +34,7 @@ def workloads_document(workloads: Sequence[tuple[PodInput, Sequence[ReplicaPlan]
 
 
 def plan_rows(pod: str, plan: Plan) -> Iterator[dict[str, object]]:
-    """Yield one table row per node with the drives chosen for a pod's volumes, or the reason why none fit.
-
-    Nodes that can hold the volumes come first, by descending score.
-    """
+    """Yield a row per node with its drives or why none fit. Nodes that fit come first, by descending score."""
     if plan.waits:
         yield {
             "pod": pod,

@@ -49,11 +49,8 @@ class DiskPlanner:
     ) -> Plan:
         """Choose a drive for each of a pod's volumes on every candidate node, and score the nodes.
 
-        Args:
-            pod: The pod manifest.
-            nodes: Names of the nodes to consider. Defaults to all nodes.
-            objects: Claims and storage classes that do not exist in the cluster yet.
-            cluster: Cluster name. Defaults to the served cluster.
+        `nodes` defaults to all nodes, and `cluster` to the served cluster. `objects` adds claims and storage classes
+        that do not exist in the cluster yet.
 
         Raises:
             BadInput: If the pod or its annotations are invalid.

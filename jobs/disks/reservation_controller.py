@@ -1,4 +1,4 @@
-"""A controller that grants or rejects pods' requests for drive space, and taints drives that are dedicated.
+"""A controller that grants or rejects reservations (AvailableCapacityReservation), and taints dedicated drives.
 
 It replaces csi-baremetal's own controller; the two must not run together. A Lease elects one active process. Each
 decision is written with optimistic concurrency, and the next one waits until the cache shows it, so that no capacity
@@ -41,10 +41,7 @@ _POLL_INTERVAL_S: Final = 0.25
 
 
 class ReservationController:
-    """Grants or rejects requests for drive space (AvailableCapacityReservation objects).
-
-    One thread calls `reconcile` repeatedly.
-    """
+    """Grants or rejects reservations. One thread calls `reconcile` repeatedly."""
 
     def __init__(
         self,
@@ -70,7 +67,7 @@ class ReservationController:
         self._retries: dict[str, tuple[int, float]] = {}
 
     def reconcile(self) -> None:
-        """Grant or reject at most one pending request for drive space, or else update the taints of dedicated drives.
+        """Decide at most one pending reservation, or else update the taints of dedicated drives.
 
         Does nothing unless this process is the leader and the cache reflects its earlier writes.
         """
@@ -102,11 +99,7 @@ class ReservationController:
             _log.warning("could not reconcile reservations; will retry", error=str(error))
 
     def _cache_has_writes(self, inventory: Inventory) -> bool:
-        """Return whether the watch cache shows this controller's recent updates of reservations and drive taints.
-
-        Deciding on an outdated cache could reserve the same space twice. An update that has timed out no longer
-        counts.
-        """
+        """Return whether the cache shows this controller's recent writes, ignoring those that have timed out."""
         status = {reservation.name: reservation.status for reservation in inventory.objects.reservations}
         taints = (
             {capacity.name: taint_of(capacity) for capacity in inventory.objects.capacities}
@@ -166,10 +159,7 @@ class ReservationController:
         return True
 
     def _plan(self, reservation: Reservation, inventory: Inventory) -> Plan | None:
-        """Choose drives for the volumes of a reservation's pod on each requested node.
-
-        Returns None if the pod is not in the cache.
-        """
+        """Plan a reservation's volumes on the requested nodes, or return None if its pod is not in the cache."""
         pod = next(
             (
                 candidate

@@ -180,10 +180,7 @@ class ReservingPlanner:
         )
 
     def _write(self, reservation: Reservation | None, name: str, spec: Mapping[str, Any]) -> None:
-        """Create or resubmit a pod's request for drive space, an AvailableCapacityReservation object.
-
-        If the object changed concurrently, nothing is written, and the scheduler's next call retries.
-        """
+        """Create or resubmit a reservation. After a concurrent change, the scheduler's next call retries."""
         manifest: dict[str, Any] = {
             "apiVersion": f"{disk_parsing.GROUP}/v1",
             "kind": "AvailableCapacityReservation",

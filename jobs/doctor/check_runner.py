@@ -47,12 +47,8 @@ def _utc_now() -> datetime:
 def run_checks(settings: Settings, now: datetime, clock: endpoint_checks.Clock = _utc_now) -> Iterator[Finding]:
     """Check the files and all configured sources. An unreachable source does not affect other checks.
 
-    The last findings are the verdicts on what can be learned in each cluster.
-
-    Args:
-        settings: The loaded settings.
-        now: Reference time for data freshness and queries.
-        clock: Local clock, which is compared with each server's clock.
+    The last findings are the verdicts on what can be learned in each cluster. `now` is the reference time for data
+    freshness and queries, and `clock` is compared with each server's clock.
     """
     findings = list(_check_everything(settings, now, clock))
     yield from findings

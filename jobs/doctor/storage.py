@@ -152,10 +152,7 @@ def _check_snapshot(settings: Settings, now: datetime, snapshot_fix: str) -> Ite
 
 
 def _describe_last_run(row: Mapping[str, Any]) -> str:
-    """Describe the outcome of the last collection from a data source, or of the last training run.
-
-    The text includes the total rows collected, or for training the number of activations.
-    """
+    """Describe the last collection or training run, with its number of rows or activations."""
     if not row["outcome"]:
         return "never run"
     volume = (

@@ -1,4 +1,1 @@
-"""Files, storage and HTTP API for hardware intents, which declare the hardware that an application needs.
-
-``hpa`` stands for Hardware Platform Awareness. It is unrelated to the Horizontal Pod Autoscaler.
-"""
+"""Files, storage and HTTP API for hardware intents. `rules.hpa` defines the terms."""

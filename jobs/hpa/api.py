@@ -1,4 +1,4 @@
-"""The REST API for hardware intents, which declare the hardware that an application needs.
+"""The REST API for hardware intents.
 
 Each level of the resource hierarchy has routes to create, list, get, replace and delete its items.
 """
@@ -65,10 +65,8 @@ def create_router(
 ) -> Router:
     """Create the ``/v2`` routes, which manage hardware intents and find clusters that satisfy them.
 
-    Args:
-        intents: The stored intent tree.
-        get_snapshot: Returns the current snapshot, which describes the hardware of each cluster.
-        on_rejection: Counts rejected writes and unsatisfied intents.
+    The current snapshot describes the hardware of each cluster. `on_rejection` counts rejected writes and unsatisfied
+    intents.
     """
 
     @get(

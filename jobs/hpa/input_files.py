@@ -26,10 +26,7 @@ quote_scalar = DoubleQuotedScalarString
 
 @dataclass(frozen=True, slots=True)
 class IntentFiles:
-    """The hardware intents (applications' hardware requirements) that were read from files.
-
-    `ignored` counts the documents of other resource types, by the type named in their API path.
-    """
+    """The intents in some files. `ignored` counts other documents, by the resource type in their API path."""
 
     intents: Intents
     ignored: Mapping[str, int]
@@ -91,10 +88,7 @@ def _document_path(source: str, document: Mapping[str, Any]) -> str:
 
 
 def _check_parent(item: str, body: Mapping[str, Any], items: Mapping[str, Any], source: str) -> None:
-    """Reject a hardware requirement or workload entry (consumer) whose parent document is missing or unsuitable.
-
-    The REST API applies the same check.
-    """
+    """Reject a requirement or consumer whose parent is missing or unsuitable, as the REST API does."""
     parent, segment, _ = item.rsplit("/", 2)
     if segment in (LEVELS["consumer"].segment, LEVELS["requirement"].segment) and parent not in items:
         raise BadInput(f"{source}: path: {parent} does not exist")

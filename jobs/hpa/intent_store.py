@@ -167,10 +167,7 @@ class IntentWatcher:
         self._thread.wake()
 
     def refresh(self) -> None:
-        """Rebuild the in-memory index of hardware intents if they changed or the webhook serves another cluster.
-
-        If the SQLite database does not exist, it is not created.
-        """
+        """Rebuild the index if the intents or the served cluster changed. A missing database is not created."""
         if not self._path.exists():
             return
         version, cluster = self._control.read(control_store.count_changes), self._served_cluster()

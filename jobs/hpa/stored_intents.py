@@ -24,12 +24,10 @@ def load_intents(store: ControlStore) -> Intents:
 
 
 def fetch_intents(url: str, token_file: Path | None, ca_file: Path | None) -> Intents:
-    """Return the intents of a running server.
+    """Return the intents of the server at the base URL `url`.
 
-    Args:
-        url: The server's base URL.
-        token_file: File with a bearer token, if the server requires one.
-        ca_file: Certificate authority of the server, if the system does not trust it.
+    `token_file` holds a bearer token if the server requires one, and `ca_file` its certificate authority if the
+    system does not trust it.
 
     Raises:
         BadInput: If an argument is invalid, or the server rejects the request or is not the advisor.

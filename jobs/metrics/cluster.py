@@ -186,10 +186,7 @@ _REGION_GAUGES: tuple[tuple[str, str, Callable[[_Row], float | None]], ...] = (
 
 
 def region_metrics(table: pa.Table) -> Iterator[Metric]:
-    """Yield gauges for each consistent region (a checkpointed part of a stream job) in `table`.
-
-    They show its status, and the times of its checkpoints (drains) and of its rollbacks (resets).
-    """
+    """Yield gauges for each consistent region's status and the times of its drains and resets."""
     rows = table.to_pylist()
     for name, description, value in _REGION_GAUGES:
         family = GaugeMetricFamily(f"colocation_region_{name}", description, labels=_REGION_LABELS)

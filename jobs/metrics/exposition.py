@@ -63,10 +63,7 @@ class MetricsExporter:
         self._snapshot_text = compress(b"")
 
     def update_snapshot(self, snapshot: Snapshot) -> None:
-        """Render and cache the metrics of newly published training results (a snapshot).
-
-        Scrapes return the previous metrics until this is finished.
-        """
+        """Render and cache a new snapshot's metrics. Scrapes return the previous ones until this is finished."""
         families = snapshot_families(snapshot, self._limit)
         if self._snapshot is not None:
             families = self._throttle(families)

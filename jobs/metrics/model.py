@@ -212,10 +212,7 @@ def function_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
 
 
 def profile_metrics(rows: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
-    """Yield each function's CPU, memory, network and disk usage as gauges.
-
-    An info metric adds the function's dominant resource and a usage category for each resource.
-    """
+    """Yield gauges for each function's resource usage, and an info metric with its levels and dominant resource."""
     rows = list(rows)
     yield from gauges_from_rows(_USAGE_GAUGES, _FUNCTION_LABELS, rows)
     classes = InfoMetricFamily(

@@ -1,4 +1,7 @@
-"""Metrics about the health of the pipeline: sources, scheduled jobs, snapshot loads, watches and replication."""
+"""Metrics about the health of the pipeline: sources, scheduled jobs, snapshot loads, watches and replication.
+
+`now` is always in epoch seconds.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -16,10 +19,7 @@ _NOT_PROMOTED_REASONS = ("chosen", "worse")
 
 
 def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metric]:
-    """Yield metrics about the collection from each data source: last success, lag, rows and errors.
-
-    `now` is in epoch seconds.
-    """
+    """Yield metrics about the collection from each data source: last success, lag, rows and errors."""
     success = GaugeMetricFamily(
         "colocation_source_last_success_timestamp_seconds",
         "Time of the last successful collection",
@@ -144,12 +144,10 @@ def scheduler_metrics(status: Status) -> Iterator[Metric]:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotLoadStatus:
-    """How often a server process loaded the snapshot, the file with the model and the cluster data.
+    """How often a server process loaded the snapshot, or failed to.
 
     Attributes:
         created: Creation time of the snapshot in use, or None if no snapshot could be read.
-        loads: Number of successful loads.
-        failures: Number of failed loads.
         unreadable: Whether the current snapshot file failed to load.
     """
 
@@ -182,10 +180,7 @@ def snapshot_load_metrics(status: SnapshotLoadStatus, now: float) -> Iterator[Me
 
 
 def watch_metrics(watches: Iterable[WatchStatus], now: float) -> Iterator[Metric]:
-    """Yield each Kubernetes watch's staleness, list request count, and number of changes not yet in the database.
-
-    `now` is in epoch seconds.
-    """
+    """Yield each Kubernetes watch's staleness, list request count, and number of changes not yet stored."""
     label_names = ("cluster", "resource", "use")
     age = GaugeMetricFamily(
         "colocation_watch_staleness_seconds",
@@ -209,10 +204,7 @@ def watch_metrics(watches: Iterable[WatchStatus], now: float) -> Iterator[Metric
 
 
 def replica_metrics(writer: WriterStatus, now: float) -> Iterator[Metric]:
-    """Yield metrics about a replica's synchronisation with the writer, the instance that owns the store.
-
-    `now` is in epoch seconds.
-    """
+    """Yield metrics about a replica's synchronisation with the writer."""
     age = GaugeMetricFamily(
         "colocation_replica_staleness_seconds",
         "Time since the writer last confirmed that this replica's data is current",

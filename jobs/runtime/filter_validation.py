@@ -43,10 +43,7 @@ def check_parameters(parameters: Mapping[str, object], allowed: Collection[str])
 
 
 def parse_minimum(name: str, text: str) -> float:
-    """Parse the number in a ``min_slowdown`` or ``min_probability`` filter.
-
-    Raise `BadInput` if it is out of range.
-    """
+    """Parse a ``min_slowdown`` or ``min_probability`` filter. Raise `BadInput` if it is out of range."""
     lowest, highest = MINIMUM_PARAMETERS[name]
     try:
         value = float(text)

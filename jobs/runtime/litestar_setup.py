@@ -148,9 +148,7 @@ def _handle_internal_error(request: HttpRequest, error: Exception) -> Response[b
 def with_query(handler: HTTPRouteHandler, descriptions: Mapping[str, str]) -> Router:
     """Declare a handler's query parameters, for `read_query` and the OpenAPI document.
 
-    Args:
-        handler: The route handler.
-        descriptions: Description of each parameter, by name. A name has the same type on every route.
+    `descriptions` is keyed by parameter name. A name has the same type on every route.
     """
     # The prefix avoids Litestar's reserved argument names, such as "state".
     parameters = {f"query_{name}": _query_parameter(name, text) for name, text in descriptions.items()}

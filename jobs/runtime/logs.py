@@ -48,10 +48,7 @@ def configure(level: int = logging.INFO, log_format: LogFormat = "json") -> None
 
 
 def _renderers(log_format: LogFormat) -> Sequence[Processor]:
-    """Return the structlog processors that format a log entry as console text or JSON.
-
-    Tracebacks omit local variables, which may contain secrets.
-    """
+    """Return the processors for console text or JSON. Tracebacks omit local variables, which may contain secrets."""
     if log_format == "console":
         return (
             _escape_control_characters,

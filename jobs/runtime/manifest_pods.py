@@ -40,11 +40,8 @@ def read_manifests(file: Path, text: str | None = None) -> Iterator[Manifest]:
     """Yield every pod in a file, including those in lists, workloads and AdmissionReviews.
 
     A pod template inherits the workload's name and namespace and gets an owner reference to the workload, so that the
-    rules treat it like the pods that will be created from it.
-
-    Args:
-        file: The file to read.
-        text: If set, this text is parsed instead, and `file` is only used in error messages.
+    rules treat it like the pods that will be created from it. If `text` is set, it is parsed instead, and `file` is
+    only used in error messages.
 
     Raises:
         BadInput: If a document is invalid or contains no pod.

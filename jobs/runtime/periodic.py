@@ -18,13 +18,10 @@ _NICE_INCREMENT: Final = 5
 
 
 class PeriodicTask:
-    """Calls a function repeatedly in a low-priority thread. Errors are logged and do not stop the task.
+    """Calls `work` repeatedly in a low-priority thread, with a delay of `seconds` between runs.
 
-    Args:
-        name: Name of the thread, also used in logs.
-        seconds: Delay between two runs.
-        work: The function to call.
-        run_on_close: Whether to call the function once more when the task is closed.
+    Errors are logged under the thread's `name` and do not stop the task. With `run_on_close`, closing the task calls
+    `work` once more.
     """
 
     def __init__(self, name: str, seconds: float, work: Callable[[], object], *, run_on_close: bool = False) -> None:

@@ -77,10 +77,7 @@ class HistoryWatch:
         self._watermark = last_contact
 
     def due_run(self, now: datetime) -> queries.JobRun | None:
-        """Build a progress report with the rows that this Kubernetes watch stored or rejected since the last one.
-
-        Return None if the next report is not due yet.
-        """
+        """Report the rows stored or rejected since the last report, or return None if none is due yet."""
         failing = self._persistent_error()
         if now < self._next_record_at or not (self.watcher.synced.is_set() or failing is not None):
             return None

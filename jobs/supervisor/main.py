@@ -48,15 +48,9 @@ _FINAL_FLUSH_TIMEOUT_S = 10.0
 
 
 def serve(settings: Settings, config_path: Path | None, *, schedule: bool) -> int:
-    """Run the supervisor until it receives SIGTERM, SIGINT or SIGHUP.
+    """Run the supervisor until it receives SIGTERM, SIGINT or SIGHUP, and return the exit code.
 
-    Args:
-        settings: The loaded settings.
-        config_path: Settings file to pass to child processes.
-        schedule: Whether to run collection and training.
-
-    Returns:
-        The exit code.
+    `config_path` is passed to child processes. Collection and training run only if `schedule` is set.
 
     Raises:
         BadInput: If the settings are invalid. Nothing has been started at that point.

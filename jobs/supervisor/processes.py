@@ -47,15 +47,10 @@ class ExitStatus:
 def start_child(
     module: str, arguments: Sequence[str], pass_fds: Sequence[int] = (), *, quiet: bool = False
 ) -> Process:
-    """Start ``python -m MODULE ARGUMENT...`` as a child process.
+    """Start ``python -m MODULE ARGUMENT...`` as a child process that inherits the file descriptors `pass_fds`.
 
-    On Linux the child is killed when the calling thread exits, so that thread must outlive it.
-
-    Args:
-        module: Module to run.
-        arguments: Its command-line arguments.
-        pass_fds: File descriptors that the child inherits.
-        quiet: Run as a background job: discard standard output, write only log lines, and lower the CPU priority.
+    On Linux the child is killed when the calling thread exits, so that thread must outlive it. `quiet` runs it as a
+    background job: it discards standard output, writes only log lines, and has a lower CPU priority.
     """
     niceness = _JOB_NICENESS if quiet else 0
     logged = {"COLOCATE_LOGGED": "1"} if quiet else {}

@@ -36,10 +36,7 @@ _RECEIPT_DECODER: Final = msgspec.json.Decoder(ReceiveResult)
 
 
 class Replica:
-    """Keeps a read-only instance in sync with the writer, the instance that collects data and trains.
-
-    It downloads the writer's files, uploads local decisions, and calls `report` with its status after each exchange.
-    """
+    """Keeps a replica in sync with its writer, and calls `report` with its status after each exchange."""
 
     def __init__(
         self,

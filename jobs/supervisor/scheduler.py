@@ -32,10 +32,7 @@ _MISFIRE_GRACE_TIME = timedelta(hours=1)
 
 @dataclass(frozen=True, slots=True)
 class ScheduledJob:
-    """A command that runs periodically.
-
-    If `after_first` is set, its first run waits until all other jobs have run once.
-    """
+    """A periodic command. With `after_first`, its first run waits until all other jobs have run once."""
 
     name: str
     module: str

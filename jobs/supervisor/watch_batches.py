@@ -183,10 +183,7 @@ class PodBatcher:
         _log.warning("skipping malformed pod", error=str(error))
 
     def _forget(self, raw: msgspec.Raw) -> None:
-        """Stop tracking a deleted pod whose watch event is malformed.
-
-        The database records the deletion later, when the pod is missing from the next complete list of pods.
-        """
+        """Stop tracking a deleted pod whose event is malformed. The next complete list records the deletion."""
         try:
             uid = _POD_DECODER.decode(raw).metadata.uid
         except msgspec.MsgspecError:
@@ -282,10 +279,7 @@ class NodeBatcher:
         return [TimedBatch(batch, full_list_at)] if full_list_at is not None else []
 
     def pending_count(self) -> int:
-        """Return the number of changed nodes not yet written to the database.
-
-        A complete node listing counts as one.
-        """
+        """Return the number of changed nodes not yet stored. A complete list counts as one."""
         return len(self._changed) + (1 if self._full_list_at is not None else 0)
 
     def take_rejected_count(self) -> int:

@@ -48,10 +48,8 @@ def create_router(
 ) -> Router:
     """Create the routes.
 
-    Args:
-        settings: Application settings.
-        select_cluster: Returns the named or the default cluster, or raises `BadInput`.
-        on_change: Called after a trial has changed.
+    `select_cluster` returns the named or the default cluster, or raises `BadInput`. `on_change` is called after a
+    trial has changed.
     """
 
     async def require_token(*_: object) -> None:

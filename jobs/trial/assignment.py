@@ -28,7 +28,6 @@ class PodOrigin(NamedTuple):
     """The properties of a request to create a pod that stay the same in a reinvocation, but rarely in a copy.
 
     Attributes:
-        namespace: The pod's namespace.
         name: The pod's name, or its ``generateName`` prefix.
         user: The user or controller that creates the pod.
         phase: The submitted ``status.phase``, which is empty unless the pod was copied from the API server.

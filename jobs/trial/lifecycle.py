@@ -90,12 +90,7 @@ def start_trial(
 ) -> TrialStatus:
     """Start a trial, or change the hold-out share of the running one. A stopped trial is replaced.
 
-    Args:
-        settings: Application settings.
-        cluster: The cluster whose pods to enrol.
-        namespace: The namespace whose pods to enrol, or an empty string for all.
-        options: The trial's options.
-        now: The current time.
+    An empty `namespace` enrols the pods of the whole cluster.
 
     Raises:
         BadInput: If an option is invalid, or this is a replica.

@@ -1,7 +1,7 @@
 """Conversion of failed HTTP requests to errors, shared by the Kubernetes, Prometheus and OpenWhisk clients.
 
 A message names the likely cause, such as a proxy that answered in place of the server. It never quotes an exception
-of an HTTP library, and the client's credentials are removed from any text that the server sent.
+of an HTTP library, and the client's credentials (`secrets`) are removed from any text that the server sent.
 """
 
 import re
@@ -71,10 +71,7 @@ def parse_retry_after(headers: Mapping[str, str]) -> float | None:
 def describe_response(response: Response, detail: str, secrets: Iterable[str]) -> str:
     """Describe a failed response by its status, its explanation and its sender.
 
-    Args:
-        response: The response.
-        detail: The message in the API's own error format, or "" if the body has another format.
-        secrets: The client's credentials.
+    `detail` is the message in the API's own error format, or "" if the body has another format.
     """
     text = response.body[:_MAX_INSPECTED_BYTES].decode(errors="replace").strip()
     if not detail and response.is_html:
@@ -92,15 +89,10 @@ def describe_response(response: Response, detail: str, secrets: Iterable[str]) -
 def status_error(
     source: str, where: str, response: Response, *, detail: str = "", secrets: Iterable[str] = (), login: str
 ) -> SourceError:
-    """Build the error for a response with a failure status.
+    """Build the error for a failed response from the data source `source`. See `describe_response` for `detail`.
 
-    Args:
-        source: Name of the data source.
-        where: Address of the request, without credentials.
-        response: The response.
-        detail: The message in the API's own error format, if any.
-        secrets: The client's credentials.
-        login: Names the credentials in the message for HTTP 401 and 403, such as "the token in FILE".
+    `where` is the address of the request, without credentials. `login` names the credentials in the message for HTTP
+    401 and 403, such as "the token in FILE".
     """
     status = response.status
     if 300 <= status < 400:

@@ -396,11 +396,7 @@ class KubernetesClient:
         return f"Kubernetes API {self.host}{path}"
 
     def _login(self, instead_of: object = None) -> None:
-        """Load the Kubernetes credentials and create a new API client with them.
-
-        `instead_of` is the client whose credentials were rejected. If another thread has already replaced it, do
-        nothing.
-        """
+        """Reload the credentials, unless another thread has already replaced the rejected client `instead_of`."""
         with self._lock:
             if instead_of is not None and instead_of is not self._api:
                 return

@@ -25,15 +25,10 @@ _RENEW_FRACTION, _RETRY_FRACTION, _VALID_FRACTION = 0.25, 0.05, 0.7
 
 
 class Lease:
-    """One candidate's handle on a Lease object.
+    """One candidate's handle on the Lease `name` under `path`, the API path of a namespace's leases.
 
-    Args:
-        api: Kubernetes client.
-        path: API path of the leases in a namespace.
-        name: Name of the lease.
-        identity: Holder identity, which must be unique among running processes.
-        seconds: Lease duration.
-        clock: Monotonic clock, in seconds.
+    `identity` must be unique among running processes. `seconds` is the lease duration, and `clock` a monotonic clock
+    in seconds.
     """
 
     def __init__(

@@ -406,10 +406,7 @@ def parse_series(result: Sequence[Any]) -> tuple[list[Series], list[Rejection]]:
 
 
 def _build_series(labelled: Sequence[Mapping[str, str]], sampled: Sequence[Sequence[Any]]) -> list[Series]:
-    """Convert the labels and samples of a Prometheus response to `Series` objects.
-
-    All series are slices of one array of times and one of values, which is faster for many short series.
-    """
+    """Build the series as slices of one array of times and one of values, which is faster for many short series."""
     times = np.array([float(time) for samples in sampled for time, _ in samples])
     values = np.array([float(value) for samples in sampled for _, value in samples])
     series, first = [], 0

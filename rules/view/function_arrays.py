@@ -288,16 +288,9 @@ def shrink_baselines(
 ) -> Baselines:
     """Estimate each function's relative duration per node type, shrunk towards the median of all functions.
 
-    The fitted baselines are used in place of medians, because a median also reflects the co-runners on a node type.
-    The median factor has the weight of `PRIOR_ACTIVATIONS` activations.
-
-    Args:
-        function: Function index of each row, sorted.
-        type_of: Node type index of each row.
-        baseline_ms: The fitted duration without interference.
-        activations: Number of activations of the function on the node type.
-        n_functions: Number of functions.
-        n_types: Number of node types.
+    The arrays have one row per function and node type, sorted by function. `baseline_ms`, the fitted duration without
+    interference, is used in place of the median, which also reflects the co-runners on a node type. The median factor
+    has the weight of `PRIOR_ACTIVATIONS` activations.
     """
     log_baseline = np.log(baseline_ms)
     types_per_function = np.bincount(function, minlength=n_functions)
@@ -350,7 +343,7 @@ class Evidence(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Pairs:
-    """The estimated slowdown of each victim function by each aggressor function, sorted by victim.
+    """All pairs, sorted by victim.
 
     Arrays that are not described here are columns of the snapshot's pair table.
 

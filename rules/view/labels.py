@@ -67,10 +67,8 @@ def is_hashed(value: str) -> bool:
 def matches_label(operator: str, values: Sequence[str], label: str | None) -> bool:
     """Evaluate one requirement of a label selector or a node selector, as Kubernetes does.
 
-    Args:
-        operator: ``In``, ``NotIn``, ``Exists``, ``DoesNotExist``, ``Gt`` or ``Lt``. Any other matches nothing.
-        values: The requirement's values.
-        label: The value of the label, or None if the object lacks the label.
+    `label` is the label's value, or None if the object lacks it. An operator other than ``In``, ``NotIn``,
+    ``Exists``, ``DoesNotExist``, ``Gt`` and ``Lt`` matches nothing.
     """
     match operator:
         case "In":
@@ -144,10 +142,7 @@ class FunctionResolver:
     def function_from_labels(self, labels: Labels, namespace: str, mode: str | None = None) -> str | None:
         """Return the function named by OpenWhisk's labels, or else by the advisor's function label.
 
-        Args:
-            labels: The pod's labels.
-            namespace: The pod's Kubernetes namespace.
-            mode: The pod's mode annotation.
+        `namespace` is the pod's Kubernetes namespace, and `mode` its mode annotation.
 
         Returns:
             The function. An action without a namespace resolves to the only function with that action, if there is

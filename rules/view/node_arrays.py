@@ -40,11 +40,9 @@ class Nodes:
     """The nodes of one cluster. Every array has one entry per node, in the order of `names`.
 
     Attributes:
-        names: The node names.
         index: Maps each name to its position.
         types: The distinct node types.
         type_of: Each node's position in `types`.
-        ready: Whether the node is Ready.
         schedulable: Whether the node is not cordoned.
         allocatable: Cores, bytes or counts by resource name. A node without the resource has 0.
         free: The allocatable amounts minus the requests of the node's pods.
@@ -109,9 +107,7 @@ class Nodes:
 def index_nodes(nodes: Iterable[Node], usage: Mapping[str, tuple[float, float]]) -> Nodes:
     """Convert node records to arrays, in the given order, with all allocatable resources free.
 
-    Args:
-        nodes: The nodes.
-        usage: The cores and bytes in use, by node name.
+    `usage` holds the cores and bytes in use, by node name.
     """
     records = list(nodes)
     types = {name: code for code, name in enumerate(dict.fromkeys(node.node_type for node in records))}

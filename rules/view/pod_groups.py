@@ -44,15 +44,12 @@ _COMPACTION_SLACK: Final = 1000
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class GroupIndex:
-    """The distinct groups of pods with equal namespace, labels and anti-affinity. A group's ID is its position.
+    """The distinct groups. A group's ID is its position.
 
     Attributes:
-        namespaces: Each group's namespace.
-        labels: Each group's labels.
         anti_affinity: Each group's required anti-affinity terms.
         ids: Maps a group's key to its ID.
         anti_affinity_keys: The label keys in all anti-affinity terms. It contains "" if a term has no requirements.
-        namespace_labels: The labels of the namespaces.
         memo: Results that depend only on this index.
         extracted: Results of `extract_labels`, which are extended when groups are added. OpenWhisk labels each pod
             with its own name, so there can be as many groups as pods.
@@ -110,14 +107,7 @@ class GroupIndex:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PodGroups:
-    """Pod counts per node for each group of identically labelled pods. Rows with the same group and node add up.
-
-    Attributes:
-        index: The groups.
-        group: Each row's group ID.
-        node: Each row's node index.
-        count: Each row's number of pods, which is negative for removed pods.
-    """
+    """Rows of a group ID, a node index and a pod count, negative for removed pods. Equal groups and nodes add up."""
 
     index: GroupIndex
     group: Ids
@@ -202,13 +192,10 @@ def group_pod_rows(
     anti_affinity: tuple[Sequence[tuple[PodSelection, ...]], Ids],
     node: Ids,
 ) -> PodGroups:
-    """Count pods per node, grouped by namespace, labels and anti-affinity, from arrays that describe the pods.
+    """Count pods per group and node.
 
-    Args:
-        namespaces: The distinct namespaces, and each pod's position among them.
-        label_sets: The distinct sets of labels, and each pod's position among them.
-        anti_affinity: The distinct lists of required anti-affinity terms, and each pod's position among them.
-        node: Each pod's node index. Pods with -1 are ignored.
+    `namespaces`, `label_sets` and `anti_affinity` each hold the distinct values and each pod's position among them.
+    `node` holds each pod's node index; pods with -1 are ignored.
     """
     rows = np.flatnonzero(node >= 0)
     label_sets = _merge_enrolled_label_sets(*label_sets)

@@ -31,7 +31,6 @@ class AssumedPod(msgspec.Struct, frozen=True, gc=False):
         decision: The decision ID, which the pod carries as an annotation.
         node: Name of the expected node.
         function: The pod's function, or empty if it is unknown.
-        requests: The pod's resource requests.
     """
 
     decision: str
@@ -41,10 +40,7 @@ class AssumedPod(msgspec.Struct, frozen=True, gc=False):
 
 
 def pick_expected_node(decision: str, nodes: str) -> str:
-    """Pick one node from a comma-separated list by the hash of a decision ID, so that similar pods spread evenly.
-
-    Return an empty string if the list is empty.
-    """
+    """Pick a node from a comma-separated list ("" if empty) by the decision ID's hash, so that pods spread evenly."""
     names = [name for name in nodes.split(",") if name]
     return names[crc32(decision.encode()) % len(names)] if names else ""
 

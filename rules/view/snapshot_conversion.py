@@ -318,10 +318,7 @@ def _read_baselines(table: pa.Table, medians: Latencies, functions: Sequence[str
 
 
 def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
-    """Index the table of slowdown estimates by victim and by aggressor function.
-
-    Call `with_node_types` before using the node types.
-    """
+    """Index the pairs by victim and by aggressor. Call `with_node_types` before using the node types."""
     victim, aggressor = _lookup(table["victim"], functions), _lookup(table["aggressor"], functions)
     order = np.lexsort((aggressor, victim))
     victim, aggressor = victim[order], aggressor[order]

@@ -1,4 +1,4 @@
-"""Updates the cluster state that the placement rules read when pods are added or removed, without rebuilding it."""
+"""Updates a view when pods are added or removed, without rebuilding it."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -29,12 +29,12 @@ _MAX_CHANGED_FUNCTIONS: Final = 2000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Changes:
-    """The changes to a cluster since its state was last indexed for the placement rules, in any order.
+    """The changes to a cluster since its view was built or updated, in any order.
 
     Attributes:
         added: New pods, and the new version of each modified pod.
         removed: Deleted pods, and the old version of each modified pod.
-        assumed: Newly admitted pods that are not bound yet, and are assumed to run on their expected node.
+        assumed: New assumed pods.
         forgotten: Assumed pods that were bound or have expired.
         services: The selectors of all Services, or None if they are unchanged.
         namespace_labels: The labels of all namespaces, or None if they are unchanged.

@@ -43,10 +43,6 @@ class SnapshotIndex:
     """The indexed model of one cluster: the rules' input that does not depend on the current nodes and pods.
 
     Attributes:
-        cluster: The cluster's name.
-        version: The snapshot's version.
-        created: When the snapshot was created.
-        functions: The functions in the snapshot.
         pairs: The slowdown estimates by victim and aggressor, not yet linked to the current node types.
         workflows: The workflows, by namespace and name.
         workloads: The other workloads among `functions`, and their selectors.
@@ -91,13 +87,10 @@ class View:
     """The model and the state of one cluster at one time.
 
     Attributes:
-        snapshot: The index of the snapshot that the view is based on.
         at: When the view was built.
         nodes: The nodes, sorted by name.
-        pods: The pods on those nodes.
         services: The selectors of Services.
         functions: The snapshot's functions, followed by other functions that have pods.
-        pairs: The interference between functions.
         latency: The past durations of functions.
         inputs: Data that only one plugin reads, such as the plans of stream jobs.
         memo: Results that are derived from this view.
@@ -153,10 +146,7 @@ def load_view(
     label_prefix: str = _DEFAULT_POLICY.label_prefix,
     overwritten: OverwritesLabels = _always_overwritten,
 ) -> View:
-    """Build the nodes, pods and interference model of one cluster, as the placement rules read them, from a snapshot.
-
-    See `index_snapshot` and `build_view` for the arguments.
-    """
+    """Build the view of one cluster from a snapshot. See `index_snapshot` and `build_view` for the arguments."""
     index = index_snapshot(
         snapshot, cluster, function_labels=function_labels, label_prefix=label_prefix, overwritten=overwritten
     )
@@ -179,14 +169,10 @@ def index_snapshot(
     label_prefix: str = _DEFAULT_POLICY.label_prefix,
     overwritten: OverwritesLabels = _always_overwritten,
 ) -> SnapshotIndex:
-    """Index one cluster's functions, slowdown estimates and workflows from a snapshot, for the placement rules.
+    """Index one cluster's functions, pairs and workflows.
 
-    Args:
-        snapshot: The snapshot.
-        cluster: The cluster's name.
-        function_labels: Keys of OpenWhisk's namespace and action labels.
-        label_prefix: Prefix of the advisor's labels.
-        overwritten: Decides on which pods the advisor's labels can be trusted.
+    `function_labels` holds the keys of OpenWhisk's namespace and action labels. `label_prefix` is that of the
+    advisor's labels, and `overwritten` decides on which pods they can be trusted.
     """
     tables = snapshot_conversion.select_cluster(snapshot, cluster)
     workflows = MappingProxyType(snapshot_conversion.read_workflows(tables["workflows"]))
@@ -227,16 +213,10 @@ def build_view(
     services: Services = MappingProxyType({}),
     namespace_labels: NamespaceLabels = MappingProxyType({}),
 ) -> View:
-    """Combine an indexed snapshot with the current state of the cluster.
+    """Combine an indexed snapshot with the state of the cluster at the time `at`.
 
-    Args:
-        index: The indexed snapshot.
-        at: The current time.
-        nodes: The current nodes. The default is the snapshot's nodes.
-        pods: The current pods. The default is the snapshot's placements.
-        assumed_pods: Admitted pods. Each counts until one of `pods` has a node and carries its decision ID.
-        services: The selectors of Services.
-        namespace_labels: The labels of each namespace.
+    `nodes` and `pods` default to those of the snapshot. An assumed pod counts until one of `pods` has a node and
+    carries its decision ID. `services` holds the selectors of Services.
     """
     tables = index.tables
     # Sorting makes the ranking of equal nodes independent of the order in which the API server lists them.
