@@ -1,4 +1,4 @@
-"""Compare placement policies with ``colocate simulate`` on simulated clusters, where the true slowdowns are known.
+"""Compare placement policies by replay on simulated clusters, where the true slowdowns are known.
 
 Two consecutive periods of load are imported. The model learns from the first. Each policy then places the pods of the
 second, and their activations slow each other down by the true amounts. A period consists of episodes, and the pods
@@ -15,11 +15,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from benchmarks.placement.replay.run import Outcome, replay_history
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
 from jobs import config, import_history
-from jobs.simulation import run as simulation_run
-from jobs.simulation.run import Outcome
+from pipeline.records import Window
 
 #: Seeds of the reported scenarios, chosen in advance. Tuning used 71,001 to 71,040. Earlier reports used 95,101 to
 #: 95,110, 95,201 to 95,210 and 95,301 to 95,310.
@@ -46,24 +46,14 @@ def simulate_policies(seed: int, setting: cluster.ScenarioConfig = SETTING) -> d
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         pq.write_table(records, directory / "activations.parquet")
-        pq.write_table(_true_slowdowns(scenario), directory / "truth.parquet")
         settings = config.Settings(store=config.StoreSettings(path=directory / "db", spool=directory / "spool"))
         now = _START + timedelta(seconds=elapsed)
         import_history.import_files(
             settings, "activations", [directory / "activations.parquet"], cluster=_CLUSTER, now=lambda: now
         )
-        report = simulation_run.run_simulation(
-            settings,
-            _CLUSTER,
-            now=now,
-            since=_START,
-            split=_START + timedelta(seconds=split),
-            until=now,
-            seed=seed,
-            seeds=1,
-            truth=directory / "truth.parquet",
-        )
-    return {outcome.policy: outcome for outcome in report.outcomes}
+        middle = _START + timedelta(seconds=split)
+        training, replayed = Window(_START, middle), Window(middle, now)
+        return replay_history(settings, _CLUSTER, training, replayed, _true_slowdowns(scenario), seed)
 
 
 def _simulate_episode(scenario: cluster.Scenario, number: int) -> cluster.Records:

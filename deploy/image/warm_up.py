@@ -27,9 +27,9 @@ def import_modules() -> None:
 
 
 def run_commands() -> None:
-    """Collect, train and replay, which calls every kernel."""
+    """Collect, train and export, which calls every kernel."""
     with tempfile.TemporaryDirectory() as directory:
-        for command in (f"demo --directory {directory}", "simulate", "export parquet tables"):
+        for command in (f"demo --directory {directory}", "export parquet tables"):
             subprocess.run(["colocate", *command.split()], cwd=directory, stdout=subprocess.DEVNULL, check=True)
 
 

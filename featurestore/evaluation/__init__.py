@@ -1,1 +1,1 @@
-"""Evaluate and explain models: hold-out comparison, naive estimates, pair explanations and replay."""
+"""Evaluate and explain models: hold-out comparison, naive estimates and pair explanations."""

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 import numpy as np
 
 from featurestore.array_types import Floats, Ints
-from featurestore.features.exposure import Exposure
 from featurestore.model.types import VictimDesign
 
 #: Lower bound on a duration factor, as in the regression.
@@ -102,29 +101,3 @@ def decompose_naive_estimate(
         cold_without=cold_without,
         alone=int(n_rows - np.count_nonzero(np.bincount(row))),
     )
-
-
-def find_naive_pairs(exposure: Exposure, function: Ints, execution: Floats, functions: int, threshold: float) -> Ints:
-    """Find the pairs whose victim has a higher arithmetic mean duration with the aggressor than without it.
-
-    Self-pairs and pairs that always or never overlapped are omitted.
-
-    Args:
-        exposure: The exposure of the activations.
-        function: Function code of each activation.
-        execution: Duration of each activation.
-        functions: Number of functions.
-        threshold: The fraction by which the mean must be higher.
-
-    Returns:
-        Victim and aggressor codes, shape (n_pairs, 2).
-    """
-    activation = np.repeat(exposure.rows, np.diff(exposure.indptr))
-    keys, pair = np.unique(function[activation] * functions + exposure.indices, return_inverse=True)
-    victim, aggressor = np.divmod(keys, functions)
-    time_with, n_with = np.bincount(pair, execution[activation], len(keys)), np.bincount(pair, minlength=len(keys))
-    time_without = np.bincount(function, execution, functions)[victim] - time_with
-    n_without = np.bincount(function, minlength=functions)[victim] - n_with
-    is_slower = time_with / n_with > (1.0 + threshold) * (time_without / np.maximum(n_without, 1))
-    pairs: Ints = np.stack((victim, aggressor), axis=1)[is_slower & (n_without > 0) & (victim != aggressor)]
-    return pairs

@@ -50,7 +50,6 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
     "bootstrap": ("bootstrap --namespace apps --host advisor.apps.svc --once",),
     "serve": ("serve", "serve --no-schedule"),
     "demo": ("demo", "demo --verbose", "demo --serve --port 8080", "demo --directory demo"),
-    "simulate": ("simulate", "simulate --policy advised --policy least-loaded -o json"),
     "trial start": (
         "trial start",
         "trial start --namespace shop --holdout 30%",

@@ -21,7 +21,6 @@ from jobs.cli import (
     scan,
     serve,
     show,
-    simulate,
     streams,
     trial,
 )
@@ -54,7 +53,6 @@ for _module in (
     recommend,
     show,
     serve,
-    simulate,
     trial,
     streams,
     regions,

@@ -148,24 +148,6 @@ def _convert_profiles(raw: RawTable) -> pa.Table:
     return pa.table(columns).cast(PROFILES)
 
 
-#: Ground-truth slowdowns. A value of 0.25 means 25 % slower next to one continuously running aggressor.
-SLOWDOWNS = pa.schema([("victim", pa.string()), ("aggressor", pa.string()), ("slowdown", pa.float64())])
-
-
-def read_slowdowns(file: Path) -> pa.Table:
-    """Read a CSV or Parquet file that lists the true slowdown of each victim by each aggressor.
-
-    Columns that are not in the schema `SLOWDOWNS` are ignored.
-    """
-    return read_table(file, required=tuple(SLOWDOWNS.names)).convert(_convert_slowdowns)
-
-
-def _convert_slowdowns(raw: RawTable) -> pa.Table:
-    columns = {field.name: convert_column(raw, field) for field in SLOWDOWNS}
-    require_values(raw, columns, ("victim", "aggressor"))
-    return pa.table(columns).cast(SLOWDOWNS)
-
-
 def unknown_columns(raw: RawTable, schema: pa.Schema) -> tuple[str, ...]:
     """Return the names of a file's columns that are not in the schema."""
     return tuple(name for name in raw.table.column_names if name not in schema.names)

@@ -19,9 +19,6 @@ from jobs.cli.regions import REQUEST_COLUMNS
 from jobs.doctor.finding import Finding
 from jobs.regions import cli_client, job_file_submission
 from jobs.scan.analysis import CSV_COLUMNS
-from jobs.simulation import run
-from jobs.simulation.comparison import Comparison
-from jobs.simulation.run import Outcome
 from jobs.streams import lifecycle, status
 from jobs.table_listing import DECISION_SCHEMA, TABLE_SPECS
 from rules.disks.plan import Plan
@@ -94,11 +91,6 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "functions": {"": (*_FUNCTION_COLUMNS, "declared_otherwise", _CLUSTER_COLUMN)},
     "nodes": {"": TABLE_SPECS["nodes"].columns},
     "decisions": {"": tuple(DECISION_SCHEMA.names)},
-    "simulate": {
-        "": _field_names(run.SimulationResult),
-        "outcomes": _field_names(Outcome),
-        "comparisons": _field_names(Comparison),
-    },
     "trial start": _TRIAL_FIELDS,
     "trial status": {
         **_TRIAL_FIELDS,

@@ -16,16 +16,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from scipy import sparse
 
+from benchmarks.placement.replay.baselines import NAIVE_THRESHOLD, find_naive_pairs
+from benchmarks.placement.replay.events import ReplayInput, assign_round_robin
+from benchmarks.placement.replay.scenario import Nodes, Pods, Scenario, estimate_hardware_factors, to_csr_by_victim
 from featurestore.array_types import OPEN_END, Floats, Ints
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
 from featurestore.engines.base import TrainingResult
 from featurestore.engines.output_tables import HOUR
-from featurestore.evaluation.naive_estimate import find_naive_pairs
-from featurestore.evaluation.replay import ReplayInput, assign_round_robin
 from featurestore.features.exposure import Exposure, sweep_exposure
 from featurestore.snapshot import TABLES, Snapshot
-from jobs.simulation.baselines import NAIVE_THRESHOLD
-from jobs.simulation.scenario import Nodes, Pods, Scenario, estimate_hardware_factors, to_csr_by_victim
 from pipeline.errors import BadInput
 from pipeline.records import Window
 from pipeline.timestamp_format import format_minute

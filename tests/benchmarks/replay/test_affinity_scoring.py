@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from jobs.simulation.affinity_scoring import AffinityScorer
+from benchmarks.placement.replay.affinity_scoring import AffinityScorer
 from rules.framework.advice import Expression, PodTerm, PreferredNodeTerm
 from rules.view.node_arrays import index_nodes
 from tests.support.scenarios import node

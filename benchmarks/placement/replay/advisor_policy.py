@@ -13,12 +13,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from benchmarks.placement.replay.affinity_scoring import AffinityScorer
+from benchmarks.placement.replay.baselines import LeastLoaded
+from benchmarks.placement.replay.scenario import Scenario
+from benchmarks.placement.replay.scheduling import Cluster, Measurement
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.snapshot import TABLES, Snapshot
-from jobs.simulation.affinity_scoring import AffinityScorer
-from jobs.simulation.baselines import LeastLoaded
-from jobs.simulation.replay import Cluster, Measurement
-from jobs.simulation.scenario import Scenario
 from pipeline.records import Pod
 from rules.affinity.node_terms import HOSTNAME
 from rules.recommend import evaluate

@@ -8,13 +8,13 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.evaluation.replay import ReplayInput
+from benchmarks.placement.replay.baselines import score_load_variation
+from benchmarks.placement.replay.events import ReplayInput
+from benchmarks.placement.replay.policy_registry import POLICIES
+from benchmarks.placement.replay.run import summarize_replay
+from benchmarks.placement.replay.scenario import Nodes, Pods, Scenario, estimate_hardware_factors, to_csr_by_victim
+from benchmarks.placement.replay.scheduling import Cluster, Measurement, replay_scenario
 from featurestore.snapshot import TABLES, Snapshot
-from jobs.simulation.baselines import score_load_variation
-from jobs.simulation.policy_registry import POLICIES
-from jobs.simulation.replay import Cluster, Measurement, replay_scenario
-from jobs.simulation.run import summarize_replay
-from jobs.simulation.scenario import Nodes, Pods, Scenario, estimate_hardware_factors, to_csr_by_victim
 from rules.view.policy_settings import Policy
 
 SINCE = datetime(2026, 1, 5, tzinfo=UTC)
@@ -237,7 +237,7 @@ def test_hardware_factors_are_shrunk_towards_the_typical_one():
 
 
 def test_advisor_policy_evaluates_the_real_rules(monkeypatch):
-    from jobs.simulation import advisor_policy
+    from benchmarks.placement.replay import advisor_policy
     from rules import recommend
 
     evaluated = []

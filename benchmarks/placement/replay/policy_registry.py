@@ -4,9 +4,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
-from jobs.simulation.advisor_policy import AdvisorPolicy, InformedAdvisorPolicy
-from jobs.simulation.baselines import AsRecorded, LeastLoaded, LoadVariation, NaiveAntiAffinity, Oracle
-from jobs.simulation.replay import PolicyFactory
+from benchmarks.placement.replay.advisor_policy import AdvisorPolicy, InformedAdvisorPolicy
+from benchmarks.placement.replay.baselines import AsRecorded, LeastLoaded, LoadVariation, NaiveAntiAffinity, Oracle
+from benchmarks.placement.replay.scheduling import PolicyFactory
 from rules.view import policy_settings
 
 #: Policies by name, in display order. Each entry takes the settings of the rules.
@@ -19,5 +19,3 @@ POLICIES: Final[Mapping[str, Callable[[policy_settings.Policy], PolicyFactory]]]
     "informed": lambda settings: partial(InformedAdvisorPolicy, policy=settings),
     "oracle": lambda _: Oracle,
 }
-#: Policies that need the true slowdowns.
-REQUIRES_TRUTH: Final = ("informed", "oracle")

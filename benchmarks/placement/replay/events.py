@@ -12,8 +12,7 @@ Call `create_state`, then `advance` up to each time at which a pod is added or r
 
 import numpy as np
 
-from featurestore.array_types import Ints
-from featurestore.evaluation.replay_jit import (
+from benchmarks.placement.replay.events_jit import (
     MEMORY,
     NEVER,
     ReplayInput,
@@ -22,6 +21,7 @@ from featurestore.evaluation.replay_jit import (
     dispatch_round_robin,
     start_activation,
 )
+from featurestore.array_types import Ints
 
 __all__ = [
     "NEVER",

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from featurestore.evaluation import replay
-from featurestore.evaluation.naive_estimate import find_naive_pairs
-from featurestore.evaluation.replay import ReplayInput, assign_round_robin
+from benchmarks.placement.replay import events as replay
+from benchmarks.placement.replay.baselines import find_naive_pairs
+from benchmarks.placement.replay.events import ReplayInput, assign_round_robin
 from featurestore.features.exposure import sweep_exposure
 
 

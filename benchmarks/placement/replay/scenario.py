@@ -5,8 +5,8 @@ from datetime import datetime
 
 import numpy as np
 
+from benchmarks.placement.replay.events import ReplayInput
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.evaluation.replay import ReplayInput
 from featurestore.snapshot import Snapshot
 
 #: Weight, in activations, of the typical difference between node types. Functions vary in that difference with a

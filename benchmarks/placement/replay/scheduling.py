@@ -9,10 +9,10 @@ from typing import Protocol
 
 import numpy as np
 
+from benchmarks.placement.replay import events
+from benchmarks.placement.replay.events import ReplayState
+from benchmarks.placement.replay.scenario import Scenario
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.evaluation import replay as evaluation_replay
-from featurestore.evaluation.replay import ReplayState
-from jobs.simulation.scenario import Scenario
 
 #: The scheduler's longest backoff after a failed attempt.
 RETRY_INTERVAL_S = 10.0
@@ -157,7 +157,7 @@ class _Scheduler:
         if function >= 0:
             pods_by_node = self.cluster.pods_by_function[function]
             pods_by_node[node] = pods_by_node.get(node, 0) + 1
-            evaluation_replay.add_pod(self.scenario.load, self.state, pod, node, at)
+            events.add_pod(self.scenario.load, self.state, pod, node, at)
         self.policy.on_pod_added(pod, node)
         return True
 
@@ -172,7 +172,7 @@ class _Scheduler:
             pods_by_node[node] -= 1
             if not pods_by_node[node]:
                 del pods_by_node[node]
-            evaluation_replay.remove_pod(self.scenario.load, self.state, pod, at)
+            events.remove_pod(self.scenario.load, self.state, pod, at)
         self.policy.on_pod_removed(pod, node)
 
     def retry(self, at: float) -> None:
@@ -216,7 +216,7 @@ def replay_scenario(
         scenario,
         cluster,
         create_policy(cluster),
-        evaluation_replay.create_state(scenario.load),
+        events.create_state(scenario.load),
         np.full(len(pods), np.nan),
         seed,
     )
@@ -231,7 +231,7 @@ def replay_scenario(
         at = min(next_creation, next_deletion, next_retry, meter.due)
         if at > scenario.duration:
             break
-        evaluation_replay.advance(scenario.load, scheduler.state, at)
+        events.advance(scenario.load, scheduler.state, at)
         if at == next_deletion:
             scheduler.remove(int(by_deletion[n_deleted]), at)
             capacity_freed, n_deleted = True, n_deleted + 1
@@ -248,7 +248,7 @@ def replay_scenario(
                 scheduler.waiting[pod] = None
         if capacity_freed and scheduler.waiting and last_retry + RETRY_INTERVAL_S < at:
             last_retry = at - RETRY_INTERVAL_S
-    evaluation_replay.advance(scenario.load, scheduler.state, evaluation_replay.NEVER)
+    events.advance(scenario.load, scheduler.state, events.NEVER)
     return ReplayResult(scheduler.state, cluster.node, scheduler.placed, waited)
 
 
@@ -264,7 +264,7 @@ class _Meter:
     def read(self, at: float) -> Measurement:
         """Return each simulated node's mean CPU and memory usage, and its standard deviation, since the last call."""
         state, elapsed = self._state, at - self._last
-        evaluation_replay.update_integrals(state, at)
+        events.update_integrals(state, at)
         usage = (state.usage_integral - self._seconds) / elapsed
         squares = (state.usage_square_integral - self._squares) / elapsed
         busy_seconds = state.busy_seconds - self._busy

@@ -1,0 +1,114 @@
+"""Replay a cluster's history under each placement policy and summarise the outcomes."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+
+from benchmarks.placement.replay.policy_registry import POLICIES
+from benchmarks.placement.replay.scenario import Scenario
+from benchmarks.placement.replay.scenario_builder import Period, build_scenario
+from benchmarks.placement.replay.scheduling import ReplayResult, replay_scenario
+from featurestore.array_types import Floats
+from featurestore.engines.base import TrainingData
+from featurestore.engines.local import fit_full
+from featurestore.store import training_windows
+from featurestore.store.database import Store
+from featurestore.training.config import to_micros
+from jobs.config import Settings, client_factories
+from jobs.learn import training_config
+from pipeline.records import Window
+
+#: An activation counts as slowed if its relative latency exceeds this factor.
+SLOWED_FACTOR = 1.5
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The latency and scheduling statistics of one placement policy in a simulation.
+
+    An activation's relative latency is the time from its arrival to its end, divided by its duration when it runs
+    alone on its fastest node type. It is infinite if the activation was never served.
+
+    Attributes:
+        policy: Name of the policy.
+        mean: Mean relative latency of the activations that were served.
+        p95: 95th percentile of the relative latency.
+        p99: 99th percentile of the relative latency.
+        slowed: Share of activations above `SLOWED_FACTOR`.
+        pending: Pods that never got a node.
+        delayed: Pods that got a node after waiting.
+        unserved: Activations that were never served.
+        nodes: Nodes that ran at least one function pod.
+        runs: Number of activations.
+        pods: Number of function pods.
+    """
+
+    policy: str
+    mean: float
+    p95: float
+    p99: float
+    slowed: float
+    pending: int
+    delayed: int
+    unserved: int
+    nodes: int
+    runs: int
+    pods: int
+
+
+def summarize_replay(policy: str, scenario: Scenario, replayed: ReplayResult) -> Outcome:
+    """Compute the latency percentiles and the counts of pending and delayed pods for one simulated policy."""
+    latency = _relative_latency(scenario, replayed)
+    served = np.isfinite(latency)
+    has_function = scenario.pods.function >= 0
+    pending = has_function & (replayed.node < 0)
+    p95, p99 = np.quantile(latency, (0.95, 0.99), method="higher") if len(latency) else (np.nan, np.nan)
+    return Outcome(
+        policy=policy,
+        mean=float(latency[served].mean()) if served.any() else float("nan"),
+        p95=float(p95),
+        p99=float(p99),
+        slowed=float((latency > SLOWED_FACTOR).mean()) if len(latency) else float("nan"),
+        pending=int(pending.sum()),
+        delayed=int((replayed.waited & ~pending & has_function).sum()),
+        unserved=int((~served).sum()),
+        nodes=len(np.unique(replayed.node[has_function & (replayed.node >= 0)])),
+        runs=len(latency),
+        pods=int(has_function.sum()),
+    )
+
+
+def _relative_latency(scenario: Scenario, replayed: ReplayResult) -> Floats:
+    latency = (replayed.state.end - scenario.load.arrival) / scenario.load.work
+    return np.where(np.isfinite(latency), latency, np.inf)
+
+
+def replay_history(
+    settings: Settings, cluster: str, training: Window, replayed: Window, true_slowdowns: pa.Table, seed: int
+) -> dict[str, Outcome]:
+    """Train on one period of a stored history, and return each policy's outcome in the next.
+
+    Args:
+        settings: The configuration, which names the store.
+        cluster: Cluster name.
+        training: The period to learn from.
+        replayed: The period to replay.
+        true_slowdowns: The columns victim, aggressor and slowdown (a fraction).
+        seed: Breaks ties between nodes.
+    """
+    store = Store(settings.store.path, settings.store.deadline)
+    earlier, later = (_load_period(settings, store, cluster, window) for window in (training, replayed))
+    scenario = build_scenario(cluster, earlier, later, true_slowdowns)
+    rule_settings = client_factories.build_policy(settings, cluster, mode="prefer")
+    step = settings.schedule.step.total_seconds()
+    return {
+        name: summarize_replay(name, scenario, replay_scenario(scenario, create(rule_settings), seed=seed, step=step))
+        for name, create in POLICIES.items()
+    }
+
+
+def _load_period(settings: Settings, store: Store, cluster: str, window: Window) -> Period:
+    tables = training_windows.read_window(store, cluster, window)
+    inputs = TrainingData(**tables, since=to_micros(window.since), until=to_micros(window.until))
+    return Period(window, tables, fit_full(inputs, training_config(settings).engine_options()))

@@ -1,1 +1,0 @@
-"""Replay recorded history under different placement policies (``colocate simulate``)."""
