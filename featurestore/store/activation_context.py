@@ -1,7 +1,4 @@
-"""Queries for what surrounds the activations: their lineage, their logged pods, and the pods that are not functions.
-
-Every function takes the connection that `Store.read` or `Store.write` provides.
-"""
+"""Queries for the activations' context: their lineage, their logged pods, and the pods that are not functions."""
 
 from datetime import datetime
 

@@ -41,9 +41,7 @@ class RevisionConflictError(ColocationError):
 class ControlStore:
     """An SQLite file, which is created and migrated on first use. Instances can be shared between threads.
 
-    Args:
-        path: Path of the file.
-        deadline: How long to wait for other writers.
+    `deadline` is how long to wait for other writers.
     """
 
     def __init__(self, path: Path, deadline: timedelta = timedelta(seconds=10)) -> None:
@@ -371,10 +369,7 @@ _DUMP_VERSION: Final = 4
 
 
 def dump_control_store(control: ControlStore) -> bytes:
-    """Serialise the SQLite database of user-submitted intents and jobs as deterministic JSON, for replicas.
-
-    A missing database file is dumped as empty and is not created.
-    """
+    """Serialise the control store as deterministic JSON. A missing file is dumped as empty and is not created."""
     if not control.path.exists():
         return msgspec.json.encode(_Dump(_DUMP_VERSION))
 
@@ -386,9 +381,7 @@ def dump_control_store(control: ControlStore) -> bytes:
 
 
 def restore_control_store(control: ControlStore, content: bytes) -> None:
-    """Replace the SQLite database's content with a JSON dump from `dump_control_store`, in one transaction.
-
-    A damaged database is moved aside first.
+    """Replace the control store's content with a dump, in one transaction. A damaged file is moved aside first.
 
     Raises:
         BadInput: If the dump is malformed or has a different schema version.

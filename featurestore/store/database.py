@@ -57,11 +57,7 @@ def staging_connection(spill: Path | None = None, threads: int = _DEFAULT_THREAD
     """Yield a connection to an in-memory DuckDB database, with the time zone set to UTC.
 
     Databases are pooled, because creating one takes longer than a short transaction. Temporary tables are dropped
-    when the block exits.
-
-    Args:
-        spill: Directory for data that exceeds the memory limit.
-        threads: Number of DuckDB threads.
+    when the block exits. `spill` is the directory for data that exceeds the memory limit.
 
     Raises:
         PermanentError: If memory or disk space runs out.
@@ -204,10 +200,7 @@ class Store:
     """A DuckDB file, which is created and migrated on first use.
 
     A store keeps nothing open between calls. It can be shared between threads and passed to child processes.
-
-    Args:
-        path: Path of the file.
-        deadline: How long to wait while another process has the file locked.
+    `deadline` is how long to wait while another process has the file locked.
     """
 
     def __init__(self, path: Path, deadline: timedelta = timedelta(seconds=30)) -> None:

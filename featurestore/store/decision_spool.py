@@ -54,15 +54,10 @@ def _encode_line(decision: Decision) -> bytes:
 
 
 class Spool:
-    """Buffers the webhook's placement decisions in JSON Lines files until they are moved to the database.
+    """Appends decisions to the spool, and completes a file at an age of `seconds` or at `size` bytes.
 
     An instance is not thread-safe, but instances can share a directory. Appended decisions survive a crash of the
     process.
-
-    Args:
-        directory: Spool directory.
-        seconds: Age at which a file is completed.
-        size: Size in bytes at which a file is completed.
     """
 
     def __init__(self, directory: Path, *, seconds: float = 5.0, size: int = 4 << 20) -> None:
@@ -86,10 +81,7 @@ class Spool:
         self.rotate(only_due=True)
 
     def rotate(self, *, only_due: bool = False) -> None:
-        """Close the current file and rename it to ``*.jsonl``, which marks it as ready to be stored in the database.
-
-        With `only_due`, this happens only if the file has reached its age or size limit.
-        """
+        """Complete the current file. With `only_due`, do so only if it has reached its age or size limit."""
         if self._file is None:
             return
         due = self._file.tell() >= self._size or time.monotonic() - self._opened >= self._seconds
@@ -121,7 +113,7 @@ class FlushResult:
 
 
 def flush_spool(store: Store, directory: Path, *, files: int = 256) -> FlushResult:
-    """Move buffered webhook decisions from at most `files` completed JSON Lines files to the database.
+    """Move the decisions in at most `files` completed files to the database.
 
     Files of crashed processes are included, and concurrent flushes are safe. If `Store.write` raises, no file is
     deleted.
@@ -304,7 +296,7 @@ class ReceiveResult(msgspec.Struct, frozen=True):
 
 
 def receive_decisions(directory: Path, content: bytes, *, files: int = _MAX_PENDING_FILES) -> ReceiveResult:
-    """Write webhook decisions that a replica sent (JSON Lines) to the buffer directory, and sync them to disk.
+    """Write the JSON Lines that a replica sent to the spool, and sync them to disk.
 
     Raises:
         TemporaryError: If the directory already contains `files` files.
@@ -332,10 +324,7 @@ def _new_file_stem() -> str:
 
 
 def list_ready_files(directory: Path) -> list[Path]:
-    """Return the completed files of buffered webhook decisions, oldest first.
-
-    Files left by crashed processes are included.
-    """
+    """Return the completed files, oldest first, including those left by crashed processes."""
     adopt_orphaned_files(directory)
     return sorted(directory.glob("decisions-*.jsonl"))
 
@@ -355,9 +344,9 @@ def read_batches(path: Path, size: int) -> Iterator[bytes]:
 
 
 def trim_spool(directory: Path, max_bytes: int) -> int:
-    """Delete the oldest files of buffered webhook decisions until the rest fit in `max_bytes`.
+    """Delete the oldest files until the rest fit in `max_bytes`, and return the number of decisions lost.
 
-    The file being written is kept. Return the number of decisions lost.
+    The file being written is kept.
     """
     sizes = [(path, path.stat().st_size) for path in list_ready_files(directory)]
     over = sum(size for _, size in sizes) - max_bytes

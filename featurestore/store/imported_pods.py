@@ -1,8 +1,7 @@
 """Make imported pod placements and windows usable for attributing activations to nodes.
 
 Collected pods carry their function in labels, and their usage comes as samples. Imported pods only name a workload,
-and their usage comes as windows. This module translates both. Every function takes the connection that `Store.read`
-or `Store.write` provides.
+and their usage comes as windows. This module translates both.
 """
 
 from datetime import datetime, timedelta
@@ -55,14 +54,9 @@ def link_functions(con: DuckDBPyConnection, cluster: str) -> None:
 def add_node_types(con: DuckDBPyConnection, cluster: str, node_types: pa.Table, at: datetime) -> None:
     """Record the types of nodes that are only known from imported placements.
 
-    Each such node gets a specification that ends at the time of the import. It therefore gives past activations their
-    node type, but the node is never recommended.
-
-    Args:
-        con: Connection with an open write transaction.
-        cluster: The cluster that the nodes belong to.
-        node_types: The columns node, node_type and started, with one row per node.
-        at: Time of the import.
+    `node_types` has the columns node, node_type and started, with one row per node. Each node gets a specification
+    that ends at `at`, the time of the import. It gives past activations their node type, but the node is never
+    recommended.
     """
     values = {"cluster": cluster, "at": at}
     con.register("typed", node_types)

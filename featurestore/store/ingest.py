@@ -232,7 +232,7 @@ def _split_by_start(con: DuckDBPyConnection, rows: int) -> list[tuple[datetime |
 
 
 def _deduplicate(con: DuckDBPyConnection) -> int:
-    """Keep only the last incoming record of each activation ID, and return the number of records removed.
+    """Keep the last incoming record of each activation ID, and return the number removed.
 
     Duplicates are rare, so hashes are compared first.
     """
@@ -305,10 +305,7 @@ def reconcile_import(store: Store, staged: DuckDBPyConnection, cluster: str, col
 
 
 def _slice_boundaries(con: DuckDBPyConnection, cluster: str) -> list[datetime]:
-    """Return ascending timestamps that divide a cluster's stored activations into chunks of similar size.
-
-    The chunks are ranges of start times. An import is compared with the stored activations one chunk at a time.
-    """
+    """Return ascending start times that divide a cluster's stored activations into chunks of similar size."""
     every = max(RECONCILE_SLICE_ROWS // _SAMPLES_PER_SLICE, 1)
     [[last]] = con.execute("SELECT coalesce(max(rowid), 0) FROM activations").fetchall()
     rows = ", ".join(map(str, range(0, last + 1, every)))  # an explicit list avoids a full scan

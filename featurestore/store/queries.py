@@ -357,15 +357,10 @@ def list_stored_clusters(con: DuckDBPyConnection) -> list[str]:
 def purge_cluster(
     store: Store, cluster: str, progress: Callable[[int, int], None] = lambda done, of: None
 ) -> dict[str, int]:
-    """Delete all data of a cluster, using one transaction per table. Repeat the call if it is interrupted.
+    """Delete all data of a cluster, and return the number of rows deleted from each table that had any.
 
-    Args:
-        store: Store to delete from.
-        cluster: Cluster name.
-        progress: Called with the number of tables processed and the total.
-
-    Returns:
-        The number of rows deleted from each table that had any.
+    Each table takes one transaction; repeat the call if it is interrupted. `progress` is called with the number of
+    tables processed and the total.
     """
     tables, deleted = store.read(_list_cluster_tables), dict[str, int]()
     for done, table in enumerate(tables, 1):

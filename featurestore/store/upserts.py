@@ -52,10 +52,7 @@ _KEYS: Mapping[str, str] = {
 
 
 def stage_batch(con: DuckDBPyConnection, batch: Batch) -> tuple[int, int]:
-    """Load a batch of collected rows into temporary tables, from which they are merged into the database.
-
-    ``listed`` receives the rows, keeping the last one of each key. ``unparsed`` receives the names of the objects
-    that could not be parsed, so that they are not treated as deleted.
+    """Load a batch into the temporary tables ``listed``, which keeps the last row of each key, and ``unparsed``.
 
     Returns:
         The number of staged rows, and the number of unusable rows that were dropped, such as samples that are NaN.
@@ -91,10 +88,7 @@ def _batch_rows(batch: Batch) -> pa.Table:
 
 
 def _split_object_names(labels: Iterable[str]) -> pa.Table:
-    """Build a table of the namespaces and names of Kubernetes objects that could not be parsed.
-
-    Each input looks like ``nodes/NAME`` or ``pods/NAMESPACE/NAME``.
-    """
+    """Convert ``nodes/NAME`` and ``pods/NAMESPACE/NAME`` to a table of namespaces and names."""
     parts = [label.split("/") for label in labels]
     pairs = [(part[1] if len(part) > 2 else "", part[-1]) for part in parts]
     return pa.table(
