@@ -27,7 +27,7 @@ _MIN_BUSY_USAGE = {"cpu_cores": 0.1, "network_bytes_per_s": 2e6, "disk_bytes_per
 _MIN_PEAK_SHARE = 0.4
 #: Lower levels count as idle.
 _MIN_LEVEL = 0.05
-#: A workload's level on some node must vary this much. A steady neighbour cannot be told from a slow node.
+#: A workload's level on some node must vary this much. A steady co-runner looks the same as a slow node.
 _MIN_LEVEL_SD = 0.1
 _MAX_WORKLOADS = 100
 

@@ -24,7 +24,7 @@ from jobs.runtime.litestar_setup import parse_object
 from pipeline.errors import BadInput
 from rules.disks.plan import Plan
 
-#: The ``cause`` label of the refusal metric, by plan status.
+#: The ``cause`` label of the rejection metric, by plan status.
 _REFUSAL_CAUSES: Final = {"REJECTED": "rejected", "REQUEUE": "waits"}
 
 

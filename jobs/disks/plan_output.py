@@ -1,4 +1,4 @@
-"""Format a disk plan (the drives chosen for a pod's volumes on each node) as JSON or as table rows."""
+"""Format a disk plan as JSON or as table rows."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict

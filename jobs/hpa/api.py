@@ -25,7 +25,7 @@ from rules.hpa.fleet_capacity import fleet_from_snapshot
 from rules.hpa.resource_quantities import WrongType
 from rules.hpa.validation import LEVELS, collection_template, item_template
 
-#: Exception type, HTTP status and ``cause`` label of the refusal metric. Subclasses come before their base class.
+#: Exception type, HTTP status and ``cause`` label of the rejection metric. Subclasses precede their base class.
 _ERRORS: Final[tuple[tuple[type[Exception], int, str], ...]] = (
     (WrongType, 422, "unreadable"),
     (MalformedBody, 422, "unreadable"),

@@ -61,7 +61,7 @@ class Removal:
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Offer:
-    """The drives (capacities) and nodes that are still candidates for a pod's volumes.
+    """The capacities and nodes that are still candidates for a pod's volumes.
 
     Attributes:
         node_names: The nodes under consideration.

@@ -69,5 +69,5 @@ def isolation_value(operator: str) -> str:
 
 
 def pod_name(job: str, pe: int | str) -> str:
-    """Return the deterministic, valid name of the pod that runs one processing element (PE) of a stream job."""
+    """Return the deterministic, valid name of the pod that runs one PE."""
     return _INVALID_NAME_CHARS.sub("-", f"{job}-{pe}".lower()).strip("-.")

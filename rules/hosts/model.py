@@ -1,4 +1,4 @@
-"""Model of a stream job: operators, placement constraints, processing elements (PEs), pools and conflicts."""
+"""Model of a stream job: operators, placement constraints, PEs, pools and conflicts."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

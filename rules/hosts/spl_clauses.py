@@ -50,7 +50,7 @@ def parse_placement(text: str, source: str) -> Placement:
 
 
 def parse_pool(name: str, text: str, source: str) -> Pool:
-    """Parse one host pool (a named set of nodes) from Streams Processing Language text: the part after `NAME =`."""
+    """Parse one host pool: the part after `NAME =`."""
     cursor = Cursor(text, source)
     pool = read_pool(cursor, name)
     cursor.accept(";")

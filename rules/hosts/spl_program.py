@@ -138,7 +138,7 @@ def _expand(
 
 
 def _inherit_placement(outer: Placement, inner: Placement) -> Placement:
-    """Add the constraints of a composite (a subgraph) to an operator in it. The operator's own `host()` wins."""
+    """Add the constraints of a composite to an operator in it. The operator's own `host()` wins."""
     lists = {
         name: tuple(dict.fromkeys((*getattr(outer, name), *getattr(inner, name))))
         for name in ("colocations", "exlocations", "partition_colocations", "partition_exlocations")

@@ -1,8 +1,7 @@
 """Restrict a stream job's pods to nodes from which the scheduler cannot reach a dead end.
 
 The scheduler binds one pod at a time and never revises a choice. Pod affinity alone can therefore leave a pod without
-a node although the job has a valid placement. A unit (a group of pods that must share a node) can be stranded in
-three ways:
+a node although the job has a valid placement. A unit can be stranded in three ways:
 
 1. The units that it must avoid occupy all of its nodes. That is possible exactly if each of its nodes can be matched
    with a different such unit. The remedy is to keep those units off one of its nodes.

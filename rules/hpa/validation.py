@@ -97,7 +97,7 @@ def validate_intent(document: object) -> Body:
 
 
 def validate_consumer(document: object) -> Body:
-    """Validate the request body that names the Kubernetes object or container (consumer) that needs hardware."""
+    """Validate the request body of a consumer."""
     body = _validate_envelope(document)
     spec = _get_object(body, "spec")
     inner = _get_object(spec, "consumer", "spec.consumer")

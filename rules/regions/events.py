@@ -26,7 +26,7 @@ class BecameUnhealthy(NamedTuple):
 
 
 class OperatorDrain(NamedTuple):
-    """Event: a stream operator asks the region to take the checkpoint (drain) with sequence ID `seq`."""
+    """Event: a stream operator asks the region to start the drain with sequence ID `seq`."""
 
     operator: str
     seq: int
@@ -63,19 +63,19 @@ class ResetDone(NamedTuple):
 
 
 class DrainPeriod(NamedTuple):
-    """Event: the region's next periodic checkpoint (drain) is due."""
+    """Event: the region's next periodic drain is due."""
 
     timer: int
 
 
 class DrainTimeout(NamedTuple):
-    """Event: the region's PEs did not finish a checkpoint (drain) in time."""
+    """Event: the region's PEs did not finish a drain in time."""
 
     timer: int
 
 
 class ResetTimeout(NamedTuple):
-    """Event: the region's PEs did not finish rolling back to a checkpoint (reset) in time."""
+    """Event: the region's PEs did not finish a reset in time."""
 
     timer: int
 

@@ -1,4 +1,4 @@
-"""Compute a region's health from its processing elements (PEs) and their pods."""
+"""Compute a region's health from its PEs and their pods."""
 
 from collections.abc import Iterable, Mapping
 from enum import Enum

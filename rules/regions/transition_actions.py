@@ -39,7 +39,7 @@ def _with_status(region: Region, **changes: Any) -> Region:
 
 
 def next_drain_timer(region: Region) -> Timer | None:
-    """Return the timer for the next periodic checkpoint (drain), or None if stream operators trigger them."""
+    """Return the timer for the next periodic drain, or None if stream operators trigger them."""
     if not region.spec.periodic or region.spec.period is None:
         return None
     return Timer(TimerKind.DRAIN_PERIOD, region.spec.period, region.status.current_timer_seq_id)

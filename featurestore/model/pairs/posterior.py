@@ -1,6 +1,6 @@
 """Empirical Bayes step: fit one prior distribution of slowdowns to the regression results of all functions.
 
-A victim's estimates are correlated, because its aggressors often run together. `marginalize` therefore integrates out
+A victim's estimates are correlated, because its aggressors often run together. `marginalize` therefore averages over
 the other aggressors under their priors before a pair is judged. `fit_posterior` alternates this with fitting the
 mixture.
 
@@ -186,7 +186,7 @@ def calibrate_split_half(
 def exclude_aggressors(fit: SparseFit, aggressors: Collection[int]) -> SparseFit:
     """Return a fit without estimates for the given aggressors, whose effects stay in the model as covariates.
 
-    An aggressor that cannot be told apart from the given ones loses its estimate too.
+    An aggressor that cannot be distinguished from the given ones loses its estimate too.
     """
     keep = ~np.isin(fit.columns, list(aggressors))
 
@@ -227,7 +227,7 @@ def prior_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> 
 def marginalize(estimate: Floats, precision: Floats, prior: Floats, common_sd: float) -> tuple[Floats, Floats]:
     """Separate one function's correlated slowdown estimates into an independent likelihood per aggressor.
 
-    For each aggressor, the slowdowns by the others are integrated out under their priors.
+    For each aggressor, the slowdowns by the others are marginalised under their priors.
 
     Args:
         estimate: Estimates of log(1 + slowdown), shape (n_aggressors,).
@@ -259,7 +259,7 @@ def marginalize(estimate: Floats, precision: Floats, prior: Floats, common_sd: f
 
 
 def _expectation_propagation(precision: Floats, shift: Floats, prior: Floats) -> tuple[Floats, Floats]:
-    """Approximate each slowdown's likelihood, with the others integrated out, by expectation propagation.
+    """Approximate each slowdown's likelihood, with the others marginalised, by expectation propagation.
 
     Return the means and standard deviations of the cavity distributions. `shift` is the precision matrix times the
     estimates.

@@ -10,8 +10,8 @@ Here f is the density of the residuals of unaffected activations, G_i sums g(E_i
 N_i sums S_b over the co-runners at the activation's end. The last factor is the derivative of the log work with
 respect to the log duration. The mean slowdown is q S_b.
 
-Both q and S_b are integrated out on a grid. Aggressors are selected one at a time, so that an innocent function that
-often runs next to the culprit gets no credit for the same outliers. A further aggressor may hit the same activations
+Both q and S_b are marginalised on a grid. Aggressors are selected one at a time, so that a harmless function that
+often runs next to a harmful one gets no credit for the same outliers. Another aggressor may hit the same activations
 as those already selected, or others at random. Both cases count as equally likely.
 """
 
