@@ -22,7 +22,8 @@ from rules.hpa.resource_quantities import Contradiction
 class Unsatisfied(msgspec.Struct, frozen=True):
     """Why an application cannot use some clusters.
 
-    `consumer` and `requirement` are empty if no single one is the cause.
+    `consumer` names the workload or container, and `requirement` its hardware requirement, that cannot be met.
+    They are empty if no single one is the cause.
     """
 
     app: str

@@ -37,7 +37,7 @@ _ORDINALS = {state: number for number, state in enumerate(State)}
 
 
 class Mark(Enum):
-    """Progress of one PE in the current drain or reset."""
+    """Progress of one processing element (PE) in the current checkpoint (drain) or rollback (reset)."""
 
     NONE = "None"
     CHECKPOINT_DONE = "CheckpointDone"
@@ -46,7 +46,7 @@ class Mark(Enum):
 
 
 class Trigger(Enum):
-    """What starts a region's drains: a timer, or a request from a stream operator."""
+    """What starts a region's checkpoints (drains): a timer, or a request from a stream operator."""
 
     PERIODIC = "periodic"
     OPERATOR = "operator driven"
