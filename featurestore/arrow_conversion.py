@@ -1,10 +1,10 @@
-"""Convert between Arrow columns and NumPy arrays, and encode values as dense integer codes.
+"""Convert Arrow data to NumPy and pandas and back, and encode values as dense integer codes.
 
 The ``to_*`` functions return new, writable arrays.
 """
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -12,6 +12,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import OPEN_END, Floats, Ids, Ints, Mask
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 TEXT = pa.dictionary(pa.int32(), pa.string())
 TIME = pa.timestamp("us", tz="UTC")
@@ -67,6 +70,24 @@ def from_floats(values: Floats) -> pa.Array:
     """Convert floats to an Arrow array in which values that are not finite are null."""
     is_finite = np.isfinite(values)
     return pa.array(values) if is_finite.all() else pa.array(values, mask=~is_finite)
+
+
+def decode_dictionaries(table: pa.Table) -> pa.Table:
+    """Convert dictionary columns, which Arrow cannot sort, to plain strings."""
+    fields = [field.with_type(pa.string()) if pa.types.is_dictionary(field.type) else field for field in table.schema]
+    return table.cast(pa.schema(fields))
+
+
+def to_frame(table: pa.Table) -> "pd.DataFrame":
+    """Convert an Arrow table to a DataFrame with plain strings. Null numbers become NaN."""
+    frame: pd.DataFrame = decode_dictionaries(table).to_pandas()
+    return frame
+
+
+def to_records(frame: "pd.DataFrame") -> list[dict[str, Any]]:
+    """Convert a DataFrame to one dictionary of Python values per row, with None for missing values."""
+    records: list[dict[str, Any]] = pa.Table.from_pandas(frame, preserve_index=False, nthreads=1).to_pylist()
+    return records
 
 
 def encode_strings(table: pa.Table) -> pa.Table:

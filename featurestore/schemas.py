@@ -42,19 +42,6 @@ MIN_USABLE_SHARE = 0.8
 #: The `probability` of a pair from windows is the probability that its slowdown exceeds this value.
 WINDOW_MIN_EFFECT = 0.05
 
-#: The window estimator's rows for the pair table. `activations` is the number of windows that the pair shared.
-WINDOW_ESTIMATES = make_schema(
-    victim=_STRING,
-    aggressor=_STRING,
-    status=_STRING,
-    slowdown=_NUMBER,
-    low=_NUMBER,
-    high=_NUMBER,
-    probability=_NUMBER,
-    effective_overlaps=_NUMBER,
-    activations=pa.int64(),
-)
-
 #: The window estimator's details on each pair of workloads that shared a node.
 WINDOW_PAIRS = make_schema(
     victim=_STRING,
@@ -66,6 +53,18 @@ WINDOW_PAIRS = make_schema(
     latency_cost_s_per_day=_NUMBER,  # request seconds lost per day
     remote_slowdown=_NUMBER,  # the part that also hits replicas on other nodes, or null
     note=_STRING,  # why the pair is unknown or related: a key of `WINDOW_EXPLANATIONS`, or ''
+)
+
+#: The window estimator's result for each pair. `activations` is the number of windows that the pair shared.
+WINDOW_ESTIMATES = pa.unify_schemas(
+    [
+        WINDOW_PAIRS,
+        make_schema(
+            status=_STRING,
+            **dict.fromkeys(("slowdown", "low", "high", "probability", "effective_overlaps"), _NUMBER),
+            activations=pa.int64(),
+        ),
+    ]
 )
 
 #: The window estimator's verdict on each workload. The three slowdowns are no neighbour's fault, and are null unless

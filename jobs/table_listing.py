@@ -7,6 +7,7 @@ from functools import reduce
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from featurestore.arrow_conversion import decode_dictionaries
 from featurestore.snapshot import Snapshot
 from jobs.runtime.filter_validation import check_parameters, parse_minimum
 
@@ -163,12 +164,3 @@ def select_rows(spec: TableSpec, snapshot: Snapshot, filters: Mapping[str, str],
     *leading, cluster = spec.columns
     table = table.select([*leading, *(spec.wide_columns if wide else ()), cluster])
     return decode_dictionaries(table).sort_by(list(spec.order))
-
-
-def decode_dictionaries(table: pa.Table) -> pa.Table:
-    """Convert dictionary columns, which Arrow cannot sort, to plain strings."""
-    fields = [
-        pa.field(column.name, pa.string()) if pa.types.is_dictionary(column.type) else column
-        for column in table.schema
-    ]
-    return table.cast(pa.schema(fields))

@@ -73,7 +73,7 @@ class LocalEngine:
 
     def map_victims(self, fit: Callable[[Design], Fit], designs: Iterable[Design]) -> Iterator[Fit]:
         """Fit the victims in a few threads, and yield the results in order."""
-        return map_ordered(fit, iter(designs), TrainingOptions().threads)
+        return map_ordered(fit, designs, TrainingOptions().threads)
 
 
 def fit_full(

@@ -5,7 +5,7 @@ import os
 import signal
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
 from typing import TypeVar
 
@@ -17,7 +17,7 @@ Result = TypeVar("Result")
 
 def map_ordered(
     function: Callable[[Item], Result],
-    items: Iterator[Item],
+    items: Iterable[Item],
     workers: int,
     prefetch: int = 1,
     *,

@@ -3,8 +3,9 @@
 `analyze_windows` is the entry point. ``docs/explanation/window-model.md`` explains the method and its limits.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import count
 from typing import Any
 
 import numpy as np
@@ -16,7 +17,7 @@ from featurestore.features.windows.exposure import Activity
 from featurestore.features.windows.panel import Panel, build_panel
 from featurestore.features.windows.shared_slowness import SharedSlowness
 from featurestore.features.windows.signals import LATENCY, Signal, choose_signal
-from featurestore.model.pairs.classify import OBSERVED, SHARED_CAUSE, UNKNOWN
+from featurestore.model.pairs.classify import OBSERVED, RELATED, SHARED_CAUSE, UNKNOWN
 from featurestore.model.windows.estimator import MapVictims, WindowModel, WindowPairTable
 from featurestore.model.windows.types import (
     CPU_LIMIT,
@@ -27,9 +28,7 @@ from featurestore.model.windows.types import (
     WindowOptions,
 )
 from featurestore.numeric.linalg import single_threaded_blas
-from featurestore.schemas import WINDOW_ESTIMATES, WINDOW_PAIRS, WORKLOAD_ASSESSMENTS
-
-RELATED = "related"
+from featurestore.schemas import WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS
 
 _DAY_S = 86_400
 
@@ -40,12 +39,10 @@ class WindowAnalysis:
 
     Attributes:
         pairs: The estimate for each pair that shared a node (`WINDOW_ESTIMATES`).
-        window_pairs: Details on the same pairs, in the same order (`WINDOW_PAIRS`).
         workload_assessments: One row per workload (`WORKLOAD_ASSESSMENTS`).
     """
 
     pairs: pa.Table
-    window_pairs: pa.Table
     workload_assessments: pa.Table
 
 
@@ -66,6 +63,7 @@ def analyze_windows(
     options: WindowOptions | None = None,
     *,
     map_victims: MapVictims = map,
+    progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> WindowAnalysis:
     """Estimate how much each workload is slowed down by each workload with which it shared a node.
 
@@ -74,6 +72,7 @@ def analyze_windows(
         calls: Names of workloads that call each other, as (caller, callee). Such pairs are `related`.
         options: Hyperparameters.
         map_victims: Applies a picklable function to one picklable design per victim. It is called twice.
+        progress: Called with the number of victims that are done, and their total.
 
     Returns:
         The estimates. Missing or insufficient data gives a reason for each workload, never an error.
@@ -85,7 +84,14 @@ def analyze_windows(
     activity = Activity(panel)
     candidates = [choose_signal(panel, workload, options) for workload in range(len(panel.workloads))]
     signals = {code: signal for code, (signal, is_enough) in enumerate(candidates) if signal and is_enough}
-    model = WindowModel(options, map_victims=map_victims)
+    n_fits = count(1)
+
+    def map_with_progress(fit: Callable[[Any], Any], designs: Iterable[Any]) -> Iterator[Any]:
+        for result in map_victims(fit, designs):
+            progress(next(n_fits) // 2, len(signals))
+            yield result
+
+    model = WindowModel(options, map_victims=map_with_progress)
     with single_threaded_blas():
         victims = _fit_victims(panel, activity, signals, model)
         table = model.predict()
@@ -134,7 +140,7 @@ def _fit_victims(
 def _describe_pairs(
     panel: Panel, activity: Activity, victim: _Victim, table: WindowPairTable, related: set[frozenset[str]]
 ) -> Iterator[dict[str, Any]]:
-    """Yield the columns of `WINDOW_ESTIMATES` and `WINDOW_PAIRS` for each of a victim's neighbours."""
+    """Yield the columns of `WINDOW_ESTIMATES` for each of a victim's neighbours."""
     overlaps, name = victim.overlaps, panel.workloads[victim.code]
     rows = np.arange(*np.searchsorted(table.victim, [victim.code, victim.code + 1]))
     row_of = dict(zip(table.aggressor[rows].tolist(), rows.tolist(), strict=True))
@@ -214,6 +220,5 @@ def _assess_workload(
 def _to_tables(pairs: list[dict[str, Any]], assessments: list[dict[str, Any]]) -> WindowAnalysis:
     return WindowAnalysis(
         pa.Table.from_pylist(pairs, WINDOW_ESTIMATES),
-        pa.Table.from_pylist(pairs, WINDOW_PAIRS),
         pa.Table.from_pylist(assessments, WORKLOAD_ASSESSMENTS),
     )

@@ -1,7 +1,6 @@
-"""Turn a trained model into findings: who slows down whom, what it costs, and what to do about it.
+"""Turn estimates into findings: who slows down whom, what it costs, and what to do about it.
 
-`colocate scan`, its HTML report and the web UI all show the `Findings` that `build_findings` returns. This module
-does no input or output.
+`colocate scan`, its HTML report and the web UI all show the `Findings` that `build_findings` returns.
 """
 
 from collections import Counter
@@ -10,14 +9,15 @@ from datetime import datetime
 from typing import Any, Final
 
 import msgspec
+import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from featurestore.arrow_conversion import to_frame, to_records
 from featurestore.evaluation.pair_plots import PairPlot
 from featurestore.schemas import WINDOW_EXPLANATIONS, describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
-
-Row = Mapping[str, Any]
 
 #: A pair is a finding if its probability of interfering is at least this.
 MIN_PROBABILITY: Final = 0.9
@@ -155,59 +155,88 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_findings(
-    snapshot: Snapshot, cluster: str, *, nodes: int | None = None, namespaces: Collection[str] = ()
+    pairs: pd.DataFrame,
+    workloads: pd.DataFrame,
+    *,
+    nodes: int = 0,
+    knows_calls: bool = False,
+    namespaces: Collection[str] = (),
 ) -> Findings:
-    """Build the findings of a cluster from the model in a snapshot.
+    """Build the findings from an estimator's tables. The period is left empty.
 
     Args:
-        snapshot: Holds the model's tables.
-        cluster: The cluster to describe.
-        nodes: Number of nodes in the cluster. By default, those in the snapshot are counted.
+        pairs: The columns of `WINDOW_ESTIMATES`. The signal is null for pairs of functions.
+        workloads: The columns of `WORKLOAD_ASSESSMENTS`.
+        nodes: Number of nodes in the cluster, or 0 if it is unknown.
+        knows_calls: Whether any calls between workloads are known.
         namespaces: If any are given, only the workloads in them are reported as victims.
     """
-    names = ("pairs", "window_pairs", "workload_assessments", "functions", "base_times")
-    tables = {name: _select_cluster(snapshot, name, cluster) for name in names}
     if namespaces:
-        for name, column in (("pairs", "victim"), ("workload_assessments", "workload"), ("functions", "function")):
-            namespace = pc.list_element(pc.split_pattern(tables[name][column], "/"), 0)
-            tables[name] = tables[name].filter(pc.is_in(namespace, pa.array(list(namespaces))))
-    if nodes is None:
-        nodes = _select_cluster(snapshot, "nodes", cluster).num_rows
-    pairs = _join_pairs(tables)
-    assessments = list(iter_rows(tables["workload_assessments"]))
-    functions = set(_function_profiles(tables)) - {row["workload"] for row in assessments if row["assessed"]}
-    not_assessed = [
-        NotAssessed(row["workload"], row["reason"] or "", _explain(row["reason"] or ""))
-        for row in assessments
-        if not row["assessed"] and row["workload"] not in functions
-    ]
-    findings = _rank(pairs, tables, single_node=nodes == 1)
-    other_causes = [*_own_causes(assessments), *_shared_causes(pairs)]
-    neighbours = _group_neighbours(pairs, {entry.workload for entry in not_assessed})
-    n_workloads = len(functions | {row["workload"] for row in assessments})
-    calls_known = bool(snapshot.learning.get(cluster, {}).get("windows", {}).get("calls")) or any(
-        group.verdict == "related" for group in neighbours
-    )
-    needs_calls = any(finding.signal == "latency" and finding.victim not in functions for finding in findings)
+        prefixes = tuple(f"{namespace}/" for namespace in namespaces)
+        pairs = pairs[pairs["victim"].str.startswith(prefixes)]
+        workloads = workloads[workloads["workload"].str.startswith(prefixes)]
+    skipped = workloads.loc[~workloads["assessed"], ["workload", "reason"]].fillna("")
+    other_causes = [*_list_own_causes(workloads), *_list_shared_causes(pairs)]
+    knows_calls = knows_calls or bool(pairs["status"].eq("related").any())
+    needs_calls = (_is_finding(pairs) & pairs["signal"].eq("latency")).any()
     return Findings(
-        since=pc.min(pairs["window_start"]).as_py(),
-        until=pc.max(pairs["window_end"]).as_py(),
-        workloads=n_workloads,
-        assessed=n_workloads - len(not_assessed),
-        findings=findings,
+        workloads=len(workloads),
+        assessed=len(workloads) - len(skipped),
+        findings=rank_neighbours(pairs, single_node=nodes == 1),
         other_causes=sorted(other_causes, key=lambda finding: (-(finding.slowdown or 0.0), finding.victim)),
-        neighbours=neighbours,
-        not_assessed=not_assessed,
-        notes=[
-            *([NO_CALLS_NOTE] if needs_calls and not calls_known else []),
-            *_describe_attribution(snapshot, cluster),
-        ],
+        neighbours=_group_neighbours(pairs[~pairs["victim"].isin(skipped["workload"])]),
+        not_assessed=[NotAssessed(name, code, _explain(code)) for name, code in skipped.itertuples(index=False)],
+        notes=[NO_CALLS_NOTE] if needs_calls and not knows_calls else [],
     )
 
 
-def rank_neighbours(tables: Mapping[str, pa.Table]) -> list[Finding]:
-    """Return only the noisy neighbours, given a model's pairs, window_pairs, functions and base_times."""
-    return _rank(_join_pairs(tables), tables, single_node=False)
+def read_findings(snapshot: Snapshot, cluster: str) -> Findings:
+    """Build the findings of a cluster from the model in a snapshot."""
+    names = ("pairs", "window_pairs", "workload_assessments", "functions", "base_times", "nodes")
+    tables = {name: _select_cluster(snapshot, name, cluster) for name in names}
+    pairs, workloads = join_pair_details(tables), to_frame(tables["workload_assessments"])
+    # A function that has activations is assessed from them, even if its pods report no latency.
+    functions = pd.DataFrame({"workload": _profile_functions(tables).index, "assessed": True})
+    workloads = pd.concat([workloads[workloads["assessed"]], functions, workloads]).drop_duplicates("workload")
+    knows_calls = bool(snapshot.learning.get(cluster, {}).get("windows", {}).get("calls"))
+    findings = build_findings(pairs, workloads, nodes=tables["nodes"].num_rows, knows_calls=knows_calls)
+    problem, advice = describe_usable_share(snapshot.attribution.get(cluster, {}), below=0.99)
+    return msgspec.structs.replace(
+        findings,
+        since=pc.min(tables["pairs"]["window_start"]).as_py(),
+        until=pc.max(tables["pairs"]["window_end"]).as_py(),
+        notes=[*findings.notes, *([f"{problem.capitalize()}. To raise the share, {advice}."] if problem else [])],
+    )
+
+
+def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
+    """Return the pairs for `build_findings`, given a model's pairs, window_pairs, functions and base_times.
+
+    For a pair of functions, an activation loses its baseline duration times the slowdown times its exposure to the
+    aggressor, and ``effective_overlaps`` is the sum of these exposures.
+    """
+    pairs, details = to_frame(tables["pairs"]), to_frame(tables["window_pairs"])
+    pairs = pairs[pairs["node_type"].fillna("").eq("")]
+    pairs = pairs.merge(details.drop(columns="signal", errors="ignore"), "left", ["victim", "aggressor"])
+    profiles = _profile_functions(tables).reindex(pairs["victim"].where(pairs["signal"].isna())).set_axis(pairs.index)
+    days = (pairs["window_end"] - pairs["window_start"]).dt.total_seconds() / _DAY_S
+    lost_s = profiles["base_ms"] / 1000 * pairs["slowdown"] * pairs["effective_overlaps"]
+    return pairs.fillna(
+        {
+            "affected_share": (pairs["activations"] / profiles["activations"]).clip(upper=1.0),
+            "latency_cost_s_per_day": lost_s / days.where(days > 0),
+        }
+    )
+
+
+def rank_neighbours(pairs: pd.DataFrame, *, single_node: bool = False) -> list[Finding]:
+    """Return the noisy neighbours among the pairs of `build_findings`, in the order of `Findings.findings`."""
+    pairs = pairs[_is_finding(pairs)]
+    ranked = pairs.assign(is_weak=pairs["signal"].eq("cpu_pressure")).sort_values(
+        ["is_weak", "latency_cost_s_per_day", "slowdown", "victim", "aggressor"],
+        ascending=[True, False, False, True, True],
+    )
+    return [_describe_neighbour(rank, row, single_node) for rank, row in enumerate(to_records(ranked), 1)]
 
 
 def read_plots(snapshot: Snapshot, cluster: str) -> dict[tuple[str, str], PairPlot]:
@@ -252,70 +281,24 @@ def _explain(code: str) -> str:
 
 
 def _select_cluster(snapshot: Snapshot, name: str, cluster: str) -> pa.Table:
-    """Return a cluster's rows of a snapshot table, with dictionary columns decoded."""
     table = snapshot[name]
-    table = table.filter(pc.equal(table["cluster"].cast(pa.string()), cluster)).drop_columns(["cluster"])
-    fields = [field.with_type(pa.string()) if pa.types.is_dictionary(field.type) else field for field in table.schema]
-    return table.cast(pa.schema(fields))
+    return table.filter(pc.equal(table["cluster"].cast(pa.string()), cluster)).drop_columns(["cluster"])
 
 
-def _join_pairs(tables: Mapping[str, pa.Table]) -> pa.Table:
-    """Return the estimates over all node types, with the window estimator's details where there are any."""
-    pairs = tables["pairs"].filter(pc.equal(pc.fill_null(tables["pairs"]["node_type"], ""), ""))
-    keys, details = (
-        ["victim", "aggressor"],
-        ["resource", "affected_share", "latency_cost_s_per_day", "remote_slowdown"],
-    )
-    return pairs.join(
-        tables["window_pairs"].select([*keys, *details, "note"]), keys, join_type="left outer", use_threads=False
-    )
+def _profile_functions(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
+    """Return the `activations` and the baseline duration `base_ms` of each function that ran, indexed by name."""
+    functions = to_frame(tables["functions"])
+    functions = functions[functions["node_type"].fillna("").eq("") & (functions["activations"] > 0)]
+    functions = functions.set_index("function")
+    baselines = to_frame(tables["base_times"]).groupby("function")["base_ms"].mean()
+    return functions.assign(base_ms=baselines.reindex(functions.index).fillna(functions["p50_ms"]))
 
 
-def _function_profiles(tables: Mapping[str, pa.Table]) -> dict[str, Row]:
-    rows = iter_rows(tables["functions"], ("function", "node_type", "activations", "p50_ms"))
-    return {row["function"]: row for row in rows if not row["node_type"] and row["activations"]}
+def _is_finding(pairs: pd.DataFrame) -> "pd.Series[bool]":
+    return pairs["status"].eq("observed") & (pairs["probability"] >= MIN_PROBABILITY) & pairs["slowdown"].notna()
 
 
-def _is_finding(pairs: pa.Table) -> pa.ChunkedArray:
-    certain = pc.and_(pc.greater_equal(pairs["probability"], MIN_PROBABILITY), pc.is_finite(pairs["slowdown"]))
-    return pc.fill_null(pc.and_(pc.equal(pairs["status"], "observed"), certain), False)
-
-
-def _rank(pairs: pa.Table, tables: Mapping[str, pa.Table], *, single_node: bool) -> list[Finding]:
-    profiles = _function_profiles(tables)
-    baselines = tables["base_times"].group_by("function", use_threads=False).aggregate([("base_ms", "mean")])
-    base_ms = {row["function"]: row["base_ms_mean"] for row in iter_rows(baselines)}
-    rows = list(iter_rows(pairs.filter(_is_finding(pairs))))
-    for row in rows:
-        if not row["signal"] and row["victim"] in profiles:
-            row |= _activation_cost(row, profiles[row["victim"]], base_ms.get(row["victim"]))
-    rows.sort(
-        key=lambda row: (
-            row["signal"] == "cpu_pressure",
-            -(row["latency_cost_s_per_day"] or 0.0),
-            -row["slowdown"],
-            row["victim"],
-            row["aggressor"],
-        )
-    )
-    return [_describe_neighbour(rank, row, single_node) for rank, row in enumerate(rows, 1)]
-
-
-def _activation_cost(pair: Row, profile: Row, base_ms: float | None) -> dict[str, float]:
-    """Compute the affected share and the cost of a pair of functions.
-
-    An activation loses its baseline duration times the slowdown times its exposure to the aggressor, and
-    ``effective_overlaps`` is the sum of these exposures.
-    """
-    cost = {"affected_share": min(1.0, (pair["activations"] or 0) / profile["activations"])}
-    duration_ms = base_ms or profile["p50_ms"]
-    if duration_ms and pair["window_start"] and pair["window_end"] and pair["window_end"] > pair["window_start"]:
-        days = (pair["window_end"] - pair["window_start"]).total_seconds() / _DAY_S
-        cost["latency_cost_s_per_day"] = duration_ms / 1000 * pair["slowdown"] * pair["effective_overlaps"] / days
-    return cost
-
-
-def _describe_neighbour(rank: int, row: Row, single_node: bool) -> Finding:
+def _describe_neighbour(rank: int, row: Mapping[str, Any], single_node: bool) -> Finding:
     victim, aggressor, resource = row["victim"], row["aggressor"], row["resource"] or ""
     usage = f"{RESOURCE_NAMES.get(resource, 'resource')} usage"
     if single_node:
@@ -347,23 +330,16 @@ def _describe_neighbour(rank: int, row: Row, single_node: bool) -> Finding:
     )
 
 
-def _own_causes(assessments: list[dict[str, Any]]) -> Iterator[Finding]:
-    for row in assessments:
-        for cause, (action, advice) in _OWN_CAUSES.items():
-            if (slowdown := row[f"{cause}_slowdown"]) is not None:
-                yield Finding(
-                    cause=cause,
-                    victim=row["workload"],
-                    slowdown=slowdown,
-                    signal=row["signal"] or "latency",
-                    action=action,
-                    advice=advice,
-                )
+def _list_own_causes(workloads: pd.DataFrame) -> Iterator[Finding]:
+    for cause, (action, advice) in _OWN_CAUSES.items():
+        for row in to_records(workloads.dropna(subset=f"{cause}_slowdown")):
+            slowdown = row[f"{cause}_slowdown"]
+            yield Finding(cause=cause, victim=row["workload"], slowdown=slowdown, action=action, advice=advice)
 
 
-def _shared_causes(pairs: pa.Table) -> Iterator[Finding]:
+def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[Finding]:
     """Yield the pairs whose latency and usage rise together whether or not they share a node."""
-    for row in iter_rows(pairs.filter(pc.equal(pairs["status"], "shared_cause"))):
+    for row in to_records(pairs[pairs["status"].eq("shared_cause")]):
         yield Finding(
             cause="shared_cause",
             victim=row["victim"],
@@ -375,46 +351,23 @@ def _shared_causes(pairs: pa.Table) -> Iterator[Finding]:
         )
 
 
-def _group_neighbours(pairs: pa.Table, not_assessed: set[str]) -> list[Neighbours]:
+def _group_neighbours(pairs: pd.DataFrame) -> list[Neighbours]:
     """Group the pairs that shared a node and are not findings by victim, verdict and reason."""
-    shared = pc.and_(
-        pc.fill_null(pc.greater(pairs["activations"], 0), False), pc.not_equal(pairs["status"], "shared_cause")
-    )
-    pairs = pairs.filter(pc.and_not(shared, _is_finding(pairs)))
-    probability = pc.if_else(pc.equal(pairs["status"], "observed"), pairs["probability"], None)
-    harmless = pc.less_equal(probability, _CLEARED_UP_TO)
+    pairs = pairs[(pairs["activations"] > 0) & pairs["status"].ne("shared_cause") & ~_is_finding(pairs)]
+    probability = pairs["probability"].where(pairs["status"].eq("observed"))
+    is_harmless = probability <= _CLEARED_UP_TO
     cases = {  # The first case that holds is the reason.
-        "calls": pc.equal(pairs["status"], "related"),
-        "cpu_pressure_only": pc.and_(harmless, pc.equal(pairs["signal"], "cpu_pressure")),
-        "no_effect": harmless,
-        "likely": pc.greater_equal(probability, _SUSPECTED_FROM),
-        "inconclusive": pc.is_valid(probability),
+        "calls": pairs["status"].eq("related"),
+        "cpu_pressure_only": is_harmless & pairs["signal"].eq("cpu_pressure"),
+        "no_effect": is_harmless,
+        "likely": probability >= _SUSPECTED_FROM,
+        "inconclusive": probability.notna(),
     }
-    reason = pc.if_else(pc.fill_null(pc.not_equal(pairs["note"], ""), False), pairs["note"], "too_few_overlaps")
-    for code, holds in reversed(cases.items()):
-        reason = pc.if_else(pc.fill_null(holds, False), code, reason)
-    groups = (
-        pairs.select(["victim", "aggressor"])
-        .append_column("reason", reason)
-        .sort_by([("victim", "ascending"), ("aggressor", "ascending")])
-        .group_by(["victim", "reason"], use_threads=False)
-        .aggregate([("aggressor", "list")])
-        .sort_by([("victim", "ascending"), ("reason", "ascending")])
-    )
+    note = pairs["note"].fillna("").replace("", "too_few_overlaps").to_numpy(str)
+    pairs = pairs.assign(reason=np.select(list(cases.values()), list(cases), note))
+    groups = pairs.sort_values("aggressor").groupby(["victim", "reason"], as_index=False)["aggressor"].agg(list)
     verdicts = {"no_effect": "cleared", "likely": "suspected", "calls": "related"}
     return [
-        Neighbours(
-            row["victim"],
-            verdicts.get(row["reason"], "unknown"),
-            row["reason"],
-            _explain(row["reason"]),
-            row["aggressor_list"],
-        )
-        for row in iter_rows(groups)
-        if row["victim"] not in not_assessed
+        Neighbours(victim, verdicts.get(reason, "unknown"), reason, _explain(reason), aggressors)
+        for victim, reason, aggressors in groups.to_numpy()
     ]
-
-
-def _describe_attribution(snapshot: Snapshot, cluster: str) -> list[str]:
-    problem, advice = describe_usable_share(snapshot.attribution.get(cluster, {}), below=0.99)
-    return [f"{problem.capitalize()}. To raise the share, {advice}."] if problem else []

@@ -28,6 +28,17 @@ def read_latency_sources(con: DuckDBPyConnection, cluster: str) -> dict[str, str
     return dict(con.execute(query, [cluster]).fetchall())
 
 
+def read_selectors(con: DuckDBPyConnection, cluster: str) -> dict[str, str | None]:
+    """Return each workload's label selector as JSON, or None if it is unknown."""
+    return dict(con.execute("SELECT workload, selector FROM workloads WHERE cluster = ?", [cluster]).fetchall())
+
+
+def count_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
+    """Return the number of nodes that have windows from `since` on."""
+    query = 'SELECT count(DISTINCT node) FROM windows WHERE cluster = ? AND "time" >= ?'
+    return int(con.execute(query, [cluster, since]).fetchall()[0][0])
+
+
 def read_node_types(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:
     """Return the latest known hardware type of each node."""
     query = "SELECT node, arg_max(node_type, valid_from) FROM node_specs WHERE cluster = ? GROUP BY node"

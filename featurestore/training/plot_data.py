@@ -1,23 +1,14 @@
-"""Compute the plot data of a model's findings from the stored history.
-
-The plots are saved with the model and published in the snapshot, so that a server can show them without the database.
-"""
+"""Compute the plot data of findings from the stored history."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
 from typing import Final
 
-import msgspec
 import numpy as np
 import pyarrow as pa
-from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import to_floats, to_ints
-from featurestore.evaluation.findings import MIN_PROBABILITY, Finding, rank_neighbours
+from featurestore.evaluation.findings import Finding
 from featurestore.evaluation.pair_plots import Activations, PairPlot, build_activation_plot, build_plot
-from featurestore.registry import models
-from featurestore.registry.models import Model
-from featurestore.snapshot import iter_rows
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from pipeline.records import Window
@@ -28,7 +19,7 @@ _Read = Callable[[str, Mapping[str, object]], pa.Table]
 #: Number of findings, from the top, that get a plot.
 MAX_PLOTS: Final = 200
 #: Fewer pairs of functions are plotted, and only from the latest activations, to keep incremental training fast.
-_MAX_FUNCTION_PLOTS, _MAX_ACTIVATIONS = 40, 50_000
+MAX_FUNCTION_PLOTS, _MAX_ACTIVATIONS = 40, 50_000
 #: Pairs per query. This bounds the memory that the query needs.
 _PAIRS_PER_QUERY: Final = 100
 
@@ -74,28 +65,6 @@ FROM (
 """
 
 
-def save_plots(store: Store, model: Model) -> None:
-    """Compute the plots of a saved model's top findings, and add them to the model as the table ``pair_plots``."""
-    if model.window_start is None or model.window_end is None:
-        return
-    tables = store.read(partial(_read_finding_tables, model=model))
-    from_windows = {(row["victim"], row["aggressor"]) for row in iter_rows(tables["pairs"]) if row["signal"]}
-    findings = rank_neighbours(tables)[:MAX_PLOTS]
-    workloads = [finding for finding in findings if (finding.victim, finding.aggressor) in from_windows]
-    functions = [finding for finding in findings if (finding.victim, finding.aggressor) not in from_windows]
-
-    plots = build_plots(
-        store, model.cluster, Window(model.window_start, model.window_end), workloads, functions[:_MAX_FUNCTION_PLOTS]
-    )
-    rows = [
-        {"victim": victim, "aggressor": aggressor, "document": msgspec.json.encode(plot).decode()}
-        for (victim, aggressor), plot in plots.items()
-    ]
-    if rows:
-        table = pa.Table.from_pylist(rows)
-        store.write(lambda con: models.insert_tables(con, model.cluster, model.model, {"pair_plots": table}))
-
-
 def build_plots(
     store: Store, cluster: str, period: Window, workloads: Sequence[Finding], functions: Sequence[Finding] = ()
 ) -> dict[tuple[str, str], PairPlot]:
@@ -117,14 +86,6 @@ def build_plots(
     for first in range(0, len(workloads), _PAIRS_PER_QUERY):
         plots += _plot_windows(read, workloads[first : first + _PAIRS_PER_QUERY])
     return {(finding.victim, finding.aggressor): plot for finding, plot in plots if plot is not None}
-
-
-def _read_finding_tables(con: DuckDBPyConnection, model: Model) -> dict[str, pa.Table]:
-    query = "SELECT * FROM pairs WHERE cluster = ? AND model = ? AND status = 'observed' AND probability >= ?"
-    return {
-        "pairs": query_arrow(con, query, [model.cluster, model.model, MIN_PROBABILITY]),
-        **{name: models.read_table(con, model, name) for name in ("window_pairs", "functions", "base_times")},
-    }
 
 
 def _plot_windows(read: _Read, findings: Sequence[Finding]) -> Iterator[tuple[Finding, PairPlot | None]]:

@@ -40,6 +40,7 @@ from featurestore.training import window_training
 from featurestore.training.backfill_chunks import compact_checkpoint, next_chunk
 from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros, to_micros
 from featurestore.training.malloc_tuning import release_memory
+from featurestore.training.model_plots import save_plots
 from featurestore.training.plan import (
     USAGE_FINAL_METRIC,
     Chunk,
@@ -53,7 +54,6 @@ from featurestore.training.plan import (
     plan_training,
     stored_usage_final_until,
 )
-from featurestore.training.plot_data import save_plots
 from featurestore.training.promotion import Promotion, current_promotion, decide_promotion, has_pairs, load_incumbent
 from featurestore.training.report import TrainingReport, build_report
 from featurestore.training.window_training import WINDOWS_METRIC, WindowResult

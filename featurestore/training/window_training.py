@@ -7,10 +7,9 @@ it is based on single executions and not on averages. The window estimate only r
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from itertools import count
 from typing import Any
 
 import pyarrow as pa
@@ -20,11 +19,11 @@ from duckdb import DuckDBPyConnection
 from featurestore.arrow_conversion import TIME
 from featurestore.engines.base import Engine, Progress, TrainingResult
 from featurestore.engines.output_tables import table_schema
-from featurestore.engines.windows import WindowAnalysis, analyze_windows
+from featurestore.engines.windows import analyze_windows
 from featurestore.features.workload_profiles import build_workload_profiles
 from featurestore.registry import models
 from featurestore.registry.models import Model
-from featurestore.schemas import DETAIL_TABLES
+from featurestore.schemas import DETAIL_TABLES, WINDOW_PAIRS
 from featurestore.store import queries, window_queries
 from featurestore.store.database import Store
 from featurestore.training.config import TrainingConfig, from_micros, to_micros
@@ -35,8 +34,6 @@ WINDOWS_METRIC = "windows"
 
 #: The tables besides ``pairs`` that a fit on windows produces.
 _TABLES = ("window_pairs", "workload_assessments", "workload_profiles")
-#: How often the estimator fits each victim. This only affects the progress bar.
-_FITS_PER_VICTIM = 2
 #: A history of up to this many rows is fitted again after any change, because that takes only seconds.
 _MAX_SMALL_HISTORY = 250_000
 #: A larger history is fitted again when this share of its rows has changed.
@@ -124,18 +121,11 @@ def fit_windows(store: Store, cluster: str, plan: WindowPlan, engine: Engine, pr
     """Estimate slowdowns and resource profiles from the windows of the planned period."""
     windows = window_queries.read_windows(store, cluster, plan.period)
     specs = store.read(lambda con: queries.read_nodes(con, cluster, plan.period.since))
-    profiles, n_fits = build_workload_profiles(windows, specs), count(1)
-
-    def map_victims(function: Callable[[Any], Any], designs: Iterable[Any]) -> Iterator[Any]:
-        for fit in engine.map_victims(function, designs):
-            progress(min(next(n_fits) // _FITS_PER_VICTIM, len(profiles)), len(profiles))
-            yield fit
-
-    analysis = analyze_windows(windows, plan.calls, map_victims=map_victims)
-    progress(len(profiles), len(profiles))
+    profiles = build_workload_profiles(windows, specs)
+    analysis = analyze_windows(windows, plan.calls, map_victims=engine.map_victims, progress=progress)
     tables = {
-        "pairs": _build_pair_rows(analysis, plan.period),
-        "window_pairs": analysis.window_pairs,
+        "pairs": _build_pair_rows(analysis.pairs, plan.period),
+        "window_pairs": analysis.pairs.select(WINDOW_PAIRS.names),
         "workload_assessments": analysis.workload_assessments,
         "workload_profiles": profiles,
     }
@@ -202,18 +192,14 @@ def _describe_changes(
     return ""
 
 
-def _build_pair_rows(analysis: WindowAnalysis, period: Window) -> pa.Table:
+def _build_pair_rows(estimates: pa.Table, period: Window) -> pa.Table:
     """Convert the window estimator's pairs to rows of the snapshot's pair table."""
-    estimates, n_rows = analysis.pairs, analysis.pairs.num_rows
-    assessments = analysis.workload_assessments
-    signal = assessments["signal"].take(pc.index_in(estimates["victim"], assessments["workload"].combine_chunks()))
+    n_rows = estimates.num_rows
     columns = {
-        "slowdown_p95": pa.nulls(n_rows, pa.float64()),
         **{name: estimates[name] for name in estimates.column_names},
         "node_type": pa.repeat("", n_rows),
         "window_start": pa.repeat(pa.scalar(period.since, TIME), n_rows),
         "window_end": pa.repeat(pa.scalar(period.until, TIME), n_rows),
-        "signal": pc.fill_null(signal, ""),
     }
     schema = table_schema("pairs")
     return pa.table({name: columns.get(name, pa.nulls(n_rows)) for name in schema.names}).cast(schema)

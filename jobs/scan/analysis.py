@@ -1,30 +1,33 @@
-"""Run a scan: read the history, train a model on it with the default settings, and build the findings."""
+"""Run a scan: read the history, estimate the slowdowns, and build the findings."""
 
-import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
-from pathlib import Path
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import partial
 from typing import Final
 
 import msgspec
+import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.engines.base import Progress, no_progress
-from featurestore.engines.local import LocalEngine
-from featurestore.evaluation.findings import Finding, Findings, build_findings, read_plots
+from featurestore.arrow_conversion import to_frame
+from featurestore.engines.parallel_map import map_ordered
+from featurestore.engines.windows import analyze_windows
+from featurestore.evaluation.findings import Finding, Findings, build_findings
 from featurestore.evaluation.pair_plots import PairPlot
-from featurestore.registry.snapshot_file import load_snapshot
-from featurestore.snapshot import Snapshot
+from featurestore.store import collected_windows, queries, window_queries
 from featurestore.training.plot_data import MAX_PLOTS, build_plots
-from featurestore.training.trainer import Trainer
-from jobs.config import Settings
-from jobs.learn import training_config
-from jobs.scan.history import ScanHistory, ScanOptions, open_history
+from jobs.scan.history import Progress, ScanHistory, ScanOptions, open_history
+from pipeline.cpu_limit import available_cpus
 from pipeline.records import Window
+from pipeline.schemas import WINDOWS
 
 #: The columns of ``scan -o csv``.
 CSV_COLUMNS: Final = Finding.__struct_fields__
+
+#: Of a longer history, only the most recent windows are analysed. This bounds the memory.
+_MAX_WINDOWS: Final = 12_000_000
+_MAX_THREADS: Final = 4
 
 #: Starts a task, given its name and the unit of its work, and returns its progress callback.
 StartTask = Callable[[str, str], Progress]
@@ -39,7 +42,8 @@ class ScanResult:
         source: The URL of Prometheus or the name of its Service, without credentials.
         plots: Plot data by victim and aggressor.
         selectors: Each workload's label selector as JSON, or None if it is unknown.
-        nodes: Number of nodes that ran a pod at the end of the period.
+        nodes: Number of nodes that ran a pod in the last hour of the period.
+        windows: The analysed rows of `pipeline.schemas.WINDOWS`.
     """
 
     findings: Findings
@@ -47,9 +51,10 @@ class ScanResult:
     plots: Mapping[tuple[str, str], PairPlot] = field(default_factory=dict)
     selectors: Mapping[str, str | None] = field(default_factory=dict)
     nodes: int = 0
+    windows: pa.Table = field(default_factory=WINDOWS.empty_table)
 
 
-def run_scan(options: ScanOptions, start_task: StartTask = lambda name, unit: no_progress) -> ScanResult:
+def run_scan(options: ScanOptions, start_task: StartTask = lambda name, unit: lambda done, total: None) -> ScanResult:
     """Read a cluster's history from Prometheus and analyse it.
 
     Raises:
@@ -58,48 +63,35 @@ def run_scan(options: ScanOptions, start_task: StartTask = lambda name, unit: no
     """
     reading = start_task("reading Prometheus", "minutes")
     with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60)) as history:
-        return analyze_history(history, options.namespaces, start_task("analysing", "workloads"))
+        return _analyze(history, options.namespaces, start_task("analysing", "workloads"))
 
 
-def analyze_history(
-    history: ScanHistory, namespaces: Sequence[str] = (), progress: Progress = no_progress
-) -> ScanResult:
-    """Train on a history and return the findings on the victims in `namespaces`, or on all if that is empty."""
-    if not history.windows:
-        return ScanResult(Findings(notes=list(history.notes)), history.source)
-    snapshot = _train(history, progress)
-    nodes, selectors = history.store.read(lambda con: _read_cluster(con, history))
-    findings = build_findings(snapshot, history.cluster, nodes=nodes, namespaces=namespaces)
-    notes, since = [*history.notes, *findings.notes], history.since
-    if findings.since is not None and findings.since > since + timedelta(hours=1):
-        since = findings.since
+def _analyze(history: ScanHistory, namespaces: Sequence[str], progress: Progress) -> ScanResult:
+    store, cluster, notes = history.store, history.cluster, list(history.notes)
+    length = history.until - history.since
+    period = store.read(lambda con: window_queries.choose_period(con, cluster, history.until, length, _MAX_WINDOWS))
+    if period is None:
+        return ScanResult(Findings(notes=notes), history.source)
+    if period.since > history.since:
         notes.append("The history is too large to analyse at once, so only its most recent part was used.")
-    findings = msgspec.structs.replace(findings, since=since, until=history.until, notes=notes)
+    windows = window_queries.read_windows(store, cluster, period)
+    calls, selectors, nodes = store.read(partial(_read_cluster, cluster=cluster, period=period))
 
-    # The model holds the plots of the cluster's top findings, which need not be those of the namespaces.
-    plots = read_plots(snapshot, history.cluster)
-    missing = [each for each in findings.findings[:MAX_PLOTS] if (each.victim, each.aggressor) not in plots]
-    plots |= build_plots(history.store, history.cluster, Window(since, history.until), missing)
-    return ScanResult(findings, history.source, plots, selectors, nodes)
+    map_victims = partial(map_ordered, workers=min(available_cpus(), _MAX_THREADS))
+    analysis = analyze_windows(windows, calls, map_victims=map_victims, progress=progress)
 
-
-def _train(history: ScanHistory, progress: Progress) -> Snapshot:
-    defaults = training_config(Settings.model_construct())  # This reads neither a file nor the environment.
-    with tempfile.TemporaryDirectory(dir=history.store.path.parent) as directory, history.store.session() as store:
-        config = replace(
-            defaults,
-            snapshot_path=Path(directory) / "snapshot",
-            window=history.until - history.since,
-        )
-        Trainer(store, config, history.cluster, lambda: datetime.now(UTC), LocalEngine(), progress).train(full=True)
-        return load_snapshot(config.snapshot_path)
+    pairs, workloads = to_frame(analysis.pairs), to_frame(analysis.workload_assessments)
+    findings = build_findings(pairs, workloads, nodes=nodes, knows_calls=bool(calls), namespaces=namespaces)
+    findings = msgspec.structs.replace(findings, since=period.since, until=period.until, notes=notes + findings.notes)
+    plots = build_plots(store, cluster, period, findings.findings[:MAX_PLOTS])
+    return ScanResult(findings, history.source, plots, selectors, nodes, windows)
 
 
-def _read_cluster(con: DuckDBPyConnection, history: ScanHistory) -> tuple[int, dict[str, str | None]]:
-    """Return the number of nodes in the last hour of the history, and the selector of each workload."""
-    [[nodes]] = con.execute(
-        'SELECT count(DISTINCT node) FROM windows WHERE cluster = ? AND "time" >= ?',
-        [history.cluster, history.until - timedelta(hours=1)],
-    ).fetchall()
-    selectors = con.execute("SELECT workload, selector FROM workloads WHERE cluster = ?", [history.cluster])
-    return nodes, dict(selectors.fetchall())
+def _read_cluster(
+    con: DuckDBPyConnection, cluster: str, period: Window
+) -> tuple[list[tuple[str, str]], dict[str, str | None], int]:
+    return (
+        queries.read_workload_calls(con, cluster),
+        collected_windows.read_selectors(con, cluster),
+        collected_windows.count_nodes(con, cluster, period.until - timedelta(hours=1)),
+    )

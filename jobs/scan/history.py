@@ -139,14 +139,6 @@ def default_cache_directory() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "colocate" / "scan"  # noqa: PTH111
 
 
-def read_history(
-    options: ScanOptions, progress: Progress = lambda done, total: None, *, now: datetime | None = None
-) -> ScanHistory:
-    """Return the history of `open_history`. Another scan of the same server may change its store afterwards."""
-    with open_history(options, progress, now=now) as history:
-        return history
-
-
 @contextmanager
 def open_history(options: ScanOptions, progress: Progress, *, now: datetime | None = None) -> Iterator[ScanHistory]:
     """Read a cluster's windows from Prometheus, except those that an earlier scan has cached.

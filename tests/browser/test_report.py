@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, expect
 
-from featurestore.evaluation.findings import build_findings, read_plots
+from featurestore.evaluation.findings import read_findings, read_plots
 from jobs.report.html import render_report
 from tests.support.browser import needs_chromium, open_tab
 from tests.support.sample_findings import build_snapshot
@@ -18,7 +18,7 @@ HOSTILE = '"\'></title></style></svg><img src=//a.test/x onerror="window.taken=1
 def write_report(directory: Path, source: str = "http://prometheus:9090", **names: str) -> str:
     model = build_snapshot(**names)
     path = directory / "report.html"
-    path.write_text(render_report(build_findings(model, "c1"), read_plots(model, "c1"), source), encoding="utf-8")
+    path.write_text(render_report(read_findings(model, "c1"), read_plots(model, "c1"), source), encoding="utf-8")
     return path.as_uri()
 
 

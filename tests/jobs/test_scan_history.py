@@ -16,7 +16,7 @@ import pytest
 from featurestore.store.database import Store
 from jobs import collect, config
 from jobs.doctor import check_runner
-from jobs.scan.history import ScanOptions, read_history
+from jobs.scan.history import ScanHistory, ScanOptions, open_history
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.workloads import read_objects
 from pipeline.errors import BadInput
@@ -84,6 +84,11 @@ class Cluster:
 
     def queries(self) -> list[dict[str, str]]:
         return [dict(request.query) for request in self.requests if "query" in request.query]
+
+
+def read_history(options: ScanOptions) -> ScanHistory:
+    with open_history(options, lambda done, total: None) as history:
+        return history
 
 
 @pytest.fixture(scope="module")

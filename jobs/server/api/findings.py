@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import msgspec
 from litestar import Router, get
 
-from featurestore.evaluation.findings import Findings, build_findings, read_plots
+from featurestore.evaluation.findings import Findings, read_findings, read_plots
 from featurestore.snapshot import Snapshot
 from jobs.config.client_factories import require_known_cluster
 from jobs.report.html import MAX_ROWS, Plots, render_fragment
@@ -68,7 +68,7 @@ def create_router(
         if entry is None or entry.snapshot is not snapshot:
             for other in [key for key, cached in list(cache.items()) if cached.snapshot is not snapshot]:
                 cache.pop(other, None)  # Releases the old snapshot's memory.
-            entry = _Entry(snapshot, build_findings(snapshot, cluster), read_plots(snapshot, cluster), {})
+            entry = _Entry(snapshot, read_findings(snapshot, cluster), read_plots(snapshot, cluster), {})
             cache[cluster] = entry
         return cluster, entry
 

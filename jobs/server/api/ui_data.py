@@ -9,10 +9,11 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from featurestore.arrow_conversion import decode_dictionaries
 from featurestore.snapshot import NEVER, Snapshot
 from jobs.runtime.status_files import SourceHealth
 from jobs.server.api.tables import json_rows
-from jobs.table_listing import TABLE_SPECS, decode_dictionaries
+from jobs.table_listing import TABLE_SPECS
 from pipeline.errors import BadInput
 
 #: Data is stale once its next collection or training run is overdue by this much.

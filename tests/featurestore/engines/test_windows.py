@@ -61,7 +61,7 @@ def to_table(*pods: pd.DataFrame) -> pa.Table:
 def analyze(*pods: pd.DataFrame, **arguments: Any) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the pairs of the victim `web` by aggressor, and the assessments by workload."""
     result = analyze_windows(to_table(*pods), **arguments)
-    pairs = [a | b for a, b in zip(result.pairs.to_pylist(), result.window_pairs.to_pylist(), strict=True)]
+    pairs = result.pairs.to_pylist()
     assessments = {row["workload"]: row for row in result.workload_assessments.to_pylist()}
     codes = {pair["note"] for pair in pairs} | {row["reason"] for row in assessments.values()}
     assert codes <= {"", *WINDOW_EXPLANATIONS}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from featurestore.evaluation.findings import NO_CALLS_NOTE, build_findings, shorten_names
+from featurestore.evaluation.findings import NO_CALLS_NOTE, read_findings, shorten_names
 from tests.support.sample_findings import (
     BACKUP,
     CACHE,
@@ -17,7 +17,7 @@ from tests.support.sample_findings import (
 )
 from tests.support.snapshots import snapshot
 
-FINDINGS = build_findings(build_snapshot(), "c1")
+FINDINGS = read_findings(build_snapshot(), "c1")
 
 
 def test_neighbours_are_ranked_by_cost_with_cpu_pressure_last() -> None:
@@ -54,8 +54,8 @@ def test_only_latency_evidence_clears_a_neighbour() -> None:
 
 
 def test_missing_mesh_metrics_and_a_single_node_are_stated() -> None:
-    model = snapshot(UNTIL, {"pairs": [pair(WEB, ENCODE, 0.3, 0.95)], "workload_assessments": [assessment(WEB)]})
-    findings = build_findings(model, "c1", nodes=1)
+    tables = {"pairs": [pair(WEB, ENCODE, 0.3, 0.95)], "workload_assessments": [assessment(WEB)]}
+    findings = read_findings(snapshot(UNTIL, tables | {"nodes": [{"cluster": "c1", "node": "only"}]}), "c1")
     assert (findings.notes, findings.findings[0].action) == ([NO_CALLS_NOTE], "add_node")
     assert FINDINGS.notes == []
 
@@ -65,17 +65,17 @@ def test_cost_of_a_function_pair_follows_from_its_exposure() -> None:
     row = pair("a/f", "a/g", 0.5, 0.99, signal=None, effective_overlaps=700.0, activations=1000)
     profile = {"cluster": "c1", "function": "a/f", "node_type": "", "activations": 4000, "p50_ms": 260.0}
     tables = {"pairs": [row], "functions": [profile], "base_times": [profile | {"base_ms": 200.0}]}
-    findings = build_findings(snapshot(UNTIL, tables), "c1")
+    findings = read_findings(snapshot(UNTIL, tables), "c1")
     [finding] = findings.findings
     assert (finding.latency_cost_s_per_day, finding.affected_share) == pytest.approx((10.0, 0.25))
     assert findings.notes == []
 
 
 def test_other_clusters_are_ignored() -> None:
-    findings = build_findings(build_snapshot(), "c2")
+    findings = read_findings(build_snapshot(), "c2")
     assert (findings.workloads, findings.findings, findings.neighbours, findings.since) == (0, [], [], None)
 
 
 def test_names_keep_their_kind_if_they_would_be_ambiguous() -> None:
-    names = shorten_names(build_findings(build_snapshot(encode="shop/job/web"), "c1"))
+    names = shorten_names(read_findings(build_snapshot(encode="shop/job/web"), "c1"))
     assert (names[WEB], names["shop/job/web"], names[CART]) == (WEB, "shop/job/web", "shop/cart")

@@ -2,12 +2,14 @@
 
 import gzip
 import json
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
 from jobs.demo import service_scan
 from jobs.demo.service_scan import ServiceRecording
+from jobs.scan import notebook
 from jobs.scan.analysis import ScanResult
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tools.service_recorder import prometheus_data
@@ -56,15 +58,15 @@ def test_reads_selectors_from_the_recorded_deployments(result: ScanResult) -> No
 
 @needs_prometheus
 @pytest.mark.prometheus
-def test_real_prometheus_gives_the_same_findings(
+def test_notebook_gets_the_same_findings_from_a_real_prometheus(
     recording: ServiceRecording, result: ScanResult, tmp_path: Path
 ) -> None:
     history = tmp_path / "history.openmetrics"
     history.write_bytes(gzip.decompress((recording.directory / prometheus_data.HISTORY_FILE).read_bytes()))
     with start_prometheus(history) as url:
-        direct = service_scan.scan_recording(recording, prometheus_data.forward_to(url, {}))
+        days = (recording.until - recording.since) / timedelta(days=1)
+        findings, windows, _ = notebook.scan(url, days=days, until=recording.until, cache_directory=tmp_path / "c")
 
-    slowdowns = [
-        {(row.victim, row.aggressor): row.slowdown for row in scan.findings.findings} for scan in (direct, result)
-    ]
-    assert slowdowns[0] == pytest.approx(slowdowns[1])
+    direct = findings.query("cause == 'neighbour'").set_index(["victim", "aggressor"])["slowdown"].to_dict()
+    assert direct == pytest.approx({(row.victim, row.aggressor): row.slowdown for row in result.findings.findings})
+    assert windows["node"].nunique() == 2

@@ -1,13 +1,13 @@
 """The terminal summary is complete, fits 100 columns and stays short."""
 
-from featurestore.evaluation.findings import Findings, build_findings
+from featurestore.evaluation.findings import Findings, read_findings
 from jobs.report.terminal import render_summary
 from tests.support.sample_findings import UNTIL, assessment, build_snapshot, pair
 from tests.support.snapshots import snapshot
 
 
 def test_row_shows_slowdown_interval_share_and_cost() -> None:
-    lines = [" ".join(line.split()) for line in render_summary(build_findings(build_snapshot(), "c1")).splitlines()]
+    lines = [" ".join(line.split()) for line in render_summary(read_findings(build_snapshot(), "c1")).splitlines()]
     assert "1 shop/web batch/encode +30 % 24 to 38 % 34 % 2.1 h/day" in lines
     assert "3 shop/cache ops/logs +90 % 72 to 112 % - CPU pressure" in lines
 
@@ -22,14 +22,14 @@ def test_large_cluster_with_long_names_stays_short_and_narrow() -> None:
         for row, name in enumerate(names)
     ]
     model = snapshot(UNTIL, {"pairs": pairs, "window_pairs": pairs, "workload_assessments": assessments})
-    text = render_summary(build_findings(model, "c1"))
+    text = render_summary(read_findings(model, "c1"))
     assert max(map(len, text.splitlines())) <= 100
     assert len(text.splitlines()) <= 75
     assert "and 190 more" in text
 
 
 def test_names_cannot_control_the_terminal() -> None:
-    text = render_summary(build_findings(build_snapshot(web="\x1b[2J[bold]x\n"), "c1"))
+    text = render_summary(read_findings(build_snapshot(web="\x1b[2J[bold]x\n"), "c1"))
     assert "\x1b" not in text
     assert "\\x1b[2J[bold]x\\n" in text
 

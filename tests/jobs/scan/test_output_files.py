@@ -6,7 +6,7 @@ from pathlib import Path
 import yaml
 from msgspec.structs import replace
 
-from featurestore.evaluation.findings import build_findings
+from featurestore.evaluation.findings import read_findings
 from jobs.scan.analysis import ScanResult
 from jobs.scan.output_files import patch_file_name, write_patches
 from tests.support.sample_findings import BACKUP, ENCODE, build_snapshot
@@ -14,7 +14,7 @@ from tests.support.sample_findings import BACKUP, ENCODE, build_snapshot
 
 def test_patch_selects_the_aggressor_and_a_missing_selector_is_reported(tmp_path: Path) -> None:
     selectors = {ENCODE: json.dumps({"matchLabels": {"app": "encode"}}), BACKUP: None}
-    result = ScanResult(build_findings(build_snapshot(), "c1"), "", selectors=selectors, nodes=3)
+    result = ScanResult(read_findings(build_snapshot(), "c1"), "", selectors=selectors, nodes=3)
     written = write_patches(result, tmp_path / "new")
     assert written.files == list((tmp_path / "new").iterdir()) == [tmp_path / "new/shop_deployment_web.yaml"]
     patch = yaml.safe_load(written.files[0].read_text())
@@ -28,7 +28,7 @@ def test_patch_selects_the_aggressor_and_a_missing_selector_is_reported(tmp_path
 
 
 def test_a_cron_job_without_labels_is_not_blamed_on_the_kubeconfig(tmp_path: Path) -> None:
-    findings, cron_job = build_findings(build_snapshot(), "c1"), "batch/cronjob/report"
+    findings, cron_job = read_findings(build_snapshot(), "c1"), "batch/cronjob/report"
     finding = replace(findings.findings[0], aggressor=cron_job)
     selectors = {finding.victim: json.dumps({"matchLabels": {"app": "web"}}), cron_job: None}
     written = write_patches(ScanResult(replace(findings, findings=[finding]), "", selectors=selectors), tmp_path)

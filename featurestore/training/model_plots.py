@@ -1,0 +1,46 @@
+"""Save the plots of a model's findings with it, so that a server can show them without the database."""
+
+from functools import partial
+
+import msgspec
+import pyarrow as pa
+from duckdb import DuckDBPyConnection
+
+from featurestore.evaluation.findings import MIN_PROBABILITY, join_pair_details, rank_neighbours
+from featurestore.registry import models
+from featurestore.registry.models import Model
+from featurestore.snapshot import iter_rows
+from featurestore.store.database import Store
+from featurestore.store.queries import query_arrow
+from featurestore.training.plot_data import MAX_FUNCTION_PLOTS, MAX_PLOTS, build_plots
+from pipeline.records import Window
+
+
+def save_plots(store: Store, model: Model) -> None:
+    """Compute the plots of a saved model's top findings, and add them to the model as the table ``pair_plots``."""
+    if model.window_start is None or model.window_end is None:
+        return
+    tables = store.read(partial(_read_finding_tables, model=model))
+    from_windows = {(row["victim"], row["aggressor"]) for row in iter_rows(tables["pairs"]) if row["signal"]}
+    findings = rank_neighbours(join_pair_details(tables))[:MAX_PLOTS]
+    workloads = [finding for finding in findings if (finding.victim, finding.aggressor) in from_windows]
+    functions = [finding for finding in findings if (finding.victim, finding.aggressor) not in from_windows]
+
+    plots = build_plots(
+        store, model.cluster, Window(model.window_start, model.window_end), workloads, functions[:MAX_FUNCTION_PLOTS]
+    )
+    rows = [
+        {"victim": victim, "aggressor": aggressor, "document": msgspec.json.encode(plot).decode()}
+        for (victim, aggressor), plot in plots.items()
+    ]
+    if rows:
+        table = pa.Table.from_pylist(rows)
+        store.write(lambda con: models.insert_tables(con, model.cluster, model.model, {"pair_plots": table}))
+
+
+def _read_finding_tables(con: DuckDBPyConnection, model: Model) -> dict[str, pa.Table]:
+    query = "SELECT * FROM pairs WHERE cluster = ? AND model = ? AND status = 'observed' AND probability >= ?"
+    return {
+        "pairs": query_arrow(con, query, [model.cluster, model.model, MIN_PROBABILITY]),
+        **{name: models.read_table(con, model, name) for name in ("window_pairs", "functions", "base_times")},
+    }
