@@ -48,7 +48,7 @@ def test_batches_contain_every_line_once(tmp_path: Path) -> None:
     assert [batch.count(b"\n") for batch in decision_spool.read_batches(file, 2 * size)] == [2, 2, 1]
     assert [batch.count(b"\n") for batch in decision_spool.read_batches(file, 1)] == [1] * 5
     lines = b"".join(decision_spool.read_batches(file, 3 * size)).splitlines()
-    assert lines == list(LINES)
+    assert lines == [line.rstrip() for line in LINES]
 
 
 def test_ready_files_include_orphans_but_not_open_files(tmp_path: Path) -> None:

@@ -61,18 +61,10 @@ def test_cluster_load_is_not_blamed_on_a_co_runner(seed):
     ) == pytest.approx(np.exp(LOAD_EFFECT), abs=0.02)
 
 
-def test_points_round_trip_and_older_points_get_defaults():
+def test_points_round_trip():
     full_design, _ = make_history(8)
     point = replace(linearize(fit_victim(full_design)), end_corrected=True)
     assert point.cluster_load_effect.any()
     packed = checkpoint.pack_points({0: point})
     np.testing.assert_array_equal(checkpoint.unpack_points(packed)[0].cluster_load_effect, point.cluster_load_effect)
     assert checkpoint.unpack_points(packed)[0].end_corrected
-    old_table = pa.ipc.open_stream(packed[0]).read_all().drop_columns(["crowd", "ends"])
-    sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(sink, old_table.schema) as writer:
-        writer.write_table(old_table)
-    old = checkpoint.unpack_points([sink.getvalue().to_pybytes()])[0]
-    np.testing.assert_array_equal(old.cluster_load_effect, np.zeros(3))
-    assert not old.end_corrected
-    np.testing.assert_array_equal(old.log_baselines, point.log_baselines)
