@@ -59,7 +59,7 @@ def interference() -> Dashboard:
             Query(f"max(abs(colocation_function_drift{{{_CLUSTER}}}))"),
         ),
         stat_panel(
-            "Models not promoted",
+            "Models held back",
             "Models that are newer than the active model.",
             Query(
                 f"sum({merge_replicas(f'colocation_model_held_back{{{_CLUSTER}}}', 'cluster', 'reason')})"

@@ -15,14 +15,14 @@ from featurestore.store.database import Store
 from jobs.config import Settings
 from pipeline.errors import BadInput
 
-#: Value of ``--use`` that activates the newest model and resumes automatic promotion.
+#: Value of ``--use`` that selects the newest model and lets later ones replace it.
 NEWEST = "newest"
 
 _PAIR_STATUSES = ("observed", "predicted", "unknown", "shared_cause", "related")
 
 #: Columns of the model list. The distances between the incremental solution and the full fit are in standard errors.
 COLUMNS = (
-    *("number", "model", "answers", "created", "window_start", "window_end", "code_version", "reason"),
+    *("number", "model", "active", "created", "window_start", "window_end", "code_version", "reason"),
     *(
         "activations",
         "evidence",
@@ -31,7 +31,6 @@ COLUMNS = (
         "predicted",
         "unknown",
         "shared_cause",
-        "holdout",
         "distance_typical",
         "distance_largest",
         "related",
@@ -44,12 +43,11 @@ COLUMNS = (
 #: The columns shown in a human-readable table.
 DEFAULT_COLUMNS = (
     "number",
-    "answers",
+    "active",
     "created",
     "activations",
     "windows",
     "observed",
-    "holdout",
     "reason",
     "cluster",
 )
@@ -81,12 +79,11 @@ def _model_row(model: Model) -> dict[str, Any]:
     metadata = {name: getattr(model, name) for name in COLUMNS if name in Model.__dataclass_fields__}
     return {
         **metadata,
-        "answers": "chosen" if model.chosen else "yes" if model.promoted else "",
+        "active": "pinned" if model.pinned else "yes" if model.active else "",
         **{name: model.metrics.get(name) for name in ("activations", "evidence", "functions")},
         **{name: pairs.get(name, 0) for name in _PAIR_STATUSES},
         "windows": windows.get("rows"),
         "workloads": windows.get("workloads"),
-        "holdout": model.metrics.get("holdout", {}).get("verdict", ""),
         **{f"distance_{name}": distance.get(name) for name in ("typical", "largest")},
     }
 
@@ -96,7 +93,7 @@ def select_model(
 ) -> ModelSelection:
     """Make recommendations use a saved model, given by number or name, and publish it to the server.
 
-    The model stays active even after later training runs. The name ``newest`` instead activates the latest model and
+    The model stays active even after later training runs. The name ``newest`` instead selects the latest model and
     lets later models replace it.
 
     Raises:
@@ -104,14 +101,14 @@ def select_model(
     """
     unpin = name_or_number == NEWEST
 
-    def promote(con: DuckDBPyConnection) -> Model:
+    def select(con: DuckDBPyConnection) -> Model:
         if unpin and not models.list_models(con, cluster):
             raise BadInput(f"--use: cluster {cluster} has no model yet; run colocate learn first")
         model = models.list_models(con, cluster)[0] if unpin else models.find_model(con, cluster, name_or_number)
-        models.activate_model(con, cluster, model.model, chosen=not unpin)
+        models.select_model(con, cluster, model.model, pinned=not unpin)
         return model
 
-    model = store.write(promote)
+    model = store.write(select)
     snapshot = publish_snapshot(store, settings.store.snapshot, now())
     later = (
         "newer models will replace it" if unpin else f"it stays active until you run `colocate learn --use {NEWEST}`"

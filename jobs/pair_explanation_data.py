@@ -10,10 +10,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
-from featurestore.arrow_conversion import to_codes, to_micros, unique_strings
 from featurestore.evaluation.pair_explanation import PairFacts, count_overlaps_by_node, explain_pair
 from featurestore.evaluation.window_explanation import WindowPairFacts, explain_window_pair
-from featurestore.holdout_split import hash_nodes, is_holdout
 from featurestore.model.types import EstimatorOptions
 from featurestore.registry import models
 from featurestore.registry.models import Model
@@ -152,8 +150,7 @@ def _gather_facts(
     if store is not None:
         facts |= store.read(partial(_read_model_details, cluster=cluster, model=name, pair=pair))
         if pair["window_start"] is not None:
-            has_holdout = bool(facts["model"].get("set_aside"))
-            overlaps = _overlaps_by_node(store, pair, cluster, pair["window_start"], has_holdout=has_holdout)
+            overlaps = _overlaps_by_node(store, pair, cluster, pair["window_start"])
             facts["overlaps_by_node"] = [{**row, "node_type": node_types.get(row["node"], "")} for row in overlaps]
     return PairFacts(
         pair=pair,
@@ -205,8 +202,7 @@ def _gather_window_facts(
 
 def _describe_model(saved: Model) -> dict[str, Any]:
     names = ("model", "number", "created", "reason", "window_start", "window_end", "code_version")
-    set_aside = bool(saved.metrics.get("holdout", {}).get("aside"))
-    return {**{name: getattr(saved, name) for name in names}, "set_aside": set_aside}
+    return {name: getattr(saved, name) for name in names}
 
 
 def _node_types(snapshot: Snapshot, cluster: str) -> dict[str, str]:
@@ -250,23 +246,14 @@ def _first_row(rows: list[dict[str, Any]]) -> dict[str, Any]:
     return rows[0] if rows else {}
 
 
-def _overlaps_by_node(
-    store: Store, pair: Mapping[str, Any], cluster: str, since: datetime, *, has_holdout: bool
-) -> list[dict[str, Any]]:
-    """Count, per node, the victim's activations that ran at the same time as the aggressor.
-
-    If the model was trained with a hold-out split, the held-out activations are not counted.
-    """
+def _overlaps_by_node(store: Store, pair: Mapping[str, Any], cluster: str, since: datetime) -> list[dict[str, Any]]:
+    """Count, per node, the victim's activations that ran at the same time as the aggressor."""
     victim, aggressor = (
         store.read(
             partial(activation_staging.read_function_intervals, cluster=cluster, function=pair[role], since=since)
         )
         for role in ("victim", "aggressor")
     )
-    if has_holdout:
-        nodes = unique_strings(victim["node"])
-        key = hash_nodes(nodes.to_pylist())[to_codes(victim["node"], nodes)]
-        victim = victim.filter(pa.array(~is_holdout(key, to_micros(victim["end"]))))
     overlaps: list[dict[str, Any]] = count_overlaps_by_node(
         victim, aggressor, same=pair["victim"] == pair["aggressor"]
     ).to_pylist()

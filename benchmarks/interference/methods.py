@@ -1,5 +1,7 @@
 """Predictions of our estimator and of reference methods for the pairs of one simulated cluster.
 
+``ours`` is the pair table of the product's training engine, which gets the activations and the resource profiles.
+
 Baselines:
 
 - ``naive``: the mean duration with a co-runner divided by the mean without it, flagged above 1.1. Pairs that never
@@ -18,10 +20,14 @@ Upper bounds, which use information that no real cluster provides:
   sampling noise alone causes.
 """
 
+import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
 
 import numpy as np
+import pyarrow as pa
 from numpy.typing import NDArray
 from scipy import optimize, stats
 from threadpoolctl import threadpool_limits
@@ -29,11 +35,22 @@ from threadpoolctl import threadpool_limits
 from benchmarks.interference.metrics import Bools, Floats, ScoredPairs
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import build_designs, fit_victims, naive_ratio
+from benchmarks.training.incremental import END, to_activation_table
+from featurestore.arrow_conversion import to_codes, to_floats
+from featurestore.engines.base import TrainingData, TrainingOptions
+from featurestore.engines.local import fit_full
+from featurestore.features.resource_profiles import AMOUNTS
 from featurestore.model.pairs.classify import PairTable, estimate_pairs
 from featurestore.model.pairs.posterior import fit_posterior
 from featurestore.model.pairs.systematic_error import SYSTEMATIC_ERROR
 from featurestore.model.pairs.unseen_pair_prediction import predict_pairs
 from featurestore.model.types import EstimatorOptions, PairEvidence, PairPredictions, VictimFit
+from featurestore.store.database import Store
+from featurestore.store.ingest import ingest
+from featurestore.store.training_windows import read_window
+from featurestore.training.config import to_micros
+from pipeline.records import Batch, Window
+from pipeline.schemas import PROFILES
 
 Ints = NDArray[np.int64]
 
@@ -49,6 +66,16 @@ class Observations:
     fits: list[VictimFit]
 
 
+@dataclass(frozen=True, slots=True)
+class TrainedPairs:
+    """A trained model's estimates for all pairs [F * F], ordered by victim. Unknown probabilities are NaN."""
+
+    victim: Ints
+    aggressor: Ints
+    probability: Floats
+    effective_overlaps: Floats
+
+
 def observe(scenario: cluster.Scenario) -> Observations:
     """Simulate a scenario and fit its victims."""
     records = cluster.run(scenario)
@@ -60,7 +87,7 @@ def evaluate_methods(scenario: cluster.Scenario, observations: Observations | No
     observations = observations or observe(scenario)
     records, fitted = observations.records, observations.fits
     functions = scenario.setting.functions
-    ours = estimate_pair_table(fitted, scenario.profile)
+    ours = train_pair_table(scenario, records)
     size_adjusted = (records.end - records.start - records.initialisation) / records.work
     oracle = estimate_pair_table(
         fit_victims(records, scenario.node_type, functions, execution=size_adjusted), scenario.profile
@@ -85,8 +112,36 @@ def evaluate_methods(scenario: cluster.Scenario, observations: Observations | No
     }
 
 
+def train_pair_table(scenario: cluster.Scenario, records: cluster.Records) -> TrainedPairs:
+    """Train a model on the records with the local engine, and return its estimates."""
+    functions, seconds = scenario.setting.functions, float(records.end.max())
+    names = [f"guest/f{code}" for code in range(functions)]
+    declared = {
+        "function": names,
+        "node_type": [""] * functions,
+        **dict(zip(AMOUNTS, scenario.profile.T, strict=True)),
+    }
+    activations = to_activation_table(records, scenario, seconds / 86_400)
+    with tempfile.TemporaryDirectory() as directory:
+        store = Store(Path(directory) / "history.duckdb")
+        for name, rows in (("activations", activations), ("profiles", pa.table(declared, PROFILES))):
+            ingest(store, "bench", Batch(name, rows), collected=END, overlap=timedelta(0))
+        period = Window(END - timedelta(seconds=seconds + 1), END + timedelta(seconds=1))
+        tables = read_window(store, "bench", period)
+    data = TrainingData(**tables, since=to_micros(period.since), until=to_micros(period.until))
+    pairs = fit_full(data, TrainingOptions()).tables["pairs"]
+    position = to_codes(pairs["victim"], pa.array(names)) * functions + to_codes(pairs["aggressor"], pa.array(names))
+    probability, overlaps = np.full(functions**2, np.nan), np.zeros(functions**2)
+    probability[position], overlaps[position] = (
+        to_floats(pairs["probability"]),
+        to_floats(pairs["effective_overlaps"]),
+    )
+    victim, aggressor = np.divmod(np.arange(functions**2), functions)
+    return TrainedPairs(victim, aggressor, probability, overlaps)
+
+
 def estimate_pair_table(fitted: Sequence[VictimFit], profile: Floats) -> PairTable:
-    """Combine the fits of all victims into a pair table, as training does."""
+    """Combine the fits of all victims into a pair table. The oracle needs this, because it alters the fits."""
     with threadpool_limits(1):
         return estimate_pairs(fitted, profile).to_dense(len(fitted))
 
@@ -154,7 +209,7 @@ def _predict_informed(scenario: cluster.Scenario, fitted: Sequence[VictimFit]) -
     return probability
 
 
-def predict_row_and_column(ours: PairTable, functions: int) -> Floats:
+def predict_row_and_column(ours: TrainedPairs, functions: int) -> Floats:
     """Predict each pair from the mean probabilities of the victim's and the aggressor's other seen pairs."""
     seen = (ours.effective_overlaps >= 30).reshape(functions, functions)
     p = np.where(seen, np.nan_to_num(ours.probability).reshape(functions, functions), 0.0)
@@ -164,7 +219,7 @@ def predict_row_and_column(ours: PairTable, functions: int) -> Floats:
     return probability
 
 
-def _predict_from_true_labels(scenario: cluster.Scenario, ours: PairTable) -> Floats:
+def _predict_from_true_labels(scenario: cluster.Scenario, ours: TrainedPairs) -> Floats:
     """Predict the unseen pairs from the true labels of the seen pairs."""
     functions = scenario.setting.functions
     seen = (ours.effective_overlaps > 0).reshape(functions, functions)

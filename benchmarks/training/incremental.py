@@ -104,10 +104,10 @@ def simulate_activations(count: int, days: float = 2.0, seed: int = SEED, **sett
     """Return about ``count`` simulated activations that end at `END`, in the store's schema."""
     scenario = cluster.draw_scenario(seed, cluster.ScenarioConfig(activations=count, days=days, **setting))  # type: ignore[arg-type]
     records = cluster.run(scenario)
-    return _to_activation_table(records, scenario, days)
+    return to_activation_table(records, scenario, days)
 
 
-def _to_activation_table(records: cluster.Records, scenario: cluster.Scenario, days: float) -> pa.Table:
+def to_activation_table(records: cluster.Records, scenario: cluster.Scenario, days: float) -> pa.Table:
     """Stretch the records over a number of days, which preserves their relative overlaps."""
     n = len(records.start)
     last = float(records.end.max())

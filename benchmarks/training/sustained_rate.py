@@ -23,7 +23,7 @@ from jobs.config import Settings, StoreSettings
 from pipeline.records import Batch
 
 ACTIVATIONS_PER_SECOND, FUNCTIONS, NODES = 2_000, 10_000, 5_000
-#: The fraction of activations that training must use. 3 % have no node, and one in sixteen is held out.
+#: The fraction of activations that training must use. 3 % have no node.
 MIN_USED_FRACTION = 0.8
 
 _START = datetime(2024, 6, 3, tzinfo=UTC)

@@ -126,12 +126,12 @@ groups:
       summary: "{{ $labels.cluster }}: the node is known for only {{ $value | humanizePercentage }} of the activations"
       description: "Set openwhisk.invoker_namespace to read the invokers' logs. `colocate doctor` says what else is missing."
   - alert: ColocationModelHeldBack
-    expr: max by (cluster, reason) (colocation_model_held_back{reason="worse"}) == 1
+    expr: max by (cluster, reason) (colocation_model_held_back{reason="empty"}) == 1
     for: 6h
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.cluster }}: the newest model is worse on the hold-out data and was not promoted"
-      description: "List the models with `colocate learn --list`, and activate one with `--use`."
+      summary: "{{ $labels.cluster }}: the newest model has no pairs and was not selected"
+      description: "List the models with `colocate learn --list`, and select one with `--use`."
   # last_over_time() keeps the alert firing while the server restarts.
   - alert: ColocationTrialHalted
     expr: max by (cluster, namespace) (last_over_time(colocation_trial_halted[5m])) == 1

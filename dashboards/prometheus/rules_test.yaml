@@ -138,8 +138,8 @@ tests:
   input_series:
   - {series: 'colocation_function_drift{cluster="c1", function="guest/a"}', values: '-4.5x400'}
   - {series: 'colocation_function_drift{cluster="c1", function="guest/b"}', values: '3.5x400'}
-  - {series: 'colocation_model_held_back{cluster="c1", reason="worse"}', values: '1x400'}
-  - {series: 'colocation_model_held_back{cluster="c1", reason="chosen"}', values: '1x400'}
+  - {series: 'colocation_model_held_back{cluster="c1", reason="empty"}', values: '1x400'}
+  - {series: 'colocation_model_held_back{cluster="c1", reason="pinned"}', values: '1x400'}
   - {series: 'colocation_usable_activations_ratio{cluster="c1"}', values: '0.5x400'}
   - {series: 'colocation_usable_activations_ratio{cluster="c2"}', values: '0.9x400'}
   alert_rule_test:
@@ -163,10 +163,10 @@ tests:
   - alertname: ColocationModelHeldBack
     eval_time: 6h10m
     exp_alerts:
-    - exp_labels: {severity: warning, cluster: c1, reason: worse}
+    - exp_labels: {severity: warning, cluster: c1, reason: empty}
       exp_annotations:
-        summary: "c1: the newest model is worse on the hold-out data and was not promoted"
-        description: "List the models with `colocate learn --list`, and activate one with `--use`."
+        summary: "c1: the newest model has no pairs and was not selected"
+        description: "List the models with `colocate learn --list`, and select one with `--use`."
 - name: a region at its reset limit, and one that resets
   interval: 1m
   input_series:

@@ -76,7 +76,6 @@ class TrainingOptions:
         threads: Number of victims fitted in parallel.
         memory: How long incremental updates remember old data (not RAM). A larger value forgets more slowly; see
             `update_stats`. The name is stored in checkpoints.
-        holdout: Whether to exclude the hold-out split from the fit.
         max_partition_rows: Row count at which a full fit or a backfill starts a new partition.
         estimation: Hyperparameters of the estimator.
     """
@@ -88,7 +87,6 @@ class TrainingOptions:
     usage_since_us: int | None = None
     threads: int = min(4, available_cpus())
     memory: float = DEFAULT_MEMORY
-    holdout: bool = False
     max_partition_rows: int = 2_000_000
     estimation: EstimatorOptions = field(default_factory=EstimatorOptions)
 

@@ -4,7 +4,6 @@ import hashlib
 from dataclasses import fields
 
 from featurestore.engines.base import TrainingData, TrainingOptions
-from featurestore.model.incremental.checkpoint import CheckpointHeader
 
 
 def hyperparameter_fingerprint(options: TrainingOptions) -> dict[str, str]:
@@ -12,16 +11,11 @@ def hyperparameter_fingerprint(options: TrainingOptions) -> dict[str, str]:
 
     If any of them changes, incremental training cannot resume from the checkpoint and must start from scratch.
     """
-    fingerprint = {name: f"{getattr(options, name)}" for name in ("skew_us", "step_us", "memory", "holdout")}
+    fingerprint = {name: f"{getattr(options, name)}" for name in ("skew_us", "step_us", "memory")}
     return {
         **fingerprint,
         **{option.name: f"{getattr(options.estimation, option.name)}" for option in fields(options.estimation)},
     }
-
-
-def uses_holdout(header: CheckpointHeader) -> bool:
-    """Return whether a checkpoint's settings say that some activations were kept out of training for validation."""
-    return header.hyperparameters.get("holdout") == "True"
 
 
 def declarations_digest(data: TrainingData) -> str:

@@ -94,8 +94,7 @@ def fit_increment(
     """
     header = checkpoint.header
     _check_declarations(data, checkpoint)
-    with_holdout = prepare_data(data, options, header)
-    prepared = with_holdout.without_holdout
+    prepared = prepare_data(data, options, header)
     activations = prepared.activations
     traits = add_related(header.traits, select_executions(activations), activations.functions, data)
     checkpoint = replace(checkpoint, header=replace(header, traits=traits))
@@ -113,7 +112,7 @@ def fit_increment(
         model = _restore_model(checkpoint, previous, activations, options)
         committed = _update(model, _summarize(activations, complete, data, options, checkpoint))
         new_checkpoint = _advance(checkpoint, committed, model, activations)
-        tables = _extend_tables(with_holdout.activations, data, previous)
+        tables = _extend_tables(activations, data, previous)
         if has_new_rows:
             uncommitted = _update(model, _summarize(activations, incomplete, data, options, checkpoint))
             if may_refit:
@@ -152,7 +151,7 @@ def commit_chunk(
         FullFitRequired: If the declarations changed or too many rows cannot be used.
     """
     _check_declarations(data, checkpoint)
-    prepared = prepare_data(data, options, checkpoint.header).without_holdout
+    prepared = prepare_data(data, options, checkpoint.header)
     activations = prepared.activations
     new_ends = activations.end[partition_mask(activations, data.since, OPEN_END)]
     complete, _ = _split_partitions(new_ends, data, options.max_partition_rows)

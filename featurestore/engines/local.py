@@ -98,14 +98,13 @@ def fit_full(
     activations = replace(
         activations, is_training_row=activations.is_training_row & (activations.end >= carried_over.since)
     )
-    executions = select_executions(replace(prepared, activations=activations).without_holdout.activations)
+    executions = select_executions(activations)
     with single_threaded_blas():
         traits = find_traits(executions, activations.functions, activations.node_types, data)
     activations = apply_traits(activations, traits, data.other_pods)
-    prepared = replace(prepared, activations=activations).without_holdout
-    training = prepared.activations
+    prepared = replace(prepared, activations=activations)
 
-    # The descriptive tables include the hold-out. A second thread computes them, since they do not need the fits.
+    # A second thread computes the descriptive tables, since they do not need the fits.
     with single_threaded_blas(), ThreadPoolExecutor(1) as pool:
         classifier_features = pool.submit(resource_classifier.build_function_features, activations, data.activations)
         data = replace(data, activations=data.activations.schema.empty_table())
@@ -116,7 +115,7 @@ def fit_full(
         n_exposures = len(exposure.values)
         function_stats = pool.submit(output_tables.compute_function_stats, activations)
         fits, comparisons, partitions = _fit_all_victims(
-            training, exposure, carried_over, data.until, options, progress
+            activations, exposure, carried_over, data.until, options, progress
         )
         tables = {
             "company": pool.submit(output_tables.build_co_runner_table, activations, exposure),
@@ -129,11 +128,11 @@ def fit_full(
             save_resource_usage(prepared.resource_usage)
             prepared = replace(prepared, resource_usage=prepared.resource_usage.schema.empty_table())
 
-        has_rows = training.is_training_row.any()
+        has_rows = activations.is_training_row.any()
         output = FullFitOutput(
             fits=fits,
             partitions=partitions,
-            multi_version=find_multi_version_functions(training),
+            multi_version=find_multi_version_functions(activations),
             profiles=measured,
             classifier_features=classifier_features.result(),
             function_stats=function_stats.result(),
@@ -142,10 +141,10 @@ def fit_full(
             n_functions=int(np.count_nonzero(np.bincount(activations.function))),
             n_exposures=n_exposures,
             traits=traits,
-            first_start=int(activations.start.min(where=training.is_training_row, initial=OPEN_END))
+            first_start=int(activations.start.min(where=activations.is_training_row, initial=OPEN_END))
             if has_rows
             else None,
-            last_end=int(activations.end.max(where=training.is_training_row, initial=-OPEN_END))
+            last_end=int(activations.end.max(where=activations.is_training_row, initial=-OPEN_END))
             if has_rows
             else None,
         )

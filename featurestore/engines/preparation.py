@@ -2,18 +2,15 @@
 
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.array_types import Mask
 from featurestore.arrow_conversion import to_mask
 from featurestore.engines.base import TrainingData, TrainingOptions
 from featurestore.engines.cluster_traits import apply_traits
-from featurestore.evaluation.holdout import holdout_mask
 from featurestore.features import resource_usage
 from featurestore.features.activation_arrays import Activations, build_activations, sort_by_start
 from featurestore.features.attribution.matching import attribute_activations, summarize_attribution
@@ -33,7 +30,6 @@ class PreparedData:
         n_activations: Number of activations read.
         composites: How many of them are sequences, conductors or triggers.
         placed: How many of them have a known node.
-        holdout_mask: Activations that no fit may use, shape (n_activations,).
     """
 
     activations: Activations
@@ -43,17 +39,6 @@ class PreparedData:
     n_activations: int
     composites: int
     placed: int
-    holdout_mask: Mask
-
-    @property
-    def without_holdout(self) -> "PreparedData":
-        """A copy of the data in which the activations reserved for model validation are excluded from training."""
-        return replace(
-            self,
-            activations=replace(
-                self.activations, is_training_row=self.activations.is_training_row & ~self.holdout_mask
-            ),
-        )
 
 
 def prepare_data(
@@ -83,7 +68,6 @@ def prepare_data(
         if header is not None:
             activations = apply_traits(activations, header.traits, data.other_pods)
         composites = int(to_mask(records["composite"]).sum())
-        held_out = holdout_mask(activations) if options.holdout else np.zeros(len(activations), bool)
         placed = int((activations.node >= 0).sum())
     return PreparedData(
         activations,
@@ -93,5 +77,4 @@ def prepare_data(
         len(records),
         composites,
         placed,
-        held_out,
     )

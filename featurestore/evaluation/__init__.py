@@ -1,1 +1,1 @@
-"""Evaluate and explain models: hold-out comparison, naive estimates and pair explanations."""
+"""Evaluate and explain models: naive estimates and pair explanations."""

@@ -1,6 +1,6 @@
-"""Save, list and promote models in the store.
+"""Save, list and select models in the store.
 
-Each cluster has one active (promoted) model and keeps a few recent ones. Every function takes the connection that
+Each cluster has one active model and keeps a few recent ones. Every function takes the connection that
 `Store.read` or `Store.write` provides.
 """
 
@@ -50,10 +50,10 @@ class Model:
         window_end: End of the training window.
         code_version: Product version that trained the model.
         reason: Why the model was trained.
-        promoted: Whether this is the cluster's active model.
-        metrics: JSON values such as counts, drift and hold-out results.
+        active: Whether this is the cluster's active model.
+        metrics: JSON values such as counts and drift.
         number: Position among the cluster's models, starting at 1. It is 0 before the model is saved.
-        chosen: Whether a user pinned the model, so that newer models do not replace it. Named after its column.
+        pinned: Whether a user pinned the model, so that newer models do not replace it.
     """
 
     model: str
@@ -63,16 +63,16 @@ class Model:
     window_end: datetime | None = None
     code_version: str = ""
     reason: str = ""
-    promoted: bool = True
+    active: bool = True
     metrics: Mapping[str, Any] = field(default_factory=dict)
     number: int = 0
-    chosen: bool = False
+    pinned: bool = False
 
 
 def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Table], *, keep: int = 5) -> None:
     """Save a model and its tables, replacing any model with the same name.
 
-    A promoted model becomes the active one unless another model is pinned.
+    If `model.active` is set, it replaces the active model unless that one is pinned.
 
     Args:
         con: Connection with an open write transaction.
@@ -80,8 +80,8 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
         tables: Tables named as in `SNAPSHOT_TABLES` and `DETAIL_TABLES`. Missing tables are empty.
         keep: Number of models to keep for the cluster. The active model is never deleted.
     """
-    pinned = con.execute("SELECT 1 FROM models WHERE cluster = ? AND chosen", [model.cluster]).fetchone() is not None
-    activate = model.promoted and (model.chosen or not pinned)
+    pinned = con.execute("SELECT 1 FROM models WHERE cluster = ? AND pinned", [model.cluster]).fetchone() is not None
+    selected = model.active and (model.pinned or not pinned)
     [[number]] = con.execute(
         """
         SELECT coalesce(max(number) FILTER (model = $model), max(number) + 1, 1) FROM models WHERE cluster = $cluster
@@ -90,8 +90,8 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
     ).fetchall()
     same = con.execute("SELECT model FROM models WHERE cluster = ? AND model = ?", [model.cluster, model.model])
     _delete_models(con, model.cluster, [existing for (existing,) in same.fetchall()])
-    if activate:
-        con.execute("UPDATE models SET promoted = false, chosen = false WHERE cluster = ?", [model.cluster])
+    if selected:
+        con.execute("UPDATE models SET active = false, pinned = false WHERE cluster = ?", [model.cluster])
     con.execute(
         "INSERT INTO models VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
         [
@@ -102,15 +102,15 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
             model.window_end,
             model.code_version,
             model.reason,
-            activate,
+            selected,
             json.dumps(dict(model.metrics), sort_keys=True, allow_nan=False),
             number,
-            model.chosen and activate,
+            model.pinned and selected,
         ],
     )
     insert_tables(con, model.cluster, model.model, tables)
     expired = con.execute(
-        "SELECT model FROM models WHERE cluster = ? AND NOT promoted ORDER BY number DESC OFFSET ?",
+        "SELECT model FROM models WHERE cluster = ? AND NOT active ORDER BY number DESC OFFSET ?",
         [model.cluster, max(0, keep - 1)],
     ).fetchall()
     _delete_models(con, model.cluster, [name for (name,) in expired])
@@ -134,8 +134,8 @@ def list_models(con: DuckDBPyConnection, cluster: str) -> list[Model]:
     """Return the cluster's saved models, newest first."""
     rows = con.execute(
         """
-        SELECT model, cluster, created, window_start, window_end, code_version, reason, promoted, metrics, number,
-            chosen
+        SELECT model, cluster, created, window_start, window_end, code_version, reason, active, metrics, number,
+            pinned
         FROM models WHERE cluster = ? ORDER BY number DESC
         """,
         [cluster],
@@ -152,15 +152,15 @@ def list_models(con: DuckDBPyConnection, cluster: str) -> list[Model]:
             is_active,
             json.loads(metrics),
             number,
-            chosen,
+            pinned,
         )
-        for model, owner, created, since, until, code, reason, is_active, metrics, number, chosen in rows
+        for model, owner, created, since, until, code, reason, is_active, metrics, number, pinned in rows
     ]
 
 
 def get_active_model(con: DuckDBPyConnection, cluster: str) -> Model | None:
     """Return the cluster's active model, or None if it has no model yet."""
-    return next((model for model in list_models(con, cluster) if model.promoted), None)
+    return next((model for model in list_models(con, cluster) if model.active), None)
 
 
 def get_newest_model(con: DuckDBPyConnection, cluster: str) -> Model | None:
@@ -182,8 +182,8 @@ def find_model(con: DuckDBPyConnection, cluster: str, name_or_number: str) -> Mo
     raise BadInput(f"model {name_or_number!r}: not found in cluster {cluster}; available models: {available}")
 
 
-def activate_model(con: DuckDBPyConnection, cluster: str, model: str, *, chosen: bool = True) -> None:
-    """Make the model with the given name or number active, and pin it if `chosen` is true.
+def select_model(con: DuckDBPyConnection, cluster: str, model: str, *, pinned: bool = True) -> None:
+    """Make the model with the given name or number active, and pin it if `pinned` is true.
 
     Raises:
         BadInput: If the cluster has no such model.
@@ -191,9 +191,9 @@ def activate_model(con: DuckDBPyConnection, cluster: str, model: str, *, chosen:
     name = find_model(con, cluster, model).model
     con.execute(
         """
-        UPDATE models SET promoted = (model = $model), chosen = ($chosen AND model = $model) WHERE cluster = $cluster
+        UPDATE models SET active = (model = $model), pinned = ($pinned AND model = $model) WHERE cluster = $cluster
         """,
-        {"model": name, "chosen": chosen, "cluster": cluster},
+        {"model": name, "pinned": pinned, "cluster": cluster},
     )
 
 

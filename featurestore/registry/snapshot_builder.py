@@ -59,7 +59,7 @@ WITH functions AS (
 )
 SELECT s.* REPLACE (coalesce(assessed, false) AS assessed), coalesce(w.latency_source, '') AS latency_source
 FROM (FROM functions UNION ALL BY NAME FROM others) AS s
-SEMI JOIN (FROM models WHERE promoted) AS m USING (model, cluster)
+SEMI JOIN (FROM models WHERE active) AS m USING (model, cluster)
 LEFT JOIN workloads AS w USING (cluster, workload) ORDER BY s.cluster, s.workload
 """
 
@@ -116,7 +116,7 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
     It holds the current nodes with their recent usage, running pods, workflows, disks, regions, the active models and
     the health of each source. The version consists of the time and a hash of the content.
     """
-    models = con.execute("SELECT cluster, model, metrics FROM models WHERE promoted ORDER BY cluster").fetchall()
+    models = con.execute("SELECT cluster, model, metrics FROM models WHERE active ORDER BY cluster").fetchall()
     raw_tables = {
         "nodes": queries.query_arrow(con, _NODES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "placements": queries.query_arrow(con, _PLACEMENTS),
@@ -173,7 +173,7 @@ def _read_model_table(
     con: DuckDBPyConnection,
     name: str,
     store_table: str,
-    condition: str = "promoted",
+    condition: str = "active",
     parameters: Mapping[str, object] | None = None,
 ) -> pa.Table:
     """Read one result table, such as the pair estimates, of the models that match a SQL condition.

@@ -151,10 +151,10 @@ CREATE TABLE runs (                  -- one row per collection or training run
 CREATE TABLE models (                -- one row per training run that produced a model
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, created TIMESTAMPTZ NOT NULL,
     window_start TIMESTAMPTZ, window_end TIMESTAMPTZ, code_version VARCHAR NOT NULL,
-    reason VARCHAR NOT NULL, promoted BOOLEAN NOT NULL,
+    reason VARCHAR NOT NULL, active BOOLEAN NOT NULL,
     metrics VARCHAR NOT NULL,                                        -- JSON: counts, attribution, errors, drift
     number BIGINT,                                                   -- sequence number per cluster; never reused
-    chosen BOOLEAN DEFAULT false                                     -- pinned manually: active until unpinned
+    pinned BOOLEAN DEFAULT false                                     -- pinned manually: active until unpinned
 );
 
 CREATE TABLE pairs (                 -- slowdown 0.25 = 25 % slower next to one continuously running aggressor

@@ -133,7 +133,7 @@ WITH runs AS (
     SELECT cluster, decision, count(*) AS activations, median(latency_ms) AS p50_ms FROM runs GROUP BY ALL
 ), usual AS (
     SELECT f.cluster, f.function, f.p50_ms AS usual_ms FROM function_profiles AS f
-    JOIN models AS m ON m.cluster = f.cluster AND m.model = f.model AND m.promoted WHERE f.node_type = ''
+    JOIN models AS m ON m.cluster = f.cluster AND m.model = f.model AND m.active WHERE f.node_type = ''
 ), seen AS (
     SELECT *, list_position(list_transform(ranked, lambda entry: entry.name), node) AS place,
         coalesce(listed_harm, CASE WHEN harm_weight = 1 THEN 0 END) AS harm

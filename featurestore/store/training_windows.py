@@ -1,4 +1,4 @@
-"""Choose the time window to train on, and read its training and hold-out data from the database.
+"""Choose the time window to train on, and read its data from the database.
 
 Large tables are read in slices, one transaction each, so that other processes never wait long for the file.
 """
@@ -17,7 +17,6 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.array_types import Ints
 from featurestore.arrow_conversion import encode_strings
-from featurestore.holdout_split import HOLDOUT_BLOCK_US, HOLDOUT_ONE_IN, hash_nodes, is_holdout
 from featurestore.schemas import OTHER_PODS, OTHER_PODS_MARGIN
 from featurestore.store import activation_context, imported_pods, queries, regions
 from featurestore.store.database import Store
@@ -293,94 +292,3 @@ def list_clusters(con: DuckDBPyConnection) -> list[str]:
     tables = ("activations", "placements", "declared_profiles", "node_specs", "windows")
     result = con.execute(" UNION ".join(f"SELECT cluster FROM {table}" for table in tables) + " ORDER BY 1")
     return [cluster for (cluster,) in result.fetchall()]
-
-
-#: Maximum number of hold-out activations to read. The newest are used.
-MAX_HOLDOUT_ROWS = 300_000
-
-#: Minimum history for using a hold-out. At this size, about eight blocks are held out.
-MIN_BLOCKS_FOR_HOLDOUT, MIN_ACTIVATIONS_FOR_HOLDOUT = 8 * HOLDOUT_ONE_IN, 10_000
-
-_HOLDOUT_ACTIVATIONS = """
-SELECT u.node, u.function, u."start", u."end", u.latency_ms, b.hour,
-    coalesce(a.init_ms, 0) > 0 AS cold, a.status_code = 0 AS success
-FROM activation_use AS u
-JOIN blocks AS b ON b.node = u.node AND b.hour = epoch_us(u."start") // $block
-JOIN activations AS a ON a.cluster = u.cluster AND a.activation_id = u.activation_id AND a."start" = u."start"
-WHERE u.cluster = $cluster AND u."start" >= $first AND u."start" < $until AND u."end" IS NOT NULL
-    AND a."start" >= $first
-UNION ALL BY NAME
-SELECT u.node, u.function, u."start", u."end", NULL AS latency_ms, b.hour, false AS cold, false AS success
-FROM activation_use AS u JOIN blocks AS b ON b.node = u.node AND b.hour = epoch_us(u."end") // $block
-WHERE u.cluster = $cluster AND u."start" >= $since AND u."start" < $until AND u."end" >= $first
-    AND epoch_us(u."start") // $block < epoch_us(u."end") // $block
-ORDER BY hour DESC, "start" DESC LIMIT $limit
-"""
-
-# Finds the earliest hour that is needed to reach the row limit. Joining a whole window would lock the file for
-# seconds.
-_HOLDOUT_CUTOFF = """
-SELECT make_timestamptz(max(hour) * $block) FROM (
-    SELECT b.hour, sum(count(*)) OVER (ORDER BY b.hour DESC) AS runs
-    FROM activation_use AS u JOIN blocks AS b ON b.node = u.node AND b.hour = epoch_us(u."start") // $block
-    WHERE u.cluster = $cluster AND u."start" >= $since AND u."start" < $until AND u."end" IS NOT NULL
-    GROUP BY b.hour
-) WHERE runs >= $limit
-"""
-
-
-def read_holdout(con: DuckDBPyConnection, cluster: str, span: Window, max_rows: int = MAX_HOLDOUT_ROWS) -> pa.Table:
-    """Return the newest activations in a window that were held out of training to evaluate models.
-
-    Data is held out in blocks of one node for one hour. Activations that start or end in a block are returned.
-    The columns are node, function, start, end, latency_ms, hour (since the epoch), cold and success. An activation
-    that started before the block counts only as a co-runner, so its `success` is false.
-    """
-    nodes = con.execute("SELECT DISTINCT node FROM activation_use WHERE cluster = ? AND node IS NOT NULL", [cluster])
-    names = sorted(name for (name,) in nodes.fetchall())
-    hours = np.arange(_block_number(span.since), _block_number(span.until) + 1)
-    at = np.tile(hours * HOLDOUT_BLOCK_US, len(names))
-    chosen = np.flatnonzero(is_holdout(np.repeat(hash_nodes(names), len(hours)), at))
-    blocks = {
-        "node": pa.array(names, pa.string()).take(pa.array(chosen // len(hours))),
-        "hour": at[chosen] // HOLDOUT_BLOCK_US,
-    }
-    con.register("blocks", pa.table(blocks))
-    parameters = {
-        "cluster": cluster,
-        "since": span.since,
-        "until": span.until,
-        "block": HOLDOUT_BLOCK_US,
-        "limit": max_rows,
-    }
-    [[first]] = con.execute(_HOLDOUT_CUTOFF, parameters).fetchall()
-    activations = query_arrow(
-        con, _HOLDOUT_ACTIVATIONS, {**parameters, "first": max(span.since, first or span.since)}
-    )
-    con.unregister("blocks")
-    return activations
-
-
-def can_hold_out(con: DuckDBPyConnection, cluster: str, span: Window, *, already_held_out: bool) -> bool:
-    """Return whether a window has enough data to keep a part of it out of training for evaluation.
-
-    If a hold-out is already in use, half the minimum is enough. This prevents flapping near the threshold.
-    """
-    factor = 0.5 if already_held_out else 1.0
-    [[count, hours, activation_nodes]] = con.execute(
-        """
-        SELECT count(*), count(DISTINCT epoch_us("start") // ?), count(DISTINCT node)
-        FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ?
-        """,
-        [HOLDOUT_BLOCK_US, cluster, span.since, span.until],
-    ).fetchall()
-    [[placement_nodes]] = con.execute(
-        "SELECT count(DISTINCT node) FROM placements WHERE cluster = ? AND started < ? AND coalesce(ended, ?) > ?",
-        [cluster, span.until, span.until, span.since],
-    ).fetchall()
-    blocks = hours * max(activation_nodes, placement_nodes)
-    return bool(count >= factor * MIN_ACTIVATIONS_FOR_HOLDOUT and blocks >= factor * MIN_BLOCKS_FOR_HOLDOUT)
-
-
-def _block_number(at: datetime) -> int:
-    return int(at.timestamp()) * 1_000_000 // HOLDOUT_BLOCK_US

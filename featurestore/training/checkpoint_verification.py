@@ -9,7 +9,6 @@ from dataclasses import replace
 import numpy as np
 
 from featurestore.engines.base import TrainingData, TrainingOptions
-from featurestore.engines.checkpoint_compatibility import uses_holdout
 from featurestore.engines.preparation import prepare_data
 from featurestore.engines.time_partitions import summarize_partition
 from featurestore.model.incremental.checkpoint import Checkpoint, PartitionStats, StatsByVictim, apply_partitions
@@ -43,7 +42,7 @@ def verify_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> flo
         return 0.0
     # Imported windows determine the step, whatever the settings say.
     config = replace(config, usage_step=int(checkpoint.header.hyperparameters["step_us"]) * MICROSECOND)
-    options = config.engine_options(holdout=uses_holdout(checkpoint.header))
+    options = config.engine_options()
     partitions = [
         partition
         if partition.since == partition.until
@@ -82,9 +81,7 @@ def _recompute(
     prepared = prepare_data(data, replace(options, usage_since_us=partition.until), header)
     points = checkpoint.points_at(partition.since)
     with single_threaded_blas():
-        summary = summarize_partition(
-            prepared.without_holdout.activations, partition.since, partition.until, points, options
-        )
+        summary = summarize_partition(prepared.activations, partition.since, partition.until, points, options)
     return summary.partition
 
 

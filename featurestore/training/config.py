@@ -56,17 +56,13 @@ class TrainingConfig:
         """How long to wait after a period ends until all activations that overlap it have been collected."""
         return max(self.usage_delay, _MIN_COMPLETION_DELAY)
 
-    def engine_options(self, *, holdout: bool = False) -> TrainingOptions:
-        """Convert these settings to the options of a training engine (local or Spark).
-
-        `holdout` excludes a part of the data from training, for evaluation.
-        """
+    def engine_options(self) -> TrainingOptions:
+        """Convert these settings to the options of a training engine (local or Spark)."""
         partition_rows = max(MAX_INCREMENT_ROWS, self.max_activations // 2)
         return TrainingOptions(
             code_version=self.code_version,
             skew_us=self.clock_skew // MICROSECOND,
             step_us=self.usage_step // MICROSECOND,
-            holdout=holdout,
             max_partition_rows=min(TrainingOptions().max_partition_rows, partition_rows),
             estimation=EstimatorOptions(min_overlaps=self.min_overlaps, min_effect=self.min_effect),
         )

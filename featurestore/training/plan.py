@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 
 from duckdb import DuckDBPyConnection
 
-from featurestore.engines.checkpoint_compatibility import hyperparameter_fingerprint, uses_holdout
+from featurestore.engines.checkpoint_compatibility import hyperparameter_fingerprint
 from featurestore.engines.incremental import PreviousModel
 from featurestore.engines.result_assembly import Coverage
 from featurestore.model.incremental.checkpoint import CheckpointHeader
@@ -58,7 +58,6 @@ class RunContext:
         complete_until: No more data is expected for activations that ended before this time.
         usage_since: Resource usage must be recomputed from this time on. None means all of it.
         usage_final_until: After this run, resource usage before this time will not change.
-        holdout: Whether the history is long enough for a hold-out split.
         newest_model: The most recently saved model, whether or not it is active.
         manifest: The stored checkpoint. The run can only be saved if this has not changed.
     """
@@ -68,7 +67,6 @@ class RunContext:
     complete_until: datetime
     usage_since: datetime | None
     usage_final_until: datetime
-    holdout: bool
     newest_model: Model | None
     manifest: Manifest | None
 
@@ -268,19 +266,12 @@ def _read_context(
         collected_until = max(collected_until, min(now, window.until))
 
     since = window.since if manifest is None else _resume_time(manifest.header, unlimited, window)
-    holdout = training_windows.can_hold_out(
-        con,
-        cluster,
-        Window(min(since, window.since), window.until),
-        already_held_out=manifest is not None and uses_holdout(manifest.header),
-    )
     context = RunContext(
         cluster=cluster,
         window=window,
         complete_until=collected_until - config.completion_delay,
         usage_since=usage_since,
         usage_final_until=usage_until - config.usage_delay,
-        holdout=holdout,
         newest_model=newest,
         manifest=manifest,
     )
@@ -316,7 +307,7 @@ def _describe_incompatibility(
     """Describe why incremental training cannot resume from the checkpoint, or return "" if it can."""
     if header.code_version != config.code_version:
         return f"the version changed from {header.code_version} to {config.code_version}"
-    for name, value in hyperparameter_fingerprint(config.engine_options(holdout=context.holdout)).items():
+    for name, value in hyperparameter_fingerprint(config.engine_options()).items():
         if header.hyperparameters.get(name) != value:
             return f"setting {name} changed from {header.hyperparameters.get(name, 'none')} to {value}"
     window = context.window

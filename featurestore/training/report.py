@@ -10,7 +10,7 @@ from featurestore.evaluation.window_explanation import explain_code
 from featurestore.registry.models import Model
 from featurestore.schemas import describe_usable_share
 from featurestore.training.plan import FullFitPlan, Plan
-from featurestore.training.promotion import Promotion
+from featurestore.training.promotion import HeldBack
 from featurestore.training.window_training import WINDOWS_METRIC
 from pipeline.timestamp_format import format_minute
 
@@ -35,7 +35,7 @@ class TrainingReport:
         attribution: Number of activations by the method that determined their node.
         message: Warnings for the user, or "".
         seconds: Duration of the fit.
-        held_back: Why the model is not active: "chosen" (another is pinned) or "worse" (on the hold-out), else "".
+        held_back: Why the model is not active: "pinned" (another one is) or "empty" (it has no pairs), else "".
         changed: Whether a new model was saved.
         windows: Number of latency and usage windows that the model is based on.
         workloads: Number of workloads in those windows.
@@ -82,7 +82,7 @@ class TrainingReport:
 
 
 def build_report(
-    plan: Plan, result: TrainingResult, model: Model, promotion: Promotion, snapshot_version: str, duration: timedelta
+    plan: Plan, result: TrainingResult, model: Model, held_back: HeldBack, snapshot_version: str, duration: timedelta
 ) -> TrainingReport:
     """Summarize a training run for the user. `model` is the new model, or the previous one if nothing changed."""
     unchanged = refitted = ""
@@ -107,9 +107,9 @@ def build_report(
         functions=result.metrics["functions"],
         pairs=result.metrics["pairs"],
         attribution=result.attribution,
-        message=_join(unchanged, refitted, *problems, promotion.message),
+        message=_join(unchanged, refitted, *problems, held_back.message),
         seconds=duration.total_seconds(),
-        held_back=promotion.reason,
+        held_back=held_back.reason,
         changed=result.changed,
         windows=windows.get("rows", 0),
         workloads=windows.get("workloads", 0),

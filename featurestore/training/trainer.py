@@ -54,7 +54,7 @@ from featurestore.training.plan import (
     plan_training,
     stored_usage_final_until,
 )
-from featurestore.training.promotion import Promotion, current_promotion, decide_promotion, has_pairs, load_incumbent
+from featurestore.training.promotion import EMPTY, HeldBack, check_new_model, check_newest_model
 from featurestore.training.report import TrainingReport, build_report
 from featurestore.training.window_training import WINDOWS_METRIC, WindowResult
 from pipeline.records import Window
@@ -135,19 +135,19 @@ class Trainer:
         else:
             plan, result = self._fit(plan, name, started)
         reason = _describe_fit(plan, result) if result.changed else windows.reason
-        activation_pairs, result = result.tables["pairs"], window_training.combine_results(result, windows)
+        result = window_training.combine_results(result, windows)
         finished = self.now()
 
-        self._save_resource_usage(result.resource_usage)  # validation reads the hold-out from these rows
-        promotion = self._validate(plan, result, activation_pairs)
-        model = self._describe_model(name, started, reason, plan, result, promotion)
-        self._save(plan, result, model, promotion, finished)
+        self._save_resource_usage(result.resource_usage)
+        held_back = self._validate(result)
+        model = self._describe_model(name, started, reason, plan, result, held_back)
+        self._save(plan, result, model, held_back, finished)
         if result.changed and chunk is None:
             save_plots(self.store, model)
         snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
 
         current_model = model if result.changed else plan.context.newest_model or model
-        return build_report(plan, result, current_model, promotion, snapshot.version, finished - started)
+        return build_report(plan, result, current_model, held_back, snapshot.version, finished - started)
 
     def _plan(self, con: DuckDBPyConnection, now: datetime, full: bool, chunk: Chunk | None) -> Plan:
         plan = plan_training(con, self.cluster, now, self.config, full=full, chunk=chunk)
@@ -227,7 +227,7 @@ class Trainer:
 
     def _engine_options(self, context: RunContext, name: str) -> TrainingOptions:
         usage_since = None if context.usage_since is None else to_micros(context.usage_since)
-        return replace(self.config.engine_options(holdout=context.holdout), model=name, usage_since_us=usage_since)
+        return replace(self.config.engine_options(), model=name, usage_since_us=usage_since)
 
     def _load_data(self, plan: Plan) -> TrainingData:
         until = plan.context.window.until
@@ -269,16 +269,14 @@ class Trainer:
                 store.write_each(partial(write_resource_usage, cluster=self.cluster, rows=part) for part in parts)
                 store.write(partial(write_resource_usage, cluster=self.cluster, rows=last))
 
-    def _validate(self, plan: Plan, result: TrainingResult, activation_pairs: pa.Table) -> Promotion:
+    def _validate(self, result: TrainingResult) -> HeldBack:
         if not result.changed:
-            return self.store.read(lambda con: current_promotion(con, self.cluster))
-        window, holdout = _trained_window(plan, result), plan.context.holdout
-        incumbent = self.store.read(lambda con: load_incumbent(con, self.cluster, window, holdout=holdout))
-        empty = not result.tables["pairs"].num_rows and self.store.read(lambda con: has_pairs(con, incumbent.active))
-        return decide_promotion(incumbent, activation_pairs, holdout=holdout, empty=empty)
+            return self.store.read(lambda con: check_newest_model(con, self.cluster))
+        has_pairs = result.tables["pairs"].num_rows > 0
+        return self.store.read(lambda con: check_new_model(con, self.cluster, has_pairs=has_pairs))
 
     def _describe_model(
-        self, name: str, started: datetime, reason: str, plan: Plan, result: TrainingResult, promotion: Promotion
+        self, name: str, started: datetime, reason: str, plan: Plan, result: TrainingResult, held_back: HeldBack
     ) -> Model:
         window = _trained_window(plan, result)
         if windows := result.metrics[WINDOWS_METRIC]:  # imported windows may cover another period than activations
@@ -292,16 +290,12 @@ class Trainer:
             window_end=window.until,
             code_version=self.config.code_version,
             reason=reason,
-            promoted=promotion.promoted,
-            metrics={
-                **result.metrics,
-                USAGE_FINAL_METRIC: to_micros(plan.context.usage_final_until),
-                "holdout": dict(promotion.holdout),
-            },
+            active=not held_back.reason,
+            metrics={**result.metrics, USAGE_FINAL_METRIC: to_micros(plan.context.usage_final_until)},
         )
 
     def _save(
-        self, plan: Plan, result: TrainingResult, model: Model, promotion: Promotion, finished: datetime
+        self, plan: Plan, result: TrainingResult, model: Model, held_back: HeldBack, finished: datetime
     ) -> None:
         """Write the checkpoint files, then save their list, the model and a run record in one transaction."""
         job_run = queries.JobRun(
@@ -310,9 +304,9 @@ class Trainer:
             model.created,
             finished,
             int(result.metrics["activations"]) + result.metrics[WINDOWS_METRIC].get("rows", 0),
-            outcome=promotion.outcome,
-            reason=promotion.reason,
-            message=promotion.message,
+            outcome="partial" if held_back.reason == EMPTY else "ok",
+            reason=held_back.reason,
+            message=held_back.message,
         )
 
         def commit(con: DuckDBPyConnection) -> None:

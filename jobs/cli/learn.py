@@ -93,7 +93,7 @@ def learn(
     The command learns from activations, from latency and usage windows, or from both. The snapshot holds the resource
     profiles and the interference estimates that recommendations use.
 
-    If the new model is worse than the active one on hold-out data, it is saved but not activated, and the exit code
+    If the new model has no pairs although the active one has some, it is saved but not selected, and the exit code
     is 3. A model selected with --use stays active until you run --use newest. With --refold, the exit code is 1 if
     the checkpoint does not match the stored statistics. With --engine spark, the whole window is fitted on Spark from
     the output of `colocate export parquet`, and the model and the snapshot are saved locally.
@@ -150,7 +150,7 @@ def learn(
             unchanged = not outcome.changed and not outcome.held_back
             (report if unchanged else warn)(f"{outcome.cluster}: {outcome.message}")
     _print_reports(outcomes, output)
-    raise typer.Exit(EXIT_PARTIAL if any(outcome.held_back == "worse" for outcome in outcomes) else EXIT_OK)
+    raise typer.Exit(EXIT_PARTIAL if any(outcome.held_back == "empty" for outcome in outcomes) else EXIT_OK)
 
 
 def _list_models(store: "Store", clusters: Sequence[str], output: Format) -> None:

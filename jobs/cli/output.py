@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
 #: Table headers for the fields whose published names are not self-explanatory.
 _HEADERS: Final = {
-    "answers": "active",
     "asked": "request",
     "declared_otherwise": "declaration mismatch",
     "evidence": "training rows",

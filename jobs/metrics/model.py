@@ -86,7 +86,7 @@ def _calibration_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     )
     observed = GaugeMetricFamily(
         "colocation_model_found_ratio",
-        "Fraction of the pairs in the bin that interfere in the hold-out data",
+        "Fraction of the pairs in the bin that interfere in the other half of the data",
         labels=labels,
     )
     error = GaugeMetricFamily(

@@ -15,7 +15,7 @@ from jobs.runtime.status_files import SourceHealth, Status, WatchStatus, WriterS
 
 _SOURCE_LABELS = ("cluster", "source")
 #: Reasons for which the newest model may not be the active one.
-_NOT_PROMOTED_REASONS = ("chosen", "worse")
+_HELD_BACK_REASONS = ("pinned", "empty")
 
 
 def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metric]:
@@ -43,15 +43,15 @@ def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metri
         "1 if the last collection failed or was partial",
         labels=(*_SOURCE_LABELS, "reason"),
     )
-    not_promoted = GaugeMetricFamily(
+    held_back = GaugeMetricFamily(
         "colocation_model_held_back",
-        "1 if the newest model is not active, because another was selected manually or it is worse on hold-out data",
+        "1 if the newest model is not active, because another is pinned or it has no pairs",
         labels=("cluster", "reason"),
     )
     for entry in health:
         if entry.source == "learn":
-            for reason in _NOT_PROMOTED_REASONS:
-                not_promoted.add_metric((entry.cluster, reason), float(entry.reason == reason))
+            for reason in _HELD_BACK_REASONS:
+                held_back.add_metric((entry.cluster, reason), float(entry.reason == reason))
         labels = (entry.cluster, entry.source)
         if entry.last_success is not None:
             success.add_metric(labels, entry.last_success)
@@ -65,7 +65,7 @@ def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metri
         rejected.add_metric(labels, entry.refused)
         if entry.outcome not in ("", "ok"):
             failing.add_metric((*labels, entry.reason or entry.outcome), 1)
-    yield from (success, attempt, rows, errors, rejected, lag, failing, not_promoted)
+    yield from (success, attempt, rows, errors, rejected, lag, failing, held_back)
 
 
 def gap_metrics(gaps: Iterable[GapSummary]) -> Iterator[Metric]:

@@ -90,7 +90,7 @@ def test_page_opens_with_the_most_costly_findings_and_their_plots(demo: Demo, ta
     assert page.locator("main h2").first.inner_text() == "Findings"
     expect(page.locator("#findings-stale")).to_contain_text("Stale")
     stored = rows(demo, "SELECT victim, aggressor, slowdown FROM pairs JOIN models USING (cluster, model)"
-                        " WHERE promoted AND status = 'observed' AND probability >= 0.9")  # fmt: skip
+                        " WHERE active AND status = 'observed' AND probability >= 0.9")  # fmt: skip
     slowdowns = {(victim, aggressor): f"+{round(100 * slowdown)} %" for victim, aggressor, slowdown in stored}
     shown = tab.texts("#findings .scroll:first-of-type tbody tr")[:5]
     assert [row[0] for row in shown] == list("12345")
@@ -164,7 +164,7 @@ def format_percent(percents: float) -> str:
 
 def test_heat_map_matches_pair_table(demo: Demo, tab: BrowserTab) -> None:
     pairs = rows(demo, "SELECT victim, aggressor, status, slowdown FROM pairs JOIN models USING (cluster, model)"
-                       " WHERE promoted")  # fmt: skip
+                       " WHERE active")  # fmt: skip
     best: dict[str, float] = {}
     for victim, _, _, slowdown in pairs:
         best[victim] = max(best.get(victim, -9.0), slowdown)
@@ -187,7 +187,7 @@ def test_clicking_a_pair_shows_its_evidence(demo: Demo, page: Page) -> None:
     [[victim, aggressor, slowdown, low, high, overlaps, runs]] = rows(
         demo,
         "SELECT victim, aggressor, slowdown, low, high, effective_overlaps, activations FROM pairs"
-        " JOIN models USING (cluster, model) WHERE promoted AND status = 'observed' ORDER BY slowdown DESC LIMIT 1",
+        " JOIN models USING (cluster, model) WHERE active AND status = 'observed' ORDER BY slowdown DESC LIMIT 1",
     )
     page.get_by_role("button", name=f"{victim} with {aggressor}:").click()
     evidence = page.locator("#evidence")
@@ -209,7 +209,7 @@ def test_clicking_a_pair_shows_its_evidence(demo: Demo, page: Page) -> None:
         [[dominant, disk]] = rows(
             demo,
             "SELECT dominant, disk FROM function_profiles JOIN models USING (cluster, model)"
-            " WHERE promoted AND node_type = '' AND function = ?",
+            " WHERE active AND node_type = '' AND function = ?",
             name,
         )
         expect(evidence.locator("li", has_text=f"{name}:")).to_contain_text(f"disk {disk}; dominant: {dominant}")

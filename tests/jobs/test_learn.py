@@ -90,7 +90,7 @@ def test_model_records_its_reason_and_window(settings, store):
     second = learn.run_training(settings, "c1", now=lambda: later, full=True, store=store)
     newest, older = store.read(lambda con: models.list_models(con, "c1"))
     assert (newest.model, older.model) == (second.model, first.model)
-    assert (newest.promoted, older.promoted) == (True, False)
+    assert (newest.active, older.active) == (True, False)
     assert (newest.reason, older.reason) == ("full fit requested", "first model")
     assert newest.window_end == later
     [[last]] = store.read(lambda con: con.execute('SELECT max("start") FROM activations').fetchall())
@@ -282,9 +282,9 @@ def test_pinned_model_stays_active(settings, store):
         for r in snapshot_file.load_snapshot(settings.store.snapshot)["health"].to_pylist()
         if r["source"] == "learn"
     ]
-    assert (health["outcome"], health["reason"]) == ("ok", "chosen")
+    assert (health["outcome"], health["reason"]) == ("ok", "pinned")
     saved = store.read(lambda con: models.list_models(con, "c1"))
-    assert [(model.model, model.promoted) for model in saved] == [
+    assert [(model.model, model.active) for model in saved] == [
         (third.model, False), (second.model, False), (first.model, True),
     ]  # fmt: skip
     jobs_models.select_model(settings, store, "c1", jobs_models.NEWEST, lambda: NOW)

@@ -103,7 +103,7 @@ def test_fit_is_saved_even_if_another_run_saved_first(spark: Any, tmp_path: Path
         progress=train_locally,
     )
     saved = store.read(lambda con: models.list_models(con, "c1"))
-    assert [(item.model, item.promoted) for item in saved] == [(result.model, True), (others[0], False)]
+    assert [(item.model, item.active) for item in saved] == [(result.model, True), (others[0], False)]
     stored = stored_checkpoint(store)
     assert (stored.header.model, stored.header.serial) == (result.model, 2)
 

@@ -109,7 +109,6 @@ class SparkEngine:
             n_activations=n_activations,
             composites=n_composites,
             placed=int(np.count_nonzero(executions.node >= 0)),
-            holdout_mask=np.zeros(0, bool),
         )
         output = _merge_output(summaries, replace(victims, partitions=partitions), context, traits)
         with single_threaded_blas():

@@ -50,7 +50,6 @@ class ActivationBatch:
         columns: Activation columns by name, each of shape (n,).
         versions: Names for the codes in the "version" column.
         row: Index of each activation among those of its function.
-        fitted: Mask of the training rows outside the hold-out split.
         widths: Number of exposure entries per activation. This and the following arrays are None without exposure.
         indices: Co-running function of each entry.
         values: Mean concurrency of each entry.
@@ -61,7 +60,6 @@ class ActivationBatch:
     columns: Mapping[str, np.ndarray[Any, Any]]
     versions: tuple[str, ...]
     row: Ids
-    fitted: Mask
     widths: Ids | None = None
     indices: Ids | None = None
     values: Floats | None = None
@@ -70,7 +68,7 @@ class ActivationBatch:
 
 
 def pack_activations(
-    key: Ints, activations: Activations, row: Ids, fitted: Mask, exposure: Exposure | None = None
+    key: Ints, activations: Activations, row: Ids, exposure: Exposure | None = None
 ) -> Iterator[Any]:
     """Serialize activations into batches for a Spark shuffle, and yield (destination group, bytes) pairs.
 
@@ -101,7 +99,6 @@ def pack_activations(
                 {name: column[selected] for name, column in columns.items()},
                 activations.versions,
                 row[selected],
-                fitted[selected],
                 *exposure_arrays,
             )
             yield destination, pickle.dumps(batch)
@@ -109,19 +106,19 @@ def pack_activations(
 
 def unpack_activations(
     payloads: Iterable[Any], functions: pa.Array, nodes: pa.Array, node_types: pa.Array
-) -> tuple[Activations, Ids, Mask, Exposure | None]:
+) -> tuple[Activations, Ids, Exposure | None]:
     """Deserialize the batches that `pack_activations` produced, and merge them into one set of arrays.
 
     An activation that occurs in several batches is kept once, with the sum of its exposures.
 
     Returns:
-        The activations ordered by start, each one's index within its function, the mask of training rows, and the
+        The activations ordered by start, each one's index within its function, and the
         exposure of the activations with a known node (None if the batches carry no exposure).
     """
     batches = [pickle.loads(body) for body in payloads]
     batches.sort(key=lambda batch: (batch.columns["function"][0], batch.row[0]))
     columns = {name: _concat([batch.columns[name] for batch in batches]) for name in (*_COLUMNS, "version")}
-    row, fitted = _concat([batch.row for batch in batches]), _concat([batch.fitted for batch in batches])
+    row = _concat([batch.row for batch in batches])
     order = np.lexsort((columns["function"], row, columns["start"]))
     is_first = (np.diff(row[order], prepend=-1) != 0) | (np.diff(columns["function"][order], prepend=-1) != 0)
     versions, columns["version"] = _unify_versions(batches, columns["version"])
@@ -146,7 +143,7 @@ def unpack_activations(
         pod=np.full(len(order), -1, np.int32),
         **ordered,
     )
-    return activations, row[order], fitted[order], exposure
+    return activations, row[order], exposure
 
 
 def _merge_exposure(

@@ -20,7 +20,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.array_types import OPEN_END, Blob, Floats, Ids, Ints, Mask
+from featurestore.array_types import OPEN_END, Blob, Floats, Ids, Ints
 from featurestore.arrow_conversion import encode_strings, factorize, to_codes, to_floats, to_ints, unique_strings
 from featurestore.engines import output_tables
 from featurestore.engines.base import TrainingOptions
@@ -37,7 +37,6 @@ from featurestore.engines.spark.serialization import (
 from featurestore.engines.time_partitions import DAY, HOUR, summarize_partition
 from featurestore.engines.victim_fitting import fit_victims, group_into_shards
 from featurestore.evaluation import diagnostic_tables
-from featurestore.evaluation.holdout import holdout_mask
 from featurestore.evaluation.naive_estimate import NaiveComparison
 from featurestore.features import resource_classifier, resource_profiles
 from featurestore.features.activation_arrays import Activations, build_activations, build_os_kernels, sort_by_start
@@ -82,12 +81,12 @@ class TaskContext:
     other_pods: OtherPods | None = None
     capacity: NodeCapacity | None = None
 
-    def unpack(self, payloads: Iterable[Any]) -> tuple[Activations, Ids, Mask, Exposure | None]:
+    def unpack(self, payloads: Iterable[Any]) -> tuple[Activations, Ids, Exposure | None]:
         """Call `unpack_activations`, and attach what all of the cluster's activations share."""
-        activations, row, fitted, exposure = unpack_activations(payloads, self.functions, self.nodes, self.node_types)
+        activations, row, exposure = unpack_activations(payloads, self.functions, self.nodes, self.node_types)
         os_kernels = build_os_kernels(self.specs, self.nodes)
         shared = replace(activations, os_kernels=os_kernels, other_pods=self.other_pods, capacity=self.capacity)
-        return shared, row, fitted, exposure
+        return shared, row, exposure
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,16 +196,13 @@ def attribute_group(batches: pa.Table, context: TaskContext) -> pa.Table:
     activations = replace(
         activations, is_training_row=activations.is_training_row & (activations.end >= context.since)
     )
-    fitted = (
-        activations.is_training_row & ~holdout_mask(activations) if options.holdout else activations.is_training_row
-    )
+    fitted = activations.is_training_row
     measured, peak_usage = resource_profiles.measure_amounts(activations, placements, usage, options.step_us)
     skew = to_floats(attributed["skew_us"])
     function_codes = to_codes(pa.chunked_array([activations.functions]), context.functions).astype(np.int64)
     rows, offsets = group_by_code(activations.function)
     row = np.empty(len(activations), np.int32)
     row[rows] = np.arange(len(activations)) - np.repeat(offsets[:-1], np.diff(offsets))
-    training = replace(activations, is_training_row=fitted)
     hours, hour = factorize(activations.end[fitted] // HOUR)
     hourly_first_start = np.full(len(hours), OPEN_END)
     np.minimum.at(hourly_first_start, hour, activations.start[fitted])
@@ -214,14 +210,14 @@ def attribute_group(batches: pa.Table, context: TaskContext) -> pa.Table:
         task_info=describe_task("attribution", len(function_codes)),
         functions=function_codes,
         executions=replace(
-            select_executions(training), function=function_codes[training.function].astype(np.int32)
+            select_executions(activations), function=function_codes[activations.function].astype(np.int32)
         ).take(rows),
         hours=hours,
         hourly_counts=np.bincount(hour, minlength=len(hours)),
         hourly_first_start=hourly_first_start,
         first_start=int(activations.start[fitted].min()) if fitted.any() else None,
         last_end=int(activations.end[fitted].max()) if fitted.any() else None,
-        multi_version={int(function_codes[code]) for code in find_multi_version_functions(training)},
+        multi_version={int(function_codes[code]) for code in find_multi_version_functions(activations)},
         methods=summarize_attribution(attributed),
         skew=skew[skew > 0],
         classifier_features=resource_classifier.build_function_features(activations, records),
@@ -239,7 +235,7 @@ def attribute_group(batches: pa.Table, context: TaskContext) -> pa.Table:
     draws = activations.node[:, None] if activations.node_draws is None else activations.node_draws
     groups = np.sort(np.where(draws >= 0, draws % context.n_node_groups, context.n_node_groups), axis=1)
     sent, draw = np.nonzero(np.diff(groups, axis=1, prepend=-1))
-    packed = pack_activations(groups[sent, draw].astype(np.int64), activations.take(sent), row[sent], fitted[sent])
+    packed = pack_activations(groups[sent, draw].astype(np.int64), activations.take(sent), row[sent])
     return to_batch_table(
         [(0, SUMMARY_PART, pickle.dumps(summary)), *((key, ACTIVATIONS_PART, body) for key, body in packed)]
     )
@@ -251,12 +247,11 @@ def compute_group_exposure(batches: pa.Table, context: TaskContext, victim_group
     Return the activations with their overlaps, keyed by the task that will fit their function.
     """
     [key] = set(batches["key"].to_pylist())
-    activations, row, fitted, _ = context.unpack(iter_payloads(batches, ACTIVATIONS_PART))
+    activations, row, _ = context.unpack(iter_payloads(batches, ACTIVATIONS_PART))
     packed = pack_activations(
         np.where(activations.node >= 0, victim_groups[activations.function], -1),
         activations,
         row,
-        fitted,
         compute_exposure(activations, on_nodes=np.arange(len(context.nodes)) % context.n_node_groups == key),
     )
     return to_batch_table((key, ACTIVATIONS_PART, body) for key, body in packed)
@@ -282,14 +277,13 @@ def fit_group(
         A summary batch, and batches of statistics with the key ``first_victim * n_partitions + partition``.
     """
     [key] = set(batches["key"].to_pylist())
-    activations, row, training_mask, exposure = context.unpack(iter_payloads(batches, ACTIVATIONS_PART))
+    activations, row, exposure = context.unpack(iter_payloads(batches, ACTIVATIONS_PART))
     assert exposure is not None
-    fitted = replace(activations, is_training_row=training_mask)
     all_events, offsets = events()
     cluster_events, options = (all_events, offsets[activations.function] + row), replace(context.options, threads=1)
     fits, all_comparisons, stats_batches = list[SparseFit](), list[NaiveComparison](), list[tuple[int, str, Blob]]()
     with single_threaded_blas():
-        victim_results = fit_victims(fitted, exposure, edges, separate, {}, options, False, cluster_events)
+        victim_results = fit_victims(activations, exposure, edges, separate, {}, options, False, cluster_events)
         for shard_fits, comparisons, shard in group_into_shards(victim_results, _VICTIMS_PER_SHARD):
             first = shard_fits[0].victim * (len(edges) - 1)
             stats_batches += [(first + index, STATS_PART, part) for index, parts in shard.items() for part in parts]
@@ -312,8 +306,7 @@ def summarize_group(
     Return the period's bounds for the driver, and batches of serialized statistics.
     """
     [key] = set(batches["key"].to_pylist())
-    activations, _, fitted, _ = context.unpack(iter_payloads(batches, ACTIVATIONS_PART))
-    activations = replace(activations, is_training_row=fitted)
+    activations, _, _ = context.unpack(iter_payloads(batches, ACTIVATIONS_PART))
     with single_threaded_blas():
         partition = summarize_partition(
             activations, int(edges[key]), int(edges[key + 1]), points, replace(context.options, threads=1)
@@ -338,9 +331,9 @@ def route_to_partitions(
     """
     for batch in batches:
         for body in iter_payloads(batch, ACTIVATIONS_PART):
-            activations, row, fitted, _ = context.unpack([body])
+            activations, row, _ = context.unpack([body])
             selected, destination = match_partitions(activations.start, activations.end, edges, firsts)
-            packed = pack_activations(destination, activations.take(selected), row[selected], fitted[selected])
+            packed = pack_activations(destination, activations.take(selected), row[selected])
             yield from to_batch_table((key, ACTIVATIONS_PART, payload) for key, payload in packed).to_batches()
 
 

@@ -35,7 +35,7 @@ def fitted_history():
         simulated.workflows,
     )
     until = BEGIN_US + simulated.hours * HOUR
-    runs = prepare_data(TrainingData(*tables, BEGIN_US, until), TrainingOptions()).without_holdout.activations
+    runs = prepare_data(TrainingData(*tables, BEGIN_US, until), TrainingOptions()).activations
     points = {fit.victim: linearize(fit) for fit in fit_all(runs) if not fit.reason}
     cuts = list(pairwise(partition_edges(runs.end[runs.is_training_row], BEGIN_US, until, 2_000)))
     assert len(cuts) > 3

@@ -1,15 +1,12 @@
 """Test the conversion of activation records to arrays."""
 
 import datetime as dt
-from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.evaluation import holdout
 from featurestore.features import activation_arrays as features_activations
-from featurestore.holdout_split import hash_nodes, is_holdout
 
 TIME = pa.timestamp("us", tz="UTC")
 SECOND = 1_000_000
@@ -102,19 +99,3 @@ def test_version_names_include_the_limits(limits, milli):
     expected = [f"{row[8]} {row[6] or 0} MB {millicores} m" for row, millicores in zip(ROWS, milli, strict=True)]
     assert [arrays.versions[code] for code in arrays.version] == expected
     assert len(set(arrays.versions)) == len(arrays.versions) == len(set(expected))
-
-
-def test_holdout_mask_is_correct_across_chunks(monkeypatch):
-    monkeypatch.setattr("featurestore.evaluation.holdout.CHUNK_ROWS", 3)
-    rng = np.random.default_rng(0)
-    few = build()
-    many = few.take(rng.integers(0, len(few), 2000))
-    many = replace(many, end=rng.integers(micros(0), micros(10**7), 2000))
-    node = dict(zip(many.nodes.to_pylist(), hash_nodes(many.nodes.to_pylist()), strict=True))
-    names = [*many.nodes.to_pylist(), None]
-    expected = [
-        names[code] is not None and bool(is_holdout(np.array([node[names[code]]]), np.array([end]))[0])
-        for code, end in zip(many.node, many.end, strict=True)
-    ]
-    assert holdout.holdout_mask(many).tolist() == expected
-    assert any(expected)

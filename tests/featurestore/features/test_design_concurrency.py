@@ -30,7 +30,7 @@ def runs():
     )
     return prepare_data(
         TrainingData(*tables, BEGIN_US, BEGIN_US + history.hours * 3_600_000_000), TrainingOptions()
-    ).without_holdout.activations
+    ).activations
 
 
 @pytest.mark.parametrize("values", [1, 10**9])  # one sweep per victim, or one for all

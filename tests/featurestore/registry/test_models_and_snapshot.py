@@ -62,24 +62,24 @@ def save(store: Store, name: str, minute: int, *, slowdown: float = 0.5, **optio
 
 
 def names(store: Store) -> list[tuple[str, bool]]:
-    return [(model.model, model.promoted) for model in store.read(lambda con: models.list_models(con, "east"))]
+    return [(model.model, model.active) for model in store.read(lambda con: models.list_models(con, "east"))]
 
 
-def test_promoted_model_replaces_the_active_one(store: Store) -> None:
+def test_active_model_replaces_the_active_one(store: Store) -> None:
     save(store, "m1", 1)
     save(store, "m2", 2)
-    save(store, "m3", 3, promoted=False)
+    save(store, "m3", 3, active=False)
     assert names(store) == [("m3", False), ("m2", True), ("m1", False)]
-    store.write(lambda con: models.activate_model(con, "east", "m1"))
+    store.write(lambda con: models.select_model(con, "east", "m1"))
     assert names(store) == [("m3", False), ("m2", False), ("m1", True)]
     with pytest.raises(BadInput, match="model 'm9': not found in cluster east"):
-        store.write(lambda con: models.activate_model(con, "east", "m9"))
+        store.write(lambda con: models.select_model(con, "east", "m9"))
 
 
 def test_keeps_recent_models_and_the_active_one(store: Store) -> None:
     save(store, "m0", 0, keep=3)
     for number in range(1, 6):
-        save(store, f"m{number}", number, keep=3, promoted=False)
+        save(store, f"m{number}", number, keep=3, active=False)
     assert names(store) == [("m5", False), ("m4", False), ("m0", True)]
     for table in models.SNAPSHOT_TABLES.values():
         assert set(select(store, f"SELECT DISTINCT model FROM {table}")) <= {("m5",), ("m4",), ("m0",)}
@@ -206,7 +206,7 @@ def populate(store: Store) -> None:
     run = JobRun("west", "nodes", NOON, NOON, outcome="failed", reason="timeout")
     store.write(lambda con: queries.record_run(con, run))
     save(store, "m1", 1, metrics={"attribution": {"exact": 2.0}})
-    save(store, "m2", 2, slowdown=0.9, promoted=False)
+    save(store, "m2", 2, slowdown=0.9, active=False)
 
 
 def test_snapshot_holds_the_current_state(store: Store) -> None:
@@ -235,7 +235,7 @@ def test_version_depends_on_time_and_content(store: Store) -> None:
     first, again = (store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)).version for _ in range(2))
     assert first == again
     assert first.startswith("20250601T120000Z-")
-    store.write(lambda con: models.activate_model(con, "east", "m2"))
+    store.write(lambda con: models.select_model(con, "east", "m2"))
     assert store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)).version != first
 
 

@@ -8,8 +8,7 @@ import pytest
 
 from benchmarks.simulation import cluster, histories
 from featurestore.engines import incremental
-from featurestore.registry import models, snapshot_file
-from featurestore.store import training_windows
+from featurestore.registry import snapshot_file
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from featurestore.training import config
@@ -101,12 +100,3 @@ def test_gap_longer_than_the_window_is_backfilled(tmp_path, activation_table, si
     overlaps, _, max_read = train_at_hours(tmp_path, activation_table, PER_HOUR // 2, [2, 6], window=2 * HOUR)
     assert overlaps == single_fit
     assert max_read <= 2.5 * PER_HOUR
-
-
-def test_nearly_empty_hour_does_not_disable_the_holdout(tmp_path, activation_table, monkeypatch):
-    """The new hour has about 20 activations; a hold-out would need 200."""
-    monkeypatch.setattr(training_windows, "MIN_BLOCKS_FOR_HOLDOUT", 2)
-    monkeypatch.setattr(training_windows, "MIN_ACTIVATIONS_FOR_HOLDOUT", 400)
-    train_at_hours(tmp_path, activation_table, PER_HOUR // 2, [2, 2.01])
-    newest = Store(tmp_path / "history.duckdb").read(lambda con: models.list_models(con, "c1"))[0]
-    assert newest.reason.startswith("newer history")

@@ -8,7 +8,6 @@ import pyarrow.compute as pc
 import pytest
 
 from featurestore.engines import incremental
-from featurestore.store import training_windows
 from featurestore.training.backfill_chunks import compact_checkpoint
 from jobs.config import LearnSettings
 from jobs.learn import training_config
@@ -47,7 +46,6 @@ def train_in_steps(tmp_path, simulated, monkeypatch, share):
     """Train step by step. Only moved victims with the given share of all rows trigger a full fit."""
     monkeypatch.setattr(incremental, "_MAX_SHIFTED_SHARE", share)
     monkeypatch.setattr(incremental, "_MAX_GROWTH", 9.0)
-    monkeypatch.setattr(training_windows, "can_hold_out", lambda con, cluster, window, *, already_held_out: False)
     settings, store = make_store(tmp_path, full_every=dt.timedelta(days=9))
     ingest_placements(store, simulated)
     for since, until in STEPS:

@@ -77,8 +77,8 @@ def test_list_shows_models_newest_first(home, store, capsys):
     save_model(store, 2)
     assert run(home, "--list", "-o", "csv") == 0
     newest, older = csv.DictReader(io.StringIO(capsys.readouterr().out))
-    assert (newest["number"], newest["model"], newest["answers"]) == ("2", "m2", "yes")
-    assert (older["number"], older["model"], older["answers"]) == ("1", "m1", "")
+    assert (newest["number"], newest["model"], newest["active"]) == ("2", "m2", "yes")
+    assert (older["number"], older["model"], older["active"]) == ("1", "m1", "")
     assert (newest["window_end"], newest["code_version"]) == ("2024-05-01T02:00:00Z", "1.2")
     assert (newest["reason"], newest["evidence"], newest["observed"], newest["unknown"]) == (
         "newer history", "180", "1", "0",
@@ -89,7 +89,7 @@ def test_list_shows_models_newest_first(home, store, capsys):
     assert run(home, "--list") == 0
     table = capsys.readouterr().out
     [header] = [line for line in table.splitlines() if "number" in line]
-    expected = ["number", "active", "created", "activations", "observed", "reason", "cluster"]  # no holdout here
+    expected = ["number", "active", "created", "activations", "observed", "reason", "cluster"]
     assert [cell.strip() for cell in header.strip("┃ ").split("┃")] == expected
     assert "newer history" in table
     assert max(map(len, table.splitlines())) <= 110
@@ -103,7 +103,7 @@ def test_use_selects_model_by_number_or_name(home, store, capsys, which):
     assert "model 1 (m1) of cluster c1 is now active" in capsys.readouterr().out
     assert active_model(home) == ({"c1": "m1"}, [0.25])
     assert run(home, "--list", "-o", "json") == 0
-    assert [row["answers"] for row in json.loads(capsys.readouterr().out)] == ["", "chosen"]
+    assert [row["active"] for row in json.loads(capsys.readouterr().out)] == ["", "pinned"]
 
 
 def test_use_newest_clears_the_selection(home, store, capsys):
@@ -114,7 +114,7 @@ def test_use_newest_clears_the_selection(home, store, capsys):
     output = capsys.readouterr().out
     assert json.loads(output[output.index("{") :])["model"] == "m3"
     assert active_model(home) == ({"c1": "m3"}, [0.3])
-    assert not any(model.chosen for model in store.read(lambda con: models.list_models(con, "c1")))
+    assert not any(model.pinned for model in store.read(lambda con: models.list_models(con, "c1")))
 
 
 def test_model_numbers_are_not_reused(store):
@@ -164,7 +164,7 @@ def test_use_requires_cluster_if_there_are_several(home, store, capsys):
     assert "--use: select a cluster with --cluster; available clusters: c1, c2" in capsys.readouterr().err
     assert run(home, "--use", "1", "--cluster", "c2") == 0
     first, second = (store.read(partial(models.list_models, cluster=name))[0] for name in ("c1", "c2"))
-    assert (first.chosen, second.chosen) == (False, True)
+    assert (first.pinned, second.pinned) == (False, True)
 
 
 def test_missing_model_is_reported(home, store, capsys):

@@ -9,14 +9,11 @@ import math
 import re
 import sys
 from bisect import bisect
-from collections import Counter
 
 import numpy as np
 import pytest
 import yaml
 
-from featurestore.holdout_split import hash_nodes, is_holdout
-from featurestore.store import training_windows
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs import learn
@@ -42,7 +39,7 @@ def config(history, tmp_path_factory):
 def train(history, home, nodes="", kind=None):
     """Store a history with node names and train on it. Return the settings file and the rows.
 
-    `nodes` is a prefix for the node names, which determine the hold-out split. `kind` is the type of all nodes.
+    `nodes` is a prefix for the node names. `kind` is the type of all nodes.
     """
     settings = Settings(store=StoreSettings(path=home / "history.duckdb", snapshot=home / "snapshot"))
     where = {row["function"] + str(row["started"]): row["node"] for row in history.placements.to_pylist()}
@@ -117,26 +114,6 @@ def test_explanation_matches_independent_count(config, capsys):
     assert explanation["base_ms"] == {
         "": pytest.approx(1000, rel=0.05)
     }  # No nodes were imported, so the type is unknown.
-
-
-@pytest.mark.slow
-def test_holdout_activations_are_not_counted(history, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(training_windows, "MIN_BLOCKS_FOR_HOLDOUT", 1)
-    monkeypatch.setattr(training_windows, "MIN_ACTIVATIONS_FOR_HOLDOUT", 1)
-    file, rows = train(history, tmp_path, nodes="a-")
-    [explanation] = json.loads(run_command(capsys, file, "interference", "guest/f0", "guest/f1", "-o", "json"))
-    aggressor = [row for row in rows if row["function"] == "guest/f1"]
-    overlapping = [row for row in rows if row["function"] == "guest/f0" and overlaps(row, aggressor)]
-    training_rows = [
-        row
-        for row in overlapping
-        if not is_holdout(hash_nodes([row["node"]]), np.array([int(row["end"].timestamp()) * 1_000_000]))[0]
-    ]
-    assert 0 < len(training_rows) < len(overlapping)
-    assert explanation["model"]["set_aside"]
-    assert explanation["evidence"]["activations"] == len(training_rows)
-    by_node = {entry["node"]: entry["runs"] for entry in explanation["evidence"]["nodes"]}
-    assert by_node == Counter(row["node"] for row in training_rows)
 
 
 def test_explanation_lists_covariates_and_missing_data(config, capsys):

@@ -208,15 +208,15 @@ def test_corrupt_status_file_is_ignored(tmp_path: Path, content: bytes) -> None:
     assert values[key("webhook_duration_seconds_count")] == 0
 
 
-@pytest.mark.parametrize("reason", ["", "chosen", "worse"])
-def test_reason_for_unpromoted_model(reason: str) -> None:
-    outcome = "partial" if reason == "worse" else "ok"
+@pytest.mark.parametrize("reason", ["", "pinned", "empty"])
+def test_reason_for_held_back_model(reason: str) -> None:
+    outcome = "partial" if reason == "empty" else "ok"
     health = [SourceHealth("c1", "learn", 1.0, 1.0, outcome, reason, 0, None, 1, 0)]
     metrics = [sample for family in source_metrics(health, 2.0) for sample in family.samples]
     by_reason = {
         sample.labels["reason"]: sample.value for sample in metrics if sample.name == "colocation_model_held_back"
     }
-    assert by_reason == {item: float(item == reason) for item in ("chosen", "worse")}
+    assert by_reason == {item: float(item == reason) for item in ("pinned", "empty")}
 
 
 def test_chunked_families_are_complete_and_contiguous() -> None:

@@ -62,7 +62,7 @@ def test_activations_and_exposure_round_trip_in_any_batch_order():
     source = make_activations(
         [10, 20, 20, 30, 40], [40, 25, 50, 60, 41], [3, 1, 3, 3, 1], [2, -1, 5, 2, 5], ("b", "a")
     )
-    row, fitted = np.array([0, 0, 1, 2, 1], np.int32), np.array([True, False, True, False, True])
+    row = np.array([0, 0, 1, 2, 1], np.int32)
     exposure = Exposure(  # only activations with a known node, in arbitrary order
         np.array([3, 4, 0, 2], np.int32),
         np.array([0, 1, 1, 3, 4]),
@@ -74,15 +74,14 @@ def test_activations_and_exposure_round_trip_in_any_batch_order():
     payloads = [
         body
         for selected in (source.node == 2, source.node != 2)  # as if two workers sent them
-        for key, body in serialization.pack_activations(np.where(selected, to, -1), source, row, fitted, exposure)
+        for key, body in serialization.pack_activations(np.where(selected, to, -1), source, row, exposure)
         if key == 4
     ]
     assert len(payloads) == 2
     for bodies in (payloads, payloads[::-1]):
-        runs, rank, seen, restored = serialization.unpack_activations(bodies, NAMES, NODES, TYPES)
+        runs, rank, restored = serialization.unpack_activations(bodies, NAMES, NODES, TYPES)
         assert runs.start.tolist() == [10, 20, 20, 30]
         assert list(zip(runs.function.tolist(), rank.tolist(), strict=True)) == [(3, 0), (1, 0), (3, 1), (3, 2)]
-        assert seen.tolist() == [True, False, True, False]
         assert runs.execution.tolist() == [0, 1 / 7, 2 / 7, 3 / 7]
         assert [runs.versions[code] for code in runs.version] == ["b", "a", "b", "a"]
         actual = {
@@ -105,10 +104,10 @@ def test_activations_and_exposure_round_trip_in_any_batch_order():
 def test_large_groups_are_split_into_batches(monkeypatch):
     monkeypatch.setattr(serialization, "MAX_BATCH_ROWS", 3)
     source = make_activations(np.arange(8), np.arange(8) + 5, [2] * 8, [0] * 8)
-    row, all_rows = np.arange(8, dtype=np.int32), np.ones(8, bool)
-    packed = list(serialization.pack_activations(np.zeros(8, np.int64), source, row, all_rows))
+    row = np.arange(8, dtype=np.int32)
+    packed = list(serialization.pack_activations(np.zeros(8, np.int64), source, row))
     assert [key for key, _ in packed] == [0, 0, 0]
-    runs, rank, _, exposure = serialization.unpack_activations(
+    runs, rank, exposure = serialization.unpack_activations(
         [body for _, body in reversed(packed)], NAMES, NODES, TYPES
     )
     assert runs.start.tolist() == rank.tolist() == list(range(8))
@@ -121,9 +120,7 @@ def test_optional_column_is_nan_where_missing_and_none_if_always_missing():
         body
         for source in (replace(early, throttled=np.array([0.25, 0.5])), late)
         for n in [len(source)]
-        for _, body in serialization.pack_activations(
-            np.zeros(n, np.int64), source, np.arange(n, dtype=np.int32), np.ones(n, bool)
-        )
+        for _, body in serialization.pack_activations(np.zeros(n, np.int64), source, np.arange(n, dtype=np.int32))
     ]
     runs, *_ = serialization.unpack_activations(packed, NAMES, NODES, TYPES)
     np.testing.assert_array_equal(runs.throttled, [0.25, 0.5, np.nan])
