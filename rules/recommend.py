@@ -1,6 +1,6 @@
 """Runs the rules on a request, combines their advice and builds the pod's patch.
 
-`evaluate` computes only what the webhook needs. `recommend` adds the ranked nodes and the explanations.
+`evaluate` computes the patch. `recommend` adds the ranked nodes and the explanations.
 """
 
 import math
@@ -156,6 +156,7 @@ class Evaluation:
         terms: The terms that the patch adds.
         notes: Explanations of the choice of terms.
         n_demoted: Number of nodes after the first one that rank below it only because the patch prefers it.
+        rule_outcome: The advice before terms were chosen, or None if no rule ran.
     """
 
     decision: str
@@ -176,6 +177,7 @@ class Evaluation:
     terms: tuple[ResolvedTerm, ...] = ()
     notes: tuple[Reason, ...] = ()
     n_demoted: int = 0
+    rule_outcome: "_RuleOutcome | None" = None
 
     @property
     def mode(self) -> Mode:
@@ -337,6 +339,30 @@ def evaluate(
 
     stale = is_stale(view, policy, at or view.at)
     request, results = _run_rules(request, view, policy, runner, stale=stale)
+    return _conclude(request, results, view, policy, decision, stale=stale)
+
+
+def change_trial_role(evaluation: Evaluation, request: Request) -> Evaluation:
+    """Rebuild the patch of a pod that was evaluated as an advised one, without running the rules again.
+
+    `request` is the same pod with its final role: held out, or not enrolled.
+    """
+    view, policy, results = evaluation.view, evaluation.policy, evaluation.rule_outcome
+    if results is None:
+        return _skip(request, view, policy, evaluation.decision)
+    if request.trial.withholds_learned_terms:
+        advice = {
+            name: advice for name, advice in results.advice_by_rule.items() if RULES[name].category != "learned"
+        }
+        results = _RuleOutcome(advice, _combine_advice(advice, view, policy), results.skipped, ())
+    request = replace(request, add_labels=evaluation.request.add_labels)
+    return _conclude(request, results, view, policy, evaluation.decision, stale=evaluation.stale)
+
+
+def _conclude(
+    request: Request, results: "_RuleOutcome", view: View, policy: Policy, decision: str, *, stale: bool
+) -> Evaluation:
+    """Turn the rules' advice into terms and a patch."""
     plan = _plan_terms(request, results, view, policy, stale=stale)
     affinity, patch = _build_patch(request, plan, view, policy, decision)
     return Evaluation(
@@ -358,6 +384,7 @@ def evaluate(
         terms=plan.terms,
         notes=(*results.notes, *plan.notes, *plan.agreement.notes),
         n_demoted=plan.agreement.n_demoted,
+        rule_outcome=results,
     )
 
 

@@ -1,9 +1,5 @@
 """The list of all placement rules. To add a rule, add an entry to `RULES`.
 
-A rule that reads a new pod field also needs that field in `build_cache_key`
-(``jobs/server/webhook/response_cache.py``). Otherwise the webhook gives the same cached response to pods that differ
-in it.
-
 Rules are independent, so their order does not change the result. The mandatory ones come first, because the
 webhook skips the remaining rules when its deadline passes.
 """

@@ -37,7 +37,7 @@ from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.snapshot_loader import StateLoader
 from jobs.server.webhook import admission_review
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.cached_decider import Decider
+from jobs.server.webhook.decider import Decider
 from rules.view.labels import label_value
 from rules.view.policy_settings import Policy
 from rules.view.view import View, load_view

@@ -65,7 +65,7 @@ class Setting(NamedTuple):
     goal: float
 
 
-SETTINGS = (Setting("moderately full", 16, (0.51, 0.67), 0.95), Setting("tight", 12, (0.72, 0.72), 0.88))
+SETTINGS = (Setting("moderately full", 16, (0.51, 0.67), 0.93), Setting("tight", 12, (0.72, 0.72), 0.93))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,23 +1,15 @@
-"""The webhook benchmark's HTTP client, and the check of every patch against an uncached reference."""
+"""The webhook benchmark's HTTP client."""
 
-import base64
-import json
 import socket
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any
-
-import jsonpatch
 
 from benchmarks.reporting import Figure
 from benchmarks.serving.scenario import UID_PLACEHOLDER
 
-#: Replaces the request's UID in patches, so that they can be compared.
-_NORMALIZED_UID = b"d" * 36
 #: A server that uses less than this fraction of a core counts as idle.
 _IDLE_CPU = 0.15
-_REFERENCE_BATCH_SIZE = 500
 
 
 class Client:
@@ -26,6 +18,8 @@ class Client:
     def __init__(self, port: int, pid: int) -> None:
         self.port = port
         self.pid = pid
+        #: Number of pods that were admitted without a patch, as after an error or under overload.
+        self.unpatched = 0
         self._socket = self._connect()
 
     def server_cpu_seconds(self) -> float:
@@ -55,7 +49,7 @@ class Client:
             response = self.post(b"/mutate", body)
             latencies.append(time.perf_counter() - started)
             responses.append(response)
-        workload.record_responses(responses)
+        self.unpatched += sum(b'"patch":' not in response for response in responses)
         return latencies
 
     def post(self, path: bytes, body: bytes) -> bytes:
@@ -90,7 +84,7 @@ class Client:
 
 
 class Workload:
-    """Admission reviews that are sent repeatedly with new UIDs, and the responses to them.
+    """Admission reviews that are sent repeatedly with new UIDs.
 
     Args:
         templates: Encoded reviews whose UID is `UID_PLACEHOLDER`.
@@ -101,8 +95,6 @@ class Workload:
         self.templates = templates
         self._series = series
         self._count = 0
-        self._pending: list[tuple[int, str]] = []
-        self._responses: list[tuple[str, int, bytes]] = []
 
     def __len__(self) -> int:
         return len(self.templates)
@@ -111,59 +103,11 @@ class Workload:
         """Return the review at this index with a new UID."""
         self._count += 1
         uid = f"{self._count:08d}-0000-4000-8000-{self._series:012d}"
-        self._pending.append((row, uid))
         return self.templates[row].replace(UID_PLACEHOLDER, uid.encode(), 1)
 
-    def record_responses(self, responses: Sequence[bytes]) -> None:
-        """Record the responses to the pending requests. Raises `RuntimeError` if a pod was not admitted."""
-        for (row, uid), response in zip(self._pending, responses, strict=True):
-            if b'"allowed":true' not in response or uid.encode() not in response:
-                raise RuntimeError(f"the pod was not admitted: {response[:200]!r}")
-            self._responses.append((uid, row, response))
-        self._pending.clear()
 
-    def clear_responses(self) -> None:
-        """Discard the recorded responses."""
-        self._responses = []
-
-    def verify(self, client: Client) -> tuple[int, int]:
-        """Compare the recorded responses with the server's uncached reference, and discard them.
-
-        Returns:
-            The number of responses, and the number that differ from the reference.
-        """
-        responses, self._responses = self._responses, []
-        entries = json.loads(client.post(b"/entries", json.dumps([uid for uid, _, _ in responses]).encode()))
-        # Group equal patches, so that each reference is computed once per cache entry and pod.
-        uids_by_patch: dict[tuple[int, int], dict[bytes, list[str]]] = {}
-        mismatches = 0
-        for (uid, row, response), entry in zip(responses, entries, strict=True):
-            if entry is None:
-                mismatches += 1
-                continue
-            patch = base64.b64decode(json.loads(response)["response"].get("patch", ""))
-            patch = patch.replace(uid.encode(), _NORMALIZED_UID)
-            uids_by_patch.setdefault((entry, row), {}).setdefault(patch, []).append(uid)
-        keys = sorted(uids_by_patch)
-        for start in range(0, len(keys), _REFERENCE_BATCH_SIZE):
-            batch = keys[start : start + _REFERENCE_BATCH_SIZE]
-            queries = [{"entry": entry, "request": self._decode_request(row)} for entry, row in batch]
-            references = json.loads(client.post(b"/reference", json.dumps(queries).encode()))
-            for (entry, row), reference in zip(batch, references, strict=True):
-                pod = self._decode_request(row)["object"]
-                expected = jsonpatch.apply_patch(pod, reference)
-                for patch, uids in uids_by_patch[entry, row].items():
-                    if jsonpatch.apply_patch(pod, json.loads(patch or b"[]")) != expected:
-                        mismatches += len(uids)
-        return len(responses), mismatches
-
-    def _decode_request(self, row: int) -> dict[str, Any]:
-        review = json.loads(self.templates[row].replace(UID_PLACEHOLDER, _NORMALIZED_UID, 1))
-        request: dict[str, Any] = review["request"]
-        return request
-
-
-def mismatch_figure(mismatches: int, compared: int, note: str) -> Figure:
-    """Return the figure for the result of `Workload.verify`."""
-    name, met = "responses that differ from the uncached reference", not mismatches and compared > 0
-    return Figure(name, mismatches, f"of {compared}", goal="0", met=met, note=note)
+def unpatched_figure(client: Client, note: str) -> Figure:
+    """Return the number of pods without a patch. Their latency would not be that of the rules."""
+    return Figure(
+        "pods admitted without a patch", client.unpatched, "pods", goal="0", met=not client.unpatched, note=note
+    )

@@ -1,7 +1,7 @@
 """The webhook's slowest response while ``colocate serve`` collects, learns and reloads snapshots.
 
 The service lists and watches the nodes and pods of a fake API server, and trains on simulated activations. In
-addition to the snapshots from training, the benchmark publishes full-size snapshots for the workers to reload.
+addition to the snapshots from training, the benchmark publishes full-size snapshots for the worker to reload.
 """
 
 import json
@@ -23,7 +23,7 @@ import pyarrow.compute as pc
 
 from benchmarks.processes import enter_in_subprocess
 from benchmarks.reporting import Figure
-from benchmarks.serving.client import Client, Workload, mismatch_figure
+from benchmarks.serving.client import Client, Workload, unpatched_figure
 from benchmarks.serving.scenario import ClusterSize, function_name, review_templates, write_config, write_snapshot
 from benchmarks.training import incremental
 from featurestore.store.database import Store
@@ -35,8 +35,8 @@ from pipeline.records import Batch
 from tests.support import kube_objects, kube_server
 
 MAX_LATENCY_MS = 250
-#: Snapshots published while responses are timed, and then while they are verified.
-TIMED_SNAPSHOTS, VERIFIED_SNAPSHOTS = 4, 1
+#: Snapshots published while responses are timed.
+_SNAPSHOTS = 4
 _REQUESTED_FUNCTIONS = 200
 #: The pause after each snapshot, which gives the server time to reload.
 _PAUSE_S = 4.0
@@ -47,7 +47,7 @@ _STARTUP_TIMEOUT_S = 120
 
 
 def measure_reload_latency(directory: Path, size: ClusterSize) -> list[Figure]:
-    """Return the slowest response, and the number of responses that differ from the uncached reference."""
+    """Return the slowest response, and the number of pods without a patch."""
     with enter_in_subprocess(_serve_kubernetes, size) as kubeconfig:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
@@ -58,13 +58,8 @@ def measure_reload_latency(directory: Path, size: ClusterSize) -> list[Figure]:
         _ingest_history(Store(directory / "reload.db"), int(_ACTIVATIONS * max(0.1, size.functions / 10_000)))
         functions = np.random.default_rng(3).permutation(size.functions)[:_REQUESTED_FUNCTIONS]
         workload = Workload(review_templates(functions, 5), 5)
-        seeds = range(1, TIMED_SNAPSHOTS + VERIFIED_SNAPSHOTS + 1)
         with _start_service(config, port) as client:
-            latencies = _send_while_publishing(client, workload, snapshot, size, seeds[:TIMED_SNAPSHOTS])
-            workload.clear_responses()
-            client.post(b"/record", b"{}")
-            _send_while_publishing(client, workload, snapshot, size, seeds[TIMED_SNAPSHOTS:])
-            compared, mismatches = workload.verify(client)
+            latencies = _send_while_publishing(client, workload, snapshot, size, range(1, _SNAPSHOTS + 1))
             runs = _describe_job_runs(port)
     milliseconds = np.sort(latencies) * 1e3
     slowest = float(milliseconds[-1])
@@ -77,7 +72,7 @@ def measure_reload_latency(directory: Path, size: ClusterSize) -> list[Figure]:
             met=slowest <= MAX_LATENCY_MS,
             note=f"{len(latencies):,} responses; 20th slowest {milliseconds[-20]:.1f} ms; {runs}",
         ),
-        mismatch_figure(mismatches, compared, "while reloading"),
+        unpatched_figure(client, "while reloading"),
     ]
 
 

@@ -10,7 +10,7 @@ from jobs.config.sources import CLUSTER_NAME_PATTERN
 
 
 class ServeSettings(SettingsGroup):
-    """Address, TLS, authentication and workers of the HTTP server."""
+    """Address, TLS and authentication of the HTTP server."""
 
     cluster: str | None = Field(
         None,
@@ -38,7 +38,6 @@ class ServeSettings(SettingsGroup):
         False,
         description="allow unauthenticated calls to /mutate, for API servers without a client certificate",
     )
-    workers: int = Field(1, ge=1, description="number of worker processes")
     metrics_pairs: int = Field(
         100, ge=0, description="maximum number of pairs, functions and drives in the metrics; the strongest are kept"
     )

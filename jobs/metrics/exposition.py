@@ -80,7 +80,7 @@ class MetricsExporter:
 
     def _live_families(self, now: float) -> Iterator[Metric]:
         status = read_shared_status(self._directory)
-        yield from self._counters.collect(self._directory)
+        yield from self._counters.collect()
         if (snapshot := self._snapshot) is not None:
             yield from pipeline_health.source_metrics(latest_health(snapshot, status), now)
             yield from cluster.region_metrics(read_latest_regions(self._directory, snapshot["regions"]))

@@ -1,18 +1,10 @@
-"""Counters and the latency histogram that workers update while they handle requests.
+"""Counters and the latency histogram that the server updates while it handles requests."""
 
-With several workers, prometheus_client's multiprocess mode keeps each worker's values in a memory-mapped file, and
-the worker that Prometheus scrapes adds up all files.
-"""
-
-import os
-import struct
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Final
 
-from prometheus_client import Counter, Histogram, values
+from prometheus_client import Counter, Histogram
 from prometheus_client.metrics_core import Metric
-from prometheus_client.multiprocess import MultiProcessCollector
 
 #: Upper bounds of the latency buckets in seconds. The admission timeout is 2 s.
 LATENCY_BUCKETS: Final = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0)
@@ -23,18 +15,8 @@ LATENCY_BUCKETS: Final = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.
 OnFeatureRejection = Callable[[str, str], None]
 
 
-def enable_multiprocess_mode(directory: Path, slot: int) -> None:
-    """Make this process keep its new Prometheus counters in files, so that a scrape can sum them over all workers.
-
-    The files are named after the worker's number, which survives a restart, instead of the process ID. A restarted
-    worker therefore continues its predecessor's counts, and the number of files does not grow.
-    """
-    os.environ["PROMETHEUS_MULTIPROC_DIR"] = str(directory)
-    values.ValueClass = values.MultiProcessValue(lambda: slot)  # type: ignore[no-untyped-call]
-
-
 class ServerCounters:
-    """The request counters of one worker. All methods are thread-safe."""
+    """The request counters of the server. All methods are thread-safe."""
 
     def __init__(self) -> None:
         self._decisions = _counter("decisions", "Admission decisions about pods", "mode", "outcome", "reason")
@@ -103,27 +85,12 @@ class ServerCounters:
         """The underlying prometheus_client metrics."""
         return [metric for metric in vars(self).values() if isinstance(metric, Counter | Histogram)]
 
-    def collect(self, directory: Path | None = None) -> Iterator[Metric]:
-        """Yield every metric family, summed over all workers if `directory` has their files."""
-        totals = {} if directory is None else {family.name: family for family in read_shared_counters(directory)}
+    def collect(self) -> Iterator[Metric]:
+        """Yield every metric family, without creation times."""
         for metric in self.metrics:
             for family in metric.collect():
-                # Multiprocess mode has no creation times, so omit them in a single process too.
                 family.samples = [sample for sample in family.samples if not sample.name.endswith("_created")]
-                yield totals.get(family.name, family)
-
-
-def read_shared_counters(directory: Path) -> list[Metric]:
-    """Add up the counters of all workers. A corrupt file is skipped, so that it cannot fail the whole scrape."""
-    files = [str(path) for path in sorted(directory.glob("*_*.db"))]
-    return _merge(files) or _merge([file for file in files if _merge([file])])
-
-
-def _merge(files: list[str]) -> list[Metric]:
-    try:
-        return list(MultiProcessCollector.merge(files))  # type: ignore[no-untyped-call]
-    except (OSError, ValueError, RuntimeError, struct.error):
-        return []
+                yield family
 
 
 def _counter(name: str, description: str, *labels: str) -> Counter:

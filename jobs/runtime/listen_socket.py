@@ -46,10 +46,9 @@ def listen_port(settings: ServeSettings) -> int:
 
 
 def bind_socket(settings: ServeSettings) -> socket.socket:
-    """Open the listening socket that the supervisor passes to its workers.
+    """Open the listening socket that the supervisor passes to the worker.
 
-    All workers share one socket instead of using SO_REUSEPORT. Connections therefore wait in the backlog while a
-    worker restarts, and starting a second server on the same port is an error.
+    Connections wait in its backlog while the worker restarts.
 
     Raises:
         BadInput: If the settings are invalid or the address is not available.

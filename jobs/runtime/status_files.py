@@ -1,4 +1,4 @@
-"""Files through which the supervisor shares job status, source health and region data with its workers."""
+"""Files through which the supervisor shares job status, source health and region data with the worker."""
 
 from collections.abc import Iterable
 from dataclasses import replace

@@ -1,15 +1,17 @@
-"""Entry point of a worker process, and the one place where the server's components are wired together.
+"""Entry point of the worker process, and the one place where the server's components are wired together.
 
-The supervisor starts each worker as ``python -m jobs.server.main`` and passes it the listening socket.
+The supervisor starts the worker as ``python -m jobs.server.main`` and passes it the listening socket.
 """
 
 import argparse
+import asyncio
 import os
 import signal
 import socket
 import sys
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -34,7 +36,7 @@ from jobs.hosts.job_service import HostJobs
 from jobs.hpa import api as hpa_api
 from jobs.hpa.intent_store import IntentStore, IntentWatcher
 from jobs.metrics.exposition import MetricsExporter
-from jobs.metrics.request_counters import ServerCounters, enable_multiprocess_mode
+from jobs.metrics.request_counters import ServerCounters
 from jobs.pair_explanation_data import explain
 from jobs.runtime import logs
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
@@ -53,16 +55,14 @@ from jobs.server.api import (
 )
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy
-from jobs.server.connection_balancing import BalancingServer, ConnectionCounts
 from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from jobs.server.state.cluster_cache import ClusterCache
 from jobs.server.state.snapshot_loader import StateLoader, get_load_stats, get_readiness
 from jobs.server.state.view_updater import ViewUpdater
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.cached_decider import Decider
+from jobs.server.webhook.decider import Decider
 from jobs.server.webhook.decision_log import STORE_TIMEOUT, DecisionLog, DecisionQueue
 from jobs.server.webhook.handler import AdmissionHandler
-from jobs.server.webhook.response_cache import CpuTimer
 from jobs.trial import api as trial_api
 from jobs.trial.assignment import TrialWatcher
 from jobs.trial.trial_store import list_statuses
@@ -77,6 +77,8 @@ from rules.view.view import View
 _POLL_INTERVAL_S: Final = 1.0
 #: With Python's default of 5 ms, a background thread that holds the GIL would delay the webhook noticeably.
 _GIL_SWITCH_INTERVAL_S: Final = 0.0002
+#: Threads for blocking handlers. asyncio's default is so small that a few slow requests would block all others.
+_HANDLER_THREADS: Final = 40
 #: A new replica reports "starting" until it has a snapshot or this time has passed.
 _FIRST_SNAPSHOT_TIMEOUT_S: Final = 20.0
 
@@ -89,19 +91,24 @@ class _BackgroundTask(Protocol):
     def close(self) -> None: ...
 
 
+class _Server(uvicorn.Server):
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_HANDLER_THREADS, "handler"))
+        await super().startup(sockets)
+
+
 class Worker:
-    """The components of one worker process.
+    """The components of the worker process.
 
     Args:
         settings: All settings. Each component receives only the group that it needs.
         directory: The supervisor's shared directory, or None if there is no supervisor.
-        slot: Index of this worker.
 
     Raises:
         BadInput: If the settings are unusable.
     """
 
-    def __init__(self, settings: Settings, directory: Path | None, slot: int) -> None:
+    def __init__(self, settings: Settings, directory: Path | None) -> None:
         self._settings = settings
         self._directory = directory
         self._served = served = client_factories.ServedCluster.from_settings(settings)
@@ -109,7 +116,6 @@ class Worker:
         counters = ServerCounters()
         self._auth = AuthPolicy.from_settings(settings.serve)
         self._tls = create_tls_context(settings.serve)
-        self._connections = ConnectionCounts(directory, slot, settings.serve.workers)
 
         # Inputs that change between snapshots.
         kubernetes = next((cluster.kubernetes for cluster in settings.clusters if cluster.name == served.name), None)
@@ -128,15 +134,12 @@ class Worker:
         )
 
         # The snapshot, and the view that combines it with those inputs.
-        cache_miss_timer = CpuTimer()
         views = ViewUpdater(served, policy, self.assumed_pods, lambda: self.cluster_cache)
         self.state: StateLoader[View] = StateLoader(
             settings.store.snapshot,
             served.name,
             self._host_jobs.wrap_view_builder(views, served),
             cluster_changes=self._cluster_changes,
-            assumed_changes=lambda: self.assumed_pods.changes,
-            cache_miss_seconds=lambda: cache_miss_timer.seconds,
             served=served,
             directory=directory,
         )
@@ -165,7 +168,7 @@ class Worker:
             volumes=None if self.disk_cache is None else self._disk_planner.volumes,
             served=served,
         )
-        decider = Decider(advisor, self.assumed_pods, cache_miss_timer)
+        decider = Decider(advisor, self.assumed_pods)
         self._decision_log = DecisionLog(settings.store)
         self.decision_queue = DecisionQueue(self._decision_log.append, counters.record_dropped)
         self.app = create_app(
@@ -212,7 +215,7 @@ class Worker:
             timeout_graceful_shutdown=5,
             ssl_context_factory=None if self._tls is None else lambda *_: self._tls,
         )
-        return BalancingServer(config, self._connections)
+        return _Server(config)
 
     def _core_routers(self, advisor: Advisor) -> list[Router]:
         settings = self._settings
@@ -262,7 +265,8 @@ class Worker:
         return self.state.current.view.snapshot.resolver.function_of(pod)
 
     def _cluster_changes(self) -> int:
-        return self._host_jobs.changes + (0 if self.cluster_cache is None else self.cluster_cache.changes)
+        watched = 0 if self.cluster_cache is None else self.cluster_cache.changes
+        return watched + self._host_jobs.changes + self.assumed_pods.changes
 
     def _watch_statuses(self) -> list[WatchStatus]:
         now, cluster = time.time(), self._served.name
@@ -333,11 +337,9 @@ def _create_disk_controller(settings: DiskSettings, cache: DiskCache | None) -> 
     return ControllerRunner(controller, lease)
 
 
-def run(settings: Settings, sock: socket.socket, directory: Path | None, slot: int) -> None:
+def run(settings: Settings, sock: socket.socket, directory: Path | None) -> None:
     """Run a worker until it receives SIGTERM or SIGINT."""
-    if directory is not None:
-        enable_multiprocess_mode(directory, slot)
-    worker = Worker(settings, directory, slot)
+    worker = Worker(settings, directory)
     # uvicorn raises the stop signal again after it has shut down. Ignore it, so that the cleanup below runs.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -354,14 +356,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m jobs.server.main")
     parser.add_argument("--config", type=Path, help="settings file")
     parser.add_argument("--descriptor", type=int, required=True, help="file descriptor of the listening socket")
-    parser.add_argument("--directory", type=Path, help="directory shared with the supervisor and the other workers")
-    parser.add_argument("--slot", type=int, default=0, help="index of this worker")
+    parser.add_argument("--directory", type=Path, help="directory shared with the supervisor")
     args = parser.parse_args(arguments)
     logs.configure()
     try:
         settings = load_settings(args.config)
         logs.configure(logs.LEVELS[settings.log.level], settings.log.form)
-        run(settings, socket.socket(fileno=args.descriptor), args.directory, args.slot)
+        run(settings, socket.socket(fileno=args.descriptor), args.directory)
     except ColocationError as error:
         _log.error("cannot start the worker", error=str(error))
         return 2

@@ -1,1 +1,1 @@
-"""The parent process of ``colocate serve``: runs workers, scheduled jobs and watches."""
+"""The parent process of ``colocate serve``: runs the HTTP worker, scheduled jobs and watches."""

@@ -1,6 +1,6 @@
 """Entry point of ``colocate serve``.
 
-The supervisor opens the listening socket, starts the workers and restarts those that exit. It runs collection and
+The supervisor opens the listening socket, starts the worker and restarts it if it exits. It runs collection and
 training as child processes, and writes decisions and watched changes to the store. A replica (`replica.writer`) has
 no store: it fetches the writer's snapshot and forwards its decisions instead.
 """
@@ -28,7 +28,7 @@ from jobs.runtime.status_files import health_from_table
 from jobs.runtime.tls import create_tls_context
 from jobs.supervisor import processes
 from jobs.supervisor.history_watches import HistoryWatches
-from jobs.supervisor.processes import WorkerPool
+from jobs.supervisor.processes import WorkerProcess
 from jobs.supervisor.replica_sync import Replica
 from jobs.supervisor.republish import Republisher
 from jobs.supervisor.scheduler import ScheduledJob, Scheduler, job_names, plan_jobs
@@ -37,7 +37,7 @@ from pipeline.errors import CorruptFileError, TemporaryError
 
 _log = structlog.get_logger(__name__)
 
-#: Intervals for polling workers, flushing decisions to the store, and reading decision outcomes.
+#: Intervals for polling the worker, flushing decisions to the store, and reading decision outcomes.
 _POLL_INTERVAL_S, _FLUSH_INTERVAL_S, _OUTCOME_INTERVAL_S = 0.2, 10.0, 30.0
 
 #: Maximum wait for the store when reading outcomes. A failed read is retried in the next interval.
@@ -80,7 +80,6 @@ class _Supervisor:
         self._config_path = config_path
         self._descriptor = descriptor
         self._directory = directory
-        self._workers = settings.serve.workers
         self._stopping = ShutdownEvent()
         self._store = Store(settings.store.path, settings.store.deadline)
         self._files = settings.store
@@ -107,8 +106,8 @@ class _Supervisor:
 
     def run(self, address: tuple[object, ...]) -> int:
         install_shutdown_handlers(self._stopping.set)
-        _log.info("listening", host=address[0], port=address[1], workers=self._workers)
-        servers = WorkerPool(self._start_worker, self._workers, self._status_writer.worker_restarted)
+        _log.info("listening", host=address[0], port=address[1])
+        worker = WorkerProcess(self._start_worker, self._status_writer.worker_restarted)
         code: int | None = None
         try:
             self._flusher.start()
@@ -122,15 +121,15 @@ class _Supervisor:
             if self._regions is not None:
                 self._regions.start()
             while not self._stopping.wait(_POLL_INTERVAL_S) and code is None:
-                code = servers.poll()
+                code = worker.poll()
         finally:
             _log.info("shutting down")
-            self._close(servers)
+            self._close(worker)
         return code or 0
 
-    def _close(self, servers: WorkerPool) -> None:
+    def _close(self, worker: WorkerProcess) -> None:
         """Stop all components concurrently to meet the shutdown deadline, then flush the last decisions."""
-        parts: list[Callable[[], None]] = [self._refresher.close, servers.stop]
+        parts: list[Callable[[], None]] = [self._refresher.close, worker.stop]
         if self._republisher is not None:
             parts.append(self._republisher.close)
         if self._regions is not None:
@@ -145,9 +144,9 @@ class _Supervisor:
         for future in futures:
             future.result()
 
-    def _start_worker(self, slot: int) -> processes.Process:
+    def _start_worker(self) -> processes.Process:
         config = ("--config", str(self._config_path)) if self._config_path is not None else ()
-        arguments = ("--descriptor", str(self._descriptor), "--directory", str(self._directory), "--slot", str(slot))
+        arguments = ("--descriptor", str(self._descriptor), "--directory", str(self._directory))
         return processes.start_child("jobs.server.main", (*config, *arguments), (self._descriptor,))
 
     def _report_source_health(self) -> None:

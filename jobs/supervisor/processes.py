@@ -1,4 +1,4 @@
-"""Start, supervise and stop child processes: scheduled jobs and HTTP workers.
+"""Start, supervise and stop child processes: scheduled jobs and the HTTP worker.
 
 Each child runs in its own process group and exits when the supervisor does.
 """
@@ -10,7 +10,6 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from threading import Event, Lock
 
 import structlog
@@ -124,54 +123,35 @@ class JobRunner:
         terminate_children(running)
 
 
-class WorkerSlot:
-    """Keeps one worker process running, restarting it with exponential backoff."""
+class WorkerProcess:
+    """Keeps the HTTP worker running, restarting it with exponential backoff."""
 
-    def __init__(self, start: Callable[[], Process]) -> None:
+    def __init__(self, start: Callable[[], Process], on_restart: Callable[[], None]) -> None:
         self._start = start
+        self._on_restart = on_restart
         self._failures = 0
         self._started_at = time.monotonic()
         self._restart_at = 0.0
-        self.process: Process | None = start()
-
-    def poll(self, now: float) -> int | None:
-        """Restart the worker if its backoff has elapsed. Return its exit code if it has just exited."""
-        if self.process is None:
-            if now >= self._restart_at:
-                self._started_at = now
-                self.process = self._start()
-            return None
-        code = self.process.poll()
-        if code is None:
-            return None
-        self.process = None
-        self._failures = 0 if now - self._started_at >= _STABLE_UPTIME_S else self._failures + 1
-        self._restart_at = now + min(_MAX_BACKOFF_S, _MIN_BACKOFF_S * 2.0 ** max(0, self._failures - 1))
-        return code
-
-
-class WorkerPool:
-    """The supervisor's HTTP worker processes."""
-
-    def __init__(self, start: Callable[[int], Process], count: int, on_restart: Callable[[], None]) -> None:
-        self._on_restart = on_restart
-        self._slots = [WorkerSlot(partial(start, slot)) for slot in range(count)]
+        self._process: Process | None = start()
 
     def poll(self) -> int | None:
-        """Restart workers that have exited. Return an exit code if the supervisor should stop, else None."""
-        for worker in self._slots:
-            code = worker.poll(time.monotonic())
-            if code == EXIT_BAD_INPUT:
-                return code
-            if code is not None:
-                self._on_restart()
-                _log.error("worker process exited", code=code)
+        """Restart the worker if it has exited. Return an exit code if the supervisor should stop, else None."""
+        now = time.monotonic()
+        if self._process is None:
+            if now >= self._restart_at:
+                self._started_at, self._process = now, self._start()
+            return None
+        code = self._process.poll()
+        if code is None or code == EXIT_BAD_INPUT:
+            return code
+        self._on_restart()
+        _log.error("worker process exited", code=code)
+        self._process = None
+        self._failures = 0 if now - self._started_at >= _STABLE_UPTIME_S else self._failures + 1
+        self._restart_at = now + min(_MAX_BACKOFF_S, _MIN_BACKOFF_S * 2.0 ** max(0, self._failures - 1))
         return None
 
     def stop(self, grace: float = 10.0) -> None:
-        """Stop all workers, giving them `grace` seconds to finish their requests."""
-        terminate_children(self.processes(), grace)
-
-    def processes(self) -> Sequence[Process]:
-        """Return the running worker processes."""
-        return [worker.process for worker in self._slots if worker.process is not None]
+        """Stop the worker, giving it `grace` seconds to finish its requests."""
+        if self._process is not None:
+            terminate_children([self._process], grace)

@@ -1,4 +1,4 @@
-"""Write the supervisor's status file, which the workers read to export metrics."""
+"""Write the supervisor's status file, which the worker reads to export metrics."""
 
 import time
 from collections.abc import Callable, Iterable

@@ -1,6 +1,6 @@
 """The assignment of pods to the arms of a trial.
 
-Webhook workers share no state except the trial's secret. Arms are therefore drawn from keyed hashes, and a pod
+Replicas share no state except the trial's secret. Arms are therefore drawn from keyed hashes, and a pod
 carries its enrolment in a signed annotation, which any worker can verify when the API server reinvokes the webhook.
 """
 

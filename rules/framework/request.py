@@ -98,6 +98,11 @@ class PendingPod:
         return self.manifest.get("spec") or {}
 
     @property
+    def annotations(self) -> Mapping[str, str]:
+        """The pod's annotations."""
+        return (self.manifest.get("metadata") or {}).get("annotations") or {}
+
+    @property
     def affinity(self) -> Mapping[str, Any]:
         """The manifest's ``spec.affinity``, or an empty mapping."""
         return self.spec.get("affinity") or {}
@@ -162,6 +167,12 @@ class Request:
     def with_input(self, value: object) -> "Request":
         """Return a copy of the request with extra data for one rule, such as the pod's volumes."""
         return replace(self, inputs=self.inputs.with_value(value))
+
+    def with_trial(self, role: TrialRole) -> "Request":
+        """Return a copy of the request with a role in the trials. An enrolled pod is patched in mode observe too."""
+        return replace(
+            self, trial=role, mode="prefer" if role.arm is not None and self.mode == "observe" else self.mode
+        )
 
     def advisor_labels(self, policy: Policy) -> dict[str, str | None]:
         """Return the labels that the webhook sets on the pod to record its function, workflow and trial arm.

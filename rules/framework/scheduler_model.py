@@ -6,8 +6,6 @@ anti-affinity of running pods in InterPodAffinity. This module detects the pods 
 
 The pod's own required inter-pod affinity and topology spread are modelled well enough to rank nodes. They are listed
 here as well, because they depend on replicas that are admitted but not yet bound.
-
-The webhook's cache key (``jobs/server/webhook/response_cache.py``) must cover every field that is read here.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -85,7 +85,7 @@ def create_router(
                 raise
         if recent is None:
             raise NotFoundException(f"decision {decision!r} not found")
-        record = recent.to_record()
+        record = recent.decision
         return {**_to_row(record), "document": record.document}
 
     routes = with_query(list_decisions, {**_FILTERS, **PAGING_PARAMETERS})

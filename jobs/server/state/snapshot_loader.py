@@ -65,9 +65,8 @@ class ServingState(Generic[V]):
 class StateLoader(Generic[V]):
     """Holds the worker's loaded snapshot and view, and replaces them when the file or the cluster changes.
 
-    A new snapshot is loaded at once. Cluster changes are applied after `MIN_INTERVAL_S` to `MAX_INTERVAL_S`, so that
-    building views and refilling the response cache use at most `CPU_SHARE` of one core. New assumed pods alone wait
-    for the maximum interval, because the response cache already spreads similar pods over the best nodes.
+    A new snapshot is loaded at once. Cluster changes are applied at most every `MIN_INTERVAL_S`, and so rarely that
+    building views uses at most `CPU_SHARE` of one core.
 
     Attributes:
         current: The snapshot and view in use.
@@ -79,7 +78,6 @@ class StateLoader(Generic[V]):
 
     POLL_INTERVAL_S = 0.25
     MIN_INTERVAL_S = 2.0
-    MAX_INTERVAL_S = 10.0
     RETRY_DELAY_S = 5.0
     CPU_SHARE = 0.05
 
@@ -89,8 +87,6 @@ class StateLoader(Generic[V]):
         cluster: str,
         build_view: ViewFactory[V],
         cluster_changes: Callable[[], int] = lambda: 0,
-        assumed_changes: Callable[[], int] = lambda: 0,
-        cache_miss_seconds: Callable[[], float] = lambda: 0.0,
         *,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
         served: Callable[[Snapshot], str] | None = None,
@@ -102,13 +98,11 @@ class StateLoader(Generic[V]):
             path: The snapshot file.
             cluster: The cluster to serve.
             build_view: Builds a view.
-            cluster_changes: Returns a counter that changes whenever the cluster does.
-            assumed_changes: Returns a counter that changes whenever the assumed pods do.
-            cache_miss_seconds: Returns the total CPU time of the webhook's cache misses.
+            cluster_changes: Returns a counter that changes whenever the cluster or its assumed pods do.
             now: Returns the current time.
             served: Selects the cluster to serve from each snapshot, in place of `cluster`.
-            directory: Directory in which all workers share one copy of the snapshot. A restarted worker uses
-                that copy if the snapshot file is missing or corrupt.
+            directory: Directory for a memory-mapped copy of the snapshot, which a restarted worker uses
+                if the snapshot file is missing or corrupt.
         """
         self.failures = 0
         self.loads = 0
@@ -118,8 +112,6 @@ class StateLoader(Generic[V]):
         self._directory = directory
         self._build_view = build_view
         self._cluster_changes = cluster_changes
-        self._assumed_changes = assumed_changes
-        self._cache_miss_seconds = cache_miss_seconds
         self._now = now
         self._served = served or (lambda snapshot: cluster)
         self._lock = Lock()
@@ -127,11 +119,8 @@ class StateLoader(Generic[V]):
         # The inputs at the time of the last update.
         self._last_signature: FileSignature = ()
         self._last_cluster_changes = 0
-        self._last_assumed_changes = 0
-        self._last_cache_miss_seconds = 0.0
         # Deadlines on the monotonic clock.
         self._earliest_update = 0.0
-        self._latest_update = 0.0
         self._earliest_reload = 0.0
 
         snapshot = empty_snapshot(now())
@@ -186,8 +175,6 @@ class StateLoader(Generic[V]):
             self.has_snapshot = self.has_snapshot or from_file is not None
             seconds = time.monotonic() - started
             self._earliest_update = time.monotonic() + max(self.MIN_INTERVAL_S, seconds / self.CPU_SHARE)
-            self._latest_update = max(self._earliest_update, time.monotonic() + self.MAX_INTERVAL_S)
-            self._last_cache_miss_seconds = self._cache_miss_seconds()
         if new_snapshot:
             self._announce(new_snapshot, seconds)
         return True
@@ -212,7 +199,7 @@ class StateLoader(Generic[V]):
         """
         snapshot = new_snapshot or self.current.snapshot
         cluster = self._served(snapshot)
-        self._last_cluster_changes, self._last_assumed_changes = self._cluster_changes(), self._assumed_changes()
+        self._last_cluster_changes = self._cluster_changes()
         now = self._now()
         # A garbage collection stops every thread while it traverses the view. So none may run during the build, and
         # gc.freeze excludes the view from later ones. Views have no cycles, so reference counting still frees them.
@@ -246,21 +233,21 @@ class StateLoader(Generic[V]):
         self._last_signature = signature
         if signature == (None,):  # The file does not exist.
             self.unreadable = False
-            return self._load_shared_copy()
+            return self._load_last_copy()
         try:
             snapshot: Snapshot | None = load_snapshot(self._path, self._directory)
             self.unreadable = False
         except BadInput as error:
             self.failures += 1
             self.unreadable = True
-            snapshot = self._load_shared_copy()
+            snapshot = self._load_last_copy()
             fallback = "using the copy that the previous worker loaded" if snapshot else self._describe_fallback()
             _log.error(f"cannot load the snapshot; {fallback}", error=str(error))
         self.loads += snapshot is not None
         return snapshot
 
-    def _load_shared_copy(self) -> Snapshot | None:
-        """Load the last good snapshot from the workers' shared directory, unless one is already loaded."""
+    def _load_last_copy(self) -> Snapshot | None:
+        """Load the last good snapshot that an earlier worker left, unless one is already loaded."""
         return None if self.has_snapshot or self._directory is None else load_last_copy(self._directory)
 
     def _placeholder(self) -> Snapshot | None:
@@ -280,15 +267,7 @@ class StateLoader(Generic[V]):
         return "there is no previous snapshot, so only user-specified requirements are applied"
 
     def _is_update_due(self) -> bool:
-        now = time.monotonic()
-        cluster_changed = self._cluster_changes() != self._last_cluster_changes
-        assumed_changed = self._assumed_changes() != self._last_assumed_changes
-        if now < self._earliest_update or not (cluster_changed or assumed_changed):
-            return False
-        if now >= self._latest_update:
-            return True
-        miss_seconds = self._cache_miss_seconds() - self._last_cache_miss_seconds
-        return cluster_changed and now >= self._earliest_update - self.MIN_INTERVAL_S + miss_seconds / self.CPU_SHARE
+        return time.monotonic() >= self._earliest_update and self._cluster_changes() != self._last_cluster_changes
 
     def _announce(self, snapshot: Snapshot, seconds: float) -> None:
         for listener in self._listeners:

@@ -1,5 +1,5 @@
 """The mutating admission webhook.
 
-A request passes through `handler` (HTTP and failing open), `cached_decider` (the response cache) and `advisor` (the
-rules). Its decision then goes to `decision_log`.
+A request passes through `handler` (HTTP and failing open) and `decider`, which calls `advisor` (the rules) and
+`burst_spreading`. Its decision then goes to `decision_log`.
 """

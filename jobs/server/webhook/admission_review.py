@@ -1,7 +1,4 @@
-"""The AdmissionReview v1 wire format, limited to the fields that the webhook uses.
-
-The reviewed object stays raw JSON, so that each reader decodes only the fields that it needs.
-"""
+"""The AdmissionReview v1 wire format, limited to the fields that the webhook uses."""
 
 from typing import Annotated, Any
 
@@ -66,8 +63,6 @@ class AdmissionResponse(msgspec.Struct, frozen=True, rename="camel", omit_defaul
     allowed: bool = msgspec.field()
     patch_type: str = ""
     patch: bytes = b""
-    warnings: tuple[str, ...] = ()
-    audit_annotations: dict[str, str] = {}
 
 
 class AdmissionReviewResponse(msgspec.Struct, frozen=True, rename="camel"):
@@ -140,10 +135,10 @@ def _rejection_cause(body: bytes, error: Exception) -> str:
     return "not_a_review" if is_json else "not_json"
 
 
-def encode_allowed(uid: str, patch: bytes = b"", warnings: tuple[str, ...] = ()) -> bytes:
+def encode_allowed(uid: str, patch: bytes = b"") -> bytes:
     """Encode a response that admits the object, with a JSON patch if one is given."""
     patch_type = "JSONPatch" if patch else ""
-    return _encoder.encode(AdmissionReviewResponse(AdmissionResponse(uid, True, patch_type, patch, warnings)))
+    return _encoder.encode(AdmissionReviewResponse(AdmissionResponse(uid, True, patch_type, patch)))
 
 
 def encode_patch(operations: Any) -> bytes:

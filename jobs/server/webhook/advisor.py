@@ -20,7 +20,6 @@ from rules.framework.advice import Reason
 from rules.framework.request import Request
 from rules.framework.result_combination import SparseScores
 from rules.framework.score_scaling import to_display_score
-from rules.framework.trial_role import NO_TRIAL, TrialRole
 from rules.hpa.plugin import ConsumerIndex
 from rules.plugins.interference import score_interference
 from rules.recommend import Evaluation, Recommendation, evaluate, is_stale, recommend
@@ -77,27 +76,20 @@ class Advisor:
         self._api_runner = ThreadedRunner(on_rule_skipped)
         self._now = now
 
-    def evaluate(
-        self,
-        pod: dict[str, Any],
-        namespace: str,
-        view: View,
-        *,
-        decision: str,
-        at: datetime,
-        role: TrialRole = NO_TRIAL,
-    ) -> Evaluation:
-        """Run the placement rules for a pod in an admission request, within the webhook's deadline.
-
-        A pod whose `role` has an arm of a trial is patched in mode ``observe`` too, as in mode ``prefer``.
+    def build_request(self, pod: dict[str, Any], namespace: str, view: View, claim_timeout: float = 0.0) -> Request:
+        """Build the rules' input for a pod, waiting up to `claim_timeout` seconds for missing volume claims.
 
         Raises:
             BadInput: If the pod is malformed.
         """
-        request = self._with_volumes(self._build_request(pod, namespace, view), timeout=0.0)
-        if role != NO_TRIAL:
-            mode = "prefer" if role.arm is not None and request.mode == "observe" else request.mode
-            request = replace(request, trial=role, mode=mode)
+        request = self._parse_request(pod, namespace, view)
+        if self.volumes is None or request.skip_reason or request.cluster != self.state.cluster:
+            return request
+        volumes = self.volumes(request.pod.manifest, request.pod.namespace, claim_timeout)
+        return request if volumes is None else request.with_input(volumes)
+
+    def evaluate(self, request: Request, view: View, *, decision: str, at: datetime) -> Evaluation:
+        """Run the rules within the webhook's deadline."""
         return evaluate(request, view, self.policy, decision=decision, at=at, runner=self._admission_runner)
 
     def recommend(self, body: RecommendationRequest) -> Recommendation:
@@ -113,7 +105,7 @@ class Advisor:
         view = self.state.view_of(self.select_cluster(body.cluster))
         metadata = body.pod.get("metadata") or {}
         namespace = metadata.get("namespace") if isinstance(metadata, dict) else None
-        request = self._with_volumes(self._build_request(body.pod, namespace or "default", view), _CLAIM_TIMEOUT_S)
+        request = self.build_request(body.pod, namespace or "default", view, _CLAIM_TIMEOUT_S)
         request = replace(request, mode=body.mode or ("prefer" if request.mode == "observe" else request.mode))
         decision = str(uuid.uuid4())
         result = recommend(request, view, self.policy, decision=decision, at=self._now(), runner=self._api_runner)
@@ -134,7 +126,7 @@ class Advisor:
         if is_stale(view, self.policy, self._now()):
             return {}
         namespace = str((pod.get("metadata") or {}).get("namespace") or "default")
-        request, trials = self._build_request(pod, namespace, view), self.trials()
+        request, trials = self._parse_request(pod, namespace, view), self.trials()
         held_out = trials.has_trial(view.cluster) and request.pod.labels.get(self.policy.key(ARM_LABEL)) == "held-out"
         if held_out or trials.is_unreadable or trials.halted(view.cluster, namespace) is not None:
             return {}
@@ -155,14 +147,8 @@ class Advisor:
             raise BadInput(f"cluster: unknown cluster {cluster!r}; specify one of {', '.join(available)}")
         return cluster
 
-    def _build_request(self, pod: dict[str, Any], namespace: str, view: View) -> Request:
+    def _parse_request(self, pod: dict[str, Any], namespace: str, view: View) -> Request:
         return build_request(
             pod, pod_from_mapping(pod), view, namespace=namespace, cluster=view.cluster, policy=self.policy,
             intents=self.intents(),
         )  # fmt: skip
-
-    def _with_volumes(self, request: Request, timeout: float) -> Request:
-        if self.volumes is None or request.skip_reason or request.cluster != self.state.cluster:
-            return request
-        volumes = self.volumes(request.pod.manifest, request.pod.namespace, timeout)
-        return request if volumes is None else request.with_input(volumes)

@@ -109,7 +109,7 @@ class DecisionLog:
         Raises:
             BadInput: If the spool directory is not writable.
         """
-        self._spool.append(result.to_record() for result in batch)
+        self._spool.append(result.decision for result in batch)
 
     def close(self) -> None:
         """Close the current spool file, so that the supervisor can move it into the store."""

@@ -11,7 +11,6 @@ from typing import Final, Protocol
 
 import msgspec
 import structlog
-from msgspec import structs
 
 from featurestore.store.decisions import Decision
 from jobs.metrics.request_counters import ServerCounters
@@ -24,7 +23,6 @@ from jobs.server.webhook.admission_review import (
     encode_allowed,
     extract_uid,
 )
-from jobs.server.webhook.response_cache import CachedResponse
 from rules.view.labels import truncate
 
 _log = structlog.get_logger(__name__)
@@ -42,35 +40,18 @@ class AdmissionResult(msgspec.Struct, frozen=True, gc=False):
     """The decision about one pod, and the patch to return.
 
     Attributes:
-        decision: The entry for the decision log. If `cached` is set, `to_record` fills in its document.
+        decision: The entry for the decision log.
         reason: Value of the ``reason`` label in the decision metrics.
         patch: Encoded JSON patch, empty if the pod is not changed.
-        warnings: Messages that the API server shows to the pod's creator.
-        cached: The cached response that the decision came from.
-        signature: The signature of the pod's enrolment in a trial, which `cached` lacks.
     """
 
     decision: Decision
     reason: str
     patch: bytes = b""
-    warnings: tuple[str, ...] = ()
-    cached: CachedResponse | None = None
-    signature: str = ""
 
     def encode_response(self, uid: str) -> bytes:
         """Encode the AdmissionReview that responds to the request with this UID."""
-        return encode_allowed(uid, self.patch, self.warnings)
-
-    def to_record(self) -> Decision:
-        """Return the entry for the decision log, including the full recommendation.
-
-        This can be slow, so do not call it while handling an admission request.
-        """
-        decision = self.decision
-        if self.cached is None:
-            return decision
-        document = self.cached.document_for(decision.decision, decision.namespace, decision.pod, self.signature)
-        return structs.replace(decision, document=document)
+        return encode_allowed(uid, self.patch)
 
 
 class Decide(Protocol):

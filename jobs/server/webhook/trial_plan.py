@@ -1,14 +1,14 @@
 """Works out what the trials of a cluster mean for the pod in an admission request, before the rules run."""
 
 from datetime import datetime
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from featurestore.trial_records import Arm, Enrolment
 from jobs.server.webhook.admission_review import AdmissionRequest
-from jobs.server.webhook.response_cache import DECISION_PLACEHOLDER, SIGNATURE_PLACEHOLDER, KeyNames, PodKeyFields
 from jobs.trial.assignment import PodOrigin, TrialIndex, draw_enrolment, sign_enrolment, verify_enrolment
 from jobs.trial.trial_store import StoredTrial
-from rules.framework.trial_role import NO_TRIAL, TrialRole
+from rules.framework.request import Request
+from rules.framework.trial_role import NO_TRIAL, SIGNATURE_ANNOTATION, TrialRole
 from rules.view.policy_settings import Policy
 
 
@@ -17,21 +17,14 @@ class TrialPlan(NamedTuple):
 
     Attributes:
         role: The pod's role unless it is enrolled now. It has an arm in a reinvocation for an enrolled pod.
-        first_role: The role to evaluate first. If the pod may be enrolled, it is that of an advised pod, whose terms
-            show whether the pod is eligible.
         enrolling: The trial that enrols the pod if it would get learned terms, and the request's origin.
     """
 
     role: TrialRole
-    first_role: TrialRole
     enrolling: tuple[StoredTrial, PodOrigin] | None = None
 
-    def role_with_placeholders(self, arm: Arm | None) -> TrialRole:
-        """Return the role of any pod in an arm, for a cached response. None means that the pod is not enrolled."""
-        return self.role if arm is None else _enrolled_role(arm, DECISION_PLACEHOLDER, SIGNATURE_PLACEHOLDER)
-
-    def enrol(self, request_uid: str, at: datetime, earlier: Enrolment | None) -> tuple[TrialRole, Enrolment]:
-        """Draw the arm of an eligible pod. Return its role, and the enrolment to record.
+    def draw(self, request_uid: str, at: datetime, earlier: Enrolment | None) -> tuple[TrialRole, Enrolment]:
+        """Draw the pod's arm. Return the role and the enrolment that it gets if it is eligible.
 
         A repeated request keeps its `earlier` enrolment, even if the share or the switchback period has changed.
         """
@@ -48,42 +41,37 @@ def _enrolled_role(arm: Arm, enrolment: str, signature: str) -> TrialRole:
     return TrialRole(arm, enrolment, signature, spares_held_out=True)
 
 
-_WITHOUT_TRIALS: Final = TrialPlan(NO_TRIAL, NO_TRIAL)
-_ANY_ADVISED_POD: Final = _enrolled_role("advised", DECISION_PLACEHOLDER, SIGNATURE_PLACEHOLDER)
-
-
 def plan_trial(
     trials: TrialIndex,
     policy: Policy,
-    names: KeyNames,
-    cluster: str,
-    pod: PodKeyFields,
+    request: Request,
     review: AdmissionRequest,
     at: datetime,
 ) -> TrialPlan:
     """Return how the trials affect a new pod. Only a valid signature counts as an arm, never the pod's labels."""
+    cluster, pod = request.cluster, request.pod
     if not trials.has_trial(cluster) and not trials.is_unreadable:
-        return _WITHOUT_TRIALS
-    namespace, annotations = review.namespace, pod.metadata.annotations or {}
-    mode_annotation = annotations.get(names.mode_annotation)
-    observes = policy.mode_of(namespace, mode_annotation) == "observe"
+        return TrialPlan(NO_TRIAL)
+    namespace, annotations = review.namespace, pod.annotations
+    mode_annotation = annotations.get(policy.key("mode"))
+    observes = request.mode == "observe"
     stored = trials.in_effect(cluster, namespace)
     if trials.is_unreadable or (stored is not None and stored.trial.state == "halted"):
         # Mode observe changes no pod anyway, and its decisions keep showing the learned terms.
         role = NO_TRIAL if observes else TrialRole(halted=True, removes_marks=True, is_unknown=trials.is_unreadable)
-        return TrialPlan(role, role)
+        return TrialPlan(role)
 
-    user, phase = review.user_info and review.user_info.username, pod.status and pod.status.phase
+    user, phase = review.user_info and review.user_info.username, (pod.manifest.get("status") or {}).get("phase")
     origin = PodOrigin(namespace, pod.name, user or "", phase or "", bool(review.dry_run))
-    if signature := annotations.get(names.signature_annotation):
+    if signature := annotations.get(policy.key(SIGNATURE_ANNOTATION)):
         for candidate in trials.covering(cluster, namespace):
             if (claim := verify_enrolment(candidate, signature, origin, at)) is not None:
                 enrolment, arm = claim
                 role = _enrolled_role(arm, enrolment, signature)
-                return TrialPlan(role, role)
+                return TrialPlan(role)
 
     if stored is not None and mode_annotation != "observe":
-        return TrialPlan(TrialRole(spares_held_out=True, removes_marks=True), _ANY_ADVISED_POD, (stored, origin))
+        return TrialPlan(TrialRole(spares_held_out=True, removes_marks=True), (stored, origin))
     reaches_trial = namespace in policy.across_namespaces and trials.has_running_trial(cluster)
     role = TrialRole(spares_held_out=reaches_trial, removes_marks=not observes)
-    return TrialPlan(role, role)
+    return TrialPlan(role)

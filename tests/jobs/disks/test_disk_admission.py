@@ -20,7 +20,7 @@ from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.snapshot_loader import ServingState
 from jobs.server.webhook import admission_review
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.cached_decider import Decider
+from jobs.server.webhook.decider import Decider
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
 from rules.view.policy_settings import Policy
@@ -141,23 +141,19 @@ def test_pods_of_one_function_get_the_nodes_for_their_own_claims(api):
     assert preferred(decider, mounting("small"), 4) == [["B", "C"]]
 
 
-def test_pods_without_claims_share_a_cached_response(api):
+def test_pods_without_claims_are_not_affected_by_disks(api):
     _, live = api
     decider, off = make_decider(live), make_decider(None)
     token = {"name": "token", "projected": {"sources": []}}
     plain = mounting(spec={"volumes": [token]})
     preferred(decider, mounting("large"), 1)
     assert admitted(decider, plain, 2) == admitted(off, plain, 2)
-    assert len(decider.cache) == 1
-    admitted(decider, mounting(spec={"volumes": []}), 3)
-    assert len(decider.cache) == 1, "other volumes are not part of the cache key"
 
 
 def test_claims_are_ignored_if_disks_are_disabled(api):
     off = make_decider(None)
     with_claim, without = admitted(off, mounting("large"), 1), admitted(off, mounting(), 1)
     assert with_claim["spec"].get("affinity") == without["spec"].get("affinity")
-    assert len(off.cache) == 2, "the response is cached, but a claim rules out learned required terms"
 
 
 def test_unknown_claim_adds_no_terms(api):

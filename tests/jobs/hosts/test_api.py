@@ -41,7 +41,7 @@ def client(tmp_path: Path) -> Iterator[httpx.Client]:
         "control": tmp_path / "control.sqlite",
     }  # fmt: skip
     settings = {"store": store, "advice": {"mode": "prefer"}, "clusters": [{"name": "c1"}]}
-    process = Worker(Settings.model_validate(settings), None, 0)
+    process = Worker(Settings.model_validate(settings), None)
     process.start()
     with serve_app(process.app) as url, httpx.Client(base_url=url) as http_client:
         yield http_client

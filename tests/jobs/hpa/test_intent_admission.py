@@ -16,7 +16,7 @@ from jobs.hpa.intent_store import IntentStore, IntentWatcher
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.snapshot_loader import ServingState
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.cached_decider import Decider
+from jobs.server.webhook.decider import Decider
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from pipeline.records import Node
 from rules.hpa.plugin import candidate_owners
@@ -95,7 +95,7 @@ class Served:
         return changed
 
     def document(self) -> Any:
-        return json.loads(msgspec.json.encode(self.recorded[-1].to_record().document))
+        return json.loads(msgspec.json.encode(self.recorded[-1].decision.document))
 
 
 def make_pod(owner: str = "web-6d4cf56db6", kind: str = "ReplicaSet", **spec: Any) -> dict[str, Any]:

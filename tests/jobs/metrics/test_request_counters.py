@@ -1,7 +1,5 @@
-"""Tests for the request counters, in one process and across workers."""
+"""Tests for the request counters."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import httpx
@@ -33,33 +31,16 @@ def test_rejected_requests_are_counted_by_feature_and_cause(tmp_path: Path) -> N
     assert backend.counters.refusals == {("hpa", "taken"): 1, ("hpa", "unreadable"): 1, ("hosts", "no-such-node"): 1}
 
 
-WORKER = """
-import sys
-from pathlib import Path
-from jobs.metrics.request_counters import ServerCounters, enable_multiprocess_mode
-
-enable_multiprocess_mode(Path(sys.argv[1]), int(sys.argv[2]))
-counters = ServerCounters()
-counters.record_decision("prefer", "patched", "none")
-counters.record_latency(float(sys.argv[3]))
-counters.record_dropped(5)
-counters.record_skipped_rule("fastest", "deadline")
-counters.record_rejection("not_json")
-counters.record_feature_rejection("hpa", "taken")
-"""
-
-
-def run_worker(directory: Path, slot: int, latency: float) -> None:
-    subprocess.run([sys.executable, "-c", WORKER, str(directory), str(slot), str(latency)], check=True)
-
-
-def test_workers_are_summed_and_a_restarted_worker_continues_counting(tmp_path: Path) -> None:
-    run_worker(tmp_path, 0, 9.0)
-    run_worker(tmp_path, 1, 0.004)
-    files = set(tmp_path.iterdir())
-    run_worker(tmp_path, 1, 0.004)
-    assert set(tmp_path.iterdir()) == files
-    values = samples(ServerCounters().collect(tmp_path))
+def test_counters_add_up() -> None:
+    counters = ServerCounters()
+    for latency in (9.0, 0.004, 0.004):
+        counters.record_decision("prefer", "patched", "none")
+        counters.record_latency(latency)
+        counters.record_dropped(5)
+        counters.record_skipped_rule("fastest", "deadline")
+        counters.record_rejection("not_json")
+        counters.record_feature_rejection("hpa", "taken")
+    values = samples(counters.collect())
     assert values[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 3
     assert values[key("decisions_dropped_total")] == 15
     assert values[key("rules_left_out_total", rule="fastest", cause="deadline")] == 3
@@ -69,14 +50,6 @@ def test_workers_are_summed_and_a_restarted_worker_continues_counting(tmp_path: 
     assert values[key("webhook_duration_seconds_bucket", le="2.0")] == 2
     assert values[key("webhook_duration_seconds_bucket", le="+Inf")] == 3
     assert values[key("webhook_duration_seconds_sum")] == pytest.approx(9.008)
-
-
-def test_corrupt_counter_files_are_skipped(tmp_path: Path) -> None:
-    run_worker(tmp_path, 0, 0.004)
-    valid = (tmp_path / "counter_0.db").read_bytes()
-    for slot, content in enumerate([b"", b"{", b'{"decisions":[]}', b"\x00", valid[:100]], start=1):
-        (tmp_path / f"counter_{slot}.db").write_bytes(content)
-    assert samples(ServerCounters().collect(tmp_path))[key("decisions_dropped_total")] == 5
 
 
 @pytest.mark.parametrize(

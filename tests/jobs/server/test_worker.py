@@ -57,7 +57,7 @@ def _publish(directory: Path, version: str = "v1", busy: str = "a") -> None:
 def test_unreadable_snapshot_is_not_ready_and_applies_only_declared_needs(tmp_path: Path) -> None:
     _publish(tmp_path)
     os.truncate(tmp_path / "snapshot", 1000)
-    process = Worker(_settings(tmp_path), None, 0)
+    process = Worker(_settings(tmp_path), None)
     process.start()
     try:
         with serve_app(process.app) as url, httpx.Client(base_url=url) as client:
@@ -85,7 +85,7 @@ def test_unreadable_snapshot_is_not_ready_and_applies_only_declared_needs(tmp_pa
 @pytest.fixture
 def process(tmp_path: Path) -> Iterator[Worker]:
     _publish(tmp_path)
-    process = Worker(_settings(tmp_path), None, 0)
+    process = Worker(_settings(tmp_path), None)
     process.start()
     yield process
     process.close()
@@ -139,13 +139,13 @@ def test_warns_when_no_cluster_is_selected(
         replace(make_sample_snapshot(version="v1", nodes=[node_row("a")]), clusters=clusters), tmp_path / "snapshot"
     )
     with capture_logs() as logs:
-        Worker(_settings_without_clusters(tmp_path, selected), None, 0)
+        Worker(_settings_without_clusters(tmp_path, selected), None)
     assert [item["clusters"] for item in logs if "serve.cluster" in item["event"]] == warned
 
 
 def test_only_cluster_in_snapshot_is_selected_automatically(tmp_path: Path) -> None:
     """Imported history appears after startup. A second cluster then makes the choice ambiguous."""
-    process = Worker(_settings_without_clusters(tmp_path, None), None, 0)
+    process = Worker(_settings_without_clusters(tmp_path, None), None)
     process.start()
     try:
         with serve_app(process.app) as url, httpx.Client(base_url=url) as client:
@@ -205,7 +205,7 @@ def test_invalid_mode_is_counted_and_recorded(client: httpx.Client, tmp_path: Pa
 
 def test_observe_mode_records_without_patching(tmp_path: Path) -> None:
     _publish(tmp_path)
-    process = Worker(_settings(tmp_path, mode="observe"), None, 0)
+    process = Worker(_settings(tmp_path, mode="observe"), None)
     process.start()
     try:
         with serve_app(process.app) as url, httpx.Client(base_url=url) as client:
@@ -267,7 +267,7 @@ def test_live_cluster_overrides_snapshot(tmp_path: Path) -> None:
     ]
     workflows = "/apis/wp5.physics-faas.eu/v1alpha1/workflows"
     with serving({"/api/v1/nodes": nodes, "/api/v1/pods": [], "/api/v1/services": [], workflows: []}) as server:
-        process = Worker(_settings(tmp_path, kubeconfig=server.kubeconfig(tmp_path)), None, 0)
+        process = Worker(_settings(tmp_path, kubeconfig=server.kubeconfig(tmp_path)), None)
         process.start()
         try:
             with serve_app(process.app) as url, httpx.Client(base_url=url) as client:

@@ -296,7 +296,7 @@ def test_replicas_survive_swap_and_crash_and_deliver_each_decision_once(
 
 @contextmanager
 def _writer(settings: Settings, port: int = 0) -> Iterator[str]:
-    process = Worker(settings, None, 0)
+    process = Worker(settings, None)
     process.start()
     try:
         with serve_app(process.app, port=port) as url:

@@ -36,13 +36,13 @@ def served(directory: Path) -> Iterator[SupervisorProcess]:
 
 
 def test_serves_reviews_stores_decisions_and_cleans_up(tmp_path: Path) -> None:
-    config = write_config(tmp_path, {"workers": 2})
+    config = write_config(tmp_path)
     with run_supervisor(config, "--no-schedule") as served:
         served.wait()
         response = httpx.post(served.url + "/mutate", content=encode_json(review(uid="decision-1")))
         assert response.json()["response"]["allowed"] is True
         child_pids = served.descendants()
-        assert len(child_pids) == 2
+        assert len(child_pids) == 1
         served.process.send_signal(signal.SIGTERM)
         assert served.process.wait(30) == 0
         assert not any(is_alive(pid) for pid in child_pids)

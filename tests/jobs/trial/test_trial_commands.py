@@ -205,7 +205,7 @@ def test_api_needs_the_token_and_a_restarted_worker_continues(colocate: Colocate
     snapshot_file.write_snapshot(make_sample_snapshot(nodes=[node_row("a"), node_row("b")]), settings.store.snapshot)
     enrolments = []
     for is_first in (True, False):
-        worker = Worker(settings, None, 0)
+        worker = Worker(settings, None)
         worker.start()
         try:
             with serve_app(worker.app) as url, httpx.Client(base_url=url) as client:

@@ -18,9 +18,10 @@ from msgspec import structs
 from featurestore.store import decision_spool
 from featurestore.store.database import Store
 from featurestore.trial_records import Trial
+from jobs.runtime.rule_runners import SequentialRunner
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.cached_decider import Decider
+from jobs.server.webhook.decider import Decider
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from jobs.trial.assignment import TrialIndex, TrialWatcher
 from jobs.trial.trial_store import StoredTrial
@@ -73,7 +74,7 @@ def trial(share: float = 0.2, **fields: Any) -> StoredTrial:
 
 
 class Webhook:
-    """One webhook worker, with its own cache."""
+    """One replica of the webhook."""
 
     def __init__(self, *trials: StoredTrial, mode: Mode = "observe", **policy: Any) -> None:
         self.now = NOW
@@ -129,7 +130,7 @@ def selected_by(manifest: Pod, strength: str, other_labels: dict[str, str]) -> b
     )
 
 
-def test_workers_agree_and_hold_out_the_configured_share() -> None:
+def test_replicas_agree_and_hold_out_the_configured_share() -> None:
     first, second = Webhook(trial()), Webhook(trial())
     pods = [first.admit(replica(WEB), uid=f"u{number}") for number in range(225)]
     arms = [labels(admitted)[ARM] for admitted in pods]
@@ -141,7 +142,6 @@ def test_workers_agree_and_hold_out_the_configured_share() -> None:
     assert all(
         ("affinity" in admitted["spec"]) == (arm == "advised") for admitted, arm in zip(pods, arms, strict=True)
     )
-    assert len(first.decider.cache) == 2
     assert len(first.assumed.current()) == arms.count("advised")
 
     other_secret = Webhook(structs.replace(trial(), secret="other"))
@@ -163,7 +163,7 @@ def test_held_out_pod_keeps_only_declared_requirements(mode: Mode) -> None:
     assert held_out["spec"]["affinity"] == {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [requirement]}}}
     assert {ARM, ENROLMENT, f"{PREFIX}/function", f"{PREFIX}/workflow"} <= labels(held_out).keys()
     assert f"{PREFIX}/expected" not in held_out["metadata"]["annotations"]
-    document = json.loads(bytes(webhook.results[0].to_record().document))
+    document = json.loads(bytes(webhook.results[0].decision.document))
     assert document["cause"] == "held_out"
     assert (
         jsonpatch.apply_patch(workflow_pod("hello", labels={"openwhisk/namespace": "guest"}), document["patch"])
@@ -214,7 +214,7 @@ def test_pod_without_learned_terms_is_treated_as_without_a_trial(manifest: Pod, 
 
 
 @pytest.mark.parametrize(("arm", "later"), [("advised", "held-out"), ("held-out", "advised")])
-def test_reinvocation_on_another_worker_keeps_the_arm_after_the_share_changed(arm: str, later: str) -> None:
+def test_reinvocation_on_another_replica_keeps_the_arm_after_the_share_changed(arm: str, later: str) -> None:
     admitted = Webhook(trial(SHARES[arm])).admit(pod("guest/hello"))
     admitted["spec"]["containers"].append({"name": "sidecar", "image": "x"})
     other = Webhook(trial(SHARES[later]))
@@ -327,7 +327,7 @@ def test_enrolment_is_stored_once(tmp_path: Path) -> None:
     webhook = Webhook(trial(SHARES["held-out"]))
     webhook.admit(webhook.admit(replica(WEB), uid="first"))
     spool = decision_spool.Spool(tmp_path / "spool")
-    spool.append(result.to_record() for result in webhook.results)
+    spool.append(result.decision for result in webhook.results)
     spool.close()
     shutil.copytree(tmp_path / "spool", tmp_path / "again")
     store = Store(tmp_path / "store.duckdb")
@@ -346,7 +346,7 @@ def test_repeated_request_keeps_its_arm_and_is_enrolled_once(tmp_path: Path) -> 
         assert labels(webhook.admit(manifest, uid="same")) == labels(admitted)
     for results in (webhook.results, webhook.results[1:2]):
         spool = decision_spool.Spool(tmp_path / "spool")
-        spool.append(result.to_record() for result in results)
+        spool.append(result.decision for result in results)
         spool.close()
         decision_spool.flush_spool(store, tmp_path / "spool")
         assert select(store, 'SELECT enrolment, "at", arm FROM trial_enrolments') == [("same", NOW, "held-out")]
@@ -359,3 +359,12 @@ def test_enrolment_labels_do_not_split_pod_groups() -> None:
     scenario = replace(SCENARIO, pods=pods)
     for view in (scenario.view(), load_view(scenario.snapshot(), "c1", NOW)):
         assert [group.get(ARM) for group in view.pods.groups.index.labels] == ["advised"]
+
+
+@pytest.mark.parametrize("share", SHARES.values())
+@pytest.mark.parametrize("name", ["guest/hello", "guest/quiet"], ids=["eligible", "not eligible"])
+def test_rules_run_once_per_pod(share: float, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls, original = [], SequentialRunner.__call__
+    monkeypatch.setattr(SequentialRunner, "__call__", lambda *args: calls.append(args) or original(*args))
+    Webhook(trial(share)).admit(pod(name))
+    assert len(calls) == 1

@@ -10,7 +10,7 @@ import pytest
 from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from jobs.server.webhook import admission_review
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.cached_decider import Decider
+from jobs.server.webhook.decider import Decider
 from pipeline.objects import pod_from_mapping
 from rules.view.policy_settings import Policy
 from rules.view.running_pods import pick_expected_node

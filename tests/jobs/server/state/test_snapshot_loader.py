@@ -274,26 +274,6 @@ def test_cluster_changes_are_applied_after_the_minimum_interval(
     assert state.current.generation == number + 2
 
 
-def test_assumed_pods_and_cache_misses_delay_updates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock, changes, assumed, seconds = [100.0], [0], [0], [0.0]
-    monkeypatch.setattr("jobs.server.state.snapshot_loader.time.monotonic", lambda: clock[0])
-    state = StateLoader(
-        tmp_path / "none", "c1", _build_view, lambda: changes[0], lambda: assumed[0], lambda: seconds[0]
-    )
-    changes[0] = 1
-    assert state.refresh()
-    assumed[0] = 1
-    clock[0] += StateLoader.MAX_INTERVAL_S - 0.5
-    assert not state.refresh()
-    clock[0] += 0.5
-    assert state.refresh()
-    changes[0], seconds[0] = 2, 5.0 * StateLoader.CPU_SHARE
-    clock[0] += 4.5
-    assert not state.refresh()
-    clock[0] += 0.5
-    assert state.refresh()
-
-
 def test_views_of_other_clusters_are_built_on_demand_and_cached_per_state(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
     snapshot_file.write_snapshot(_snapshot("v1"), path)

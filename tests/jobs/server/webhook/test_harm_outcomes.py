@@ -9,7 +9,7 @@ from featurestore.store.decision_spool import Spool, flush_spool
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.webhook.admission_review import decode_review
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.cached_decider import Decider
+from jobs.server.webhook.decider import Decider
 from rules.view.policy_settings import Policy
 from tests.support.scenarios import NOW, Scenario, node, pod, running_pod
 from tests.support.service import FixedState
@@ -28,7 +28,7 @@ def test_observe_mode_records_the_harm_on_the_schedulers_node(tmp_path):
     review = decode_review(msgspec.json.encode(reviewed(manifest, uid="d1", namespace="ow"))).request
     decider = Decider(Advisor(FixedState(SCENARIO), Policy(mode="observe"), deadline=60.0), AssumedPods())
     store, spool = Store(tmp_path / "s.duckdb"), Spool(tmp_path / "spool")
-    spool.append([decider.decide(review, NOW, dry_run=False).to_record()])
+    spool.append([decider.decide(review, NOW, dry_run=False).decision])
     spool.close()
     flush_spool(store, tmp_path / "spool")
     bind = (

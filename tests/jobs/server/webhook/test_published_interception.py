@@ -10,7 +10,7 @@ import pytest
 
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.cached_decider import Decider
+from jobs.server.webhook.decider import Decider
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from rules.view.policy_settings import Policy
 from tests.support.metrics import InspectableCounters
@@ -64,7 +64,7 @@ def test_workflow_annotation_selects_the_workflow() -> None:
     webhook = Webhook()
     patch_text = json.dumps(webhook.post(workflow_pod("hello")))
     assert '"gpu"' in patch_text
-    assert '"gpu"' not in json.dumps(webhook.post(workflow_pod("hello", workflow="another")))
+    assert "requiredDuring" not in json.dumps(webhook.post(workflow_pod("hello", workflow="another")))
 
 
 def test_r19_decisions_from_a_stale_snapshot_are_counted() -> None:

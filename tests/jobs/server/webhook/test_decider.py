@@ -1,4 +1,4 @@
-"""The decider and its response cache. A cached response must equal an uncached one."""
+"""The path of a pod through the webhook: its patch, the spreading of a burst, and reinvocations."""
 
 import base64
 import gc
@@ -20,15 +20,15 @@ from jobs.server.schemas import RecommendationRequest
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.webhook import admission_review
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.cached_decider import Decider
+from jobs.server.webhook.decider import Decider
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
 from pipeline.records import PodSelection, Requirement
+from rules.affinity.json_patch import apply_patch
 from rules.recommend import recommend
 from rules.request_builder import build_request
 from rules.view.labels import label_value
 from rules.view.policy_settings import Policy
-from rules.view.updates import Changes, apply_changes
 from rules.view.view import load_view
 from tests.support.metrics import InspectableCounters
 from tests.support.scenarios import (
@@ -37,9 +37,7 @@ from tests.support.scenarios import (
     critical_action,
     make_workflow,
     node,
-    replica,
     running_pod,
-    running_replica,
     workflow_pod,
 )
 from tests.support.scenarios import pod as new_pod
@@ -110,14 +108,6 @@ PODS = st.fixed_dictionaries(
 NAMESPACES = st.sampled_from(("ow", "quiet", "strict", "open", "kube-system"))
 
 
-@st.composite
-def histories(draw: st.DrawFn) -> list[tuple[dict[str, Any], str] | None]:
-    """Generate reviews of pods that are often equal or differ only in their function. None is a view change."""
-    pods = draw(st.lists(st.tuples(PODS, NAMESPACES), min_size=1, max_size=4))
-    others = [(with_other_function(pod), namespace) for pod, namespace in pods]
-    return draw(st.lists(st.sampled_from([*pods, *others, None]), min_size=2, max_size=25))
-
-
 def with_other_function(pod: dict[str, Any]) -> dict[str, Any]:
     labels = pod["metadata"].get("labels") or {}
     action = "hello" if labels.get("openwhisk/action") == "batch" else "batch"
@@ -135,57 +125,50 @@ def decode_patch(body: bytes) -> list[Any]:
     return patch
 
 
-@settings(max_examples=150, deadline=None)
-@given(histories())
-def test_cached_response_equals_uncached_response(steps):
+@settings(max_examples=100, deadline=None)
+@given(PODS, NAMESPACES)
+def test_response_equals_the_recommendation(pod, namespace):
     state = FixedState(SCENARIO)
-    decider = Decider(Advisor(state, POLICY, deadline=60.0, now=lambda: NOW), AssumedPods())
-    for number, step in enumerate(steps):
-        if step is None:
-            came = (running_pod("guest/hello", f"n{number % 4}", number, cpu=1.0),)
-            state.set_view(apply_changes(state.current.view, NOW, Changes(added=came)))
-            continue
-        pod, namespace = step
-        request = make_review(pod, namespace, number)
-        result = decider.decide(request, NOW, dry_run=True)
-        view = state.current.view
-        expected = recommend(
-            build_request(pod, pod_from_mapping(pod), view, namespace=namespace, cluster="c1", policy=POLICY),
-            view,
-            POLICY,
-            decision=request.uid,
-            at=NOW,
+    view, review = state.current.view, make_review(pod, namespace, 1)
+    result = Decider(Advisor(state, POLICY, deadline=60.0), AssumedPods()).decide(review, NOW, dry_run=False)
+    request = build_request(pod, pod_from_mapping(pod), view, namespace=namespace, cluster="c1", policy=POLICY)
+    expected = recommend(request, view, POLICY, decision=review.uid, at=NOW)
+    assert decode_patch(result.encode_response(review.uid)) == list(expected.patch)
+    assert (result.decision.mode, result.decision.outcome) == (expected.mode, expected.outcome)
+    assert (result.decision.function, result.reason) == (expected.function, expected.cause or "none")
+    assert apply_patch(pod, expected.patch) == jsonpatch.apply_patch(pod, list(expected.patch))
+
+
+@pytest.mark.parametrize("mode", ["prefer", "require"])
+@pytest.mark.parametrize("event", ["first is late", "second is late", "reload", "stale"])
+@pytest.mark.parametrize("name", ["plain", "strict"])
+def test_reinvocation_on_its_own_result_changes_nothing(mode, event, name):
+    scenario = replace(SCENARIO, workflows=[make_workflow(critical_action("hello"))])
+    state, policy = FixedState(scenario), Policy(mode=mode)
+    advisor = Advisor(state, policy)
+    decider = Decider(advisor, AssumedPods())
+    pod = _hello() if name == "plain" else workflow_pod("hello", labels={"openwhisk/namespace": "guest"})
+    at = state.current.view.created + policy.stale_after
+
+    def admit(manifest: dict[str, Any], number: int, *, late: bool) -> list[Any]:
+        advisor._admission_runner = SequentialRunner(lambda rule, cause: None, seconds=0.0 if late else 60.0)
+        return decode_patch(
+            decider.decide(make_review(manifest, "ow", number), at, dry_run=False).encode_response("u")
         )
-        patch = decode_patch(result.encode_response(request.uid))
-        assert jsonpatch.apply_patch(pod, patch) == jsonpatch.apply_patch(pod, list(expected.patch))
-        assert (result.decision.mode, result.decision.outcome) == (expected.mode, expected.outcome)
-        assert result.decision.function == expected.function
-        assert result.reason == (expected.cause or "none")
-        document = msgspec.json.decode(msgspec.json.encode(result.to_record().document))
-        assert document == msgspec.json.decode(msgspec.json.encode(expected))
+
+    patched = jsonpatch.apply_patch(pod, admit(pod, 1, late=event == "first is late"))
+    assert ("podAntiAffinity" in str(patched)) == (event != "first is late")
+    if event == "reload":
+        state.set_view(replace(scenario, slowdowns={("guest/hello", "guest/world"): 0.9}).view())
+    elif event == "stale":
+        at += timedelta(seconds=1)
+    reordered = json.loads(json.dumps(patched, sort_keys=True))
+    assert [admit(reordered, number, late=event == "second is late") for number in (2, 3)] == [[], []]
 
 
 def _hello() -> dict[str, Any]:
     labels = {"openwhisk/namespace": "guest", "openwhisk/action": "hello"}
     return {"metadata": {"name": "x", "labels": labels}, "spec": {"containers": [{"name": "c", "resources": {}}]}}
-
-
-@pytest.mark.parametrize(
-    "field", ["affinity", "tolerations", "nodeSelector", "nodeName", "topologySpreadConstraints"]
-)
-def test_null_and_absent_fields_have_different_cache_keys(field):
-    """A patch replaces a null field and adds an absent one, so they cannot share a response."""
-    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), AssumedPods())
-    bare, null = _hello(), _hello()
-    null["spec"][field] = None
-    results = [
-        jsonpatch.apply_patch(
-            item,
-            decode_patch(decider.decide(make_review(item, "ow", number), NOW, dry_run=True).encode_response("u")),
-        )
-        for number, item in enumerate((null, bare, null, bare))
-    ]
-    assert all(result["spec"]["affinity"] == results[0]["spec"]["affinity"] for result in results)
 
 
 def test_api_request_defaults_to_the_only_cluster_in_the_snapshot():
@@ -208,45 +191,6 @@ def test_api_request_defaults_to_the_only_cluster_in_the_snapshot():
     several.current = replace(several.current, snapshot=replace(SCENARIO.snapshot(), clusters=("c1", "c2")))
     with pytest.raises(BadInput, match=r"several clusters; specify one of c1, c2$"):
         Advisor(several, POLICY, now=lambda: NOW, served=ServedCluster("default", explicit=False)).recommend(body)
-
-
-def test_pods_that_differ_in_a_scheduling_constraint_or_a_workload_do_not_share_a_response():
-    web, hog = "shop/deployment/web", "shop/deployment/hog"
-    scenario = Scenario(
-        [node("n0"), node("n1")],
-        pods=[running_pod("guest/batch", "n0"), running_replica(hog, "n0")],
-        slowdowns={("guest/hello", "guest/batch"): 0.8, ("guest/hello", hog): 0.3, (web, hog): 0.8},
-        workflows=[make_workflow(critical_action("hello"))],
-        selectors={hog: {"matchLabels": {"app": "hog"}}},
-    )
-    policy, state = Policy(mode="require"), FixedState(scenario)
-    decider = Decider(Advisor(state, policy, deadline=60.0, now=lambda: NOW), AssumedPods())
-    port = {"name": "c", "ports": [{"containerPort": 80}]}
-    specs = [
-        {},
-        {"containers": [port]},
-        {"containers": [port], "hostNetwork": True},
-        {"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]},
-        {"volumes": [{"name": "v", "emptyDir": {}}]},
-        {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]},
-        {"resourceClaims": [{"name": "d"}]},
-        {"schedulerName": "other"},
-        {"schedulingGates": [{"name": "g"}]},
-        {"runtimeClassName": "vm"},
-    ]
-    relabelled = replica(web)
-    relabelled["metadata"]["labels"]["track"] = "canary"
-    pods = [
-        *(workflow_pod("hello", spec=spec) for spec in specs),
-        *(new_pod("guest/hello", namespace=namespace) for namespace in ("shop", "ow")),
-        *(replica(name) for name in (web, hog, "other/deployment/web")),
-        relabelled,
-    ]
-    for number, pod in enumerate(pods):
-        review = make_review(pod, pod["metadata"]["namespace"], number)
-        patch = decode_patch(decider.decide(review, NOW, dry_run=True).encode_response(review.uid))
-        expected = recommend(scenario.request(pod, policy), state.current.view, policy, decision=review.uid)
-        assert patch == list(expected.patch), pod
 
 
 def test_burst_gets_no_more_required_terms_than_the_remaining_nodes_can_hold():
@@ -288,17 +232,14 @@ def test_any_uid_appears_in_the_response_and_the_annotation(uid):
     assert patched["metadata"]["annotations"][f"{PREFIX}/decision"] == uid
 
 
-@pytest.mark.parametrize("has_decision", [False, True])
-def test_long_names_are_truncated_in_the_decision(has_decision):
+def test_long_names_are_truncated_in_the_decision():
     pod = {
         "metadata": {"name": "p" * 300_000, "labels": {"openwhisk/action": "f" * 300_000}},
         "spec": {"containers": []},
     }
-    if has_decision:  # Such a pod bypasses the cache.
-        pod["metadata"]["annotations"] = {f"{PREFIX}/decision": "another"}
     pod["metadata"].setdefault("annotations", {})["workflow"] = "w" * 300_000
     decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), AssumedPods())
-    record = decider.decide(make_review(pod, "ow", 1), NOW, dry_run=False).to_record()
+    record = decider.decide(make_review(pod, "ow", 1), NOW, dry_run=False).decision
     assert (record.pod, record.function) == ("p" * 250 + "...", "f" * 1021 + "...")
     document = json.loads(msgspec.json.encode(record.document))
     assert (document["pod"], document["function"]) == (record.pod, record.function)
@@ -335,7 +276,7 @@ def test_label_prefix_is_configurable():
     assert "advice.example.org/function" in json.dumps(patched["spec"]["affinity"]["podAntiAffinity"])
 
 
-def test_response_with_skipped_rules_is_counted_and_not_cached():
+def test_skipped_rules_are_counted():
     counters = InspectableCounters()
     decider = Decider(
         Advisor(
@@ -354,7 +295,7 @@ def test_response_with_skipped_rules_is_counted_and_not_cached():
     results = [decider.decide(make_review(_hello(), "ow", number), NOW, dry_run=True) for number in range(2)]
     assert counters.left_out["interference", "deadline"] == 2
     for number, result in enumerate(results):
-        document = msgspec.json.decode(msgspec.json.encode(result.to_record().document))
+        document = msgspec.json.decode(msgspec.json.encode(result.decision.document))
         assert "interference" in document["left_out"]
         assert "podAntiAffinity" not in str(decode_patch(result.encode_response(result.decision.decision))), number
     decider._advisor._admission_runner = normal_runner
@@ -414,42 +355,11 @@ def _replace_decision(pod: dict[str, Any]) -> None:
 )
 def test_reinvocation_repairs_a_changed_pod(change, expected):
     decider, pods = admit_burst()
-    change(pods[-1])
-    assert expected in json.dumps(reinvoke(decider, pods[-1]))
+    change(pods[0])
+    assert expected in json.dumps(reinvoke(decider, pods[0]))
 
 
-@pytest.mark.parametrize("first", ["labels", "annotations"])
-def test_label_and_annotation_with_one_name_have_different_cache_keys(first: str) -> None:
-    """The label is in the key because a running pod's term reads it. The annotation sets the mode."""
-    key = f"{PREFIX}/mode"
-    anti_affine = msgspec.structs.replace(
-        running_pod("guest/world", "n3"),
-        anti_affinity=(PodSelection((Requirement(key, "In", ("x",)),), "kubernetes.io/hostname", ("ow",)),),
-    )
-    scenario = Scenario([node("n0"), node("n3")], pods=[anti_affine], functions=("guest/hello", "guest/world"))
-    decider = Decider(Advisor(FixedState(scenario), Policy(mode="observe")), AssumedPods())
-    modes = {}
-    for place in (first, *({"labels", "annotations"} - {first})):
-        metadata: dict[str, Any] = {"name": "p", "labels": {"app": "x"}, "annotations": {"note": "x"}}
-        metadata[place][key] = "prefer"
-        pod = {"metadata": metadata, "spec": {"containers": [{"name": "c"}]}}
-        request = admission_review.decode_review(
-            msgspec.json.encode(reviewed(pod, uid=f"{place:-<36}", namespace="ow"))
-        ).request
-        modes[place] = decider.decide(request, NOW, dry_run=True).decision.mode
-    assert modes == {"labels": "observe", "annotations": "prefer"}
-
-
-def test_equal_pods_share_a_response_until_the_view_changes():
-    state = FixedState(SCENARIO)
-    decider = Decider(Advisor(state, POLICY, deadline=60.0), AssumedPods())
-    first, second = (decider.decide(make_review(_hello(), "ow", number), NOW, dry_run=True) for number in range(2))
-    assert first.cached is second.cached is not None
-    state.set_view(SCENARIO.view())
-    assert decider.decide(make_review(_hello(), "ow", 2), NOW, dry_run=True).cached is not first.cached
-
-
-def test_cached_response_is_not_served_once_the_snapshot_is_stale():
+def test_stale_snapshot_gives_no_learned_terms():
     decider = Decider(Advisor(FixedState(SCENARIO), POLICY, deadline=60.0), AssumedPods())
     fresh = decider.decide(make_review(_hello(), "ow", 1), NOW, dry_run=True)
     stale = decider.decide(make_review(_hello(), "ow", 2), NOW + timedelta(hours=2), dry_run=True)
@@ -458,19 +368,8 @@ def test_cached_response_is_not_served_once_the_snapshot_is_stale():
     assert b"podAntiAffinity" not in stale.patch
 
 
-def test_cache_is_bounded(monkeypatch):
-    monkeypatch.setattr("jobs.server.webhook.response_cache._MAX_RESPONSES", 3)
-    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, deadline=60.0), AssumedPods())
-    for number in range(10):
-        pod = _hello()
-        pod["metadata"]["labels"]["openwhisk/action"] = f"f{number}"
-        decider.decide(make_review(pod, "ow", number), NOW, dry_run=True)
-        assert 1 <= len(decider.cache) <= 3
-
-
-@pytest.mark.parametrize("rendered", [False, True])
-def test_replaced_view_is_freed_without_garbage_collection(rendered):
-    """The loader freezes each view, so a reference cycle through its memos or its cache would leak it."""
+def test_replaced_view_is_freed_without_garbage_collection():
+    """The loader freezes each view, so a reference cycle through its memos would leak it."""
     state = FixedState(SCENARIO)
     decider = Decider(Advisor(state, POLICY, deadline=60.0), AssumedPods())
     view = state.current.view
@@ -482,10 +381,7 @@ def test_replaced_view_is_freed_without_garbage_collection(rendered):
         for number, pod in enumerate(
             (_hello(), workflow_pod("hello"), with_other_function(_hello()), new_pod("new"))
         ):
-            result = decider.decide(make_review(pod, "ow", number), NOW, dry_run=False)
-            if rendered:
-                result.to_record()
-        del result
+            decider.decide(make_review(pod, "ow", number), NOW, dry_run=False)
         state.set_view(SCENARIO.view())
         decider.decide(make_review(_hello(), "ow", 9), NOW, dry_run=False)
         assert [reference() is None for reference in references] == [True] * len(references)

@@ -1,0 +1,138 @@
+"""The path of a new pod through the webhook: decode, decide, spread, patch and record.
+
+The API server reinvokes the webhook, with a new UID, after another webhook has changed the pod.
+"""
+
+from collections import OrderedDict
+from dataclasses import replace
+from datetime import datetime, timedelta
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from featurestore.store.decisions import Decision
+from featurestore.trial_records import Enrolment
+from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.webhook.admission_review import AdmissionRequest, encode_patch
+from jobs.server.webhook.advisor import Advisor
+from jobs.server.webhook.burst_spreading import BurstSpreader
+from jobs.server.webhook.handler import AdmissionResult
+from jobs.server.webhook.trial_plan import TrialPlan, plan_trial
+from rules.affinity.json_patch import apply_patch
+from rules.affinity.merge import still_has_applied_terms
+from rules.framework.request import Request
+from rules.recommend import Evaluation, change_trial_role
+from rules.view.view import View
+
+#: Number of decisions that are remembered to recognise a reinvocation or a repeated request.
+_MAX_RECENT_DECISIONS: Final = 4096
+#: The API server's timeout for a whole request. A pod that returns later is a copy.
+_MAX_REINVOCATION_DELAY: Final = timedelta(minutes=1)
+
+_decode_pod = msgspec.json.Decoder(dict[str, Any]).decode
+
+
+class _RecentDecision(NamedTuple):
+    """A decision's time, its enrolment in a trial, and the digest of the pod that resulted from it."""
+
+    at: datetime
+    enrolment: Enrolment | None
+    result_digest: bytes
+
+
+class Decider:
+    """Decides how to patch each new pod. Not thread-safe."""
+
+    def __init__(self, advisor: Advisor, assumed_pods: AssumedPods) -> None:
+        self._advisor = advisor
+        self._spreader = BurstSpreader(assumed_pods)
+        self._recent: OrderedDict[str, _RecentDecision] = OrderedDict()
+
+    def decide(self, review: AdmissionRequest, at: datetime, *, dry_run: bool) -> AdmissionResult:
+        """Decide how to patch a pod. The request's UID becomes the decision ID.
+
+        A pod that this webhook has just patched stays as it is, whatever the rules now say. If another webhook has
+        changed it since, it is patched again only if it has lost terms or needs other requirements.
+
+        Raises:
+            BadInput: If the pod is malformed.
+        """
+        advisor = self._advisor
+        pod = _decode_pod(review.object)
+        view = self._spreader.current_view(advisor.state.current.view, at)
+        request = advisor.build_request(pod, review.namespace, view)
+        earlier_id = request.pod.annotations.get(advisor.policy.key("decision"), "")
+        earlier = self._recent.get(earlier_id)
+        is_own_result = (
+            earlier is not None
+            and at - earlier.at <= _MAX_REINVOCATION_DELAY
+            and earlier.result_digest == _digest(pod, review)
+        )
+
+        plan = plan_trial(advisor.trials(), advisor.policy, request, review, at)
+        evaluation, enrolment = self._evaluate(
+            request, view, TrialPlan(plan.role) if is_own_result else plan, review, at
+        )
+        recommendation = evaluation.to_recommendation()
+        is_reinvocation = earlier is not None or plan.role.arm is not None
+        keeps_terms = is_own_result or (
+            is_reinvocation
+            and not evaluation.request.trial.withholds_learned_terms
+            and still_has_applied_terms(
+                request.pod.manifest, recommendation.affinity, recommendation.patch, advisor.policy.label_prefix
+            )
+        )
+        if keeps_terms:
+            recommendation = replace(recommendation, affinity=request.pod.affinity, patch=(), outcome="unchanged")
+
+        if recommendation.outcome == "patched" and not dry_run:
+            self._spreader.assume(evaluation, at, replaces=earlier_id if is_reinvocation else "")
+
+        patch = encode_patch(recommendation.patch)
+        result_digest = _digest(apply_patch(pod, recommendation.patch), review) if patch else b""
+        if not keeps_terms:
+            self._remember(review.uid, _RecentDecision(at, enrolment, result_digest))
+        decision = Decision(
+            decision=review.uid,
+            at=at,
+            cluster=view.cluster,
+            namespace=review.namespace,
+            pod=recommendation.pod,
+            function=recommendation.function,
+            mode=recommendation.mode,
+            snapshot=recommendation.snapshot,
+            satisfiable=recommendation.satisfiable,
+            outcome=recommendation.outcome,
+            document=msgspec.Raw(msgspec.json.encode(recommendation)),
+            trial=enrolment,
+        )
+        return AdmissionResult(decision, recommendation.cause or "none", patch)
+
+    def _evaluate(
+        self, request: Request, view: View, plan: TrialPlan, review: AdmissionRequest, at: datetime
+    ) -> tuple[Evaluation, Enrolment | None]:
+        """Run the rules once, and enrol the pod in the plan's trial if it would get learned terms."""
+        if plan.enrolling is None:
+            return self._advisor.evaluate(request.with_trial(plan.role), view, decision=review.uid, at=at), None
+        repeated = self._recent.get(review.uid)
+        role, enrolment = plan.draw(review.uid, at, repeated.enrolment if repeated else None)
+        # Every pod is evaluated as an advised one, so that eligibility cannot differ between the arms.
+        as_advised = request.with_trial(role._replace(arm="advised"))
+        evaluation = self._advisor.evaluate(as_advised, view, decision=review.uid, at=at)
+        if not evaluation.has_learned_terms:
+            return change_trial_role(evaluation, request.with_trial(plan.role)), None
+        if role.arm == "held-out":
+            return change_trial_role(evaluation, request.with_trial(role)), enrolment
+        return evaluation, enrolment
+
+    def _remember(self, uid: str, decision: _RecentDecision) -> None:
+        self._recent[uid] = decision
+        if len(self._recent) > _MAX_RECENT_DECISIONS:
+            self._recent.popitem(last=False)
+
+
+def _digest(pod: dict[str, Any], review: AdmissionRequest) -> bytes:
+    """Hash a pod and the origin of its request. The order of fields is ignored."""
+    origin = (review.namespace, review.user_info, bool(review.dry_run))
+    return blake2b(msgspec.json.encode((pod, origin), order="sorted"), digest_size=16).digest()
