@@ -42,12 +42,12 @@ def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
                 _NODE_LABELS,
                 list(iter_rows(nodes.slice(first, _NODES_PER_CHUNK), [*_NODE_LABELS, gauge[0]])),
             )
-    yield running_activations(snapshot)
+    yield _running_activations(snapshot)
     states = iter_rows(nodes, ["cluster", "node_type", "ready", "schedulable"])
-    yield node_counts(Counter((row["cluster"], row["node_type"] or "", node_state(row)) for row in states))
+    yield _node_counts(Counter((row["cluster"], row["node_type"] or "", _node_state(row)) for row in states))
 
 
-def running_activations(snapshot: Snapshot) -> Metric:
+def _running_activations(snapshot: Snapshot) -> Metric:
     """Return the mean number of concurrent activations on each node."""
     summed = iter_rows(snapshot["busyness"].group_by([*_NODE_LABELS]).aggregate([("running", "sum")]))
     by_node: dict[tuple[str, ...], float] = {(row["cluster"], row["node"]): row["running_sum"] for row in summed}
@@ -59,17 +59,12 @@ def running_activations(snapshot: Snapshot) -> Metric:
     )
 
 
-def node_counts(states: Mapping[tuple[str, ...], float]) -> Metric:
+def _node_counts(states: Mapping[tuple[str, ...], float]) -> Metric:
     """Return the number of nodes by cluster, type and state."""
     return gauge_from_counts("colocation_nodes", "Nodes by type and state", ("cluster", "node_type", "state"), states)
 
 
-def node_usage_metrics(nodes: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
-    """Yield the usage and capacity of nodes. A node without a measurement has no usage sample."""
-    yield from gauges_from_rows(_NODE_GAUGES, _NODE_LABELS, list(nodes))
-
-
-def node_state(row: Mapping[str, Any]) -> str:
+def _node_state(row: Mapping[str, Any]) -> str:
     """Return the value of a node's ``state`` metric label: ``ready``, ``not_ready`` or ``unschedulable``."""
     return "not_ready" if not row["ready"] else "ready" if row["schedulable"] else "unschedulable"
 

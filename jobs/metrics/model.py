@@ -110,10 +110,10 @@ def version_metrics(snapshot: Snapshot) -> Iterator[Metric]:
         "Version of the snapshot in use",
         value={"version": snapshot.version},
     )
-    yield model_info(snapshot)
+    yield _model_info(snapshot)
 
 
-def model_info(snapshot: Snapshot) -> Metric:
+def _model_info(snapshot: Snapshot) -> Metric:
     """Return the name of each cluster's active model."""
     family = InfoMetricFamily("colocation_model", "Name of the active model", labels=("cluster",))
     for cluster, model in snapshot.models.items():

@@ -56,18 +56,6 @@ def list_statuses(control: ControlStore) -> list[TrialStatus]:
     return control.read(read) if control.path.exists() else []
 
 
-def save_status(control: ControlStore, status: TrialStatus, now: datetime, *, secret: str = "") -> None:
-    """Store a trial and its result as they are, replacing the trial of the same scope."""
-
-    def write(con: sqlite3.Connection) -> None:
-        delete_trial(con, status.trial.cluster, status.trial.namespace)
-        put_trial(con, StoredTrial(status.trial, secret), now)
-        if status.result is not None:
-            put_result(con, status.trial, status.result)
-
-    control.write(write)
-
-
 def get_trial(con: sqlite3.Connection, cluster: str, namespace: str) -> StoredTrial | None:
     """Return the trial of a namespace, or that of the whole cluster if `namespace` is empty."""
     document = control_store.get_document(con, _TRIAL_KIND, _document_name(cluster, namespace))

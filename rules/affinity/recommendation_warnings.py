@@ -97,7 +97,7 @@ def named_node_reasons(view: View) -> Iterator[Reason]:
 
 def uses_karpenter(nodes: Nodes) -> bool:
     """Return whether Karpenter manages any of the nodes."""
-    return nodes.memo.get_or_compute("karpenter", lambda: "Karpenter" in detect_autoscalers(nodes.labels, (), ()))
+    return "Karpenter" in detect_autoscalers(nodes.labels, (), ())
 
 
 def skipped_rule_reasons(skipped: Mapping[str, SkipCause]) -> Iterator[Reason]:

@@ -4,7 +4,6 @@ A volume in a volume group takes whole 4 MiB extents. A new group gets the drive
 one extent if the remainder cannot hold 1 MiB of metadata. A volume that takes a whole drive is aligned to 1 MiB.
 """
 
-from functools import lru_cache
 from typing import Final
 
 MIB: Final = 2**20
@@ -32,7 +31,6 @@ def normalize_class(media: str) -> str:
     return name if name in CLASS_FALLBACKS else "ANY"
 
 
-@lru_cache(maxsize=64)
 def is_volume_group(storage_class: str) -> bool:
     """Return whether volumes of this class share a drive through an LVM volume group."""
     return storage_class.endswith("LVG")

@@ -267,7 +267,7 @@ class Advice:
     comparisons: Callable[[npt.NDArray[np.intp], Callable[[int], str]], Iterable[Reason]] = lambda nodes, why: ()
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=64)  # The memoised combination of rules is keyed by the identity of their advice.
 def empty_advice(rule: str) -> Advice:
     """Return the shared `Advice` of a rule that allows all nodes and adds no scores or terms."""
     return Advice(rule)

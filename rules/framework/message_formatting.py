@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from datetime import datetime
-from functools import lru_cache
 
 from pipeline.timestamp_format import format_minute
 from rules.framework.advice import Reason
@@ -42,7 +41,6 @@ def describe_evidence(evidence: Evidence, *, per_pod: bool = False) -> str:
     )
 
 
-@lru_cache(maxsize=1024)
 def _describe_window(start: datetime | None, end: datetime | None) -> str:
     if start is None or end is None:
         return ""

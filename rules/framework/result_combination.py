@@ -4,15 +4,13 @@ A candidate is a node or, for hardware intents, a cluster. It is identified by a
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
-from functools import lru_cache
-from typing import Final, Protocol
+from dataclasses import dataclass
+from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
 
 from featurestore.array_types import Ids, Mask
-from rules.view.memo import Memo
 
 Scores = npt.NDArray[np.float64]
 Indices = npt.NDArray[np.intp]
@@ -144,14 +142,12 @@ class SharedResults:
         allowed: The intersection of their hard filters.
         scores: The sum of their scores.
         order: The allowed candidates, best first.
-        memo: Caches `order`, presorted for each ranking of the groups.
     """
 
     results: tuple[RuleResult, ...]
     allowed: Mask
     scores: Scores
     order: npt.NDArray[np.intp]
-    memo: Memo = field(default_factory=Memo)
 
 
 def combine_shared(results: Iterable[RuleResult], size: int) -> SharedResults:
@@ -166,13 +162,6 @@ def combine_shared(results: Iterable[RuleResult], size: int) -> SharedResults:
     return SharedResults(shared, allowed, scores, _sort_by_score(np.flatnonzero(allowed), scores)[0])
 
 
-@lru_cache(maxsize=8)
-def _empty_shared(size: int) -> SharedResults:
-    empty = combine_shared((), size)
-    empty.order.setflags(write=False)
-    return empty
-
-
 def combine(
     results: Sequence[RuleResult], size: int, remaining: int = 1, shared: SharedResults | None = None
 ) -> Combined:
@@ -181,7 +170,7 @@ def combine(
     The order of the results does not matter. Soft filters are tried by rule name, and apply only if they leave
     `remaining` candidates. `shared` holds further results, from `combine_shared`.
     """
-    shared = shared or _empty_shared(size)
+    shared = shared or combine_shared((), size)
     allowed, changed = shared.allowed, False
     filters = [result for result in results if result.candidates is not None and len(result.candidates) < size]
     if any(result.hard for result in filters):
@@ -208,14 +197,11 @@ def combine(
     conflict = _minimal_conflict(hard, size) if is_empty and size else ()
     order = shared.order[allowed[shared.order]] if changed else shared.order
     for defaults, group_of in groups:
-        cacheable = order is shared.order and bool(shared.results) and len(defaults) <= _MAX_CACHED_GROUPS
-        order = _presort_by_group(order, defaults, group_of, shared if cacheable else None)
+        order = _presort_by_group(order, defaults, group_of)
     scores = _sum_scores(shared, results, groups)
     return Combined(allowed, scores, conflict, tuple(relaxed), *_sort_by_score(order, scores))
 
 
-#: With at most four groups there are at most 24 rankings, so the presorted order of each can be cached.
-_MAX_CACHED_GROUPS: Final = 4
 #: The default score of each group, and the group of each candidate.
 _GroupScores = list[tuple[Scores, Ids]]
 
@@ -237,7 +223,7 @@ def _sum_scores(shared: SharedResults, results: Iterable[RuleResult], groups: _G
     """Add up the scores of all rules for each node. Scores are whole numbers, so the order does not matter."""
     scores = shared.scores.copy() if not groups else shared.scores
     for defaults, group_of in groups:
-        scores = scores + defaults.take(_as_intp(group_of, shared))
+        scores = scores + defaults.take(group_of)
     for result in sorted(results, key=lambda result: result.rule):
         part = result.scores
         if isinstance(part, SparseScores) and part.group_of is not None:
@@ -247,25 +233,12 @@ def _sum_scores(shared: SharedResults, results: Iterable[RuleResult], groups: _G
     return scores
 
 
-def _as_intp(group_of: Ids, shared: SharedResults) -> npt.NDArray[np.intp]:
-    """Return the group numbers as a cached `np.intp` array, with which NumPy indexes several times faster."""
-    # The memo keeps `group_of` alive, so that its ID cannot be reused.
-    return shared.memo.get_or_compute(id(group_of), lambda: (group_of.astype(np.intp), group_of))[0]
-
-
-def _presort_by_group(
-    ids: npt.NDArray[np.intp], scores: Scores, group_of: Ids, shared: SharedResults | None
-) -> npt.NDArray[np.intp]:
+def _presort_by_group(ids: npt.NDArray[np.intp], scores: Scores, group_of: Ids) -> npt.NDArray[np.intp]:
     """Order candidates by their group's default score, best first, which speeds up the sort by total score."""
     order = sorted(range(len(scores)), key=(-scores).tolist().__getitem__)
-
-    def compute() -> tuple[npt.NDArray[np.intp], Ids]:
-        rank = np.empty(len(scores), dtype=np.uint16)  # NumPy sorts 16-bit integers in linear time.
-        rank[order] = np.arange(len(scores))
-        return ids[np.argsort(rank[group_of[ids]], kind="stable")], group_of
-
-    # The memo keeps `group_of` alive, so that its ID cannot be reused.
-    return (shared.memo.get_or_compute((id(group_of), *order), compute) if shared is not None else compute())[0]
+    rank = np.empty(len(scores), dtype=np.uint16)  # NumPy sorts 16-bit integers in linear time.
+    rank[order] = np.arange(len(scores))
+    return ids[np.argsort(rank[group_of[ids]], kind="stable")]
 
 
 def _sort_by_score(ids: npt.NDArray[np.intp], scores: Scores) -> tuple[npt.NDArray[np.intp], Scores]:

@@ -9,7 +9,7 @@ from rules.framework.advice import Advice
 from rules.framework.result_combination import Candidates, RuleResult, combine
 from rules.hpa import cluster_sharing
 from rules.hpa.bin_packing import YES
-from rules.hpa.candidate_list_format import Partition, SharingRule, render_partition
+from rules.hpa.candidate_list_format import Partition, render_partition
 from rules.hpa.cluster_explanations import Unsatisfied, explain_rejection
 from rules.hpa.cluster_scoring import ClusterScores, build_pack_item, score_clusters
 from rules.hpa.fleet_capacity import Fleet
@@ -85,7 +85,6 @@ def place_applications(
     intents: Intents,
     fleet: Fleet,
     other_results: Mapping[str, Sequence[RuleResult]] | None = None,
-    sharing_rules: Iterable[SharingRule] = (),
 ) -> PlacementResult:
     """Choose candidate clusters for every application.
 
@@ -95,7 +94,6 @@ def place_applications(
         intents: The applications and their requirements.
         fleet: The clusters.
         other_results: Results of further rules over the clusters, by application key.
-        sharing_rules: Which applications may share a cluster.
     """
     applications = evaluate_applications(intents, fleet)
     partitions: list[Partition] = []
@@ -116,25 +114,13 @@ def place_applications(
                 application.key, application.workloads, fleet, application.scored, application.group, combined
             )
     rejected = {reason.app for reason in unsatisfied}
-    separated = cluster_sharing.separate_apps(
-        [partition for partition in partitions if partition.app not in rejected], sharing_rules
-    )
-    for conflict in separated.unplaced:
-        prefix = "undecided: " if conflict.undecided else ""
-        unsatisfied += [
-            Unsatisfied(
-                app, "", "", fleet.clusters, f"{prefix}too few clusters to separate {', '.join(conflict.apps)}"
-            )
-            for app in conflict.apps
-        ]
-    rejected = {reason.app for reason in unsatisfied}
-    competing = [partition for partition in separated.partitions if partition.app not in rejected]
+    competing = [partition for partition in partitions if partition.app not in rejected]
     shared = _resolve_capacity(fleet, applications, competing)
     if shared.unplaced:
         unsatisfied += _explain_competition(fleet, applications, competing, shared)
     remaining = tuple(
         cluster_sharing.narrow_partition(partition, shared.allowed.get(partition.app, partition.combined.allowed))
-        for partition in separated.partitions
+        for partition in competing
     )
     return PlacementResult(fleet, applications, remaining, tuple(unsatisfied))
 

@@ -1,14 +1,11 @@
-"""Divide clusters among applications whose hardware intents compete for them.
+"""Divide clusters among applications whose hardware intents compete for their capacity.
 
-`share_clusters` handles capacity. Each application is deployed independently, so all applications that list a
-cluster as a candidate must fit on it together. `separate_apps` handles explicit rules that forbid applications
-from sharing a cluster.
-
-Both first use a backtracking search to give every application the number of clusters it needs, and then distribute
-the remaining clusters.
+Each application is deployed independently, so all applications that list a cluster as a candidate must fit on it
+together. A backtracking search gives every application the number of clusters it needs, and the remaining clusters
+are then distributed.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Final
@@ -17,7 +14,7 @@ import numpy as np
 
 from featurestore.array_types import Mask
 from rules.hpa.bin_packing import YES, BestFitPacker, PackItem, pack
-from rules.hpa.candidate_list_format import Partition, SharingRule
+from rules.hpa.candidate_list_format import Partition
 from rules.hpa.fleet_capacity import Fleet, select_clusters
 
 #: Maximum number of cluster sets that one backtracking search tries.
@@ -182,163 +179,6 @@ def _distribute_contended(
             selected = accepting & with_pods[index].allowed[clusters] & ~allowed[name][clusters]
             allowed[name][clusters] |= packer.put_all(local_items[index], selected)
     return allowed
-
-
-@dataclass(frozen=True, slots=True)
-class Unplaced:
-    """Applications that are left with fewer candidate clusters than they need.
-
-    Either the `apps` must not share clusters and cannot all be kept apart, or the placement rules named in `rules`
-    left a single application too few. `undecided` is true if the search gave up before it had an answer.
-    """
-
-    apps: tuple[str, ...]
-    rules: tuple[str, ...] = ()
-    undecided: bool = False
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class SeparationResult:
-    """Each application's candidate clusters after conflicting applications have been separated.
-
-    `partitions` is sorted by application. Applications that could not be placed keep their original candidates.
-    """
-
-    partitions: tuple[Partition, ...]
-    unplaced: tuple[Unplaced, ...]
-
-
-def separate_apps(partitions: Iterable[Partition], sharing_rules: Iterable[SharingRule]) -> SeparationResult:
-    """Remove candidate clusters until no two conflicting applications have one in common.
-
-    Two applications conflict if the sharing rules of either exclude the other. Every application keeps at least as
-    many clusters as it needs. The result does not depend on the input order.
-    """
-    by_app = {partition.app: partition for partition in sorted(partitions, key=lambda partition: partition.app)}
-    short = {name: partition for name, partition in by_app.items() if len(partition.combined.order) < partition.count}
-    unplaced = [Unplaced((name,), partition.combined.emptied_by) for name, partition in short.items()]
-    enough = {name: partition for name, partition in by_app.items() if name not in short}
-    conflicts = _conflict_graph(enough, tuple(sharing_rules))
-    for apps in _connected_components(conflicts):
-        try:
-            needed = _assign_required([enough[app] for app in apps], conflicts)
-        except _SearchExhausted:
-            unplaced.append(Unplaced(apps, undecided=True))
-            continue
-        if needed is None:
-            unplaced.append(Unplaced(apps))
-            continue
-        for app, mask in _distribute_remaining(
-            {app: enough[app].combined.allowed for app in apps}, conflicts, needed
-        ).items():
-            by_app[app] = narrow_partition(by_app[app], mask)
-    return SeparationResult(tuple(by_app.values()), tuple(unplaced))
-
-
-def _conflict_graph(apps: Iterable[str], sharing_rules: Sequence[SharingRule]) -> dict[str, frozenset[str]]:
-    rules_by_app: dict[str, list[SharingRule]] = {app: [] for app in apps}
-    for rule in sharing_rules:
-        if rule.app in rules_by_app:
-            rules_by_app[rule.app].append(rule)
-    conflicts: dict[str, set[str]] = {app: set() for app in rules_by_app}
-    for first, second in combinations(rules_by_app, 2):
-        if not all(
-            rule.admits(neighbour)
-            for app, neighbour in ((first, second), (second, first))
-            for rule in rules_by_app[app]
-        ):
-            conflicts[first].add(second)
-            conflicts[second].add(first)
-    return {app: frozenset(others) for app, others in conflicts.items()}
-
-
-def _connected_components(conflicts: Mapping[str, frozenset[str]]) -> Iterator[tuple[str, ...]]:
-    """Yield the groups of two or more applications that are linked, directly or not, by bans on sharing a cluster."""
-    seen: set[str] = set()
-    for app, others in conflicts.items():
-        if app in seen or not others:
-            continue
-        component, stack = {app}, [app]
-        while stack:
-            unvisited = conflicts[stack.pop()] - component
-            component |= unvisited
-            stack += unvisited
-        seen |= component
-        yield tuple(sorted(component))
-
-
-def _assign_required(
-    partitions: Sequence[Partition], conflicts: Mapping[str, frozenset[str]]
-) -> dict[str, tuple[int, ...]] | None:
-    """Give each application the number of clusters it needs, or return None if that is impossible.
-
-    An application that needs n clusters only considers its best n + (the total that its rivals need). At least n of
-    those remain free whatever the rivals choose, so no solution is missed.
-    """
-    needs = {partition.app: partition.count for partition in partitions}
-    rivals = {app: sum(needs[other] for other in conflicts[app]) for app in needs}
-    candidates = {
-        partition.app: partition.combined.order[: partition.count + rivals[partition.app]].tolist()
-        for partition in partitions
-    }
-    order = sorted(needs, key=lambda app: (len(candidates[app]) - needs[app] - rivals[app], -rivals[app], app))
-    chosen: dict[str, tuple[int, ...]] = {}
-    attempts = 0
-
-    def place(position: int) -> bool:
-        nonlocal attempts
-        if position == len(order):
-            return True
-        app = order[position]
-        occupied = {cluster for other in conflicts[app] for cluster in chosen.get(other, ())}
-        free = [cluster for cluster in candidates[app] if cluster not in occupied]
-        for clusters in combinations(free, needs[app]):
-            attempts += 1
-            if attempts > _MAX_ATTEMPTS:
-                raise _SearchExhausted
-            chosen[app] = clusters
-            if place(position + 1):
-                return True
-            del chosen[app]
-        return False
-
-    return chosen if place(0) else None
-
-
-def _distribute_remaining(
-    allowed: Mapping[str, Mask], conflicts: Mapping[str, frozenset[str]], needed: Mapping[str, tuple[int, ...]]
-) -> dict[str, Mask]:
-    """Hand out the unassigned clusters round-robin to groups of applications that may share a cluster.
-
-    Each application then also takes every allowed cluster that is not assigned to an application that it must avoid.
-    """
-    colours = _greedy_colouring(conflicts, allowed)
-    size = len(next(iter(allowed.values())))
-    unassigned = np.ones(size, dtype=np.bool_)
-    assigned = {app: np.zeros(size, dtype=np.bool_) for app in allowed}
-    for app, clusters in needed.items():
-        assigned[app][list(clusters)] = True
-        unassigned[list(clusters)] = False
-    eligible = np.zeros((max(colours.values()) + 1, size), dtype=np.bool_)
-    for app, colour in colours.items():
-        eligible[colour] |= allowed[app] & unassigned
-    rotation = np.arange(size) % np.maximum(eligible.sum(axis=0), 1)
-    distributed = eligible & (np.cumsum(eligible, axis=0) - 1 == rotation)
-    for app, colour in colours.items():
-        assigned[app] |= distributed[colour] & allowed[app]
-    for app in allowed:
-        rivals = np.logical_or.reduce([assigned[other] for other in conflicts[app]])
-        assigned[app] |= allowed[app] & ~rivals
-    return assigned
-
-
-def _greedy_colouring(conflicts: Mapping[str, frozenset[str]], apps: Iterable[str]) -> dict[str, int]:
-    """Give each application a group number, so that two that must not share a cluster get different numbers."""
-    colours: dict[str, int] = {}
-    for app in sorted(apps, key=lambda app: (-len(conflicts[app]), app)):
-        used = {colours[other] for other in conflicts[app] if other in colours}
-        colours[app] = next(index for index in range(len(used) + 1) if index not in used)
-    return colours
 
 
 def narrow_partition(partition: Partition, mask: Mask) -> Partition:

@@ -168,15 +168,6 @@ def pod_warnings(spec: Mapping[str, Any], requirements: PodRequirements, owner: 
             yield f"{owner}: container {name}: cpu is fractional, so the container runs in the shared pool of cores"
 
 
-def gets_exclusive_cores(spec: Mapping[str, Any], container: str) -> bool:
-    """Return whether the kubelet's static CPU manager policy would give a container exclusive cores."""
-    for candidate in iter_containers(spec):
-        if candidate.get("name") == container:
-            cpu = container_resources(candidate, _REQUESTS).get("cpu", 0)
-            return _is_guaranteed(spec) and cpu > 0 and cpu % 1000 == 0
-    return False
-
-
 def _is_guaranteed(spec: Mapping[str, Any]) -> bool:
     """Return whether the pod is Guaranteed (https://kubernetes.io/docs/concepts/workloads/pods/pod-qos/)."""
     containers = [

@@ -201,10 +201,7 @@ def fallback_labels(view: View, policy: Policy) -> frozenset[Label]:
 
 
 def _is_large_cluster(view: View) -> bool:
-    return view.memo.get_or_compute(
-        "large cluster",
-        lambda: len(view.nodes) > _LARGE_CLUSTER or bool(view.pods.requested.pods.sum() > _LARGE_CLUSTER),
-    )
+    return len(view.nodes) > _LARGE_CLUSTER or bool(view.pods.requested.pods.sum() > _LARGE_CLUSTER)
 
 
 def _build_profile(request: Request, view: View, policy: Policy) -> InterferenceProfile:

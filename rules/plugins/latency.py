@@ -172,11 +172,6 @@ def _standard_error(spread: float, activations: int) -> float:
 
 
 def get_baseline(function: int, view: View) -> LatencyEstimates:
-    """Return a function's duration without co-runners. The result is memoised with the latency tables."""
-    return view.latency.memo.get_or_compute(function, lambda: _compute_baseline(function, view))
-
-
-def _compute_baseline(function: int, view: View) -> LatencyEstimates:
     """Estimate a function's duration on each node when no other function runs there.
 
     A median measured without co-runners is preferred to a general one, and then a node's median to that of its type.

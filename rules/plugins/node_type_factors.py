@@ -19,10 +19,6 @@ def get_node_type_factors(function: int, view: View) -> Floats:
     it never ran gets its overall median. A type that is not clearly slower than the fastest has the factor 1, as
     do all types without any data.
     """
-    return view.latency.memo.get_or_compute(("type factors", function), lambda: _compute_factors(function, view))
-
-
-def _compute_factors(function: int, view: View) -> Floats:
     baselines = view.latency.baselines
     rows = baselines.rows_of(function)
     if rows.start < rows.stop:

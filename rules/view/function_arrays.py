@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
 from typing import Final
 
 import msgspec
@@ -272,15 +271,11 @@ class Baselines(_RowsByFunction):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class LatencyTables:
-    """Past durations of functions: medians, medians per set of co-runners, and baselines per node type.
-
-    `memo` caches results that depend on these tables and on the nodes.
-    """
+    """Past durations of functions: medians, medians per set of co-runners, and baselines per node type."""
 
     medians: Latencies
     by_co_runners: CoRunnerLatencies
     baselines: Baselines
-    memo: Memo = field(default_factory=Memo)
 
 
 def shrink_baselines(
@@ -441,6 +436,5 @@ class Pairs:
         )
 
 
-@lru_cache(maxsize=1024)  # A model has few distinct windows.
 def _to_datetime(microseconds: int) -> datetime | None:
     return None if microseconds == MISSING_TIME else _EPOCH + timedelta(microseconds=microseconds)

@@ -5,6 +5,7 @@ from itertools import product
 from typing import Any
 
 from pipeline.records import Node
+from rules.framework.result_combination import Candidates
 from rules.hpa.fleet_capacity import Fleet, fleet_from_records
 from rules.hpa.model import Consumer, Group, Intents
 from tests.support import scenarios
@@ -56,3 +57,12 @@ def _assignment_fits(
             if left[node_index][resource] < 0:
                 return False
     return True
+
+
+def parse_candidates(document: dict[str, Any], clusters: Sequence[str]) -> dict[str, tuple[int, Candidates]]:
+    """Read each application's replication count and allow or deny list."""
+    result = {}
+    for app, entry in document.items():
+        ids = [clusters.index(name) for name in entry.get("allow", entry.get("deny"))]
+        result[app] = entry.get("replication-count", 1), Candidates.from_ids("allow" in entry, ids, len(clusters))
+    return result

@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -21,8 +22,9 @@ from featurestore.store.database import Store
 from featurestore.store.decision_spool import Spool, flush_spool
 from featurestore.store.decisions import Decision
 from featurestore.store.ingest import ingest
+from featurestore.trial_records import TrialStatus
 from jobs.demo.replay_environment import CLUSTER
-from jobs.trial.trial_store import save_status
+from jobs.trial.trial_store import StoredTrial, delete_trial, put_result, put_trial
 from pipeline.collectors import disks, regions
 from pipeline.records import Listing
 from tests.support.disks import capacity, pod, pod_with_volume, reservation, storage_classes
@@ -196,3 +198,15 @@ def send_sample_requests(client: httpx.Client) -> None:
     node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"}, "spec": {}, "status": {}}
     client.post("/v1/host-constraints", json={"job": job, "nodes": [node]})
     client.post("/v1/disk-plans", json=pod("waits", claims=["missing"]))
+
+
+def save_status(control: ControlStore, status: TrialStatus, now: datetime) -> None:
+    """Store a trial and its result as they are, replacing the trial of the same scope."""
+
+    def write(con: sqlite3.Connection) -> None:
+        delete_trial(con, status.trial.cluster, status.trial.namespace)
+        put_trial(con, StoredTrial(status.trial, ""), now)
+        if status.result is not None:
+            put_result(con, status.trial, status.result)
+
+    control.write(write)

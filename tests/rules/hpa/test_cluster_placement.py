@@ -9,7 +9,6 @@ from pipeline.objects import pod_from_mapping
 from pipeline.records import Node, Pod, Taint
 from rules.framework.advice import Advice
 from rules.framework.result_combination import Candidates
-from rules.hpa.candidate_list_format import SharingRule
 from rules.hpa.cluster_placement import PlacementResult, place_applications
 from rules.hpa.fleet_capacity import Fleet, fleet_from_records
 from rules.hpa.model import Consumer
@@ -213,13 +212,6 @@ def test_three_that_fit_in_pairs_do_not_share_one_cluster() -> None:
     for name in clusters.clusters:
         assert sum(name in allowed(result, f"app{n}") for n in range(3)) == 2
     assert all(allowed(result, f"app{n}") for n in range(3))
-
-
-def test_applications_that_are_kept_apart_share_no_cluster() -> None:
-    clusters = fleet(A=[node("n", cpu=9)], B=[node("n", cpu=9)])
-    rules = [SharingRule("app0", False, frozenset(["app1"]))]
-    result = place_applications(intents(*_apps(1, 1)), clusters, sharing_rules=rules)
-    assert not set(allowed(result, "app0")) & set(allowed(result, "app1"))
 
 
 def test_rejection_names_the_requirement_the_consumer_or_the_packing() -> None:

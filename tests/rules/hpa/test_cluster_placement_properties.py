@@ -9,14 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pipeline.records import Node
-from rules.hpa import candidate_list_format
 from rules.hpa.bin_packing import NO, UNDECIDED, YES, PackItem, pack
 from rules.hpa.cluster_placement import PlacementResult, place_applications
 from rules.hpa.fleet_capacity import fleet_from_records
 from rules.hpa.model import Consumer
 from rules.hpa.requirement_merging import merge_requirements
 from rules.hpa.resource_quantities import Contradiction
-from tests.support.fleets import fits_by_brute_force, fleet, intents, node
+from tests.support.fleets import fits_by_brute_force, fleet, intents, node, parse_candidates
 from tests.support.intents import allocatable, consumer, label
 
 _AMOUNT = st.integers(1, 6)
@@ -93,14 +92,14 @@ def test_adding_a_mandatory_requirement_never_adds_a_cluster(drawn: Any, apps: A
 def test_allow_and_deny_lists_denote_the_same_set(drawn: Any, apps: Any) -> None:
     result = place_applications(intents(*_consumers(apps)), fleet(**_clusters(drawn)))
     names = result.fleet.clusters
-    read = candidate_list_format.parse_candidates(result.candidates(), names)
+    read = parse_candidates(result.candidates(), names)
     for partition in result.partitions:
         count, candidates = read[partition.app]
         assert count == partition.count
         assert (candidates.mask() == partition.combined.allowed).all()
         for form, on in (("allow", True), ("deny", False)):
             listed = [name for name, left in zip(names, partition.combined.allowed, strict=True) if left == on]
-            again = candidate_list_format.parse_candidates({partition.app: {form: listed}}, names)[partition.app][1]
+            again = parse_candidates({partition.app: {form: listed}}, names)[partition.app][1]
             assert (again.mask() == partition.combined.allowed).all()
 
 

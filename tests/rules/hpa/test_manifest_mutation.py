@@ -82,7 +82,7 @@ def test_case_1_optional_requirement_is_written_only_if_granted(has_gpu: bool) -
     gpu = {"nvidia.com/gpu": 1} if has_gpu else {}
     both = {"cpu": 4000, "memory": 10**9, **gpu}
     assert main_resources(pod) == {"requests": both, "limits": both}
-    assert manifest_mutation.gets_exclusive_cores(pod, "main")
+    assert gets_exclusive_cores(pod, "main")
 
 
 @pytest.mark.parametrize("amount", ["500m", 0.5, "0.5", "0.50"])
@@ -251,9 +251,7 @@ def test_case_21_exclusive_cores(needs: Any, sidecar: dict[str, Any] | None, war
     result = mutate_manifests([manifest("Deployment", "web", *containers)], [consumer(*needs)], "A", grant_none)
     assert [expected for expected in warned if not any(expected in warning for warning in result.warnings)] == []
     assert len(result.warnings) == len(warned)
-    assert manifest_mutation.gets_exclusive_cores(pod_of(result.manifests[0]), "main") is (
-        needs is GUARANTEED and sidecar is None
-    )
+    assert gets_exclusive_cores(pod_of(result.manifests[0]), "main") is (needs is GUARANTEED and sidecar is None)
 
 
 def test_case_22_17_intents_of_one_object_are_merged() -> None:
@@ -310,3 +308,10 @@ def test_mutation_is_idempotent_and_changes_nothing_else(
         pod.pop("nodeSelector", None)
         pod["containers"] = [{**pod["containers"][0], "resources": None}]
     assert before == after
+
+
+def gets_exclusive_cores(spec, name):
+    """Return whether the kubelet's static CPU manager policy would give a container exclusive cores."""
+    [container] = (container for container in spec["containers"] if container["name"] == name)
+    millicores = manifest_mutation.container_resources(container, "requests").get("cpu", 0)
+    return manifest_mutation._is_guaranteed(spec) and millicores > 0 and millicores % 1000 == 0
