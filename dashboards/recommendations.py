@@ -124,7 +124,7 @@ def recommendations() -> Dashboard:
         time_series_panel(
             "Skipped rules",
             "Rules that missed the deadline or failed, per second.",
-            Query(f"sum by (rule, cause) (rate(colocation_rules_left_out_total{_RATE}))", "{{rule}} {{cause}}"),
+            Query(f"sum by (rule, cause) (rate(colocation_rules_skipped_total{_RATE}))", "{{rule}} {{cause}}"),
         ),
         time_series_panel(
             "Unauthorised requests",

@@ -74,7 +74,7 @@ def evaluate_manifest(
 
 def explain_patch(evaluation: Evaluation) -> list[str]:
     """Return what the reader of a Kustomize patch should know: why it is missing, or what it leaves out."""
-    rules = ("no_term", "stale", "left_alone", "unsatisfiable", "autoscaler", "spreading", "preferred_only")
+    rules = ("no_term", "stale", "skipped", "unsatisfiable", "autoscaler", "spreading", "preferred_only")
     notes = [reason.sentence for reason in evaluation.to_recommendation().reasons if reason.rule in rules]
     if evaluation.terms:
         return notes
@@ -101,7 +101,7 @@ def format_recommendation(recommendation: Recommendation) -> str:
 
 
 def _describe_outcome(recommendation: Recommendation) -> str:
-    outcomes = {"patched": "would be patched", "unchanged": "would not be changed", "left_alone": "is skipped"}
+    outcomes = {"patched": "would be patched", "unchanged": "would not be changed", "skipped": "is skipped"}
     pod = f"{recommendation.namespace}/{recommendation.pod}"
     text = f"Pod {pod} {outcomes[recommendation.outcome]} (mode {recommendation.mode})."
     if not recommendation.satisfiable:

@@ -104,8 +104,8 @@ class Recommendation:
         hosts: Node and labels of a stream job's pod.
         disks: Summary of the disk plan.
         harm: The model's estimate of the slowdown that the pod would suffer and cause on each node, if it has one.
-        left_out: Rules that were skipped because they missed their deadline or failed.
-        outcome: One of patched, unchanged and left_alone.
+        skipped_rules: Rules that were skipped because they missed their deadline or failed.
+        outcome: One of patched, unchanged and skipped.
         cause: Why the recommendation is limited: the reason for skipping the pod, or one of halted, held_out, stale,
             other_cluster, unsatisfiable, hpa_conflict and unknown_value. Empty otherwise.
         function: The pod's function or other workload, or empty if it is unknown.
@@ -125,7 +125,7 @@ class Recommendation:
     hosts: Mapping[str, Any] | None = None
     disks: Mapping[str, Any] | None = None
     harm: ExpectedHarm | None = None
-    left_out: tuple[str, ...] = ()
+    skipped_rules: tuple[str, ...] = ()
     outcome: str = "unchanged"
     cause: str = ""
     function: str = ""
@@ -234,7 +234,7 @@ class Evaluation:
             hosts=None if stream_job is None else {"node": stream_job.node, "labels": stream_job.labels},
             disks=self.advice_by_rule["disks"].details() if "disks" in self.advice_by_rule else None,
             harm=self._estimate_harm(),
-            left_out=tuple(self.skipped_rules),
+            skipped_rules=tuple(self.skipped_rules),
             outcome=self.outcome,
             cause=self.cause,
             function=request.identity.name,
@@ -248,7 +248,7 @@ class Evaluation:
             if intents is not None and intents.conflict:
                 yield Reason("hpa", f"left unchanged: {intents.conflict}")
             else:
-                yield Reason("left_alone", self.request.skip_message())
+                yield Reason("skipped", self.request.skip_message())
             return
         yield from general_reasons(self.request, self.view, self.combined, self.stale)
         yield from self.request.trial.reasons()
@@ -423,7 +423,7 @@ def _skip(request: Request, view: View, policy: Policy, decision: str) -> Evalua
         request=request,
         view=view,
         policy=policy,
-        outcome="left_alone" if request.skip_reason else "unchanged",
+        outcome="skipped" if request.skip_reason else "unchanged",
         cause=request.skip_reason or "hpa_conflict",
         affinity=request.pod.affinity,
         patch=_remove_trial_marks(request, policy) if request.skip_reason in ("", *_SKIPPED_BUT_CLEANED) else (),

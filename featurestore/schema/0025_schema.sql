@@ -260,7 +260,7 @@ CREATE TABLE checkpoints (           -- the JSON manifest names Arrow files in a
 CREATE TABLE decisions (             -- one row per pod that the webhook saw
     decision VARCHAR NOT NULL, "at" TIMESTAMPTZ NOT NULL, cluster VARCHAR NOT NULL, namespace VARCHAR NOT NULL,
     pod VARCHAR NOT NULL, function VARCHAR NOT NULL, mode VARCHAR NOT NULL, snapshot VARCHAR NOT NULL,
-    satisfiable BOOLEAN NOT NULL, outcome VARCHAR NOT NULL,          -- patched | unchanged | left_alone | failed_open
+    satisfiable BOOLEAN NOT NULL, outcome VARCHAR NOT NULL,          -- patched | unchanged | skipped | failed_open
     document VARCHAR NOT NULL                                        -- the recommendation as JSON
 );
 

@@ -140,9 +140,6 @@ class AdviceSettings(SettingsGroup):
     stale_after: Duration = Field(
         timedelta(hours=1), description="with an older snapshot, only user-specified requirements are applied"
     )
-    deadline: Duration = Field(
-        timedelta(milliseconds=250), description="time budget per pod; rules that exceed it are skipped"
-    )
     excluded_namespaces: tuple[str, ...] = Field(
         ("kube-system", "colocation-system"), description="namespaces whose pods are never changed"
     )

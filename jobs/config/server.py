@@ -1,11 +1,10 @@
 """Settings for long-running processes: the HTTP server, replicas and logging."""
 
-from datetime import timedelta
 from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from jobs.config.field_types import Duration, File, Secret, SettingsGroup, base_url_validator
+from jobs.config.field_types import File, Secret, SettingsGroup, base_url_validator
 from jobs.config.sources import CLUSTER_NAME_PATTERN
 
 
@@ -54,10 +53,6 @@ class ReplicaSettings(SettingsGroup):
     token: Secret | None = Field(None, description="bearer token for the writer (its `serve.replica_token`)")
     token_file: File | None = Field(None, description="file that contains the bearer token; reread for each request")
     ca_file: File | None = Field(None, description="CA bundle for verifying the writer; reread for each request")
-    every: Duration = Field(
-        timedelta(seconds=5), description="interval for polling the writer and forwarding decisions"
-    )
-    timeout: Duration = Field(timedelta(seconds=30), description="timeout of one request")
 
     @model_validator(mode="after")
     def _check_one_token(self) -> "ReplicaSettings":

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from jobs.config import ReplicaSettings
 from jobs.doctor.finding import PRESSURE_FIX, Finding, Verdict, suggest_fix
 from jobs.runtime.digest_headers import REPLICATION_PREFIX
-from jobs.supervisor.replica_sync import connect_to_writer
+from jobs.supervisor.replica_sync import REQUEST_TIMEOUT, connect_to_writer
 from pipeline.clients.http_helpers import CertificateProblem, find_certificate_problem
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import node_usage, pod_usage
@@ -191,12 +191,13 @@ def _probe_writer(replica: ReplicaSettings, url: str) -> Finding:
             return response.status_code, "Repr-Digest" in response.headers
 
     try:
-        status, is_writer = call_with_timeout(replica.timeout, probe)
+        status, is_writer = call_with_timeout(REQUEST_TIMEOUT, probe)
     except BadInput as error:
         return Finding("", "writer", "settings", "failed", str(error), "correct the setting")
     except (httpx.HTTPError, httpx.InvalidURL, ssl.SSLError, TimeoutError) as error:
         failure = _classify_error(error)
-        return Finding("", "writer", "reach", "failed", f"{url}: {failure.message}", suggest_fix(failure.reason))
+        fix = "check that the writer is running" if failure.reason == "timeout" else suggest_fix(failure.reason)
+        return Finding("", "writer", "reach", "failed", f"{url}: {failure.message}", fix)
     if not 200 <= status < 300:
         return Finding("", "writer", "reach", "failed", f"{url}: status {status}", suggest_fix(f"status_{status}"))
     if not is_writer:

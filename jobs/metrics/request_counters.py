@@ -36,7 +36,7 @@ class ServerCounters:
         self._dropped = _counter("decisions_dropped", "Admission decisions that could not be recorded")
         self._unauthorized = _counter("unauthorized_requests", "Requests rejected for missing or invalid credentials")
         self._skipped_rules = _counter(
-            "rules_left_out",
+            "rules_skipped",
             "Times that a rule was skipped because it failed or missed its deadline",
             "rule",
             "cause",

@@ -10,7 +10,7 @@ from rules.view.policy_settings import MODES
 
 Status = Literal["observed", "predicted", "unknown", "shared_cause", "related"]
 Dominant = Literal["cpu", "memory", "network", "disk", "mixed"]
-Outcome = Literal["patched", "unchanged", "left_alone"]
+Outcome = Literal["patched", "unchanged", "skipped"]
 
 #: Valid values, by parameter name.
 ENUM_PARAMETERS: Final[Mapping[str, tuple[str, ...]]] = {

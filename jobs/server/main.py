@@ -163,7 +163,6 @@ class Worker:
             policy,
             intents=lambda: self._intents.current,
             trials=lambda: self.trials.current,
-            deadline=settings.advice.deadline.total_seconds(),
             on_rule_skipped=counters.record_skipped_rule,
             volumes=None if self.disk_cache is None else self._disk_planner.volumes,
             served=served,

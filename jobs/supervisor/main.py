@@ -29,7 +29,7 @@ from jobs.runtime.tls import create_tls_context
 from jobs.supervisor import processes
 from jobs.supervisor.history_watches import HistoryWatches
 from jobs.supervisor.processes import WorkerProcess
-from jobs.supervisor.replica_sync import Replica
+from jobs.supervisor.replica_sync import SYNC_INTERVAL_S, Replica
 from jobs.supervisor.republish import Republisher
 from jobs.supervisor.scheduler import ScheduledJob, Scheduler, job_names, plan_jobs
 from jobs.supervisor.status_writer import StatusWriter
@@ -100,9 +100,8 @@ class _Supervisor:
             self._refresher = PeriodicTask("outcomes", _OUTCOME_INTERVAL_S, self._report_outcomes)
         else:
             replica = Replica(settings.replica, settings.store, self._status_writer.set_writer_status)
-            every = settings.replica.every.total_seconds()
-            self._flusher = PeriodicTask("decisions", every, replica.forward_decisions, run_on_close=True)
-            self._refresher = PeriodicTask("snapshot", every, replica.fetch)
+            self._flusher = PeriodicTask("decisions", SYNC_INTERVAL_S, replica.forward_decisions, run_on_close=True)
+            self._refresher = PeriodicTask("snapshot", SYNC_INTERVAL_S, replica.fetch)
 
     def run(self, address: tuple[object, ...]) -> int:
         install_shutdown_handlers(self._stopping.set)

@@ -8,6 +8,7 @@ import ssl
 import time
 from collections.abc import Callable
 from copy import deepcopy
+from datetime import timedelta
 from pathlib import Path
 from threading import Lock
 from typing import Final
@@ -29,6 +30,10 @@ from pipeline.errors import BadInput, ColocationError, TemporaryError
 from pipeline.file_io import atomic_write
 
 _log = structlog.get_logger(__name__)
+
+#: Interval for polling the writer and forwarding decisions.
+SYNC_INTERVAL_S: Final = 5.0
+REQUEST_TIMEOUT: Final = timedelta(seconds=30)
 
 #: Size limits of one request and of the spool. If the spool is full, the oldest decisions are dropped.
 _MAX_BATCH_BYTES, _MAX_SPOOL_BYTES = 2 << 20, 256 << 20
@@ -197,7 +202,7 @@ def connect_to_writer(settings: ReplicaSettings) -> httpx.Client:
         raise BadInput(f"replica.ca_file: {settings.ca_file}: the file contains no certificates") from None
     except OSError as error:
         raise BadInput(f"replica.ca_file: {settings.ca_file}: {error.strerror}") from None
-    return httpx.Client(headers=headers, verify=verify, timeout=settings.timeout.total_seconds(), trust_env=False)
+    return httpx.Client(headers=headers, verify=verify, timeout=REQUEST_TIMEOUT.total_seconds(), trust_env=False)
 
 
 def _authorization(settings: ReplicaSettings) -> dict[str, str]:

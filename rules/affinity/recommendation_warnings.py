@@ -103,7 +103,7 @@ def uses_karpenter(nodes: Nodes) -> bool:
 def skipped_rule_reasons(skipped: Mapping[str, SkipCause]) -> Iterator[Reason]:
     """Yield a message for each placement rule that was left out of a recommendation, with the cause."""
     for name, cause in skipped.items():
-        yield Reason("left_out", f"rule {name} {_SKIP_DESCRIPTIONS[cause]} and was skipped")
+        yield Reason("skipped_rule", f"rule {name} {_SKIP_DESCRIPTIONS[cause]} and was skipped")
 
 
 def detect_autoscalers(

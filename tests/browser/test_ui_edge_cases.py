@@ -65,7 +65,7 @@ def test_markup_in_names_is_escaped(chromium: Browser) -> None:
     reason = {"rule": HOSTILE, "sentence": HOSTILE, "evidence": None}
     recommendation = {
         "decision": HOSTILE, "snapshot": HOSTILE, "mode": HOSTILE, "satisfiable": True, "outcome": HOSTILE,
-        "affinity": {HOSTILE: HOSTILE}, "patch": [{"value": HOSTILE}], "left_out": [HOSTILE],
+        "affinity": {HOSTILE: HOSTILE}, "patch": [{"value": HOSTILE}], "skipped_rules": [HOSTILE],
         "nodes": [{"name": HOSTILE, "score": 1.0, "reasons": [HOSTILE]}], "reasons": [reason],
     }  # fmt: skip
     explained = explanation(explained={

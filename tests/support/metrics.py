@@ -57,8 +57,8 @@ class InspectableCounters(ServerCounters):
         return self._read("webhook_rejected_total")
 
     @property
-    def left_out(self) -> Counter[tuple[str, str]]:
-        return self._read("rules_left_out_total")
+    def skipped_rules(self) -> Counter[tuple[str, str]]:
+        return self._read("rules_skipped_total")
 
     @property
     def refusals(self) -> Counter[tuple[str, str]]:

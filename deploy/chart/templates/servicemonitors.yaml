@@ -35,7 +35,7 @@ spec:
             "(go|process|python)_.*"
             "colocation_(webhook|replica|watch)_.*"
             "colocation_snapshot_(age_seconds|created_timestamp_seconds|failing|loads_total|load_failures_total)"
-            "colocation_(decisions|decisions_dropped|rules_left_out|refusals|unauthorized_requests|serving_restarts)_total"
+            "colocation_(decisions|decisions_dropped|rules_skipped|refusals|unauthorized_requests|serving_restarts)_total"
           ) | quote }}
       {{- end }}
 {{- end }}

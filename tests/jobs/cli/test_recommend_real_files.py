@@ -85,15 +85,15 @@ def test_real_manifest_is_patched_or_skipped_with_reason(
     recommendations = printed if isinstance(printed, list) else [printed]
     documents = list(yaml.safe_load_all(file.read_text(encoding="utf-8")))
     assert [
-        recommendation["cause"] if recommendation["outcome"] == "left_alone" else ""
+        recommendation["cause"] if recommendation["outcome"] == "skipped" else ""
         for recommendation in recommendations
     ] == FILES[name]
     for recommendation, document in zip(recommendations, documents, strict=True):
         pod = template(document)
         assert recommendation["reasons"]
-        if recommendation["outcome"] == "left_alone":
+        if recommendation["outcome"] == "skipped":
             assert recommendation["patch"] == []
-            assert any(reason["rule"] == "left_alone" and reason["sentence"] for reason in recommendation["reasons"])
+            assert any(reason["rule"] == "skipped" and reason["sentence"] for reason in recommendation["reasons"])
             continue
         before = pod["spec"].get("affinity") or {}
         result = jsonpatch.apply_patch({"metadata": {}, **pod}, recommendation["patch"])

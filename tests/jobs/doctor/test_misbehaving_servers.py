@@ -114,6 +114,12 @@ def _certificate(file: Path, until: timedelta) -> Path:
 SOURCES = ("kubernetes", "prometheus", "openwhisk", "writer")
 
 
+@pytest.fixture(autouse=True)
+def short_writer_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("jobs.doctor.endpoint_checks", "jobs.supervisor.replica_sync"):
+        monkeypatch.setattr(f"{module}.REQUEST_TIMEOUT", timedelta(milliseconds=300))
+
+
 def _run_doctor(directory: Path, url: str, trusted: Path | None = None) -> dict[str, list[Finding]]:
     """Point every source at `url`, and return the warnings and failures by source."""
     ca = f'ca_file = "{trusted}"' if trusted else ""
@@ -148,7 +154,6 @@ timeout = "300ms"
 namespaces = [{{name = "guest", key = "user:s3cret"}}, {{name = "other", key = "user:s3cret"}}]
 [replica]
 writer = "{url}"
-timeout = "300ms"
 {ca}
 token = "s3cret"
 """,
@@ -167,8 +172,8 @@ token = "s3cret"
     [
         (_endless, {"raise timeout"}),
         (_trickling, {"raise timeout"}),
-        (_head_without_end, {"raise timeout"}),
-        (_silent, {"raise timeout"}),
+        (_head_without_end, {"raise timeout", "writer is running"}),
+        (_silent, {"raise timeout", "writer is running"}),
         (_page, {"not the expected API"}),
         (_redirecting, {"the server redirects to"}),
         (_other_protocol, {"check the address"}),

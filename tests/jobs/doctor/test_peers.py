@@ -1,5 +1,6 @@
 """Checks of `colocate doctor` on a replica's writer."""
 
+from datetime import timedelta
 from pathlib import Path
 
 import msgspec
@@ -67,9 +68,10 @@ def test_untrusted_certificate_is_reported(tmp_path: Path) -> None:
         assert only_finding(replica=ReplicaSettings.model_validate({**options, "ca_file": certificate}))[1] == "ok"
 
 
-def test_silent_writer_times_out() -> None:
+def test_silent_writer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endpoint_checks, "REQUEST_TIMEOUT", timedelta(milliseconds=100))
     with serve_http(lambda request: Reply(pause=0.6)) as url:
-        options = ReplicaSettings.model_validate({"writer": url, "timeout": "100ms"})
+        options = ReplicaSettings.model_validate({"writer": url})
         [finding] = check_writer(Settings(replica=options))
     assert finding.said.endswith("timed out")
 

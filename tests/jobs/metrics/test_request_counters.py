@@ -43,7 +43,7 @@ def test_counters_add_up() -> None:
     values = samples(counters.collect())
     assert values[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 3
     assert values[key("decisions_dropped_total")] == 15
-    assert values[key("rules_left_out_total", rule="fastest", cause="deadline")] == 3
+    assert values[key("rules_skipped_total", rule="fastest", cause="deadline")] == 3
     assert values[key("webhook_rejected_total", cause="not_json")] == 3
     assert values[key("refusals_total", part="hpa", cause="taken")] == 3
     assert values[key("webhook_duration_seconds_bucket", le="0.005")] == 2

@@ -139,8 +139,8 @@ def test_recommendation_names_skipped_rules():
     request = replace(request, mode="prefer")
     complete = recommend(request, view, Policy(), decision="d")
     assert [item.name for item in complete.nodes] == ["A", "B"]
-    assert complete.left_out == ()
+    assert complete.skipped_rules == ()
     partial = recommend(request, view, Policy(), decision="d", runner=late)
     assert [item.name for item in partial.nodes] == ["B", "A"]
-    assert partial.left_out == ("interference",)
+    assert partial.skipped_rules == ("interference",)
     assert any("interference missed its deadline" in reason.sentence for reason in partial.reasons)

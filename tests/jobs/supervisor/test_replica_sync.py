@@ -245,7 +245,7 @@ def test_replicas_survive_swap_and_crash_and_deliver_each_decision_once(
 
     with ExitStack() as stack, ExitStack() as first:
         url = first.enter_context(_writer(written))
-        follow = f"{cluster}[replica]\nwriter = '{url}'\ntoken = 'replica'\nevery = '200ms'\n"
+        follow = f"{cluster}[replica]\nwriter = '{url}'\ntoken = 'replica'\n"
         configs = [write_config(directories[name], rest=follow) for name in ("one", "two")]
         one, two = [stack.enter_context(run_supervisor(config)) for config in configs]
         for served in (one, two):
@@ -272,7 +272,9 @@ def test_replicas_survive_swap_and_crash_and_deliver_each_decision_once(
             decide(served)
         silent = "colocation_replica_staleness_seconds"
         wait_until(lambda: (one.metric(silent) or 0.0) > 1.0 and (two.metric(silent) or 0.0) > 1.0, TIMEOUT_S)
-        assert (one.metric("colocation_replica_exchanges_total", what="snapshot", outcome="failed") or 0) > 0
+        wait_until(
+            lambda: one.metric("colocation_replica_exchanges_total", what="snapshot", outcome="failed"), TIMEOUT_S
+        )
 
         # A replica is killed with decisions on its disk, and starts again where it was.
         wait_until(lambda: len(_spooled(directories["one"])) == 2, TIMEOUT_S)

@@ -173,7 +173,7 @@ def test_real_pods_that_are_skipped(real, file, cause):
     pod = json.loads((real / file).read_text())
     excluded = ("kube-system",) if cause == "namespace" else ()
     recommendation = Scenario([node("A")]).advise(pod, "require", excluded_namespaces=excluded)
-    assert (recommendation.outcome, recommendation.cause, recommendation.patch) == ("left_alone", cause, ())
+    assert (recommendation.outcome, recommendation.cause, recommendation.patch) == ("skipped", cause, ())
     assert recommendation.affinity == (pod["spec"].get("affinity") or {})
     assert recommendation.reasons
 

@@ -183,7 +183,7 @@ def test_skip_reasons(manifest, reason):
     request = make_request(manifest)
     assert request.skip_reason == reason
     recommendation = Scenario([node("A"), node("B", cpu=16)], functions=FUNCTIONS).advise(manifest, "require")
-    assert (recommendation.outcome == "left_alone") is bool(reason)
+    assert (recommendation.outcome == "skipped") is bool(reason)
     assert bool(recommendation.patch) is not bool(reason)
 
 

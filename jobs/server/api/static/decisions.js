@@ -89,8 +89,7 @@ function rows(item) {
     "Reasons",
   );
   if (expanded.has(item.decision)) loadDetails(details, item.decision);
-  const label = item.outcome === "left_alone" ? "skipped" : item.outcome;
-  const outcome = item.satisfiable ? label : `${label}, unsatisfiable`;
+  const outcome = item.satisfiable ? item.outcome : `${item.outcome}, unsatisfiable`;
   return [
     h(
       "tr",

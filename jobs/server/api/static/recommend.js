@@ -10,7 +10,7 @@ let latestRequest = 0;
 const OUTCOMES = {
   patched: "the pod would get the affinity below",
   unchanged: "the pod would not change",
-  left_alone: "the pod would be skipped",
+  skipped: "the pod would be skipped",
 };
 
 function headline(result) {
@@ -45,7 +45,7 @@ function renderRecommendation(result) {
       { class: "reasons" },
       result.reasons.map((item) => h("li", {}, sentence(item.sentence), " ", h("code", { class: "quiet" }, item.rule))),
     ),
-    result.left_out.length ? h("p", { class: "problem" }, `Skipped rules: ${result.left_out.join(", ")}.`) : null,
+    result.skipped_rules.length ? h("p", { class: "problem" }, `Skipped rules: ${result.skipped_rules.join(", ")}.`) : null,
     nodes(result.nodes),
     jsonDetails("Affinity, as JSON (also valid YAML)", { affinity: result.affinity }),
     result.patch.length ? jsonDetails("JSON Patch", result.patch) : null,

@@ -254,7 +254,7 @@ def test_prewarm_pods_are_skipped_and_counted(name, cause):
     decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), AssumedPods())
     result = decider.decide(make_review(pod, "ow", 1), NOW, dry_run=False)
     assert result.reason == cause
-    assert (result.decision.outcome == "left_alone") is (cause == "prewarm")
+    assert (result.decision.outcome == "skipped") is (cause == "prewarm")
     assert bool(decode_patch(result.encode_response(result.decision.decision))) is not (cause == "prewarm")
 
 
@@ -293,15 +293,15 @@ def test_skipped_rules_are_counted():
         SequentialRunner(counters.record_skipped_rule, seconds=0.0),
     )
     results = [decider.decide(make_review(_hello(), "ow", number), NOW, dry_run=True) for number in range(2)]
-    assert counters.left_out["interference", "deadline"] == 2
+    assert counters.skipped_rules["interference", "deadline"] == 2
     for number, result in enumerate(results):
         document = msgspec.json.decode(msgspec.json.encode(result.decision.document))
-        assert "interference" in document["left_out"]
+        assert "interference" in document["skipped_rules"]
         assert "podAntiAffinity" not in str(decode_patch(result.encode_response(result.decision.decision))), number
     decider._advisor._admission_runner = normal_runner
     complete = decider.decide(make_review(_hello(), "ow", 3), NOW, dry_run=True)
     assert "podAntiAffinity" in str(decode_patch(complete.encode_response(complete.decision.decision)))
-    assert counters.left_out["interference", "deadline"] == 2
+    assert counters.skipped_rules["interference", "deadline"] == 2
 
 
 def admit_burst(mode: str = "prefer") -> tuple[Advisor, list[dict[str, Any]]]:
