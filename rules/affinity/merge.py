@@ -233,8 +233,8 @@ def still_has_applied_terms(
     webhook's change may have made unsafe.
     """
     metadata = pod.get("metadata") or {}
-    applied = str((metadata.get("annotations") or {}).get(f"{prefix}/applied", ""))
-    if not applied or not all(operation["path"].startswith(_VOLATILE_PATHS) for operation in patch):
+    applied = (metadata.get("annotations") or {}).get(f"{prefix}/applied")
+    if applied is None or not all(operation["path"].startswith(_VOLATILE_PATHS) for operation in patch):
         return False
     current = (pod.get("spec") or {}).get("affinity") or {}
     if _required_node_affinity(current) != _required_node_affinity(affinity):
@@ -248,7 +248,7 @@ def still_has_applied_terms(
         if (kind, strength) != ("nodeAffinity", _REQUIRED)
         for term in (current.get(kind) or {}).get(strength) or []
     }
-    return present.issuperset(applied.split(","))
+    return present.issuperset(filter(None, applied.split(",")))
 
 
 def _required_anti_affinity(affinity: Mapping[str, Any]) -> list[str]:

@@ -69,7 +69,8 @@ def test_untrusted_certificate_is_reported(tmp_path: Path) -> None:
 
 
 def test_silent_writer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(endpoint_checks, "REQUEST_TIMEOUT", timedelta(milliseconds=100))
+    for module in ("jobs.doctor.endpoint_checks", "jobs.supervisor.replica_sync"):
+        monkeypatch.setattr(f"{module}.REQUEST_TIMEOUT", timedelta(milliseconds=100))
     with serve_http(lambda request: Reply(pause=0.6)) as url:
         options = ReplicaSettings.model_validate({"writer": url})
         [finding] = check_writer(Settings(replica=options))

@@ -164,6 +164,9 @@ def test_reinvocation_on_its_own_result_changes_nothing(mode, event, name):
         at += timedelta(seconds=1)
     reordered = json.loads(json.dumps(patched, sort_keys=True))
     assert [admit(reordered, number, late=event == "second is late") for number in (2, 3)] == [[], []]
+    if mode == "prefer":  # Required terms are checked again if another webhook changes the pod.
+        patched["spec"]["containers"].append({"name": "sidecar", "image": "x"})
+        assert admit(patched, 4, late=event == "second is late") == []
 
 
 def _hello() -> dict[str, Any]:
