@@ -117,8 +117,8 @@ class Replica:
     def _install_snapshot(self, response: httpx.Response, digest: str) -> None:
         """Download to a temporary file, verify it, and rename it into place.
 
-        An unreadable snapshot is installed only if there is no other, so that workers report it as unreadable instead
-        of missing.
+        An unreadable snapshot is installed only if there is no other, so that the worker reports it as unreadable
+        instead of missing.
         """
         path = self._snapshot
         try:
