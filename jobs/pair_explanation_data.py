@@ -25,7 +25,7 @@ from pipeline.errors import BadInput
 
 _LIST_COMMANDS: Mapping[str, str] = {
     "workload": "colocate workloads",
-    "region": "colocate regions list",
+    "region": "colocate streams regions",
 }
 
 

@@ -16,13 +16,14 @@ DEPLOY: Final = Path(__file__).parents[1] / "deploy"
 _BASE_VALUES: Final = "certificates=none,networkPolicies=false"
 #: The kinds of objects in each file of the base.
 _BASE_FILES: Final = {
-    "rbac": ("ServiceAccount", "ClusterRole", "ClusterRoleBinding"),
+    "rbac": ("ServiceAccount", "ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"),
     "settings": ("ConfigMap",),
     "writer": ("PersistentVolumeClaim", "StatefulSet"),
     "replicas": ("Deployment", "PodDisruptionBudget"),
     "services": ("Service",),
     "webhook": ("MutatingWebhookConfiguration",),
 }
+_STREAMS_VALUES: Final = "features.streams=true,streams.namespaces={default}"
 #: The values that enable each component, and the values of what it depends on.
 COMPONENTS: Final = {
     "certificates": ("certificates=own", ""),
@@ -37,10 +38,8 @@ COMPONENTS: Final = {
     ),
     "disks": ("features.disks=true", ""),
     "disk-reservations": ("features.diskReservations=true", "features.disks=true"),
-    "hosts": ("features.hosts=true", ""),
-    "regions": ("features.regions=true", ""),
-    "region-operators": ("features.regionOperators=true", "features.regions=true"),
-    "streams": ("features.streams=true", "features.regions=true"),
+    "streams": (_STREAMS_VALUES, ""),
+    "host-pools": ("streams.poolNamespaces={default}", _STREAMS_VALUES),
 }
 #: Kustomize cannot read files outside its directory, so it gets copies of the custom resource definitions.
 _CRD_COPIES: Final = {"workflows": "workflows/crd.yaml", "hosts": "hosts/crd.yaml", "regions": "regions/crds.yaml"}

@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.reporting import Figure
-from jobs.demo.fake_pes import Behaviour, Faults, Simulator
 from pipeline.clients.kubernetes import KubernetesClient
+from tests.support.fake_pes import Behaviour, Faults, Simulator
 from tests.support.kube_api import KubeApi, serving
 from tests.support.region_jobs import JobFixture, StatusRecorder, free_ports, free_udp_port, wait_for
 from tests.support.region_operators import ForkedOperator, simulated_pes

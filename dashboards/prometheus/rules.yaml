@@ -149,4 +149,4 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: "Region {{ $labels.region }} of {{ $labels.namespace }}/{{ $labels.stream_job }} has no reset attempts left"
-      description: "The region stays stopped until you run `colocate regions reset --force`."
+      description: "The region stays stopped until you run `colocate streams reset --force`."

@@ -180,7 +180,7 @@ tests:
     - exp_labels: {severity: critical, cluster: c1, namespace: ns, stream_job: j, region: "0"}
       exp_annotations:
         summary: "Region 0 of ns/j has no reset attempts left"
-        description: "The region stays stopped until you run `colocate regions reset --force`."
+        description: "The region stays stopped until you run `colocate streams reset --force`."
 - name: a replica whose writer went silent, and one that hears of it
   interval: 1m
   input_series:

@@ -109,7 +109,11 @@ features:
   invokerLogs: false
   disks: false
   diskReservations: false
-  hosts: false
-  regions: false
-  regionOperators: false
   streams: false
+
+# Only with `features.streams`.
+streams:
+  # Existing namespaces in which the advisor replaces the pods of stream jobs and runs their region operators.
+  namespaces: []
+  # Those of them whose jobs may label and taint the nodes that have the label streams.ibm.com/offered=true.
+  poolNamespaces: []

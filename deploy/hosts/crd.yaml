@@ -1,5 +1,5 @@
 # Host pools of stream jobs: their definitions and their nodes. They are created when a job is submitted, updated by
-# `colocate hosts reconcile`, and deleted when the job is released.
+# `colocate streams reconcile`, and deleted when the job is cancelled.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

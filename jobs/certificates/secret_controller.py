@@ -12,11 +12,11 @@ import structlog
 
 from jobs.certificates.issue import KeyPair
 from jobs.certificates.rotate import CertificateSet, rotate_certificates
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError, TemporaryError
 
 _log = structlog.get_logger(__name__)
-_WEBHOOKS_PATH: Final = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations"
 _JSON_PATCH: Final = "application/json-patch+json"
 _TOKEN_KEYS: Final = ("token", "replica")
 
@@ -52,7 +52,6 @@ class CertificateController:
         self._client = client
         self._config = config
         self._now = now
-        self._path = f"/api/v1/namespaces/{config.namespace}/secrets"
 
     def reconcile(self) -> bool:
         """Create or renew whatever is due. Idempotent.
@@ -105,7 +104,7 @@ class CertificateController:
         if not name:
             return True
         try:
-            configuration = msgspec.json.decode(self._client.get(f"{_WEBHOOKS_PATH}/{name}"))
+            configuration = msgspec.json.decode(self._client.get(api_paths.WEBHOOKS.path(None, name)))
         except SourceError as error:
             if error.reason != "status_404":
                 raise
@@ -119,14 +118,14 @@ class CertificateController:
                 changes.append({"op": "test", "path": f"{pointer}/name", "value": webhook["name"]})
                 changes.append({"op": "add", "path": f"{pointer}/clientConfig/caBundle", "value": encoded})
         if changes:
-            self._client.send("PATCH", f"{_WEBHOOKS_PATH}/{name}", msgspec.json.encode(changes), _JSON_PATCH)
+            self._client.send("PATCH", api_paths.WEBHOOKS.path(None, name), msgspec.json.encode(changes), _JSON_PATCH)
             _log.info("updated the webhook's CA bundle", webhook=name)
         return True
 
     def _read_secret(self, name: str) -> dict[str, bytes]:
         """Return a Secret's data and resource version, or an empty dictionary if it is missing."""
         try:
-            secret = msgspec.json.decode(self._client.get(f"{self._path}/{name}"))
+            secret = msgspec.json.decode(self._client.get(api_paths.SECRETS.path(self._config.namespace, name)))
         except SourceError as error:
             if error.reason != "status_404":
                 raise
@@ -155,9 +154,9 @@ class CertificateController:
         }
         encoded = msgspec.json.encode(body)
         if version:
-            self._client.send("PUT", f"{self._path}/{name}", encoded)
+            self._client.send("PUT", api_paths.SECRETS.path(self._config.namespace, name), encoded)
         else:
-            self._client.send("POST", self._path, encoded)
+            self._client.send("POST", api_paths.SECRETS.path(self._config.namespace), encoded)
         _log.info("secret written", name=name, keys=sorted(wanted))
 
 

@@ -59,6 +59,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
     "trial stop": ("trial stop", "trial stop --namespace shop"),
     "trial reset": ("trial reset", "trial reset --cluster edge --namespace shop"),
     "export parquet": ("export parquet tables", "export parquet tables --cluster edge --since 2026-05-01T00:00:00Z"),
+    "streams plan": ("streams plan -f job.yaml", "streams plan -f job.yaml --nodes nodes.json -o json"),
     "streams submit": (
         "streams submit -f job.yaml --change-nodes",
         "streams submit -f job.yaml --dry-run -o json",
@@ -66,13 +67,11 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
     ),
     "streams status": ("streams status ex", "streams status ex -n streams -o json"),
     "streams cancel": ("streams cancel ex", "streams cancel ex --grace-period 30"),
-    "streams reconcile": ("streams reconcile", "streams reconcile --change-nodes"),
-    "regions apply": ("regions apply -f job.yaml", "regions apply -f job.yaml -n streams -o json"),
-    "regions list": ("regions list", "regions list --job ex -n streams -o json"),
-    "regions show": ("regions show ex 0", "regions show ex 0 -n streams -o yaml"),
-    "regions reset": ("regions reset ex 0", "regions reset ex 0 --force -o json"),
-    "regions drain": ("regions drain ex 0", "regions drain ex 0 -o json"),
-    "regions serve": ("regions serve --job ex -n streams",),
+    "streams reconcile": ("streams reconcile",),
+    "streams regions": ("streams regions", "streams regions ex -n streams -o json"),
+    "streams reset": ("streams reset ex 0", "streams reset ex 0 --force -o json"),
+    "streams drain": ("streams drain ex 0", "streams drain ex 0 -o json"),
+    "streams operator": ("streams operator --job ex -n streams",),
     "hpa place": (
         "hpa place -f intents.yaml --explain",
         "hpa place -f intents.yaml --cluster edge --nodes edge.yaml -o json",
@@ -82,9 +81,6 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "hpa apply --url http://localhost:8080 --app fwall -m fwall.yaml --cluster edge",
     ),
     "disks plan": ("disks plan -f web.yaml --state objects", "disks plan -f web.yaml -o json"),
-    "hosts apply": ("hosts apply -f job.yaml", "hosts apply -f job.yaml --create --change-nodes"),
-    "hosts release": ("hosts release ex", "hosts release ex --dry-run"),
-    "hosts reconcile": ("hosts reconcile", "hosts reconcile --change-nodes"),
 }
 
 

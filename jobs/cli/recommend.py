@@ -68,8 +68,8 @@ def recommend(
     from featurestore.store.control_store import ControlStore
     from jobs.config import client_factories
     from jobs.disks.inputs import read_pods
-    from jobs.hosts import job_store
     from jobs.manifest_recommendation import evaluate_manifest
+    from jobs.streams.hosts.job_service import load_host_rules
     from jobs.trial.assignment import TrialIndex
     from jobs.trial.lifecycle import describe_halt
     from jobs.trial.trial_store import list_trials
@@ -80,7 +80,7 @@ def recommend(
     cluster = select_cluster(cluster, settings, snapshot)
     policy = client_factories.build_policy(settings, cluster, mode=mode or "prefer")
     control = ControlStore(settings.store.control, settings.store.deadline)
-    hosts = job_store.load_host_rules(control, cluster)
+    hosts = load_host_rules(control, cluster)
     evaluations = [
         evaluate_manifest(
             pod,

@@ -1,15 +1,14 @@
-"""The ``regions`` commands, which manage the consistent regions of stream jobs and run their operator."""
+"""The ``streams`` commands that list, reset and drain consistent regions and run their operator."""
 
 import os
 import socket
 from datetime import timedelta
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
 from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, EXIT_PARTIAL, Cluster, Output, read_settings, warn
-from jobs.cli.output import Format, render_document, render_rows
+from jobs.cli.output import Format, render_rows
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
@@ -17,14 +16,14 @@ if TYPE_CHECKING:
 
 
 def _validate_job(value: str | None) -> str | None:
-    from jobs.regions import kubernetes_resources
+    from jobs.streams.regions import kubernetes_resources
 
     return value if value is None else kubernetes_resources.validate_job_name(value, "job")
 
 
 def validate_namespace_option(value: str | None) -> str | None:
     """Check the value of ``--namespace`` and return it."""
-    from jobs.regions import kubernetes_resources
+    from jobs.streams.regions import kubernetes_resources
 
     return value if value is None else kubernetes_resources.validate_namespace(value, "--namespace")
 
@@ -43,71 +42,20 @@ _URL = Annotated[
 REQUEST_COLUMNS = ("job", "region", "asked", "accepted", "state", "why", "namespace")
 
 
-def register(app: typer.Typer) -> None:
-    """Add the commands of this module to the application."""
-    group = typer.Typer(no_args_is_help=True, help="Manage the consistent regions of stream jobs.")
-    for command in (apply, show, reset, drain, serve):
-        group.command()(command)
-    group.command(name="list")(list_)
-    app.add_typer(group, name="regions")
-
-
-def apply(
+def list_regions(
     context: typer.Context,
-    file: Annotated[Path, typer.Option("--file", "-f", help="job definition, YAML or JSON")],
-    namespace: Annotated[
-        str | None,
-        typer.Option(
-            "--namespace", "-n", help="namespace; default: the one in the file", callback=validate_namespace_option
-        ),
-    ] = None,
-    cluster: Cluster = None,
-    output: Output = Format.table,
-) -> None:
-    """Create or update a job's regions and operator resource."""
-    from jobs.regions import job_file_submission as regions_apply
-
-    job_file = regions_apply.read_job_file(file)
-    client = _connect(context, cluster)
-    results = list(regions_apply.apply_job(client, job_file, namespace or job_file.namespace or "default"))
-    typer.echo(
-        render_rows(regions_apply.ApplyResult._fields, (result._asdict() for result in results), output), nl=False
-    )
-
-
-def list_(
-    context: typer.Context,
-    job: Annotated[str | None, typer.Option("--job", help="only this job", callback=_validate_job)] = None,
+    job: Annotated[str | None, typer.Argument(help="only this job", callback=_validate_job)] = None,
     namespace: Annotated[
         str | None, typer.Option("--namespace", "-n", help="only this namespace", callback=validate_namespace_option)
     ] = None,
     cluster: Cluster = None,
     output: Output = Format.table,
 ) -> None:
-    """List regions with their states, sequence IDs and times."""
-    from jobs.regions import cli_client as regions_client
+    """List consistent regions with their states and times."""
+    from jobs.streams.regions import cli_client as regions_client
 
-    regions = list(regions_client.list_regions(_connect(context, cluster), namespace, job))
+    regions = list(regions_client.list_regions(connect(context, cluster), namespace, job))
     typer.echo(render_rows(regions_client.COLUMNS, regions, output, title="regions"), nl=False)
-
-
-def show(
-    context: typer.Context,
-    job: JobName,
-    region: _INDEX = 0,
-    namespace: _NAMESPACE = "default",
-    cluster: Cluster = None,
-    output: Output = Format.yaml,
-) -> None:
-    """Show the full resource of a region."""
-    from jobs.regions import cli_client as regions_client
-
-    if output not in (Format.json, Format.yaml):
-        raise BadInput(f"--output: {output.value}: not supported for a region; use json or yaml")
-    typer.echo(
-        render_document(regions_client.get_region(_connect(context, cluster), namespace, job, region), output),
-        nl=False,
-    )
 
 
 def reset(
@@ -121,9 +69,9 @@ def reset(
     output: Output = Format.table,
 ) -> None:
     """Reset a region to its last completed checkpoint."""
-    from jobs.regions import cli_client as regions_client
+    from jobs.streams.regions import cli_client as regions_client
 
-    client = _connect(context, cluster)
+    client = connect(context, cluster)
     resource = regions_client.get_region(client, namespace, job, region)
     state = (resource.get("status") or {}).get("state", "STARTED")
     exhausted = state == "MAXIMUM_RESET_ATTEMPTS_REACHED" and not force
@@ -152,9 +100,9 @@ def drain(
     operator does not begin the drain itself, the drain times out and the region is reset. Periodic regions drain
     automatically.
     """
-    from jobs.regions import cli_client as regions_client
+    from jobs.streams.regions import cli_client as regions_client
 
-    client = _connect(context, cluster)
+    client = connect(context, cluster)
     resource = regions_client.get_region(client, namespace, job, region)
     spec, status = resource.get("spec") or {}, resource.get("status") or {}
     state = status.get("state", "STARTED")
@@ -196,7 +144,7 @@ def _print_request_and_exit(
     raise typer.Exit(EXIT_NEGATIVE if rejection else EXIT_OK)
 
 
-def serve(
+def run_operator(
     context: typer.Context,
     job: Annotated[
         str, typer.Option("--job", envvar="STREAMS_JOB_NAME", help="name of the stream job", callback=_validate_job)
@@ -259,13 +207,12 @@ def serve(
 ) -> None:
     """Run the region operator of a job.
 
-    One replica is active. The others wait for its lease. For a job from `colocate streams submit`, the operator also
-    replaces deleted and failed pods.
+    One replica is active. The others wait for its lease. The operator also replaces deleted and failed pods.
     """
-    from jobs.regions.operator import Operator, OperatorArgs, OperatorOptions
     from jobs.runtime import logs
     from jobs.runtime.signals import install_shutdown_handlers
     from jobs.streams.processing_elements import create_launcher
+    from jobs.streams.regions.operator import Operator, OperatorArgs, OperatorOptions
 
     try:
         pe_address.format(job=job, pe=0, namespace=namespace, high=0, low=1)
@@ -273,7 +220,7 @@ def serve(
         raise BadInput(
             f"--pe-address: {pe_address!r}: valid placeholders are {{job}}, {{pe}}, {{namespace}}, {{high}}, {{low}}"
         ) from None
-    client = _connect(context, cluster, timeout=min(4.0, lease / 4))
+    client = connect(context, cluster, timeout=min(4.0, lease / 4))
     levels = {**logs.LEVELS, "warn": logs.LEVELS["warning"]}
     level = levels.get(os.environ.get("STREAMS_LOG_LEVEL", "info").lower(), logs.LEVELS["info"])
     logs.configure(level, read_settings(context).log.form)
@@ -299,19 +246,10 @@ def serve(
         launcher.close()
 
 
-def _connect(context: typer.Context, cluster: str | None, timeout: float | None = None) -> "KubernetesClient":
-    """Connect to the selected cluster. If none is configured, use the kubeconfig or the service account."""
-    from jobs.config import KubernetesSettings, client_factories
+def connect(context: typer.Context, cluster: str | None, timeout: float | None = None) -> "KubernetesClient":
+    """Connect to the selected cluster. `timeout` overrides the timeout of requests, in seconds."""
+    from jobs.config import client_factories, served_cluster_name
 
     settings = read_settings(context)
-    configured = {entry.name: entry.kubernetes for entry in settings.clusters if entry.kubernetes is not None}
-    if cluster is not None and cluster not in configured:
-        raise BadInput(
-            f"cluster {cluster!r}: no kubernetes settings; available clusters: {', '.join(configured) or 'none'}"
-        )
-    if cluster is None and len(configured) > 1:
-        raise BadInput(f"--cluster: specify one of {', '.join(configured)}")
-    kubernetes = configured[cluster] if cluster is not None else next(iter(configured.values()), KubernetesSettings())
-    if timeout is not None:
-        kubernetes = kubernetes.model_copy(update={"timeout": timedelta(seconds=timeout)})
-    return client_factories.connect_kubernetes(kubernetes)
+    limit = None if timeout is None else timedelta(seconds=timeout)
+    return client_factories.connect_cluster(settings, cluster or served_cluster_name(settings), limit)

@@ -53,7 +53,7 @@ def demo(
     ] = None,
     verbose: Annotated[
         bool,
-        typer.Option("--verbose", "-v", help="also show the collected data, all reasons and a consistent region"),
+        typer.Option("--verbose", "-v", help="also show the collected data and all reasons"),
     ] = False,
 ) -> None:
     """Find the noisy neighbours in two real recordings."""

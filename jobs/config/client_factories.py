@@ -95,7 +95,7 @@ def configured_sources(settings: Settings, cluster: ClusterSettings, store: Stor
     No server is contacted until a source's `open_collector` is entered.
     """
     if cluster.kubernetes is not None:
-        disabled = {"disks": not settings.disks.collect, "regions": not settings.regions.follow}
+        disabled = {"disks": not settings.disks.collect, "regions": not settings.streams.collect}
         for name, collector in _KUBERNETES_COLLECTORS.items():
             if disabled.get(name):
                 continue
@@ -131,7 +131,7 @@ def connect_kubernetes(settings: KubernetesSettings) -> KubernetesClient:
     )
 
 
-def connect_cluster(settings: Settings, cluster: str) -> KubernetesClient:
+def connect_cluster(settings: Settings, cluster: str, timeout: timedelta | None = None) -> KubernetesClient:
     """Connect to the named cluster's API server, or to the default one if no clusters are configured.
 
     Raises:
@@ -144,7 +144,7 @@ def connect_cluster(settings: Settings, cluster: str) -> KubernetesClient:
     api_settings = cluster_settings.kubernetes if cluster_settings is not None else KubernetesSettings()
     if api_settings is None:
         raise BadInput(f"cluster {cluster} has no Kubernetes settings; add [clusters.kubernetes]")
-    return connect_kubernetes(api_settings)
+    return connect_kubernetes(api_settings.model_copy(update={"timeout": timeout or api_settings.timeout}))
 
 
 def connect_prometheus(settings: PrometheusSettings) -> PrometheusClient:

@@ -149,45 +149,17 @@ class AdviceSettings(SettingsGroup):
     )
 
 
-class HostsSettings(SettingsGroup):
-    """Settings for placing stream jobs on host pools, which are groups of nodes assigned to a job."""
-
-    deadline: Duration = Field(
-        timedelta(seconds=5), description="time limit of the search for a stream job's placement"
-    )
-    change_nodes: bool = Field(
-        False, description="let the service label and taint nodes for the host pools of stream jobs"
-    )
-    reconcile: Duration = Field(
-        timedelta(minutes=1),
-        description="how often node labels and taints are reconciled with stored jobs, if `change_nodes` is true",
-    )
-
-
 class StreamsSettings(SettingsGroup):
-    """Settings for the jobs that `colocate streams submit` creates."""
+    """Stream jobs, with their host constraints and consistent regions."""
 
-    manage: bool = Field(
-        False, description="while serving, replace the pods of stream jobs that lost a pod or a node"
+    collect: bool = Field(True, description="collect consistent regions; while serving, poll them every ten seconds")
+    namespaces: tuple[str, ...] = Field(
+        (), description="namespaces in which the service replaces lost pods of stream jobs and runs region operators"
     )
-    reconcile: Duration = Field(timedelta(minutes=1), description="how often that is checked, if `manage` is true")
-
-
-class RegionsSettings(SettingsGroup):
-    """Settings for monitoring consistent regions (the checkpointed parts of stream jobs) and their operators."""
-
-    follow: bool = Field(True, description="collect consistent regions; while serving, poll them every ten seconds")
-    manage: bool = Field(False, description="while serving, run an operator for each job with consistent regions")
-    image: str | None = Field(None, description="container image of the operators; required if `manage` is true")
-    service_account: str = Field(
-        "colocation-regions", description="service account of the operators, in the namespace of each job"
+    pool_namespaces: tuple[str, ...] = Field(
+        (), description="those of `namespaces` whose jobs may label and taint offered nodes for host pools"
     )
-
-    @model_validator(mode="after")
-    def _check_image(self) -> "RegionsSettings":
-        if self.manage and not self.image:
-            raise ValueError("image: required if manage is true")
-        return self
+    operator_image: str | None = Field(None, description="image of the region operators; without it, none are run")
 
 
 class DiskSettings(SettingsGroup):
@@ -209,11 +181,18 @@ class DiskSettings(SettingsGroup):
         False,
         description="base half of the extender's score on the interference between a pod and its neighbours",
     )
-    namespace: str = Field("default", description="namespace of the reservation controller's lease")
+    dedicated_namespaces: tuple[str, ...] = Field(
+        (), description="namespaces whose pods may take a drive for themselves, if `reserve` is true"
+    )
     symmetric: bool = Field(
         False,
         description="also keep a pod off drives whose current users have required anti-affinity against it",
     )
+
+    @property
+    def namespace(self) -> str:
+        """The namespace of the reservation controller's Lease, which is that of its own pod."""
+        return os.environ.get("MY_POD_NAMESPACE", "default")
 
     @model_validator(mode="after")
     def _check_reserve_needs_live(self) -> "DiskSettings":

@@ -20,9 +20,7 @@ from pydantic_settings import (
 from jobs.config.feature_settings import (
     AdviceSettings,
     DiskSettings,
-    HostsSettings,
     LearnSettings,
-    RegionsSettings,
     ScheduleSettings,
     StoreSettings,
     StreamsSettings,
@@ -59,10 +57,8 @@ class Settings(BaseSettings):
     schedule: ScheduleSettings = ScheduleSettings()
     learn: LearnSettings = LearnSettings()
     advice: AdviceSettings = AdviceSettings()
-    hosts: HostsSettings = HostsSettings()
     serve: ServeSettings = ServeSettings()
     disks: DiskSettings = DiskSettings()
-    regions: RegionsSettings = RegionsSettings()
     streams: StreamsSettings = StreamsSettings()
     replica: ReplicaSettings = ReplicaSettings()
     log: LogSettings = LogSettings()

@@ -13,6 +13,7 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from jobs.demo.recording import RangeQuery, Recording
+from pipeline.clients import api_paths
 
 #: Takes the path and the query or form parameters, and returns the status and the JSON body.
 JsonHandler = Callable[[str, Mapping[str, str]], tuple[int, bytes]]
@@ -60,8 +61,8 @@ def serve_json(handle: JsonHandler) -> Iterator[str]:
         thread.join()
 
 
-_NODES, _PODS, _SERVICES = "/api/v1/nodes", "/api/v1/pods", "/api/v1/services"
-_NAMESPACES = "/api/v1/namespaces"
+_NODES, _PODS, _SERVICES = api_paths.NODES.path(), api_paths.PODS.path(), api_paths.SERVICES.path()
+_NAMESPACES = api_paths.NAMESPACES.path()
 
 
 def kubernetes_handler(recording: Recording, closing: threading.Event) -> JsonHandler:

@@ -39,7 +39,7 @@ def run_demo(
         port: Port of the server, or None for the default.
         swap: Two functions whose names are swapped in the recording, to show that the results come from the data.
         html: File for the report of the scan. Defaults to ``report.html`` in `directory`, or no report.
-        verbose: Whether to print details and to simulate a consistent region.
+        verbose: Whether to print details.
     """
     recording = load_recording(swap)
     with _work_directory(directory) as home, _without_setting_variables(), replay(recording, home, port=port) as path:
@@ -51,11 +51,7 @@ def run_demo(
         output.print_introduction(recording)
         result = run_pipeline(recording, settings)
         if verbose:
-            from jobs.demo.regions import describe_simulation
-
             output.print_details(result)
-            output.print_line()
-            output.print_line(describe_simulation())
         output.print_pairs(result, verbose=verbose)
         output.print_recommendation(result, verbose=verbose)
         if serve:

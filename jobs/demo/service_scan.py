@@ -15,6 +15,7 @@ from featurestore.evaluation.findings import Finding
 from jobs.demo.fake_servers import JsonHandler, list_handler, serve_json, write_kubeconfig
 from jobs.scan.analysis import ScanResult, run_scan
 from jobs.scan.history import ScanOptions
+from pipeline.clients import api_paths
 from pipeline.collectors.workloads import OWNER_PATHS
 
 DIRECTORY: Final = Path(__file__).parent / "service_recording"
@@ -23,7 +24,7 @@ RESPONSES_FILE: Final = "prometheus_responses.json.gz"
 #: A pair counts as harmful if its measured slowdown is certainly above this, and as harmless if certainly below.
 THRESHOLD: Final = 0.05
 
-_LIST_PATHS: Final = {"Node": "/api/v1/nodes", "Pod": "/api/v1/pods", **OWNER_PATHS}
+_LIST_PATHS: Final = {"Node": api_paths.NODES.path(), "Pod": api_paths.PODS.path(), **OWNER_PATHS}
 
 
 @dataclass(frozen=True, slots=True)

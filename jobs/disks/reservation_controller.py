@@ -7,19 +7,18 @@ is reserved twice.
 
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 import msgspec
 import structlog
 
-from jobs.disks.scheduler_extender import RESERVATIONS_PATH
 from jobs.runtime.periodic import PeriodicTask
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from pipeline.disk_records import Reservation
 from pipeline.errors import BadInput, SourceError
-from pipeline.objects import disks as disk_parsing
 from rules.disks import automatic_taints
 from rules.disks.inventory import Inventory
 from rules.disks.plan import Plan, plan_volumes
@@ -28,7 +27,6 @@ from rules.disks.taints import taint_of
 
 _log = structlog.get_logger(__name__)
 
-CAPACITIES_PATH: Final = f"/apis/{disk_parsing.GROUP}/v1/availablecapacities"
 _MERGE_PATCH: Final = "application/merge-patch+json"
 
 #: Retry schedule for postponed reservations, as (number of retries, seconds). 0 retries means unlimited.
@@ -50,6 +48,7 @@ class ReservationController:
         *,
         sequential: bool = False,
         symmetric: bool = False,
+        dedicated_namespaces: Collection[str] = (),
         is_leader: Callable[[], bool] = lambda: True,
         grace: float = _TAINT_GRACE_S,
         clock: Callable[[], float] = time.monotonic,
@@ -57,6 +56,7 @@ class ReservationController:
         self._api = api
         self._inventory = inventory
         self._sequential, self._symmetric = sequential, symmetric
+        self._dedicated_namespaces = dedicated_namespaces
         self._is_leader = is_leader
         self._grace = grace
         self._clock = clock
@@ -131,7 +131,7 @@ class ReservationController:
 
     def _decide(self, reservation: Reservation, inventory: Inventory) -> bool:
         """Grant or reject one request for drive space, and return whether the result was saved."""
-        path = f"{RESERVATIONS_PATH}/{reservation.name}"
+        path = api_paths.RESERVATIONS.path(None, reservation.name)
         current: dict[str, Any] = msgspec.json.decode(self._api.get(path))
         spec = current.get("spec") or {}
         if spec.get("Status") != "REQUESTED":
@@ -146,7 +146,7 @@ class ReservationController:
         for capacity, text in plan.taint.items():
             if capacity in chosen:
                 patch = msgspec.json.encode(automatic_taints.dedication_patch(text, reservation.name))
-                self._api.send("PATCH", f"{CAPACITIES_PATH}/{capacity}", patch, _MERGE_PATCH)
+                self._api.send("PATCH", api_paths.CAPACITIES.path(None, capacity), patch, _MERGE_PATCH)
                 self._pending_taints[capacity] = (text, self._clock() + _CACHE_SYNC_TIMEOUT_S)
         try:
             self._api.send("PUT", path, msgspec.json.encode({**current, "spec": decided}))
@@ -173,7 +173,10 @@ class ReservationController:
             return None
         nodes = [inventory.node_names.get(node_id, node_id) for node_id in reservation.requested]
         try:
-            return plan_volumes(pod, inventory, nodes, sequential=self._sequential, symmetric=self._symmetric)
+            plan = plan_volumes(pod, inventory, nodes, sequential=self._sequential, symmetric=self._symmetric)
+            if plan.taint and pod.namespace not in self._dedicated_namespaces:  # A taint keeps other tenants out.
+                raise BadInput(f"a dedicated drive needs namespace {pod.namespace} in disks.dedicated_namespaces")
+            return plan
         except BadInput as error:
             _log.warning("reservation rejected", reservation=reservation.name, error=str(error))
             return Plan("REJECTED")
@@ -187,7 +190,7 @@ class ReservationController:
                     continue
             patch = msgspec.json.encode(automatic_taints.taint_change_patch(change))
             try:
-                self._api.send("PATCH", f"{CAPACITIES_PATH}/{change.capacity}", patch, _MERGE_PATCH)
+                self._api.send("PATCH", api_paths.CAPACITIES.path(None, change.capacity), patch, _MERGE_PATCH)
             except SourceError as error:
                 if error.reason != "status_404":
                     raise

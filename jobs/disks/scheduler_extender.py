@@ -5,11 +5,12 @@ otherwise whole nodes. The response uses the same form as the request.
 """
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 import msgspec
 import structlog
 
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.disk_records import DiskPod, Reservation
 from pipeline.errors import BadInput, SourceError
@@ -21,7 +22,6 @@ from rules.disks.reservations import next_step, requested_spec, reservation_name
 from rules.disks.volume_requests import volume_requests
 
 _log = structlog.get_logger(__name__)
-RESERVATIONS_PATH: Final = f"/apis/{disk_parsing.GROUP}/v1/availablecapacityreservations"
 
 
 class NodeList(msgspec.Struct):
@@ -189,13 +189,13 @@ class ReservingPlanner:
         }
         try:
             if reservation is None:
-                self._api.send("POST", RESERVATIONS_PATH, msgspec.json.encode(manifest))
+                self._api.send("POST", api_paths.RESERVATIONS.path(), msgspec.json.encode(manifest))
             else:
-                current = msgspec.json.decode(self._api.get(f"{RESERVATIONS_PATH}/{name}"))
+                current = msgspec.json.decode(self._api.get(api_paths.RESERVATIONS.path(None, name)))
                 if current["spec"].get("Status", "") != reservation.status:
                     return
                 manifest["metadata"] = current["metadata"]
-                self._api.send("PUT", f"{RESERVATIONS_PATH}/{name}", msgspec.json.encode(manifest))
+                self._api.send("PUT", api_paths.RESERVATIONS.path(None, name), msgspec.json.encode(manifest))
         except SourceError as error:
             if error.reason not in ("status_409", "status_404"):
                 _log.warning("could not write a reservation", reservation=name, error=str(error))

@@ -121,7 +121,7 @@ def _check_kubernetes(
         ),
         ("pods", lambda: placements.collect(client.list, now, function_labels=source_settings.function_labels)),
         ("workflows", lambda: workflows.collect(client.list, now)),
-        *([("regions", lambda: regions.collect(client.list, now))] if settings.regions.follow else []),
+        *([("regions", lambda: regions.collect(client.list, now))] if settings.streams.collect else []),
     ):
         for finding in _check_listing(cluster.name, name, partial(seen.keep, check), signs):
             if finding.check != "function labels" or cluster.openwhisk is not None:

@@ -9,11 +9,12 @@ from featurestore.store.control_store import ControlStore
 from jobs.config import Settings
 from jobs.doctor.finding import Finding
 from jobs.trial.trial_store import list_trials
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import JSON_ERRORS, ColocationError, SourceError
 from pipeline.source_interfaces import ListObjects
 
-_ACCESS_REVIEW_PATH: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
+_ACCESS_REVIEW_PATH: Final = api_paths.ACCESS_REVIEWS.path()
 _READ_VERBS: Final = ("get", "list", "watch")
 
 
@@ -32,13 +33,13 @@ class FeaturePermissions(NamedTuple):
         enabled: Returns whether the feature is enabled.
         permissions: Required permissions.
         disable_hint: How to disable the feature.
-        namespace: Returns the namespace in which they are required, or "" for the whole cluster.
+        namespaces: Returns the namespaces in which they are required. "" stands for the whole cluster.
     """
 
     enabled: Callable[[Settings], bool]
     permissions: tuple[Permission, ...]
     disable_hint: str
-    namespace: Callable[[Settings], str] = lambda settings: ""
+    namespaces: Callable[[Settings], tuple[str, ...]] = lambda settings: ("",)
 
 
 _CSI: Final = "csi-baremetal.dell.com"
@@ -84,6 +85,7 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
         lambda settings: settings.replica.writer is None and _has_trials(settings),
         (Permission("", "events", ("create",)),),
         "run colocate trial reset",
+        lambda settings: ("default",),
     ),
     "disks": FeaturePermissions(
         lambda settings: settings.disks.live or (settings.disks.collect and settings.replica.writer is None),
@@ -112,46 +114,38 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
         lambda settings: settings.disks.reserve,
         (Permission("coordination.k8s.io", "leases", ("get", "create", "update")),),
         "set disks.reserve to false",
-        lambda settings: settings.disks.namespace,
+        lambda settings: (settings.disks.namespace,),
     ),
     "host pools": FeaturePermissions(
-        lambda settings: settings.hosts.change_nodes,
-        (
-            Permission("", "nodes", ("get", "list", "patch")),
-            Permission(_STREAMS, "hostpools", ("get", "list", "create", "patch", "delete")),
-        ),
-        "set hosts.change_nodes to false",
+        lambda settings: bool(settings.streams.pool_namespaces),
+        (Permission("", "nodes", ("patch",)),),
+        "empty streams.pool_namespaces",
     ),
     "stream jobs": FeaturePermissions(
-        lambda settings: settings.streams.manage,
+        lambda settings: bool(settings.streams.namespaces),
         (
-            Permission("", "pods", ("get", "list", "create", "delete")),
-            Permission(_STREAMS, "streamsjobs", ("list",)),
+            Permission("", "pods", ("create", "delete")),
+            Permission("", "services", _MANAGE_VERBS),
+            Permission("apps", "deployments", _MANAGE_VERBS),
+            Permission(_STREAMS, "streamsjobs", ("get", "list")),
+            Permission(_STREAMS, "streamscros", ("list", "watch")),
             Permission(_STREAMS, "streamspes", ("get", "list", "create", "patch")),
             Permission(_STREAMS, "streamspes/status", ("patch",)),
-            Permission(_STREAMS, "hostpools", ("list", "create", "patch", "delete")),
+            Permission(_STREAMS, "hostpools", ("get", "create", "update")),
         ),
-        "set streams.manage to false",
+        "remove the namespace from streams.namespaces",
+        lambda settings: settings.streams.namespaces,
     ),
     "regions": FeaturePermissions(
-        lambda settings: settings.regions.follow and settings.replica.writer is None,
+        lambda settings: settings.streams.collect and settings.replica.writer is None,
         (Permission(_STREAMS, "streamscrs", _READ_VERBS),),
-        "set regions.follow to false",
+        "set streams.collect to false",
     ),
     "invoker logs": FeaturePermissions(
         lambda settings: settings.replica.writer is None and bool(_invoker_namespace(settings)),
         (Permission("", "pods", ("get", "list")), Permission("", "pods/log", ("get",))),
         "remove openwhisk.invoker_namespace",
-        _invoker_namespace,
-    ),
-    "region operators": FeaturePermissions(
-        lambda settings: settings.regions.manage,
-        (
-            *(Permission(_STREAMS, name, _READ_VERBS) for name in ("streamscrs", "streamscros")),
-            Permission("apps", "deployments", _MANAGE_VERBS),
-            Permission("", "services", _MANAGE_VERBS),
-        ),
-        "set regions.manage to false",
+        lambda settings: (_invoker_namespace(settings),),
     ),
 }
 
@@ -168,15 +162,18 @@ _REVIEW_DECODER = msgspec.json.Decoder(_Review)
 
 
 def check_permissions(client: KubernetesClient, cluster: str, settings: Settings) -> Iterator[Finding]:
-    """Check each required permission with a SelfSubjectAccessReview. Yield one finding per enabled feature."""
+    """Check each required permission with a SelfSubjectAccessReview. Yield a finding per feature and namespace."""
     # Features that are configured per cluster must see only this one.
     settings = settings.model_copy(
         update={"clusters": [entry for entry in settings.clusters if entry.name == cluster]}
     )
-    for feature, requirement in FEATURE_PERMISSIONS.items():
-        if not requirement.enabled(settings):
-            continue
-        namespace = requirement.namespace(settings)
+    required = [
+        (feature, requirement, namespace)
+        for feature, requirement in FEATURE_PERMISSIONS.items()
+        if requirement.enabled(settings)
+        for namespace in requirement.namespaces(settings)
+    ]
+    for feature, requirement, namespace in required:
         try:
             missing = [
                 f"{verb} {permission.resource}{f'.{permission.group}' if permission.group else ''}"
@@ -217,9 +214,6 @@ def _is_allowed(client: KubernetesClient, permission: Permission, verb: str, nam
         ) from None
 
 
-NAMESPACES_PATH = "/api/v1/namespaces"
-
-
 class _Metadata(msgspec.Struct):
     name: str
     labels: dict[str, str] | None = None
@@ -241,7 +235,7 @@ def check_namespace_modes(list_objects: ListObjects, cluster: str, label_prefix:
     """
     key = f"{label_prefix}/mode"
     try:
-        items = list_objects(NAMESPACES_PATH).items
+        items = list_objects(api_paths.NAMESPACES.path()).items
     except SourceError:
         return
     names = []

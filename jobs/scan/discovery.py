@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.survey import CPU
@@ -61,7 +62,7 @@ class Candidate(NamedTuple):
 
 def list_candidates(list_objects: ListObjects) -> Iterator[Candidate]:
     """Yield the Services whose name or labels suggest a Prometheus server. Raises `SourceError` if the list fails."""
-    for item in list_objects("/api/v1/services").items:
+    for item in list_objects(api_paths.SERVICES.path()).items:
         try:
             service = msgspec.json.decode(item, type=_Service)
         except JSON_ERRORS:
@@ -76,7 +77,7 @@ def list_candidates(list_objects: ListObjects) -> Iterator[Candidate]:
         target = f"{'https:' if port.name == 'https' else ''}{name}:{port.port}"
         for rank, (pattern, prefix) in enumerate(_SERVERS):
             if any(map(pattern.fullmatch, names)):
-                path = f"/api/v1/namespaces/{meta.namespace}/services/{target}/proxy{prefix}"
+                path = api_paths.SERVICES.path(meta.namespace, target, "proxy") + prefix
                 yield Candidate(rank, f"{meta.namespace}/{name}", path)
                 break
 

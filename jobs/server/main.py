@@ -31,8 +31,6 @@ from jobs.disks.inventory_cache import DiskCache
 from jobs.disks.planning_service import DiskPlanner
 from jobs.disks.reservation_controller import ControllerRunner, ReservationController
 from jobs.disks.scheduler_extender import ReservingPlanner
-from jobs.hosts import api as hosts_api
-from jobs.hosts.job_service import HostJobs
 from jobs.hpa import api as hpa_api
 from jobs.hpa.intent_store import IntentStore, IntentWatcher
 from jobs.metrics.exposition import MetricsExporter
@@ -63,6 +61,8 @@ from jobs.server.webhook.advisor import Advisor
 from jobs.server.webhook.decider import Decider
 from jobs.server.webhook.decision_log import STORE_TIMEOUT, DecisionLog, DecisionQueue
 from jobs.server.webhook.handler import AdmissionHandler
+from jobs.streams.hosts import api as hosts_api
+from jobs.streams.hosts.job_service import HostJobs
 from jobs.trial import api as trial_api
 from jobs.trial.assignment import TrialWatcher
 from jobs.trial.trial_store import list_statuses
@@ -129,7 +129,6 @@ class Worker:
         self._host_jobs = HostJobs(
             ControlStore(settings.store.control),
             served.name,
-            settings.hosts,
             partial(client_factories.connect_cluster, settings, served.name),
         )
 
@@ -324,13 +323,13 @@ def _create_disk_controller(settings: DiskSettings, cache: DiskCache | None) -> 
     """
     if cache is None or not settings.reserve:
         return None
-    leases = f"/apis/coordination.k8s.io/v1/namespaces/{settings.namespace}/leases"
-    lease = Lease(cache.client, leases, "colocation-disks", f"{socket.gethostname()}-{os.getpid()}")
+    lease = Lease(cache.client, settings.namespace, "colocation-disks", f"{socket.gethostname()}-{os.getpid()}")
     controller = ReservationController(
         cache.client,
         lambda: cache.inventory,
         sequential=settings.sequential,
         symmetric=settings.symmetric,
+        dedicated_namespaces=settings.dedicated_namespaces,
         is_leader=lease.is_held,
     )
     return ControllerRunner(controller, lease)

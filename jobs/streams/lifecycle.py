@@ -1,7 +1,8 @@
 """Submit, reconcile and cancel stream jobs."""
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
@@ -9,16 +10,28 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import structlog
 
-from jobs.hosts import cluster_transaction, inputs
-from jobs.hosts.cluster_transaction import MANAGED_BY_LABEL, MANAGER_NAME, Transaction
-from jobs.hosts.inputs import ClusterState
-from jobs.hosts.submit import JobEvaluation, evaluate_job, stranded_pes
-from jobs.regions import kubernetes_resources
-from jobs.regions.job_file_submission import apply_job
-from jobs.regions.kubernetes_resources import JOB_LABEL
 from jobs.streams import processing_elements
-from jobs.streams.job_file import JobDefinition, parse_definition
-from jobs.streams.processing_elements import Element, create_object, delete_object, list_objects, pod_path
+from jobs.streams.api_objects import (
+    MANAGED_BY_LABEL,
+    MANAGER_NAME,
+    delete_object,
+    ensure_object,
+    get_object,
+    list_objects,
+    list_owned,
+    list_visible,
+    put_object,
+    write_object,
+)
+from jobs.streams.hosts import inputs, pool_nodes
+from jobs.streams.hosts.evaluation import SEARCH_TIME_LIMIT, JobEvaluation, evaluate_job, stranded_pes
+from jobs.streams.hosts.inputs import ClusterState
+from jobs.streams.job_file import JobDefinition, parse_resource
+from jobs.streams.pod_security import restrict_pod
+from jobs.streams.processing_elements import Element
+from jobs.streams.regions import kubernetes_resources
+from jobs.streams.regions.submission import apply_regions
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput, ColocationError, PermanentError, SourceError, TemporaryError
 from rules.framework.advice import Json
@@ -29,6 +42,17 @@ from rules.hosts.pod_rules import PodRules
 from rules.regions.resource_serialization import API_VERSION
 
 _MAX_ATTEMPTS: Final = 5
+_MAX_EVENT_MESSAGE_LENGTH: Final = 1024
+#: What a job owns, in the order of deletion. Whatever would recreate an object comes before it.
+_OWNED_RESOURCES: Final = {
+    "ConsistentRegionOperator": api_paths.REGION_OPERATORS,
+    "Deployment": api_paths.DEPLOYMENTS,
+    "ProcessingElement": api_paths.PES,
+    "ConsistentRegion": api_paths.REGIONS,
+    "Service": api_paths.SERVICES,
+    "HostPool": api_paths.HOST_POOLS,
+    "Pod": api_paths.PODS,
+}
 _log = structlog.get_logger(__name__)
 
 
@@ -68,41 +92,27 @@ class Removal(NamedTuple):
     outcome: str = "deleted"
 
 
-def find_job(client: KubernetesClient, name: str, namespace: str | None = None) -> Json | None:
-    """Return a Job resource, or None. Without a namespace, all are searched.
+def find_namespace(client: KubernetesClient, name: str) -> str:
+    """Return the namespace of a job, or of what an interrupted cancellation left behind, or else ``default``.
 
     Raises:
         BadInput: If several namespaces have a job of this name.
     """
-    path = kubernetes_resources.jobs_path(namespace) if namespace else kubernetes_resources.ALL_JOBS_PATH
-    jobs = list_objects(client, path, field_selector=f"metadata.name={name}")
-    if len(jobs) > 1:
-        raise BadInput(f"--namespace: specify one of {', '.join(job['metadata']['namespace'] for job in jobs)}")
-    return jobs[0] if jobs else None
-
-
-def find_namespace(client: KubernetesClient, name: str) -> str | None:
-    """Return the namespace of a job, or of the objects that an interrupted cancellation left behind.
-
-    Raises:
-        BadInput: If several namespaces have such objects.
-    """
-    if resource := find_job(client, name):
-        return str(resource["metadata"]["namespace"])
-    for path in (kubernetes_resources.ALL_PES_PATH, "/api/v1/pods", cluster_transaction.ALL_HOST_POOLS_PATH):
-        leftovers = list_objects(client, path, label_selector=f"{JOB_LABEL}={name}")
-        namespaces = sorted({str(item["metadata"]["namespace"]) for item in leftovers})
+    selector = f"{kubernetes_resources.JOB_LABEL}={name}"
+    for resource in (api_paths.STREAM_JOBS, api_paths.PES, api_paths.PODS, api_paths.HOST_POOLS):
+        items = list_visible(client, resource, "default", label_selector=selector)
+        namespaces = sorted({str(item["metadata"]["namespace"]) for item in items})
         if len(namespaces) > 1:
             raise BadInput(f"--namespace: specify one of {', '.join(namespaces)}")
         if namespaces:
             return namespaces[0]
-    return None
+    return "default"
 
 
 def submit(
     client: KubernetesClient, definition: JobDefinition, options: Options, *, dry_run: bool = False
 ) -> Outcome:
-    """Create all objects of a job, or none. Submitting the same job again only repairs it.
+    """Create all objects of a job, or none. Submitting a job again repairs it and updates its regions.
 
     Args:
         client: Kubernetes client.
@@ -111,26 +121,28 @@ def submit(
         dry_run: Check everything, but create nothing.
 
     Returns:
-        The outcome. The evaluation of a rejected job has no plan and lists all reasons.
+        The outcome. The evaluation of a rejected job has no plan and lists all reasons, as does an Event.
 
     Raises:
         SourceError: If a request fails. The objects of a new job are then removed again.
     """
     job = definition.job
-    state = inputs.fetch_cluster_state(client)
-    existing = find_job(client, job.name, job.namespace)
+    state = inputs.fetch_cluster_state(client, job.namespace)
+    existing = get_object(client, api_paths.STREAM_JOBS, job.namespace, job.name)
     evaluation = evaluate_job(job, state, options.time_limit)
     problems = [
         *definition.problems,
-        *_name_problems(client, definition, existing, state),
+        *_name_problems(definition, existing, state),
         *_placement_problems(evaluation, state, options),
         *_api_problems(client, definition, evaluation, is_new=existing is None),
     ]
     if problems:
+        if not dry_run:
+            _record_rejection(client, existing or definition.resource, problems, options.now)
         return Outcome(JobEvaluation(job, None, conflicts=tuple(problems)))
     if dry_run:
         return Outcome(evaluation)
-    resource = _store_job(client, definition, existing)
+    resource = put_object(client, api_paths.STREAM_JOBS, definition.resource)
     try:
         outcome = _synchronize(client, definition, resource, options, (evaluation, state))
         if outcome.evaluation.plan is not None:
@@ -144,15 +156,24 @@ def submit(
     return outcome
 
 
-def _store_job(client: KubernetesClient, definition: JobDefinition, existing: Json | None) -> Json:
-    """Create the Job resource with the label that `reconcile` selects, or adopt one from ``regions apply``."""
-    path, metadata = kubernetes_resources.jobs_path(definition.job.namespace), definition.resource["metadata"]
-    labels = {**(metadata.get("labels") or {}), MANAGED_BY_LABEL: MANAGER_NAME}
-    if existing is None:
-        return create_object(client, path, {**definition.resource, "metadata": {**metadata, "labels": labels}})
-    patch = msgspec.json.encode({"metadata": {"labels": labels}})
-    client.send("PATCH", f"{path}/{definition.job.name}", patch, "application/merge-patch+json")
-    return existing
+def _record_rejection(client: KubernetesClient, job: Json, problems: list[Conflict], now: datetime) -> None:
+    """Create a ``SubmissionFailed`` Event about a Job resource, which need not exist."""
+    metadata, timestamp = job["metadata"], now.strftime("%Y-%m-%dT%H:%M:%SZ")
+    text = "; ".join(f"{problem.conflict}: {problem.message}" for problem in problems)
+    identity = {key: metadata[key] for key in ("name", "namespace", "uid") if key in metadata}
+    event = {
+        "metadata": {"generateName": f"{metadata['name']}."},
+        "involvedObject": {"apiVersion": API_VERSION, "kind": "Job", **identity},
+        "reason": "SubmissionFailed",
+        "type": "Warning",
+        "message": text[:_MAX_EVENT_MESSAGE_LENGTH],
+        "source": {"component": MANAGER_NAME},
+        "firstTimestamp": timestamp,
+        "lastTimestamp": timestamp,
+        "count": 1,
+    }
+    with suppress(SourceError):  # The caller reports the reasons anyway.
+        write_object(client, "POST", api_paths.EVENTS.path(metadata["namespace"]), event)
 
 
 def _roll_back(client: KubernetesClient, name: str, namespace: str) -> None:
@@ -162,62 +183,55 @@ def _roll_back(client: KubernetesClient, name: str, namespace: str) -> None:
         _log.error("could not remove a partly created job; run colocate streams cancel", job=name, error=str(error))
 
 
-def _name_problems(
-    client: KubernetesClient, definition: JobDefinition, existing: Json | None, state: ClusterState
-) -> Iterator[Conflict]:
+def _name_problems(definition: JobDefinition, existing: Json | None, state: ClusterState) -> Iterator[Conflict]:
     job = definition.job
-    if existing is not None and existing["spec"] != definition.resource["spec"]:
-        message = f"job {job.name} exists with another definition; run colocate streams cancel {job.name} first"
+    if existing is not None:
+        old = parse_resource(existing)
+        if old.job != job or any(old.regions_of(pe.id) != definition.regions_of(pe.id) for pe in job.pes):
+            message = f"job {job.name} exists with other PEs or pools; run colocate streams cancel {job.name} first"
+            yield make_conflict("name-in-use", (), (), message)
+    elif job.pes and any((pod.job, pod.namespace) == (job.name, job.namespace) for pod in state.pods):
+        message = f"pods of another job named {job.name} exist; rename this job, or delete them first"
         yield make_conflict("name-in-use", (), (), message)
-    running = {(pod.job, pod.namespace) for pod in state.pods if kubernetes_resources.PE_LABEL in pod.labels}
-    if existing is None and (job.name, job.namespace) in running:
-        # A rollback or a later cancellation would delete these pods too.
-        message = f"pods of another job named {job.name} exist; rename this job, or run colocate streams cancel first"
-        yield make_conflict("name-in-use", (), (), message)
-    if others := _other_namespaces(client, job.name, job.namespace, state):
-        message = f"job {job.name} exists in namespace {min(others)}; job names must be unique in the cluster"
-        yield make_conflict("name-in-use", (), (), message)
-
-
-def _other_namespaces(client: KubernetesClient, name: str, namespace: str, state: ClusterState) -> set[str]:
-    """Return the other namespaces with a job of this name. Node labels and taints cannot tell such jobs apart."""
-    jobs = list_objects(client, kubernetes_resources.ALL_JOBS_PATH, field_selector=f"metadata.name={name}")
-    namespaces = {job["metadata"]["namespace"] for job in jobs} | {
-        pod.namespace for pod in state.pods if pod.job == name
-    }
-    return namespaces - {namespace}
 
 
 def _placement_problems(evaluation: JobEvaluation, state: ClusterState, options: Options) -> Iterator[Conflict]:
     yield from evaluation.conflicts
-    if not options.change_nodes and evaluation.pending_actions(state):
-        pools = ", ".join(pool.description for pool in evaluation.job.pools.values() if pool.sized)
-        message = f"{pools or 'the job'}: node labels or taints must change; pass --change-nodes"
+    job = evaluation.job
+    pools = ", ".join(pool.description for pool in job.pools.values() if pool.sized)
+    if pools and set(pool_nodes.node_owners(state, job.name).values()) - {job.namespace}:
+        message = f"a job named {job.name} in another namespace has pools with a size; rename this job"
+        yield make_conflict("name-in-use", (), (), message)
+    elif not options.change_nodes and evaluation.pending_actions(state):
+        message = (
+            f"{pools}: node labels or taints must change; an administrator must submit the job with --change-nodes,"
+            f" or add {job.namespace} to streams.pool_namespaces"
+        )
         yield make_conflict("node-changes-not-allowed", (), (), message)
 
 
 def _api_problems(
     client: KubernetesClient, definition: JobDefinition, evaluation: JobEvaluation, *, is_new: bool
 ) -> Iterator[Conflict]:
-    """Let the API server validate the objects that a job still needs in a dry run, and yield its objections."""
+    """Let the API server validate the objects of a new job in a dry run, and yield its objections."""
     job = definition.job
-    jobs_path = kubernetes_resources.jobs_path(job.namespace)
-    if is_new and (message := _objection(client, jobs_path, definition.resource)):
+    if not is_new:
+        return
+    if message := _objection(client, api_paths.STREAM_JOBS.path(job.namespace), definition.resource):
         yield make_conflict("rejected-by-api-server", (), (), message)
         return
     manifests = evaluation.pods_by_pe if evaluation.plan is not None else {}
-    # A Job resource from `regions apply` has no PEs yet.
-    created = {} if is_new else processing_elements.list_elements(client, job.namespace, job.name)
+    invalid = {pe for problem in definition.problems for pe in problem.pes}
     for pe in job.pes:
-        if pe.id in created or not (pe.template.get("spec") or {}).get("containers"):
+        if pe.id in invalid:
             continue
-        pod = manifests.get(pe.id) or build_manifest(job, pe, PodRules({}))
-        objects = [(kubernetes_resources.pods_path(job.namespace), pod)]
-        if is_new and isinstance(pe.id, int) and definition.regions_of(pe.id):
-            service = processing_elements.build_service(job.name, pe.id)
-            objects.append((kubernetes_resources.services_path(job.namespace), service))
-        for path, manifest in objects:
-            if message := _objection(client, path, manifest):
+        pod = restrict_pod(manifests.get(pe.id) or build_manifest(job, pe, PodRules({})))
+        objects = [(api_paths.PODS, pod)]
+        if definition.regions_of(pe.id):
+            owner = {"metadata": {**definition.resource["metadata"], "uid": "dry-run"}}
+            objects.append((api_paths.SERVICES, processing_elements.build_service(owner, pe.id)))
+        for resource, manifest in objects:
+            if message := _objection(client, resource.path(job.namespace), manifest):
                 yield make_conflict("rejected-by-api-server", [pe], (), message)
 
 
@@ -240,23 +254,24 @@ def _synchronize(
     first_attempt: tuple[JobEvaluation, ClusterState] | None = None,
 ) -> Outcome:
     """Place a job in the current cluster, and bring its nodes, pools, PEs and pods in line with that placement."""
+    job = definition.job
     for attempt in range(1, _MAX_ATTEMPTS + 1):
         if attempt == 1 and first_attempt is not None:
             evaluation, state = first_attempt
         else:
-            state = inputs.fetch_cluster_state(client)
-            evaluation = evaluate_job(definition.job, state, options.time_limit)
+            state = inputs.fetch_cluster_state(client, job.namespace)
+            evaluation = evaluate_job(job, state, options.time_limit)
         problems = tuple(_placement_problems(evaluation, state, options))
         if problems or evaluation.plan is None:
             return Outcome(replace(evaluation, plan=None, conflicts=problems))
-        nodes = cluster_transaction.node_changes(client, evaluation.pending_actions(state), state)
-        pools = cluster_transaction.host_pool_changes(client, evaluation.plan) if definition.job.pools else None
+        nodes = evaluation.pending_actions(state)
         try:
-            Transaction().apply([*nodes, *(pools or ())])
+            pool_nodes.change_nodes(client, nodes, state, job.name, job.namespace)
         except TemporaryError as error:
             if error.reason != "changed" or attempt == _MAX_ATTEMPTS:
                 raise
             continue
+        pool_nodes.publish_host_pools(client, evaluation.plan, resource)
         return Outcome(evaluation, _launch_pods(client, definition, resource, evaluation, state, options), len(nodes))
     raise AssertionError("unreachable")
 
@@ -275,73 +290,80 @@ def _launch_pods(
     order = [int(pe) for pe in evaluation.plan.creation_order]
     elements = processing_elements.list_elements(client, job.namespace, job.name)
     for pe in order:
-        desired = processing_elements.build_element(job.name, pe, definition.regions_of(pe), manifests[pe])
+        desired = processing_elements.build_element(resource, pe, definition.regions_of(pe), manifests[pe])
         if pe in elements:
             elements[pe] = processing_elements.store_manifest(client, elements[pe], desired)
         else:
-            path = kubernetes_resources.pes_path(job.namespace)
-            elements[pe] = Element(_create_owned(client, path, desired, resource))
+            elements[pe] = Element(ensure_object(client, api_paths.PES, desired))
     pods: dict[PeId, Mapping[str, Any]] = {pe: pod for pe in order if (pod := elements[pe].pod) is not None}
     ready = {host.node.name for host in state.nodes if host.node.ready}
     for pe in order:
         for pod in elements[pe].pods:  # No kubelet would confirm their deletion, and they attract colocated pods.
             if pod["spec"].get("nodeName") and pod["spec"]["nodeName"] not in ready:
-                delete_object(client, pod_path(pod), 0)
+                delete_object(client, api_paths.PODS, pod, 0)
     for stranded in stranded_pes(evaluation, pods, state):
-        delete_object(client, pod_path(pods[stranded]))
+        delete_object(client, api_paths.PODS, pods[stranded])
         elements[int(stranded)] = Element(elements[int(stranded)].resource)
     return sum(processing_elements.maintain(client, elements[pe], options.now) for pe in order)
 
 
-def _create_owned(client: KubernetesClient, path: str, manifest: Json, job: Json) -> Json:
-    """Create an object that belongs to a Job resource, or return the object if it exists."""
-    metadata = {**manifest["metadata"], "ownerReferences": [processing_elements.owner_reference(job, "Job")]}
-    try:
-        return create_object(client, path, {**manifest, "metadata": metadata})
-    except SourceError as error:
-        if error.reason != "status_409":
-            raise
-    return msgspec.json.decode(client.get(f"{path}/{metadata['name']}"), type=dict[str, Any])
-
-
 def _create_regions(client: KubernetesClient, definition: JobDefinition, resource: Json) -> None:
-    job, regions = definition.job, definition.regions
-    if regions is None:
-        return
-    for pe in sorted({pe for region in regions.regions.values() for pe in region.pes_in_region}):
-        service = processing_elements.build_service(job.name, pe)
-        _create_owned(client, kubernetes_resources.services_path(job.namespace), service, resource)
-    list(apply_job(client, regions, job.namespace))
+    for pe in definition.job.pes:
+        if definition.regions_of(pe.id):
+            ensure_object(client, api_paths.SERVICES, processing_elements.build_service(resource, pe.id))
+    if definition.regions:
+        apply_regions(client, resource, definition.regions, definition.operator)
 
 
-def reconcile(client: KubernetesClient, options: Options) -> Iterator[ReconcileResult]:
+def reconcile(
+    client: KubernetesClient, namespaces: Collection[str], pool_namespaces: Collection[str], now: datetime
+) -> Iterator[ReconcileResult]:
     """Place every submitted job again, and replace its missing and stranded pods.
 
     A job that no longer fits the cluster is left unchanged.
+
+    Args:
+        client: Kubernetes client.
+        namespaces: The namespaces whose jobs are reconciled.
+        pool_namespaces: The namespaces whose jobs may label and taint nodes.
+        now: The current time.
     """
     selector = f"{MANAGED_BY_LABEL}={MANAGER_NAME}"
-    for resource in list_objects(client, kubernetes_resources.ALL_JOBS_PATH, label_selector=selector):
-        name, namespace = resource["metadata"]["name"], resource["metadata"]["namespace"]
+    for namespace in namespaces:
+        options = Options(now, SEARCH_TIME_LIMIT, change_nodes=namespace in pool_namespaces)
         try:
-            definition = parse_definition({**resource, "apiVersion": API_VERSION}, f"job {name}")
-            if definition.problems:
-                raise BadInput(definition.problems[0].message)
-            if find_job(client, name, namespace) is None:
-                continue
-            evaluation, pods, nodes = _synchronize(client, definition, resource, options)
-            if (pods or nodes) and find_job(client, name, namespace) is None:  # It was cancelled meanwhile.
-                list(_release_nodes(client, name, namespace))
-        except ColocationError as error:
-            yield ReconcileResult(name, namespace, "failed", why=str(error))
+            resources = list_objects(client, api_paths.STREAM_JOBS, namespace, label_selector=selector)
+        except PermanentError as error:  # A tenant can delete the advisor's Role in its namespace.
+            yield ReconcileResult("", namespace, "failed", why=str(error))
             continue
-        why = "; ".join(conflict.message for conflict in evaluation.conflicts)
-        yield ReconcileResult(
-            name, namespace, "refused" if why else "changed" if pods or nodes else "ok", pods, nodes, why
-        )
+        for resource in resources:
+            try:
+                yield from _reconcile_job(client, resource, options)
+            except Exception as error:  # Whatever a tenant writes into its objects must not stop the other jobs.
+                why = str(error) if isinstance(error, ColocationError) else f"malformed objects: {error!r}"
+                yield ReconcileResult(resource["metadata"]["name"], namespace, "failed", why=why)
+
+
+def _reconcile_job(client: KubernetesClient, resource: Json, options: Options) -> Iterator[ReconcileResult]:
+    """Yield the result of reconciling a job, or nothing if it has been cancelled."""
+    definition = parse_resource(resource)
+    name, namespace = definition.job.name, definition.job.namespace
+    if definition.problems:
+        raise BadInput(definition.problems[0].message)
+    if get_object(client, api_paths.STREAM_JOBS, namespace, name) is None:
+        return
+    evaluation, pods, nodes = _synchronize(client, definition, resource, options)
+    if nodes and get_object(client, api_paths.STREAM_JOBS, namespace, name) is None:
+        _release_nodes(client, name, namespace)
+        return
+    why = "; ".join(conflict.message for conflict in evaluation.conflicts)
+    yield ReconcileResult(
+        name, namespace, "refused" if why else "changed" if pods or nodes else "ok", pods, nodes, why
+    )
 
 
 def cancel(client: KubernetesClient, name: str, namespace: str, grace_seconds: int) -> list[Removal]:
-    """Delete all objects of a job, and remove its labels and taints from the nodes. This can be repeated.
+    """Delete the objects that were created for a job, and remove its node labels and taints. This can be repeated.
 
     Args:
         client: Kubernetes client.
@@ -349,63 +371,37 @@ def cancel(client: KubernetesClient, name: str, namespace: str, grace_seconds: i
         namespace: Namespace of the job.
         grace_seconds: How long its pods may take to stop before they are deleted by force.
     """
-    selector, operator = f"{JOB_LABEL}={name}", kubernetes_resources.operator_name(name)
-    removed = []
-
-    def remove(kind: str, path: str, object_name: str, grace: int | None = None) -> None:
-        if delete_object(client, f"{path}/{object_name}", grace):
-            removed.append(Removal(kind, object_name))
-
-    def list_own(kind: str, path: str) -> list[Json]:
-        return [item for item in list_objects(client, path, label_selector=selector) if _is_part_of_job(kind, item)]
-
-    remove("Job", kubernetes_resources.jobs_path(namespace), name)
-    for kind, path in (  # Whatever would recreate an object is deleted before it.
-        ("ConsistentRegionOperator", kubernetes_resources.operators_path(namespace)),
-        ("Deployment", kubernetes_resources.deployments_path(namespace)),
-        ("ProcessingElement", kubernetes_resources.pes_path(namespace)),
-        ("ConsistentRegion", kubernetes_resources.regions_path(namespace)),
-        ("Service", kubernetes_resources.services_path(namespace)),
-    ):
-        for item in list_own(kind, path):
-            remove(kind, path, item["metadata"]["name"])
-    pods_path = kubernetes_resources.pods_path(namespace)
-    for pod in list_own("Pod", pods_path):
-        remove("Pod", pods_path, pod["metadata"]["name"], grace_seconds)
+    job = get_object(client, api_paths.STREAM_JOBS, namespace, name)
+    removed = [Removal("Job", name)] if job is not None and delete_object(client, api_paths.STREAM_JOBS, job) else []
+    removed += [
+        Removal(kind, item["metadata"]["name"])
+        for kind, resource in _OWNED_RESOURCES.items()
+        for item in list_owned(client, resource, namespace, name)
+        if delete_object(client, resource, item, grace_seconds if kind == "Pod" else None)
+    ]
     deadline = time.monotonic() + grace_seconds
-    while (remaining := list_own("Pod", pods_path)) and time.monotonic() < deadline:
+    while (remaining := list_owned(client, api_paths.PODS, namespace, name)) and time.monotonic() < deadline:
         time.sleep(0.2)
     for pod in remaining:
-        delete_object(client, pod_path(pod), 0)
-    remove("Lease", kubernetes_resources.leases_path(namespace), operator)
-    return [*removed, *_release_nodes(client, name, namespace)]
+        delete_object(client, api_paths.PODS, pod, 0)
+    lease = get_object(client, api_paths.LEASES, namespace, kubernetes_resources.operator_name(name))
+    if lease is not None and delete_object(client, api_paths.LEASES, lease):
+        removed.append(Removal("Lease", lease["metadata"]["name"]))
+    return [*removed, *(Removal("Node", node, "released") for node in _release_nodes(client, name, namespace))]
 
 
-def _is_part_of_job(kind: str, item: Json) -> bool:
-    """Tell a job's objects from a user's own Deployments, Services and their pods, which may have the job's label."""
-    metadata = item["metadata"]
-    owners = [owner["apiVersion"] for owner in metadata.get("ownerReferences") or ()]
-    if kind in ("Deployment", "Service"):
-        return API_VERSION in owners
-    if kind == "Pod" and owners and API_VERSION not in owners:
-        return bool(metadata["labels"].get("svc") == "consistent-region-operator")
-    return True
-
-
-def _release_nodes(client: KubernetesClient, name: str, namespace: str) -> Iterator[Removal]:
-    """Delete a job's HostPools, and remove its node labels and taints unless another namespace uses its name."""
-    for pool in cluster_transaction.list_host_pools(client, namespace, name) or ():
-        if delete_object(client, f"{cluster_transaction.host_pools_path(namespace)}/{pool}"):
-            yield Removal("HostPool", pool)
+def _release_nodes(client: KubernetesClient, name: str, namespace: str) -> list[str]:
+    """Remove a job's labels and taints from its nodes, and return their names."""
+    released: set[str] = set()
     for attempt in range(1, _MAX_ATTEMPTS + 1):
-        state = inputs.fetch_cluster_state(client)
-        actions = release_actions(name, (host.node for host in state.nodes))
-        if not actions or _other_namespaces(client, name, namespace, state):
-            return
+        state = inputs.fetch_cluster_state(client, namespace)
+        own = {node for node, owner in pool_nodes.node_owners(state, name).items() if owner == namespace}
+        released |= own
+        actions = release_actions(name, (host.node for host in state.nodes if host.node.name in own))
         try:
-            for action, change in zip(actions, cluster_transaction.node_changes(client, actions, state), strict=True):
-                change.apply(False)
-                yield Removal("Node", action.name, "released")
+            pool_nodes.change_nodes(client, actions, state, name, namespace)
+            break
         except TemporaryError as error:
             if error.reason != "changed" or attempt == _MAX_ATTEMPTS:
                 raise
+    return sorted(released)

@@ -13,18 +13,27 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from jobs.regions import kubernetes_resources
-from jobs.regions.kubernetes_resources import JOB_LABEL, LAUNCH_COUNT_LABEL, PE_LABEL, REGION_LABEL
 from jobs.runtime.periodic import PeriodicTask
+from jobs.streams.api_objects import (
+    delete_object,
+    ensure_object,
+    list_objects,
+    owned_metadata,
+    owner_reference,
+    write_object,
+)
+from jobs.streams.pod_security import restrict_pod
+from jobs.streams.regions.kubernetes_resources import JOB_LABEL, LAUNCH_COUNT_LABEL, PE_LABEL, REGION_LABEL
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.errors import BadInput, SourceError
+from pipeline.errors import SourceError
 from rules.framework.advice import Json
+from rules.hosts.model import PeId
 from rules.regions.resource_serialization import API_VERSION, PE_KIND
 
 #: Annotation of a ProcessingElement that holds the manifest of its pod. PEs without it are managed by someone else.
 POD_ANNOTATION: Final = "streams.ibm.com/pod"
 
-_MERGE_PATCH: Final = "application/merge-patch+json"
 #: A failed pod is replaced only at this age, so that a pod that fails at once is not launched in a tight loop.
 _MIN_AGE_OF_FAILED_POD: Final = timedelta(seconds=30)
 _POLL_INTERVAL_S: Final = 2.0
@@ -63,91 +72,46 @@ class Element:
         except msgspec.DecodeError:
             return None
 
-    @property
-    def path(self) -> str:
-        """The API path of the resource."""
+    def path(self, *subresource: str) -> str:
+        """Return the API path of the resource or of a subresource."""
         metadata = self.resource["metadata"]
-        return f"{kubernetes_resources.pes_path(metadata['namespace'])}/{metadata['name']}"
-
-
-def list_objects(client: KubernetesClient, path: str, **selectors: str) -> list[Json]:
-    """List and decode the objects at an API path. There are none if their resource definition is not installed."""
-    try:
-        return [msgspec.json.decode(raw) for raw in client.list(path, **selectors).items]
-    except SourceError as error:
-        if error.reason != "status_404":
-            raise
-        return []
-
-
-def create_object(client: KubernetesClient, path: str, manifest: Mapping[str, Any]) -> Json:
-    """Create an object in the collection at `path`, and return it as stored."""
-    return msgspec.json.decode(client.send("POST", path, msgspec.json.encode(manifest)), type=dict[str, Any])
-
-
-def delete_object(client: KubernetesClient, path: str, grace_seconds: int | None = None) -> bool:
-    """Delete an object and return whether it existed. `grace_seconds` overrides a pod's grace period."""
-    options = {} if grace_seconds is None else {"gracePeriodSeconds": grace_seconds}
-    try:
-        client.send("DELETE", path, msgspec.json.encode({"propagationPolicy": "Background", **options}))
-    except SourceError as error:
-        if error.reason != "status_404":
-            raise
-        return False
-    return True
-
-
-def pod_path(pod: Mapping[str, Any]) -> str:
-    """Return the API path of a pod."""
-    return f"{kubernetes_resources.pods_path(pod['metadata']['namespace'])}/{pod['metadata']['name']}"
+        return api_paths.PES.path(metadata["namespace"], metadata["name"], *subresource)
 
 
 def list_elements(client: KubernetesClient, namespace: str, job: str) -> dict[int, Element]:
     """Return a job's PEs with their pods, by PE id."""
     selector = f"{JOB_LABEL}={job}"
-    resources = list_objects(client, kubernetes_resources.pes_path(namespace), label_selector=selector)
+    resources = list_objects(client, api_paths.PES, namespace, label_selector=selector)
     pods: dict[str, list[Json]] = {}
-    for pod in list_objects(client, kubernetes_resources.pods_path(namespace), label_selector=selector):
+    for pod in list_objects(client, api_paths.PODS, namespace, label_selector=selector):
         for owner in pod["metadata"].get("ownerReferences") or ():
             pods.setdefault(owner["uid"], []).append(pod)
     return {item["spec"]["peId"]: Element(item, pods.get(item["metadata"]["uid"], ())) for item in resources}
 
 
-def owner_reference(resource: Mapping[str, Any], kind: str) -> Json:
-    """Return the owner reference that makes Kubernetes delete an object together with `resource`."""
-    metadata = resource["metadata"]
-    return {
-        "apiVersion": API_VERSION,
-        "kind": kind,
-        "name": metadata["name"],
-        "uid": metadata["uid"],
-        "controller": True,
+def build_element(owner: Json, pe: int, regions: Sequence[int], pod: Json) -> Json:
+    """Build a Job resource's ProcessingElement before its launch. `pod` is the manifest with its host constraints."""
+    job = owner["metadata"]["name"]
+    metadata = owned_metadata(owner, f"{job}-{pe}", {REGION_LABEL: "true"} if regions else {})
+    labels = {
+        **pod["metadata"]["labels"],
+        **metadata["labels"],
+        "svc": "pe",
+        **({"app": "streams"} if regions else {}),
     }
+    manifest = {**pod, "metadata": {**pod["metadata"], "labels": labels}}
+    metadata["annotations"] = {POD_ANNOTATION: msgspec.json.encode(manifest, order="sorted").decode()}
+    spec = {"jobName": job, "peId": pe, "consistentRegionIndices": list(regions), "launchCount": 0}
+    return {"apiVersion": API_VERSION, "kind": PE_KIND, "metadata": metadata, "spec": spec}
 
 
-def build_element(job: str, pe: int, regions: Sequence[int], pod: Json) -> Json:
-    """Build a ProcessingElement that has not been launched. `pod` is the manifest with its host constraints."""
-    labels = {JOB_LABEL: job, **({REGION_LABEL: "true"} if regions else {})}
-    pod_labels = {**pod["metadata"]["labels"], **labels, "svc": "pe", **({"app": "streams"} if regions else {})}
-    manifest = {**pod, "metadata": {**pod["metadata"], "labels": pod_labels}}
-    return {
-        "apiVersion": API_VERSION,
-        "kind": PE_KIND,
-        "metadata": {
-            "name": f"{job}-{pe}",
-            "labels": labels,
-            "annotations": {POD_ANNOTATION: msgspec.json.encode(manifest, order="sorted").decode()},
-        },
-        "spec": {"jobName": job, "peId": pe, "consistentRegionIndices": list(regions), "launchCount": 0},
-    }
-
-
-def build_service(job: str, pe: int) -> Json:
+def build_service(owner: Json, pe: PeId) -> Json:
     """Build the headless Service whose name the region operator uses to send notifications to a PE."""
+    job = owner["metadata"]["name"]
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": {"name": f"{job}-{pe}", "labels": {JOB_LABEL: job, "app": "streams", "svc": "pe"}},
+        "metadata": owned_metadata(owner, f"{job}-{pe}", {"app": "streams", "svc": "pe"}),
         "spec": {
             "clusterIP": "None",
             "publishNotReadyAddresses": True,
@@ -161,52 +125,41 @@ def store_manifest(client: KubernetesClient, element: Element, desired: Json) ->
     if Element(desired).manifest == element.manifest:
         return element
     patch = {"metadata": {"annotations": desired["metadata"]["annotations"]}}
-    stored = client.send("PATCH", element.path, msgspec.json.encode(patch), _MERGE_PATCH)
-    return Element(msgspec.json.decode(stored), element.pods)
+    return Element(write_object(client, "PATCH", element.path(), patch), element.pods)
 
 
 def launch(client: KubernetesClient, element: Element) -> None:
     """Create the pod of a PE's next launch, and then raise its launch count.
 
     The new pod makes the PE's consistent regions unhealthy until it runs, after which they are reset.
+
+    Raises:
+        BadInput: If the stored manifest, which a tenant can edit, is not that of a restricted pod.
     """
-    manifest, count = element.manifest, element.launch + 1
-    assert manifest is not None
+    assert element.manifest is not None
+    manifest, count, resource = restrict_pod(element.manifest), element.launch + 1, element.resource
     metadata = manifest["metadata"]
     metadata["name"] += "" if count == 1 else f"-r{count}"
-    metadata["namespace"] = element.resource["metadata"]["namespace"]
+    metadata["namespace"] = resource["metadata"]["namespace"]
     metadata["labels"][LAUNCH_COUNT_LABEL] = str(count)
-    metadata["ownerReferences"] = [owner_reference(element.resource, PE_KIND)]
-    resource = element.resource
+    metadata["ownerReferences"] = [owner_reference(resource, PE_KIND)]
+    pod = None
     try:
         if element.connectivity:
-            resource = _patch(client, f"{element.path}/status", resource, {"status": {"connectivity": None}})
-        _create_pod(client, manifest)
-        _patch(client, element.path, resource, {"spec": {"launchCount": count}})
+            resource = _patch(client, element.path("status"), resource, {"status": {"connectivity": None}})
+        pod = ensure_object(client, api_paths.PODS, manifest)
+        _patch(client, element.path(), resource, {"spec": {"launchCount": count}})
     except SourceError as error:
-        if error.reason == "status_404":  # The job was cancelled meanwhile.
-            delete_object(client, pod_path(manifest), 0)
-        elif error.reason != "status_409":  # Another controller was faster, or the next pass tries again.
+        if error.reason == "status_404" and pod is not None:  # The job was cancelled meanwhile.
+            delete_object(client, api_paths.PODS, pod, 0)
+        elif error.reason not in ("status_404", "status_409"):  # After a conflict, the next pass tries again.
             raise
-
-
-def _create_pod(client: KubernetesClient, manifest: Json) -> None:
-    try:
-        create_object(client, kubernetes_resources.pods_path(manifest["metadata"]["namespace"]), manifest)
-    except SourceError as error:
-        if error.reason != "status_409":
-            raise
-        existing = msgspec.json.decode(client.get(pod_path(manifest)))["metadata"]
-        if existing.get("ownerReferences") != manifest["metadata"]["ownerReferences"]:
-            raise BadInput(f"pod {existing['name']} already exists and has another owner; delete it") from None
 
 
 def _patch(client: KubernetesClient, path: str, resource: Mapping[str, Any], change: Json) -> Json:
     """Apply a merge patch, which fails with status 409 if the object is no longer at the version of `resource`."""
     patch = {"metadata": {"resourceVersion": resource["metadata"]["resourceVersion"]}, **change}
-    return msgspec.json.decode(
-        client.send("PATCH", path, msgspec.json.encode(patch), _MERGE_PATCH), type=dict[str, Any]
-    )
+    return write_object(client, "PATCH", path, patch)
 
 
 def maintain(client: KubernetesClient, element: Element, now: datetime) -> bool:
@@ -228,14 +181,14 @@ def maintain(client: KubernetesClient, element: Element, now: datetime) -> bool:
             if not element.connectivity and conditions.get("Ready") == "True":
                 _report_connected(client, element)
             return False
-        delete_object(client, pod_path(pod))
+        delete_object(client, api_paths.PODS, pod)
     launch(client, element)
     return True
 
 
 def _report_connected(client: KubernetesClient, element: Element) -> None:
     try:
-        _patch(client, f"{element.path}/status", element.resource, {"status": {"connectivity": "Full"}})
+        _patch(client, element.path("status"), element.resource, {"status": {"connectivity": "Full"}})
     except SourceError as error:
         if error.reason not in ("status_404", "status_409"):
             raise

@@ -5,14 +5,13 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
-from jobs.hosts.inputs import NODES_PATH
-from jobs.hosts.submit import unschedulable_message
-from jobs.regions import kubernetes_resources
-from jobs.runtime.stream_job_files import to_host_document
-from jobs.streams.processing_elements import Element, list_elements, list_objects
+from jobs.streams.api_objects import list_objects
+from jobs.streams.hosts.evaluation import unschedulable_message
+from jobs.streams.job_file import parse_resource
+from jobs.streams.processing_elements import Element, list_elements
+from jobs.streams.regions import kubernetes_resources
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
-from rules.hosts.job_parser import parse_job
-from rules.regions.resource_serialization import API_VERSION
 
 #: Longer lists of unhealthy PEs are shortened in a region's explanation.
 _MAX_LISTED_PES = 5
@@ -59,13 +58,10 @@ def read_status(client: KubernetesClient, resource: Mapping[str, Any], now: date
     name, namespace, spec = resource["metadata"]["name"], resource["metadata"]["namespace"], resource["spec"]
     selector = f"{kubernetes_resources.JOB_LABEL}={name}"
     elements = list_elements(client, namespace, name)
-    regions = list_objects(client, kubernetes_resources.regions_path(namespace), label_selector=selector)
+    regions = list_objects(client, api_paths.REGIONS, namespace, label_selector=selector)
     in_regions = {pe for region in regions for pe in region["spec"]["pesInRegion"]}
-    declared = set()
-    if "pes" in spec or "spl" in spec:
-        job = parse_job(to_host_document({**resource, "apiVersion": API_VERSION}), f"job {name}")
-        declared = {pe.id for pe in job.pes if isinstance(pe.id, int)}
-    ready = {node["metadata"]["name"]: _is_ready(node) for node in list_objects(client, NODES_PATH)}
+    declared = {pe.id for pe in parse_resource(resource).job.pes if isinstance(pe.id, int)}
+    ready = {node["metadata"]["name"]: _is_ready(node) for node in list_objects(client, api_paths.NODES, None)}
     pes = {
         pe: _describe_pe(pe, elements.get(pe), ready, in_region=pe in in_regions)
         for pe in sorted(declared | in_regions | elements.keys())
@@ -113,14 +109,14 @@ def _describe_pe(pe: int, element: Element | None, ready: Mapping[str, bool], *,
 def _operator_problem(client: KubernetesClient, job: str, namespace: str, now: datetime) -> str:
     """Return a hint if no region operator holds the job's Lease, and otherwise ""."""
     selector = f"metadata.name={kubernetes_resources.operator_name(job)}"
-    for lease in list_objects(client, kubernetes_resources.leases_path(namespace), field_selector=selector):
+    for lease in list_objects(client, api_paths.LEASES, namespace, field_selector=selector):
         spec = lease.get("spec") or {}
         duration = timedelta(seconds=spec.get("leaseDurationSeconds", 0))
         renewed = spec.get("holderIdentity") and spec.get("renewTime")
         if renewed and now <= datetime.fromisoformat(renewed) + duration:
             return ""
-    command = f"colocate regions serve --job {job} -n {namespace}"
-    return f"no region operator is running (set regions.manage, or run {command})"
+    command = f"colocate streams operator --job {job} -n {namespace}"
+    return f"no region operator is running (add the namespace to streams.namespaces, or run {command})"
 
 
 def _describe_region(resource: Mapping[str, Any], pes: Mapping[int, PeStatus], operator_problem: str) -> RegionStatus:
@@ -131,7 +127,7 @@ def _describe_region(resource: Mapping[str, Any], pes: Mapping[int, PeStatus], o
     if len(unhealthy) > _MAX_LISTED_PES:
         reasons.append(f"{len(unhealthy) - _MAX_LISTED_PES} more PEs are unhealthy")
     if state == "MAXIMUM_RESET_ATTEMPTS_REACHED":
-        reasons.append("no reset attempts are left; run colocate regions reset with --force")
+        reasons.append("no reset attempts are left; run colocate streams reset with --force")
     if not reasons and not status.get("regionHealthy"):
         reasons.append("all PEs are ready, but the region operator has not confirmed that yet")
     last_completed = status.get("lastCompletedSeqID", 0)

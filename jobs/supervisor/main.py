@@ -20,12 +20,12 @@ from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from jobs.config import Settings, served_cluster_name
 from jobs.damage import find_kept_files
-from jobs.regions.operator_deployer import RegionServices
 from jobs.runtime import listen_socket, logs, status_files
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.signals import ShutdownEvent, install_shutdown_handlers
 from jobs.runtime.status_files import health_from_table
 from jobs.runtime.tls import create_tls_context
+from jobs.streams.regions.operator_deployer import RegionServices
 from jobs.supervisor import processes
 from jobs.supervisor.history_watches import HistoryWatches
 from jobs.supervisor.processes import WorkerProcess
@@ -94,7 +94,7 @@ class _Supervisor:
         self._regions: RegionServices | None = None
         self._republisher: Republisher | None = None
         if settings.replica.writer is None:
-            self._regions = RegionServices(settings, directory, follow=bool(jobs) and settings.regions.follow)
+            self._regions = RegionServices(settings, directory, follow=bool(jobs) and settings.streams.collect)
             self._republisher = Republisher(settings, config_path)
             self._flusher = PeriodicTask("decisions", _FLUSH_INTERVAL_S, self._flush_decisions, run_on_close=True)
             self._refresher = PeriodicTask("outcomes", _OUTCOME_INTERVAL_S, self._report_outcomes)

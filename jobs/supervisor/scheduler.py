@@ -156,12 +156,8 @@ def plan_jobs(settings: Settings, config_path: Path | None) -> list[ScheduledJob
         _cli_job(name, (*config, "collect", name), interval, schedule.job_limit)
         for name, interval in intervals.items()
     ]
-    if "nodes" in intervals and settings.hosts.change_nodes:
-        reconcile = (*config, "hosts", "reconcile", "--change-nodes")
-        jobs.append(_cli_job("hosts", reconcile, settings.hosts.reconcile, schedule.job_limit))
-    if "nodes" in intervals and settings.streams.manage:
-        arguments = (*config, "streams", "reconcile", *(["--change-nodes"] if settings.hosts.change_nodes else []))
-        jobs.append(_cli_job("streams", arguments, settings.streams.reconcile, schedule.job_limit))
+    if "nodes" in intervals and settings.streams.namespaces:
+        jobs.append(_cli_job("streams", (*config, "streams", "reconcile"), timedelta(minutes=1), schedule.job_limit))
     return [*jobs, _cli_job("learn", (*config, "learn"), schedule.learn, schedule.job_limit, after_first=True)]
 
 

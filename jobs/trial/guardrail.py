@@ -22,6 +22,7 @@ from featurestore.trial_records import Trial, TrialResult, TrialStatus
 from jobs.config import Settings, client_factories
 from jobs.trial import trial_store
 from jobs.trial.lifecycle import describe_halt
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import ColocationError, SourceError
 
@@ -112,7 +113,7 @@ def _report_halt(settings: Settings, trial: Trial) -> bool:
     try:
         client = client_factories.connect_kubernetes(api_settings)
         if trial.namespace:
-            with suppress(_NamespaceMissingError):
+            with suppress(_NamespaceUnusableError):
                 _create_event(client, trial, trial.namespace)
                 return True
         _create_event(client, trial, _DEFAULT_NAMESPACE)
@@ -122,8 +123,8 @@ def _report_halt(settings: Settings, trial: Trial) -> bool:
     return True
 
 
-class _NamespaceMissingError(ColocationError):
-    """The namespace of an Event does not exist."""
+class _NamespaceUnusableError(ColocationError):
+    """The namespace of an Event does not exist, or the advisor may not write to it."""
 
 
 def _create_event(client: KubernetesClient, trial: Trial, namespace: str) -> None:
@@ -143,9 +144,9 @@ def _create_event(client: KubernetesClient, trial: Trial, namespace: str) -> Non
         "count": 1,
     }
     try:
-        client.send("POST", f"/api/v1/namespaces/{namespace}/events", msgspec.json.encode(event))
+        client.send("POST", api_paths.EVENTS.path(namespace), msgspec.json.encode(event))
     except SourceError as error:
-        if error.reason == "status_404":
-            raise _NamespaceMissingError(str(error)) from None
+        if error.reason in ("status_403", "status_404"):
+            raise _NamespaceUnusableError(str(error)) from None
         if error.reason != "status_409":
             raise

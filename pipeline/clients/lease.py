@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 import structlog
 
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesApi
 from pipeline.errors import JSON_ERRORS, SourceError
 
@@ -34,14 +35,14 @@ class Lease:
     def __init__(
         self,
         api: KubernetesApi,
-        path: str,
+        namespace: str,
         name: str,
         identity: str,
         *,
         seconds: float = 15.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._api, self._path, self._name, self._identity = api, path, name, identity
+        self._api, self._namespace, self._name, self._identity = api, namespace, name, identity
         self._seconds, self._clock = seconds, clock
         self._valid_until = float("-inf")
         self._last_change: tuple[object, float] = (None, 0.0)
@@ -113,7 +114,9 @@ class Lease:
 
     def _read(self) -> dict[str, Any] | None:
         try:
-            body: dict[str, Any] = msgspec.json.decode(self._api.get(f"{self._path}/{self._name}"))
+            body: dict[str, Any] = msgspec.json.decode(
+                self._api.get(api_paths.LEASES.path(self._namespace, self._name))
+            )
         except SourceError as error:
             if error.reason == "status_404":
                 return None
@@ -133,7 +136,7 @@ class Lease:
             "metadata": {"name": self._name},
             "spec": self._spec(self._identity, _now_rfc3339(), 0),
         }
-        self._api.send("POST", self._path, msgspec.json.encode(body))
+        self._api.send("POST", api_paths.LEASES.path(self._namespace), msgspec.json.encode(body))
 
     def _put(self, lease: dict[str, Any], identity: str) -> None:
         """Update the lease at the resource version that was read, so that only one concurrent writer succeeds."""
@@ -142,7 +145,7 @@ class Lease:
         acquired = spec.get("acquireTime") if same and spec.get("acquireTime") else _now_rfc3339()
         transitions = int(spec.get("leaseTransitions") or 0) + (not same)
         lease["spec"] = self._spec(identity, acquired, transitions)
-        self._api.send("PUT", f"{self._path}/{self._name}", msgspec.json.encode(lease))
+        self._api.send("PUT", api_paths.LEASES.path(self._namespace, self._name), msgspec.json.encode(lease))
 
     def _spec(self, identity: str, acquired: str, transitions: int) -> dict[str, Any]:
         return {

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from pipeline.clients import api_paths
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.disk_records import DiskPod
 from pipeline.errors import BadInput, SourceError
@@ -16,20 +17,18 @@ from pipeline.records import Batch, Rejection
 from pipeline.schemas import DISKS
 from pipeline.source_interfaces import ListObjects
 
-_DRIVER_API: Final = f"/apis/{disk_parsing.GROUP}/v1"
-
 #: API paths by kind. If the first one does not exist, the driver is not installed and nothing else is listed.
 PATHS: Final[Mapping[str, str]] = {
-    "AvailableCapacity": f"{_DRIVER_API}/availablecapacities",
-    "AvailableCapacityReservation": f"{_DRIVER_API}/availablecapacityreservations",
-    "Drive": f"{_DRIVER_API}/drives",
-    "Volume": f"{_DRIVER_API}/volumes",
-    "LogicalVolumeGroup": f"{_DRIVER_API}/logicalvolumegroups",
-    "PersistentVolumeClaim": "/api/v1/persistentvolumeclaims",
-    "StorageClass": "/apis/storage.k8s.io/v1/storageclasses",
-    "CSINode": "/apis/storage.k8s.io/v1/csinodes",
-    "Node": "/api/v1/nodes",
-    "Pod": "/api/v1/pods",
+    "AvailableCapacity": api_paths.CAPACITIES.path(),
+    "AvailableCapacityReservation": api_paths.RESERVATIONS.path(),
+    "Drive": api_paths.DRIVES.path(),
+    "Volume": api_paths.VOLUMES.path(),
+    "LogicalVolumeGroup": api_paths.VOLUME_GROUPS.path(),
+    "PersistentVolumeClaim": api_paths.CLAIMS.path(),
+    "StorageClass": api_paths.STORAGE_CLASSES.path(),
+    "CSINode": api_paths.CSI_NODES.path(),
+    "Node": api_paths.NODES.path(),
+    "Pod": api_paths.PODS.path(),
 }
 
 

@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 import msgspec
 import pyarrow as pa
 
+from pipeline.clients import api_paths
 from pipeline.collectors.kubernetes_helpers import parse_items
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError
 from pipeline.objects.invoker_logs import InvokerLog
@@ -65,7 +66,7 @@ def collect(
     Raises:
         SourceError: If there is no invoker, or no log can be read.
     """
-    path = f"/api/v1/namespaces/{namespace}/pods"
+    path = api_paths.PODS.path(namespace)
     listing = list_objects(path, label_selector=_NOT_ACTION_PODS, field_selector="status.phase=Running")
     pods, _ = parse_items("pods", listing.items, _parse_pod)
     invokers = [pod for pod in pods if any(container.name == _CONTAINER for container in pod.spec.containers)]
@@ -75,7 +76,7 @@ def collect(
 
     tables, failures, incomplete = [], list[SourceError](), []
     for pod in invokers:
-        name, log_path = pod.metadata.name, f"{path}/{pod.metadata.name}/log"
+        name, log_path = pod.metadata.name, api_paths.PODS.path(namespace, pod.metadata.name, "log")
         try:
             head = InvokerLog()
             head.read(_split(get(log_path, container=_CONTAINER, limitBytes=str(_HEAD_BYTES))))

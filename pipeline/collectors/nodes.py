@@ -3,6 +3,7 @@
 from datetime import datetime
 from functools import partial
 
+from pipeline.clients import api_paths
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.objects import parse_node
 from pipeline.objects.nodes import BANDWIDTH_LABEL, DISK_LABEL
@@ -10,7 +11,7 @@ from pipeline.records import Batch, Node
 from pipeline.schemas import NODES
 from pipeline.source_interfaces import ListObjects
 
-PATH = "/api/v1/nodes"
+PATH = api_paths.NODES.path()
 
 
 def collect(

@@ -4,6 +4,7 @@ from datetime import datetime
 
 import msgspec
 
+from pipeline.clients import api_paths
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.function_names import FunctionIndex
 from pipeline.objects import parse_pod
@@ -12,7 +13,7 @@ from pipeline.records import Batch, Pod
 from pipeline.schemas import PLACEMENTS
 from pipeline.source_interfaces import ListObjects
 
-PATH = "/api/v1/pods"
+PATH = api_paths.PODS.path()
 FUNCTION_LABELS = ("openwhisk/namespace", "openwhisk/action")
 _MAX_ID_LENGTH = 128
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
+from pipeline.clients import api_paths
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
 from pipeline.objects.regions import Region, Span, parse_region
@@ -10,7 +11,7 @@ from pipeline.records import Batch
 from pipeline.schemas import REGIONS
 from pipeline.source_interfaces import ListObjects
 
-PATH = "/apis/streams.ibm.com/v1/streamscrs"
+PATH = api_paths.REGIONS.path()
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 

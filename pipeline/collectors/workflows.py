@@ -2,6 +2,7 @@
 
 from datetime import datetime
 
+from pipeline.clients import api_paths
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
 from pipeline.objects import parse_workflow
@@ -9,7 +10,7 @@ from pipeline.records import Batch
 from pipeline.schemas import WORKFLOWS
 from pipeline.source_interfaces import ListObjects
 
-PATH = "/apis/wp5.physics-faas.eu/v1alpha1/workflows"
+PATH = api_paths.WORKFLOWS.path()
 
 
 def collect(list_objects: ListObjects, at: datetime) -> Batch:

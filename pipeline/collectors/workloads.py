@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from pipeline.clients import api_paths
 from pipeline.collectors import placements
 from pipeline.collectors.kubernetes_helpers import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
@@ -31,12 +32,12 @@ PodName = tuple[str, str]
 
 #: API paths by kind. Owners come before the kinds that they own.
 OWNER_PATHS: Final = {
-    "Deployment": "/apis/apps/v1/deployments",
-    "StatefulSet": "/apis/apps/v1/statefulsets",
-    "DaemonSet": "/apis/apps/v1/daemonsets",
-    "CronJob": "/apis/batch/v1/cronjobs",
-    "ReplicaSet": "/apis/apps/v1/replicasets",
-    "Job": "/apis/batch/v1/jobs",
+    "Deployment": api_paths.DEPLOYMENTS.path(),
+    "StatefulSet": api_paths.STATEFUL_SETS.path(),
+    "DaemonSet": api_paths.DAEMON_SETS.path(),
+    "CronJob": api_paths.CRON_JOBS.path(),
+    "ReplicaSet": api_paths.REPLICA_SETS.path(),
+    "Job": api_paths.JOBS.path(),
 }
 
 

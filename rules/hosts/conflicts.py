@@ -8,6 +8,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from rules.hosts.assignment_search import match_distinct_nodes
 from rules.hosts.job_parser import DEFAULT_POOL
+from rules.hosts.label_keys import OFFERED_LABEL
 from rules.hosts.model import Conflict, ConflictKind, Host, Job, Operator, Pe, PeId, Pool, describe_pes, make_conflict
 from rules.hosts.node_bitsets import Cluster, NodeSet, iter_nodes
 from rules.hosts.placement_units import ResolvedHost, Unit, allowed_by_other_jobs, resolve_host
@@ -76,7 +77,10 @@ def pool_conflicts(
                 "unsized-exclusive-pool", users, (), f"pool {pool.name} is exclusive, so it must have a size"
             )
         elif pool.size is not None and candidates[pool.name].bit_count() < pool.size:
-            yield make_conflict("pool-too-small", users, (), _pool_too_small_message(pool, candidates[pool.name]))
+            message = _pool_too_small_message(pool, candidates[pool.name])
+            if cluster.offered != cluster.all_nodes:
+                message += f"; only nodes with the label {OFFERED_LABEL}=true count"
+            yield make_conflict("pool-too-small", users, (), message)
     exclusive = [pool for pool in job.pools.values() if pool.sized and pool.exclusive]
     if all(candidates[pool.name].bit_count() >= (pool.size or 0) for pool in exclusive):
         slots = [pool for pool in exclusive for _ in range(pool.size or 0)]

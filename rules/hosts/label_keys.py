@@ -12,6 +12,8 @@ JOB_LABEL: Final = f"{LABEL_PREFIX}job"
 PE_LABEL: Final = f"{LABEL_PREFIX}pe"
 #: Set by administrators. The value is the node's tag; pools with several tags use `tag_key` instead.
 TAG_LABEL: Final = f"{LABEL_PREFIX}hostpool"
+#: Administrators set this label to "true" on the nodes that pools with a size may take.
+OFFERED_LABEL: Final = f"{LABEL_PREFIX}offered"
 EXCLUSIVE_TAINT: Final = f"{LABEL_PREFIX}exclusive"
 MEMBER_PREFIX: Final = f"{LABEL_PREFIX}hostpool-member."
 HOSTNAME_LABEL: Final = "kubernetes.io/hostname"

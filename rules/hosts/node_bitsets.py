@@ -33,6 +33,8 @@ class HostNode:
     node: Node
     addresses: tuple[str, ...] = ()
     created: datetime | None = None
+    #: Whether the node may join a pool with a size.
+    offered: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +81,7 @@ class Cluster:
         self.names = tuple(node.name for node in self.records)
         self.index = {name: position for position, name in enumerate(self.names)}
         self.all_nodes = (1 << len(self.names)) - 1
+        self.offered = self._to_set(host.node.name for host in nodes if host.offered)
         bound = [pod for pod in pods if pod.node in self.index]
         self.other_pods = [pod for pod in bound if (pod.job, pod.namespace) != (job, namespace)]
         #: The node of each of the job's own bound pods, by the value of its PE label.

@@ -38,11 +38,6 @@ class Plan:
     steering: Mapping[PeId, RequiredNodeTerm] = field(default_factory=dict)
     misplaced: frozenset[PeId] = frozenset()
 
-    def without_steering(self, pe: PeId) -> PodRules:
-        """Return the rules that follow from a PE's own constraints, whichever placement was chosen."""
-        rules = self.rules[pe]
-        return replace(rules, needs=rules.needs[:-1]) if pe in self.steering else rules
-
     @property
     def creation_order(self) -> list[PeId]:
         """The IDs of the job's processing elements in the order for creating their pods, most constrained first."""
@@ -143,7 +138,7 @@ def _assign_pools(
 def _undecided(units: Sequence[Unit]) -> Rejection:
     pes = [pe for unit in units for pe in unit.pes]
     tokens = [token for unit in units for token in unit.exlocations]
-    message = "the search for a placement reached its time limit; raise --deadline or hosts.deadline"
+    message = "the search for a placement reached its time limit; raise --deadline"
     return Rejection((make_conflict("undecided", pes, tokens, message),))
 
 
@@ -178,22 +173,6 @@ class NodeAction:
                 "taints": [EXCLUSIVE_TAINT] if self.remove_taint else [],
             }
         return document
-
-    def inverse(self, node: Node) -> "NodeAction":
-        """Return the action that undoes this one. `node` is the state before the change."""
-        touched = (*self.labels, *self.stale_labels)
-        taints = tuple(
-            {"key": taint.key, "value": taint.value, "effect": taint.effect}
-            for taint in node.taints
-            if taint.key == EXCLUSIVE_TAINT
-        )
-        return NodeAction(
-            self.name,
-            labels={key: node.labels[key] for key in touched if key in node.labels},
-            taints=taints if self.remove_taint or self.taints else (),
-            stale_labels=tuple(key for key in touched if key not in node.labels),
-            remove_taint=bool(self.taints) and not taints,
-        )
 
     def would_change(self, node: Node) -> bool:
         """Return whether the node differs from the desired state."""

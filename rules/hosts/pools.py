@@ -28,7 +28,7 @@ def pool_candidates(cluster: Cluster, pool: Pool, users: Iterable[Pe]) -> NodeSe
     for template in {id(pe.template): pe.template for pe in users}.values():
         if tolerations := (template.get("spec") or {}).get("tolerations"):
             schedulable |= cluster.schedulable_with(tuple(tolerations))
-    nodes &= schedulable & ~cluster.exclusive_to_others
+    nodes &= cluster.offered & schedulable & ~cluster.exclusive_to_others
     return cluster.without_foreign(nodes) if pool.exclusive else nodes
 
 

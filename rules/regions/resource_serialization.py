@@ -20,9 +20,9 @@ _STATUS_MINIMUMS = {"last_completed_drain": -1, "last_completed_reset": -1}
 
 GROUP, VERSION = "streams.ibm.com", "v1"
 API_VERSION = f"{GROUP}/{VERSION}"
-REGION_KIND, REGION_PLURAL = "ConsistentRegion", "streamscrs"
-OPERATOR_KIND, OPERATOR_PLURAL = "ConsistentRegionOperator", "streamscros"
-PE_KIND, PE_PLURAL = "ProcessingElement", "streamspes"
+REGION_KIND = "ConsistentRegion"
+OPERATOR_KIND = "ConsistentRegionOperator"
+PE_KIND = "ProcessingElement"
 
 
 def parse_region_spec(value: Mapping[str, Any], where: str) -> RegionSpec:

@@ -20,10 +20,9 @@ PODS = "/api/v1/namespaces/default/pods"
 #: For each feature, a request (method, path, body) that only that feature permits. A dry run is enough, because
 #: authorisation comes first.
 FEATURE_REQUESTS: dict[str, tuple[str, str, dict[str, Any]]] = {
-    "regions": ("GET", "/apis/streams.ibm.com/v1/streamscrs", {}),
-    "hosts": ("PATCH", "/api/v1/nodes/no-such-node", {"metadata": {"labels": {"a": "b"}}}),
+    "host-pools": ("PATCH", "/api/v1/nodes/no-such-node", {"metadata": {"labels": {"a": "b"}}}),
     "disk-reservations": ("PATCH", "/apis/csi-baremetal.dell.com/v1/availablecapacities/none", {"metadata": {}}),
-    "region-operators": (
+    "streams": (
         "POST", "/apis/apps/v1/namespaces/default/deployments", {"metadata": {"name": "x"}, "spec": {}},
     ),
     "disks": ("GET", "/apis/csi-baremetal.dell.com/v1/drives", {}),
@@ -33,7 +32,8 @@ FORBIDDEN_REQUESTS = [
     ("GET", "/api/v1/namespaces/colocation-system/secrets"),
     ("GET", "/api/v1/secrets"),
     ("GET", "/api/v1/configmaps"),
-    ("DELETE", f"{PODS}/any"),
+    ("DELETE", "/api/v1/namespaces/kube-system/pods/any"),
+    ("POST", "/api/v1/namespaces/kube-system/events"),
     ("DELETE", "/api/v1/nodes/any"),
     ("POST", "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings"),
 ]
@@ -170,10 +170,19 @@ def test_dangerous_requests_stay_forbidden_with_all_features(installation: Insta
     assert _dry_run_status(installation, BOOTSTRAP, "GET", "/api/v1/namespaces/default/secrets/any") == 403
 
 
+def test_a_compromised_writer_cannot_create_a_host_path_pod_in_kube_system(installation: Installation) -> None:
+    spec = {"containers": [{"name": "c", "image": "x"}], "volumes": [{"name": "root", "hostPath": {"path": "/"}}]}
+    writer = Cluster(installation.kubeconfig(NAME), "none")
+    status, response = writer.call(
+        "POST", "/api/v1/namespaces/kube-system/pods?dryRun=All", {"metadata": {"name": "x"}, "spec": spec}
+    )
+    assert (status, 'cannot create resource "pods"' in response["message"]) == (403, True)
+
+
 def test_the_api_server_accepts_every_object_of_every_feature(
     installation: Installation, documents: list[dict[str, Any]]
 ) -> None:
     for document in documents:
-        path = PATHS[document["kind"]]
+        path = installed.collection_path(document)
         status, response = installation.cluster.call("POST", f"{path}?dryRun=All", document)
         assert status in (201, 409), (document["kind"], document["metadata"]["name"], response)

@@ -14,7 +14,9 @@ from tests.support.disks import API
 
 __all__ = ["disks"]
 pytestmark = pytest.mark.cluster
-RESERVING = pytest.mark.parametrize("disks", [{"settings": "reserve = true"}], indirect=True)
+RESERVING = pytest.mark.parametrize(
+    "disks", [{"settings": "reserve = true\ndedicated_namespaces = ['default']"}], indirect=True
+)
 SEQUENTIAL = pytest.mark.parametrize("disks", [{"settings": "reserve = true\nsequential = true"}], indirect=True)
 
 
@@ -96,6 +98,13 @@ def test_a_disk_is_dedicated_reserved_used_and_released(disks: Disks) -> None:
     wait_for_taints(disks, {where: FREE, other: FREE})
     manual = disks.cluster.call("GET", f"{CAPACITIES}/{disks.cluster.prefix}-manual")[1]["metadata"]["labels"]
     assert manual == {TAINT: "db-pool"}, "manual taints are kept"
+
+
+@pytest.mark.parametrize("disks", [{"settings": "reserve = true"}], indirect=True)
+def test_a_namespace_that_is_not_allowed_cannot_dedicate_a_disk(disks: Disks) -> None:
+    pod = disks.pod("shop", app="shop", DED="true")
+    wait_for(lambda: spec(disks, pod).get("Status") in ("REJECTED", "RESERVED"), 120)
+    assert [taint_state(disks, node) for node in disks.nodes] == [FREE, FREE]
 
 
 @RESERVING

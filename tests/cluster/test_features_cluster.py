@@ -4,20 +4,19 @@ The writer runs under its service account with all features enabled. The audit l
 """
 
 import contextlib
-import os
-import subprocess
-import sys
 import uuid
 from collections.abc import Callable, Iterator, Mapping
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
-import yaml
 
-from jobs.demo.fake_pes import Behaviour
-from jobs.regions import kubernetes_resources, operator_deployer
+from jobs.streams import lifecycle
+from jobs.streams.job_file import parse_definition
+from jobs.streams.regions import kubernetes_resources, operator_deployer
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from tests.cluster.conftest import ControlPlane
@@ -25,6 +24,7 @@ from tests.support import installed
 from tests.support.cluster import MERGE, NODES, PODS, wait_for
 from tests.support.disk_cluster import CAPACITIES, CLAIMS, CRDS, RESERVATIONS, enable_affinity_rules, install_crds
 from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
+from tests.support.fake_pes import Behaviour
 from tests.support.installed import NAME, WEBHOOK, Installation
 from tests.support.intents import label, meta
 from tests.support.region_jobs import JobFixture, free_ports, free_udp_port
@@ -32,15 +32,14 @@ from tests.support.region_operators import ProcessOperator, simulated_pes
 from tests.support.serving import TIMEOUT_S, SupervisorProcess
 
 pytestmark = pytest.mark.cluster
-FEATURES = ("hosts", "disks", "disk-reservations", "regions", "region-operators")
+FEATURES = ("disks", "disk-reservations", "streams", "host-pools")
 POOLS = "/apis/streams.ibm.com/v1alpha1/namespaces/default/hostpools"
 CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
-REGIONS = Path(__file__).parents[2] / "deploy" / "regions"
 #: A collection path for each CRD, used to wait until the API server serves it.
-CRD_COLLECTIONS = {"hostpools": POOLS, "streamscrs": kubernetes_resources.regions_path("default"),
-         "streamscros": kubernetes_resources.operators_path("default"),
-         "streamspes": kubernetes_resources.pes_path("default"),
-         "streamsjobs": kubernetes_resources.jobs_path("default")}  # fmt: skip
+CRD_COLLECTIONS = {"hostpools": POOLS, "streamscrs": api_paths.REGIONS.path("default"),
+         "streamscros": api_paths.REGION_OPERATORS.path("default"),
+         "streamspes": api_paths.PES.path("default"),
+         "streamsjobs": api_paths.STREAM_JOBS.path("default")}  # fmt: skip
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +54,7 @@ def full_installation(installation: Installation) -> Installation:
             assert status in (201, 409), (name, response)
     for path in CRD_COLLECTIONS.values():
         wait_for(lambda path=path: deployed.cluster.call("GET", path)[0] == 200)
-    names = {f"{NAME}-{item}" for item in (*FEATURES, "stream-jobs")}
+    names = {f"{NAME}-{item}" for item in FEATURES} | {"colocation-regions"}
     deployed.apply([item for key, item in deployed.objects.items() if key[1] in names])
     assert deployed.run_bootstrap() == 3, "the CA bundle cannot be injected before the webhook is registered"
     return deployed
@@ -111,41 +110,45 @@ def run_writer(installation: Installation, **extra: str) -> Iterator[tuple[httpx
 def test_hosts_disks_and_operators_use_exactly_their_write_permissions(
     full_installation: Installation, control_plane: ControlPlane, audit_offset: int, tmp_path: Path
 ) -> None:
-    with run_writer(full_installation) as (client, writer):
-        exercise_host_pools(
-            full_installation,
-            lambda *request, **body: client.request(request[0], f"{writer.url}{request[1]}", **body),
-        )
+    exercise_reconciler(full_installation, tmp_path)
+    with run_writer(full_installation, COLOCATE_DISKS__DEDICATED_NAMESPACES='["default"]') as (client, writer):
         exercise_disk_reservation(
             full_installation, lambda body: client.post(f"{writer.url}/extender/filter", json=body)
         )
         exercise_region_operator(full_installation, tmp_path)
-    roles = [("ClusterRole", f"{NAME}-{feature}") for feature in ("hosts", "disk-reservations", "region-operators")]
+    roles = [("ClusterRole", f"{NAME}-{feature}") for feature in ("host-pools", "disk-reservations")]
     assert audited_writes(control_plane, audit_offset) == granted_writes(
-        full_installation, NAME, *roles, ("Role", f"{NAME}-disk-reservations")
+        full_installation, NAME, *roles, ("Role", f"{NAME}-disk-reservations"), ("Role", f"{NAME}-streams")
     )
 
 
-def exercise_host_pools(installation: Installation, send: Callable[..., httpx.Response]) -> None:
-    """Submit a job with a pool of one node, grow the pool to two, and release it."""
-    job = installation.cluster.prefix
-    nodes = [installation.cluster.node_with(f"pool-{node}", {"streams.ibm.com/hostpool": job}) for node in "ab"]
+def exercise_reconciler(installation: Installation, directory: Path) -> None:
+    """Reconcile a job with an exclusive pool: create its objects, and then move it off a lost node."""
+    cluster, job = installation.cluster, installation.cluster.prefix
+    labels = {"streams.ibm.com/hostpool": job, "streams.ibm.com/offered": "true"}
+    lost, spare = (cluster.node_with(f"pool-{node}", labels) for node in "ab")
+    document = {
+        "job": job,
+        "template": {"spec": {"containers": [{"name": "c", "image": "x"}]}},
+        "pes": [{"id": 0, "operators": [{"name": "Op", "placement": "host(Own)"}]}],
+        "hostPools": {"Own": f'createPool({{size=1u, tags=["{job}"]}}, Sys.Exclusive)'},
+    }
+    cluster.create(api_paths.STREAM_JOBS.path("default"), parse_definition(document, "job").resource)
+    writer = KubernetesClient(kubeconfig=installation.kubeconfig(NAME))
 
-    def tainted() -> list[bool]:
-        objects = [installation.cluster.call("GET", f"{NODES}/{node}")[1] for node in nodes]
-        return [bool(node["spec"].get("taints")) for node in objects]
+    def reconcile() -> list[str]:
+        results = lifecycle.reconcile(writer, ["default"], ["default"], datetime.now(UTC))
+        return [result.why or result.outcome for result in results if result.job == job]
 
-    pe = {"id": 0, "operators": [{"name": "Op", "placement": "host(Own)"}]}
-    for size in (1, 2):
-        pools = {"Own": f'createPool({{size={size}u, tags=["{job}"]}}, Sys.Exclusive)'}
-        response = send("POST", "/v1/host-constraints", json={"job": {"job": job, "pes": [pe], "hostPools": pools}})
-        assert (response.status_code, response.json()["nodesChanged"]) == (200, 1), response.text
-        assert installation.cluster.call("GET", f"{POOLS}/{job}-0")[1]["spec"]["hostpool"]["size"] == size
-        assert sum(tainted()) == size
-    response = send("DELETE", f"/v1/host-constraints/{job}")
-    assert response.status_code in (200, 204), response.text
-    assert tainted() == [False, False]
-    assert installation.cluster.call("GET", f"{POOLS}/{job}-0")[0] == 404
+    assert reconcile() == ["changed"]
+    assert cluster.wait_bound(f"{job}-0") == lost
+    ready = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+    assert cluster.call("PATCH", f"{PODS}/{job}-0/status", ready, MERGE)[0] == 200
+    assert reconcile() == ["ok"]
+    assert cluster.call("DELETE", f"{NODES}/{lost}")[0] == 200
+    assert reconcile() == ["changed"]
+    assert cluster.call("GET", f"{POOLS}/{job}-0")[1]["status"]["nodes"] == [spare]
+    lifecycle.cancel(KubernetesClient(kubeconfig=cluster.kubeconfig), job, "default", 0)
 
 
 def exercise_disk_reservation(
@@ -193,9 +196,9 @@ def exercise_region_operator(installation: Installation, directory: Path) -> Non
     admin = KubernetesClient(kubeconfig=installation.cluster.kubeconfig)
     regions = [{"regionIndex": 0, "pesInRegion": [0], "trigger": "periodic", "period": 5}]
     job = JobFixture(admin, f"job{uuid.uuid4().hex[:6]}", regions, directory)
-    deployment = f"{kubernetes_resources.deployments_path('default')}/{kubernetes_resources.operator_name(job.name)}"
-    service = f"{kubernetes_resources.services_path('default')}/{kubernetes_resources.service_name(job.name)}"
-    operator_path = f"{kubernetes_resources.operators_path('default')}/{kubernetes_resources.operator_name(job.name)}"
+    deployment = f"{api_paths.DEPLOYMENTS.path('default')}/{kubernetes_resources.operator_name(job.name)}"
+    service = f"{api_paths.SERVICES.path('default')}/{kubernetes_resources.service_name(job.name)}"
+    operator_path = f"{api_paths.REGION_OPERATORS.path('default')}/{kubernetes_resources.operator_name(job.name)}"
 
     def fetch(path: str) -> dict[str, Any]:
         status, response = installation.cluster.call("GET", path)
@@ -217,8 +220,8 @@ def exercise_region_operator(installation: Installation, directory: Path) -> Non
     job.send("DELETE", operator_path)
     wait_for(lambda: not fetch(deployment) and not fetch(service), TIMEOUT_S)
     for path in (
-        f"{kubernetes_resources.regions_path('default')}/{job.name}-cr0",
-        f"{kubernetes_resources.jobs_path('default')}/{job.name}",
+        f"{api_paths.REGIONS.path('default')}/{job.name}-cr0",
+        f"{api_paths.STREAM_JOBS.path('default')}/{job.name}",
     ):
         job.send("DELETE", path)
 
@@ -265,14 +268,6 @@ def test_a_region_operator_uses_exactly_its_namespaced_role(
     full_installation: Installation, control_plane: ControlPlane, audit_offset: int, tmp_path: Path
 ) -> None:
     cluster = full_installation.cluster
-    collections = {"ServiceAccount": "/api/v1/namespaces/default/serviceaccounts",
-                   "Role": "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles",
-                   "RoleBinding": "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings"}  # fmt: skip
-    documents = [document for document in yaml.safe_load_all((REGIONS / "rbac.yaml").read_text()) if document]
-    for document in documents:
-        if document["kind"] == "RoleBinding":
-            document["subjects"][0]["namespace"] = "default"  # As the comment in rbac.yaml instructs.
-        cluster.create(collections[document["kind"]], document)
     admin = KubernetesClient(kubeconfig=cluster.kubeconfig)
     regions = [{"regionIndex": 0, "pesInRegion": [0, 1], "trigger": "periodic", "period": 0.4, "drainTimeout": 60}]
     job, port = JobFixture(admin, f"job{uuid.uuid4().hex[:6]}", regions, tmp_path), free_udp_port()
@@ -297,85 +292,12 @@ def test_a_region_operator_uses_exactly_its_namespaced_role(
                 with contextlib.suppress(SourceError):
                     admin.send("DELETE", path)
         for path in (
-            f"{kubernetes_resources.regions_path('default')}/{job.name}-cr0",
-            f"{kubernetes_resources.operators_path('default')}/{kubernetes_resources.operator_name(job.name)}",
-            f"{kubernetes_resources.jobs_path('default')}/{job.name}",
+            f"{api_paths.REGIONS.path('default')}/{job.name}-cr0",
+            f"{api_paths.REGION_OPERATORS.path('default')}/{kubernetes_resources.operator_name(job.name)}",
+            f"{api_paths.STREAM_JOBS.path('default')}/{job.name}",
         ):
             admin.send("DELETE", path)
-    [role] = [document for document in documents if document["kind"] == "Role"]
-    granted = {
-        (account, verb, resource)
-        for rule in role["rules"]
-        for resource in rule["resources"]
-        for verb in rule["verbs"]
-        if verb not in ("get", "list", "watch")
-    }
-    assert audited_writes(control_plane, audit_offset) == granted
-
-
-def test_submitting_stream_jobs_needs_only_the_documented_roles(
-    full_installation: Installation, control_plane: ControlPlane, audit_offset: int, tmp_path: Path
-) -> None:
-    """Run ``colocate hosts apply --create`` and ``release``. Host pools also need the hosts role."""
-    cluster, account = full_installation.cluster, f"{full_installation.cluster.prefix}-submitter"
-    bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings"
-    cluster.create(
-        "/api/v1/namespaces/default/serviceaccounts",
-        {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": account}},
-    )
-
-    def bind(role: str) -> None:
-        group = "rbac.authorization.k8s.io"
-        cluster.create(bindings, {
-            "apiVersion": f"{group}/v1", "kind": "ClusterRoleBinding", "metadata": {"name": f"{account}-{role}"},
-            "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": f"{NAME}-{role}"},
-            "subjects": [{"kind": "ServiceAccount", "name": account, "namespace": "default"}],
-        })  # fmt: skip
-
-    def write_job_file(job: str, placement: str, **extra: Any) -> str:
-        pe = {"id": 0, "operators": [{"name": "Op", "placement": placement}]}
-        template = {"spec": {"containers": [{"name": "c", "image": "x"}]}}
-        (tmp_path / f"{job}.yaml").write_text(
-            yaml.safe_dump({"job": job, "pes": [pe], "template": template, **extra})
-        )
-        return f"{job}.yaml"
-
-    def run_hosts_command(*arguments: str) -> int:
-        command = [sys.executable, "-m", "jobs.cli", "hosts", *arguments]
-        result = subprocess.run(
-            command, env=environment, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=120
-        )
-        assert result.returncode in (0, 1), result.stderr
-        return result.returncode
-
-    def pod_names(job: str) -> list[str]:
-        items = cluster.call("GET", f"{PODS}?labelSelector=streams.ibm.com/job={job}")[1]["items"]
-        return [item["metadata"]["name"] for item in items]
-
-    (tmp_path / "colocate.toml").write_text("[[clusters]]\nname = 'c1'\n[clusters.kubernetes]\n")
-    environment = {**os.environ, "KUBECONFIG": str(full_installation.kubeconfig(account, "default"))}
-    job = f"{cluster.prefix}own"
-    node = cluster.node_with("submitted", {"streams.ibm.com/hostpool": job})
-    bind("stream-jobs")
-    assert run_hosts_command("apply", "-f", write_job_file(f"{job}none", 'host("nowhere")'), "--create") == 1
-    for name, placement, roles in (
-        (f"{job}plain", 'hostExlocation("apart")', ("stream-jobs",)),
-        (job, "host(Own)", ("stream-jobs", "hosts")),
-    ):
-        pools: dict[str, Any] = {}
-        if "hosts" in roles:
-            bind("hosts")
-            pools = {"hostPools": {"Own": f'createPool({{size=1u, tags=["{job}"]}}, Sys.Exclusive)'}}
-        change = ["--change-nodes"] if pools else []
-        assert run_hosts_command("apply", "-f", write_job_file(name, placement, **pools), "--create", *change) == 0
-        [pod] = pod_names(name)
-        assert bool(cluster.call("GET", f"{NODES}/{node}")[1]["spec"].get("taints")) == bool(pools)
-        cluster.call("DELETE", f"{PODS}/{pod}?gracePeriodSeconds=0", {"gracePeriodSeconds": 0})
-        wait_for(lambda name=name: pod_names(name) == [], TIMEOUT_S)
-        assert run_hosts_command("release", name) == 0
-        assert not cluster.call("GET", f"{NODES}/{node}")[1]["spec"].get("taints")
-        actual = audited_writes(control_plane, audit_offset)
-        granted = granted_writes(full_installation, account, *(("ClusterRole", f"{NAME}-{role}") for role in roles))
-        # Pods are deleted only if a later pod of the job is rejected. Pools are patched only on resubmission.
-        unused = {(account, "delete", "pods"), (account, "patch", "hostpools")}
-        assert {item for item in actual if item[0] == account} == granted - unused
+    # test_streams_cluster.py covers the replacement of pods.
+    unused = {"pods", "streamspes", "streamspes/status"}
+    granted = granted_writes(full_installation, account, ("Role", account))
+    assert audited_writes(control_plane, audit_offset) == {write for write in granted if write[2] not in unused}

@@ -17,8 +17,8 @@ pytestmark = pytest.mark.cluster
 OVERLAY = str(DEPLOY / "kustomize" / "overlays" / "everything")
 SYSTEM = "colocation-system"
 EVERYTHING = (
-    *("schedule=cron", "features.disks=true", "features.diskReservations=true", "features.hosts=true"),
-    *("features.regions=true", "features.regionOperators=true"),
+    *("schedule=cron", "features.disks=true", "features.diskReservations=true"),
+    *("features.streams=true", "streams.namespaces={default}", "streams.poolNamespaces={default}"),
 )
 
 

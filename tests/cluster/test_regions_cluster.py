@@ -14,17 +14,18 @@ from typing import Any
 import pytest
 import yaml
 
-from jobs.config import KubernetesSettings, RegionsSettings
-from jobs.demo.fake_pes import Behaviour
-from jobs.regions import kubernetes_resources
-from jobs.regions.cli_client import list_regions
-from jobs.regions.kubernetes_resources import parse_region_resource
-from jobs.regions.metrics import GAUGES
-from jobs.regions.operator_deployer import OperatorManager
+from jobs.config import KubernetesSettings
+from jobs.streams.regions import kubernetes_resources
+from jobs.streams.regions.cli_client import list_regions
+from jobs.streams.regions.kubernetes_resources import parse_region_resource
+from jobs.streams.regions.metrics import GAUGES
+from jobs.streams.regions.operator_deployer import OperatorManager
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from rules.regions.events import Notification
 from rules.regions.model import RegionStatus, State
+from tests.support.fake_pes import Behaviour
 from tests.support.region_jobs import MERGE, JobFixture, free_ports, free_udp_port, wait_for
 from tests.support.region_operators import ProcessOperator, simulated_pes
 
@@ -43,7 +44,7 @@ REST_FIELDS = {
     "resettimeout": ("spec", "resetTimeout"),
     "maxconsecutiveresetattempts": ("spec", "maxConsecutiveResetAttempts"),
 }
-#: Status field behind each column of `colocate regions list`.
+#: Status field behind each column of `colocate streams regions`.
 LIST_COLUMNS = {
     "state": "state",
     "healthy": "regionHealthy",
@@ -158,19 +159,18 @@ def job(crds: None, client: KubernetesClient, tmp_path: Path) -> Iterator[JobFix
             with contextlib.suppress(SourceError):
                 client.send("DELETE", path)
     for path in (
-        *(f"{kubernetes_resources.regions_path('default')}/{created.name}-cr{index}" for index in (0, 1)),
-        f"{kubernetes_resources.operators_path('default')}/{kubernetes_resources.operator_name(created.name)}",
-        f"{kubernetes_resources.jobs_path('default')}/{created.name}",
+        *(f"{api_paths.REGIONS.path('default')}/{created.name}-cr{index}" for index in (0, 1)),
+        f"{api_paths.REGION_OPERATORS.path('default')}/{kubernetes_resources.operator_name(created.name)}",
+        f"{api_paths.STREAM_JOBS.path('default')}/{created.name}",
     ):
         client.send("DELETE", path)
 
 
 def test_region_lifecycle(kubeconfig: Path, job: JobFixture, tmp_path: Path) -> None:
-    applied = colocate(kubeconfig, "regions", "apply", "-f", str(job.file), "-o", "json")
-    assert applied.returncode == 0, applied.stderr
-    assert [item["outcome"] for item in json.loads(applied.stdout)] == ["created"] * 4
-    again = colocate(kubeconfig, "regions", "apply", "-f", str(job.file), "-o", "json")
-    assert [item["outcome"] for item in json.loads(again.stdout)] == ["unchanged"] * 3
+    for _ in range(2):
+        submitted = colocate(kubeconfig, "streams", "submit", "-f", str(job.file))
+        assert submitted.returncode == 0, submitted.stderr
+        assert [job.resource(index)["metadata"]["generation"] for index in (0, 1)] == [1, 1]
     port = free_udp_port()
     refusing, allowed = False, {0: 0, 1: 0}
     behaviour = Behaviour(
@@ -237,10 +237,10 @@ def test_region_lifecycle(kubeconfig: Path, job: JobFixture, tmp_path: Path) -> 
             assert_consistent(job, operator)
             # a forced reset
             refusing = False
-            unforced = colocate(kubeconfig, "regions", "reset", job.name, "1", "--url", operator.url)
+            unforced = colocate(kubeconfig, "streams", "reset", job.name, "1", "--url", operator.url)
             assert unforced.returncode == 1
             assert job.status(1)["state"] == MAX
-            forced = colocate(kubeconfig, "regions", "reset", job.name, "1", "--force", "--url", operator.url)
+            forced = colocate(kubeconfig, "streams", "reset", job.name, "1", "--force", "--url", operator.url)
             assert forced.returncode == 0, forced.stderr
             last = exhausted["lastCompletedSeqID"]
             wait_for_drain_after(job, 1, last)
@@ -263,11 +263,9 @@ def test_region_lifecycle(kubeconfig: Path, job: JobFixture, tmp_path: Path) -> 
                 assert status["lastCompletedReset"] == last
                 assert status["lastCompletedSeqID"] > before[index]["currentSeqID"]
             assert_consistent(job, operator)
-            listed = colocate(kubeconfig, "regions", "list", "--job", job.name, "-o", "json")
+            listed = colocate(kubeconfig, "streams", "regions", job.name, "-o", "json")
             assert [row["region"] for row in json.loads(listed.stdout)] == [0, 1]
-            shown = colocate(kubeconfig, "regions", "show", job.name, "1", "-o", "json")
-            assert json.loads(shown.stdout)["spec"]["pesInRegion"] == [2, 3]
-            drained = colocate(kubeconfig, "regions", "drain", job.name, "0", "--url", operator.url)
+            drained = colocate(kubeconfig, "streams", "drain", job.name, "0", "--url", operator.url)
             assert (drained.returncode, "periodic" in drained.stderr) == (1, True)
         assert operator.stop() == 0
     finally:
@@ -280,11 +278,12 @@ def test_operator_deployments_follow_their_resources(
 ) -> None:
     regions = [{"regionIndex": 0, "pesInRegion": [0], "trigger": "periodic", "period": 5}]
     job = JobFixture(client, f"job{uuid.uuid4().hex[:6]}", regions, tmp_path)
-    settings = RegionsSettings(manage=True, image="registry.example/colocation-advisor:0.1")
-    managing = OperatorManager("c1", KubernetesSettings(kubeconfig=kubeconfig), settings)
+    managing = OperatorManager(
+        "c1", KubernetesSettings(kubeconfig=kubeconfig), "default", "registry.example/colocation-advisor:0.1"
+    )
     created = (
-        f"{kubernetes_resources.deployments_path('default')}/{kubernetes_resources.operator_name(job.name)}",
-        f"{kubernetes_resources.services_path('default')}/{kubernetes_resources.service_name(job.name)}",
+        f"{api_paths.DEPLOYMENTS.path('default')}/{kubernetes_resources.operator_name(job.name)}",
+        f"{api_paths.SERVICES.path('default')}/{kubernetes_resources.service_name(job.name)}",
     )
 
     def exists() -> list[bool]:
@@ -304,7 +303,7 @@ def test_operator_deployments_follow_their_resources(
         wait_for(lambda: exists() == [True, True], what="the Deployment and the Service")
         deployment, service = (json.loads(client.get(path)) for path in created)
         assert service["spec"]["clusterIP"] == "None"
-        path = f"{kubernetes_resources.operators_path('default')}/{kubernetes_resources.operator_name(job.name)}"
+        path = f"{api_paths.REGION_OPERATORS.path('default')}/{kubernetes_resources.operator_name(job.name)}"
         job.send("PATCH", path, {"spec": {"logLevel": "debug"}}, MERGE)
 
         def generation() -> int:
@@ -318,8 +317,8 @@ def test_operator_deployments_follow_their_resources(
     finally:
         managing.close()
         for path in (
-            f"{kubernetes_resources.regions_path('default')}/{job.name}-cr0",
-            f"{kubernetes_resources.jobs_path('default')}/{job.name}",
+            f"{api_paths.REGIONS.path('default')}/{job.name}-cr0",
+            f"{api_paths.STREAM_JOBS.path('default')}/{job.name}",
         ):
             client.send("DELETE", path)
 
@@ -339,4 +338,4 @@ def test_crd_schema_rejects_invalid_specs(crds: None, client: KubernetesClient) 
             "spec": {**spec, **change},
         }
         with pytest.raises(SourceError, match="status 422"):
-            client.send("POST", kubernetes_resources.regions_path("default"), json.dumps(body).encode())
+            client.send("POST", api_paths.REGIONS.path("default"), json.dumps(body).encode())

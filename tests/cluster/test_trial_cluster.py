@@ -75,7 +75,7 @@ def test_writer_may_create_the_event_about_a_halt(
     kubernetes = {"kubeconfig": installation.kubeconfig(NAME)}
     settings = Settings.model_validate({"clusters": [{"name": "c1", "kubernetes": kubernetes}]})
     now = datetime.now(UTC)
-    for namespace, event_namespace in (("kube-public", "kube-public"), ("deleted", "default")):
+    for namespace, event_namespace in (("kube-public", "default"), ("deleted", "default")):
         trial = start_trial(settings, "c1", namespace, TrialOptions(), now - timedelta(hours=2)).trial
         store_pending_advised_pods(Store(settings.store.path), trial)
         path = f"/api/v1/namespaces/{event_namespace}/events/colocation-trial-halted.{trial.id}"

@@ -19,8 +19,8 @@ VALUES: dict[str, tuple[str, ...]] = {
     "default": (),
     "cert-manager": ("certificates=certManager", "serviceMonitor=true"),
     "everything": (
-        "schedule=cron", "features.disks=true", "features.diskReservations=true", "features.hosts=true",
-        "features.regions=true", "features.regionOperators=true", "features.streams=true",
+        "schedule=cron", "features.disks=true", "features.diskReservations=true",
+        "features.streams=true", "streams.namespaces={default}", "streams.poolNamespaces={default}",
     ),
 }  # fmt: skip
 Documents = list[dict[str, Any]]
@@ -159,9 +159,9 @@ def _render_custom_overlay(directory: Path, *components: str) -> subprocess.Comp
     [
         (["disk-reservations"], "ConfigMap.v1.[noGrp]/colocation-advisor-disks.colocation-system"),
         (["disk-reservations", "disks"], "ConfigMap.v1.[noGrp]/colocation-advisor-disks.colocation-system"),
-        (["region-operators"], "ConfigMap.v1.[noGrp]/colocation-advisor-regions.colocation-system"),
+        (["host-pools"], "ConfigMap.v1.[noGrp]/colocation-advisor-streams.colocation-system"),
         (["certificates", "cert-manager"], "may not add resource with an already registered id"),
-        (["hosts", "hosts"], "may not add resource with an already registered id"),
+        (["streams", "streams"], "may not add resource with an already registered id"),
     ],
 )
 @pytest.mark.slow
@@ -175,7 +175,7 @@ def test_conflicting_components_and_missing_dependencies_are_rejected(
 
 @pytest.mark.slow
 def test_component_dependencies_render_and_are_documented(tmp_path: Path) -> None:
-    needs = {"disk-reservations": "disks", "region-operators": "regions", "streams": "regions"}
+    needs = {"disk-reservations": "disks", "host-pools": "streams"}
     result = _render_custom_overlay(
         tmp_path, *dict.fromkeys(name for feature, needed in needs.items() for name in (needed, feature))
     )

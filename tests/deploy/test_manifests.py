@@ -30,7 +30,7 @@ COMPONENTS = {
 [SETTINGS] = [item["data"]["colocate.toml"] for item in COMPONENTS["base"] if item["kind"] == "ConfigMap"]
 [WEBHOOK] = [item["webhooks"][0] for item in COMPONENTS["base"] if "webhooks" in item]
 WORKFLOW_CRD = yaml.safe_load((DEPLOY / "workflows" / "crd.yaml").read_text(encoding="utf-8"))
-FEATURES = {"disks", "disk-reservations", "hosts", "regions", "region-operators", "streams"}
+FEATURES = {"disks", "disk-reservations", "streams", "host-pools"}
 
 
 def _objects(kind: str, part: str = "base") -> list[dict[str, Any]]:
@@ -97,11 +97,11 @@ READ = {"get", "list", "watch"}
 
 def test_the_default_roles_write_nothing_but_events() -> None:
     roles = {role["metadata"]["name"]: role for role in _objects("ClusterRole")}
-    assert _objects("Role") == []
+    [events] = _objects("Role")  # for a halted trial
+    assert (events["metadata"]["namespace"], _verbs_by_resource([events])) == ("default", {"events": {"create"}})
     resources = ("namespaces", "nodes", "pods", "services", "workflows")
     assert _verbs_by_resource([roles["colocation-advisor-webhook"]]) == dict.fromkeys(resources, READ)
     writer = _verbs_by_resource([roles["colocation-advisor"]])
-    assert writer.pop("events") == {"create"}  # for a halted trial
     assert set(writer) == {*resources, "daemonsets", "deployments", "replicasets", "statefulsets", "cronjobs", "jobs"}
     assert all(verbs <= READ for verbs in writer.values())
     for binding in _objects("ClusterRoleBinding"):
@@ -115,12 +115,11 @@ WRITES = {
         "availablecapacityreservations": {"create", "update"}, "availablecapacities": {"patch"},
         "leases": {"create", "update"},
     },
-    "hosts": {"nodes": {"patch"}, "hostpools": {"create", "patch", "delete"}},
-    "regions": {},
-    "region-operators": {each: {"create", "update", "delete"} for each in ("deployments", "services")},
+    "host-pools": {"nodes": {"patch"}},
     "streams": {
         "pods": {"create", "delete"}, "streamspes": {"create", "patch"}, "streamspes/status": {"patch"},
-        "hostpools": {"create", "patch", "delete"},
+        "hostpools": {"create", "update"},
+        **{each: {"create", "update", "delete"} for each in ("deployments", "services")},
     },
 }  # fmt: skip
 
@@ -131,6 +130,7 @@ def test_each_feature_has_a_dedicated_role(feature: str) -> None:
         binding["roleRef"]["name"]
         for kind in ("ClusterRoleBinding", "RoleBinding")
         for binding in _objects(kind, feature)
+        if binding["subjects"][0]["name"] == "colocation-advisor"
     }
     assert bound == {f"colocation-advisor-{feature}"}
     roles = [*_objects("ClusterRole", feature), *_objects("Role", feature)]
@@ -161,9 +161,29 @@ def test_invoker_logs_can_be_read_only_in_the_namespace_of_openwhisk() -> None:
     assert _verbs_by_resource([role]) == {"pods": {"get", "list"}, "pods/log": {"get"}}
 
 
-def test_stream_job_submitters_have_a_separate_role() -> None:
-    roles = {role["metadata"]["name"] for role in _objects("ClusterRole", "hosts")}
-    assert roles == {"colocation-advisor-hosts", "colocation-advisor-stream-jobs"}
+def test_only_cluster_scoped_resources_can_be_written_across_the_cluster() -> None:
+    written = {
+        resource
+        for part in COMPONENTS
+        for binding in _objects("ClusterRoleBinding", part)
+        for role in _objects("ClusterRole", part)
+        if role["metadata"]["name"] == binding["roleRef"]["name"]
+        for resource, verbs in _verbs_by_resource([role]).items()
+        if verbs - READ
+    }
+    assert written == {
+        "nodes",
+        "availablecapacities",
+        "availablecapacityreservations",
+        "mutatingwebhookconfigurations",
+    }
+
+
+def test_a_region_operator_may_only_write_statuses_its_lease_and_pes_with_their_pods() -> None:
+    roles = [role for role in _objects("Role", "streams") if role["metadata"]["name"] == "colocation-regions"]
+    assert {resource for resource, verbs in _verbs_by_resource(roles).items() if verbs - READ} == {
+        *("streamscrs/status", "streamscros/status", "leases", "streamspes", "streamspes/status", "pods")
+    }
 
 
 def test_the_certificate_controller_is_limited_to_three_secrets_and_one_webhook() -> None:
@@ -186,13 +206,16 @@ def test_each_feature_config_map_enables_its_setting(feature: str, monkeypatch: 
                 monkeypatch.setenv(key, value)
         return Settings(**tomllib.loads(SETTINGS))
 
-    setting = {"disks": "disks.live", "disk-reservations": "disks.reserve", "hosts": "hosts.change_nodes",
-          "regions": "regions.follow", "region-operators": "regions.manage",
-          "streams": "streams.manage"}[feature]  # fmt: skip
+    setting = {
+        "disks": "disks.live",
+        "disk-reservations": "disks.reserve",
+        "streams": "streams.namespaces",
+        "host-pools": "streams.pool_namespaces",
+    }[feature]
     group, _, field = setting.partition(".")
-    assert getattr(getattr(settings_with(), group), field) is False
-    needs = {"disk-reservations": ["disks"], "region-operators": ["regions"]}.get(feature, [])
-    assert getattr(getattr(settings_with(*needs, feature), group), field) is True
+    assert not getattr(getattr(settings_with(), group), field)
+    needs = {"disk-reservations": ["disks"]}.get(feature, [])
+    assert getattr(getattr(settings_with(*needs, feature), group), field) in (True, ("default",))
 
 
 def test_an_unavailable_webhook_does_not_block_pods() -> None:
@@ -220,7 +243,7 @@ def test_the_default_settings_load_and_use_observe_mode() -> None:
     assert settings.advice.mode == "observe"
     assert settings.serve.token_file is not None
     assert settings.serve.replica_token_file is not None
-    assert not (settings.disks.collect or settings.regions.follow or settings.hosts.change_nodes)
+    assert not (settings.disks.collect or settings.streams.collect or settings.streams.namespaces)
 
 
 def _pod_templates() -> dict[str, dict[str, Any]]:

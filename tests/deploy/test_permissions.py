@@ -35,15 +35,15 @@ def role_rules(component: str, kind: str = "ClusterRole") -> list[Any]:
 
 
 ROLES = {
-    ("answering", "workloads", "trials"): role_rules("base"),
+    ("answering", "workloads"): role_rules("base"),
+    ("trials",): next(item["rules"] for item in read_component("base") if item["kind"] == "Role"),
     ("disks",): role_rules("disks"),
     ("disk reservations",): role_rules("disk-reservations"),
     ("lease of disk reservations",): role_rules("disk-reservations", "Role"),
-    ("host pools",): role_rules("hosts"),
+    ("host pools",): role_rules("host-pools"),
     ("invoker logs",): role_rules("invoker-logs", "Role"),
-    ("regions",): role_rules("regions"),
-    ("region operators",): role_rules("region-operators"),
-    ("stream jobs",): role_rules("streams"),
+    ("regions",): role_rules("streams"),
+    ("stream jobs",): role_rules("streams", "Role"),
 }
 
 

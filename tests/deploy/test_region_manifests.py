@@ -1,4 +1,4 @@
-"""Check the validity, schemas and permissions of the manifests for consistent regions."""
+"""Check the validity and schemas of the manifests for consistent regions."""
 
 from pathlib import Path
 from typing import Any
@@ -54,14 +54,3 @@ def test_the_schema_covers_every_field_of_the_spec_and_status() -> None:
         fields = {field.encode_name for field in msgspec.structs.fields(kind)}
         assert set(parts[part]["properties"]) == fields
     assert parts["status"]["properties"]["state"]["enum"] == [state.value for state in State]
-
-
-def test_an_operator_may_only_write_statuses_and_its_lease() -> None:
-    [role] = [document for document in DOCUMENTS if document["kind"] == "Role"]
-    written = {
-        resource
-        for rule in role["rules"]
-        for resource in rule["resources"]
-        if set(rule["verbs"]) - {"get", "list", "watch"}
-    }
-    assert written == {"streamscrs/status", "streamscros/status", "leases"}

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from jobs import config
-from jobs.config import DiskSettings, HostsSettings, RegionsSettings
+from jobs.config import DiskSettings
 from jobs.config.feature_settings import StreamsSettings
 from jobs.doctor import check_runner, kubernetes_checks
 from jobs.doctor.finding import Finding
@@ -79,22 +79,23 @@ def test_missing_permissions_are_named_with_a_fix(cluster: FakeCluster) -> None:
     assert (pods.verdict, pods.said) == ("failed", "not allowed to watch pods")
     assert "role" in pods.fix
     assert (regions.verdict, regions.said) == ("failed", "not allowed to list streamscrs.streams.ibm.com")
-    assert "regions.follow" in regions.fix
+    assert "streams.collect" in regions.fix
 
 
-def test_permissions_are_checked_only_for_enabled_features(cluster: FakeCluster) -> None:
+def test_permissions_are_checked_only_for_enabled_features(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MY_POD_NAMESPACE", "storage")
     (source,) = config.load_settings(cluster.home / "colocate.toml").clusters
     assert source.openwhisk is not None
     openwhisk = source.openwhisk.model_copy(update={"invoker_namespace": "openwhisk"})
-    off = run_doctor(cluster, disks=DiskSettings(collect=False), regions=RegionsSettings(follow=False))
+    off = run_doctor(cluster, disks=DiskSettings(collect=False), streams=StreamsSettings(collect=False))
     assert cluster.colocate("trial", "start").returncode == 0
     on = run_doctor(
         cluster,
         clusters=[source.model_copy(update={"openwhisk": openwhisk})],
-        disks=DiskSettings(live=True, reserve=True, namespace="storage"),
-        hosts=HostsSettings(change_nodes=True),
-        regions=RegionsSettings(manage=True, image="example"),
-        streams=StreamsSettings(manage=True),
+        disks=DiskSettings(live=True, reserve=True),
+        streams=StreamsSettings(namespaces=("shop",), pool_namespaces=("shop",)),
     )
     checked = [{check for _, check in findings if check.startswith("permissions: ")} for findings in (on, off)]
     assert checked[0] == {f"permissions: {name}" for name in kubernetes_checks.FEATURE_PERMISSIONS}

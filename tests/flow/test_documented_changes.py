@@ -1,4 +1,4 @@
-"""Run the documented ``hosts`` and ``regions`` commands in order against a fake API server."""
+"""Run the documented ``streams`` commands in order against a fake API server."""
 
 import re
 from collections.abc import Iterator
@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from jobs.cli.main import main
-from jobs.regions import kubernetes_resources
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.documented_commands import DOCUMENTED, ROOT, split_command
 from tests.support.fake_cluster import node
@@ -53,25 +53,23 @@ def run(words: list[str]) -> None:
     assert main(words) == 0, words
 
 
-def test_documented_job_is_planned_submitted_and_released(api: KubeApi) -> None:
-    for name in ("n0", "n1"):
+@pytest.mark.parametrize("page", ["stream-jobs", "host-constraints"])
+def test_documented_job_is_planned_submitted_and_cancelled(api: KubeApi, page: str) -> None:
+    for name in ("n0", "n1", "n2"):
         tagged = node(name)
-        tagged["metadata"]["labels"]["streams.ibm.com/hostpool"] = "ib"
+        tagged["metadata"]["labels"] |= {"streams.ibm.com/hostpool": "ib", "streams.ibm.com/offered": "true"}
         api.put(NODES, tagged)
-    Path("job.yaml").write_text(example("docs/how-to/host-constraints.md", "job: ex"))
+    Path("job.yaml").write_text(example(f"docs/how-to/{page}.md", "job: ex"))
     before = api.all(NODES)
-    planned, submitted = documented("hosts apply")
+    [planned], [dry_run, submitted, _] = documented("streams plan"), documented("streams submit")
     run(planned)
+    run(dry_run)
     assert (api.all(NODES), api.all(PODS)) == (before, {})
     run(submitted)
-    [pod] = api.all(PODS).values()
-    assert (pod["metadata"]["labels"]["streams.ibm.com/job"], api.all(NODES) == before) == ("ex", False)
-    changed = api.all(NODES)
-    released = documented("hosts release")
-    assert len(released) == 2
-    for words in sorted(released, key=len, reverse=True):  # the dry run first
-        assert api.all(NODES) == changed
-        run(words)
+    assert "ex-0" in api.all(PODS) and api.all(NODES)["n0"]["spec"]["taints"]
+    [cancelled] = documented("streams cancel")
+    run(cancelled)
+    assert api.all(PODS) == {}
     after = api.all(NODES)
     for name, original in before.items():
         assert after[name]["metadata"]["labels"] == original["metadata"]["labels"]
@@ -79,10 +77,10 @@ def test_documented_job_is_planned_submitted_and_released(api: KubeApi) -> None:
 
 
 @pytest.mark.slow
-def test_documented_regions_are_applied_shown_reset_and_drained(api: KubeApi) -> None:
+def test_documented_regions_are_listed_reset_and_drained(api: KubeApi) -> None:
     """Region 1 is operator-driven, as in the guide. The operator is reached by URL."""
-    document = yaml.safe_load(example("docs/how-to/consistent-regions.md", "apiVersion: streams.ibm.com/v1"))
-    regions = document["spec"]["consistentRegions"]
+    document = yaml.safe_load(example("docs/how-to/consistent-regions.md", "job: j"))
+    regions = document["consistentRegions"]
     driven = {
         "regionIndex": 1,
         "trigger": "operatorDriven",
@@ -90,17 +88,14 @@ def test_documented_regions_are_applied_shown_reset_and_drained(api: KubeApi) ->
         "pesInRegion": [0],
     }
     job = JobFixture(KubernetesClient(kubeconfig=Path("kubeconfig")), "j", [*regions, driven], Path())
-    job.file.rename("job.yaml")
-    [applied], [listed], [shown] = documented("regions apply"), documented("regions list"), documented("regions show")
-    run(applied)
-    assert set(api.all(kubernetes_resources.regions_path("default"))) == {"j-cr0", "j-cr1"}
+    job.apply()
+    [listed] = documented("streams regions")
+    assert set(api.all(api_paths.REGIONS.path("default"))) == {"j-cr0", "j-cr1"}
     run(listed)
-    placeholders = {"JOB": "j", "REGION": "0"}
-    run([placeholders.get(item, item) for item in shown])
     running = ThreadOperator(job.client, job, free_udp_port()).wait_until_listening()
     try:
         for name, region in (("reset", 0), ("drain", 1)):
-            [words] = documented(f"regions {name}")
+            [words] = documented(f"streams {name}")
             job.wait(region, state="STARTED")
             placeholders = {"JOB": "j", "REGION": str(region)}
             run([*(placeholders.get(item, item) for item in words), "--url", running.url])

@@ -18,9 +18,9 @@ import pytest
 import yaml
 
 from jobs.cli import main
-from jobs.regions.api import create_rest_app
-from jobs.regions.pe_notifier import NotificationStore
-from jobs.regions.work_queue import WorkQueue
+from jobs.streams.regions.api import create_rest_app
+from jobs.streams.regions.pe_notifier import NotificationStore
+from jobs.streams.regions.work_queue import WorkQueue
 from rules.disks.annotations import parse_affinities
 from rules.disks.reservations import requested_spec
 from rules.regions.events import Notification
@@ -90,7 +90,7 @@ HOSTS = [
 def place(colocate):
     """A function that plans SPL source on `HOSTS`."""
     return lambda spl, **fields: colocate(
-        *("hosts", "apply", "--nodes", write("nodes.yaml", *HOSTS)),
+        *("streams", "plan", "--nodes", write("nodes.yaml", *HOSTS)),
         *("-f", write("job.yaml", {"job": "parallel", "spl": spl, "scope": "token", **fields})),
     )
 
@@ -127,7 +127,7 @@ def test_spl_examples_map_to_the_printed_pods(seed, place):
 def test_plain_spl_examples_get_a_hint_on_how_to_wrap_them(seed, colocate):
     for spl in seed("host-constraints").blocks("spl"):
         Path("main.spl").write_text(spl)
-        for command in ("hosts apply", "regions apply", "streams submit"):
+        for command in ("streams plan", "streams submit"):
             code, message = colocate(*command.split(), "-f", "main.spl")
             assert code == 2 and "spl: |" in message and "--image" in message
 

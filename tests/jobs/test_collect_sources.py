@@ -16,7 +16,7 @@ ALL = {"nodes", "workflows", "placements", "workloads", "disks", "regions"}
 
 @pytest.mark.parametrize(
     ("off", "disabled"),
-    [({}, set()), ({"disks": {"collect": False}}, {"disks"}), ({"regions": {"follow": False}}, {"regions"})],
+    [({}, set()), ({"disks": {"collect": False}}, {"disks"}), ({"streams": {"collect": False}}, {"regions"})],
 )
 def test_disabled_source_is_not_collected_or_scheduled(
     off: dict[str, object], disabled: set[str], tmp_path: Path

@@ -373,7 +373,10 @@ def test_region_that_drains_slower_next_to_a_function_is_its_victim(settings, st
     assert json.loads(run_command("regions:streams/j/1", "--status", "observed", "-o", "json")) == []
     assert json.loads(run_command("regions:streams/j/1", "guest/f1", "-o", "json"))[0]["status"] != "observed"
     for arguments, error in (
-        (("regions:streams/j/9", "guest/f1"), "region 'regions:streams/j/9': no such region (colocate regions list"),
+        (
+            ("regions:streams/j/9", "guest/f1"),
+            "region 'regions:streams/j/9': no such region (colocate streams regions",
+        ),
         (("guest/f1", "regions:streams/j/0"), "'regions:streams/j/0': a consistent region can only be a victim"),
     ):
         assert main(["--config", str(file), "interference", *arguments]) == 2

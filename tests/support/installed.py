@@ -45,6 +45,11 @@ PATHS = {
 }
 
 
+def collection_path(document: Mapping[str, Any]) -> str:
+    """Return the API path at which an object is created."""
+    return PATHS[document["kind"]].replace("colocation-system", document["metadata"].get("namespace", ""))
+
+
 class Installation:
     """The objects of an installation, by kind and name. The files of its pods are stored in `directory`."""
 
@@ -55,7 +60,7 @@ class Installation:
     def apply(self, documents: Sequence[dict[str, Any]]) -> None:
         """Create the objects. The namespace and the CRDs may exist already and are not deleted afterwards."""
         for document in documents:
-            path, name = PATHS[document["kind"]], document["metadata"]["name"]
+            path, name = collection_path(document), document["metadata"]["name"]
             if document["kind"] == "Namespace":
                 status, body = self.cluster.call("POST", path, document)
                 assert status in (201, 409), (name, body)

@@ -122,7 +122,7 @@ class KubeApi:
         parts = path.split("/")
         with self._changed:
             if method == "POST":
-                name = body["metadata"]["name"]
+                name = body["metadata"].setdefault("name", f"generated-{self.version}")
                 if name in self._objects.get(path, {}):
                     return _status(409, "AlreadyExists")
                 if parts[-1] in _WITH_STATUS:
@@ -356,4 +356,15 @@ class _Handler(BaseHTTPRequestHandler):
         """Stay silent."""
 
 
-_PLURALS = ("streamscrs", "streamscros", "streamspes", "streamsjobs", "pods", "services", "deployments", "leases")
+_PLURALS = (
+    "nodes",
+    "hostpools",
+    "streamscrs",
+    "streamscros",
+    "streamspes",
+    "streamsjobs",
+    "pods",
+    "services",
+    "deployments",
+    "leases",
+)

@@ -5,11 +5,15 @@ import json
 import socket
 import time
 from collections.abc import Callable, Mapping
+from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from jobs.regions import job_file_submission, kubernetes_resources
+from jobs.streams import lifecycle
+from jobs.streams.job_file import parse_definition, read_job_file
+from jobs.streams.regions import kubernetes_resources
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from tests.support import ports
@@ -53,24 +57,16 @@ class JobFixture:
         self.client, self.name, self.namespace = client, name, namespace
         self.regions = regions
         self.pes = sorted({pe for region in regions for pe in region["pesInRegion"]})
-        document = {
-            "apiVersion": API_VERSION,
-            "kind": "Job",
-            "metadata": {"name": name, "namespace": self.namespace},
-            "spec": {"consistentRegions": regions},
-        }
+        document = {"job": name, "namespace": namespace, "consistentRegions": regions}
         self.file = directory / f"{name}.json"
         self.file.write_text(json.dumps(document))
         self.launches = dict.fromkeys(self.pes, 1)
 
-    def apply(self) -> list[str]:
-        """Apply the job file and return the outcome for each object."""
-        return [
-            entry.outcome
-            for entry in job_file_submission.apply_job(
-                self.client, job_file_submission.read_job_file(self.file), self.namespace
-            )
-        ]
+    def apply(self) -> None:
+        """Submit the job file."""
+        options = lifecycle.Options(datetime.now(UTC), timedelta(seconds=60), change_nodes=False)
+        outcome = lifecycle.submit(self.client, parse_definition(read_job_file(self.file), "job"), options)
+        assert not outcome.evaluation.conflicts
 
     def send(
         self, method: str, path: str, body: Mapping[str, Any] | None = None, kind: str = "application/json"
@@ -79,10 +75,10 @@ class JobFixture:
         return json.loads(self.client.send(method, path, encoded, kind))
 
     def element_path(self, pe: int) -> str:
-        return f"{kubernetes_resources.pes_path(self.namespace)}/{self.name}-{pe}"
+        return f"{api_paths.PES.path(self.namespace)}/{self.name}-{pe}"
 
     def pod_path(self, pe: int) -> str:
-        return f"{kubernetes_resources.pods_path(self.namespace)}/{self.name}-{pe}-{self.launches[pe]}"
+        return f"{api_paths.PODS.path(self.namespace)}/{self.name}-{pe}-{self.launches[pe]}"
 
     def run_pes(self) -> None:
         """Create all processing elements with running pods, connected."""
@@ -100,7 +96,7 @@ class JobFixture:
                 "metadata": {"name": f"{self.name}-{pe}", "labels": labels},
                 "spec": spec,
             }
-            self.send("POST", kubernetes_resources.pes_path(self.namespace), body)
+            self.send("POST", api_paths.PES.path(self.namespace), body)
             self.run_pod(pe)
             self.connect(pe, "Full")
 
@@ -131,7 +127,7 @@ class JobFixture:
             },
             "spec": {"containers": [{"name": "pe", "image": "pe"}], "nodeName": "nowhere"},
         }
-        self.send("POST", kubernetes_resources.pods_path(self.namespace), body)
+        self.send("POST", api_paths.PODS.path(self.namespace), body)
         self.phase(pe, phase)
 
     def phase(self, pe: int, phase: str) -> None:
@@ -152,8 +148,7 @@ class JobFixture:
         """One region's resource."""
         result: dict[str, Any] = self.send(
             "GET",
-            f"{kubernetes_resources.regions_path(self.namespace)}/"
-            f"{kubernetes_resources.region_name(self.name, region)}",
+            f"{api_paths.REGIONS.path(self.namespace)}/{kubernetes_resources.region_name(self.name, region)}",
         )
         return result
 
@@ -163,9 +158,7 @@ class JobFixture:
 
     def has_started(self) -> bool:
         """Whether an operator has noted in its resource that it runs."""
-        path = (
-            f"{kubernetes_resources.operators_path(self.namespace)}/{kubernetes_resources.operator_name(self.name)}"
-        )
+        path = f"{api_paths.REGION_OPERATORS.path(self.namespace)}/{kubernetes_resources.operator_name(self.name)}"
         return (self.send("GET", path).get("status") or {}).get("hasStarted") is True
 
     def wait(self, region: int = 0, seconds: float = 20.0, **wanted: object) -> dict[str, Any]:
@@ -188,7 +181,7 @@ class StatusRecorder:
     """Records every status written for a job's regions, and can kill the operator during a write."""
 
     def __init__(self, api: KubeApi, job: JobFixture) -> None:
-        prefix = f"{kubernetes_resources.regions_path(job.namespace)}/{job.name}-cr"
+        prefix = f"{api_paths.REGIONS.path(job.namespace)}/{job.name}-cr"
         self.statuses: dict[int, list[dict[str, Any]]] = {entry["regionIndex"]: [] for entry in job.regions}
         self.killed = False
         self._kill: Callable[[], None] | None = None

@@ -21,10 +21,10 @@ from typing import Any, TypeVar
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from jobs.demo.fake_pes import Behaviour, Simulator
-from jobs.regions.operator import Operator, OperatorOptions
 from jobs.runtime import logs
+from jobs.streams.regions.operator import Operator, OperatorOptions
 from pipeline.clients.kubernetes import KubernetesClient
+from tests.support.fake_pes import Behaviour, Simulator
 from tests.support.region_jobs import ADDRESS, JobFixture, wait_for
 
 T = TypeVar("T")
@@ -117,7 +117,7 @@ class ProcessOperator(OperatorClient):
     ) -> None:
         self.ports, self._log = ports, log
         self._command = [
-            *(sys.executable, "-m", "jobs.cli", "regions", "serve", "--job", job.name, "--host", "127.0.0.1"),
+            *(sys.executable, "-m", "jobs.cli", "streams", "operator", "--job", job.name, "--host", "127.0.0.1"),
             *("--port", str(ports[0]), "--metrics-port", str(ports[1]), "--notify-port", str(notify_port)),
             *("--pe-address", ADDRESS, "--identity", "the-pod"),
         ]

@@ -20,12 +20,10 @@ from featurestore.snapshot import Snapshot, empty_snapshot
 from featurestore.store.control_store import ControlStore
 from featurestore.store.decisions import Decision
 from featurestore.trial_records import TrialStatus
-from jobs.config import DiskSettings, HostsSettings, Settings, StoreSettings
+from jobs.config import DiskSettings, Settings, StoreSettings
 from jobs.config.client_factories import ServedCluster
 from jobs.disks import api as disks_api
 from jobs.disks.planning_service import DiskPlanner
-from jobs.hosts import api as hosts_api
-from jobs.hosts.job_service import HostJobs
 from jobs.hpa import api as hpa_api
 from jobs.hpa.intent_store import IntentStore
 from jobs.metrics.exposition import MetricsExporter
@@ -47,6 +45,8 @@ from jobs.server.schemas import Readiness, RecommendationRequest
 from jobs.server.state.snapshot_loader import ServingState
 from jobs.server.webhook.admission_review import AdmissionRequest
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
+from jobs.streams.hosts import api as hosts_api
+from jobs.streams.hosts.job_service import HostJobs
 from jobs.trial import api as trial_api
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
@@ -101,7 +101,7 @@ class FakeBackend:
     ) -> None:
         self.intents = IntentStore(ControlStore(control))
         self.store = StoreSettings(control=control, snapshot=Path("nowhere/snapshot"), spool=Path("nowhere/spool"))
-        self.hosts = HostJobs(ControlStore(control), "c1", HostsSettings(), _no_cluster)
+        self.hosts = HostJobs(ControlStore(control), "c1", _no_cluster)
         self.snapshot = snapshot or empty_snapshot(AT)
         self._directory = directory
         self.trials: Sequence[TrialStatus] = ()

@@ -7,15 +7,16 @@ from typing import Any
 
 from msgspec import structs
 
-from jobs.hosts.cp_sat_solver import make_solver
+from jobs.streams.hosts.cp_sat_solver import make_solver
 from pipeline.records import Node, Taint
 from rules.framework.advice import Json
 from rules.hosts import label_keys
 from rules.hosts.job_parser import parse_job
-from rules.hosts.model import Conflict, Job
+from rules.hosts.model import Conflict, Job, PeId
 from rules.hosts.node_bitsets import Cluster, HostNode, StreamPod
 from rules.hosts.plan import Plan, Rejection, plan_job
 from rules.hosts.pod_manifests import build_manifest
+from rules.hosts.pod_rules import PodRules
 from tests.support import scenarios
 
 COLOCATION, EXCLUSIVE = "streams.ibm.com/hostcolocation.", "streams.ibm.com/exclusive"
@@ -90,3 +91,9 @@ def apply_action(node: HostNode, labels: Mapping[str, str], taints: Sequence[Jso
     return replace(
         node, node=structs.replace(record, labels={**record.labels, **labels}, taints=record.taints + added)
     )
+
+
+def without_steering(plan: Plan, pe: PeId) -> PodRules:
+    """Return the rules that follow from a PE's own constraints, whichever placement was chosen."""
+    rules = plan.rules[pe]
+    return replace(rules, needs=rules.needs[:-1]) if pe in plan.steering else rules

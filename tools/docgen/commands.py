@@ -17,9 +17,9 @@ from jobs.cli.help_examples import EXAMPLES, walk_commands
 from jobs.cli.main import app
 from jobs.cli.regions import REQUEST_COLUMNS
 from jobs.doctor.finding import Finding
-from jobs.regions import cli_client, job_file_submission
 from jobs.scan.analysis import CSV_COLUMNS
 from jobs.streams import lifecycle, status
+from jobs.streams.regions import cli_client
 from jobs.table_listing import DECISION_SCHEMA, TABLE_SPECS
 from rules.disks.plan import Plan
 from rules.recommend import Recommendation
@@ -55,7 +55,7 @@ WITHOUT_OUTPUT: Mapping[str, str] = {
     "serve": "it runs until it is stopped and only writes logs",
     "backup": "it prints only the name and size of the archive",
     "restore": "it prints only the time of the backup",
-    "regions serve": "it runs until it is stopped and only writes logs",
+    "streams operator": "it runs until it is stopped and only writes logs",
     "bootstrap": "it only writes logs; with `--once`, the exit code reports the result",
     "demo": "its output is meant for people; each of its steps is also a command with `-o json`",
 }
@@ -101,7 +101,7 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "trial stop": _TRIAL_FIELDS,
     "trial reset": _TRIAL_FIELDS,
     "export parquet": {"": export.PARQUET_COLUMNS},
-    "streams submit": {"": "The fields are those of `colocate hosts apply`."},
+    "streams submit": {"": "The fields are those of `colocate streams plan`."},
     "streams status": {
         "": _field_names(status.JobStatus),
         "pes": _field_names(status.PeStatus),
@@ -109,11 +109,9 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     },
     "streams cancel": {"": lifecycle.Removal._fields},
     "streams reconcile": {"": lifecycle.ReconcileResult._fields},
-    "regions apply": {"": job_file_submission.ApplyResult._fields},
-    "regions list": {"": cli_client.COLUMNS},
-    "regions show": {"": "The output is the region's resource, as stored by the API server."},
-    "regions reset": {"": REQUEST_COLUMNS},
-    "regions drain": {"": REQUEST_COLUMNS},
+    "streams regions": {"": cli_client.COLUMNS},
+    "streams reset": {"": REQUEST_COLUMNS},
+    "streams drain": {"": REQUEST_COLUMNS},
     "hpa place": {
         "": "The output maps each application to `replication-count` and a list of clusters, `allow` or `deny`. "
         "`--explain` adds `scores` and `reasons`. If an application fits nowhere, the only field is `unsatisfied`."
@@ -125,12 +123,10 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
         "replicas, each with its `pod` and with the `node` that later replicas assume it runs on.",
         "several pods": "For several pods, the output is a list of these objects.",
     },
-    "hosts apply": {
+    "streams plan": {
         "": "Fields: `pods` (`pe`, `manifest`) and `nodes` (`name`, `labels`, `taints` and the items to remove). If "
         "the job cannot be placed: `refused` (`conflict`, `pes`, `operators`, `tokens`, `message`)."
     },
-    "hosts release": {"": "Fields: `nodes` (`name`, `labels`, `taints` and the items to remove)."},
-    "hosts reconcile": {"": ("job", "outcome", "nodes", "why")},
 }
 
 

@@ -9,8 +9,8 @@ from featurestore.snapshot import TABLES, empty_snapshot
 from jobs.metrics import cluster, decision_outcomes, pipeline_health, trials
 from jobs.metrics.exposition import snapshot_families
 from jobs.metrics.request_counters import ServerCounters
-from jobs.regions import metrics
 from jobs.runtime.status_files import Status, WriterStatus
+from jobs.streams.regions import metrics
 
 _INTRODUCTION = """\
 # Metrics

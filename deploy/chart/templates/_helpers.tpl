@@ -101,3 +101,21 @@ subjects:
   - {kind: ServiceAccount, name: {{ . }}, namespace: {{ (first $).Release.Namespace | quote }}}
   {{- end }}
 {{- end }}
+
+{{/* A RoleBinding, and its Role up to the rules. Takes (list ROOT NAME NAMESPACE ACCOUNT ACCOUNT_NAMESPACE). */}}
+{{- define "advisor.role" -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- include "advisor.clusterMetadata" (slice . 0 2) | nindent 2 }}
+  namespace: {{ index . 2 | quote }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ index . 1 }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ index . 3 }}, namespace: {{ index . 4 | quote }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- include "advisor.clusterMetadata" (slice . 0 2) | nindent 2 }}
+  namespace: {{ index . 2 | quote }}
+{{- end }}

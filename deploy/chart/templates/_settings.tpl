@@ -21,8 +21,8 @@ serve:
   open_admission: true
 disks:
   collect: false
-regions:
-  follow: false
+streams:
+  collect: false
 clusters:
   - name: {{ .Values.clusterName | quote }}
     kubernetes: {}

@@ -15,7 +15,7 @@
 {{- end }}
 {{- if not $errors }}
 {{- /* Helm deletes a value that is set to null, including its default. */}}
-{{- range list "mode" "prometheus" "openwhisk" "clusterName" "image" "replicaCount" "webhook" "bootstrap" "certificates" "schedule" "features" }}
+{{- range list "mode" "prometheus" "openwhisk" "clusterName" "image" "replicaCount" "webhook" "bootstrap" "certificates" "schedule" "features" "streams" }}
 {{- if not (hasKey $.Values .) }}
 {{- $errors = append $errors (printf "%s must not be null" .) }}
 {{- end }}
@@ -32,11 +32,19 @@
 {{- if and $features.diskReservations (not $features.disks) }}
 {{- $errors = append $errors "features.diskReservations needs features.disks=true" }}
 {{- end }}
-{{- if and $features.streams (not $features.regions) }}
-{{- $errors = append $errors "features.streams needs features.regions=true" }}
+{{- $jobNamespaces := .Values.streams.namespaces | default list }}
+{{- if and $jobNamespaces (not $features.streams) }}
+{{- $errors = append $errors "streams.namespaces needs features.streams=true" }}
 {{- end }}
-{{- if and $features.regionOperators (not $features.regions) }}
-{{- $errors = append $errors "features.regionOperators needs features.regions=true" }}
+{{- range $jobNamespaces }}
+{{- if or (hasPrefix "kube-" .) (eq . $.Release.Namespace) }}
+{{- $errors = append $errors (printf "streams.namespaces must not contain the system namespace %s" .) }}
+{{- end }}
+{{- end }}
+{{- range .Values.streams.poolNamespaces }}
+{{- if not (has . $jobNamespaces) }}
+{{- $errors = append $errors (printf "streams.poolNamespaces contains %s: add it to streams.namespaces" .) }}
+{{- end }}
 {{- end }}
 {{- if and $features.invokerLogs (not (and .Values.openwhisk.url .Values.openwhisk.invokerNamespace)) }}
 {{- $errors = append $errors "features.invokerLogs needs openwhisk.url and openwhisk.invokerNamespace" }}

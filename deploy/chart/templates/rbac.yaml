@@ -29,11 +29,14 @@ rules:
   - apiGroups: [serving.knative.dev]
     resources: [services]
     verbs: [get, list]
-  # The writer reports a trial that shows harm.
-  - apiGroups: [""]
-    resources: [events]
-    verbs: [create]
   {{- end }}
 ---
 {{ include "advisor.clusterRoleBinding" (list $ $account $account) }}
 {{- end }}
+---
+# The writer reports a trial that shows harm. Kubernetes keeps the Events of cluster-scoped objects in `default`.
+{{ include "advisor.role" (list $ (print $name "-events") "default" $name .Release.Namespace) }}
+rules:
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create]

@@ -68,12 +68,6 @@ rules:
   verbs:
   - get
   - list
-- apiGroups:
-  - ''
-  resources:
-  - events
-  verbs:
-  - create
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -130,4 +124,35 @@ roleRef:
 subjects:
 - kind: ServiceAccount
   name: colocation-advisor-webhook
+  namespace: colocation-system
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: colocation-advisor-events
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+  namespace: default
+rules:
+- apiGroups:
+  - ''
+  resources:
+  - events
+  verbs:
+  - create
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: colocation-advisor-events
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+  namespace: default
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: colocation-advisor-events
+subjects:
+- kind: ServiceAccount
+  name: colocation-advisor
   namespace: colocation-system

@@ -21,9 +21,6 @@ data:
     [disks]
       collect = false
 
-    [regions]
-      follow = false
-
     [serve]
       open_admission = true
       replica_token_file = "/etc/colocate/tokens/replica"
@@ -36,3 +33,6 @@ data:
       path = "/var/lib/colocate/colocation.duckdb"
       snapshot = "/var/lib/colocate/colocation.snapshot"
       spool = "/var/lib/colocate/spool"
+
+    [streams]
+      collect = false

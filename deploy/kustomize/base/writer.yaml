@@ -96,16 +96,10 @@ spec:
             name: colocation-advisor-disk-reservations
             optional: true
         - configMapRef:
-            name: colocation-advisor-hosts
-            optional: true
-        - configMapRef:
-            name: colocation-advisor-regions
-            optional: true
-        - configMapRef:
-            name: colocation-advisor-region-operators
-            optional: true
-        - configMapRef:
             name: colocation-advisor-streams
+            optional: true
+        - configMapRef:
+            name: colocation-advisor-host-pools
             optional: true
         - configMapRef:
             name: colocation-advisor-cronjobs

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from pipeline import objects
+from pipeline.clients import api_paths
 from pipeline.clients.watch import ObjectIdentity, WatchCache, WatchCacheGroup, WatchSource, namespaced_name
 from pipeline.collectors import workflows
 from pipeline.records import Node, Pod, PodSelection, Workflow
@@ -71,18 +72,18 @@ class ClusterCache(WatchCacheGroup):
         self._anti_affinity: dict[tuple[PodSelection, ...], tuple[PodSelection, ...]] = {}
         self._interned: dict[tuple[tuple[str, float], ...], Mapping[str, float]] = {}
         self._max_interned = _INTERN_SLACK
-        self._nodes = WatchCache(source, "/api/v1/nodes", self._read_node, _name)
+        self._nodes = WatchCache(source, api_paths.NODES.path(), self._read_node, _name)
         self._pods = WatchCache(
             source,
-            "/api/v1/pods",
+            api_paths.PODS.path(),
             self._read_pod,
             _uid,
             field_selector=NON_TERMINAL_PODS,
             on_object=on_pod,
             track_keys=True,
         )
-        self._services = WatchCache(source, "/api/v1/services", _read_service, namespaced_name)
-        self._namespaces = WatchCache(source, "/api/v1/namespaces", _read_namespace, _name)
+        self._services = WatchCache(source, api_paths.SERVICES.path(), _read_service, namespaced_name)
+        self._namespaces = WatchCache(source, api_paths.NAMESPACES.path(), _read_namespace, _name)
         self._workflows = WatchCache(source, workflows.PATH, _read_workflow, namespaced_name, optional=True)
         super().__init__(self._nodes, self._pods, self._services, self._namespaces, self._workflows)
 

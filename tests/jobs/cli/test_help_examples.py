@@ -53,7 +53,7 @@ def test_help_imports_no_heavy_module() -> None:
     assert (result.returncode, result.stdout) == (0, "[]\n"), result.stderr
 
 
-@pytest.mark.parametrize("words", ["", "regions", "hpa", "disks", "hosts", "export"])
+@pytest.mark.parametrize("words", ["", "streams", "hpa", "disks", "export"])
 def test_command_summaries_are_not_truncated(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*words.split(), "--help"]) == 0
     output = capsys.readouterr().out.split("Commands:")[1]

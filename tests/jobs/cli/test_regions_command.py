@@ -1,4 +1,4 @@
-"""Output and exit codes of ``colocate regions``."""
+"""Output and exit codes of the ``colocate streams`` commands for consistent regions."""
 
 import json
 from collections.abc import Iterator
@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from jobs.cli import main
-from jobs.regions import kubernetes_resources
+from jobs.streams.regions import kubernetes_resources
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.kube_api import KubeApi, serving
 from tests.support.region_jobs import JobFixture, free_udp_port, wait_for
@@ -37,25 +38,21 @@ def job(api: KubeApi, tmp_path: Path) -> JobFixture:
 
 
 def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
-    code = main(["regions", *arguments])
+    code = main(["streams", *arguments])
     captured = capsys.readouterr()
     return code, captured.out, captured.err
 
 
-def test_apply_creates_objects_owned_by_the_job(
+def test_submit_creates_objects_owned_by_the_job(
     api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code, out, _ = run(capsys, "apply", "-f", str(job.file), "-o", "json")
+    code, _, _ = run(capsys, "submit", "-f", str(job.file), "-o", "json")
     assert code == 0
-    assert [(item["kind"], item["name"], item["outcome"]) for item in json.loads(out)] == [
-        ("Job", "j", "created"),
-        ("ConsistentRegion", "j-cr0", "created"),
-        ("ConsistentRegion", "j-cr1", "created"),
-        ("ConsistentRegionOperator", "j-consistent-region-operator", "created"),
-    ]
-    owner = api.get(f"{kubernetes_resources.jobs_path('default')}/j")["metadata"]
-    region = api.get(f"{kubernetes_resources.regions_path('default')}/j-cr1")
+    assert set(api.all(api_paths.REGIONS.path("default"))) == {"j-cr0", "j-cr1"}
+    owner = api.get(f"{api_paths.STREAM_JOBS.path('default')}/j")["metadata"]
+    region = api.get(f"{api_paths.REGIONS.path('default')}/j-cr1")
     assert region["metadata"]["labels"] == {
+        "app.kubernetes.io/managed-by": "colocation-advisor",
         "streams.ibm.com/job": "j",
         "streams.ibm.com/generation": "1",
         "streams.ibm.com/cr": "j-cr1",
@@ -63,7 +60,7 @@ def test_apply_creates_objects_owned_by_the_job(
     [reference] = region["metadata"]["ownerReferences"]
     assert (reference["kind"], reference["name"], reference["uid"]) == ("Job", "j", owner["uid"])
     assert region["spec"]["trigger"] == "operator driven"
-    operator = api.get(f"{kubernetes_resources.operators_path('default')}/j-consistent-region-operator")
+    operator = api.get(f"{api_paths.REGION_OPERATORS.path('default')}/j-consistent-region-operator")
     assert operator["spec"] == {
         "jobName": "j",
         "numRegions": 2,
@@ -73,36 +70,34 @@ def test_apply_creates_objects_owned_by_the_job(
     }
 
 
-def test_reapply_updates_changed_and_deletes_removed_regions(
+def test_resubmission_updates_changed_and_deletes_removed_regions(
     api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert job.apply()[0] == "created"
-    resource = api.get(f"{kubernetes_resources.regions_path('default')}/j-cr0")
-    api.put(kubernetes_resources.regions_path("default"), resource | {"status": {"state": "PROCESSING"}})
+    job.apply()
+    resource = api.get(f"{api_paths.REGIONS.path('default')}/j-cr0")
+    api.put(api_paths.REGIONS.path("default"), resource | {"status": {"state": "PROCESSING"}})
     document = json.loads(job.file.read_text())
-    document["spec"]["consistentRegions"] = [{**PERIODIC, "period": 9}]
+    document["consistentRegions"] = [{**PERIODIC, "period": 9}]
     job.file.write_text(json.dumps(document))
-    code, out, _ = run(capsys, "apply", "-f", str(job.file), "-o", "json")
-    assert (code, [item["outcome"] for item in json.loads(out)]) == (0, ["changed", "deleted", "changed"])
-    left = api.all(kubernetes_resources.regions_path("default"))
+    code, _, _ = run(capsys, "submit", "-f", str(job.file), "-o", "json")
+    assert code == 0
+    left = api.all(api_paths.REGIONS.path("default"))
     assert set(left) == {"j-cr0"}
     assert (left["j-cr0"]["spec"]["period"], left["j-cr0"]["status"]) == (9.0, {"state": "PROCESSING"})
     assert (
-        api.get(f"{kubernetes_resources.operators_path('default')}/j-consistent-region-operator")["spec"][
-            "numRegions"
-        ]
+        api.get(f"{api_paths.REGION_OPERATORS.path('default')}/j-consistent-region-operator")["spec"]["numRegions"]
         == 1
     )
 
 
-def test_list_and_show(api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(capsys, "list", "-o", "json")[1].strip() == "[]"
+def test_list(api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(capsys, "regions", "-o", "json")[1].strip() == "[]"
     job.apply()
     api.put(
-        kubernetes_resources.regions_path("default"),
+        api_paths.REGIONS.path("default"),
         {"metadata": {"name": "odd", "labels": {kubernetes_resources.JOB_LABEL: "k"}}, "spec": {}},
     )
-    code, out, _ = run(capsys, "list", "-o", "json")
+    code, out, _ = run(capsys, "regions", "-o", "json")
     rows: list[dict[str, Any]] = json.loads(out)
     assert code == 0
     assert [(row["job"], row["region"], row["state"], row["current_seq_id"]) for row in rows[:2]] == [
@@ -110,24 +105,8 @@ def test_list_and_show(api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixt
         ("j", 1, "STARTED", 1),
     ]
     assert (rows[2]["region"], rows[2]["job"]) == ("odd", "k")
-    code, out, _ = run(capsys, "show", "j", "1", "-o", "json")
-    assert (code, json.loads(out)["spec"]["regionIndex"]) == (0, 1)
-    code, _, err = run(capsys, "show", "j", "7")
+    code, _, err = run(capsys, "reset", "j", "7")
     assert (code, err) == (2, "colocate: region 7 of job j in namespace default: no such region\n")
-
-
-def test_invalid_file_gives_one_line_error(
-    job: JobFixture, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    file = tmp_path / "bad.yaml"
-    file.write_text(
-        "apiVersion: streams.ibm.com/v1\nkind: Job\nmetadata: {name: j}\n"
-        "spec: {consistentRegions: [{regionIndex: 0, trigger: periodic}]}\n"
-    )
-    code, _, err = run(capsys, "apply", "-f", str(file))
-    assert code == 2
-    assert err.startswith(f"colocate: {file}: spec.consistentRegions[0]")
-    assert err.count("\n") == 1
 
 
 def test_drain_and_reset_reach_the_operator(job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
@@ -162,12 +141,12 @@ def test_request_without_url_uses_api_server_proxy(
     job.apply()
     code, _, err = run(capsys, "reset", "j", "0")  # no operator is running
     assert (code, "cannot reach the operator of job j in namespace default" in err) == (3, True)
-    service = f"{kubernetes_resources.services_path('default')}/streams-j-consistentregion-api:sys-api"
+    service = f"{api_paths.SERVICES.path('default')}/streams-j-consistentregion-api:sys-api"
     assert ("PUT", f"{service}/proxy/api/consistentregion/region/0/reset") in api.log
 
 
-def test_serve_reports_missing_job(api: KubeApi, capsys: pytest.CaptureFixture[str]) -> None:
-    code, _, err = run(capsys, "serve", "--job", "nobody", "--port", "0", "--metrics-port", "0")
+def test_operator_reports_missing_job(api: KubeApi, capsys: pytest.CaptureFixture[str]) -> None:
+    code, _, err = run(capsys, "operator", "--job", "nobody", "--port", "0", "--metrics-port", "0")
     assert (code, err.count("\n")) == (2, 1)
     assert "job nobody in namespace default has no ConsistentRegionOperator" in err
 
@@ -182,7 +161,7 @@ def test_serve_reports_missing_job(api: KubeApi, capsys: pytest.CaptureFixture[s
         ("STREAMS_GENERATION_ID", "first", "STREAMS_GENERATION_ID"),
     ],
 )
-def test_serve_rejects_arguments_of_another_job(
+def test_operator_rejects_arguments_of_another_job(
     job: JobFixture,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -192,7 +171,7 @@ def test_serve_rejects_arguments_of_another_job(
 ) -> None:
     job.apply()
     monkeypatch.setenv(variable, value)
-    code, _, err = run(capsys, "serve", "--job", "j", "--port", "0", "--metrics-port", "0")
+    code, _, err = run(capsys, "operator", "--job", "j", "--port", "0", "--metrics-port", "0")
     assert (code, err.count("\n"), expected in err) == (2, 1, True), err
     assert not job.has_started()
 
@@ -200,14 +179,14 @@ def test_serve_rejects_arguments_of_another_job(
 @pytest.mark.parametrize(
     "arguments",
     [
-        ("show", "../x"),
+        ("status", "../x"),
         ("reset", "a/b", "0"),
         ("drain", "j", "0", "-n", "../x"),
-        ("list", "-n", "a/b"),
-        ("list", "--job", "a,b=c"),
-        ("serve", "--job", "../x"),
-        ("serve", "--job", "j", "--lease", "inf"),
-        ("serve", "--job", "j", "--lease", "nan"),
+        ("regions", "-n", "a/b"),
+        ("regions", "a,b=c"),
+        ("operator", "--job", "../x"),
+        ("operator", "--job", "j", "--lease", "inf"),
+        ("operator", "--job", "j", "--lease", "nan"),
     ],
 )
 def test_invalid_names_are_rejected_before_any_request(
@@ -220,13 +199,13 @@ def test_invalid_names_are_rejected_before_any_request(
 
 def test_drain_in_wrong_state_is_rejected(job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
     job.apply()
-    path = f"{kubernetes_resources.regions_path('default')}/j-cr1/status"
+    path = f"{api_paths.REGIONS.path('default')}/j-cr1/status"
     job.send("PATCH", path, {"status": {"state": "RESETTING"}}, "application/merge-patch+json")
     code, _, err = run(capsys, "drain", "j", "1")
     assert (code, err) == (1, "colocate: region 1 of j is RESETTING: it can only drain in state PROCESSING\n")
 
 
-def test_apply_retries_after_conflicts(api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
+def test_submit_retries_after_conflicts(api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
     write, seen = api.write, set[tuple[str, str]]()
 
     def conflicting_write(method: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
@@ -238,6 +217,6 @@ def test_apply_retries_after_conflicts(api: KubeApi, job: JobFixture, capsys: py
         return 409, {"kind": "Status", "reason": "Conflict"}
 
     api.write = conflicting_write  # type: ignore[method-assign]
-    code, _, err = run(capsys, "apply", "-f", str(job.file))
+    code, _, err = run(capsys, "submit", "-f", str(job.file))
     assert (code, err) == (0, "")
-    assert set(api.all(kubernetes_resources.regions_path("default"))) == {"j-cr0", "j-cr1"}
+    assert set(api.all(api_paths.REGIONS.path("default"))) == {"j-cr0", "j-cr1"}

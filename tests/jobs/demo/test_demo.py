@@ -12,7 +12,7 @@ from scipy import stats
 
 from jobs import config
 from jobs.cli import main
-from jobs.demo import output, regions, replay_environment, run
+from jobs.demo import output, replay_environment, run
 from jobs.demo import recording as demo_recording
 from jobs.demo.results import DemoResult, count_consistent, most_harmless_pair, strongest_pair
 from pipeline.errors import BadInput
@@ -67,14 +67,12 @@ def test_verbose_output_adds_the_details(
     result: DemoResult, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(run, "run_pipeline", lambda *_: result)
-    monkeypatch.setattr(regions, "describe_simulation", lambda: "Simulated a region.")
     assert main(["demo", "--verbose"]) == 0
     text = capsys.readouterr().out
     sections = (
         "Recorded on",
         "Collected data",
         "Function profiles",
-        "Simulated a region",
         "podAntiAffinity",
         "Reasons:",
     )

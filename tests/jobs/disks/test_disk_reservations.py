@@ -10,14 +10,14 @@ import pytest
 from msgspec import structs
 
 from jobs.disks.inventory_cache import DiskCache
-from jobs.disks.reservation_controller import CAPACITIES_PATH, ReservationController
+from jobs.disks.reservation_controller import ReservationController
 from jobs.disks.scheduler_extender import (
-    RESERVATIONS_PATH,
     ExtenderArgs,
     ReservingPlanner,
     filter_nodes,
     prioritize_nodes,
 )
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
 from pipeline.errors import SourceError
@@ -29,6 +29,8 @@ from rules.disks.taints import TAINT, encode_taint, taint_of
 from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_classes
 from tests.support.kube_api import KubeApi, serving
 
+ALLOWED = {"dedicated_namespaces": ("default",)}
+CAPACITIES_PATH, RESERVATIONS_PATH = api_paths.CAPACITIES.path(), api_paths.RESERVATIONS.path()
 NODES = [{"kind": "Node", "metadata": {"name": f"worker-{i}", "uid": f"n{i}"}} for i in (1, 2)]
 _NAMESPACED = ("Volume", "PersistentVolumeClaim", "Pod")
 
@@ -56,7 +58,9 @@ class Environment:
     def __init__(self, api: KubeApi, cache: DiskCache, **options: bool) -> None:
         self.api, self.cache = api, cache
         self.reserving = ReservingPlanner(cache.client, cache.inventory_for)
-        self.controller = ReservationController(cache.client, lambda: cache.inventory, grace=0.2, **options)
+        self.controller = ReservationController(
+            cache.client, lambda: cache.inventory, grace=0.2, **(ALLOWED | options)
+        )
 
     def filter(self, manifest, *names: str):
         args = ExtenderArgs(manifest, nodenames=list(names or ("worker-1", "worker-2")))
@@ -175,7 +179,7 @@ def test_failing_reservation_does_not_block_others(tmp_path):
                     raise SourceError("kubernetes", "status_422", "refused")
                 return api.send(method, path, body, *more)
 
-        controller = ReservationController(Refusing(), lambda: env.cache.inventory)
+        controller = ReservationController(Refusing(), lambda: env.cache.inventory, **ALLOWED)
         until(lambda: controller.reconcile() or env.status("default-c-0") == "RESERVED")
         assert env.status("default-b-0") == "REQUESTED"
 
@@ -315,7 +319,7 @@ def test_new_controller_resumes_after_a_crash_between_taint_and_reservation(tmp_
         until(tainted)
         env.api.fault = lambda method, path: None
         env.wait_for_cache(lambda disks: any(taint_of(record) for record in disks.objects.capacities))
-        env.controller = ReservationController(env.cache.client, lambda: env.cache.inventory, grace=0.2)
+        env.controller = ReservationController(env.cache.client, lambda: env.cache.inventory, grace=0.2, **ALLOWED)
         env.wait_for_decision("default-web-0")
         patched = [path for method, path in env.api.log if method == "PATCH"]
         assert patched == [f"{CAPACITIES_PATH}/ac-s1"], "the existing taint is reused"
@@ -345,7 +349,7 @@ def test_next_reservation_waits_until_taints_are_cached(tmp_path):
     with environment(tmp_path, capacity("ac-s1", "SSD", 400), DEDICATED, other, *claims) as env:
         lagging = Lagging(env.cache)
         # With a stopped clock, the wait for the cache cannot time out on a busy machine.
-        env.controller = ReservationController(env.cache.client, lagging, clock=lambda: 0.0)
+        env.controller = ReservationController(env.cache.client, lagging, clock=lambda: 0.0, **ALLOWED)
         env.filter(DEDICATED)
         env.wait_for_decision("default-web-0")
         env.filter(other)
@@ -360,7 +364,7 @@ def test_next_reservation_waits_until_taints_are_cached(tmp_path):
 @pytest.mark.slow
 def test_taint_survives_if_the_volume_appears_after_the_reservation_ends(tmp_path):
     with environment(tmp_path, capacity("ac-s1", "SSD", 400), DEDICATED, claim("www-1", "ssdlvg", 1)) as env:
-        env.controller = ReservationController(env.cache.client, lambda: env.cache.inventory, grace=60.0)
+        env.controller = ReservationController(env.cache.client, lambda: env.cache.inventory, grace=60.0, **ALLOWED)
         env.filter(DEDICATED)
         env.wait_for_decision("default-web-0")
         env.api.delete(f"{RESERVATIONS_PATH}/default-web-0")

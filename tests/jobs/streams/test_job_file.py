@@ -1,11 +1,9 @@
-"""One job file serves `streams submit`, `hosts apply` and `regions apply`."""
+"""Reading and checking a job file."""
 
 import pytest
 import yaml
 
-from jobs.hosts.inputs import read_job
-from jobs.regions.job_file_submission import read_job_file
-from jobs.streams.job_file import read_definition
+from jobs.streams.job_file import parse_definition, parse_resource, read_job_file
 from pipeline.errors import BadInput
 
 SPEC = {
@@ -14,36 +12,29 @@ SPEC = {
     "consistentRegions": [{"regionIndex": 3, "pesInRegion": [1], "trigger": "periodic", "period": 5}],
 }
 FLAT = {"job": "ex", "namespace": "shop", **SPEC}
-RESOURCE = {
-    "apiVersion": "streams.ibm.com/v1",
-    "kind": "Job",
-    "metadata": {"name": "ex", "namespace": "shop"},
-    "spec": SPEC,
-}
 
 
-def read(file, image=None, warn=pytest.fail):
-    return read_definition(file, name=None, namespace=None, image=image, warn=warn)
+def read(file, image=None):
+    return parse_definition(read_job_file(file, image=image), str(file))
 
 
-@pytest.mark.parametrize("document", [FLAT, RESOURCE])
-def test_all_commands_accept_both_layouts(tmp_path, document):
-    file = tmp_path / "job.yaml"
-    file.write_text(yaml.safe_dump(document))
-    definition = read(file)
-    assert (definition.resource, definition.problems) == (RESOURCE, ())
+def test_a_job_is_the_same_when_read_back_from_its_resource():
+    definition = parse_definition(FLAT, "job")
+    assert (definition.resource["spec"], definition.problems) == (SPEC, ())
     assert [definition.regions_of(pe) for pe in (0, 1)] == [[], [3]]
-    assert read_job(file)[0] == definition.job
-    assert read_job_file(file).regions == definition.regions.regions
+    assert parse_resource(definition.resource) == definition
+
+
+def test_the_spec_of_a_resource_cannot_choose_another_namespace():
+    job = parse_resource({"metadata": {"name": "mine", "namespace": "tenant"}, "spec": FLAT}).job
+    assert (job.name, job.namespace) == ("mine", "tenant")
 
 
 def test_spl_source_is_named_after_its_file_and_needs_an_image(tmp_path):
     file = tmp_path / "Word_Count.spl"
     file.write_text("composite Main { graph @consistent(trigger=periodic, period=5.0) stream<T> A = Beacon() {} }")
-    warnings = []
-    job = read(file, "runtime:1", warnings.append).job
+    job = read(file, "runtime:1").job
     assert (job.name, job.pes[0].template["spec"]["containers"][0]["image"]) == ("word-count", "runtime:1")
-    assert len(warnings) == 1 and "@consistent is ignored" in warnings[0]
     with pytest.raises(BadInput, match="--image"):
         read(file)
 

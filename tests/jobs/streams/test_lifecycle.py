@@ -5,17 +5,19 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 import pytest
 
+from jobs.config import Settings
 from jobs.streams import lifecycle
 from jobs.streams.job_file import parse_definition
+from jobs.supervisor.scheduler import plan_jobs
 from pipeline.errors import BadInput, PermanentError
 from pipeline.records import Listing
 
 OPTIONS = lifecycle.Options(datetime(2026, 1, 5, tzinfo=UTC), timedelta(seconds=60), change_nodes=False)
 JOB = {
-    "apiVersion": "streams.ibm.com/v1",
-    "kind": "Job",
-    "metadata": {"name": "ex", "namespace": "shop"},
-    "spec": {"template": {"spec": {"containers": [{"name": "pe", "image": "x"}]}}, "pes": [{"id": 0}]},
+    "job": "ex",
+    "namespace": "shop",
+    "template": {"spec": {"containers": [{"name": "pe", "image": "x"}]}},
+    "pes": [{"id": 0}],
 }
 
 
@@ -28,6 +30,9 @@ class ReadOnlyCluster:
     def list(self, path, **_):
         items = self.objects.get(path.rpartition("/")[2], ())
         return Listing(tuple(msgspec.Raw(msgspec.json.encode(item)) for item in items), "1")
+
+    def get(self, path):
+        raise PermanentError("kubernetes", "status_404", path)
 
     def send(self, method, path, body, *_, **query):
         assert query == {"dryRun": "All"}, f"{method} {path}"
@@ -44,12 +49,8 @@ def labelled(name, namespace="shop"):
 
 
 def conflicts(cluster):
-    outcome = lifecycle.submit(cluster, parse_definition(JOB, "job"), OPTIONS)
+    outcome = lifecycle.submit(cluster, parse_definition(JOB, "job"), OPTIONS, dry_run=True)
     return [conflict.conflict for conflict in outcome.evaluation.conflicts]
-
-
-def test_a_job_from_regions_apply_is_not_adopted_if_its_pods_cannot_be_created():
-    assert conflicts(ReadOnlyCluster(streamsjobs=[JOB], pods=[labelled("ex-0")])) == ["rejected-by-api-server"]
 
 
 def test_a_new_job_does_not_take_over_the_pods_of_another_job_with_its_name():
@@ -65,20 +66,10 @@ def test_cancel_does_not_guess_among_namespaces():
         lifecycle.find_namespace(ReadOnlyCluster(pods=[labelled("ex-0"), labelled("ex-0", "bank")]), "ex")
 
 
-def test_cancel_keeps_a_users_objects_that_only_have_the_jobs_label():
-    def owned(name, api_version):
-        item = labelled(name)
-        item["metadata"]["ownerReferences"] = [{"apiVersion": api_version}]
-        return item
-
-    cluster = ReadOnlyCluster(
-        deployments=[labelled("viewer")],
-        services=[labelled("viewer"), owned("ex-0", JOB["apiVersion"])],
-        pods=[owned("viewer-x", "apps/v1"), owned("ex-0", JOB["apiVersion"]), labelled("ex-1")],
+@pytest.mark.parametrize("namespaces", [[], ["shop"]])
+def test_reconcile_is_scheduled_only_if_a_namespace_is_listed(namespaces):
+    settings = Settings.model_validate(
+        {"clusters": [{"name": "c1", "kubernetes": {}}], "streams": {"namespaces": namespaces}}
     )
-    deleted = set()
-    cluster.send = lambda method, path, body: deleted.add(path.partition("/shop/")[2])
-    lifecycle.cancel(cluster, "ex", "shop", grace_seconds=0)
-    assert {path for path in deleted if not path.startswith("leases/")} == {
-        *("streamsjobs/ex", "services/ex-0", "pods/ex-0", "pods/ex-1")
-    }
+    arguments = {job.name: job.arguments for job in plan_jobs(settings, None)}
+    assert arguments.get("streams") == (("streams", "reconcile") if namespaces else None)

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from jobs.regions import kubernetes_resources
+from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from tests.support.kube_api import KubeApi, serving
 
-PATH = kubernetes_resources.leases_path("default")
+PATH = api_paths.LEASES.path("default")
 
 
 class Clock:
@@ -29,7 +29,7 @@ def api() -> Iterator[KubeApi]:
 
 def lease(api: KubeApi, directory: Path, identity: str, clock: Clock) -> Lease:
     client = KubernetesClient(kubeconfig=api.kubeconfig(directory))
-    return Lease(client, PATH, "j", identity, seconds=15.0, clock=clock)
+    return Lease(client, "default", "j", identity, seconds=15.0, clock=clock)
 
 
 def spec(api: KubeApi) -> dict[str, Any]:
@@ -112,7 +112,7 @@ def test_concurrent_update_conflicts(api: KubeApi, tmp_path: Path) -> None:
 def test_fractional_duration_is_not_taken_over_early(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
     client = KubernetesClient(kubeconfig=api.kubeconfig(tmp_path))
-    first, second = (Lease(client, PATH, "j", name, seconds=1.45, clock=clock) for name in ("first", "second"))
+    first, second = (Lease(client, "default", "j", name, seconds=1.45, clock=clock) for name in ("first", "second"))
     assert first._try_acquire()
     assert not second._try_acquire()
     clock.time += 1.01  # the holder may act until 1.015

@@ -185,7 +185,7 @@ def test_unrelated_tokens_are_not_blamed():
 def test_timeout_is_reported_as_undecided():
     from datetime import timedelta
 
-    from jobs.hosts.cp_sat_solver import make_solver
+    from jobs.streams.hosts.cp_sat_solver import make_solver
     from rules.hosts.node_bitsets import Cluster
     from rules.hosts.plan import Rejection, plan_job
 

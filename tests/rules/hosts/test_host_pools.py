@@ -177,14 +177,10 @@ def test_release_removes_only_the_jobs_labels_and_taints():
     assert release_actions("ex", [host_node.node for host_node in nodes]) == []
 
 
-def test_node_action_can_be_inverted():
+def test_node_action_changes_a_node_only_once():
     nodes = hosts("n1", "n2")
     plan = expect_plan(job("host(P[0])", hostPools=EXCLUSIVE_POOL), nodes)
     [action, _] = node_actions(plan, [host_node.node for host_node in nodes])
     assert action.would_change(nodes[0].node)
     done = apply_action(nodes[0], action.labels, action.taints).node
     assert not action.would_change(done)
-    back = action.inverse(nodes[0].node)
-    assert set(back.stale_labels) == set(action.labels)
-    assert back.remove_taint
-    assert not action.inverse(done).remove_taint

@@ -7,7 +7,7 @@ from pipeline.records import Taint
 from rules.hosts.plan import Plan, node_actions
 from rules.hosts.pod_manifests import build_manifest
 from tests.support.placement_oracle import final_states, valid_placements
-from tests.support.stream_jobs import apply_action, host, job, manifests, try_plan
+from tests.support.stream_jobs import apply_action, host, job, manifests, try_plan, without_steering
 
 TAG = "streams.ibm.com/hostpool"
 NAMES = ["n0", "n1", "n2", "n3"]
@@ -80,7 +80,7 @@ def test_planning_is_exact_and_pods_are_steered_only_around_dead_ends(stream_job
     ]
     valid = set(valid_placements(stream_job, cluster_nodes, result.pools))
     unsteered = final_states(
-        [build_manifest(stream_job, pe, result.without_steering(pe.id)) for pe in stream_job.pes], prepared
+        [build_manifest(stream_job, pe, without_steering(result, pe.id)) for pe in stream_job.pes], prepared
     )
     assert {state for state in unsteered if all(state)} == valid
     assert bool(result.steering) == (unsteered != valid), "pods are steered exactly if there is a dead end"

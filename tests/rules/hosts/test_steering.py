@@ -10,7 +10,16 @@ from rules.hosts.node_bitsets import StreamPod
 from rules.hosts.plan import Plan
 from rules.hosts.pod_manifests import build_manifest
 from tests.support.placement_oracle import final_states, valid_placements
-from tests.support.stream_jobs import expect_conflicts, expect_plan, host, hosts, job, manifests, try_plan
+from tests.support.stream_jobs import (
+    expect_conflicts,
+    expect_plan,
+    host,
+    hosts,
+    job,
+    manifests,
+    try_plan,
+    without_steering,
+)
 
 
 def apart(*tokens):
@@ -85,7 +94,7 @@ def test_random_jobs_are_steered_exactly_if_they_have_a_dead_end():
         plan, valid = try_plan(stream_job, nodes), set(valid_placements(stream_job, nodes))
         assert isinstance(plan, Plan) == bool(valid)
         if isinstance(plan, Plan):
-            unsteered = [build_manifest(stream_job, pe, plan.without_steering(pe.id)) for pe in stream_job.pes]
+            unsteered = [build_manifest(stream_job, pe, without_steering(plan, pe.id)) for pe in stream_job.pes]
             assert bool(plan.steering) == (final_states(unsteered, nodes) != valid)
             assert final_states(manifests(plan), nodes) <= valid
             steered += bool(plan.steering)

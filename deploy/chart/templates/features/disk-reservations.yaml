@@ -8,7 +8,7 @@ metadata:
   {{- include "advisor.metadata" (list $ $feature) | nindent 2 }}
 data:
   COLOCATE_DISKS__RESERVE: "true"
-  COLOCATE_DISKS__NAMESPACE: {{ .Release.Namespace | quote }}
+  MY_POD_NAMESPACE: {{ .Release.Namespace | quote }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

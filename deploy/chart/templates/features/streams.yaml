@@ -1,49 +1,39 @@
 {{- $name := include "advisor.fullname" . }}
 {{- $feature := print $name "-streams" }}
 {{- if .Values.features.streams }}
-# Place stream jobs again and replace their pods when a pod or node is lost.
+# Read consistent regions everywhere. Replace lost pods and run region operators only in `streams.namespaces`.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "advisor.metadata" (list $ $feature) | nindent 2 }}
 data:
-  COLOCATE_STREAMS__MANAGE: "true"
+  COLOCATE_STREAMS__COLLECT: "true"
+  COLOCATE_STREAMS__NAMESPACES: {{ .Values.streams.namespaces | default list | toJson | quote }}
+  COLOCATE_STREAMS__OPERATOR_IMAGE: {{ include "advisor.image" . | quote }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   {{- include "advisor.clusterMetadata" (list $ $feature) | nindent 2 }}
 rules:
-  - apiGroups: [""]
-    resources: [pods]
-    verbs: [get, list, create, delete]
   - apiGroups: [streams.ibm.com]
-    resources: [streamsjobs]
-    verbs: [list]
-  - apiGroups: [streams.ibm.com]
-    resources: [streamspes]
-    verbs: [get, list, create, patch]
-  - apiGroups: [streams.ibm.com]
-    resources: [streamspes/status]
-    verbs: [patch]
-  - apiGroups: [streams.ibm.com]
-    resources: [hostpools]
-    verbs: [list, create, patch, delete]
+    resources: [streamscrs]
+    verbs: [get, list, watch]
 ---
 {{ include "advisor.clusterRoleBinding" (list $ $feature $name) }}
 ---
-# For users of `colocate streams`. The chart does not bind this role.
+# For users of `colocate streams`. Bind it with a RoleBinding in their namespace.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  {{- include "advisor.clusterMetadata" (list $ (print $name "-streams-user")) | nindent 2 }}
+  {{- include "advisor.clusterMetadata" (list $ (print $feature "-user")) | nindent 2 }}
 rules:
-  - apiGroups: [""]
-    resources: [nodes]
-    verbs: [list]
   - apiGroups: [""]
     resources: [pods, services]
     verbs: [get, list, create, delete]
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create]
   - apiGroups: [streams.ibm.com]
     resources: [streamsjobs, streamspes, streamscrs, streamscros, hostpools]
     verbs: [get, list, create, update, patch, delete]
@@ -55,5 +45,69 @@ rules:
     verbs: [list, delete]
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    verbs: [list, delete]
+    verbs: [get, list, delete]
+---
+# For the same users, because a job is planned on the nodes. Bind it with a ClusterRoleBinding.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  {{- include "advisor.clusterMetadata" (list $ (print $feature "-planner")) | nindent 2 }}
+rules:
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [list]
+{{- range $namespace := .Values.streams.namespaces }}
+---
+{{ include "advisor.role" (list $ $feature $namespace $name $.Release.Namespace) }}
+rules:
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [create, delete]
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [get, list, create, update, delete]
+  - apiGroups: [apps]
+    resources: [deployments]
+    verbs: [get, list, create, update, delete]
+  - apiGroups: [streams.ibm.com]
+    resources: [streamsjobs]
+    verbs: [get, list]
+  - apiGroups: [streams.ibm.com]
+    resources: [streamscros]
+    verbs: [list, watch]
+  - apiGroups: [streams.ibm.com]
+    resources: [streamspes]
+    verbs: [get, list, create, patch]
+  - apiGroups: [streams.ibm.com]
+    resources: [streamspes/status]
+    verbs: [patch]
+  - apiGroups: [streams.ibm.com]
+    resources: [hostpools]
+    verbs: [get, create, update]
+---
+# The account of the region operators in this namespace.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "advisor.clusterMetadata" (list $ "colocation-regions") | nindent 2 }}
+  namespace: {{ $namespace | quote }}
+---
+{{ include "advisor.role" (list $ "colocation-regions" $namespace "colocation-regions" $namespace) }}
+rules:
+  - apiGroups: [streams.ibm.com]
+    resources: [streamscrs, streamscros, streamspes]
+    verbs: [get, list, watch]
+  - apiGroups: [streams.ibm.com]
+    resources: [streamscrs/status, streamscros/status]
+    verbs: [update]
+  - apiGroups: [streams.ibm.com]
+    resources: [streamspes, streamspes/status]
+    verbs: [patch]
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [get, list, watch, create, delete]
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    verbs: [get, create, update]
+{{- end }}
 {{- end }}

@@ -78,16 +78,10 @@ spec:
                 name: colocation-advisor-disk-reservations
                 optional: true
             - configMapRef:
-                name: colocation-advisor-hosts
-                optional: true
-            - configMapRef:
-                name: colocation-advisor-regions
-                optional: true
-            - configMapRef:
-                name: colocation-advisor-region-operators
-                optional: true
-            - configMapRef:
                 name: colocation-advisor-streams
+                optional: true
+            - configMapRef:
+                name: colocation-advisor-host-pools
                 optional: true
             - configMapRef:
                 name: colocation-advisor-cronjobs
@@ -195,16 +189,10 @@ spec:
                 name: colocation-advisor-disk-reservations
                 optional: true
             - configMapRef:
-                name: colocation-advisor-hosts
-                optional: true
-            - configMapRef:
-                name: colocation-advisor-regions
-                optional: true
-            - configMapRef:
-                name: colocation-advisor-region-operators
-                optional: true
-            - configMapRef:
                 name: colocation-advisor-streams
+                optional: true
+            - configMapRef:
+                name: colocation-advisor-host-pools
                 optional: true
             - configMapRef:
                 name: colocation-advisor-cronjobs
@@ -312,16 +300,10 @@ spec:
                 name: colocation-advisor-disk-reservations
                 optional: true
             - configMapRef:
-                name: colocation-advisor-hosts
-                optional: true
-            - configMapRef:
-                name: colocation-advisor-regions
-                optional: true
-            - configMapRef:
-                name: colocation-advisor-region-operators
-                optional: true
-            - configMapRef:
                 name: colocation-advisor-streams
+                optional: true
+            - configMapRef:
+                name: colocation-advisor-host-pools
                 optional: true
             - configMapRef:
                 name: colocation-advisor-cronjobs

@@ -8,7 +8,7 @@ metadata:
     app.kubernetes.io/name: colocation-advisor
 data:
   COLOCATE_DISKS__RESERVE: 'true'
-  COLOCATE_DISKS__NAMESPACE: colocation-system
+  MY_POD_NAMESPACE: colocation-system
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

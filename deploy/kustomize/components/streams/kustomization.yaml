@@ -1,7 +1,7 @@
-# Stream jobs: replace lost pods
+# Run stream jobs in the namespace "default"
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:
+- ../../../hosts
+- ../../../regions
 - streams.yaml
-patches:
-- patch: "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: colocation-advisor-regions\n  namespace: colocation-system\n"

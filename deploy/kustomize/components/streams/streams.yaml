@@ -1,5 +1,13 @@
 # Rendered from deploy/chart by `make manifests`; do not edit.
 apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: colocation-regions
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+  namespace: default
+---
+apiVersion: v1
 kind: ConfigMap
 metadata:
   name: colocation-advisor-streams
@@ -7,7 +15,9 @@ metadata:
   labels:
     app.kubernetes.io/name: colocation-advisor
 data:
-  COLOCATE_STREAMS__MANAGE: 'true'
+  COLOCATE_STREAMS__COLLECT: 'true'
+  COLOCATE_STREAMS__NAMESPACES: '["default"]'
+  COLOCATE_STREAMS__OPERATOR_IMAGE: colocation-advisor:0.1.0
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -17,44 +27,13 @@ metadata:
     app.kubernetes.io/name: colocation-advisor
 rules:
 - apiGroups:
-  - ''
+  - streams.ibm.com
   resources:
-  - pods
+  - streamscrs
   verbs:
   - get
   - list
-  - create
-  - delete
-- apiGroups:
-  - streams.ibm.com
-  resources:
-  - streamsjobs
-  verbs:
-  - list
-- apiGroups:
-  - streams.ibm.com
-  resources:
-  - streamspes
-  verbs:
-  - get
-  - list
-  - create
-  - patch
-- apiGroups:
-  - streams.ibm.com
-  resources:
-  - streamspes/status
-  verbs:
-  - patch
-- apiGroups:
-  - streams.ibm.com
-  resources:
-  - hostpools
-  verbs:
-  - list
-  - create
-  - patch
-  - delete
+  - watch
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -66,12 +45,6 @@ rules:
 - apiGroups:
   - ''
   resources:
-  - nodes
-  verbs:
-  - list
-- apiGroups:
-  - ''
-  resources:
   - pods
   - services
   verbs:
@@ -79,6 +52,12 @@ rules:
   - list
   - create
   - delete
+- apiGroups:
+  - ''
+  resources:
+  - events
+  verbs:
+  - create
 - apiGroups:
   - streams.ibm.com
   resources:
@@ -112,8 +91,23 @@ rules:
   resources:
   - leases
   verbs:
+  - get
   - list
   - delete
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: colocation-advisor-streams-planner
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+rules:
+- apiGroups:
+  - ''
+  resources:
+  - nodes
+  verbs:
+  - list
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -129,3 +123,159 @@ subjects:
 - kind: ServiceAccount
   name: colocation-advisor
   namespace: colocation-system
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: colocation-advisor-streams
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+  namespace: default
+rules:
+- apiGroups:
+  - ''
+  resources:
+  - pods
+  verbs:
+  - create
+  - delete
+- apiGroups:
+  - ''
+  resources:
+  - services
+  verbs:
+  - get
+  - list
+  - create
+  - update
+  - delete
+- apiGroups:
+  - apps
+  resources:
+  - deployments
+  verbs:
+  - get
+  - list
+  - create
+  - update
+  - delete
+- apiGroups:
+  - streams.ibm.com
+  resources:
+  - streamsjobs
+  verbs:
+  - get
+  - list
+- apiGroups:
+  - streams.ibm.com
+  resources:
+  - streamscros
+  verbs:
+  - list
+  - watch
+- apiGroups:
+  - streams.ibm.com
+  resources:
+  - streamspes
+  verbs:
+  - get
+  - list
+  - create
+  - patch
+- apiGroups:
+  - streams.ibm.com
+  resources:
+  - streamspes/status
+  verbs:
+  - patch
+- apiGroups:
+  - streams.ibm.com
+  resources:
+  - hostpools
+  verbs:
+  - get
+  - create
+  - update
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: colocation-regions
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+  namespace: default
+rules:
+- apiGroups:
+  - streams.ibm.com
+  resources:
+  - streamscrs
+  - streamscros
+  - streamspes
+  verbs:
+  - get
+  - list
+  - watch
+- apiGroups:
+  - streams.ibm.com
+  resources:
+  - streamscrs/status
+  - streamscros/status
+  verbs:
+  - update
+- apiGroups:
+  - streams.ibm.com
+  resources:
+  - streamspes
+  - streamspes/status
+  verbs:
+  - patch
+- apiGroups:
+  - ''
+  resources:
+  - pods
+  verbs:
+  - get
+  - list
+  - watch
+  - create
+  - delete
+- apiGroups:
+  - coordination.k8s.io
+  resources:
+  - leases
+  verbs:
+  - get
+  - create
+  - update
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: colocation-advisor-streams
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+  namespace: default
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: colocation-advisor-streams
+subjects:
+- kind: ServiceAccount
+  name: colocation-advisor
+  namespace: colocation-system
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: colocation-regions
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+  namespace: default
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: colocation-regions
+subjects:
+- kind: ServiceAccount
+  name: colocation-regions
+  namespace: default

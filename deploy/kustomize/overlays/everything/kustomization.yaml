@@ -9,7 +9,5 @@ components:
 - ../../components/cronjobs
 - ../../components/disks
 - ../../components/disk-reservations
-- ../../components/hosts
-- ../../components/regions
-- ../../components/region-operators
 - ../../components/streams
+- ../../components/host-pools

@@ -1,7 +1,0 @@
-# Region operators
-apiVersion: kustomize.config.k8s.io/v1alpha1
-kind: Component
-resources:
-- region-operators.yaml
-patches:
-- patch: "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: colocation-advisor-regions\n  namespace: colocation-system\n"
