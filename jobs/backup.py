@@ -165,7 +165,7 @@ def _replace_database(store: Store, new: Path) -> list[Path]:
 
 def _extract(source: BinaryIO, name: str, directory: Path) -> BackupManifest:
     """Extract an archive and verify it against its manifest."""
-    invalid = BadInput(f"{name}: is damaged or is not a backup from colocate backup; nothing was changed")
+    invalid = BadInput(f"{name}: is damaged or is not a backup from colocate store backup; nothing was changed")
     digests = {}
     try:
         with tarfile.open(fileobj=source, mode="r|*", bufsize=1 << 20) as archive:

@@ -69,7 +69,7 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: "The {{ $labels.kind }} file is damaged and must be restored"
-      description: "Commands that need this file fail. Run `colocate restore` with a backup."
+      description: "Commands that need this file fail. Run `colocate store restore` with a backup."
   - alert: ColocationReplicaStale
     expr: max by (instance) (colocation_replica_staleness_seconds) > 300
     for: 5m

@@ -268,7 +268,7 @@ tests:
     - exp_labels: {severity: critical, kind: database}
       exp_annotations:
         summary: "The database file is damaged and must be restored"
-        description: "Commands that need this file fail. Run `colocate restore` with a backup."
+        description: "Commands that need this file fail. Run `colocate store restore` with a backup."
   - {alertname: ColocationStoreUnusable, eval_time: 21m, exp_alerts: []}
 - name: a halted trial until it is reset, once for all replicas
   interval: 1m

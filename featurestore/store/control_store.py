@@ -86,7 +86,7 @@ class ControlStore:
 
     def _damage_error(self, problem: str) -> CorruptFileError:
         advice = (
-            "run colocate restore with a backup, or move the file away and submit the intents and stream jobs again,"
+            "run colocate store restore with a backup, or move the file away and submit the intents and jobs again,"
             " which also deletes all trials and lifts their halts"
         )
         return CorruptFileError(f"{self.path}: {problem}; {advice}")

@@ -21,7 +21,7 @@ from featurestore.store import damaged_files
 from pipeline.errors import TemporaryError
 
 #: Advice for a damaged database file.
-RESTORE_ADVICE: Final = "run colocate restore with a backup, or move the file away to start with an empty store"
+RESTORE_ADVICE: Final = "run colocate store restore with a backup, or move the file away to start with an empty store"
 
 #: DuckDB has no exception type for damage, so it is recognised by its messages.
 _DAMAGE_MESSAGES: Final = ("Corrupt database file", "Could not read enough bytes")

@@ -1,4 +1,4 @@
-"""The ``backup`` and ``restore`` commands."""
+"""The ``store`` commands, which back up, restore and delete stored data."""
 
 import os
 import sys
@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from jobs.cli.common import read_settings, report, utc_now
+from jobs.cli.learn import forget
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
 from pipeline.timestamp_format import format_minute
@@ -17,8 +18,10 @@ _PREFIX, _SUFFIX = "colocation-backup-", ".tar"
 
 def register(app: typer.Typer) -> None:
     """Add the commands of this module to the application."""
-    app.command()(backup)
-    app.command()(restore)
+    group = typer.Typer(no_args_is_help=True, help="Back up, restore or delete the stored data.")
+    for command in (backup, restore, forget):
+        group.command()(command)
+    app.add_typer(group, name="store")
 
 
 def backup(

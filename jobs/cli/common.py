@@ -90,7 +90,7 @@ def _rebuild_snapshot(settings: "Settings", error: CorruptFileError) -> "Snapsho
 
     store = settings.store
     if not store.path.exists():
-        advice = "there is no store to rebuild it from, so copy it again or run colocate restore"
+        advice = "there is no store to rebuild it from, so copy it again or run colocate store restore"
         raise CorruptFileError(f"{error}; {advice}") from None
     return publish_snapshot(Store(store.path, store.deadline), store.snapshot, utc_now())
 

@@ -1,4 +1,4 @@
-"""The ``learn``, ``import``, ``forget`` and ``doctor`` commands."""
+"""The ``learn``, ``import``, ``store forget`` and ``doctor`` commands."""
 
 from collections.abc import Callable, Sequence
 from enum import StrEnum
@@ -59,7 +59,6 @@ def register(app: typer.Typer) -> None:
     """Add the commands of this module to the application."""
     app.command()(learn)
     app.command(name="import")(import_)
-    app.command()(forget)
     app.command()(doctor)
 
 

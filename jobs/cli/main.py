@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from jobs.cli import (
     backup,
@@ -36,7 +37,29 @@ _PROGRAM = "colocate"
 _HELP_OPTIONS = ["-h", "--help"]
 _EXIT_INTERRUPTED = 130
 
+_COMMANDS_BY_HEADING = {
+    "Get started": ("scan", "demo", "doctor"),
+    "Keep a history": ("collect", "import", "learn", "export", "store"),
+    "Inspect the results": ("interference", "workloads", "nodes", "decisions"),
+    "Place pods": ("recommend", "serve", "trial"),
+    "Plan for special requirements": ("hpa", "streams", "disks"),
+}
+
+
+class _RootGroup(TyperGroup):
+    """Lists the commands under headings. Typer can do that only with rich."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, self.commands))
+        for heading, names in _COMMANDS_BY_HEADING.items():
+            with formatter.section(heading):
+                formatter.write_dl(
+                    [(name.ljust(width), self.commands[name].get_short_help_str(80)) for name in names]
+                )
+
+
 app = typer.Typer(
+    cls=_RootGroup,
     name=_PROGRAM,
     help="Find out which workloads slow each other down on a node, and recommend where new pods should run.",
     no_args_is_help=True,

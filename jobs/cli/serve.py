@@ -12,7 +12,7 @@ def register(app: typer.Typer) -> None:
     """Add the commands of this module to the application."""
     app.command()(serve)
     app.command()(demo)
-    app.command()(bootstrap)
+    app.command(hidden=True)(bootstrap)
 
 
 def serve(

@@ -41,7 +41,7 @@ Limit = Annotated[int, typer.Option("--limit", min=1, help="maximum number of ro
 
 def register(app: typer.Typer) -> None:
     """Add the commands of this module to the application."""
-    for command in (interference, workloads, functions, nodes, decisions):
+    for command in (interference, workloads, nodes, decisions):
         app.command()(command)
 
 
@@ -146,6 +146,10 @@ def workloads(
     context: typer.Context,
     workload: Annotated[str | None, typer.Argument(help="only this workload")] = None,
     dominant: Annotated[Dominant | None, typer.Option(help="only workloads that mainly use this resource")] = None,
+    functions: Annotated[
+        bool, typer.Option("--functions", help="list only functions, with their activations and latency")
+    ] = False,
+    node_type: Annotated[str | None, typer.Option(help="with --functions, the profiles on this node type")] = None,
     cluster: Cluster = None,
     limit: Limit = 100_000,
     wide: Annotated[bool, typer.Option("--wide", help="add the usage, the requests and the latency")] = False,
@@ -156,9 +160,17 @@ def workloads(
     A workload is a function or the top owner of a pod, such as a Deployment. The output shows the signal from which
     its slowdowns are estimated, why it could not be assessed, and slowdowns that are caused by its own CPU limit, its
     own load or a shared backend. The usage is that of one pod at the 90th percentile.
+
+    With --functions, it also shows where the measured usage differs from the profile that a workflow declares.
     """
     from featurestore.evaluation.window_explanation import describe_workload
 
+    if functions:
+        filters = {"function": workload, "dominant": dominant, "node_type": node_type, "cluster": cluster}
+        _print_function_profiles(context, filters, limit, wide, output)
+        return
+    if node_type is not None:
+        raise BadInput("--node-type: only functions have a profile per node type; add --functions")
     filters = {"workload": workload, "dominant": dominant, "cluster": cluster}
     table, _ = _query(context, "workloads", filters, limit, required_names=(workload,))
     rows = [{**row, "detail": describe_workload(row)} for row in table.to_pylist()]
@@ -167,31 +179,21 @@ def workloads(
     typer.echo(render_rows(shown, rows, output, title="workloads"), nl=False)
 
 
-def functions(
-    context: typer.Context,
-    function: Annotated[str | None, typer.Argument(help="only this function")] = None,
-    dominant: Annotated[Dominant | None, typer.Option(help="only functions that mainly use this resource")] = None,
-    node_type: Annotated[str | None, typer.Option(help="profiles on this node type; default: all types")] = None,
-    cluster: Cluster = None,
-    limit: Limit = 100_000,
-    wide: Annotated[bool, typer.Option("--wide", help="add the usage per busy second and per activation")] = False,
-    output: Output = Format.table,
+def _print_function_profiles(
+    context: typer.Context, filters: Mapping[str, str | None], limit: int, wide: bool, output: Format
 ) -> None:
-    """List the resource usage and latency of each function.
-
-    The output also shows where the measured usage differs from the profile that a workflow declares.
-    """
     from featurestore.features.resource_profiles import describe_declared_mismatches
 
-    filters = {"function": function, "dominant": dominant, "node_type": node_type, "cluster": cluster}
-    profiles, snapshot = _query(context, "functions", filters, limit, required_names=(function,), wide=wide)
+    profiles, snapshot = _query(
+        context, "functions", filters, limit, required_names=(filters["function"],), wide=wide
+    )
     mismatches = describe_declared_mismatches(profiles, snapshot["workflows"])
     # The cluster stays the last column.
     _print_table(profiles.add_column(profiles.num_columns - 1, "declared_otherwise", mismatches), output, "functions")
     for note in _explain_missing_percentiles(profiles.to_pylist(), snapshot):
         _print_note(note, output)
-    if not len(profiles) and snapshot.models and dominant is None and node_type is None:
-        warn("no OpenWhisk function to list; colocate workloads lists Deployments, Jobs and other workloads")
+    if not len(profiles) and snapshot.models and filters["dominant"] is None and filters["node_type"] is None:
+        warn("no OpenWhisk function to list; omit --functions to list Deployments, Jobs and other workloads")
 
 
 def _explain_missing_percentiles(rows: Sequence[Mapping[str, Any]], snapshot: "Snapshot") -> Iterator[str]:

@@ -96,7 +96,9 @@ def _store_fix(error: ColocationError) -> str:
     if isinstance(error, CorruptFileError):
         if RESTORE_ADVICE in str(error):
             return RESTORE_ADVICE
-        return "if rows were lost, run colocate restore with a backup, or colocate collect before colocate learn"
+        return (
+            "if rows were lost, run colocate store restore with a backup, or colocate collect before colocate learn"
+        )
     return "correct store.path, or see the message"
 
 

@@ -14,7 +14,7 @@ from rules.hosts.node_bitsets import Cluster
 from rules.hosts.placement_units import Unit, build_units, pes_by_pool, sized_pools
 from rules.hosts.pod_manifests import build_pod_labels, build_pod_rules, build_steering_terms
 from rules.hosts.pod_rules import PodRules
-from rules.hosts.pools import PoolMembers, choose_members, members_from_labels, normalize_order, pool_candidates
+from rules.hosts.pools import choose_members, members_from_labels, normalize_order, pool_candidates
 from rules.hosts.steering import steer_units
 
 #: Conflict kinds that do not imply that a PE has no eligible node.
@@ -51,13 +51,11 @@ class Rejection:
     conflicts: tuple[Conflict, ...]
 
 
-def plan_job(job: Job, cluster: Cluster, solve: Solver, previous: PoolMembers | None = None) -> Plan | Rejection:
+def plan_job(job: Job, cluster: Cluster, solve: Solver) -> Plan | Rejection:
     """Plan a job, or return every conflict that prevents it.
 
     The result is exact: a plan has a valid placement and a rejected job has none, except that a solver timeout gives
     the conflict `undecided`. `solve` is called only if the greedy search fails.
-
-    `previous` holds the pool members from the last submission, and defaults to what the node labels record.
     """
     users = pes_by_pool(job)
     candidates = {pool.name: pool_candidates(cluster, pool, users.get(pool.name, ())) for pool in job.pools.values()}
@@ -81,7 +79,7 @@ def plan_job(job: Job, cluster: Cluster, solve: Solver, previous: PoolMembers | 
     if problems:
         return Rejection((*dict.fromkeys(problems), *too_large))
     chosen = _assign_pools(
-        job, cluster, {pool.name: candidates[pool.name] for pool in sized_pools(job)}, previous, units, solve
+        job, cluster, {pool.name: candidates[pool.name] for pool in sized_pools(job)}, units, solve
     )
     if isinstance(chosen, Rejection):
         return Rejection((*chosen.conflicts, *too_large))
@@ -115,14 +113,11 @@ def _assign_pools(
     job: Job,
     cluster: Cluster,
     candidates: Mapping[str, int],
-    previous: PoolMembers | None,
     units: Sequence[Unit],
     solve: Solver,
 ) -> Mapping[str, Sequence[int]] | Rejection:
     pools = sized_pools(job)
-    preferred = choose_members(
-        job, cluster, candidates, previous if previous is not None else members_from_labels(job, cluster), units
-    )
+    preferred = choose_members(job, cluster, candidates, members_from_labels(job, cluster), units)
     complete = all(len(preferred[pool.name]) == pool.size for pool in pools)
     if complete and place_greedily(units, allowed_nodes(units, preferred, _exclusive_pools(job))) is not None:
         return preferred

@@ -1,6 +1,5 @@
 """Inputs and outputs of the region state machine: events, timers and notifications to PEs."""
 
-import re
 from enum import Enum
 from typing import NamedTuple
 
@@ -163,15 +162,3 @@ def drained_notification(status: RegionStatus) -> Notification:
 def reset_failed_notification(status: RegionStatus) -> Notification:
     """Build the message that tells a region's pods that every attempt to roll back to a checkpoint has failed."""
     return Notification("resetFailed", f"seqId={status.last_completed_seq_id}")
-
-
-def parse_notification(notification: Notification) -> dict[str, int]:
-    """Return the integer fields of a notification's message.
-
-    Raises:
-        ValueError: If the message is malformed.
-    """
-    if not re.fullmatch(r"\w+=-?\d+(;\w+=-?\d+)*", notification.message):
-        raise ValueError(f"{notification.type}: malformed message {notification.message!r}")
-    pairs = (part.split("=") for part in notification.message.split(";"))
-    return {key: int(value) for key, value in pairs}

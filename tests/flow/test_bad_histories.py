@@ -155,7 +155,7 @@ def test_training_works_after_invalid_profiles_are_rejected(colocate, tmp_path, 
     assert (code, error.count("\n")) == (2, 1)
     assert "cpu_cores" in error
     assert colocate("learn", "--cluster", "c1")[0] == 0
-    code, text, _ = colocate("functions", "--wide", "-o", "csv")
+    code, text, _ = colocate("workloads", "--functions", "--wide", "-o", "csv")
     assert code == 0
     rows = list(csv.DictReader(io.StringIO(text)))
     assert [row["function"] for row in rows] == ["guest/a", "guest/b"]

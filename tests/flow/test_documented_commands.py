@@ -24,8 +24,8 @@ from tools.docgen.commands import OUTPUT_FIELDS
 
 #: Commands that work against the fake cluster.
 RUNNABLE = {
-    *("collect", "learn", "import", "doctor", "recommend", "interference", "functions", "nodes", "decisions"),
-    *("export parquet", "hpa place", "hpa apply", "disks plan", "workloads"),
+    *("collect", "learn", "import", "doctor", "recommend", "interference", "workloads", "nodes", "decisions"),
+    *("export parquet", "hpa place", "hpa apply", "disks plan"),
 }
 #: Values for the placeholders in the documentation.
 PLACEHOLDERS = {
@@ -149,7 +149,7 @@ def test_documented_command_succeeds(words: list[str], cluster: FakeCluster) -> 
         ("import nodes nodes.yaml --cluster edge", "import"),
         ("doctor", "doctor"),
         ("recommend -f pod.yaml", "recommend"),
-        ("functions", "functions"),
+        ("workloads --functions", "workloads"),
         ("nodes", "nodes"),
         ("export parquet tables", "export parquet"),
     ],
@@ -159,7 +159,7 @@ def test_json_has_the_documented_fields(words: str, name: str, cluster: FakeClus
     assert result.returncode == 0, result.stderr
     document = json.loads(result.stdout)
     rows = document if isinstance(document, list) else [document]
-    fields = OUTPUT_FIELDS[name]["--list" if "--list" in words else ""]
+    fields = OUTPUT_FIELDS[name][next((option for option in ("--list", "--functions") if option in words), "")]
     assert rows
     assert {tuple(row) for row in rows} == {tuple(fields)}
 

@@ -122,6 +122,6 @@ def test_gaps_and_damage_appear_in_the_metrics_and_a_backup_is_restored_while_se
         wait_until(lambda: metric(port, "colocation_store_damaged_files", kind="log") == 1, "the damaged log")
         wait_until(lambda: bool(metric(port, "colocation_source_gaps", reason="partial_response")), "the gap")
         for command in ("backup", "restore"):
-            result = cluster.colocate(command, "saved.tar")
+            result = cluster.colocate("store", command, "saved.tar")
             assert result.returncode == 0, result.stderr
         assert count_rows(cluster)["node_specs"] == 2 and up(port)

@@ -1,4 +1,4 @@
-"""Tests of ``colocate forget``."""
+"""Tests of ``colocate store forget``."""
 
 from datetime import UTC, datetime
 from pathlib import Path

@@ -146,13 +146,13 @@ def test_damaged_database_is_read_correctly_or_gives_an_instruction(intact, dama
         try:
             assert read_content(directory) == expected
         except CorruptFileError as error:
-            assert "colocate restore" in str(error)
+            assert "colocate store restore" in str(error)
 
 
 @pytest.mark.parametrize("length", [100, 5_000, 20_000])
 def test_truncated_control_store_gives_an_instruction(copy, length):
     os.truncate(copy / CONTROL, length)
-    with pytest.raises(CorruptFileError, match="colocate restore"):
+    with pytest.raises(CorruptFileError, match="colocate store restore"):
         read_documents(copy)
 
 
@@ -205,12 +205,12 @@ def test_new_database_does_not_delete_the_checkpoint_of_the_old_one(copy):
 
 def test_restore_replaces_damaged_files_and_keeps_them(intact, copy, monkeypatch):
     monkeypatch.chdir(copy)
-    assert main(["backup"]) == 0
+    assert main(["store", "backup"]) == 0
     expected = read_content(intact)
     shutil.rmtree(Store(copy / DATABASE).checkpoint_directory)
     for name in (DATABASE, CONTROL, SNAPSHOT):
         os.truncate(name, 100)
-    assert main(["restore", "."]) == 0
+    assert main(["store", "restore", "."]) == 0
     content = read_content(copy)
     assert len(content.pop("decisions")) == 9
     assert content == {table: rows for table, rows in expected.items() if table != "decisions"}
@@ -250,7 +250,7 @@ def test_truncated_gzip_header_is_bad_input(tmp_path, monkeypatch, command, leng
     monkeypatch.chdir(tmp_path)
     content = gzip.compress(bytes(range(256)))[:length]
     Path("saved.tar.gz").write_bytes(content)
-    assert main([command, "saved.tar.gz"]) == 2
+    assert main(["store", command, "saved.tar.gz"]) == 2
     assert Path("saved.tar.gz").read_bytes() == content
 
 

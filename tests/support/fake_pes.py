@@ -14,13 +14,19 @@ from typing import Any
 
 import msgspec
 
-from rules.regions.events import Notification, parse_notification
+from rules.regions.events import Notification
 
 BASE = "/api/consistentregion"
 _RETRY_DELAY_S = 0.05
 
 #: A PE retries on a new connection after this time.
 _RESPONSE_TIMEOUT_S = 5.0
+
+
+def parse_notification(notification: Notification) -> dict[str, int]:
+    """Return the integer fields of a notification's message."""
+    pairs = (part.split("=") for part in notification.message.split(";"))
+    return {key: int(value) for key, value in pairs}
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,8 +53,8 @@ values are null, times are RFC 3339 in UTC, and ratios are fractions: a slowdown
 #: Commands without ``--output``, and the reason.
 WITHOUT_OUTPUT: Mapping[str, str] = {
     "serve": "it runs until it is stopped and only writes logs",
-    "backup": "it prints only the name and size of the archive",
-    "restore": "it prints only the time of the backup",
+    "store backup": "it prints only the name and size of the archive",
+    "store restore": "it prints only the time of the backup",
     "streams operator": "it runs until it is stopped and only writes logs",
     "bootstrap": "it only writes logs; with `--once`, the exit code reports the result",
     "demo": "its output is meant for people; each of its steps is also a command with `-o json`",
@@ -80,15 +80,17 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
         "--refold": learn.VERIFY_COLUMNS,
     },
     "import": {"": _field_names(import_history.ImportResult)},
-    "forget": {"": _field_names(import_history.PurgedTable)},
+    "store forget": {"": _field_names(import_history.PurgedTable)},
     "doctor": {"": _field_names(Finding)},
     "recommend": {"": _field_names(Recommendation), "-o patch": "`-o patch` prints a JSON Patch (RFC 6902)."},
     "interference": {
         "": TABLE_SPECS["interference"].columns,
         "VICTIM AGGRESSOR": "For one pair, the fields are those of `GET /v1/evidence`; see [HTTP](http.md).",
     },
-    "workloads": {"": (*TABLE_SPECS["workloads"].columns[:-1], "detail", _CLUSTER_COLUMN)},
-    "functions": {"": (*_FUNCTION_COLUMNS, "declared_otherwise", _CLUSTER_COLUMN)},
+    "workloads": {
+        "": (*TABLE_SPECS["workloads"].columns[:-1], "detail", _CLUSTER_COLUMN),
+        "--functions": (*_FUNCTION_COLUMNS, "declared_otherwise", _CLUSTER_COLUMN),
+    },
     "nodes": {"": TABLE_SPECS["nodes"].columns},
     "decisions": {"": tuple(DECISION_SCHEMA.names)},
     "trial start": _TRIAL_FIELDS,

@@ -12,7 +12,6 @@ from rules.hosts.model import Conflict, Job, PeId
 from rules.hosts.node_bitsets import Cluster
 from rules.hosts.plan import NodeAction, Plan, node_actions, plan_job
 from rules.hosts.pod_manifests import build_manifest
-from rules.hosts.pools import PoolMembers
 
 #: The default time limit of the search for a placement.
 SEARCH_TIME_LIMIT: Final = timedelta(seconds=5)
@@ -52,14 +51,12 @@ class JobEvaluation:
         return [action for action in self.actions if action.would_change(nodes[action.name])]
 
 
-def evaluate_job(
-    job: Job, state: ClusterState, limit: timedelta, previous: PoolMembers | None = None
-) -> JobEvaluation:
+def evaluate_job(job: Job, state: ClusterState, limit: timedelta) -> JobEvaluation:
     """Choose nodes for a stream job and build its pod manifests, without changing the cluster.
 
     `limit` bounds the time spent searching for a placement.
     """
-    result = plan_job(job, Cluster(state.nodes, state.pods, job.name, job.namespace), make_solver(limit), previous)
+    result = plan_job(job, Cluster(state.nodes, state.pods, job.name, job.namespace), make_solver(limit))
     if not isinstance(result, Plan):
         return JobEvaluation(job, None, conflicts=result.conflicts)
     pods = tuple(build_manifest(job, pe, result.rules[pe.id]) for pe in job.pes)

@@ -66,7 +66,7 @@ def parse_cluster_state(manifests: Iterable[Mapping[str, Any]], source: str) -> 
 def fetch_cluster_state(client: KubernetesClient, namespace: str) -> ClusterState:
     """List the nodes and stream job pods on the API server, for a job in `namespace`.
 
-    Malformed nodes are skipped. Only the nodes that an administrator has offered can join a pool with a size.
+    Malformed objects are skipped. Only the nodes that an administrator has offered can join a pool with a size.
     """
     nodes: list[HostNode] = []
     raw: dict[str, Mapping[str, Any]] = {}
@@ -78,11 +78,12 @@ def fetch_cluster_state(client: KubernetesClient, namespace: str) -> ClusterStat
             continue
         nodes.append(replace(node, offered=node.node.labels.get(label_keys.OFFERED_LABEL) == "true"))
         raw[node.node.name] = manifest
-    pods = [
-        pod
-        for manifest in list_visible(client, api_paths.PODS, namespace, label_selector=label_keys.JOB_LABEL)
-        for pod in _parse_stream_pod(manifest)
-    ]
+    pods: list[StreamPod] = []
+    for manifest in list_visible(client, api_paths.PODS, namespace, label_selector=label_keys.JOB_LABEL):
+        try:
+            pods += _parse_stream_pod(manifest)
+        except BadInput as error:  # One tenant's pod must not block the jobs of the others.
+            _log.warning("skipped a malformed pod", error=str(error))
     return ClusterState(tuple(nodes), tuple(pods), raw)
 
 

@@ -215,7 +215,7 @@ def test_unsupported_estimates_are_unknown(name: str, home: Path, capsys: pytest
     warning = [line for line in err.splitlines() if line.startswith("colocate:")]
     assert case.warning in " ".join(warning)
     assert len(warning) <= 1, err
-    functions = _read_csv(capsys, "functions")
+    functions = _read_csv(capsys, "workloads", "--functions")
     assert {row["function"] for row in functions} == {row["function"] for row in rows}
     for pair in _read_csv(capsys, "interference"):
         if case.unknown(pair["victim"], pair["aggressor"]):

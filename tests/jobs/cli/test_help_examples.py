@@ -56,10 +56,17 @@ def test_help_imports_no_heavy_module() -> None:
 @pytest.mark.parametrize("words", ["", "streams", "hpa", "disks", "export"])
 def test_command_summaries_are_not_truncated(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*words.split(), "--help"]) == 0
-    output = capsys.readouterr().out.split("Commands:")[1]
+    output = capsys.readouterr().out.split("Options:")[1]
     assert "..." not in output
     if not words:
         assert "  learn         Train a model on the history and publish a snapshot.\n" in output
+
+
+def test_help_lists_every_command_that_is_not_hidden(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--help"]) == 0
+    lines = capsys.readouterr().out.split("Get started:")[1].splitlines()
+    listed = [line.split()[0] for line in lines if line.startswith("  ")]
+    assert sorted(listed) == sorted({name.split()[0] for name, command in COMMANDS.items() if not command.hidden})
 
 
 @pytest.mark.parametrize("name", COMMANDS)

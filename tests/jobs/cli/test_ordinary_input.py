@@ -106,6 +106,6 @@ def test_functions_explains_blank_percentiles_and_nodes_gives_its_time(capsys):
     Path("node.json").write_text(json.dumps({"kind": "Node", "metadata": {"name": "n"}, "status": status}))
     assert main(["import", "nodes", "node.json", "--cluster", "c"]) == main(["learn"]) == 0
     capsys.readouterr()
-    assert main(["functions"]) == main(["nodes"]) == 0
+    assert main(["workloads", "--functions"]) == main(["nodes"]) == 0
     text = " ".join(capsys.readouterr().out.split())
     assert "ran on a known node" in text and "8.0 GiB" in text and "when colocate learn last" in text

@@ -1,4 +1,4 @@
-"""``colocate interference`` and ``colocate functions`` on a trained model."""
+"""``colocate interference`` and ``colocate workloads --functions`` on a trained model."""
 
 import csv
 import datetime as dt
@@ -164,7 +164,7 @@ def test_unknown_pair_states_the_data_needed(config, capsys):
         ["interference", "guest/f0", "guest/f99"],
         ["interference", "guest/f99"],
         ["interference", "guest/f0", "guest/f99", "-o", "csv"],
-        ["functions", "guest/f99"],
+        ["workloads", "--functions", "guest/f99"],
     ],
 )
 def test_unknown_function_is_named(config, capsys, arguments):
@@ -249,12 +249,12 @@ def test_limit_keeps_strongest_pairs(config, capsys):
 
 def test_wide_inserts_columns_before_the_last_two(config, capsys):
     file, _ = config
-    usual = next(csv.reader(io.StringIO(run_command(capsys, file, "functions", "-o", "csv"))))
+    usual = next(csv.reader(io.StringIO(run_command(capsys, file, "workloads", "--functions", "-o", "csv"))))
     assert usual == [
         "function", "dominant", "cpu", "memory", "network", "disk", "source", "activations", "p50_ms", "p95_ms",
         "declared_otherwise", "cluster",
     ]  # fmt: skip
-    wide = next(csv.reader(io.StringIO(run_command(capsys, file, "functions", "--wide", "-o", "csv"))))
+    wide = next(csv.reader(io.StringIO(run_command(capsys, file, "workloads", "--functions", "--wide", "-o", "csv"))))
     assert wide[: len(usual) - 2] == usual[:-2]
     assert wide[-2:] == usual[-2:]
     assert {"cpu_seconds_per_run", "memory_bytes_p95", "network_bytes_per_run", "disk_bytes_per_run"} < set(wide)
@@ -277,7 +277,7 @@ def test_minimum_slowdown_and_probability(config, capsys):
     assert capsys.readouterr().err == "colocate: min_probability: '90.0' is not a number from 0 to 1\n"
 
 
-@pytest.mark.parametrize("command", ["interference", "nodes", "functions", "decisions"])
+@pytest.mark.parametrize("command", ["interference", "nodes", "workloads", "decisions"])
 def test_unknown_cluster_is_rejected(config, capsys, command):
     file, _ = config
     assert main(["--config", str(file), command, "--cluster", "nope"]) == 2

@@ -128,7 +128,11 @@ def test_command_without_data_fails_and_creates_no_file(
 
 @pytest.mark.parametrize(
     "arguments",
-    [["functions", "-o", "patch"], ["interference", "--status", "odd"], ["functions", "--dominant", "odd"]],
+    [
+        ["workloads", "--functions", "-o", "patch"],
+        ["interference", "--status", "odd"],
+        ["workloads", "--functions", "--dominant", "odd"],
+    ],
 )
 def test_invalid_choice_is_rejected(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(arguments) == 2

@@ -258,7 +258,7 @@ def test_missing_files_are_reported_with_absolute_paths(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    assert main(["--config", "nowhere.toml", "functions"]) == 2
+    assert main(["--config", "nowhere.toml", "workloads", "--functions"]) == 2
     assert f"{tmp_path}/nowhere.toml: No such file" in capsys.readouterr().err
     assert main(["decisions"]) == 2
     assert f"{tmp_path}/colocation.duckdb: no such file" in capsys.readouterr().err

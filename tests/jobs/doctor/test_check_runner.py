@@ -138,7 +138,7 @@ def test_each_damaged_file_is_reported_with_a_fix(tmp_path: Path, monkeypatch: p
     settings.store.snapshot.write_bytes(b"no snapshot")
     broken = [finding for finding in check_runner.run_checks(settings, NOW) if finding.verdict == "failed"]
     assert [(finding.check, finding.fix) for finding in broken if finding.source == "store"] == [
-        ("file", "run colocate restore with a backup, or move the file away to start with an empty store"),
+        ("file", "run colocate store restore with a backup, or move the file away to start with an empty store"),
         ("snapshot", "run colocate learn"),
     ]
 

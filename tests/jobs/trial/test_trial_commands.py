@@ -273,12 +273,12 @@ def test_restore_continues_a_trial_and_never_lifts_a_halt(
 
     start_harmful_trial()
     running = list_trials(control_store())
-    assert run("backup running.tar") == ["running"]
-    assert run("trial status") == run("backup halted.tar") == run("restore running.tar") == ["halted"]
+    assert run("store backup running.tar") == ["running"]
+    assert run("trial status") == run("store backup halted.tar") == run("store restore running.tar") == ["halted"]
     assert run("trial reset") == []
-    assert run("restore halted.tar") == ["halted"]
+    assert run("store restore halted.tar") == ["halted"]
     run("trial reset")
-    run("restore running.tar")
+    run("store restore running.tar")
     assert list_trials(control_store()) == running  # with the same secret, and so the same draws
     assert colocate("trial status")[0]["result"]["advised"]["pending"] == 80
 
@@ -288,7 +288,7 @@ def test_forget_deletes_only_the_trials_of_its_cluster(colocate: Colocate) -> No
     start_harmful_trial()
     start_harmful_trial("old")
     assert len(colocate("trial status")) == 2
-    assert {"trial_enrolments", "trial_pods"} <= {entry["table"] for entry in colocate("forget old")}
+    assert {"trial_enrolments", "trial_pods"} <= {entry["table"] for entry in colocate("store forget old")}
     assert [stored.trial.cluster for stored in list_trials(control_store())] == ["c1"]
     for table in ("trial_enrolments", "trial_pods", "trial_scores"):
         assert select(Store(Settings().store.path), f"SELECT DISTINCT cluster FROM {table}") == [("c1",)]

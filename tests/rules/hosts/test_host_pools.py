@@ -37,7 +37,7 @@ def test_the_choice_does_not_depend_on_the_order_of_the_nodes():
 
 
 def test_nodes_that_are_added_later_change_no_choice():
-    """Members are kept through node labels, through the stored job, or else through node age."""
+    """Members are kept through node labels, or else through node age."""
     stream_job = job("host(P[1])", "host(P)", hostPools=EXCLUSIVE_POOL)
     nodes = [replace(host_node, created=START) for host_node in hosts("m1", "m2", "m3")]
     before = expect_plan(stream_job, nodes)
@@ -45,7 +45,6 @@ def test_nodes_that_are_added_later_change_no_choice():
     assert expect_plan(stream_job, [*new, *nodes]).pools == before.pools
     unaged = [replace(host_node, created=None) for host_node in new]
     assert expect_plan(stream_job, [*unaged, *after(before, nodes)]).pools == before.pools
-    assert expect_plan(stream_job, [*unaged, *nodes], previous=before.pools).pools == before.pools
     assert expect_plan(stream_job, [*unaged, *nodes]).pools != before.pools, (
         "otherwise the checks above prove nothing"
     )
@@ -58,7 +57,6 @@ def test_a_node_that_is_gone_is_replaced_and_the_others_keep_their_index():
     assert before.pools == {"P": ("n1", "n2")}
     [_, *left] = after(before, nodes)
     assert expect_plan(stream_job, left).pools == {"P": ("n3", "n2")}
-    assert expect_plan(stream_job, left, previous=before.pools).pools == {"P": ("n3", "n2")}
 
 
 def test_a_node_that_is_cordoned_is_replaced():

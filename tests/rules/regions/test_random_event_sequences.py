@@ -4,9 +4,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from rules.regions.events import Event, Notification, Outcome, Timer, parse_notification, timeout_event
+from rules.regions.events import Event, Notification, Outcome, Timer, timeout_event
 from rules.regions.model import Mark, Region, RegionStatus, State, restart_region
 from rules.regions.state_machine import step
+from tests.support.fake_pes import parse_notification
 from tests.support.regions import (
     START_MS,
     BecameHealthy,

@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from pipeline.errors import BadInput
-from rules.regions.events import Notification, parse_notification
 from rules.regions.model import State, create_region, restart_region
 from rules.regions.resource_serialization import parse_region, parse_region_spec, to_wire_format
 from tests.support.regions import BecameHealthy, CheckpointDone, RegionDriver, periodic_region
@@ -130,14 +129,3 @@ def test_a_missing_field_is_named() -> None:
 def test_a_restart_that_changes_nothing_gives_the_same_region() -> None:
     region = periodic_region()
     assert restart_region(region) is region
-
-
-def test_notification_message_is_parsed() -> None:
-    assert parse_notification(Notification("resumeSubmission", "seqId=7;retId=3;pendCkpt=0")) == {
-        "seqId": 7,
-        "retId": 3,
-        "pendCkpt": 0,
-    }
-    for malformed in ("", "seqId", "seqId=x", "seqId=1;"):
-        with pytest.raises(ValueError, match="message"):
-            parse_notification(Notification("drained", malformed))
