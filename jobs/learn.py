@@ -56,8 +56,8 @@ def run_training(
     store = store or Store(settings.store.path, settings.store.deadline)
     with store.session() as session:
         config = training_config(settings)
-        if imported_step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
-            config = replace(config, usage_step=imported_step)
+        if step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
+            config = replace(config, usage_step=step)
         report = Trainer(session, config, cluster, now, engine, progress).train(full=full)
         window = Window(report.window_start, report.window_end)
         report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, window)))

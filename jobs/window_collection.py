@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import Final
 
 import pyarrow as pa
-import pyarrow.compute as pc
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import collected_windows, ingest, queries
+from featurestore.store import collected_windows, gaps, ingest, queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
 from jobs.config.client_factories import (
@@ -22,17 +21,16 @@ from jobs.config.client_factories import (
     connect_kubernetes,
     connect_prometheus,
     expects_usage_of_all_pods,
-    find_missing_usage,
 )
 from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import WINDOW_LENGTHS_S, QueryOptions, choose_window_length, survey_server
-from pipeline.errors import ColocationError
+from pipeline.errors import ColocationError, PermanentError
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Gap, NodeAddress, Rejection, Window
-from pipeline.schemas import TIME, WINDOWS
+from pipeline.schemas import WINDOWS
 from pipeline.source_interfaces import MetricsSource
 
 _log = structlog.get_logger(__name__)
@@ -48,7 +46,7 @@ _EMPTY: Final = "no CPU usage of any pod"
 def build_query_options(settings: PrometheusSettings) -> QueryOptions:
     """Return what the settings say about the queries for windows."""
     families = tuple(entry.to_family() for entry in settings.latency)
-    return QueryOptions(settings.match, families, settings.node_label, settings.replica_labels)
+    return QueryOptions(settings.match, families, settings.node_label, settings.replica_labels, settings.queries)
 
 
 def read_known_cluster(
@@ -105,14 +103,16 @@ class _ScheduledCollector:
     ) -> None:
         self._settings, self._cluster, self._prometheus, self._store = settings, cluster, prometheus, store
         self._source, self._objects, self._functions = source, objects, functions
-        self._options = build_query_options(prometheus)
+        self._options = replace(build_query_options(prometheus), memory_pressure=True)
 
     def __call__(self, window: Window, _spool: Path) -> Batch:
         store, cluster = self._store, self._cluster
         since, until = window.since - SCRAPE_DELAY, window.until - SCRAPE_DELAY
         survey = survey_server(self._source, (since - _LONGEST_WINDOW).timestamp(), until.timestamp(), self._options)
-        if not survey.peak_pods:  # the usage source reports that cAdvisor's metrics are missing
-            return Batch("windows", watermark=window.until, gaps=(Gap(window.since, window.until, "empty", _EMPTY),))
+        if not survey.peak_pods:
+            failure = PermanentError("prometheus", "empty", f"{_EMPTY}; check that cAdvisor's metrics are scraped")
+            gap = Gap(window.since, window.until, "empty", _EMPTY)
+            return Batch("windows", watermark=window.until, failures=(failure,), gaps=(gap,))
         first, ends, known, sources = store.read(
             lambda con: (
                 collected_windows.read_first_window(con, cluster),
@@ -154,29 +154,30 @@ class _ScheduledCollector:
             "windows", rows, rejected=rejected, watermark=window.until, gaps=self._find_gaps(rows, grid, window)
         )
 
+    def _find_missing_usage(self, samples: pa.Table, period: Window) -> missing_usage.MissingUsage | None:
+        """Compare the CPU samples with the pods that the store knows to have been running."""
+        running, lost_until = self._store.read(
+            lambda con: (
+                queries.read_running_pods(con, self._cluster, period.since, period.until),
+                gaps.read_lost_until(con, (self._cluster, "windows", "")),
+            )
+        )
+        pods = [missing_usage.RunningPod(*row) for row in running]
+        return missing_usage.find_pods_without_usage(
+            samples, pods, period, _LONGEST_WINDOW, reported_until=lost_until
+        )
+
     def _find_gaps(self, rows: pa.Table, grid: Grid, window: Window) -> tuple[Gap, ...]:
         """Find the whole five-minute periods in which all pods, or some running pods, have no CPU usage."""
         step, seconds = _LONGEST_WINDOW, int(_LONGEST_WINDOW.total_seconds())
         periods = Grid.within(grid.start, grid.end, seconds)
         if not periods:
             return ()
-        rows = rows.filter(pc.is_valid(rows["cpu_cores"]))
-        starts = rows["time"].cast(pa.int64()).to_numpy() // (seconds * 1_000_000) * seconds
-        inside = (starts >= periods.start) & (starts < periods.end)
-        names = pc.split_pattern(rows["pod"].filter(inside), "/", max_splits=1)
-        # In the form of usage samples, which describe the step that ends at their time.
-        samples = pa.table(
-            {
-                "namespace": pc.list_element(names, 0),
-                "name": pc.list_element(names, 1),
-                "metric": pa.repeat("cpu_cores", len(names)),
-                "at": pa.array((starts[inside] + seconds) * 1_000_000, TIME),
-            }
-        )
         ends = Window(to_datetime(periods.start + 1), to_datetime(periods.end + 1))
+        samples = missing_usage.list_cpu_samples(rows, ends, step)
         found = [("empty", _EMPTY, missing_usage.find_empty_steps(samples, ends, step))]
         if expects_usage_of_all_pods(self._prometheus):
-            missing = find_missing_usage(self._store, (self._cluster, "windows", ""), samples, ends, step)
+            missing = self._find_missing_usage(samples, ends)
             found += [("missing_usage", missing.describe(), list(missing.steps))] if missing else []
         # A gap names the time at which its period is collected. The first one includes the incomplete period before.
         return tuple(

@@ -41,7 +41,7 @@ NODES = make_schema(
     created=TIME,
 )
 
-#: One row per finite sample. `scope` is a key of `METRICS`.
+#: One row per finite sample of a node or a drive (the `scope`). The usage of pods is in `WINDOWS`.
 USAGE = make_schema(
     scope=pa.string(), namespace=pa.string(), name=pa.string(), metric=pa.string(), at=TIME, value=pa.float64()
 )
@@ -95,6 +95,7 @@ WINDOWS = make_schema(
     disk_bytes_per_s=pa.float64(),
     throttled_ratio=pa.float64(),
     cpu_pressure=pa.float64(),
+    memory_pressure=pa.float64(),
 )
 
 #: The columns of `WINDOWS` that hold measurements.
@@ -224,7 +225,6 @@ METRICS: Mapping[str, tuple[str, ...]] = {
         "cpu_throttled",
         "cpu_pressure",
         "memory_pressure",
-        "io_pressure",
     ),
     "drive": (
         "busy_ratio",

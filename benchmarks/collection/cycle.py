@@ -37,7 +37,7 @@ NODES, PODS, ACTIVATIONS_PER_SECOND = 5_000, 150_000, 2_000
 INTERVAL = timedelta(minutes=5)
 #: The number of measured cycles. They follow an initial cycle that starts the history.
 CYCLES, SOAK_CYCLES = 3, 12
-STEPS = ("nodes", "placements", "usage", "activations", "publish")
+STEPS = ("nodes", "placements", "usage", "windows", "activations", "publish")
 _START = datetime(2026, 3, 2, tzinfo=UTC)
 _CYCLES_PER_WEEK = int(timedelta(days=7) / INTERVAL)
 
@@ -87,7 +87,9 @@ def _measure_cycles(scale: float, count: int, real_time: bool) -> list[Figure]:
                 time.sleep(max(0.0, started + number * INTERVAL.total_seconds() - time.monotonic()))
             cycles.append(_run_cycle(settings, store, _START + number * INTERVAL))
             file_sizes.append(settings.store.path.stat().st_size)
-        query = "SELECT (SELECT count(*) FROM activations), (SELECT count(*) FROM usage)"
+        query = (
+            "SELECT (SELECT count(*) FROM activations), (SELECT count(*) FROM usage) + (SELECT count(*) FROM windows)"
+        )
         [[activations, samples]] = store.read(lambda con: con.execute(query).fetchall())
     expected = round(rate * (settings.schedule.overlap + (count + 1) * INTERVAL).total_seconds())
     if activations != expected:
@@ -176,7 +178,7 @@ def _fake_cluster(nodes: int, pods: int, rate: int) -> Iterator[Settings]:
                 ClusterSettings(
                     name="bench",
                     kubernetes=KubernetesSettings(kubeconfig=kubeconfig),
-                    prometheus=PrometheusSettings(url=prometheus, node_label=("node",)),
+                    prometheus=PrometheusSettings(url=prometheus, node_label=("node",), window_seconds=300),
                     openwhisk=OpenWhiskSettings(
                         url=openwhisk, namespaces=[OpenWhiskNamespace(name="guest", key=SecretStr("user:password"))]
                     ),

@@ -15,6 +15,7 @@ import numpy as np
 
 from pipeline.collectors import nodes as node_collector
 from pipeline.collectors import placements
+from pipeline.collectors.windows.survey import CPU, DISK, MEMORY, NETWORK, THROTTLING
 from tests.support import kube_objects, kube_server
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 
@@ -68,16 +69,24 @@ def serve_prometheus(nodes: int, pods: int) -> AbstractContextManager[str]:
     """Serve range queries with a sample for every pod and node at every step. The context yields the URL."""
     pod_name = "wskowdev-invoker-00-%d-guest-action%d"  # Matches the pod names in serve_kubernetes.
     pod_series = [
-        b'{"metric":{"namespace":"openwhisk","pod":"%s"},"values":[' % (pod_name % (number, number)).encode()
+        b'{"metric":{"namespace":"openwhisk","pod":"%s","node":"node-%d"},"values":['
+        % ((pod_name % (number, number)).encode(), number % nodes)
         for number in range(pods)
     ]
     node_series = [b'{"metric":{"node":"node-%d"},"values":[' % number for number in range(nodes)]
 
     def reply(request: ReceivedRequest) -> Reply:
         query = request.query.get("query", "")
+        if "start" not in request.query:
+            names = (CPU, MEMORY, *NETWORK, *DISK, *THROTTLING) if "by (__name__" in query else ()
+            counts = [{"metric": {"__name__": name, "container": "c"}, "value": [0, str(pods)]} for name in names]
+            return Reply(json.dumps({"status": "success", "data": {"resultType": "vector", "result": counts}}))
         series = pod_series if "container_" in query else node_series if "node_" in query else []
         start, end, step = (float(request.query[name]) for name in ("start", "end", "step"))
         times = np.arange(start, end + 1e-6, step).tolist()
+        if query.startswith("count("):
+            total = {"metric": {}, "values": [[time, str(pods)] for time in times]}
+            return Reply(json.dumps({"status": "success", "data": {"resultType": "matrix", "result": [total]}}))
         samples = [
             (
                 ",".join(f'[{time:.0f},"{0.01 * (value + 1) + 0.001 * (time % 7):.6g}"]' for time in times) + "]}"

@@ -21,7 +21,7 @@ from featurestore.store.ingest import ingest
 from jobs import learn
 from jobs.config import Settings, StoreSettings
 from pipeline.records import Batch
-from pipeline.schemas import METRICS, TABLES
+from pipeline.schemas import TABLES, WINDOW_MEASUREMENTS
 
 DAYS, RETENTION_DAYS = 30, 7
 #: Activations per day and sampled pods at full scale.
@@ -98,21 +98,18 @@ def _daily_batches(rows: pa.Table, pods: int, day_start: datetime) -> Iterator[t
         after = pc.greater_equal(rows["start"], pa.scalar(since, _TIME))
         part = rows.filter(pc.and_(after, pc.less(rows["start"], pa.scalar(until, _TIME))))
         yield until, Batch("activations", rows=part, watermark=until)
-        yield until, Batch("usage", scope="pod", rows=_usage_samples(pods, since, until), watermark=until)
+        yield until, Batch("windows", rows=_usage_windows(pods, since, until), watermark=until)
 
 
-def _usage_samples(pods: int, since: datetime, until: datetime) -> pa.Table:
-    """Return a sample of every pod metric for every five minutes."""
-    metrics = METRICS["pod"]
+def _usage_windows(pods: int, since: datetime, until: datetime) -> pa.Table:
+    """Return a window of every pod for every five minutes."""
     times = np.arange(int(since.timestamp()), int(until.timestamp()), 300, dtype=np.int64) * 1_000_000
-    n = pods * len(metrics) * len(times)
+    n, rng = pods * len(times), np.random.default_rng(int(since.timestamp()))
     columns = {
-        "scope": pa.array(["pod"] * n),
-        "namespace": pa.array(["openwhisk"] * n),
-        "name": pa.array(np.repeat([f"pod-{number}" for number in range(pods)], n // pods)),
-        "metric": pa.array(np.tile(np.repeat(metrics, len(times)), pods)),
-        "at": pa.array(np.tile(times, pods * len(metrics))).cast(_TIME),
-        "value": pa.array(np.random.default_rng(int(since.timestamp())).random(n)),
+        "time": pa.array(np.tile(times, pods)).cast(_TIME),
+        "seconds": np.full(n, 300.0),
+        "pod": np.repeat([f"openwhisk/pod-{number}" for number in range(pods)], len(times)),
+        **{name: pa.repeat(name, n) for name in ("workload", "node", "node_type")},
+        **{name: rng.random(n) for name in WINDOW_MEASUREMENTS},
     }
-    schema = TABLES["usage"]
-    return pa.table({name: columns[name] for name in schema.names}).cast(schema)
+    return pa.table(columns).select(TABLES["windows"].names).cast(TABLES["windows"])

@@ -18,8 +18,8 @@ CREATE TABLE node_specs (            -- one row per version of a node (type 2 sl
 );
 
 CREATE TABLE usage (                 -- one row per scope, metric and step
-    cluster VARCHAR NOT NULL, scope VARCHAR NOT NULL,                -- scope: node | pod
-    namespace VARCHAR NOT NULL, name VARCHAR NOT NULL,               -- namespace '' for nodes
+    cluster VARCHAR NOT NULL, scope VARCHAR NOT NULL,                -- scope: node | drive
+    namespace VARCHAR NOT NULL, name VARCHAR NOT NULL,               -- namespace: a drive's node, else ''
     metric VARCHAR NOT NULL, "at" TIMESTAMPTZ NOT NULL, value DOUBLE NOT NULL
 );
 
@@ -72,7 +72,7 @@ CREATE TABLE windows (               -- one row per pod and window; NULL means m
     workload VARCHAR NOT NULL, pod VARCHAR NOT NULL, node VARCHAR NOT NULL, node_type VARCHAR NOT NULL,
     requests DOUBLE, latency_sum_s DOUBLE,                           -- totals; the other values are means
     cpu_cores DOUBLE, memory_bytes DOUBLE, network_bytes_per_s DOUBLE, disk_bytes_per_s DOUBLE,
-    throttled_ratio DOUBLE, cpu_pressure DOUBLE,
+    throttled_ratio DOUBLE, cpu_pressure DOUBLE, memory_pressure DOUBLE,
     collected TIMESTAMPTZ NOT NULL                                   -- when the row was inserted or last changed
 );
 

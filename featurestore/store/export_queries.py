@@ -33,18 +33,11 @@ def _read_usage(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table
         con,
         f"""
         SELECT u.namespace, u.name, u.metric, u."at", u.value, p.node
-        FROM (
-            FROM {imported_pods.POD_USAGE} WHERE "at" >= $since AND "at" < $until AND metric IN $metrics
-        ) AS u ASOF LEFT JOIN (
+        FROM {imported_pods.POD_USAGE} AS u ASOF LEFT JOIN (
             SELECT namespace, pod, node, started FROM placements WHERE cluster = $cluster AND started < $until
         ) AS p ON p.namespace = u.namespace AND p.pod = u.name AND u."at" >= p.started
         """,
-        {
-            "cluster": cluster,
-            "since": span.since,
-            "until": span.until,
-            "metrics": list(training_windows.TRAINING_METRICS),
-        },
+        {"cluster": cluster, "since": span.since, "until": span.until},
     )
 
 
@@ -86,7 +79,9 @@ EXPORT_SOURCES: Mapping[str, ExportSource] = {
         'SELECT "start" FROM activations WHERE cluster = $cluster'
         " UNION ALL SELECT started FROM region_spans WHERE cluster = $cluster AND kind = 'drain'",
     ),
-    "usage": ExportSource(_read_usage, f'SELECT "at" FROM {imported_pods.POD_USAGE}'),
+    "usage": ExportSource(
+        _read_usage, f'SELECT "time" + to_seconds(seconds) AS "at" FROM {imported_pods.FUNCTION_POD_WINDOWS}'
+    ),
     "placements": ExportSource(
         _read_placements, "SELECT started FROM placements WHERE cluster = $cluster", always_full=True
     ),

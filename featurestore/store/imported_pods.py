@@ -1,7 +1,8 @@
-"""Make imported pod placements and windows usable for attributing activations to nodes.
+"""Make windows and imported placements usable for attributing activations to nodes.
 
-Collected pods carry their function in labels, and their usage comes as samples. Imported pods only name a workload,
-and their usage comes as windows. This module translates both.
+Imported pods only name a workload, which is matched to a function. The windows of function pods become usage samples
+with one common step: the longest window length. Collected windows are merged to at least a minute, because cAdvisor's
+irregular samples blur shorter ones.
 """
 
 from datetime import datetime, timedelta
@@ -12,23 +13,35 @@ from duckdb import DuckDBPyConnection
 from pipeline.schemas import IMPORTED_UID_PREFIX
 
 _IMPORTED = f"cluster = $cluster AND starts_with(uid, '{IMPORTED_UID_PREFIX}')"
-_FUNCTION_POD_WINDOWS = f"""
-FROM windows WHERE cluster = $cluster
-    AND pod IN (SELECT pod FROM placements WHERE {_IMPORTED} AND function IS NOT NULL)
-"""
+#: A subquery for the windows of a cluster's function pods, with the pod's `namespace` and `name`.
+FUNCTION_POD_WINDOWS = """(
+FROM windows JOIN (
+    SELECT DISTINCT namespace, pod AS name, if(namespace = '', pod, namespace || '/' || pod) AS pod
+    FROM placements WHERE cluster = $cluster AND function IS NOT NULL
+) USING (pod) WHERE cluster = $cluster
+)"""
+_STEP = f"SELECT max(if(namespace = '', seconds, seconds * ceil(60 / seconds))) AS step FROM {FUNCTION_POD_WINDOWS}"
 
-#: A subquery for the usage samples of a cluster's pods, including those derived from the windows of imported function
-#: pods. It has the columns namespace, name, metric, at and value, and the parameter ``$cluster``. A sample's time is
-#: the end of its window. Windows do not separate directions, so all traffic counts as received or read.
+#: A subquery for the usage samples of a cluster's function pods in [$since, $until). It has the columns namespace,
+#: name, metric, at and value. A sample is the mean over the step that ends at its time, so a pod that ran for half of
+#: the step has half of its rates. Windows do not separate directions, so all traffic counts as received or read.
 POD_USAGE = f"""(
-SELECT namespace, name, metric, "at", value FROM usage WHERE cluster = $cluster AND scope = 'pod'
-UNION ALL BY NAME
-UNPIVOT (
-    SELECT '' AS namespace, pod AS name, "time" + to_microseconds(round(seconds * 1e6)::BIGINT) AS "at",
-        cpu_cores, memory_bytes, throttled_ratio AS cpu_throttled,
-        network_bytes_per_s AS network_receive_bytes_per_s, disk_bytes_per_s AS disk_read_bytes_per_s
-    {_FUNCTION_POD_WINDOWS}
-) ON COLUMNS(* EXCLUDE (namespace, name, "at")) INTO NAME metric VALUE value
+SELECT namespace, name, metric, "at", avg(value) * if(
+    metric IN ('memory_bytes', 'cpu_throttled', 'memory_pressure'), 1,
+    least(1, (epoch(max("time") - min("time")) + max(seconds)) / step)
+) AS value
+FROM (
+    UNPIVOT (
+        SELECT namespace, name, "time", seconds, step,
+            if(seconds = step, "time" + to_seconds(step), to_timestamp((floor(epoch("time") / step) + 1) * step))
+                AS "at",
+            cpu_cores, memory_bytes, throttled_ratio AS cpu_throttled, memory_pressure,
+            network_bytes_per_s AS network_receive_bytes_per_s, disk_bytes_per_s AS disk_read_bytes_per_s
+        FROM {FUNCTION_POD_WINDOWS}, ({_STEP})
+        WHERE "at" >= $since AND "at" < $until
+            AND "at" <= (SELECT max("time" + to_seconds(seconds)) FROM windows WHERE cluster = $cluster)
+    ) ON COLUMNS(* EXCLUDE (namespace, name, "time", seconds, step, "at")) INTO NAME metric VALUE value
+) GROUP BY namespace, name, metric, "at", step
 )"""
 
 
@@ -82,10 +95,9 @@ def add_node_types(con: DuckDBPyConnection, cluster: str, node_types: pa.Table, 
 
 
 def read_usage_step(con: DuckDBPyConnection, cluster: str) -> timedelta | None:
-    """Return the most common length of the windows of imported function pods, or None if there are none."""
-    query = f"SELECT seconds {_FUNCTION_POD_WINDOWS} GROUP BY seconds ORDER BY count(*) DESC, seconds LIMIT 1"
-    row = con.execute(query, {"cluster": cluster}).fetchone()
-    return None if row is None else timedelta(seconds=row[0])
+    """Return the step of the samples in `POD_USAGE`, or None if no function pod has windows."""
+    [[step]] = con.execute(_STEP, {"cluster": cluster}).fetchall()
+    return None if step is None else timedelta(seconds=step)
 
 
 def has_changed_since(con: DuckDBPyConnection, cluster: str, since: datetime) -> bool:

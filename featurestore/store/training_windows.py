@@ -22,10 +22,6 @@ from featurestore.store import activation_context, imported_pods, queries, regio
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from pipeline.records import Window
-from pipeline.schemas import METRICS
-
-#: Pod usage metrics that training reads.
-TRAINING_METRICS = tuple(metric for metric in METRICS["pod"] if metric not in ("cpu_pressure", "io_pressure"))
 
 #: Approximate number of rows per read transaction.
 ROWS_PER_READ = 250_000
@@ -36,7 +32,8 @@ _Reader = Callable[[DuckDBPyConnection, str, Window], pa.Table]
 EARLIEST_TIME = datetime(200, 1, 1, tzinfo=UTC)
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_TIME_COLUMNS: Mapping[str, str] = {"activations": '"start"', "usage": '"at"', "windows": '"time"'}
+_SAMPLES_PER_WINDOW = 4
+_TIME_COLUMNS: Mapping[str, str] = {"activations": '"start"', "windows": '"time"'}
 
 #: Activation columns that training reads.
 _TRAINING_COLUMNS = (
@@ -224,11 +221,8 @@ def read_activations(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.
 def _read_pod_usage(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
     return query_arrow(
         con,
-        f"""
-        FROM {imported_pods.POD_USAGE} WHERE "at" >= $since AND "at" < $until AND metric IN $metrics
-        ORDER BY "at", namespace, name, metric
-        """,
-        {"cluster": cluster, "since": span.since, "until": span.until, "metrics": list(TRAINING_METRICS)},
+        f'FROM {imported_pods.POD_USAGE} ORDER BY "at", namespace, name, metric',
+        {"cluster": cluster, "since": span.since, "until": span.until},
     )
 
 
@@ -246,6 +240,8 @@ def split_window(
 
     Each range can then be read in one short transaction.
     """
+    if table == "usage":  # the samples are derived from windows
+        table, part = "windows", part // _SAMPLES_PER_WINDOW
     time = _TIME_COLUMNS[table]
     rows = con.execute(
         f"""

@@ -40,7 +40,7 @@ def verify_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> flo
     checkpoint = _load_latest(store, cluster)
     if checkpoint is None:
         return 0.0
-    # Imported windows determine the step, whatever the settings say.
+    # The windows determine the step, whatever the settings say.
     config = replace(config, usage_step=int(checkpoint.header.hyperparameters["step_us"]) * MICROSECOND)
     options = config.engine_options()
     partitions = [

@@ -259,7 +259,7 @@ def _read_context(
     if usage_since is not None and is_limited:
         usage_since = max(usage_since, window.since)
 
-    usage_until = min(window.until, queries.read_watermark(con, cluster, "usage", "pod") or window.until)
+    usage_until = min(window.until, queries.read_watermark(con, cluster, "windows") or window.until)
     collected_until = min(usage_until, queries.oldest_watermark(con, cluster, "activations") or window.until)
     collected_until = max(collected_until, window.until - _MAX_SOURCE_LAG)
     if chunk is not None:  # a chunk lies in the past, so all its data has arrived

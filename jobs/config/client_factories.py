@@ -8,11 +8,10 @@ from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 
-import pyarrow as pa
 from pydantic import SecretStr
 
 from featurestore.snapshot import Snapshot
-from featurestore.store import gaps, queries
+from featurestore.store import queries
 from featurestore.store.database import Store
 from jobs.config import (
     ClusterSettings,
@@ -31,11 +30,9 @@ from pipeline.collectors import (
     activations,
     disks,
     invoker_logs,
-    missing_usage,
     node_usage,
     nodes,
     placements,
-    pod_usage,
     regions,
     workflows,
     workloads,
@@ -269,70 +266,6 @@ def _invoker_log_source(settings: KubernetesSettings, namespace: str, overlap: t
     )
 
 
-_UsageCollector = Callable[[PrometheusClient, PrometheusSettings, Window, timedelta, Store, str], Batch]
-
-
-def _with_node_addresses(collect: Callable[..., Batch]) -> _UsageCollector:
-    """Wrap a collector of node_exporter metrics so that it has the common signature of usage collectors.
-
-    The wrapper maps each Prometheus sample to the node that had its name or address at the time.
-    """
-
-    def usage(
-        client: PrometheusClient,
-        settings: PrometheusSettings,
-        window: Window,
-        step: timedelta,
-        store: Store,
-        cluster: str,
-    ) -> Batch:
-        history = store.read(lambda con: queries.read_address_history(con, cluster, window.since))
-        return collect(
-            node_usage.resolve_addresses(client, history, settings.node_label),
-            window,
-            step=step,
-            queries=settings.queries,
-            match=settings.match,
-            addresses={entry.node: entry.node for entry in history},
-            node_labels=settings.node_label,
-        )
-
-    return usage
-
-
-def _collect_pod_usage(
-    client: PrometheusClient,
-    settings: PrometheusSettings,
-    window: Window,
-    step: timedelta,
-    store: Store,
-    cluster: str,
-) -> Batch:
-    """Collect the usage of pods, and report a gap for the steps in which a running pod has none."""
-    batch = pod_usage.collect_pod_usage(client, window, step=step, queries=settings.queries, match=settings.match)
-    if batch.rows is None or batch.watermark is None or not expects_usage_of_all_pods(settings):
-        return batch
-    missing = find_missing_usage(store, (cluster, "usage", batch.scope), batch.rows, window, step)
-    if missing is None:
-        return batch
-    found = missing_usage.to_gaps(missing.steps, window, step, "missing_usage", missing.describe())
-    return replace(batch, gaps=(*batch.gaps, *found))
-
-
-def find_missing_usage(
-    store: Store, key: gaps.SourceKey, samples: pa.Table, window: Window, step: timedelta
-) -> missing_usage.MissingUsage | None:
-    """Compare a source's usage samples with the pods that the store knows to have been running."""
-    running, lost_until = store.read(
-        lambda con: (
-            queries.read_running_pods(con, key[0], window.since, window.until),
-            gaps.read_lost_until(con, key),
-        )
-    )
-    pods = [missing_usage.RunningPod(*row) for row in running]
-    return missing_usage.find_pods_without_usage(samples, pods, window, step, reported_until=lost_until)
-
-
 def expects_usage_of_all_pods(settings: PrometheusSettings) -> bool:
     """Return False if the settings disable the CPU usage of pods, or restrict it to some namespaces or pods."""
     restricted = re.search(r"\b(namespace|pod|container)\s*[=!]", settings.match)
@@ -340,22 +273,31 @@ def expects_usage_of_all_pods(settings: PrometheusSettings) -> bool:
 
 
 #: Usage collectors by scope.
-_USAGE_COLLECTORS: Mapping[str, _UsageCollector] = {
-    "node": _with_node_addresses(node_usage.collect_node_usage),
-    "pod": _collect_pod_usage,
-    "drive": _with_node_addresses(node_usage.collect_drive_usage),
+_USAGE_COLLECTORS: Mapping[str, Callable[..., Batch]] = {
+    "node": node_usage.collect_node_usage,
+    "drive": node_usage.collect_drive_usage,
 }
 
 
 @contextmanager
 def _usage_source(
-    settings: PrometheusSettings, step: timedelta, collect: _UsageCollector, store: Store, cluster: str
+    settings: PrometheusSettings, step: timedelta, collect: Callable[..., Batch], store: Store, cluster: str
 ) -> Iterator[Collector]:
     client = connect_prometheus(settings)
     try:
 
         def collector(window: Window, spool: Path) -> Batch:
-            batch = collect(client, settings, window, step, store, cluster)
+            # Each sample belongs to the node that had its name or address at the time.
+            history = store.read(lambda con: queries.read_address_history(con, cluster, window.since))
+            batch = collect(
+                node_usage.resolve_addresses(client, history, settings.node_label),
+                window,
+                step=step,
+                queries=settings.queries,
+                match=settings.match,
+                addresses={entry.node: entry.node for entry in history},
+                node_labels=settings.node_label,
+            )
             return replace(batch, rejected=batch.rejected + client.pop_rejections())
 
         yield collector

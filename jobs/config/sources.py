@@ -87,7 +87,9 @@ class PrometheusSettings(SettingsGroup):
         "`$step`, `$match` and `$by` are substituted; an empty query disables the metric",
     )
     match: str = Field("", description='label matchers that select the series of this cluster, such as cluster="c1"')
-    windows: bool = Field(True, description="collect each pod's latency and usage in short windows")
+    windows: bool = Field(
+        True, description="collect each pod's latency and usage; without them, function profiles are not measured"
+    )
     window_seconds: int | None = Field(
         None, ge=5, le=300, description="length of these windows; default: chosen from the amount of data"
     )

@@ -127,18 +127,17 @@ def write_kubeconfig(directory: Path, server: str) -> Path:
 
 
 def prometheus_handler(responses: Mapping[RangeQuery, str]) -> JsonHandler:
-    """Create a handler that replays the recorded range queries.
+    """Create a handler that replays the recorded queries.
 
-    A query may ask for a different window than the recorded one, if its steps are aligned. It then gets the recorded
-    samples that fall into that window.
+    A range query may ask for a different window than the recorded one, if its steps are aligned. It then gets the
+    recorded samples that fall into that window.
     """
     by_query = {(query, step): (start, body) for (query, start, _, step), body in responses.items()}
 
     def handle(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
+        if "query" in parameters and (range_query := parse_range_query(parameters)) in responses:
+            return 200, responses[range_query].encode()
         if path == "/api/v1/query_range":
-            range_query = parse_range_query(parameters)
-            if range_query in responses:
-                return 200, responses[range_query].encode()
             query, start, end, step = range_query
             begin, body = by_query.get((query, step), (0.0, ""))
             if body and (start - begin) % step == 0:
@@ -161,6 +160,9 @@ def _restrict_window(body: str, start: float, end: float) -> str:
 
 
 def parse_range_query(parameters: Mapping[str, str]) -> RangeQuery:
-    """Convert the parameters of a Prometheus range query into the key under which its recorded response is stored."""
+    """Return the key of a query's recorded response. An instant query is a range of one point with step 0."""
+    if "step" not in parameters:
+        at = float(parameters.get("time", 0))
+        return parameters["query"], at, at, 0.0
     start, end, step = (float(parameters[name]) for name in ("start", "end", "step"))
     return parameters["query"], start, end, step

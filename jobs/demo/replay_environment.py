@@ -42,7 +42,6 @@ kubeconfig = {kubeconfig}
 
 [clusters.prometheus]
 url = "{prometheus}"
-windows = false
 
 [clusters.openwhisk]
 url = "{openwhisk}"

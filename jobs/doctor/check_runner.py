@@ -1,11 +1,10 @@
 """Run all checks of ``colocate doctor``: connect to each source and verify the required metrics and labels."""
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TypedDict
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -17,20 +16,12 @@ from jobs.config import ClusterSettings, Settings, StoreSettings, client_factori
 from jobs.doctor import endpoint_checks, kubernetes_checks, learnability, storage, usage_checks
 from jobs.doctor.endpoint_checks import T, call_with_timeout
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
-from pipeline.collectors import node_usage, nodes, placements, pod_usage, regions, workflows, workloads
+from pipeline.collectors import node_usage, nodes, placements, regions, workflows, workloads
 from pipeline.errors import ColocationError, SourceError, TemporaryError
 from pipeline.records import Batch, Window
 from rules.affinity.recommendation_warnings import AUTOSCALER_WARNING, detect_autoscalers
 
 _log = structlog.get_logger(__name__)
-
-
-class _UsageOptions(TypedDict):
-    """Keyword arguments shared by the node and pod usage collectors."""
-
-    step: timedelta
-    queries: Mapping[str, str]
-    match: str
 
 
 #: Maximum number of malformed objects that a finding describes.
@@ -270,22 +261,18 @@ def _check_prometheus(
             step = min(step, timedelta(minutes=1))
         window = Window(now - 3 * step, now)
         addresses = _node_addresses(settings.store, cluster.name)
-        common: _UsageOptions = {"step": step, "queries": source_settings.queries, "match": source_settings.match}
         collect_nodes = partial(
             node_usage.collect_node_usage,
             client,
             window,
             addresses=addresses,
             node_labels=source_settings.node_label,
-            **common,
+            step=step,
+            queries=source_settings.queries,
+            match=source_settings.match,
         )
-        yield from endpoint_checks.check_metrics(cluster.name, "node", collect_nodes)
-        yield from endpoint_checks.check_metrics(
-            cluster.name, "pod", partial(seen.keep, partial(pod_usage.collect_pod_usage, client, window, **common))
-        )
-        if client_factories.expects_usage_of_all_pods(source_settings):
-            yield from usage_checks.check_running_pods(cluster.name, seen, window, step)
-        yield from learnability.check_signals(cluster.name, client, source_settings, now)
+        yield from endpoint_checks.check_node_metrics(cluster.name, collect_nodes)
+        yield from learnability.check_signals(cluster.name, client, source_settings, now, seen)
     finally:
         client.close()
 

@@ -1,7 +1,7 @@
 """Doctor checks of remote endpoints: Prometheus metrics, clock skew and a replica's writer."""
 
 import ssl
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 from queue import Empty, SimpleQueue
 from threading import Thread
@@ -16,19 +16,12 @@ from jobs.runtime.digest_headers import REPLICATION_PREFIX
 from jobs.supervisor.replica_sync import REQUEST_TIMEOUT, connect_to_writer
 from pipeline.clients.http_helpers import CertificateProblem, find_certificate_problem
 from pipeline.clients.prometheus import PrometheusClient
-from pipeline.collectors import node_usage, pod_usage
-from pipeline.collectors.usage_query_runner import MetricQuery
+from pipeline.collectors import node_usage
 from pipeline.errors import BadInput, SourceError
 from pipeline.records import Batch
-from pipeline.schemas import METRICS
 from rules.framework.message_formatting import format_number
 
 _MIN_SCRAPES_PER_STEP: Final = 4
-#: Metric definitions by scope. They specify which metrics are required.
-_METRICS_BY_SCOPE: Final[Mapping[str, Mapping[str, MetricQuery]]] = {
-    "node": node_usage.NODE_QUERIES,
-    "pod": pod_usage.POD_QUERIES,
-}
 _OPTIONAL_METRIC_FIX: Final = "optional: scrape it, or replace the query under prometheus.queries"
 
 
@@ -45,13 +38,13 @@ def check_scrape_interval(
         yield Finding(cluster, "prometheus", "scrapes", "warning" if too_few else "ok", message, fix)
 
 
-def check_metrics(cluster: str, scope: str, collect: Callable[[], Batch]) -> Iterator[Finding]:
-    """Check that Prometheus has each node or pod usage metric. A missing one fails if required, or else warns."""
+def check_node_metrics(cluster: str, collect: Callable[[], Batch]) -> Iterator[Finding]:
+    """Check that Prometheus has each node usage metric."""
     try:
         batch = collect()
     except SourceError as error:
         fix = suggest_fix(error.reason)
-        yield Finding(cluster, "prometheus", f"{scope} usage", "failed", str(error), fix)
+        yield Finding(cluster, "prometheus", "node usage", "failed", str(error), fix)
         return
     counts = {}
     has_pressure = False
@@ -64,29 +57,23 @@ def check_metrics(cluster: str, scope: str, collect: Callable[[], Batch]) -> Ite
         counts = dict(zip(grouped["metric"].to_pylist(), grouped["name_count_distinct"].to_pylist(), strict=True))
     for failure in batch.failures:
         if failure.reason != "empty":  # empty results are reported per metric below
-            yield Finding(
-                cluster, "prometheus", f"{scope} usage", "failed", str(failure), suggest_fix(failure.reason)
-            )
-    for metric in METRICS[scope]:
-        count, required = counts.get(metric, 0), _METRICS_BY_SCOPE[scope][metric].required
-        verdict: Verdict = "ok" if count else "failed" if required else "warning"
-        fix = "" if count else suggest_fix("empty") if required else _OPTIONAL_METRIC_FIX
-        message = f"found for {count} {scope}s"
-        if count and metric.endswith("_pressure") and not has_pressure:
-            verdict, message, fix = "warning", f"{message}, but always zero", PRESSURE_FIX
-        yield Finding(cluster, "prometheus", f"{scope}.{metric}", verdict, message, fix)
+            yield Finding(cluster, "prometheus", "node usage", "failed", str(failure), suggest_fix(failure.reason))
+    for metric, query in node_usage.NODE_QUERIES.items():
+        finding = describe_metric(cluster, "node", metric, counts.get(metric, 0), required=query.required)
+        if finding.verdict == "ok" and metric.endswith("_pressure") and not has_pressure:
+            message = f"{finding.said}, but always zero"
+            finding = Finding(cluster, "prometheus", finding.check, "warning", message, PRESSURE_FIX)
+        yield finding
     if batch.rejected:
-        first = batch.rejected[0]
-        yield Finding(
-            cluster,
-            "prometheus",
-            f"{scope} labels",
-            "warning",
-            f"{first.what}: {first.why}",
-            "set prometheus.node_label to the label with the node name"
-            if scope == "node"
-            else "check the relabelling",
-        )
+        first, fix = batch.rejected[0], "set prometheus.node_label to the label with the node name"
+        yield Finding(cluster, "prometheus", "node labels", "warning", f"{first.what}: {first.why}", fix)
+
+
+def describe_metric(cluster: str, scope: str, metric: str, count: int, *, required: bool) -> Finding:
+    """Report how many nodes or pods have a metric. A missing one fails if it is required, or else warns."""
+    verdict: Verdict = "ok" if count else "failed" if required else "warning"
+    fix = "" if count else suggest_fix("empty") if required else _OPTIONAL_METRIC_FIX
+    return Finding(cluster, "prometheus", f"{scope}.{metric}", verdict, f"found for {count} {scope}s", fix)
 
 
 T = TypeVar("T")

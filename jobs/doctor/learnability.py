@@ -5,11 +5,15 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
+import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
+from jobs.config.client_factories import expects_usage_of_all_pods
+from jobs.doctor import usage_checks
+from jobs.doctor.endpoint_checks import describe_metric
 from jobs.doctor.finding import PRESSURE_FIX, Finding, Verdict
 from jobs.window_collection import build_query_options
 from pipeline.collectors.windows.collector import collect_windows
@@ -17,6 +21,8 @@ from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import PRESSURE, choose_window_length, survey_server
 from pipeline.errors import ColocationError
+from pipeline.records import Window
+from pipeline.schemas import WINDOWS
 from pipeline.source_interfaces import MetricsSource
 
 #: `Finding.check` of the verdicts, which come after all other findings.
@@ -25,6 +31,8 @@ VERDICT_CHECK: Final = "verdict"
 _LATENCY_CHECK: Final = "latency"
 _PRESSURE_CHECK: Final = "cpu pressure"
 _PERIOD: Final = timedelta(minutes=10)
+#: A running pod must have CPU usage in each step of this length.
+_STEP: Final = timedelta(minutes=2)
 
 _ADD_LATENCY: Final = (
     "let Prometheus scrape a latency metric of your services, or name your own in [[clusters.prometheus.latency]]"
@@ -33,9 +41,9 @@ _ADD_LATENCY: Final = (
 
 
 def check_signals(
-    cluster: str, source: MetricsSource, settings: PrometheusSettings, now: datetime
+    cluster: str, source: MetricsSource, settings: PrometheusSettings, now: datetime, seen: usage_checks.Observations
 ) -> Iterator[Finding]:
-    """Read the last few windows as a collection would, and report which signals of a slowdown they contain.
+    """Read the last few windows as a collection would, and report which usage and signals they contain.
 
     Raises:
         SourceError: If a query fails.
@@ -46,11 +54,20 @@ def check_signals(
     survey = survey_server(source, since, now.timestamp(), options)
     grid = Grid.within(since, now.timestamp(), choose_window_length(0, survey.resolution_s, 0))
     sources: dict[str, str] = {}
-    unmatched, with_pressure = set[str](), set[str]()
+    unmatched, tables = set[str](), [WINDOWS.empty_table()]
     for part in collect_windows(source, grid, survey, options, KnownCluster(), {}):
         sources.update(part.latency_sources)
         unmatched |= part.unmatched_families
-        with_pressure.update(part.windows.filter(pc.field("cpu_pressure") > 0)["workload"].to_pylist())
+        tables.append(part.windows)
+    seen.tables["windows"] = windows = pa.concat_tables(tables)
+    with_pressure = set(windows.filter(pc.field("cpu_pressure") > 0)["workload"].to_pylist())
+
+    for metric in ("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s", "throttled_ratio"):
+        if settings.queries.get(f"pod.{metric}", "built-in").strip():
+            count = len(windows.filter(pc.field(metric).is_valid())["pod"].unique())
+            yield describe_metric(cluster, "pod", metric, count, required=metric in ("cpu_cores", "memory_bytes"))
+    if expects_usage_of_all_pods(settings):
+        yield from usage_checks.check_running_pods(cluster, seen, Window(now - _PERIOD / 2, now - _STEP), _STEP)
 
     if sources:
         families = ", ".join(f"{name}: {count:,}" for name, count in sorted(Counter(sources.values()).items()))

@@ -8,7 +8,7 @@ from typing import Any, Final
 import pyarrow as pa
 
 from jobs.doctor.finding import Finding, suggest_fix
-from pipeline.collectors.missing_usage import RunningPod, find_pods_without_usage
+from pipeline.collectors.missing_usage import RunningPod, find_pods_without_usage, list_cpu_samples
 from pipeline.records import Batch, Window
 
 #: An idle action container uses less CPU than this.
@@ -47,9 +47,9 @@ class Observations:
 def check_running_pods(cluster: str, seen: Observations, window: Window, step: timedelta) -> Iterator[Finding]:
     """Name the nodes whose running pods have no CPU usage in Prometheus."""
     pods = [RunningPod(pod["namespace"], pod["pod"], pod["node"], pod["started"]) for pod in seen.running_pods()]
-    if not pods or "usage" not in seen.tables:
+    if not pods or "windows" not in seen.tables:
         return
-    missing = find_pods_without_usage(seen.tables["usage"], pods, window, step)
+    missing = find_pods_without_usage(list_cpu_samples(seen.tables["windows"], window, step), pods, window, step)
     if missing is None:
         yield Finding(cluster, "prometheus", "running pods", "ok", "all have CPU usage")
     else:
@@ -66,16 +66,14 @@ def check_activations(cluster: str, namespace: str, count: int, seen: Observatio
     if count:
         return Finding(cluster, "openwhisk", check, "ok", f"{count:,} activations in the last hour")
     pods = {
-        (pod["namespace"], pod["pod"])
+        f"{pod['namespace']}/{pod['pod']}"
         for pod in seen.running_pods()
         if pod["function"] and namespace in ("_", pod["function"].partition("/")[0])
     }
     cpu = [
-        row
-        for row in seen.rows("usage", "namespace", "name", "metric", "value")
-        if row["metric"] == "cpu_cores" and (row["namespace"], row["name"]) in pods
+        row for row in seen.rows("windows", "pod", "cpu_cores") if row["pod"] in pods and row["cpu_cores"] is not None
     ]
-    busy = {(row["namespace"], row["name"]) for row in cpu if row["value"] >= _BUSY_CORES}
+    busy = {row["pod"] for row in cpu if row["cpu_cores"] >= _BUSY_CORES}
     message = "0 activations listed for the last hour"
     if busy or (pods and not cpu):
         number = len(busy or pods)

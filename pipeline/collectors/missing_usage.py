@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipeline.records import Gap, Window
+from pipeline.schemas import TIME
 
 _MAX_LISTED_NAMES = 5
 
@@ -72,6 +73,14 @@ def find_empty_steps(rows: pa.Table, window: Window, step: timedelta) -> list[in
     return [int(seconds) for seconds in np.setdiff1d(list_steps(window, step), _sample_times(rows))]
 
 
+def list_cpu_samples(windows: pa.Table, period: Window, step: timedelta) -> pa.Table:
+    """Return the `pod` of each window with CPU usage, and the end of its step (`at`) if that lies in the period."""
+    rows, step_us = windows.filter(pc.is_valid(windows["cpu_cores"])), step // timedelta(microseconds=1)
+    ends = (rows["time"].cast(pa.int64()).to_numpy() // step_us + 1) * step_us
+    samples = pa.table({"pod": rows["pod"], "at": pa.array(ends, TIME)})
+    return samples.filter(np.isin(ends // 1_000_000, list_steps(period, step)))
+
+
 def find_pods_without_usage(
     rows: pa.Table,
     pods: Sequence[RunningPod],
@@ -83,7 +92,7 @@ def find_pods_without_usage(
     """Find the pods that ran throughout a step but have no CPU sample for it. Return None if there are none.
 
     Args:
-        rows: Pod usage with the columns of `pipeline.schemas.USAGE`.
+        rows: The result of `list_cpu_samples`.
         pods: Pods that should have usage.
         window: Time range of `rows`.
         step: Sampling interval.
@@ -93,13 +102,11 @@ def find_pods_without_usage(
     steps = list_steps(window, step)
     if not len(steps) or not pods:
         return None
-    cpu = rows.filter(pc.equal(rows["metric"], "cpu_cores"))
     names = pa.array([f"{pod.namespace}/{pod.name}" for pod in pods])
     unique = pc.unique(names)
-    keys = pc.binary_join_element_wise(cpu["namespace"], cpu["name"], "/")
-    name_of_row = pc.index_in(keys, unique).fill_null(len(unique)).to_numpy()
+    name_of_row = pc.index_in(rows["pod"], unique).fill_null(len(unique)).to_numpy()
     sampled = np.zeros((len(unique) + 1, len(steps) + 1), bool)
-    sampled[name_of_row, np.searchsorted(steps, _sample_times(cpu))] = True
+    sampled[name_of_row, np.searchsorted(steps, _sample_times(rows))] = True
     sampled = sampled[pc.index_in(names, unique).to_numpy(), :-1]
 
     since = np.array([pod.since.timestamp() for pod in pods])

@@ -65,7 +65,7 @@ def collect_usage(
         query: Function that runs a range query.
         window: Time range to collect.
         step: Sampling interval.
-        scope: ``node``, ``pod`` or ``drive``.
+        scope: ``node`` or ``drive``.
         metrics: Built-in queries by metric name.
         identify: Function that finds the subject of a series.
         queries: User-specified replacements, by ``scope.metric``. An empty query disables the metric.

@@ -141,6 +141,6 @@ def _check_measurements(rows: pa.Table) -> Iterator[str]:
     if has_requests != has_latency:
         missing = "latency_sum_s" if has_requests else "requests"
         yield f"there are no values for {missing}, so the file gives no latency; it needs both totals"
-    for name in ("throttled_ratio", "cpu_pressure"):
+    for name in ("throttled_ratio", "cpu_pressure", "memory_pressure"):
         if (largest := pc.max(rows[name]).as_py() or 0.0) > 1.5:  # rates can slightly exceed 1
             yield f"{name} reaches {largest:g}; it should be a fraction between 0 and 1, not a percentage"

@@ -47,7 +47,7 @@ def test_the_second_collection_adds_nothing(cluster: FakeCluster) -> None:
     assert counts["placements"] == 6
     assert counts["activations"] == counts["distinct"] == 500
     assert set(outcomes(first.stdout)) == {
-        "nodes", "workflows", "placements", "disks", "regions", "usage/node", "usage/pod", "usage/drive",
+        "nodes", "workflows", "placements", "disks", "regions", "usage/node", "usage/drive",
         "activations/guest", "workloads", "windows",
     }  # fmt: skip
     second = cluster.colocate("collect", "nodes", "placements", "activations", "-o", "json")
@@ -95,9 +95,9 @@ def test_prometheus_failure_affects_only_usage(cluster: FakeCluster, fault: Repl
     result = cluster.colocate("collect", "-o", "json")
     assert result.returncode == 3
     by_source = outcomes(result.stdout)
-    expected = {"usage/node", "usage/pod"} | (set() if reason == "empty" else {"windows"})
+    expected = {"usage/node", "windows"}
     assert {name for name, row in by_source.items() if row["outcome"] != "ok"} == expected
-    assert by_source["usage/pod"]["reason"] == reason
+    assert by_source["windows"]["reason"] == reason
     assert count_rows(cluster)["activations"] == 500
     assert "Traceback" not in result.stderr
 

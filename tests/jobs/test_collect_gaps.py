@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import numpy as np
+import pyarrow as pa
 import pytest
 
 from featurestore.store import gaps, queries
@@ -16,15 +16,16 @@ from jobs import collect
 from jobs.config import Settings
 from jobs.doctor import storage, usage_checks
 from jobs.metrics.pipeline_health import gap_metrics
-from pipeline.collectors import nodes, placements, pod_usage
-from pipeline.records import Batch, Gap, Listing, Series, Window
+from pipeline.collectors import nodes, placements
+from pipeline.records import Batch, Gap, Listing, Window
+from pipeline.schemas import WINDOWS
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.openmetrics import MetricHistory, linear_counter
 from tests.support.prometheus import needs_prometheus, start_prometheus
 
 #: A multiple of 300.
 T0 = 1_700_000_100
-KEY = ("c", "usage", "pod")
+KEY = ("c", "windows", "")
 
 
 def at(minutes: float) -> datetime:
@@ -60,12 +61,12 @@ class Installation:
         self.directory = directory
         self.store = Store(directory / "store.duckdb")
 
-    def settings(self, url: str, *, windows: bool = False) -> Settings:
+    def settings(self, url: str, seconds: int | None = 300) -> Settings:
         return Settings.model_validate(
             {
                 "store": {"path": self.store.path, "spool": self.directory / "spool"},
                 "schedule": {"first_window": "1h"},
-                "clusters": [{"name": "c", "prometheus": {"url": url, "windows": windows}}],
+                "clusters": [{"name": "c", "prometheus": {"url": url, "window_seconds": seconds}}],
             }
         )
 
@@ -74,17 +75,21 @@ class Installation:
 
     def collect(self, url: str, minutes: float) -> collect.CollectionResult:
         results = collect.run(self.settings(url), now=lambda: at(minutes))
-        return next(result for result in results if result.scope == "pod")
+        return next(result for result in results if result.source == "windows")
 
     def cpu(self, name: str) -> dict[float, float]:
-        query = """SELECT (epoch("at") - ?) / 60, value FROM usage WHERE name = ? AND metric = 'cpu_cores'"""
-        return dict(self.store.read(lambda con: con.execute(query, [T0, name]).fetchall()))
+        """Return the CPU usage of a pod or node by the minute in which each step ends."""
+        query = """
+        SELECT (epoch("time") + seconds - $t0) / 60, cpu_cores FROM windows WHERE pod = 'shop/' || $name
+        UNION ALL SELECT (epoch("at") - $t0) / 60, value FROM usage WHERE name = $name AND metric = 'cpu_cores'
+        """
+        return dict(self.store.read(lambda con: con.execute(query, {"t0": T0, "name": name}).fetchall()))
 
     def watermark(self) -> datetime | None:
         return self.store.read(lambda con: queries.read_watermark(con, *KEY))
 
     def gaps(self) -> list[gaps.GapSummary]:
-        return [gap for gap in self.store.read(gaps.summarize_gaps) if gap.scope == "pod"]
+        return [gap for gap in self.store.read(gaps.summarize_gaps) if gap.source == "windows"]
 
 
 @pytest.fixture
@@ -97,13 +102,21 @@ def fake_usage(first_minute: Mapping[str, float]) -> Iterator[str]:
     """Answer every query with 0.5 for each pod, from the pod's first minute on."""
 
     def reply(request: ReceivedRequest) -> Reply:
-        times = range(int(request.query["start"]), int(request.query["end"]) + 1, 300)
-        result = [
-            {"metric": {"namespace": "shop", "pod": name, "node": "n"}, "values": values}
-            for name, first in first_minute.items()
-            if (values := [[time, "0.5"] for time in times if time >= T0 + 60 * first])
-        ]
-        return Reply(json.dumps({"status": "success", "data": {"result": result}}))
+        promql, result = request.query["query"], list[object]()
+        if "start" in request.query and "node_" not in promql.partition("container_")[0]:
+            times = range(int(request.query["start"]), int(request.query["end"]) + 1, 300)
+            # The collector evaluates a window one step after its end. The server counts pods without such an offset.
+            shift, value = (300, "0.5") if "offset" in promql else (0, "1")
+            result = [
+                {"metric": {"namespace": "shop", "pod": name, "node": "n"}, "values": values}
+                for name, first in first_minute.items()
+                if (values := [[time, value] for time in times if time - shift >= T0 + 60 * first])
+            ]
+        elif "by (__name__" in promql:
+            labels = {"__name__": "container_cpu_usage_seconds_total", "container": "c"}
+            result = [{"metric": labels, "value": [0, "1"]}]
+        kind = "matrix" if "start" in request.query else "vector"
+        return Reply(json.dumps({"status": "success", "data": {"resultType": kind, "result": result}}))
 
     with serve_http(reply) as url:
         yield url
@@ -131,8 +144,8 @@ def test_running_pod_without_usage_is_retried_and_reported(installation):
         installation.collect(url, 91)
     assert installation.watermark() is None
     count, seconds = ([sample.value for sample in family.samples] for family in gap_metrics(installation.gaps()))
-    assert (count, seconds) == ([1], [90 * 60])
-    [finding] = [f for f in storage.check_files(installation.settings(url), at(91)) if f.check == "gaps pod"]
+    assert len(count) == 1 and seconds == pytest.approx([90 * 60], abs=45)  # the last 45 s are not collected yet
+    [finding] = [f for f in storage.check_files(installation.settings(url), at(91)) if f.check == "gaps"]
     assert finding.verdict == "warning" and "node n2" in finding.said
     with fake_usage({"near": 0, "far": 0}) as url:
         installation.collect(url, 92)
@@ -173,9 +186,8 @@ def test_doctor_points_to_openwhisks_settings_if_action_pods_are_busy(cores, bla
     seen = usage_checks.Observations()
     labels = {"openwhisk/namespace": "guest", "openwhisk/action": "hello"}
     seen.keep(lambda: placements.collect(listing(pod("a", "n1", labels=labels), pod("b", "n2")), at(6)))
-    series = [Series({"namespace": "shop", "pod": "a"}, np.array([T0 + 300.0]), np.array([cores]))]
-    window = Window(at(1), at(6))
-    seen.keep(lambda: pod_usage.collect_pod_usage(lambda *_: series, window))
+    window, row = Window(at(1), at(6)), {"time": at(0), "pod": "shop/a", "cpu_cores": cores}
+    seen.tables["windows"] = pa.Table.from_pylist([row], WINDOWS)
     assert ("not storing" in usage_checks.check_activations("c", "guest", 0, seen).said) == blames_storage
     [finding] = usage_checks.check_running_pods("c", seen, window, timedelta(minutes=5))
     assert "n2" in finding.said and "n1" not in finding.said
@@ -185,7 +197,7 @@ def test_doctor_points_to_openwhisks_settings_if_action_pods_are_busy(cores, bla
 def history(tmp_path_factory) -> Path:
     metrics = MetricHistory(T0, T0 + 3600, every=60)
     for name in ("near", "far"):
-        labels = {"namespace": "shop", "pod": name, "container": "c", "id": f"/{name}"}
+        labels = {"namespace": "shop", "pod": name, "container": "c", "id": f"/{name}", "node": "old"}
         metrics.add("container_cpu_usage_seconds_total", linear_counter(0.5), **labels)
         metrics.add("container_memory_working_set_bytes", lambda _: 100, **labels)
     metrics.add("node_cpu_seconds_total", linear_counter(2), instance="10.0.0.1:9100", cpu="0", mode="user")
@@ -231,7 +243,7 @@ def test_windows_of_unusual_series_reused_addresses_and_unscraped_nodes(installa
     installation.add(nodes.collect(listing(node("new", 32)), at(61)))
     installation.add(placements.collect(listing(pod("unscraped", "far", 44)), at(61)))
     with start_prometheus(metrics.write(tmp_path / "history.txt")) as url:
-        [result] = collect.run(installation.settings(url, windows=True), now=lambda: at(61), only=["windows"])
+        [result] = collect.run(installation.settings(url, None), now=lambda: at(61), only=["windows"])
     query = "SELECT pod, node, round(median(cpu_cores), 3) FROM windows GROUP BY ALL ORDER BY ALL"
     rows = installation.store.read(lambda con: con.execute(query).fetchall())
     assert rows == [("shop/bare", "new", 0.5), ("shop/per-cpu", "old", 0.5), ("shop/twice", "new", 0.5)]

@@ -146,7 +146,7 @@ def stored_usage(store):
 
 
 def set_usage_watermark(store, at):
-    store.write(lambda con: queries.advance_watermark(con, "c1", "usage", "pod", at))
+    store.write(lambda con: queries.advance_watermark(con, "c1", "windows", "", at))
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import io
 import json
 import logging
 import os
+import re
 import subprocess
 import sys
 import time
@@ -214,7 +215,27 @@ key = "{KEY}"
 
 
 def _usage_response(request: ReceivedRequest, nodes: Sequence[str], pods: Sequence[Mapping[str, Any]]) -> str:
-    """Answer a range query with the value 1 at each step, for each node or pod."""
+    """Answer with the value or rate 1 at each step, for each node or pod."""
+    query, at = request.query["query"], float(request.query.get("time", 0))
+    pod_labels = [
+        {
+            "namespace": item["metadata"]["namespace"],
+            "pod": item["metadata"]["name"],
+            "node": item["spec"]["nodeName"],
+        }
+        for item in pods
+    ]
+    if "by (__name__" in query:
+        metrics = ("cpu_usage_seconds_total", "memory_working_set_bytes", "network_receive_bytes_total")
+        metrics += ("fs_reads_bytes_total", "cpu_cfs_periods_total", "cpu_cfs_throttled_periods_total")
+        found = [
+            {"metric": {"__name__": f"container_{name}", "container": "c"}, "value": [at, "6"]} for name in metrics
+        ]
+        return json.dumps({"status": "success", "data": {"resultType": "vector", "result": found}})
+    if raw := re.search(r"\[(\d+)s\]$", query):
+        counter = [[second, str(second)] for second in range(int(at) - int(raw[1]), int(at), 60)]
+        counters = [{"metric": item, "values": counter} for item in pod_labels]
+        return json.dumps({"status": "success", "data": {"resultType": "matrix", "result": counters}})
     if "start" not in request.query:
         value = str(time.time()) if "time()" in request.query["query"] else "20"
         result: list[object] = [{"metric": {}, "value": [float(request.query.get("time", 0)), value]}]
@@ -222,10 +243,7 @@ def _usage_response(request: ReceivedRequest, nodes: Sequence[str], pods: Sequen
     start, end = (_seconds(request.query[name]) for name in ("start", "end"))
     step = float(request.query["step"].removesuffix("s"))
     values = [[start + step * number, "1"] for number in range(int((end - start) // step) + 1)]
-    if "node_" in request.query["query"]:
-        labels = [{"node": name} for name in nodes]
-    else:
-        labels = [{"namespace": item["metadata"]["namespace"], "pod": item["metadata"]["name"]} for item in pods]
+    labels = [{"node": name} for name in nodes] if "node_" in query and "container_" not in query else pod_labels
     series = [{"metric": item, "values": values} for item in labels]
     return json.dumps({"status": "success", "data": {"resultType": "matrix", "result": series}})
 

@@ -211,16 +211,34 @@ def collected_placements(simulated):
     )
 
 
+def collected_windows(simulated, step=300):
+    """Return a history's usage samples as the windows that the collector produces."""
+    pods = {row["pod"]: row for row in simulated.placements.select(["pod", "node", "function"]).to_pylist()}
+    columns = {"network_transmit_bytes_per_s": "network_bytes_per_s", "cpu_throttled": "throttled_ratio"}
+    windows = {}
+    for row in simulated.usage.to_pylist():
+        pod = pods[row["name"]]
+        window = {
+            "time": row["at"] - dt.timedelta(seconds=step),
+            "seconds": step,
+            "workload": pod["function"],
+            "pod": f"{row['namespace']}/{row['name']}",
+            "node": pod["node"],
+            "node_type": "",
+        }
+        windows.setdefault((row["name"], row["at"]), window)[columns.get(row["metric"], row["metric"])] = row["value"]
+    return pa.Table.from_pylist(list(windows.values()), TABLES["windows"])
+
+
 def ingest_history(store, simulated, cluster="c1"):
     """Ingest a whole simulated history, as a collector would."""
     placements = collected_placements(simulated)
     nodes = simulated.nodes.drop_columns(["valid_to"]).rename_columns({"valid_from": "at"})
-    usage = simulated.usage.append_column("scope", pa.array(["pod"] * simulated.usage.num_rows))
     collected = BEGIN + dt.timedelta(hours=36)
     for name, rows in (
         ("nodes", nodes),
         ("placements", placements),
-        ("usage", usage),
+        ("windows", collected_windows(simulated)),
         ("activations", simulated.activations),
     ):
         schema = TABLES[name]

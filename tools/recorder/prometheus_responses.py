@@ -22,7 +22,7 @@ from tools.recorder import assemble
 
 
 def record_responses(recording: demo_recording.Recording, prometheus: str) -> dict[demo_recording.RangeQuery, str]:
-    """Collect usage as the demo does, and return the response to each range query."""
+    """Collect usage as the demo does, and return the response to each query."""
     responses: dict[demo_recording.RangeQuery, str] = {}
 
     def forward(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
@@ -32,7 +32,7 @@ def record_responses(recording: demo_recording.Recording, prometheus: str) -> di
                 body: bytes = response.read()
         except urllib.error.HTTPError as error:
             return error.code, error.read()
-        if path == "/api/v1/query_range":
+        if "query" in parameters:
             responses[parse_range_query(parameters)] = body.decode()
         return 200, body
 
@@ -42,7 +42,7 @@ def record_responses(recording: demo_recording.Recording, prometheus: str) -> di
         replay_environment.replay(recording, Path(directory), prometheus=proxy) as settings,
     ):
         now = replay_environment.collection_time(recording)
-        outcomes = collect.run(config.load_settings(settings), now=lambda: now, only=("nodes", "usage"))
+        outcomes = collect.run(config.load_settings(settings), now=lambda: now)
     for outcome in outcomes:
         if outcome.outcome != "ok":
             raise ColocationError(f"{outcome.source}/{outcome.scope}: {outcome.message}")

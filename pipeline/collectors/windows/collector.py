@@ -1,7 +1,7 @@
 """Reads the windows of all pods in a period, together with their workloads and the calls between them."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
@@ -43,23 +43,32 @@ _MAX_TIMEOUTS: Final = 2
 
 
 class _UsageColumn(NamedTuple):
-    """The definition of a column in terms of one or two of cAdvisor's metrics."""
+    """A column's one or two cAdvisor metrics, and the names of the user's queries that replace them."""
 
     metrics: tuple[str, ...]
+    queries: tuple[str, ...]
     matchers: str = ""
     combine: Literal["add", "divide"] = "add"
     prefers_pod_series: bool = False
 
 
 _USAGE_COLUMNS: Final = {
-    "cpu_cores": _UsageColumn((metrics.CPU,)),
-    "memory_bytes": _UsageColumn((metrics.MEMORY,)),
+    "cpu_cores": _UsageColumn((metrics.CPU,), ("pod.cpu_cores",)),
+    "memory_bytes": _UsageColumn((metrics.MEMORY,), ("pod.memory_bytes",)),
     "network_bytes_per_s": _UsageColumn(
-        metrics.NETWORK, f'interface!~"{VIRTUAL_INTERFACES}"', prefers_pod_series=True
+        metrics.NETWORK,
+        ("pod.network_receive_bytes_per_s", "pod.network_transmit_bytes_per_s"),
+        f'interface!~"{VIRTUAL_INTERFACES}"',
+        prefers_pod_series=True,
     ),
-    "disk_bytes_per_s": _UsageColumn(metrics.DISK, f'device!~"{VIRTUAL_BLOCK_DEVICES}"'),
-    "throttled_ratio": _UsageColumn(metrics.THROTTLING, combine="divide"),
-    "cpu_pressure": _UsageColumn((metrics.PRESSURE,), prefers_pod_series=True),
+    "disk_bytes_per_s": _UsageColumn(
+        metrics.DISK,
+        ("pod.disk_read_bytes_per_s", "pod.disk_write_bytes_per_s"),
+        f'device!~"{VIRTUAL_BLOCK_DEVICES}"',
+    ),
+    "throttled_ratio": _UsageColumn(metrics.THROTTLING, ("pod.cpu_throttled",), combine="divide"),
+    "cpu_pressure": _UsageColumn((metrics.PRESSURE,), ("pod.cpu_pressure",), prefers_pod_series=True),
+    "memory_pressure": _UsageColumn((metrics.MEMORY_PRESSURE,), ("pod.memory_pressure",), prefers_pod_series=True),
 }
 
 
@@ -192,11 +201,12 @@ def _read_usage(
     node_labels = tuple(dict.fromkeys((*options.node_labels, "instance")))
     readings: list[tuple[str, PodName, str, str, Floats]] = []
     for column in _USAGE_COLUMNS:
-        for key, values in _read_usage_column(reader, column, survey, options.match, node_labels).items():
+        for key, values in _read_usage_column(reader, column, survey, options, node_labels).items():
             labels = dict(key)
             pod = (labels.get("namespace", ""), labels.get("pod", ""))
             unusable = (
                 np.isnan(values).all()
+                or not all(pod)
                 or (column == "network_bytes_per_s" and pod in history.host_network)
                 or (column == "cpu_pressure" and not np.nansum(values))  # the node's kernel does not measure it
             )
@@ -208,12 +218,13 @@ def _read_usage(
         {pod: host for _, pod, label, host, _ in readings if label != "instance"},
     )
     usage: dict[PodName, dict[str, _Columns]] = {}
-    for column, pod, label, host, values in readings:
+    for column, pod, label, host, values in sorted(readings, key=lambda reading: not reading[3]):
         node = host
         if label == "instance" and host:
             middle = reader.grid.start + (np.median(np.flatnonzero(~np.isnan(values))) + 1) * reader.grid.seconds
             node = history.find_node_by_address(pod, host, to_datetime(middle)) or names[host]
-        node = node or history.find_node(pod)
+        # A user's query may drop the node's label, which the other columns have.
+        node = node or history.find_node(pod) or (next(iter(usage[pod])) if len(usage.get(pod, ())) == 1 else "")
         for name, present in ({node: np.ones(len(values), bool)} if node else history.read_moves(pod)).items():
             columns = usage.setdefault(pod, {}).setdefault(name, {})
             here = np.where(present, values, np.nan)
@@ -223,10 +234,18 @@ def _read_usage(
 
 
 def _read_usage_column(
-    reader: WindowReader, column: str, survey: Survey, match: str, node_labels: tuple[str, ...]
+    reader: WindowReader, column: str, survey: Survey, options: QueryOptions, node_labels: tuple[str, ...]
 ) -> WindowValues:
     """Read one column per pod and scrape target, from either the containers or the pod's own cgroup, never both."""
-    definition = _USAGE_COLUMNS[column]
+    definition, match = _USAGE_COLUMNS[column], options.match
+    if options.queries.keys() & set(definition.queries):
+        parts = (options.queries.get(name, "").strip() for name in definition.queries)
+        return _add_queries(reader, filter(None, parts), match)
+    if column == "memory_pressure":
+        if not (options.memory_pressure and survey.has_pressure):
+            return {}
+        per_pod = metrics.PRESSURE in survey.per_pod
+        return _read_level(reader, column, list(definition.metrics), match, node_labels, per_pod=per_pod)
     names = [name for name in definition.metrics if name in survey.series]
     incomplete = definition.combine == "divide" and len(names) < 2
     if not names or incomplete or (column == "cpu_pressure" and not survey.has_pressure):
@@ -238,25 +257,36 @@ def _read_usage_column(
     return values
 
 
+def _add_queries(reader: WindowReader, queries: Iterable[str], match: str) -> WindowValues:
+    """Add up the results of the user's queries for one column."""
+    total: WindowValues = {}
+    for promql in queries:
+        for key, values in reader.read_expression(promql, match).items():
+            total[key] = add_observed(total[key], values) if key in total else values
+    return total
+
+
 def _read_level(
     reader: WindowReader, column: str, names: list[str], match: str, node_labels: tuple[str, ...], *, per_pod: bool
 ) -> WindowValues:
     """Read the metrics of one column from the series of containers, or from those of whole pods."""
     definition = _USAGE_COLUMNS[column]
-    level = 'container=~"|POD"' if per_pod else 'container!~"|POD"'
+    # The sandbox has an image. It holds the pod's network interfaces, but otherwise only its own idle usage.
+    pod_level = 'container=~"|POD"' if definition.prefers_pod_series else 'container="",image=""'
+    level = pod_level if per_pod else 'container!~"|POD"'
     selectors = [build_selector(name, match, 'pod!=""', level, definition.matchers) for name in names]
     pod = ("namespace", "pod", *node_labels, *(["cpu"] if column == "cpu_cores" else []))
     # The maximum counts a container once if it was restarted or is scraped twice, and ignores the idle sandbox.
     parts = ("interface", "device") if per_pod else ("container", "interface", "device")
     aggregations = [
         Aggregation("max", (*pod, *parts)),
-        Aggregation("max" if column == "cpu_pressure" else "sum", pod),
+        Aggregation("max" if column.endswith("_pressure") else "sum", pod),
     ]
     if column == "memory_bytes":
         return reader.read_means(selectors[0], aggregations)
     counters = [Counter(selector) for selector in selectors]
     rates = reader.read_rates(counters, aggregations, definition.combine, precise=column == "cpu_cores")
-    if column in ("throttled_ratio", "cpu_pressure"):
+    if column in ("throttled_ratio", "cpu_pressure", "memory_pressure"):
         return {key: np.minimum(values, 1.0) for key, values in rates.items()}
     return _combine_cpus(rates) if column == "cpu_cores" else rates
 

@@ -128,6 +128,12 @@ class WindowReader:
         """Return the mean of a gauge in each window. Raises `SourceError` if the query fails."""
         return self._query_windows(_aggregate_promql(f"avg_over_time({selector}{self._range()})", aggregations))
 
+    def read_expression(self, promql: str, match: str) -> WindowValues:
+        """Evaluate a user's query at the end of each window. ``$step`` covers at least four samples."""
+        step, matchers = max(self.grid.seconds, 4 * self.interval_s), match.strip(", ")
+        promql = promql.replace("$step", f"{step}s").replace("$match", f"{matchers}," if matchers else "")
+        return self._query_windows(promql, steps_ahead=1)
+
     def _range(self, *, subquery: bool = False) -> str:
         """Return a range that is centred on the window that starts `_steps_ahead` steps before the evaluation."""
         seconds, padding = self.grid.seconds, self.interval_s + 1
@@ -147,9 +153,9 @@ class WindowReader:
         rate = f"rate({counter.promql}{self._range()})"
         return f"{counter.function}({rate})" if counter.function else rate
 
-    def _query_windows(self, promql: str) -> WindowValues:
+    def _query_windows(self, promql: str, steps_ahead: int | None = None) -> WindowValues:
         grid = self.grid
-        first = grid.start + self._steps_ahead * grid.seconds
+        first = grid.start + (steps_ahead or self._steps_ahead) * grid.seconds
         last = first + (len(grid) - 1) * grid.seconds
         result: WindowValues = {}
         for series in self.source(promql, to_datetime(first), to_datetime(last), timedelta(seconds=grid.seconds)):

@@ -26,6 +26,7 @@ NETWORK: Final = ("container_network_receive_bytes_total", "container_network_tr
 DISK: Final = ("container_fs_reads_bytes_total", "container_fs_writes_bytes_total")
 THROTTLING: Final = ("container_cpu_cfs_throttled_periods_total", "container_cpu_cfs_periods_total")
 PRESSURE: Final = "container_pressure_cpu_waiting_seconds_total"
+MEMORY_PRESSURE: Final = "container_pressure_memory_waiting_seconds_total"
 _CADVISOR: Final = (CPU, MEMORY, *NETWORK, *DISK, *THROTTLING, PRESSURE)
 
 OWNER_RULE: Final = "namespace_workload_pod:kube_pod_owner:relabel"
@@ -65,12 +66,16 @@ class QueryOptions:
         families: The user's latency metrics, which take precedence over the built-in ones.
         node_labels: Labels of cAdvisor's series that identify the node, in order of preference.
         replica_labels: Labels that differ between replicas of the server.
+        queries: The user's replacements for usage queries, keyed like ``pod.cpu_cores``. An empty one is not sent.
+        memory_pressure: Whether to read memory pressure, which only the model of functions uses.
     """
 
     match: str = ""
     families: tuple[LatencyFamily, ...] = ()
     node_labels: tuple[str, ...] = ("node", "kubernetes_node", "instance")
     replica_labels: tuple[str, ...] = ("replica", "prometheus_replica", "__replica__")
+    queries: Mapping[str, str] = field(default_factory=dict)
+    memory_pressure: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,7 +82,17 @@ def test_collection_stores_exactly_the_recorded_data(recording: demo_recording.R
     # The recording has no drives, so drive usage is skipped.
     assert {(outcome.source, outcome.outcome, outcome.message) for outcome in outcomes} == {
         (source, "ok", "")
-        for source in ("nodes", "workflows", "placements", "workloads", "disks", "regions", "usage", "activations")
+        for source in (
+            "nodes",
+            "workflows",
+            "placements",
+            "workloads",
+            "disks",
+            "regions",
+            "usage",
+            "activations",
+            "windows",
+        )
     } | {("usage", "ok", "skipped: no drives have been collected for this cluster")}
     assert {outcome.outcome for outcome in again} == {"ok"}
     assert sum(outcome.rows for outcome in again) == 0

@@ -40,11 +40,6 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Store:
             "INSERT INTO activations SELECT * REPLACE ('named' AS activation_id, 'n%/ 1' AS node) FROM activations"
             " LIMIT 1"
         )
-        execute(
-            "INSERT INTO usage VALUES ($1, 'pod', 'ns', 'stranger', 'cpu_cores', $2, 1),"
-            " ($1, 'node', '', 'n0', 'cpu_cores', $2, 1)",
-            [CLUSTER, BEGIN],
-        )
         execute("INSERT INTO declared_profiles VALUES (?, 'guest/f0', '', 1, 2, 3, NULL, ?)", [CLUSTER, BEGIN])
         execute("INSERT INTO workflows VALUES (?, 'ns', 'w', ?, '{}')", [CLUSTER, BEGIN])
 
@@ -100,7 +95,6 @@ def test_sample_is_partitioned_by_node_of_its_pod(store: Store, exported: Path) 
         for row in training_windows.read_window(store, CLUSTER, SPAN)["placements"].to_pylist()
     }  # pod names are unique in this history
     result = {(row["name"], row["node"]) for row in read(exported, "usage").to_pylist()}
-    assert ("stranger", None) in result
     assert len(result) > 20
     assert all(nodes.get(name) == node for name, node in result)
 

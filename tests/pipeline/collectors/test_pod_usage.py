@@ -1,35 +1,42 @@
-"""Tests of the pod usage collector against a real Prometheus with known rates."""
+"""The windows count each container once. A real Prometheus holds duplicate series with known rates."""
 
 import math
 import re
-import time
+from collections import defaultdict
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
 from pipeline.clients.prometheus import PrometheusClient
-from pipeline.collectors import pod_usage
+from pipeline.collectors.windows.collector import collect_windows
+from pipeline.collectors.windows.counters import Grid
+from pipeline.collectors.windows.pod_history import KnownCluster
+from pipeline.collectors.windows.survey import QueryOptions, survey_server
 from pipeline.errors import PermanentError
-from pipeline.records import Batch, Series, Window
-from pipeline.schemas import METRICS, USAGE
-from tests.support.http_server import Reply, serve_http
+from pipeline.schemas import WINDOW_MEASUREMENTS
 from tests.support.openmetrics import MetricHistory, linear_counter
 from tests.support.prometheus import needs_prometheus, start_prometheus
 
 pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
 
-#: A multiple of 300; the history lasts from here to ten minutes later.
+#: A multiple of 300; the history lasts from here to twenty minutes later.
 T0 = 1_700_000_100
-FIRST, SECOND = (datetime.fromtimestamp(T0 + seconds, UTC) for seconds in (300, 600))
 CPU, MEMORY = "container_cpu_usage_seconds_total", "container_memory_working_set_bytes"
 PERIODS, THROTTLED = "container_cpu_cfs_periods_total", "container_cpu_cfs_throttled_periods_total"
 RECEIVED = "container_network_receive_bytes_total"
 
 
+class NodeHistory(MetricHistory):
+    """A history whose series all come from one node."""
+
+    def add_raw(self, name, value, inner):
+        super().add_raw(name, value, f'{inner},node="n"' if inner else inner)
+
+
 def history(path: Path) -> Path:
     """Write a history with the cases that could cause doubled, zero, negative or huge usage."""
-    metrics = MetricHistory(T0, T0 + 600)
+    metrics = NodeHistory(T0, T0 + 1200)
     # web: two containers, the sandbox and the pod's total; each scraped by two replicas of the server
     for replica in ("a", "b"):
         for container, rate, memory in (
@@ -41,12 +48,6 @@ def history(path: Path) -> Path:
             labels = {"namespace": "shop", "pod": "web", "container": container, "id": f"/web/{container}"}
             metrics.add(CPU, linear_counter(rate), **labels, cpu="total", replica=replica)
             metrics.add(MEMORY, lambda _, memory=memory: memory, **labels, replica=replica)
-    # legacy: only the labels from before Kubernetes 1.16, a counter for each processor
-    for container, rate in (("main", 0.25), ("POD", 0.125), ("", 0.5)):
-        labels = {"namespace": "shop", "pod_name": "legacy", "container_name": container, "id": f"/old/{container}"}
-        for cpu in ("cpu00", "cpu01"):
-            metrics.add(CPU, linear_counter(rate), **labels, cpu=cpu)
-        metrics.add(MEMORY, lambda _: 70, **labels)
     # both: one container under either naming at once; dual: both namings on one series
     metrics.add(CPU, linear_counter(0.5), namespace="shop", pod="both", container="c", id="/both/c")
     metrics.add(CPU, linear_counter(0.5), namespace="shop", pod_name="both", container_name="c", id="/both/c")
@@ -60,12 +61,12 @@ def history(path: Path) -> Path:
         container_name="c",
         id="/d",
     )
-    # reset: the counter restarts at 0 after 150 s, so one 30 s interval contributes nothing
+    # reset: the counter restarts at 0 after 450 s
     metrics.add(
-        CPU, lambda s: (900 if s < 150 else -75) + 0.5 * s, namespace="shop", pod="reset", container="c", id="/r"
+        CPU, lambda s: (900 if s < 450 else -210) + 0.5 * s, namespace="shop", pod="reset", container="c", id="/r"
     )
-    # replaced: another container of the same name from 150 s on
-    for identity, alive in (("/one", lambda s: s < 150), ("/two", lambda s: s >= 150)):
+    # replaced: another container of the same name from 450 s on
+    for identity, alive in (("/one", lambda s: s < 450), ("/two", lambda s: s >= 450)):
         labels = {"namespace": "shop", "pod": "replaced", "container": "c", "id": identity}
         metrics.add(MEMORY, lambda s, alive=alive: 40 if alive(s) else None, **labels)
     # twice: cAdvisor's total and its two CPUs, the kubelet's /metrics/resource, and a second cgroup path as in kind
@@ -85,6 +86,7 @@ def history(path: Path) -> Path:
     # host: on the host network, so eth0 carries the traffic of all pods
     for interface in ("eth0", "cni0"):
         metrics.add(RECEIVED, linear_counter(7000), namespace="shop", pod="host", interface=interface)
+    metrics.add("kube_pod_info", lambda _: 1, namespace="shop", pod="host", host_network="true")
     # non-finite values
     metrics.add(MEMORY, lambda _: math.nan, namespace="shop", pod="odd", container="nan", id="/odd/nan")
     metrics.add(MEMORY, lambda _: math.inf, namespace="shop", pod="endless", container="inf", id="/odd/inf")
@@ -99,9 +101,6 @@ def history(path: Path) -> Path:
         labels = {"namespace": "shop", "pod": "web", "interface": interface}
         metrics.add(RECEIVED, linear_counter(rate), **labels, container="POD", id="/web/POD")
         metrics.add(RECEIVED, linear_counter(rate), **labels, container="app", id="/web/app")
-    metrics.add(
-        RECEIVED, linear_counter(25), namespace="shop", pod_name="legacy", container_name="POD", interface="eth0"
-    )
     # disks: what goes to a mapped device goes to the disk below it too
     for device, rate in (("/dev/sda", 4096), ("/dev/dm-0", 4096), ("/dev/sdb", 1024), ("/dev/loop3", 7)):
         labels = {"namespace": "shop", "pod": "web", "device": device}
@@ -111,28 +110,28 @@ def history(path: Path) -> Path:
     for container, rate in (("app", 0.125), ("sidecar", 0.0625), ("", 0.15625)):
         labels = {"namespace": "shop", "pod": "web", "container": container, "id": f"/web/{container}"}
         metrics.add("container_pressure_cpu_waiting_seconds_total", linear_counter(rate), **labels)
+        metrics.add("container_pressure_memory_waiting_seconds_total", linear_counter(rate / 2), **labels)
     return metrics.write(path)
 
 
-#: By hand from the rates above; constant from step to step but for reset and replaced.
+#: By hand from the rates above.
 CONSTANT = {
     ("web", "cpu_cores"): 0.75,
-    ("legacy", "cpu_cores"): 0.5,
     ("both", "cpu_cores"): 0.5,
     ("dual", "cpu_cores"): 0.25,
     ("twice", "cpu_cores"): 0.5,
     ("bare", "cpu_cores"): 0.5,
     ("bare", "memory_bytes"): 30.0,
     ("web", "memory_bytes"): 150.0,
-    ("legacy", "memory_bytes"): 70.0,
     ("replaced", "memory_bytes"): 40.0,
-    ("web", "cpu_throttled"): 0.25,
-    ("web", "network_receive_bytes_per_s"): 1500.0,
-    ("legacy", "network_receive_bytes_per_s"): 25.0,
-    ("web", "disk_write_bytes_per_s"): 5120.0,
+    ("web", "throttled_ratio"): 0.25,
+    ("idle", "throttled_ratio"): 0.0,
+    ("reset", "cpu_cores"): 0.5,
+    ("web", "memory_pressure"): 0.078125,
+    ("web", "network_bytes_per_s"): 1500.0,
+    ("web", "disk_bytes_per_s"): 5120.0,
     ("web", "cpu_pressure"): 0.15625,
 }
-RESET = {FIRST: 0.5 * 270 / 300, SECOND: 0.5}
 
 
 @pytest.fixture(scope="module")
@@ -143,99 +142,46 @@ def server(tmp_path_factory):
         client.close()
 
 
-def window(until: datetime) -> Window:
-    return Window(FIRST - timedelta(seconds=1), until)
+def read(client, seconds=300, **options) -> dict[tuple[str, str], list[float]]:
+    """Return the values from the fifth to the tenth minute by pod and column."""
+    queries = QueryOptions(memory_pressure=True, **options)
+    survey = survey_server(client, T0 + 300, T0 + 600, queries)
+    values = defaultdict(list)
+    for part in collect_windows(client, Grid(T0 + 300, T0 + 600, seconds), survey, queries, KnownCluster(), {}):
+        for row in part.windows.to_pylist():
+            for column in WINDOW_MEASUREMENTS:
+                if row[column] is not None:
+                    values[row["pod"].partition("/")[2], column].append(row[column])
+    return values
 
 
-def rows(batch: Batch) -> dict[tuple[str, str, str, datetime], float]:
-    assert batch.rows is not None
-    assert batch.rows.schema == USAGE
-    actual = {
-        (row["namespace"], row["name"], row["metric"], row["at"]): row["value"] for row in batch.rows.to_pylist()
-    }
-    assert len(actual) == batch.rows.num_rows, "duplicate key"
-    return actual
-
-
-def test_collects_each_pod_once_with_expected_rates(server):
-    batch = pod_usage.collect_pod_usage(server, window(SECOND + timedelta(seconds=1)))
-    expected = {
-        ("shop", pod, metric, at): value for (pod, metric), value in CONSTANT.items() for at in (FIRST, SECOND)
-    }
-    expected |= {("shop", "reset", "cpu_cores", at): value for at, value in RESET.items()}
-    assert rows(batch) == pytest.approx(expected, rel=1e-9)
-    assert set(batch.rows["scope"].to_pylist()) == {"pod"}
-    assert (batch.failures, batch.rejected) == ((), ())
-    assert batch.watermark == SECOND + timedelta(seconds=1)
-
-
-def test_adjacent_windows_share_no_rows(server):
-    first = pod_usage.collect_pod_usage(server, window(SECOND))
-    second = pod_usage.collect_pod_usage(server, Window(SECOND, SECOND + timedelta(minutes=4)))
-    assert set(first.rows["at"].to_pylist()) == {FIRST}
-    assert set(second.rows["at"].to_pylist()) == {SECOND}
-
-
-def test_collections_of_overlapping_windows_agree_row_by_row(server):
-    until = SECOND + timedelta(seconds=1)
-    whole = pod_usage.collect_pod_usage(server, window(until))
-    assert pod_usage.collect_pod_usage(server, window(until)).rows.equals(whole.rows)
-    late = rows(pod_usage.collect_pod_usage(server, Window(FIRST + timedelta(seconds=7), until)))
-    assert late == {key: value for key, value in rows(whole).items() if key[3] == SECOND}
-
-
-def test_window_without_steps_is_not_a_failure(server):
-    batch = pod_usage.collect_pod_usage(server, Window(FIRST + timedelta(seconds=1), SECOND))
-    assert (batch.rows.num_rows, batch.failures, batch.watermark) == (0, (), SECOND)
+@pytest.mark.parametrize("seconds", [30, 300], ids=["raw samples", "rates of the server"])
+def test_collects_each_pod_once_with_expected_rates(server, seconds):
+    expected = {key: pytest.approx([value] * (300 // seconds), rel=1e-9) for key, value in CONSTANT.items()}
+    assert read(server, seconds) == expected
 
 
 def test_match_restricts_series(server):
-    batch = pod_usage.collect_pod_usage(server, window(SECOND), match='pod="dual"', queries={"pod.memory_bytes": ""})
-    assert rows(batch) == {("shop", "dual", "cpu_cores", FIRST): 0.25}
+    assert read(server, match='pod="dual"') == {("dual", "cpu_cores"): pytest.approx([0.25])}
 
 
-def test_a_configured_query_replaces_the_built_in_one(server):
-    custom = {"pod.memory_bytes": f"max by (namespace) ({MEMORY})"}
-    batch = pod_usage.collect_pod_usage(server, window(SECOND), queries=custom)
-    [refusal] = batch.rejected
-    assert "pod label is missing" in refusal.why
-    assert [failure.reason for failure in batch.failures] == ["empty"]
-    custom = {
-        "pod.memory_bytes": f'sum by (namespace, pod) (increase({CPU}{{pod="web",container="app"}}[$step])) / 2'
+def test_configured_queries_replace_or_disable_the_built_in_ones(server):
+    queries = {
+        "pod.memory_bytes": f'max by (namespace, pod) (increase({CPU}{{$matchcontainer="app"}}[$step]))',
+        "pod.cpu_throttled": "",
+        "pod.disk_read_bytes_per_s": f"max by (namespace) ({CPU})",
     }
-    actual = rows(pod_usage.collect_pod_usage(server, window(SECOND), queries=custom))
-    assert {key: value for key, value in actual.items() if key[2] == "memory_bytes"} == pytest.approx(
-        {("shop", "web", "memory_bytes", FIRST): 0.5 * 300}
-    )
+    values = read(server, match='pod="web"', queries=queries)
+    assert values["web", "memory_bytes"] == pytest.approx([0.5 * 300])
+    assert values.keys() == {key for key in CONSTANT if key[0] == "web"} - {
+        ("web", "throttled_ratio"),
+        ("web", "disk_bytes_per_s"),
+    }
 
 
-def test_empty_required_metric_is_partial_failure(server):
-    batch = pod_usage.collect_pod_usage(server, window(SECOND), queries={"pod.cpu_cores": "no_such_metric"})
-    [failure] = batch.failures
-    assert (failure.reason, str(failure).split(":")[0]) == ("empty", "pod.cpu_cores")
-    assert set(batch.rows["metric"].to_pylist()) == set(METRICS["pod"]) - {
-        "cpu_cores", "network_transmit_bytes_per_s", "disk_read_bytes_per_s", "memory_pressure", "io_pressure",
-    }  # fmt: skip
-
-
-def test_invalid_query_is_partial_failure(server):
-    batch = pod_usage.collect_pod_usage(server, window(SECOND), queries={"pod.io_pressure": "rate("})
-    [failure] = batch.failures
-    assert isinstance(failure, PermanentError)
-    assert failure.reason == "bad_query"
-    assert "parse error" in str(failure)
-    assert ("shop", "web", "cpu_cores", FIRST) in rows(batch)
-
-
-def test_window_without_data_fails_but_advances_watermark(server):
-    before = datetime.fromtimestamp(T0 - 86_400, UTC)
-    batch = pod_usage.collect_pod_usage(server, Window(before, before + timedelta(minutes=10)))
-    assert batch.rows.num_rows == 0
-    assert [(failure.reason, str(failure).split(":")[0]) for failure in batch.failures] == [
-        ("empty", "pod.cpu_cores"),
-        ("empty", "pod.memory_bytes"),
-    ]
-    assert batch.watermark == before + timedelta(minutes=10)
+def test_invalid_query_fails(server):
+    with pytest.raises(PermanentError, match="parse error"):
+        read(server, queries={"pod.cpu_cores": "rate("})
 
 
 def test_split_query_loses_no_samples(tmp_path):
@@ -249,86 +195,33 @@ def test_split_query_loses_no_samples(tmp_path):
     assert series.values.tolist() == [seconds // 10 * 10 for seconds in range(11_041)]
 
 
-OLD, NEW = "cadvisor_k8s_1_15_old_labels.txt", "cadvisor_k8s_1_16_new_labels.txt"
-
-
 def as_history(page: str, path: Path) -> Path:
-    """Extend a scrape to ten minutes. Counters grow by a thousandth of their value per second."""
-    metrics = MetricHistory(T0, T0 + 600, every=60)
+    """Extend a scrape to twenty minutes. Counters grow by a thousandth of their value per second."""
+    metrics = NodeHistory(T0, T0 + 1200, every=60)
     metrics.add_page(page, lambda name, value: linear_counter(value / 1000 if name.endswith("_total") else 0, value))
+    metrics.add(CPU, linear_counter(1), namespace="shop", pod="other", container="c")  # the scrape has no CPU usage
     return metrics.write(path)
 
 
-def received(page: str) -> dict[str, float]:
-    """Calculate each pod's expected receive rate directly from the scrape."""
+def traffic(page: str) -> dict[str, float]:
+    """Calculate each pod's expected network rate directly from the scrape."""
     rates: dict[str, float] = {}
     for line in page.splitlines():
-        actual = re.fullmatch(RECEIVED + r'\{.*interface="eth\d".*,pod="(.+?)"\} (\S+)', line)
+        actual = re.fullmatch(
+            r'container_network_(?:receive|transmit)_bytes_total\{.*interface="eth\d".*,pod="(.+?)"\} (\S+)', line
+        )
         if actual:
             rates[actual[1]] = rates.get(actual[1], 0.0) + float(actual[2]) / 1000
     return rates
 
 
-def test_old_and_new_labels_of_the_same_samples_give_the_same_rows(real, tmp_path):
-    """The two real scrapes differ only in their label names. Neither has pod CPU metrics."""
-    batches = []
-    for name in (OLD, NEW):
-        with start_prometheus(as_history((real / name).read_text(), tmp_path / name)) as url:
-            batches.append(pod_usage.collect_pod_usage(PrometheusClient(url), window(SECOND)))
-    old, new = batches
-    assert old.rows.equals(new.rows)
-    actual = {(key[1], key[2]): value for key, value in rows(new).items()}
-    expected = received((real / NEW).read_text())
-    assert len(expected) == 8
-    network = {pod: value for (pod, metric), value in actual.items() if metric == "network_receive_bytes_per_s"}
-    assert network == pytest.approx(expected)
+def test_reads_a_real_scrape(real, tmp_path):
+    page = (real / "cadvisor_k8s_1_16_new_labels.txt").read_text()
+    with start_prometheus(as_history(page, tmp_path / "history.txt")) as url:
+        values = read(PrometheusClient(url))
+    network = {pod: value for (pod, column), [value] in values.items() if column == "network_bytes_per_s"}
+    assert len(network) == 8
+    assert network == pytest.approx(traffic(page))
     # addon-resizer and kube-state-metrics: 2507 and 3964 of 8495 and 13781 periods
-    throttled = actual["kube-state-metrics-57f4659995-6n2qq", "cpu_throttled"]
-    assert throttled == pytest.approx((2507 + 3964) / (8495 + 13781))
-    assert [str(failure).split(":")[0] for failure in old.failures] == ["pod.cpu_cores", "pod.memory_bytes"]
-    assert [str(failure).split(":")[0] for failure in new.failures] == ["pod.cpu_cores", "pod.memory_bytes"]
-
-
-PAGES = {"/old": OLD, "/new": NEW, "/failed": "cadvisor_scrape_error.txt"}
-
-
-@pytest.fixture(scope="module")
-def scraping(real):
-    """Yield a client of a Prometheus that is scraping each page, and a window of the last two seconds."""
-    with (
-        serve_http(lambda request: Reply((real / PAGES[request.path]).read_text())) as target,
-        start_prometheus(scrape=[target + path for path in PAGES], interval="200ms") as url,
-    ):
-        client = PrometheusClient(url)
-        scraped: list[Series] = []
-        for _ in range(300):
-            scraped = client.instant("count_over_time(up[1m]) >= 15 and min_over_time(up[1m]) == 1")
-            if len(scraped) == len(PAGES):
-                break
-            time.sleep(0.1)
-        assert len(scraped) == len(PAGES), "the pages were not scraped"
-        now = datetime.fromtimestamp(client.instant("time()")[0].values[0], UTC)
-        yield client, Window(now - timedelta(seconds=2), now)
-
-
-def test_collects_from_scrapes_with_either_label_style(real, scraping):
-    client, seconds = scraping
-    actual = [
-        pod_usage.collect_pod_usage(client, seconds, step=timedelta(seconds=1), match=f'job="{job}"')
-        .rows["name"]
-        .to_pylist()
-        for job in ("0/old", "1/new")
-    ]
-    assert set(actual[0]) == set(actual[1]) == set(received((real / NEW).read_text()))
-
-
-def test_failed_scrape_is_failure_and_not_zero_usage(scraping):
-    client, seconds = scraping
-    assert client.instant("container_scrape_error")
-    batch = pod_usage.collect_pod_usage(client, seconds, step=timedelta(seconds=1), match='job="2/failed"')
-    assert batch.rows.num_rows == 0
-    assert [failure.reason for failure in batch.failures] == ["empty", "empty"]
-
-
-def test_queries_match_schema_metrics():
-    assert tuple(pod_usage.POD_QUERIES) == METRICS["pod"]
+    throttled = values["kube-state-metrics-57f4659995-6n2qq", "throttled_ratio"]
+    assert throttled == pytest.approx([(2507 + 3964) / (8495 + 13781)])

@@ -93,11 +93,7 @@ def test_finished_sessions_are_not_repeated(recording: Path) -> None:
 
 @needs_prometheus
 @pytest.mark.prometheus
-def test_collected_cpu_time_matches_the_recording(
-    recording: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # With one step per round, the least work is lost between windows.
-    monkeypatch.setenv("COLOCATE_SCHEDULE__STEP", "5m")
+def test_collected_cpu_time_matches_the_recording(recording: Path, tmp_path: Path) -> None:
     history = tmp_path / "history.openmetrics"
     history.write_bytes(gzip.decompress((recording / "history.openmetrics.gz").read_bytes()))
     live = demo_recording.load_recording(directory=recording, with_responses=False)
@@ -114,11 +110,8 @@ def test_collected_cpu_time_matches_the_recording(
     for record in replayed.activations:
         recorded_cpu[record["name"]] += record["response"]["result"]["cpu_ms"] / 1000
     with duckdb.connect(str(tmp_path / "colocation.duckdb"), read_only=True) as con:
-        collected = con.execute(
-            "SELECT p.function, sum(u.value) * 300 FROM usage u JOIN placements p ON p.pod = u.name"
-            " WHERE u.scope = 'pod' AND u.metric = 'cpu_cores' GROUP BY ALL"
-        ).fetchall()
-    # The counters also include CPU time between invocations, and Prometheus extrapolates rates.
+        collected = con.execute("SELECT workload, sum(cpu_cores * seconds) FROM windows GROUP BY ALL").fetchall()
+    # The counters also include CPU time between invocations, and a pod's first partial window can be missing.
     assert {name.split("/")[1]: cpu for name, cpu in collected} == pytest.approx(recorded_cpu, rel=0.15)
     assert {name for name, _ in collected} == set(THREADS) <= set(FUNCTIONS)
 
