@@ -2,7 +2,7 @@
 
 A function belongs to a co-runner set if its mean concurrency is at least `MIN_CONCURRENCY`. The hash of a set is the
 sum of its functions' 64-bit BLAKE2b hashes, modulo 2**64. Among a few thousand sets, the probability of a collision
-is below 1e-12. Tables store this hash in the column ``company``.
+is below 1e-12. Tables store this hash in the column ``co_runner_set``.
 """
 
 from collections.abc import Iterable

@@ -113,8 +113,8 @@ DETAIL_TABLES: Mapping[str, pa.Schema] = {
     "fits": pa.schema(
         [("function", TEXT), ("runs", pa.int64()), ("reason", TEXT), ("noise", _NUMBER), ("drift", _NUMBER)]
     ),
-    "base_times": pa.schema([("function", TEXT), ("node_type", TEXT), ("base_ms", _NUMBER)]),
-    "controls": pa.schema([("function", TEXT), ("control", TEXT), ("moved", _NUMBER)]),
+    "baselines": pa.schema([("function", TEXT), ("node_type", TEXT), ("baseline_ms", _NUMBER)]),
+    "covariates": pa.schema([("function", TEXT), ("covariate", TEXT), ("effect", _NUMBER)]),
     "comparisons": pa.schema(
         [
             *(("victim", TEXT), ("aggressor", TEXT), ("alone", pa.int64()), ("naive", _NUMBER)),

@@ -89,18 +89,18 @@ TABLES: Mapping[str, pa.Schema] = {
         p50_ms=pa.float64(),
         p95_ms=pa.float64(),
     ),
-    "base_times": make_schema(  # Baseline duration by node type, without co-runners and load.
+    "baselines": make_schema(  # Baseline duration by node type, without co-runners and load.
         cluster=_TEXT,
         function=_TEXT,
         node_type=_TEXT,
-        base_ms=pa.float64(),
+        baseline_ms=pa.float64(),
     ),
-    "company": make_schema(  # Median duration by co-runner set; see `featurestore.co_runner_hashes`.
+    "co_runner_sets": make_schema(  # Median duration by co-runner set; see `featurestore.co_runner_hashes`.
         cluster=_TEXT,
         function=_TEXT,
         node_type=_TEXT,
         node=_TEXT,
-        company=pa.int64(),
+        co_runner_set=pa.int64(),
         activations=pa.int64(),
         p50_ms=pa.float64(),
     ),
@@ -116,8 +116,8 @@ TABLES: Mapping[str, pa.Schema] = {
         probability=pa.float64(),
         effective_overlaps=pa.float64(),
         activations=pa.int64(),
-        window_start=TIME,
-        window_end=TIME,
+        period_start=TIME,
+        period_end=TIME,
         slowdown_p95=pa.float64(),  # Slowdown of the 95th percentile. Null if it was not estimated.
         signal=_TEXT,  # For estimates from windows, latency or cpu_pressure. Null for those from activations.
     ),
@@ -160,7 +160,7 @@ TABLES: Mapping[str, pa.Schema] = {
         labels=pa.string(),
         workload=_TEXT,  # The pod's top owner. Null if unknown.
     ),
-    "busyness": make_schema(  # Mean running activations and pods by function and node in the last hour.
+    "concurrency": make_schema(  # Mean running activations and pods by function and node in the last hour.
         cluster=_TEXT,
         node=_TEXT,
         function=_TEXT,
@@ -216,7 +216,12 @@ TABLES: Mapping[str, pa.Schema] = {
 #: The (table, column) pairs that hold function names. In the snapshot file they share one sorted dictionary.
 FUNCTION_COLUMNS: Final = (
     *(("functions", "function"), ("pairs", "victim"), ("pairs", "aggressor"), ("placements", "function")),
-    *(("busyness", "function"), ("latencies", "function"), ("base_times", "function"), ("company", "function")),
+    *(
+        ("concurrency", "function"),
+        ("latencies", "function"),
+        ("baselines", "function"),
+        ("co_runner_sets", "function"),
+    ),
 )
 
 

@@ -1,6 +1,6 @@
 """Back up and restore an installation's data while other processes use it.
 
-A backup is one tar archive with the database, its checkpoint files, the control store, the decisions that are not in
+A backup is one tar archive with the database, its state files, the control store, the decisions that are not in
 the database yet, and a manifest with the SHA-256 digest of each. The snapshot is rebuilt after a restore.
 """
 
@@ -31,7 +31,7 @@ _FORMAT: Final = 2
 _MANIFEST, _DATABASE, _CONTROL = "manifest.json", "store.duckdb", "control.json"
 #: All files that an archive may contain. Nothing else is extracted.
 _MEMBER: Final = re.compile(
-    r"manifest\.json|control\.json|store\.duckdb|store\.duckdb\.checkpoints/[\w-]+\.arrow|spool/[\w.-]+\.jsonl"
+    r"manifest\.json|control\.json|store\.duckdb|store\.duckdb\.training/[\w-]+\.arrow|spool/[\w.-]+\.jsonl"
 )
 #: The errors that tarfile raises for a damaged archive. A truncated gzip header causes a TypeError.
 _ARCHIVE_ERRORS: Final = (tarfile.TarError, EOFError, TypeError, ValueError)
@@ -86,7 +86,7 @@ def is_backup(path: Path) -> bool:
 
 
 def _copy_store(store: Store, copy: Store) -> None:
-    """Copy the database and its checkpoint files, and verify the copy."""
+    """Copy the database and its training state files, and verify the copy."""
     with checkpoints.lock_directory(store):
         with store.exclude_writers() as source, copy.path.open("wb") as target:
             shutil.copyfileobj(source, target, 1 << 20)
@@ -97,10 +97,10 @@ def _copy_store(store: Store, copy: Store) -> None:
             copy.verify()
         except CorruptFileError:
             raise CorruptFileError(f"{store.path}: is damaged and was not backed up; run colocate doctor") from None
-        copy.checkpoint_directory.mkdir()
+        copy.state_directory.mkdir()
         for name in copy.read(checkpoints.list_referenced_files):
             with suppress(FileNotFoundError):  # training recovers from a missing file
-                shutil.copyfile(store.checkpoint_directory / name, copy.checkpoint_directory / name)
+                shutil.copyfile(store.state_directory / name, copy.state_directory / name)
 
 
 def restore_backup(
@@ -138,7 +138,7 @@ def restore_backup(
         with restored.path.open("rb") as file:
             os.fsync(file.fileno())
         with checkpoints.lock_directory(store):
-            checkpoints.adopt_files(store, list(restored.checkpoint_directory.glob("*.arrow")))
+            checkpoints.adopt_files(store, list(restored.state_directory.glob("*.arrow")))
             replaced = _replace_database(store, restored.path)
         with suppress(CorruptFileError):
             trial_store.copy_halted_trials(control, restored_control, now)

@@ -272,9 +272,7 @@ class _SourceCollection:
                 gaps.read_open_gaps(con, self.key),
             )
         )
-        windows = list(
-            plan_windows(progress, self.started, schedule.first_window, schedule.overlap, self.source.slice)
-        )
+        windows = list(plan_windows(progress, self.started, schedule.backfill, schedule.overlap, self.source.slice))
         for window in windows:
             failure = self._collect(window, last=window is windows[-1])
             if failure is not None and failure.affects_all_queries:

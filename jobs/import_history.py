@@ -1,4 +1,4 @@
-"""The ``colocate import`` and ``colocate store forget`` commands, which add and remove a cluster's history.
+"""The ``colocate import`` and ``colocate store purge`` commands, which add and remove a cluster's history.
 
 An import validates all files before it writes anything, so one invalid file leaves the store unchanged.
 """
@@ -151,7 +151,7 @@ def _conflict_notes(count: int) -> Iterator[str]:
         subject = "activation is" if count == 1 else "activations are"
         yield (
             f"{count:,} {subject} already stored with a different start, end, function, status or node; the stored"
-            " values were kept (to replace them, run colocate store forget and import again)"
+            " values were kept (to replace them, run colocate store purge and import again)"
         )
 
 
@@ -349,7 +349,7 @@ class PurgedTable:
     cluster: str
 
 
-def forget_cluster(
+def purge_cluster(
     settings: Settings,
     cluster: str,
     *,

@@ -42,13 +42,13 @@ def run_training(
         settings: The product's settings.
         cluster: The cluster to train.
         now: Returns the current time.
-        full: Fit the whole window even if an increment would do.
+        full: Fit the whole period even if an increment would do.
         store: The store to use. Defaults to the configured one.
         progress: Called with the completed and total work of a full fit.
         engine: Computes full fits. Defaults to the local engine.
 
     Raises:
-        BadInput: If the store, the checkpoint directory or the snapshot cannot be written.
+        BadInput: If the store, the training state directory or the snapshot cannot be written.
     """
     if engine is None:
         configure_allocator(settings.learn.activations)
@@ -59,10 +59,10 @@ def run_training(
         if step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
             config = replace(config, usage_step=step)
         report = Trainer(session, config, cluster, now, engine, progress).train(full=full)
-        window = Window(report.window_start, report.window_end)
-        report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, window)))
+        period = Window(report.period_start, report.period_end)
+        report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, period)))
         if report.attribution.get("ambiguous"):
-            counts = session.read(lambda con: count_cold_starts_and_pods(con, cluster, window))
+            counts = session.read(lambda con: count_cold_starts_and_pods(con, cluster, period))
             report = report.with_missing_pods(*counts)
         return report
 
@@ -79,7 +79,7 @@ def run_spark_training(
 ) -> TrainingReport:
     """Run a full fit on the Spark cluster `master` from the Parquet export `tables`, a path or URL.
 
-    The model is saved like any other, and later local runs continue from its checkpoint. They also compute the
+    The model is saved like any other, and later local runs continue from its state. They also compute the
     resource usage of single activations, which Spark skips.
 
     Raises:
@@ -99,7 +99,7 @@ def training_config(settings: Settings) -> TrainingConfig:
     return TrainingConfig(
         snapshot_path=settings.store.snapshot,
         code_version=code_version(),
-        window=settings.learn.window,
+        period=settings.learn.period,
         max_activations=settings.learn.activations,
         max_windows=settings.learn.windows,
         full_fit_interval=settings.learn.full_every,
@@ -136,7 +136,7 @@ def join_decision_outcomes(store: Store, at: datetime) -> int:
 
 
 def apply_retention(settings: Settings, store: Store, at: datetime) -> Mapping[str, int]:
-    """Delete expired rows and orphaned checkpoint files. Return the number of deleted rows by table."""
+    """Delete expired rows and orphaned training state files. Return the number of deleted rows by table."""
     limits = settings.store
     retention = queries.Retention(
         limits.retain_usage, limits.retain_activations, limits.retain_placements, limits.retain_decisions

@@ -22,10 +22,10 @@ _PAIR_STATUSES = ("observed", "predicted", "unknown", "shared_cause", "related")
 
 #: Columns of the model list. The distances between the incremental solution and the full fit are in standard errors.
 COLUMNS = (
-    *("number", "model", "active", "created", "window_start", "window_end", "code_version", "reason"),
+    *("number", "model", "active", "created", "period_start", "period_end", "code_version", "reason"),
     *(
         "activations",
-        "evidence",
+        "training_rows",
         "functions",
         "observed",
         "predicted",
@@ -80,7 +80,7 @@ def _model_row(model: Model) -> dict[str, Any]:
     return {
         **metadata,
         "active": "pinned" if model.pinned else "yes" if model.active else "",
-        **{name: model.metrics.get(name) for name in ("activations", "evidence", "functions")},
+        **{name: model.metrics.get(name) for name in ("activations", "training_rows", "functions")},
         **{name: pairs.get(name, 0) for name in _PAIR_STATUSES},
         "windows": windows.get("rows"),
         "workloads": windows.get("workloads"),

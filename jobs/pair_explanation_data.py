@@ -60,7 +60,7 @@ _UNKNOWN_PAIR: Mapping[str, Any] = {
     "node_type": "",
     "effective_overlaps": 0.0,
     "activations": 0,
-    **dict.fromkeys(("slowdown", "low", "high", "probability", "window_start", "window_end")),
+    **dict.fromkeys(("slowdown", "low", "high", "probability", "period_start", "period_end")),
     **dict.fromkeys(("slowdown_p95", "signal")),
 }
 
@@ -149,8 +149,8 @@ def _gather_facts(
     facts: dict[str, Any] = {"model": {"model": name}, "has_details": False}
     if store is not None:
         facts |= store.read(partial(_read_model_details, cluster=cluster, model=name, pair=pair))
-        if pair["window_start"] is not None:
-            overlaps = _overlaps_by_node(store, pair, cluster, pair["window_start"])
+        if pair["period_start"] is not None:
+            overlaps = _overlaps_by_node(store, pair, cluster, pair["period_start"])
             facts["overlaps_by_node"] = [{**row, "node_type": node_types.get(row["node"], "")} for row in overlaps]
     return PairFacts(
         pair=pair,
@@ -201,7 +201,7 @@ def _gather_window_facts(
 
 
 def _describe_model(saved: Model) -> dict[str, Any]:
-    names = ("model", "number", "created", "reason", "window_start", "window_end", "code_version")
+    names = ("model", "number", "created", "reason", "period_start", "period_end", "code_version")
     return {name: getattr(saved, name) for name in names}
 
 
@@ -237,8 +237,8 @@ def _read_model_details(con: DuckDBPyConnection, cluster: str, model: str, pair:
         "evidence": _first_row(read_rows("pair_evidence", pair_filter)),
         "comparison": _first_row(read_rows("comparisons", pair_filter)),
         "fit": _first_row(read_rows("fits", victim_filter)),
-        "controls": {row["control"]: row["moved"] for row in read_rows("controls", victim_filter)},
-        "base_ms": {row["node_type"]: row["base_ms"] for row in read_rows("base_times", victim_filter)},
+        "covariates": {row["covariate"]: row["effect"] for row in read_rows("covariates", victim_filter)},
+        "baseline_ms": {row["node_type"]: row["baseline_ms"] for row in read_rows("baselines", victim_filter)},
     }
 
 

@@ -71,7 +71,7 @@ TABLE_SPECS: Mapping[str, TableSpec] = {
         "List pair estimates; a slowdown of 0.25 means 25 % longer next to one running activation or busy pod",
         (
             *("victim", "aggressor", "node_type", "status", "slowdown", "low", "high", "probability"),
-            *("effective_overlaps", "activations", "window_start", "window_end", "slowdown_p95", "signal", "cluster"),
+            *("effective_overlaps", "activations", "period_start", "period_end", "slowdown_p95", "signal", "cluster"),
         ),
         {
             "cluster": "cluster",
@@ -125,7 +125,7 @@ DECISION_SCHEMA = pa.schema(
         pa.field("outcome", pa.string()),
         pa.field("satisfiable", pa.bool_()),
         pa.field("node", pa.string()),
-        pa.field("followed", pa.bool_()),
+        pa.field("compliant", pa.bool_()),
         pa.field("activations", pa.int64()),
         pa.field("p50_ms", pa.float64()),
         pa.field("usual_ms", pa.float64()),

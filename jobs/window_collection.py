@@ -121,9 +121,7 @@ class _ScheduledCollector:
                 collected_windows.read_latency_sources(con, cluster),
             )
         )
-        history = min(
-            max(until - (first or until), self._settings.schedule.first_window), self._settings.learn.window
-        )
+        history = min(max(until - (first or until), self._settings.schedule.backfill), self._settings.learn.period)
         seconds = choose_window_length(
             survey.peak_pods * history.total_seconds(), survey.resolution_s, survey.samples_per_pod_second
         )

@@ -173,7 +173,7 @@ def _fake_cluster(nodes: int, pods: int, rate: int) -> Iterator[Settings]:
                 spool=directory / "spool",
                 control=directory / "control",
             ),
-            schedule=ScheduleSettings(first_window=ScheduleSettings().overlap + INTERVAL),
+            schedule=ScheduleSettings(backfill=ScheduleSettings().overlap + INTERVAL),
             clusters=[
                 ClusterSettings(
                     name="bench",

@@ -47,7 +47,7 @@ from featurestore.model.pairs.unseen_pair_prediction import predict_pairs
 from featurestore.model.types import EstimatorOptions, PairEvidence, PairPredictions, VictimFit
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.store.training_windows import read_window
+from featurestore.store.training_windows import read_period
 from featurestore.training.config import to_micros
 from pipeline.records import Batch, Window
 from pipeline.schemas import PROFILES
@@ -127,7 +127,7 @@ def train_pair_table(scenario: cluster.Scenario, records: cluster.Records) -> Tr
         for name, rows in (("activations", activations), ("profiles", pa.table(declared, PROFILES))):
             ingest(store, "bench", Batch(name, rows), collected=END, overlap=timedelta(0))
         period = Window(END - timedelta(seconds=seconds + 1), END + timedelta(seconds=1))
-        tables = read_window(store, "bench", period)
+        tables = read_period(store, "bench", period)
     data = TrainingData(**tables, since=to_micros(period.since), until=to_micros(period.until))
     pairs = fit_full(data, TrainingOptions()).tables["pairs"]
     position = to_codes(pairs["victim"], pa.array(names)) * functions + to_codes(pairs["aggressor"], pa.array(names))

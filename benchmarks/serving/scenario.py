@@ -99,12 +99,12 @@ def build_snapshot(nodes: int, pods: int, functions: int, pairs: int, seed: int 
             aggressor=[names[n] for n in aggressor], node_type=[""] * pairs, status=["observed"] * pairs,
             slowdown=slowdown, low=slowdown - 0.02, high=slowdown + 0.02,
             probability=np.where(slowdown > 0.08, 0.99, 0.1), effective_overlaps=[100.0] * pairs,
-            activations=[1000] * pairs, window_start=[now] * pairs, window_end=[now] * pairs,
+            activations=[1000] * pairs, period_start=[now] * pairs, period_end=[now] * pairs,
         ),
-        "base_times": build_table(
-            "base_times", 4 * functions, cluster=[CLUSTER] * 4 * functions,
+        "baselines": build_table(
+            "baselines", 4 * functions, cluster=[CLUSTER] * 4 * functions,
             function=[name for name in names for _ in range(4)], node_type=[f"t{n}" for n in range(4)] * functions,
-            base_ms=rng.uniform(5, 500, 4 * functions),
+            baseline_ms=rng.uniform(5, 500, 4 * functions),
         ),
     }  # fmt: skip
     blank = empty_snapshot(now, "bench-1")

@@ -59,8 +59,8 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
 
 
 def _compare_with_full_fit(settings: Settings, store: Store) -> list[Figure]:
-    """Compare incremental estimates with a full fit, in standard errors, and verify the checkpoint."""
-    replay_error = checkpoint_verification.verify_checkpoint(store, "bench", training_config(settings))
+    """Compare incremental estimates with a full fit, in standard errors, and verify the training state."""
+    replay_error = checkpoint_verification.verify_state(store, "bench", training_config(settings))
     distance = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]
     _time_training(settings, store, END + timedelta(seconds=1), full=True)
     drift = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]["before"]
@@ -69,7 +69,7 @@ def _compare_with_full_fit(settings: Settings, store: Store) -> list[Figure]:
         _at_most("largest distance between incremental and full fit", distance["largest"], "se", 2.0),
         Figure("largest distance between the committed partitions and the next full fit", drift, "se"),
         _at_most(
-            "difference between the replayed partitions and the checkpoint",
+            "difference between the replayed partitions and the training state",
             replay_error,
             "",
             checkpoint_verification.TOLERANCE,

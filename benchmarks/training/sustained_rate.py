@@ -65,7 +65,7 @@ def _measure(size: float, quarters: Sequence[int]) -> Iterator[Figure]:
                 report, seconds, cpu_seconds, peak = run_in_subprocess(_train, settings, end)
                 manifest = store.read(lambda con: checkpoints.read_manifest(con, "bench"))
                 carried_over = manifest.header.carried_over_rows if manifest else 0
-                used = (report.evidence + carried_over) / (number * rows.num_rows)
+                used = (report.training_rows + carried_over) / (number * rows.num_rows)
                 yield Figure(
                     f"training after {end:%H:%M} h, {number * rows.num_rows:,} activations in the store",
                     seconds,

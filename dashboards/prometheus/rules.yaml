@@ -12,10 +12,10 @@ groups:
   - record: colocation:webhook_failed_open:ratio_5m
     expr: >-
       sum(rate(colocation_webhook_errors_total[5m])) / (sum(rate(colocation_webhook_duration_seconds_count[5m])) > 0)
-  - record: colocation:decided_pods_followed:ratio
+  - record: colocation:decided_pods_compliant:ratio
     expr: >-
-      sum by (cluster) (max by (cluster, mode) (colocation_decided_pods{followed="yes"}))
-      / sum by (cluster) (max by (cluster, mode, followed) (colocation_decided_pods{followed!="unknown"}))
+      sum by (cluster) (max by (cluster, mode) (colocation_decided_pods{compliant="yes"}))
+      / sum by (cluster) (max by (cluster, mode, compliant) (colocation_decided_pods{compliant!="unknown"}))
   - record: colocation:estimated_harm_avoided:ratio
     expr: max by (cluster, mode) (colocation_estimated_harm_avoided / (colocation_estimated_harm_baseline > 0))
 

@@ -2,7 +2,7 @@
 
 The trainer passes a `FitRequest` to `Engine.fit` and receives a `TrainingResult`. An engine gets its input in one of
 two ways. The local engine loads `TrainingData` from the store. The Spark engine reads a Parquet export, and only asks
-the trainer for a `WindowSpec` that says which part. Both start with `preparation` and end with `result_assembly`.
+the trainer for a `PeriodSpec` that says which part. Both start with `preparation` and end with `result_assembly`.
 
 Latency and usage windows take a shorter path: the trainer reads them, and an engine only runs the per-victim fits
 (`Engine.map_victims`).
@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeVar
 import pyarrow as pa
 
 from featurestore.features.attribution.matching import DEFAULT_STEP_US
-from featurestore.model.incremental.checkpoint import Checkpoint
+from featurestore.model.incremental.checkpoint import TrainingState
 from featurestore.model.incremental.update import DEFAULT_MEMORY
 from featurestore.model.types import EstimatorOptions
 from featurestore.schemas import LINEAGE, OTHER_PODS
@@ -37,14 +37,14 @@ class TrainingData:
     """One cluster's history, as copies of the store's tables. Times are epoch microseconds.
 
     Attributes:
-        activations: Activations in the window, and the earlier ones that overlap them.
+        activations: Activations in the period, and the earlier ones that overlap them.
         placements: Pods and the nodes they ran on.
         nodes: Node specifications with their validity periods.
         usage: Pod usage samples (namespace, name, metric, at, value).
         declared: Resource profiles declared in imported files.
         workflows: Workflow documents.
         since: Activations that ended at or after this time are training rows. Earlier ones are only co-runners.
-        until: End of the window.
+        until: End of the period.
         complete_until: No late data is expected for activations that ended before this time.
         lineage: Pairs of functions that the recorded lineage relates.
         other_pods: Usage windows of the pods that are not functions.
@@ -68,14 +68,14 @@ class TrainingOptions:
     """Options of one training run. Times are microseconds.
 
     Attributes:
-        model: Name of the new model, recorded in the checkpoint.
-        code_version: Product version, recorded in the checkpoint.
+        model: Name of the new model, recorded in the training state.
+        code_version: Product version, recorded in the training state.
         skew_us: Tolerated difference between the clocks of different machines.
         step_us: Interval that one usage sample covers.
         usage_since_us: Resource usage is computed for activations that ended at or after this time. None means all.
         threads: Number of victims fitted in parallel.
         memory: How long incremental updates remember old data (not RAM). A larger value forgets more slowly; see
-            `update_stats`. The name is stored in checkpoints.
+            `update_stats`. The name is stored in training states.
         max_partition_rows: Row count at which a full fit or a backfill starts a new partition.
         estimation: Hyperparameters of the estimator.
     """
@@ -100,35 +100,35 @@ class TrainingResult:
         resource_usage: Resources used by each activation, with the `RESOURCE_USAGE` schema.
         attribution: Number of activations by attribution method.
         metrics: JSON values to store with the model.
-        checkpoint: The new checkpoint, or None if the stored one is still current.
+        training_state: The new training state, or None if the stored one is still current.
         changed: Whether the model differs from the previous one.
         details: The diagnostic tables (`DETAIL_TABLES`) that this run recomputed.
-        window: Start and end of the training window in epoch microseconds, if the engine chose it.
+        period: Start and end of the training period in epoch microseconds, if the engine chose it.
     """
 
     tables: Mapping[str, pa.Table]
     resource_usage: pa.Table
     attribution: Mapping[str, float]
     metrics: Mapping[str, Any]
-    checkpoint: Checkpoint | None = None
+    training_state: TrainingState | None = None
     changed: bool = True
     details: Mapping[str, pa.Table] = field(default_factory=dict)
-    window: tuple[int, int] | None = None
+    period: tuple[int, int] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WindowSpec:
+class PeriodSpec:
     """The parameters from which an engine chooses the time range to train on in a Parquet export.
 
     Times are microseconds.
 
     Attributes:
         cluster: The cluster to train.
-        length: Length of the window.
-        now: The current time. The window ends here unless the whole history is older than the window.
+        length: Length of the period.
+        now: The current time. The period ends here unless the whole history is older than the period.
         lag: Partitions that end this long before the end of the data are complete.
         min_start: Activations that started earlier come from a wrong clock and are ignored.
-        collected: Whether a collector delivers the activations. If not, the window counts back from the newest one.
+        collected: Whether a collector delivers the activations. If not, the period counts back from the newest one.
         count_stored: Counts the store's activations that started in an interval, to detect an outdated export.
     """
 
@@ -147,24 +147,24 @@ class FitRequest:
 
     Attributes:
         options: Training options.
-        previous: The checkpoint from which older data is carried over, if any.
-        load_data: Copies the training window from the store.
-        describe_window: Describes the window, for an engine that reads an export instead.
+        previous: The training state from which older data is carried over, if any.
+        load_data: Copies the training period from the store.
+        describe_period: Describes the period, for an engine that reads an export instead.
         progress: Receives progress reports.
         save_resource_usage: Starts writing the resource usage of the activations to the store, and returns at once.
             An engine that calls it leaves these rows out of its result.
     """
 
     options: TrainingOptions
-    previous: Checkpoint | None
+    previous: TrainingState | None
     load_data: Callable[[], TrainingData]
-    describe_window: Callable[[], WindowSpec]
+    describe_period: Callable[[], PeriodSpec]
     progress: Progress
     save_resource_usage: Callable[[pa.Table], None]
 
 
 class Engine(Protocol):
-    """A backend that trains a model on a whole time window, in this process or on Spark.
+    """A backend that trains a model on a whole time period, in this process or on Spark.
 
     An engine writes nothing; the trainer validates, saves and publishes the result.
     """
@@ -173,14 +173,14 @@ class Engine(Protocol):
     def export(self) -> str | None:
         """Location of the Parquet export that the engine reads, or None if it reads the store.
 
-        A fit from an export covers the whole window at once and does not build on the stored checkpoint.
+        A fit from an export covers the whole period at once and does not build on the stored training state.
         """
 
     def fit(self, request: FitRequest) -> TrainingResult:
-        """Train a model on the whole training window, and return it with a checkpoint for incremental training."""
+        """Train a model on the whole period, and return it with a training state for incremental training."""
 
     def map_victims(self, fit: Callable[[Design], Fit], designs: Iterable[Design]) -> Iterator[Fit]:
         """Apply a function to the regression inputs of each victim in parallel, and yield the results in order.
 
-        The window estimator uses this. The function must be pure, and it and its arguments must be picklable.
+        The period estimator uses this. The function must be pure, and it and its arguments must be picklable.
         """

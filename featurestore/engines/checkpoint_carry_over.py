@@ -1,8 +1,8 @@
-"""Build a new checkpoint's statistics after a full fit, keeping what was learned from older data.
+"""Build a new training state's statistics after a full fit, keeping what was learned from older data.
 
-Data that is older than the window, or whose activations were deleted, cannot be refitted. Its statistics are carried
-over from the previous checkpoint. They are a Gaussian approximation that remains valid at the new linearization
-points. The statistics of the window's partitions (periods of at most a day) are then added to them.
+Data that is older than the period, or whose activations were deleted, cannot be refitted. Its statistics are carried
+over from the previous state. They are a Gaussian approximation that remains valid at the new linearization
+points. The statistics of the period's partitions (periods of at most a day) are then added to them.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
@@ -20,11 +20,11 @@ from featurestore.features.activation_arrays import Activations
 from featurestore.model.incremental import solve
 from featurestore.model.incremental.checkpoint import (
     VICTIMS_PER_PART,
-    Checkpoint,
     PackedStats,
     PartitionStats,
     PointsByVictim,
     StatsByVictim,
+    TrainingState,
     apply_partitions,
     pack_stats,
     unpack_stats,
@@ -38,7 +38,7 @@ _MIN_STORED_SHARE = 0.98
 
 @dataclass(frozen=True, slots=True)
 class CarriedOverStats:
-    """Regression statistics of data that is too old to refit, taken from the previous checkpoint.
+    """Regression statistics of data that is too old to refit, taken from the previous training state.
 
     Functions and node types are numbered as in the new fit.
 
@@ -56,14 +56,14 @@ class CarriedOverStats:
 
 
 def extract_carried_over(
-    previous: Checkpoint | None, activations: Activations, since: int, memory: float
+    previous: TrainingState | None, activations: Activations, since: int, memory: float
 ) -> tuple[CarriedOverStats, Activations]:
-    """Take from the previous checkpoint the statistics of old data that the new full fit cannot recompute.
+    """Take from the previous training state the statistics of old data that the new full fit cannot recompute.
 
     Args:
-        previous: The previous checkpoint with all its partitions, if there is one.
+        previous: The previous training state with all its partitions, if there is one.
         activations: The activations of the new fit.
-        since: Start of the new window in epoch microseconds.
+        since: Start of the new period in epoch microseconds.
         memory: Forgetting parameter of `update_stats`.
 
     Returns:
@@ -169,15 +169,15 @@ def _recode_point(point: LinearizationPoint, functions: Ints, types: Ints) -> Li
 
 @dataclass(frozen=True, slots=True)
 class InitialState:
-    """The slowdown estimates and regression statistics after training from scratch, used to build a checkpoint.
+    """The slowdown estimates and regression statistics after training from scratch, used to build a training state.
 
     The history is divided into periods (partitions). A period is committed once no more late data is expected for it.
 
     Attributes:
-        fits: The final regression result of each function, including data kept from the previous checkpoint.
+        fits: The final regression result of each function, including data kept from the previous state.
         rows: Number of activations that were trained on.
         points: Fitted parameters of each function, around which incremental training linearises its regression.
-        current: Sum of the statistics kept from the previous checkpoint and those of the committed periods.
+        current: Sum of the statistics kept from the previous training state and those of the committed periods.
         partitions: Statistics of the committed periods, then an adjustment that makes their sum reproduce `fits`.
         committed_until: End of the last committed period, in epoch microseconds.
         distance: How far the estimates from the unadjusted sum are from the from-scratch ones, in standard errors.
@@ -195,7 +195,7 @@ class InitialState:
 def linearization_points(fits: Sequence[SparseFit], carried_over: CarriedOverStats) -> dict[int, LinearizationPoint]:
     """Return the parameters around which incremental training will linearise each function's regression.
 
-    They come from the new fit, or from the previous checkpoint for a function that could not be fitted.
+    They come from the new fit, or from the previous training state for a function that could not be fitted.
     """
     return {**carried_over.points, **{fit.victim: solve.linearize(fit) for fit in fits if not fit.reason}}
 
@@ -208,7 +208,7 @@ def build_initial_state(
     complete_until: int,
     options: TrainingOptions,
 ) -> InitialState:
-    """Add the statistics of the training window to those carried over from older data, for a new checkpoint.
+    """Add the statistics of the training period to those carried over from older data, for a new training state.
 
     For most victims the full fit is the final estimate, and a correction makes the accumulated statistics agree with
     it. Victims with carried-over data, several versions or data from a retired OS kernel use the solution of the
@@ -217,9 +217,9 @@ def build_initial_state(
 
     Args:
         fits: The full fit of each function, in code order.
-        sharded: Statistics of the window's partitions.
+        sharded: Statistics of the period's partitions.
         multi_version: Victims that ran in several versions.
-        carried_over: Statistics carried over from the previous checkpoint.
+        carried_over: Statistics carried over from the previous training state.
         complete_until: Partitions that end by this time (epoch microseconds) are committed.
         options: Training options.
     """
@@ -262,9 +262,9 @@ def build_initial_state(
 def _pair_with_carried_over(
     shards: Sequence[Shard], carried_over: CarriedOverStats
 ) -> Iterator[tuple[Shard, dict[int, SufficientStats]]]:
-    """Yield each group of functions' new regression statistics with their statistics from the last checkpoint.
+    """Yield each group of functions' new regression statistics with their statistics from the last training state.
 
-    Functions that appear only in the checkpoint come last, paired with an empty group.
+    Functions that appear only in the training state come last, paired with an empty group.
 
     Both inputs are roughly sorted by function, so only a few of the old statistics are deserialized at a time.
     """
@@ -290,7 +290,7 @@ def _pair_with_carried_over(
 class _ShardResult:
     """The summed regression statistics and final slowdown estimates of one group of functions (a shard).
 
-    Shards are processed in parallel, and their results are merged to build the training checkpoint.
+    Shards are processed in parallel, and their results are merged to build the training state.
     """
 
     current: list[Blob]

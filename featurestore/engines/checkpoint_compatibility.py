@@ -1,4 +1,4 @@
-"""Fingerprints of the settings and declarations that must stay the same for training to resume from a checkpoint."""
+"""Fingerprints of the settings and declarations that must stay the same for training to resume from a state."""
 
 import hashlib
 from dataclasses import fields
@@ -7,9 +7,9 @@ from featurestore.engines.base import TrainingData, TrainingOptions
 
 
 def hyperparameter_fingerprint(options: TrainingOptions) -> dict[str, str]:
-    """Return, as strings, the training settings that are recorded in a checkpoint.
+    """Return, as strings, the training settings that are recorded in a training state.
 
-    If any of them changes, incremental training cannot resume from the checkpoint and must start from scratch.
+    If any of them changes, incremental training cannot resume from the state and must start from scratch.
     """
     fingerprint = {name: f"{getattr(options, name)}" for name in ("skew_us", "step_us", "memory")}
     return {

@@ -1,6 +1,6 @@
 """Find what holds for a cluster as a whole, and attach it to the activations before their exposure is computed.
 
-A full fit finds the traits once, in the same way on every engine, and stores them in the checkpoint. Increments reuse
+A full fit finds the traits once, in the same way on every engine, and stores them in the state. Increments reuse
 them, so that their statistics can be added to those of the full fit.
 """
 
@@ -34,7 +34,7 @@ def find_traits(
     """Find the related functions, the capacity of the nodes, and the other workloads that may be aggressors.
 
     Args:
-        executions: All activations of the training window.
+        executions: All activations of the training period.
         functions: The names that their function codes refer to.
         node_types: The names that their node type codes refer to.
         data: Only its recorded lineage, its workflows and the usage of other pods are read.

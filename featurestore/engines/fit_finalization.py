@@ -1,4 +1,4 @@
-"""The last stage of a full fit, shared by all engines: build the checkpoint and the model's tables.
+"""The last stage of a full fit, shared by all engines: build the training state and the model's tables.
 
 The input is small, a few rows per function, node or pair. The engine has already done all per-activation work.
 """
@@ -22,17 +22,17 @@ from featurestore.engines.victim_fitting import ShardedPartitions
 from featurestore.features import resource_classifier, resource_profiles
 from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental import solve
-from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader, ClusterTraits
+from featurestore.model.incremental.checkpoint import ClusterTraits, StateHeader, TrainingState
 from featurestore.model.types import PER_AGGRESSOR_DEFAULTS, SparseFit
 
 
 @dataclass(frozen=True, slots=True)
 class FullFitOutput:
-    """The regression results, resource profiles and tables that an engine computes from the training window.
+    """The regression results, resource profiles and tables that an engine computes from the training period.
 
     Attributes:
         fits: One fit per function, in code order.
-        partitions: Statistics of the window's partitions at the fitted points.
+        partitions: Statistics of the period's partitions at the fitted points.
         multi_version: Victims that ran in several versions.
         profiles: Measured resource profiles.
         classifier_features: Features for classifying functions without a measured profile.
@@ -67,9 +67,9 @@ def finalize_full_fit(
     data: TrainingData,
     options: TrainingOptions,
     carried: CarriedOverStats,
-    previous: Checkpoint | None,
+    previous: TrainingState | None,
 ) -> TrainingResult:
-    """Turn an engine's regression results into the finished model and its checkpoint.
+    """Turn an engine's regression results into the finished model and its training state.
 
     This predicts the function pairs that never ran together, decides which pairs interfere, and rates each function's
     resource usage.
@@ -81,7 +81,7 @@ def finalize_full_fit(
     initial = build_initial_state(
         output.fits, output.partitions, output.multi_version, carried, data.complete_until, options
     )
-    checkpoint = _build_checkpoint(initial, output, prepared, data, options, carried, previous)
+    training_state = _build_state(initial, output, prepared, data, options, carried, previous)
     profile = _profile_matrix(names, output.profiles, data.declared)
     predictable = _predictable_functions(names, output.function_stats, initial.fits, profile, options)
     related = related_codes(output.traits, prepared.activations.functions)
@@ -101,7 +101,7 @@ def finalize_full_fit(
         declared_levels,
         classification.predicted,
     )
-    checkpoint = replace(checkpoint, predictions=model.prior_)
+    training_state = replace(training_state, predictions=model.prior_)
     metrics = {
         "functions": output.n_functions,
         **Coverage(initial.rows, output.last_end or 0).to_metrics(),
@@ -114,12 +114,12 @@ def finalize_full_fit(
         "disagreements": resource_profiles.find_declared_mismatches(
             prepared.activations.functions, output.profiles, limits, declared_levels
         ),
-        "distance": {**initial.distance, **_distance_from_previous(previous, initial, checkpoint)},
+        "distance": {**initial.distance, **_distance_from_previous(previous, initial, training_state)},
     }
-    first = checkpoint.header.since if carried.stats or output.last_end is not None else None
+    first = training_state.header.since if carried.stats or output.last_end is not None else None
     tables = {"functions": functions, **output.get_tables()}
     result = build_result(prepared, model, (first, output.last_end), tables, metrics, output.traits)
-    return replace(result, checkpoint=checkpoint, details={**result.details, **output.comparisons})
+    return replace(result, training_state=training_state, details={**result.details, **output.comparisons})
 
 
 def _predictable_functions(
@@ -141,18 +141,18 @@ def _predictable_functions(
     return mask
 
 
-def _build_checkpoint(
+def _build_state(
     initial: InitialState,
     output: FullFitOutput,
     prepared: PreparedData,
     data: TrainingData,
     options: TrainingOptions,
     carried: CarriedOverStats,
-    previous: Checkpoint | None,
-) -> Checkpoint:
+    previous: TrainingState | None,
+) -> TrainingState:
     activations = prepared.activations
     since = output.first_start if output.first_start is not None else carried.since
-    header = CheckpointHeader(
+    header = StateHeader(
         model=options.model,
         fitted_at=data.until,
         since=min(since, previous.header.since) if previous is not None and carried.stats else since,
@@ -171,16 +171,16 @@ def _build_checkpoint(
             activations.functions[fit.victim].as_py(): fit.drift for fit in initial.fits if np.isfinite(fit.drift)
         },
     )
-    return Checkpoint(header, initial.points, initial.current, None, initial.partitions, carried.stats)
+    return TrainingState(header, initial.points, initial.current, None, initial.partitions, carried.stats)
 
 
 def _distance_from_previous(
-    previous: Checkpoint | None, initial: InitialState, checkpoint: Checkpoint
+    previous: TrainingState | None, initial: InitialState, training_state: TrainingState
 ) -> dict[str, float]:
-    """Return the largest change of any slowdown estimate since the previous checkpoint, in standard errors."""
+    """Return the largest change of any slowdown estimate since the previous training state, in standard errors."""
     if previous is None:
         return {}
-    code_of = {name: code for code, name in enumerate(checkpoint.header.names)}
+    code_of = {name: code for code, name in enumerate(training_state.header.names)}
     distances = []
     for victim, victim_stats in previous.current.items():
         name = previous.header.names[victim]

@@ -1,6 +1,6 @@
-"""Incremental training: add new activations to a checkpoint and classify all pairs again.
+"""Incremental training: add new activations to a training state and classify all pairs again.
 
-Complete partitions are committed to the checkpoint. The open partitions after them are recomputed by every increment
+Complete partitions are committed to the state. The open partitions after them are recomputed by every increment
 and only affect that increment's model. Profiles, latencies and predictions stay those of the last full fit, with rows
 added for new functions and nodes.
 
@@ -38,7 +38,7 @@ from featurestore.features import resource_profiles
 from featurestore.features.activation_arrays import Activations
 from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental import solve
-from featurestore.model.incremental.checkpoint import Checkpoint, PackedStats
+from featurestore.model.incremental.checkpoint import PackedStats, TrainingState
 from featurestore.model.types import SparseFit
 from featurestore.numeric.linalg import single_threaded_blas
 
@@ -59,7 +59,7 @@ _INHERITED_METRICS = ("class_limits", "classes", "disagreements", "distance")
 
 
 class FullFitRequired(Exception):
-    """The checkpoint cannot be updated incrementally. The message gives the reason."""
+    """The training state cannot be updated incrementally. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,28 +76,28 @@ class PreviousModel:
 
 
 def fit_increment(
-    data: TrainingData, options: TrainingOptions, checkpoint: Checkpoint, previous: PreviousModel
+    data: TrainingData, options: TrainingOptions, training_state: TrainingState, previous: PreviousModel
 ) -> TrainingResult:
-    """Update a checkpoint with new activations and return the resulting model.
+    """Update a training state with new activations and return the resulting model.
 
     Args:
-        data: The activations that ended since the checkpoint, their co-runners, and at least the last hour.
+        data: The activations that ended since the training state, their co-runners, and at least the last hour.
         options: Training options.
-        checkpoint: The checkpoint to continue from.
+        training_state: The training state to continue from.
         previous: The newest model.
 
     Returns:
-        The result, whose checkpoint is None if no partition was committed.
+        The result, whose training state is None if no partition was committed.
 
     Raises:
         FullFitRequired: If an incremental update would be inaccurate.
     """
-    header = checkpoint.header
-    _check_declarations(data, checkpoint)
+    header = training_state.header
+    _check_declarations(data, training_state)
     prepared = prepare_data(data, options, header)
     activations = prepared.activations
     traits = add_related(header.traits, select_executions(activations), activations.functions, data)
-    checkpoint = replace(checkpoint, header=replace(header, traits=traits))
+    training_state = replace(training_state, header=replace(header, traits=traits))
     new_ends = activations.end[partition_mask(activations, data.since, OPEN_END)]
     complete, incomplete = _split_partitions(new_ends, data, MAX_INCREMENT_ROWS)
 
@@ -106,18 +106,18 @@ def fit_increment(
     has_new_rows = coverage != previous.coverage
     may_refit = has_new_rows and data.until - header.fitted_at >= _MIN_REFIT_INTERVAL
     if may_refit:
-        _check_growth(coverage.rows, checkpoint)
+        _check_growth(coverage.rows, training_state)
 
     with single_threaded_blas():
-        model = _restore_model(checkpoint, previous, activations, options)
-        committed = _update(model, _summarize(activations, complete, data, options, checkpoint))
-        new_checkpoint = _advance(checkpoint, committed, model, activations)
+        model = _restore_model(training_state, previous, activations, options)
+        committed = _update(model, _summarize(activations, complete, data, options, training_state))
+        new_state = _advance(training_state, committed, model, activations)
         tables = _extend_tables(activations, data, previous)
         if has_new_rows:
-            uncommitted = _update(model, _summarize(activations, incomplete, data, options, checkpoint))
+            uncommitted = _update(model, _summarize(activations, incomplete, data, options, training_state))
             if may_refit:
-                _check_unusable_rows([*committed, *uncommitted], checkpoint)
-                _check_moved_victims(model.fits_, activations, checkpoint)
+                _check_unusable_rows([*committed, *uncommitted], training_state)
+                _check_moved_victims(model.fits_, activations, training_state)
             first_start = header.since if coverage.rows else None
             metrics = {
                 **{name: previous.metrics[name] for name in _INHERITED_METRICS if name in previous.metrics},
@@ -128,20 +128,22 @@ def fit_increment(
             result = build_result(prepared, model, (first_start, coverage.last_end), tables, metrics, traits)
         else:
             pairs = previous.tables["pairs"]
-            full_nodes = estimate_full_nodes(traits, tables["busyness"], tables["latencies"])
+            full_nodes = estimate_full_nodes(traits, tables["concurrency"], tables["latencies"])
             metrics = {**previous.metrics, **count_metrics(prepared, pairs), "full_nodes": full_nodes}
             result = TrainingResult(
                 {"pairs": pairs, **tables}, prepared.resource_usage, prepared.attribution, metrics
             )
 
-    concurrency_changed = _concurrency_rows(tables["busyness"]) != _concurrency_rows(previous.tables["busyness"])
-    return replace(result, changed=has_new_rows or bool(committed) or concurrency_changed, checkpoint=new_checkpoint)
+    concurrency_changed = _concurrency_rows(tables["concurrency"]) != _concurrency_rows(
+        previous.tables["concurrency"]
+    )
+    return replace(result, changed=has_new_rows or bool(committed) or concurrency_changed, training_state=new_state)
 
 
 def commit_chunk(
-    data: TrainingData, options: TrainingOptions, checkpoint: Checkpoint, previous: PreviousModel
+    data: TrainingData, options: TrainingOptions, training_state: TrainingState, previous: PreviousModel
 ) -> TrainingResult:
-    """Add one chunk of a long history to the checkpoint, without producing a new model.
+    """Add one chunk of a long history to the training state, without producing a new model.
 
     Only complete partitions, which are periods that expect no more late data, are added.
 
@@ -150,8 +152,8 @@ def commit_chunk(
     Raises:
         FullFitRequired: If the declarations changed or too many rows cannot be used.
     """
-    _check_declarations(data, checkpoint)
-    prepared = prepare_data(data, options, checkpoint.header)
+    _check_declarations(data, training_state)
+    prepared = prepare_data(data, options, training_state.header)
     activations = prepared.activations
     new_ends = activations.end[partition_mask(activations, data.since, OPEN_END)]
     complete, _ = _split_partitions(new_ends, data, options.max_partition_rows)
@@ -160,13 +162,13 @@ def commit_chunk(
     ):  # too few training rows for a boundary, but a chunk must advance
         complete = [(data.since, data.complete_until)]
     with single_threaded_blas():
-        model = _restore_model(checkpoint, previous, activations, options)
-        committed = _update(model, _summarize(activations, complete, data, options, checkpoint))
-        _check_unusable_rows(committed, checkpoint)
-        new_checkpoint = _advance(checkpoint, committed, model, activations)
+        model = _restore_model(training_state, previous, activations, options)
+        committed = _update(model, _summarize(activations, complete, data, options, training_state))
+        _check_unusable_rows(committed, training_state)
+        new_state = _advance(training_state, committed, model, activations)
     metrics = {**previous.metrics, **count_metrics(prepared, previous.tables["pairs"])}
     return TrainingResult(
-        previous.tables, prepared.resource_usage, prepared.attribution, metrics, new_checkpoint, changed=False
+        previous.tables, prepared.resource_usage, prepared.attribution, metrics, new_state, changed=False
     )
 
 
@@ -187,22 +189,22 @@ def _summarize(
     intervals: Sequence[tuple[int, int]],
     data: TrainingData,
     options: TrainingOptions,
-    checkpoint: Checkpoint,
+    training_state: TrainingState,
 ) -> Iterator[PartitionSummary]:
     open_ended = [(since, until if until < data.until else OPEN_END) for since, until in intervals]
-    return summarize_partitions(activations, open_ended, checkpoint.points, options)
+    return summarize_partitions(activations, open_ended, training_state.points, options)
 
 
 def _restore_model(
-    checkpoint: Checkpoint, previous: PreviousModel, activations: Activations, options: TrainingOptions
+    training_state: TrainingState, previous: PreviousModel, activations: Activations, options: TrainingOptions
 ) -> InterferenceModel:
-    return InterferenceModel.from_checkpoint(
-        checkpoint,
+    return InterferenceModel.from_state(
+        training_state,
         options.estimation,
         memory=options.memory,
         n_functions=len(activations.functions),
         calibration=previous.metrics.get("calibration", {}),
-        related=related_codes(checkpoint.header.traits, activations.functions),
+        related=related_codes(training_state.header.traits, activations.functions),
     )
 
 
@@ -216,9 +218,12 @@ def _update(model: InterferenceModel, summaries: Iterable[PartitionSummary]) -> 
 
 
 def _advance(
-    checkpoint: Checkpoint, committed: Sequence[PartitionSummary], model: InterferenceModel, activations: Activations
-) -> Checkpoint | None:
-    """Return a new training checkpoint that includes the completed time periods, or None if there are none.
+    training_state: TrainingState,
+    committed: Sequence[PartitionSummary],
+    model: InterferenceModel,
+    activations: Activations,
+) -> TrainingState | None:
+    """Return a new training state that includes the completed time periods, or None if there are none.
 
     If a function's estimated slowdowns or baseline duration changed a lot, its current estimates become the reference
     for later incremental updates.
@@ -226,47 +231,47 @@ def _advance(
     if not committed:
         return None
     partitions = [summary.partition for summary in committed]
-    reasons = _find_moved_victims(model.fits_, activations, checkpoint)
+    reasons = _find_moved_victims(model.fits_, activations, training_state)
     moved = [fit for fit in model.fits_ if fit.victim in reasons]
-    old_points = {fit.victim: checkpoint.points[fit.victim] for fit in moved}
+    old_points = {fit.victim: training_state.points[fit.victim] for fit in moved}
     new_points = {fit.victim: solve.move_point(fit, old_points[fit.victim]) for fit in moved}
     new_drift = {activations.functions[fit.victim].as_py(): fit.drift for fit in moved if np.isfinite(fit.drift)}
     header = replace(
-        checkpoint.header,
-        drift={**checkpoint.header.drift, **new_drift},
+        training_state.header,
+        drift={**training_state.header.drift, **new_drift},
         committed_until=partitions[-1].until,
-        rows=checkpoint.header.rows + sum(partition.rows for partition in partitions),
+        rows=training_state.header.rows + sum(partition.rows for partition in partitions),
         names=tuple(activations.functions.to_pylist()),
         node_types=tuple(activations.node_types.to_pylist()),
     )
     return replace(
-        checkpoint,
+        training_state,
         header=header,
-        points={**checkpoint.points, **new_points},
+        points={**training_state.points, **new_points},
         current=PackedStats.pack(model.stats_),
         partitions=partitions,
         previous_points={header.committed_until: old_points} if moved else {},
     )
 
 
-def _check_declarations(data: TrainingData, checkpoint: Checkpoint) -> None:
-    if declarations_digest(data) != checkpoint.header.declarations_digest:
+def _check_declarations(data: TrainingData, training_state: TrainingState) -> None:
+    if declarations_digest(data) != training_state.header.declarations_digest:
         raise FullFitRequired("declared profiles or workflows changed")
 
 
-def _check_growth(n_rows: int, checkpoint: Checkpoint) -> None:
-    header = checkpoint.header
+def _check_growth(n_rows: int, training_state: TrainingState) -> None:
+    header = training_state.header
     at_full_fit, now = header.full_fit_rows + header.carried_over_rows, n_rows + header.carried_over_rows
     if now >= _MAX_GROWTH * max(at_full_fit, 1):
         raise FullFitRequired(f"training data grew from {at_full_fit:,.0f} to {now:,.0f} activations")
 
 
-def _check_unusable_rows(summaries: Sequence[PartitionSummary], checkpoint: Checkpoint) -> None:
+def _check_unusable_rows(summaries: Sequence[PartitionSummary], training_state: TrainingState) -> None:
     limit = max(_MIN_UNUSABLE_ROWS, _MAX_UNUSABLE_SHARE * sum(summary.partition.rows for summary in summaries))
     if sum(summary.unknown_type_rows for summary in summaries) >= limit:
         raise FullFitRequired("many new activations ran on a node type that the last full fit did not cover")
     # Another full fit would not help a function that was already there and still has its nodes to itself.
-    n_old_functions = len(checkpoint.header.names)
+    n_old_functions = len(training_state.header.names)
     isolated = sum(
         rows for summary in summaries for victim, rows in summary.isolated_rows.items() if victim < n_old_functions
     )
@@ -274,15 +279,15 @@ def _check_unusable_rows(summaries: Sequence[PartitionSummary], checkpoint: Chec
         raise FullFitRequired("many new activations belong to functions that the last full fit did not cover")
 
 
-def _check_moved_victims(fits: Sequence[SparseFit], activations: Activations, checkpoint: Checkpoint) -> None:
-    reasons = _find_moved_victims(fits, activations, checkpoint)
+def _check_moved_victims(fits: Sequence[SparseFit], activations: Activations, training_state: TrainingState) -> None:
+    reasons = _find_moved_victims(fits, activations, training_state)
     moved_rows = sum(fit.rows for fit in fits if fit.victim in reasons)
     if reasons and moved_rows >= _MAX_SHIFTED_SHARE * sum(fit.rows for fit in fits):
         raise FullFitRequired(next(iter(reasons.values())))
 
 
 def _find_moved_victims(
-    fits: Sequence[SparseFit], activations: Activations, checkpoint: Checkpoint
+    fits: Sequence[SparseFit], activations: Activations, training_state: TrainingState
 ) -> dict[int, str]:
     """Find the functions whose estimates have changed too much for incremental updates to stay accurate.
 
@@ -290,11 +295,11 @@ def _find_moved_victims(
     """
     reasons = {}
     for fit in fits:
-        if fit.victim not in checkpoint.points:
+        if fit.victim not in training_state.points:
             continue
         name = activations.functions[fit.victim].as_py()
-        shift = solve.distance_from_point(fit, checkpoint.points[fit.victim])
-        drift = fit.drift - checkpoint.header.drift.get(name, 0.0)
+        shift = solve.distance_from_point(fit, training_state.points[fit.victim])
+        drift = fit.drift - training_state.header.drift.get(name, 0.0)
         if shift > _MAX_POINT_SHIFT:
             percent = 100 * math.expm1(shift)
             reasons[fit.victim] = f"{name}: a slowdown moved by {percent:.0f} % from its linearization point"
@@ -322,8 +327,8 @@ def _extend_tables(activations: Activations, data: TrainingData, previous: Previ
     return {
         "functions": _append_new_rows(previous.tables["functions"], functions, ("function", "node_type")),
         "latencies": _append_new_rows(previous.tables["latencies"], latencies, ("function", "node_type", "node")),
-        "company": previous.tables["company"],
-        "busyness": output_tables.build_concurrency_table(activations, data.until, data.placements),
+        "co_runner_sets": previous.tables["co_runner_sets"],
+        "concurrency": output_tables.build_concurrency_table(activations, data.until, data.placements),
     }
 
 

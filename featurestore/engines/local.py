@@ -51,7 +51,7 @@ from featurestore.features import resource_classifier, resource_profiles
 from featurestore.features.activation_arrays import Activations
 from featurestore.features.design_matrix import compute_exposure
 from featurestore.features.exposure import Exposure
-from featurestore.model.incremental.checkpoint import Checkpoint
+from featurestore.model.incremental.checkpoint import TrainingState
 from featurestore.model.types import SparseFit
 from featurestore.numeric.linalg import single_threaded_blas
 
@@ -66,7 +66,7 @@ class LocalEngine:
         return None
 
     def fit(self, request: FitRequest) -> TrainingResult:
-        """Load the training window from the database, and train a model on it in this process."""
+        """Load the training period from the database, and train a model on it in this process."""
         return fit_full(
             request.load_data(), request.options, request.progress, request.previous, request.save_resource_usage
         )
@@ -80,7 +80,7 @@ def fit_full(
     data: TrainingData,
     options: TrainingOptions,
     progress: Progress = no_progress,
-    previous: Checkpoint | None = None,
+    previous: TrainingState | None = None,
     save_resource_usage: Callable[[pa.Table], None] | None = None,
 ) -> TrainingResult:
     """Train a model on all of the data. Insufficient data gives empty tables or unknown pairs, not an error.
@@ -90,7 +90,7 @@ def fit_full(
             are fitted, which lowers peak memory by about a fifth.
         options: Training options.
         progress: Called after each victim with the number of fitted victims and their total.
-        previous: The previous checkpoint with its history, from which older data is carried over.
+        previous: The previous training state with its history, from which older data is carried over.
         save_resource_usage: If given, it receives the resource usage of the activations, which the result then omits.
     """
     prepared = prepare_data(data, options)
@@ -118,9 +118,11 @@ def fit_full(
             activations, exposure, carried_over, data.until, options, progress
         )
         tables = {
-            "company": pool.submit(output_tables.build_co_runner_table, activations, exposure),
+            "co_runner_sets": pool.submit(output_tables.build_co_runner_table, activations, exposure),
             "latencies": pool.submit(output_tables.build_latency_table, activations),
-            "busyness": pool.submit(output_tables.build_concurrency_table, activations, data.until, data.placements),
+            "concurrency": pool.submit(
+                output_tables.build_concurrency_table, activations, data.until, data.placements
+            ),
         }
         del exposure
         if save_resource_usage is not None:
@@ -161,7 +163,7 @@ def _fit_all_victims(
 ) -> tuple[list[SparseFit], list[NaiveComparison], ShardedPartitions]:
     """Run the regression of every function.
 
-    Return the results, the naive with-and-without comparisons, and the per-period statistics for the checkpoint.
+    Return the results, the naive with-and-without comparisons, and the per-period statistics for the state.
     """
     start, end = activations.start[activations.is_training_row], activations.end[activations.is_training_row]
     edges = np.array([*partition_edges(end, carried_over.since, until, options.max_partition_rows)[:-1], OPEN_END])

@@ -52,7 +52,8 @@ def table_schema(table: str) -> pa.Schema:
 def empty_tables() -> dict[str, pa.Table]:
     """Return the tables of a model without any data."""
     return {
-        name: table_schema(name).empty_table() for name in ("pairs", "functions", "latencies", "busyness", "company")
+        name: table_schema(name).empty_table()
+        for name in ("pairs", "functions", "latencies", "concurrency", "co_runner_sets")
     }
 
 
@@ -113,11 +114,11 @@ def build_co_runner_table(activations: Activations, exposure: Exposure) -> pa.Ta
             "function": from_codes(present[:, 0], activations.functions),
             "node_type": _names_or_empty(present[:, 1], activations.node_types),
             "node": _names_or_empty(present[:, 2], activations.nodes),
-            "company": set_hashes[present[:, 3]],
+            "co_runner_set": set_hashes[present[:, 3]],
             "activations": count,
             "p50_ms": median,
         }
-    ).cast(table_schema("company"))
+    ).cast(table_schema("co_runner_sets"))
     return keep_most_frequent(table)
 
 
@@ -180,7 +181,7 @@ def build_concurrency_table(activations: Activations, until: int, placements: pa
             "running": running,
             "pods": _mean_pod_counts(activations, placements, first, until, present),
         }
-    ).cast(table_schema("busyness"))
+    ).cast(table_schema("concurrency"))
 
 
 def _mean_pod_counts(
@@ -224,8 +225,8 @@ def build_pair_table(names: pa.Array, table: PairTable, first: int | None, last:
         **{name: _nullable(getattr(table, name)[selected]) for name in ("slowdown", "low", "high", "probability")},
         "effective_overlaps": table.effective_overlaps[selected],
         "activations": table.activations[selected],
-        "window_start": pa.array([first] * len(selected), TIME),
-        "window_end": pa.array([last] * len(selected), TIME),
+        "period_start": pa.array([first] * len(selected), TIME),
+        "period_end": pa.array([last] * len(selected), TIME),
         "slowdown_p95": _nullable(p95[selected]),
         "signal": pa.nulls(len(selected), TEXT),
     }

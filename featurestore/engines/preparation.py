@@ -15,7 +15,7 @@ from featurestore.features import resource_usage
 from featurestore.features.activation_arrays import Activations, build_activations, sort_by_start
 from featurestore.features.attribution.matching import attribute_activations, summarize_attribution
 from featurestore.features.design_matrix import add_pressure_covariates
-from featurestore.model.incremental.checkpoint import CheckpointHeader
+from featurestore.model.incremental.checkpoint import StateHeader
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,12 +44,12 @@ class PreparedData:
 def prepare_data(
     data: TrainingData,
     options: TrainingOptions,
-    header: CheckpointHeader | None = None,
+    header: StateHeader | None = None,
 ) -> PreparedData:
     """Find the node of each activation, measure its resource usage, and convert the records to NumPy arrays.
 
-    Names are encoded as integers. With the `header` of a checkpoint, they keep the numbers that they have there, and
-    the checkpoint's cluster traits are applied.
+    Names are encoded as integers. With the `header` of a state, they keep the numbers that they have there, and
+    the training state's cluster traits are applied.
     """
     functions, node_types = ((), ()) if header is None else (header.names, header.node_types)
     records = sort_by_start(data.activations)

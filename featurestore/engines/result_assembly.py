@@ -33,7 +33,7 @@ class Coverage:
 
     def to_metrics(self) -> dict[str, Any]:
         """Return the number of training rows and the time of the last one as entries for a model's metrics."""
-        return {"seen": [self.rows, self.last_end], "evidence": self.rows}
+        return {"seen": [self.rows, self.last_end], "training_rows": self.rows}
 
 
 def build_result(
@@ -58,7 +58,7 @@ def build_result(
     activations = prepared.activations
     pairs = output_tables.build_pair_table(activations.functions, table, *span)
     fits = [fit for fit in model.fits_ if activations.functions[fit.victim].as_py() not in traits.busy_usage]
-    metrics = {**metrics, "full_nodes": estimate_full_nodes(traits, tables["busyness"], tables["latencies"])}
+    metrics = {**metrics, "full_nodes": estimate_full_nodes(traits, tables["concurrency"], tables["latencies"])}
     return TrainingResult(
         {"pairs": pairs, **tables},
         prepared.resource_usage,

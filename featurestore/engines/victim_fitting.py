@@ -1,4 +1,4 @@
-"""Run each function's regression, and compute its per-period statistics for the checkpoint in the same pass.
+"""Run each function's regression, and compute its per-period statistics for the state in the same pass.
 
 The function whose duration is modelled is the victim, and a period is a partition.
 
@@ -147,7 +147,7 @@ def fit_victims(
     include_empty: bool = True,
     cluster_events: tuple[ClusterEvents, Ints] | None = None,
 ) -> Iterator[VictimResult]:
-    """Run each function's regression, and compute its statistics for each period (partition) for the checkpoint.
+    """Run each function's regression, and compute its statistics for each period (partition) for the state.
 
     Args:
         activations: The activations.

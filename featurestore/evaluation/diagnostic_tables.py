@@ -17,7 +17,7 @@ from featurestore.model.types import SparseFit
 from featurestore.schemas import DETAIL_TABLES
 
 #: The tables that only a full fit produces. Incremental updates keep those of the last full fit.
-FULL_FIT_TABLES = ("controls", "comparisons")
+FULL_FIT_TABLES = ("covariates", "comparisons")
 
 
 def empty_detail_tables() -> dict[str, pa.Table]:
@@ -30,10 +30,10 @@ def build_fit_tables(
 ) -> dict[str, pa.Table]:
     """Build the diagnostic tables that describe the regressions: raw estimates, fit quality and baselines.
 
-    They are named pair_evidence, fits and base_times. `fits` must hold one result per function.
+    They are named pair_evidence, fits and baselines. `fits` must hold one result per function.
     """
     if not fits:
-        return {name: DETAIL_TABLES[name].empty_table() for name in ("pair_evidence", "fits", "base_times")}
+        return {name: DETAIL_TABLES[name].empty_table() for name in ("pair_evidence", "fits", "baselines")}
     fits = correct_reverse_causation(fits)
     # The pairs that overlapped are in the same order in the pair table and in the concatenated fits.
     rows = np.flatnonzero(pairs.effective_overlaps > 0)
@@ -64,11 +64,11 @@ def build_fit_tables(
             noise=from_floats(np.array([fit.noise for fit in fits])),
             drift=from_floats(np.array([fit.drift for fit in fits])),
         ),
-        "base_times": _build_table(
-            "base_times",
+        "baselines": _build_table(
+            "baselines",
             function=from_codes(np.array([victim for victim, _, _ in baselines], np.int64), functions),
             node_type=pa.array([type_names[node_type] for _, node_type, _ in baselines], pa.string()),
-            base_ms=pa.array([1000 * seconds for _, _, seconds in baselines], pa.float64()),
+            baseline_ms=pa.array([1000 * seconds for _, _, seconds in baselines], pa.float64()),
         ),
     }
 
@@ -76,7 +76,7 @@ def build_fit_tables(
 def build_comparison_tables(
     functions: pa.Array, fits: Sequence[SparseFit], comparisons: Sequence[NaiveComparison]
 ) -> dict[str, pa.Table]:
-    """Build the diagnostic tables of covariate effects (controls) and naive slowdown estimates (comparisons).
+    """Build the diagnostic tables of covariate effects and naive slowdown estimates (comparisons).
 
     `comparisons` holds one entry for each of `fits`.
     """
@@ -89,11 +89,11 @@ def build_comparison_tables(
 
     effects = [(fit.victim, name, float(effect)) for fit in fits for name, effect in fit.covariate_effects.items()]
     return {
-        "controls": _build_table(
-            "controls",
+        "covariates": _build_table(
+            "covariates",
             function=from_codes(np.array([victim for victim, _, _ in effects], np.int64), functions),
-            control=pa.array([name for _, name, _ in effects], pa.string()),
-            moved=pa.array([effect for _, _, effect in effects], pa.float64()),
+            covariate=pa.array([name for _, name, _ in effects], pa.string()),
+            effect=pa.array([effect for _, _, effect in effects], pa.float64()),
         ),
         "comparisons": _build_table(
             "comparisons",

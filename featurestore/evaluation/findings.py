@@ -192,7 +192,7 @@ def build_findings(
 
 def read_findings(snapshot: Snapshot, cluster: str) -> Findings:
     """Build the findings of a cluster from the model in a snapshot."""
-    names = ("pairs", "window_pairs", "workload_assessments", "functions", "base_times", "nodes")
+    names = ("pairs", "window_pairs", "workload_assessments", "functions", "baselines", "nodes")
     tables = {name: _select_cluster(snapshot, name, cluster) for name in names}
     pairs, workloads = join_pair_details(tables), to_frame(tables["workload_assessments"])
     # A function that has activations is assessed from them, even if its pods report no latency.
@@ -203,14 +203,14 @@ def read_findings(snapshot: Snapshot, cluster: str) -> Findings:
     problem, advice = describe_usable_share(snapshot.attribution.get(cluster, {}), below=0.99)
     return msgspec.structs.replace(
         findings,
-        since=pc.min(tables["pairs"]["window_start"]).as_py(),
-        until=pc.max(tables["pairs"]["window_end"]).as_py(),
+        since=pc.min(tables["pairs"]["period_start"]).as_py(),
+        until=pc.max(tables["pairs"]["period_end"]).as_py(),
         notes=[*findings.notes, *([f"{problem.capitalize()}. To raise the share, {advice}."] if problem else [])],
     )
 
 
 def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
-    """Return the pairs for `build_findings`, given a model's pairs, window_pairs, functions and base_times.
+    """Return the pairs for `build_findings`, given a model's pairs, window_pairs, functions and baselines.
 
     For a pair of functions, an activation loses its baseline duration times the slowdown times its exposure to the
     aggressor, and ``effective_overlaps`` is the sum of these exposures.
@@ -219,8 +219,8 @@ def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     pairs = pairs[pairs["node_type"].fillna("").eq("")]
     pairs = pairs.merge(details.drop(columns="signal", errors="ignore"), "left", ["victim", "aggressor"])
     profiles = _profile_functions(tables).reindex(pairs["victim"].where(pairs["signal"].isna())).set_axis(pairs.index)
-    days = (pairs["window_end"] - pairs["window_start"]).dt.total_seconds() / _DAY_S
-    lost_s = profiles["base_ms"] / 1000 * pairs["slowdown"] * pairs["effective_overlaps"]
+    days = (pairs["period_end"] - pairs["period_start"]).dt.total_seconds() / _DAY_S
+    lost_s = profiles["baseline_ms"] / 1000 * pairs["slowdown"] * pairs["effective_overlaps"]
     return pairs.fillna(
         {
             "affected_share": (pairs["activations"] / profiles["activations"]).clip(upper=1.0),
@@ -286,12 +286,12 @@ def _select_cluster(snapshot: Snapshot, name: str, cluster: str) -> pa.Table:
 
 
 def _profile_functions(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
-    """Return the `activations` and the baseline duration `base_ms` of each function that ran, indexed by name."""
+    """Return the `activations` and the baseline duration `baseline_ms` of each function that ran, indexed by name."""
     functions = to_frame(tables["functions"])
     functions = functions[functions["node_type"].fillna("").eq("") & (functions["activations"] > 0)]
     functions = functions.set_index("function")
-    baselines = to_frame(tables["base_times"]).groupby("function")["base_ms"].mean()
-    return functions.assign(base_ms=baselines.reindex(functions.index).fillna(functions["p50_ms"]))
+    baselines = to_frame(tables["baselines"]).groupby("function")["baseline_ms"].mean()
+    return functions.assign(baseline_ms=baselines.reindex(functions.index).fillna(functions["p50_ms"]))
 
 
 def _is_finding(pairs: pd.DataFrame) -> "pd.Series[bool]":

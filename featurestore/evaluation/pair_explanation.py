@@ -49,8 +49,8 @@ class PairFacts:
         evidence: The pair's row in the detail table pair_evidence.
         fit: The victim's row in the detail table fits.
         comparison: The pair's row in the detail table comparisons.
-        controls: The effect of each covariate on the victim.
-        base_ms: The victim's baseline duration by node type.
+        covariates: The effect of each covariate on the victim.
+        baseline_ms: The victim's baseline duration by node type.
         overlaps_by_node: Rows of `OVERLAP_SCHEMA`, each with its node_type.
         node_types: The cluster's node types.
         nodes: The cluster's number of nodes.
@@ -68,8 +68,8 @@ class PairFacts:
     evidence: Row = field(default_factory=dict)
     fit: Row = field(default_factory=dict)
     comparison: Row = field(default_factory=dict)
-    controls: Mapping[str, float] = field(default_factory=dict)
-    base_ms: Mapping[str, float] = field(default_factory=dict)
+    covariates: Mapping[str, float] = field(default_factory=dict)
+    baseline_ms: Mapping[str, float] = field(default_factory=dict)
     overlaps_by_node: Sequence[Row] = ()
     node_types: Sequence[str] = ()
     nodes: int = 0
@@ -137,10 +137,10 @@ def explain_pair(facts: PairFacts) -> dict[str, Any]:
             "widened": None if inflation is None else math.sqrt(inflation),
             "beyond_chance": facts.evidence.get("discovered") if _is_testable(facts) else None,
         },
-        "controls": dict(facts.controls),
+        "covariates": dict(facts.covariates),
         "placebo": _explain_placebo(facts),
         "naive": _explain_naive_estimate(facts.comparison),
-        "base_ms": dict(facts.base_ms),
+        "baseline_ms": dict(facts.baseline_ms),
         "other_direction": None if facts.reverse is None else dict(facts.reverse),
         "missing": list(describe_missing_data(facts)),
     }
@@ -312,7 +312,7 @@ def _describe_missing_coverage(facts: PairFacts) -> Iterator[str]:
         yield "the cluster has one node, so a shared cause cannot be distinguished from interference"
     covered_types = {node["node_type"] for node in nodes}
     for node_type in facts.node_types:
-        if facts.fit and not facts.fit.get("reason") and node_type not in facts.base_ms:
+        if facts.fit and not facts.fit.get("reason") and node_type not in facts.baseline_ms:
             yield f"{facts.pair['victim']} never ran on node type {node_type}"
         elif nodes and node_type not in covered_types:
             yield f"the two never ran together on node type {node_type}"
@@ -338,7 +338,7 @@ def _describe_wait(pair: Row, needed: float) -> str:
 
     Return a phrase such as " (3 days at the current rate)", or "" if the rate is unknown.
     """
-    start, end, overlaps = pair["window_start"], pair["window_end"], pair["effective_overlaps"]
+    start, end, overlaps = pair["period_start"], pair["period_end"], pair["effective_overlaps"]
     if start is None or end is None or not overlaps or end <= start:
         return ""
     hours = needed * (end - start).total_seconds() / 3600 / overlaps

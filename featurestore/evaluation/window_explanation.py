@@ -65,10 +65,10 @@ def explain_window_pair(facts: WindowPairFacts) -> dict[str, Any]:
             "nodes": [],
         },
         "estimate": dict.fromkeys(("slowdown", "error", "widened", "beyond_chance")),
-        "controls": {},
+        "covariates": {},
         "placebo": None,
         "naive": None,
-        "base_ms": {},
+        "baseline_ms": {},
         "other_direction": None if facts.reverse is None else dict(facts.reverse),
         "missing": list(_describe_missing_data(facts)),
         "windows": {

@@ -1,4 +1,4 @@
-"""The activations of a training window as NumPy arrays, joined with their nodes, node types and resource limits."""
+"""The activations of a training period as NumPy arrays, joined with their nodes, node types and resource limits."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace

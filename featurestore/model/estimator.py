@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol, Self, TypeVar
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.model.incremental.checkpoint import Checkpoint, PartitionStats, StatsByVictim, apply_partitions
+from featurestore.model.incremental.checkpoint import PartitionStats, StatsByVictim, TrainingState, apply_partitions
 from featurestore.model.incremental.partition_statistics import summarize_victim
 from featurestore.model.incremental.solve import compute_correction, empty_fit, linearize, solve_stats
 from featurestore.model.incremental.statistics_types import LinearizationPoint, SufficientStats
@@ -107,9 +107,9 @@ class InterferenceModel:
         return model
 
     @classmethod
-    def from_checkpoint(
+    def from_state(
         cls,
-        checkpoint: Checkpoint,
+        training_state: TrainingState,
         options: EstimatorOptions,
         *,
         memory: float,
@@ -120,16 +120,16 @@ class InterferenceModel:
         """Restore a model in order to continue with `partial_fit`.
 
         Args:
-            checkpoint: The stored statistics, linearisation points and predicted probabilities of interference.
-            options: The hyperparameters with which the checkpoint was built.
+            training_state: The stored statistics, linearisation points and predicted probabilities of interference.
+            options: The hyperparameters with which the training state was built.
             memory: The forgetting parameter with which it was built.
-            n_functions: Number of functions, including those that appeared after the checkpoint.
+            n_functions: Number of functions, including those that appeared after the training state.
             calibration: The `calibration_` of the last full fit.
             related: The functions that belong to one workflow.
         """
         model = cls(options, memory=memory, related=related)
-        model.n_functions_, model.points_, model.stats_ = n_functions, checkpoint.points, checkpoint.current
-        model.prior_, model.calibration_ = checkpoint.predictions, calibration
+        model.n_functions_, model.points_, model.stats_ = n_functions, training_state.points, training_state.current
+        model.prior_, model.calibration_ = training_state.predictions, calibration
         return model
 
     @property
@@ -152,7 +152,7 @@ class InterferenceModel:
         Args:
             designs: One design matrix per victim, in order of victim code. Each is released after it is fitted.
             keep_stats: Whether to summarise the data for `partial_fit`. The engines turn this off and call
-                `summarize` for each partition, because checkpoints store the partitions separately.
+                `summarize` for each partition, because training states store the partitions separately.
         """
         self._reset()
         fits, points, stats = [], {}, {}

@@ -27,7 +27,7 @@ _MAX_SPEEDUP, _MAX_SPEEDUP_SE = 0.1, 5.0
 class EstimatorOptions:
     """Hyperparameters of the regression and of the pair classification. The defaults suit any cluster.
 
-    The field names are stored in checkpoints, so renaming one forces a full fit.
+    The field names are stored in training states, so renaming one forces a full fit.
 
     Attributes:
         min_rows: A victim with fewer successful activations is not fitted.

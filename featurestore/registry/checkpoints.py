@@ -1,8 +1,8 @@
-"""Store training checkpoints as Arrow files in a directory next to the database.
+"""Store training states as Arrow files in a directory next to the database.
 
-A checkpoint is a set of immutable files with unique names. The ``checkpoints`` table holds one manifest per cluster,
+A state is a set of immutable files with unique names. The ``checkpoints`` table holds one manifest per cluster,
 which names the files. A writer first writes and syncs new files, and then commits the manifest in the same
-transaction as the model. If it is killed at any point, the previous model and checkpoint stay intact.
+transaction as the model. If it is killed at any point, the previous model and training state stay intact.
 
 Files that no manifest names are orphans, and `write_lock` deletes them. Readers take no lock. Files
 that an earlier database at the same path left behind are never deleted, so that this database can be moved back.
@@ -24,11 +24,11 @@ from duckdb import DuckDBPyConnection
 from featurestore.array_types import Blob
 from featurestore.model.incremental.checkpoint import (
     FORMAT_VERSION,
-    Checkpoint,
-    CheckpointHeader,
     PackedStats,
     PartitionStats,
+    StateHeader,
     StatsByVictim,
+    TrainingState,
     pack_points,
     pack_predictions,
     pack_stats,
@@ -44,19 +44,19 @@ _FILE_SCHEMA = pa.schema([("blob", pa.large_binary())])
 _OWNER_FILE = ".owner"
 
 
-class CheckpointConflict(Exception):
-    """Another process replaced the checkpoint after this one read its manifest."""
+class StateConflict(Exception):
+    """Another process replaced the training state after this one read its manifest."""
 
 
-class CheckpointDamaged(PermanentError):
-    """A checkpoint file is missing or does not match its checksum."""
+class StateDamaged(PermanentError):
+    """A training state file is missing or does not match its checksum."""
 
     def __init__(self, cluster: str, path: Path, problem: str) -> None:
-        super().__init__("store", "damaged", f"checkpoint file {path} of cluster {cluster} {problem}")
+        super().__init__("store", "damaged", f"training state file {path} of cluster {cluster} {problem}")
 
 
-class CheckpointFile(msgspec.Struct, frozen=True):
-    """The name and CRC-32 of a file in the checkpoint directory."""
+class StateFile(msgspec.Struct, frozen=True):
+    """The name and CRC-32 of a file in the training state directory."""
 
     name: str
     checksum: int
@@ -69,114 +69,114 @@ class StoredPartition(msgspec.Struct, frozen=True):
     until: int
     rows: float
     running_kernels: tuple[str, ...]
-    file: CheckpointFile
+    file: StateFile
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """The index of a training checkpoint: its metadata and the names of the files that hold its data.
+    """The index of a training state: its metadata and the names of the files that hold its data.
 
-    Each file field corresponds to the field of `Checkpoint` with the same name.
+    Each file field corresponds to the field of `TrainingState` with the same name.
     """
 
-    header: CheckpointHeader
-    points: CheckpointFile
-    current: CheckpointFile
-    predictions: CheckpointFile
-    carried_over: CheckpointFile
+    header: StateHeader
+    points: StateFile
+    current: StateFile
+    predictions: StateFile
+    carried_over: StateFile
     partitions: tuple[StoredPartition, ...]
-    previous_points: dict[int, CheckpointFile]
+    previous_points: dict[int, StateFile]
 
-    def files(self) -> list[CheckpointFile]:
-        """Return all files of the checkpoint."""
+    def files(self) -> list[StateFile]:
+        """Return all files of the training state."""
         history = [*(partition.file for partition in self.partitions), *self.previous_points.values()]
         return [self.points, self.current, self.predictions, self.carried_over, *history]
 
 
-def checkpoint_directory(store: Store) -> Path:
-    """Return the directory that holds the checkpoint files of all clusters in a store."""
-    return store.checkpoint_directory
+def state_directory(store: Store) -> Path:
+    """Return the directory that holds the training state files of all clusters in a store."""
+    return store.state_directory
 
 
 def read_manifest(con: DuckDBPyConnection, cluster: str) -> Manifest | None:
-    """Return the index of a cluster's checkpoint files, or None if it has no checkpoint in the current format."""
+    """Return the index of a cluster's state files, or None if it has no state in the current format."""
     row = con.execute(
-        "SELECT manifest FROM checkpoints WHERE cluster = ? AND format_version = ?", [cluster, FORMAT_VERSION]
+        "SELECT manifest FROM training_states WHERE cluster = ? AND format_version = ?", [cluster, FORMAT_VERSION]
     ).fetchone()
     return None if row is None else msgspec.json.decode(row[0], type=Manifest)
 
 
 def check_unchanged(con: DuckDBPyConnection, cluster: str, expected: Manifest | None) -> None:
-    """Raise `CheckpointConflict` if another training run has replaced the checkpoint since `expected` was read."""
+    """Raise `StateConflict` if another training run has replaced the training state since `expected` was read."""
     if read_manifest(con, cluster) != expected:
-        raise CheckpointConflict
+        raise StateConflict
 
 
 def commit_manifest(con: DuckDBPyConnection, cluster: str, manifest: Manifest) -> None:
-    """Make the files that a manifest lists the cluster's current training checkpoint.
+    """Make the files that a manifest lists the cluster's current training state.
 
-    The checkpoint's serial number increases by one. The caller must hold `write_lock`.
+    The training state's serial number increases by one. The caller must hold `write_lock`.
     """
     stored = read_manifest(con, cluster)
     header = replace(manifest.header, serial=1 if stored is None else stored.header.serial + 1)
     document = msgspec.json.encode(msgspec.structs.replace(manifest, header=header)).decode()
-    con.execute("DELETE FROM checkpoints WHERE cluster = ?", [cluster])
-    con.execute("INSERT INTO checkpoints VALUES (?, ?, ?)", [cluster, FORMAT_VERSION, document])
+    con.execute("DELETE FROM training_states WHERE cluster = ?", [cluster])
+    con.execute("INSERT INTO training_states VALUES (?, ?, ?)", [cluster, FORMAT_VERSION, document])
 
 
-def load_checkpoint(store: Store, cluster: str, manifest: Manifest, *, with_history: bool = False) -> Checkpoint:
+def load_state(store: Store, cluster: str, manifest: Manifest, *, with_history: bool = False) -> TrainingState:
     """Load the saved state from which incremental training resumes, from the files that `manifest` lists.
 
     Args:
         store: The store that the manifest came from.
-        cluster: The checkpoint's cluster.
+        cluster: The training state's cluster.
         manifest: Result of `read_manifest`.
         with_history: Also read the regression statistics of past periods and the parameters of earlier fits.
             Incremental training does not need them.
 
     Raises:
-        CheckpointConflict: If another process replaced the checkpoint in the meantime.
-        CheckpointDamaged: If a file is missing or corrupt.
+        StateConflict: If another process replaced the training state in the meantime.
+        StateDamaged: If a file is missing or corrupt.
     """
-    reader = CheckpointReader(store, cluster, manifest)
-    checkpoint = Checkpoint(
+    reader = StateReader(store, cluster, manifest)
+    training_state = TrainingState(
         manifest.header,
         unpack_points(reader.read(manifest.points)),
         PackedStats(reader.read(manifest.current)),
         unpack_predictions(reader.read(manifest.predictions)),
     )
     if not with_history:
-        return checkpoint
+        return training_state
     return replace(
-        checkpoint,
+        training_state,
         carried_over=PackedStats(reader.read(manifest.carried_over)),
         partitions=[reader.read_partition(partition) for partition in manifest.partitions],
         previous_points={until: unpack_points(reader.read(file)) for until, file in manifest.previous_points.items()},
     )
 
 
-class CheckpointReader:
-    """Reads single files of a checkpoint. Its methods raise the same errors as `load_checkpoint`."""
+class StateReader:
+    """Reads single files of a training state. Its methods raise the same errors as `load_state`."""
 
     def __init__(self, store: Store, cluster: str, manifest: Manifest) -> None:
         self._store, self._cluster, self._manifest = store, cluster, manifest
 
-    def read(self, file: CheckpointFile) -> list[Blob]:
-        """Return the serialised arrays in one checkpoint file after verifying its checksum."""
-        path = checkpoint_directory(self._store) / file.name
+    def read(self, file: StateFile) -> list[Blob]:
+        """Return the serialised arrays in one training state file after verifying its checksum."""
+        path = state_directory(self._store) / file.name
         try:
             content = path.read_bytes()
         except FileNotFoundError:
             # A concurrent save deletes the files that it supersedes, which is not damage.
             self._store.read(lambda con: check_unchanged(con, self._cluster, self._manifest))
-            raise CheckpointDamaged(self._cluster, path, "is missing") from None
+            raise StateDamaged(self._cluster, path, "is missing") from None
         except OSError as error:
-            raise BadInput(f"{path}: cannot read the checkpoint file: {error.strerror}") from error
+            raise BadInput(f"{path}: cannot read the training state file: {error.strerror}") from error
         if zlib.crc32(content) != file.checksum:
             with suppress(OSError):
                 damaged_files.keep(
-                    path, "the checkpoint file was corrupt; colocate learn replaces it with a full fit"
+                    path, "the training state file was corrupt; colocate learn replaces it with a full fit"
                 )
-            raise CheckpointDamaged(self._cluster, path, "is corrupt (CRC-32 mismatch)")
+            raise StateDamaged(self._cluster, path, "is corrupt (CRC-32 mismatch)")
         blobs: list[Blob] = pa.ipc.open_file(content).read_all()["blob"].to_pylist()
         return blobs
 
@@ -188,13 +188,13 @@ class CheckpointReader:
 
 @contextmanager
 def write_lock(store: Store) -> Iterator[None]:
-    """Hold the exclusive right to write checkpoint files, and delete unused files before and afterwards.
+    """Hold the exclusive right to write training state files, and delete unused files before and afterwards.
 
     Hold the lock from writing the first file until the manifest is committed, so that no other process mistakes the
     new files for unused ones. The operating system releases the lock if the process dies.
 
     Raises:
-        BadInput: If the checkpoint directory cannot be written.
+        BadInput: If the training state directory cannot be written.
     """
     try:
         with lock_directory(store):
@@ -202,14 +202,14 @@ def write_lock(store: Store) -> Iterator[None]:
             yield
             _delete_orphans(store)
     except OSError as error:
-        problem = f"cannot write checkpoint files: {error.strerror or error}"
-        raise BadInput(f"{checkpoint_directory(store)}: {problem}") from error
+        problem = f"cannot write training state files: {error.strerror or error}"
+        raise BadInput(f"{state_directory(store)}: {problem}") from error
 
 
 @contextmanager
 def lock_directory(store: Store) -> Iterator[None]:
-    """Keep other processes from writing or deleting checkpoint files. This does not open the database."""
-    directory = checkpoint_directory(store)
+    """Keep other processes from writing or deleting training state files. This does not open the database."""
+    directory = state_directory(store)
     directory.mkdir(exist_ok=True)
     with (directory / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -217,69 +217,69 @@ def lock_directory(store: Store) -> Iterator[None]:
 
 
 def adopt_files(store: Store, files: Sequence[Path]) -> None:
-    """Move in the checkpoint files of a database that is about to replace the store. Requires `lock_directory`."""
-    (checkpoint_directory(store) / _OWNER_FILE).unlink(missing_ok=True)
+    """Move in the state files of a database that is about to replace the store. Requires `lock_directory`."""
+    (state_directory(store) / _OWNER_FILE).unlink(missing_ok=True)
     for file in files:
         _sync(file)
-        file.replace(checkpoint_directory(store) / file.name)
+        file.replace(state_directory(store) / file.name)
 
 
-def find_damaged_files(store: Store) -> list[CheckpointDamaged]:
-    """Verify the checkpoint files of all clusters, and return an error for each that is missing or corrupt."""
+def find_damaged_files(store: Store) -> list[StateDamaged]:
+    """Verify the training state files of all clusters, and return an error for each that is missing or corrupt."""
     errors = []
     for cluster, manifest in store.read(_read_manifests).items():
         for file in manifest.files():
             try:
-                CheckpointReader(store, cluster, manifest).read(file)
-            except CheckpointDamaged as error:
+                StateReader(store, cluster, manifest).read(file)
+            except StateDamaged as error:
                 errors.append(error)
-            except CheckpointConflict:
+            except StateConflict:
                 break
     return errors
 
 
 def delete_orphan_files(store: Store) -> None:
-    """Delete the checkpoint files that interrupted saves and deleted clusters left behind."""
-    if checkpoint_directory(store).is_dir():
+    """Delete the training state files that interrupted saves and deleted clusters left behind."""
+    if state_directory(store).is_dir():
         with write_lock(store):
             pass
 
 
-def write_checkpoint(store: Store, checkpoint: Checkpoint) -> Manifest:
-    """Write all files of a training checkpoint, and return the list of them (manifest) for `commit_manifest`.
+def write_state(store: Store, training_state: TrainingState) -> Manifest:
+    """Write all files of a training state, and return the list of them (manifest) for `commit_manifest`.
 
     The caller must hold `write_lock`.
     """
     return Manifest(
-        header=checkpoint.header,
-        points=write_file(store, "points", pack_points(checkpoint.points)),
-        current=write_file(store, "current", pack_stats(checkpoint.current)),
-        predictions=write_file(store, "predictions", pack_predictions(checkpoint.predictions)),
-        carried_over=write_file(store, "carried-over", pack_stats(checkpoint.carried_over)),
-        partitions=_write_partitions(store, checkpoint),
-        previous_points=_write_previous_points(store, checkpoint),
+        header=training_state.header,
+        points=write_file(store, "points", pack_points(training_state.points)),
+        current=write_file(store, "current", pack_stats(training_state.current)),
+        predictions=write_file(store, "predictions", pack_predictions(training_state.predictions)),
+        carried_over=write_file(store, "carried-over", pack_stats(training_state.carried_over)),
+        partitions=_write_partitions(store, training_state),
+        previous_points=_write_previous_points(store, training_state),
     )
 
 
-def write_increment(store: Store, checkpoint: Checkpoint, base: Manifest) -> Manifest:
-    """Write only the checkpoint files that incremental training changed, and return the new list of files (manifest).
+def write_increment(store: Store, training_state: TrainingState, base: Manifest) -> Manifest:
+    """Write only the state files that incremental training changed, and return the new list of files (manifest).
 
     The new manifest still lists the per-period statistics and earlier fitted parameters of the previous manifest,
-    `base`, and appends those of `checkpoint`. The caller must hold `write_lock` and commit the manifest.
+    `base`, and appends those of `training_state`. The caller must hold `write_lock` and commit the manifest.
     """
-    points_moved = bool(checkpoint.previous_points)
+    points_moved = bool(training_state.previous_points)
     return msgspec.structs.replace(
         base,
-        header=checkpoint.header,
-        points=write_file(store, "points", pack_points(checkpoint.points)) if points_moved else base.points,
-        current=write_file(store, "current", pack_stats(checkpoint.current)),
-        partitions=base.partitions + _write_partitions(store, checkpoint),
-        previous_points=base.previous_points | _write_previous_points(store, checkpoint),
+        header=training_state.header,
+        points=write_file(store, "points", pack_points(training_state.points)) if points_moved else base.points,
+        current=write_file(store, "current", pack_stats(training_state.current)),
+        partitions=base.partitions + _write_partitions(store, training_state),
+        previous_points=base.previous_points | _write_previous_points(store, training_state),
     )
 
 
 def write_compacted(store: Store, base: Manifest, n_merged: int, carried_over: StatsByVictim) -> Manifest:
-    """Replace a checkpoint's oldest `n_merged` periods with one file of their combined statistics.
+    """Replace a training state's oldest `n_merged` periods with one file of their combined statistics.
 
     `carried_over` holds the combined statistics. Returns the manifest to commit. The caller must hold `write_lock`.
     """
@@ -293,19 +293,19 @@ def write_compacted(store: Store, base: Manifest, n_merged: int, carried_over: S
     )
 
 
-def write_file(store: Store, kind: str, blobs: Sequence[Blob]) -> CheckpointFile:
+def write_file(store: Store, kind: str, blobs: Sequence[Blob]) -> StateFile:
     """Write blobs to a new Arrow file, one per row, and sync it to disk. The caller must hold `write_lock`."""
-    path = checkpoint_directory(store) / f"{kind}-{uuid.uuid4().hex}.arrow"
+    path = state_directory(store) / f"{kind}-{uuid.uuid4().hex}.arrow"
     with path.open("xb") as file, pa.ipc.new_file(file, _FILE_SCHEMA) as writer:
         for blob in blobs:
             writer.write_batch(pa.record_batch([[blob]], schema=_FILE_SCHEMA))
     _sync(path)
     _sync(path.parent)
     with pa.memory_map(str(path)) as written:
-        return CheckpointFile(path.name, zlib.crc32(written.read_buffer()))
+        return StateFile(path.name, zlib.crc32(written.read_buffer()))
 
 
-def _write_partitions(store: Store, checkpoint: Checkpoint) -> tuple[StoredPartition, ...]:
+def _write_partitions(store: Store, training_state: TrainingState) -> tuple[StoredPartition, ...]:
     return tuple(
         StoredPartition(
             partition.since,
@@ -314,15 +314,15 @@ def _write_partitions(store: Store, checkpoint: Checkpoint) -> tuple[StoredParti
             partition.running_kernels,
             write_file(store, "partition", blobs),
         )
-        for partition in checkpoint.partitions
+        for partition in training_state.partitions
         if (blobs := pack_stats(partition.stats))  # a partition without statistics changes nothing
     )
 
 
-def _write_previous_points(store: Store, checkpoint: Checkpoint) -> dict[int, CheckpointFile]:
+def _write_previous_points(store: Store, training_state: TrainingState) -> dict[int, StateFile]:
     return {
         until: write_file(store, "previous-points", pack_points(points))
-        for until, points in checkpoint.previous_points.items()
+        for until, points in training_state.previous_points.items()
     }
 
 
@@ -342,7 +342,7 @@ class _Owner(msgspec.Struct):
 
 
 def _delete_orphans(store: Store) -> None:
-    directory = checkpoint_directory(store)
+    directory = state_directory(store)
     created, referenced = store.read(lambda con: (_read_creation_time(con), list_referenced_files(con)))
     unused = {path.name for path in directory.glob("*.arrow")} - referenced
     try:
@@ -363,11 +363,11 @@ def _read_creation_time(con: DuckDBPyConnection) -> str:
 
 
 def list_referenced_files(con: DuckDBPyConnection) -> set[str]:
-    """Return the names of the checkpoint files that the database refers to."""
+    """Return the names of the training state files that the database refers to."""
     return {file.name for manifest in _read_manifests(con).values() for file in manifest.files()}
 
 
 def _read_manifests(con: DuckDBPyConnection) -> dict[str, Manifest]:
-    query = "SELECT cluster, manifest FROM checkpoints WHERE format_version = ?"
+    query = "SELECT cluster, manifest FROM training_states WHERE format_version = ?"
     rows = con.execute(query, [FORMAT_VERSION]).fetchall()
     return {cluster: msgspec.json.decode(document, type=Manifest) for cluster, document in rows}

@@ -23,9 +23,9 @@ SNAPSHOT_TABLES: Mapping[str, str] = {
     "pairs": "pairs",
     "functions": "function_profiles",
     "latencies": "latencies",
-    "base_times": "base_times",
-    "busyness": "busyness",
-    "company": "company",
+    "baselines": "baselines",
+    "concurrency": "concurrency",
+    "co_runner_sets": "co_runner_sets",
 }
 
 #: All tables of a model that the snapshot holds: those above, and those that only the findings need.
@@ -46,8 +46,8 @@ class Model:
         model: Name, derived from the training time.
         cluster: Cluster that the model describes.
         created: When the training run started.
-        window_start: Start of the training window.
-        window_end: End of the training window.
+        period_start: Start of the training period.
+        period_end: End of the training period.
         code_version: Product version that trained the model.
         reason: Why the model was trained.
         active: Whether this is the cluster's active model.
@@ -59,8 +59,8 @@ class Model:
     model: str
     cluster: str
     created: datetime
-    window_start: datetime | None = None
-    window_end: datetime | None = None
+    period_start: datetime | None = None
+    period_end: datetime | None = None
     code_version: str = ""
     reason: str = ""
     active: bool = True
@@ -98,8 +98,8 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
             model.model,
             model.cluster,
             model.created,
-            model.window_start,
-            model.window_end,
+            model.period_start,
+            model.period_end,
             model.code_version,
             model.reason,
             selected,
@@ -134,7 +134,7 @@ def list_models(con: DuckDBPyConnection, cluster: str) -> list[Model]:
     """Return the cluster's saved models, newest first."""
     rows = con.execute(
         """
-        SELECT model, cluster, created, window_start, window_end, code_version, reason, active, metrics, number,
+        SELECT model, cluster, created, period_start, period_end, code_version, reason, active, metrics, number,
             pinned
         FROM models WHERE cluster = ? ORDER BY number DESC
         """,

@@ -57,7 +57,7 @@ CREATE TABLE logged_pods (           -- identifiers only, because log lines can 
     collected TIMESTAMPTZ NOT NULL
 );
 
-CREATE TABLE activation_use (        -- resource usage and location of each activation that had a pod
+CREATE TABLE activation_usage (        -- resource usage and location of each activation that had a pod
     cluster VARCHAR NOT NULL, activation_id VARCHAR NOT NULL,
     "start" TIMESTAMPTZ NOT NULL, "end" TIMESTAMPTZ, function VARCHAR NOT NULL,
     node VARCHAR, pod VARCHAR, method VARCHAR,                       -- attribution result and method; NULL: ambiguous
@@ -150,7 +150,7 @@ CREATE TABLE runs (                  -- one row per collection or training run
 
 CREATE TABLE models (                -- one row per training run that produced a model
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, created TIMESTAMPTZ NOT NULL,
-    window_start TIMESTAMPTZ, window_end TIMESTAMPTZ, code_version VARCHAR NOT NULL,
+    period_start TIMESTAMPTZ, period_end TIMESTAMPTZ, code_version VARCHAR NOT NULL,
     reason VARCHAR NOT NULL, active BOOLEAN NOT NULL,
     metrics VARCHAR NOT NULL,                                        -- JSON: counts, attribution, errors, drift
     number BIGINT,                                                   -- sequence number per cluster; never reused
@@ -163,7 +163,7 @@ CREATE TABLE pairs (                 -- slowdown 0.25 = 25 % slower next to one 
     status VARCHAR NOT NULL,                                         -- observed | predicted | unknown | shared_cause
     slowdown DOUBLE, low DOUBLE, high DOUBLE, probability DOUBLE,
     effective_overlaps DOUBLE NOT NULL, activations BIGINT NOT NULL,
-    window_start TIMESTAMPTZ, window_end TIMESTAMPTZ,
+    period_start TIMESTAMPTZ, period_end TIMESTAMPTZ,
     slowdown_p95 DOUBLE,                                             -- slowdown of the 95th percentile
     signal VARCHAR                                                   -- latency | cpu_pressure; NULL: activations
 );
@@ -192,15 +192,15 @@ CREATE TABLE latencies (             -- observed latency without initialisation;
     node VARCHAR NOT NULL, activations BIGINT NOT NULL, p50_ms DOUBLE NOT NULL, p95_ms DOUBLE NOT NULL
 );
 
-CREATE TABLE busyness (              -- mean concurrency during the last hour of the model's window
+CREATE TABLE concurrency (              -- mean concurrency during the last hour of the model's window
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL,
     node VARCHAR NOT NULL, function VARCHAR NOT NULL, running DOUBLE NOT NULL,
     pods DOUBLE                                                      -- mean number of the function's pods on the node
 );
 
-CREATE TABLE company (               -- node '' = all nodes of the type; company 0 = no co-runners
+CREATE TABLE co_runner_sets (               -- node '' = all nodes of the type; co_runner_set 0 = no co-runners
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, function VARCHAR NOT NULL, node_type VARCHAR NOT NULL,
-    node VARCHAR NOT NULL, company BIGINT NOT NULL, activations BIGINT NOT NULL, p50_ms DOUBLE NOT NULL
+    node VARCHAR NOT NULL, co_runner_set BIGINT NOT NULL, activations BIGINT NOT NULL, p50_ms DOUBLE NOT NULL
 );
 
 CREATE TABLE pair_evidence (         -- one row per pair that overlapped
@@ -215,14 +215,14 @@ CREATE TABLE fits (                  -- one row per function; reason '' = fitted
     runs BIGINT NOT NULL, reason VARCHAR NOT NULL, noise DOUBLE, drift DOUBLE
 );
 
-CREATE TABLE base_times (            -- baseline duration without interference, by node type
+CREATE TABLE baselines (            -- baseline duration without interference, by node type
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, function VARCHAR NOT NULL, node_type VARCHAR NOT NULL,
-    base_ms DOUBLE NOT NULL
+    baseline_ms DOUBLE NOT NULL
 );
 
-CREATE TABLE controls (              -- covariates and the size of their effect on log duration
-    model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, function VARCHAR NOT NULL, control VARCHAR NOT NULL,
-    moved DOUBLE NOT NULL
+CREATE TABLE covariates (             -- covariates and the size of their effect on log duration
+    model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, function VARCHAR NOT NULL, covariate VARCHAR NOT NULL,
+    effect DOUBLE NOT NULL
 );
 
 CREATE TABLE comparisons (           -- naive estimate: typical duration with the aggressor / without it, minus 1
@@ -251,7 +251,7 @@ CREATE TABLE pair_plots (            -- plot data of the top findings, as the JS
     document VARCHAR NOT NULL
 );
 
-CREATE TABLE checkpoints (           -- the JSON manifest names Arrow files in a directory next to the database
+CREATE TABLE training_states (           -- the JSON manifest names Arrow files in a directory next to the database
     cluster VARCHAR NOT NULL, format_version INTEGER NOT NULL, manifest VARCHAR NOT NULL
 );
 
@@ -268,7 +268,7 @@ CREATE TABLE decision_outcomes (     -- the node and latency of a decision's pod
     cluster VARCHAR NOT NULL, decision VARCHAR NOT NULL, "at" TIMESTAMPTZ NOT NULL,   -- time of the decision
     uid VARCHAR NOT NULL, node VARCHAR NOT NULL,
     started TIMESTAMPTZ NOT NULL, ended TIMESTAMPTZ,                 -- of the pod; ended NULL: alive when last seen
-    followed BOOLEAN,                                                -- the node was ranked first; NULL: unknown
+    compliant BOOLEAN,                                                -- the node was ranked first; NULL: unknown
     activations BIGINT NOT NULL, p50_ms DOUBLE, usual_ms DOUBLE,     -- median latency of the pod and of its function
     updated TIMESTAMPTZ NOT NULL,
     harm DOUBLE,                                                     -- estimated slowdown on the pod's node

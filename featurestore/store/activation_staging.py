@@ -271,7 +271,7 @@ def write_resource_usage(con: DuckDBPyConnection, cluster: str, rows: pa.Table) 
     )
     row = con.execute(
         f"""
-        INSERT INTO activation_use (cluster, {_USAGE_COLUMNS})
+        INSERT INTO activation_usage (cluster, {_USAGE_COLUMNS})
         SELECT $cluster, {_USAGE_COLUMNS} FROM measured {skip_unchanged}
         """,
         {"cluster": cluster},
@@ -286,7 +286,7 @@ def _has_usage_in(con: DuckDBPyConnection, cluster: str, span: Mapping[str, date
 
     Usually none is, and the comparison with stored rows can be skipped.
     """
-    query = 'SELECT 1 FROM activation_use WHERE cluster = $cluster AND "start" BETWEEN $min AND $max LIMIT 1'
+    query = 'SELECT 1 FROM activation_usage WHERE cluster = $cluster AND "start" BETWEEN $min AND $max LIMIT 1'
     return bool(con.execute(query, {"cluster": cluster, **span}).fetchall())
 
 
@@ -300,7 +300,7 @@ def _delete_changed_usage(con: DuckDBPyConnection, cluster: str, span: Mapping[s
         CREATE OR REPLACE TEMP TABLE stored AS
         SELECT u.rowid AS place, u.activation_id,
             ({_qualified_usage_columns("u")}) IS NOT DISTINCT FROM ({_qualified_usage_columns("measured")}) AS same
-        FROM activation_use AS u, measured WHERE u.cluster = $cluster AND u."start" BETWEEN $min AND $max
+        FROM activation_usage AS u, measured WHERE u.cluster = $cluster AND u."start" BETWEEN $min AND $max
             AND u.activation_id = measured.activation_id
         """,
         {"cluster": cluster, **span},
@@ -309,7 +309,9 @@ def _delete_changed_usage(con: DuckDBPyConnection, cluster: str, span: Mapping[s
         "SELECT count(*) FILTER (same), count(*) FILTER (NOT same) FROM stored"
     ).fetchall()
     if changed:
-        con.execute("DELETE FROM activation_use USING stored WHERE NOT same AND activation_use.rowid = stored.place")
+        con.execute(
+            "DELETE FROM activation_usage USING stored WHERE NOT same AND activation_usage.rowid = stored.place"
+        )
     return bool(same)
 
 
@@ -328,7 +330,7 @@ def read_function_intervals(
     return query_arrow(
         con,
         """
-        SELECT node, "start", "end" FROM activation_use
+        SELECT node, "start", "end" FROM activation_usage
         WHERE cluster = ? AND function = ? AND "start" >= ? AND node IS NOT NULL AND "end" IS NOT NULL
         ORDER BY "start" DESC LIMIT ?
         """,

@@ -157,7 +157,7 @@ class FileHeaders:
     """Context manager that detects whether another process commits while this one opens a DuckDB file.
 
     DuckDB 2.0.1 reads the headers before it takes the file lock. If another process commits in between, DuckDB
-    continues from the old state, which loses that commit and reads freed blocks. Every checkpoint changes the
+    continues from the old state, which loses that commit and reads freed blocks. Every state changes the
     headers, so comparing them detects the race.
 
     Leaving the block closes the file, which releases any lock that this process has on it.
@@ -214,10 +214,10 @@ class Store:
         return self.path.with_name(f"{self.path.name}.tmp")
 
     @property
-    def checkpoint_directory(self) -> Path:
-        """The directory, next to the database file, that holds the training checkpoints of all clusters."""
+    def state_directory(self) -> Path:
+        """The directory, next to the database file, that holds the training states of all clusters."""
         path = self.path.resolve()  # every symbolic link to the store must lead to the same directory
-        return path.with_name(f"{path.name}.checkpoints")
+        return path.with_name(f"{path.name}.training")
 
     def write(self, work: Callable[[DuckDBPyConnection], T], prepared: DuckDBPyConnection | None = None) -> T:
         """Run a function in one transaction and return its result. Any exception rolls the transaction back.

@@ -34,10 +34,10 @@ from pipeline.errors import BadInput, TemporaryError
 from pipeline.file_io import atomic_write
 
 #: Columns of a decision listing, and the join that provides them.
-_DECISION_COLUMNS = """decision, "at", namespace, pod, function, mode, outcome, satisfiable, node, followed,
+_DECISION_COLUMNS = """decision, "at", namespace, pod, function, mode, outcome, satisfiable, node, compliant,
     activations, p50_ms, usual_ms, snapshot, harm, baseline_harm, cluster"""
 _DECISIONS_WITH_OUTCOMES = """decisions LEFT JOIN (
-    SELECT cluster, decision, node, followed, activations, p50_ms, usual_ms, harm, baseline_harm
+    SELECT cluster, decision, node, compliant, activations, p50_ms, usual_ms, harm, baseline_harm
     FROM decision_outcomes
 ) USING (cluster, decision)"""
 
@@ -154,7 +154,7 @@ def list_decisions(
     """Return the newest stored decisions that match all the specified filters.
 
     The result has the columns of the ``decisions`` table except the document. If the pod was found, it also has the
-    outcome: node, followed (whether the node was ranked first), activations, p50_ms, usual_ms, and the model's
+    outcome: node, compliant (whether the node was ranked first), activations, p50_ms, usual_ms, and the model's
     estimates harm and baseline_harm (see `rules.expected_harm`).
     """
     filters = {

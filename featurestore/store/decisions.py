@@ -118,15 +118,15 @@ FROM (FROM matched UNION ALL FROM by_prefix) AS m
 
 _INSERT_OUTCOMES = """
 INSERT INTO decision_outcomes (
-    cluster, decision, "at", uid, node, started, ended, followed, activations, p50_ms, usual_ms, updated,
+    cluster, decision, "at", uid, node, started, ended, compliant, activations, p50_ms, usual_ms, updated,
     harm, baseline_harm, harm_weight
 )
 WITH runs AS (
-    SELECT p.cluster, p.decision, u.latency_ms FROM activation_use AS u ASOF JOIN placed AS p
+    SELECT p.cluster, p.decision, u.latency_ms FROM activation_usage AS u ASOF JOIN placed AS p
         ON p.cluster = u.cluster AND p.node = u.node AND p.pod = u.pod AND u."start" >= p.started
     WHERE u."start" >= (SELECT min(started) FROM placed) AND u."start" <= coalesce(p.ended, $now)
     UNION ALL
-    SELECT p.cluster, p.decision, u.latency_ms FROM activation_use AS u ASOF JOIN placed AS p
+    SELECT p.cluster, p.decision, u.latency_ms FROM activation_usage AS u ASOF JOIN placed AS p
         ON p.cluster = u.cluster AND p.node = u.node AND p.function = u.function AND u."start" >= p.started
     WHERE u.pod IS NULL AND u."start" >= (SELECT min(started) FROM placed) AND u."start" <= coalesce(p.ended, $now)
 ), latency AS (
@@ -152,7 +152,7 @@ FROM seen LEFT JOIN latency ON latency.cluster = seen.cluster AND latency.decisi
 
 _SUMMARIZE_OUTCOMES = """
 SELECT o.cluster, d.mode,
-    CASE WHEN o.followed THEN 'yes' WHEN NOT o.followed THEN 'no' ELSE 'unknown' END AS followed,
+    CASE WHEN o.compliant THEN 'yes' WHEN NOT o.compliant THEN 'no' ELSE 'unknown' END AS compliant,
     count(*) AS pods, median(o.p50_ms / o.usual_ms) FILTER (o.usual_ms > 0) AS latency_ratio,
     coalesce(sum(o.harm_weight) FILTER (o.harm IS NOT NULL), 0)::BIGINT AS estimated_pods,
     coalesce(sum(o.harm_weight * o.baseline_harm) FILTER (o.harm IS NOT NULL), 0) AS baseline_harm,
@@ -167,7 +167,7 @@ def summarize_outcomes(con: DuckDBPyConnection, until: datetime | None = None) -
     """Summarise the outcomes of the stored decisions, optionally only of those made up to `until`.
 
     Returns:
-        One row per cluster, mode and `followed` (yes, no or unknown), with the number of `pods` and the
+        One row per cluster, mode and `compliant` (yes, no or unknown), with the number of `pods` and the
         `latency_ratio`. The ratio is the median over pods of the pod's median latency divided by its
         function's usual latency. It is null if no pod ran an activation. `baseline_harm` and `avoided_harm` are sums
         over the `estimated_pods` for which the model estimated the harm. If a decision lists the harm of only every

@@ -117,4 +117,4 @@ def split_day(con: DuckDBPyConnection, table: str, cluster: str, day: date) -> l
     first = datetime.combine(day, time(), UTC)
     span = Window(first, datetime.max.replace(tzinfo=UTC) if day == date.max else first + timedelta(days=1))
     is_large = table == "windows" or table in training_windows.LARGE_TABLES
-    return training_windows.split_window(con, table, cluster, span) if is_large else [span]
+    return training_windows.split_period(con, table, cluster, span) if is_large else [span]

@@ -296,9 +296,9 @@ _RETENTION_RULES = (
     ("usage", '"at" < ?', "usage"),
     ("activations", 'greatest("start", collected) < ?', "activations"),
     (
-        "activation_use",
-        '"start" < ? AND NOT EXISTS (SELECT 1 FROM activations AS a WHERE a.cluster = activation_use.cluster'
-        ' AND a.activation_id = activation_use.activation_id AND a."start" = activation_use."start")',
+        "activation_usage",
+        '"start" < ? AND NOT EXISTS (SELECT 1 FROM activations AS a WHERE a.cluster = activation_usage.cluster'
+        ' AND a.activation_id = activation_usage.activation_id AND a."start" = activation_usage."start")',
         "activations",
     ),
     ("windows", 'greatest("time", collected) < ?', "usage"),

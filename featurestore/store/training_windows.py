@@ -1,4 +1,4 @@
-"""Choose the time window to train on, and read its data from the database.
+"""Choose the time period to train on, and read its data from the database.
 
 Large tables are read in slices, one transaction each, so that other processes never wait long for the file.
 """
@@ -28,7 +28,7 @@ ROWS_PER_READ = 250_000
 
 _Reader = Callable[[DuckDBPyConnection, str, Window], pa.Table]
 
-#: Older activations are ignored, so that subtracting a window of up to a century cannot overflow `datetime`.
+#: Older activations are ignored, so that subtracting a period of up to a century cannot overflow `datetime`.
 EARLIEST_TIME = datetime(200, 1, 1, tzinfo=UTC)
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -58,20 +58,20 @@ def oldest_activation_start(con: DuckDBPyConnection, cluster: str) -> datetime |
     return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
 
 
-def choose_window(
+def choose_period(
     con: DuckDBPyConnection, cluster: str, now: datetime, span: timedelta, max_activations: int | None = None
 ) -> Window:
-    """Choose the training window of a cluster.
+    """Choose the training period of a cluster.
 
-    The window normally covers the last `span` before `now`. If all activations are older than that, it ends at the
+    The period normally covers the last `span` before `now`. If all activations are older than that, it ends at the
     newest activation. If the history was only imported, it starts `span` before the newest activation.
 
     Args:
         con: Store connection.
         cluster: Cluster name.
         now: Current time.
-        span: Length of the window.
-        max_activations: If the window has more activations, it is shortened by whole hours from the start.
+        span: Length of the period.
+        max_activations: If the period has more activations, it is shortened by whole hours from the start.
             The last hour is always included.
     """
     last = newest_activation_start(con, cluster, now)
@@ -109,7 +109,7 @@ def count_by_hour(con: DuckDBPyConnection, cluster: str, time: str, span: Window
 
 
 @dataclass(frozen=True, slots=True)
-class PartialWindow:
+class PartialRead:
     """A half-finished read of training data: the tables read so far, and the time slices of the large tables."""
 
     span: Window
@@ -117,7 +117,7 @@ class PartialWindow:
     slices: Mapping[str, Sequence[Window]]
 
 
-def read_window(store: Store, cluster: str, span: Window, part: int = ROWS_PER_READ) -> Mapping[str, pa.Table]:
+def read_period(store: Store, cluster: str, span: Window, part: int = ROWS_PER_READ) -> Mapping[str, pa.Table]:
     """Read from the database all tables that are needed to train a cluster's model on one time range.
 
     Activations and usage are read in slices of about `part` rows. Rows that are added to a slice after it has been
@@ -128,17 +128,15 @@ def read_window(store: Store, cluster: str, span: Window, part: int = ROWS_PER_R
         pod ran on which node), ``nodes``, ``usage`` (measured per pod), ``declared`` (the resource usage that users
         specified), ``workflows``, ``lineage`` and ``other_pods`` (usage windows of the pods that are not functions).
     """
-    return finish_window_read(store, cluster, store.read(lambda con: begin_window_read(con, cluster, span, part)))
+    return finish_period_read(store, cluster, store.read(lambda con: begin_period_read(con, cluster, span, part)))
 
 
-def begin_window_read(
-    con: DuckDBPyConnection, cluster: str, span: Window, part: int = ROWS_PER_READ
-) -> PartialWindow:
-    """Read the small training tables of a time window, and plan the time slices in which to read the large ones.
+def begin_period_read(con: DuckDBPyConnection, cluster: str, span: Window, part: int = ROWS_PER_READ) -> PartialRead:
+    """Read the small training tables of a time period, and plan the time slices in which to read the large ones.
 
-    This is the first transaction of `read_window`, for callers that need other reads in the same transaction.
+    This is the first transaction of `read_period`, for callers that need other reads in the same transaction.
     """
-    cuts = {name: split_window(con, name, cluster, span, part) for name in LARGE_TABLES}
+    cuts = {name: split_period(con, name, cluster, span, part) for name in LARGE_TABLES}
     tables = {
         "placements": queries.read_placements(con, cluster, span.since, span.until),
         "nodes": queries.read_nodes(con, cluster, span.since),  # includes each node's first specification
@@ -154,22 +152,22 @@ def begin_window_read(
         con.execute(exists.format(name, _TIME_COLUMNS[name]), [cluster, around.since]).fetchall()
         for name in ("windows", "activations")
     )
-    cuts["other_pods"] = split_window(con, "windows", cluster, around, part) if has_both else []
-    return PartialWindow(span, tables, cuts)
+    cuts["other_pods"] = split_period(con, "windows", cluster, around, part) if has_both else []
+    return PartialRead(span, tables, cuts)
 
 
-def finish_window_read(store: Store, cluster: str, partial_window: PartialWindow) -> Mapping[str, pa.Table]:
-    """Read the activations and usage samples that `begin_window_read` left, and return all training tables."""
-    tables = dict(partial_window.tables)
+def finish_period_read(store: Store, cluster: str, partial_read: PartialRead) -> Mapping[str, pa.Table]:
+    """Read the activations and usage samples that `begin_period_read` left, and return all training tables."""
+    tables = dict(partial_read.tables)
     for name, read in LARGE_TABLES.items():
         if name in tables:
             tables[name] = _compact(tables[name])
         else:
-            reads = (partial(_read_slice, read, cluster, time_slice) for time_slice in partial_window.slices[name])
+            reads = (partial(_read_slice, read, cluster, time_slice) for time_slice in partial_read.slices[name])
             tables[name] = pa.concat_tables(read_and_compact(store, reads)).unify_dictionaries()
     other_pods = (
         store.read(partial(_read_slice, activation_context.read_other_pods, cluster, time_slice))
-        for time_slice in partial_window.slices["other_pods"]
+        for time_slice in partial_read.slices["other_pods"]
     )
     return {**tables, "other_pods": pa.concat_tables([OTHER_PODS.empty_table(), *other_pods])}
 
@@ -233,7 +231,7 @@ LARGE_TABLES: Mapping[str, _Reader] = {
 }
 
 
-def split_window(
+def split_period(
     con: DuckDBPyConnection, table: str, cluster: str, span: Window, part: int = ROWS_PER_READ
 ) -> list[Window]:
     """Split a time range at whole minutes into shorter ranges that each cover about `part` rows of a table.

@@ -85,6 +85,6 @@ def read_windows(store: Store, cluster: str, period: Window) -> pa.Table:
             con, f'SELECT {_COLUMNS} {_IN_PERIOD} ORDER BY "time", pod', [cluster, part.since, part.until]
         )
 
-    slices = store.read(lambda con: training_windows.split_window(con, "windows", cluster, period))
+    slices = store.read(lambda con: training_windows.split_period(con, "windows", cluster, period))
     tables = training_windows.read_and_compact(store, (partial(read_slice, part=part) for part in slices))
     return pa.concat_tables(tables).unify_dictionaries()

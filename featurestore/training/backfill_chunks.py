@@ -2,7 +2,7 @@
 
 Chunks are trained oldest first. Training keeps statistics per period of at most a day (a partition), and each chunk
 extends just far enough past the end of a period to see all activations that overlap it. The first chunk is fitted
-from scratch. The following ones only add their statistics to the checkpoint, and a normal training run handles the
+from scratch. The following ones only add their statistics to the state, and a normal training run handles the
 remainder.
 """
 
@@ -12,9 +12,9 @@ import structlog
 from duckdb import DuckDBPyConnection
 
 from featurestore.engines.time_partitions import HOUR, edges_from_hourly_counts
-from featurestore.model.incremental.checkpoint import CheckpointHeader, PackedStats, StatsByVictim, apply_partitions
+from featurestore.model.incremental.checkpoint import PackedStats, StateHeader, StatsByVictim, apply_partitions
 from featurestore.registry import checkpoints, models
-from featurestore.registry.checkpoints import CheckpointDamaged, CheckpointReader
+from featurestore.registry.checkpoints import StateDamaged, StateReader
 from featurestore.store import training_windows
 from featurestore.store.database import Store
 from featurestore.training.config import TrainingConfig, from_micros, to_micros
@@ -37,17 +37,17 @@ def next_chunk(
         cluster: The cluster to train.
         now: The current time.
         config: Training settings.
-        stalled_at: Where the previous chunk was expected to advance the training checkpoint to, if it made no
+        stalled_at: Where the previous chunk was expected to advance the training state to, if it made no
             progress. This chunk then ends later.
     """
-    window = training_windows.choose_window(con, cluster, now, config.window)
+    period = training_windows.choose_period(con, cluster, now, config.period)
     manifest = checkpoints.read_manifest(con, cluster)
-    since = window.since
+    since = period.since
     if manifest is not None and not _must_restart(con, cluster, manifest.header):
-        committed_until = min(from_micros(manifest.header.committed_until), window.until)
-        # Include any uncommitted data that has already left the window.
+        committed_until = min(from_micros(manifest.header.committed_until), period.until)
+        # Include any uncommitted data that has already left the period.
         since = committed_until if has_committed_data(manifest.header) else max(since, committed_until)
-    hours, counts = training_windows.count_by_hour(con, cluster, "end", Window(since, window.until))
+    hours, counts = training_windows.count_by_hour(con, cluster, "end", Window(since, period.until))
     if counts.sum() <= config.max_activations:
         return None
 
@@ -55,11 +55,11 @@ def next_chunk(
         return int(counts[: hours.searchsorted(to_micros(at) // HOUR)].sum())
 
     delay, max_rows = config.completion_delay, config.engine_options().max_partition_rows
-    edges = edges_from_hourly_counts(hours, counts, to_micros(since), to_micros(window.until), max_rows)
+    edges = edges_from_hourly_counts(hours, counts, to_micros(since), to_micros(period.until), max_rows)
     candidates = [
         end
         for end in map(from_micros, edges[1:-1])
-        if end + delay < window.until and rows_before(end) > 0 and (stalled_at is None or end > stalled_at)
+        if end + delay < period.until and rows_before(end) > 0 and (stalled_at is None or end > stalled_at)
     ]
     if not candidates:
         return None
@@ -68,14 +68,14 @@ def next_chunk(
     return Chunk(until=end + delay, commit_until=end, since=since if stalled_at is None else None)
 
 
-def compact_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> None:
-    """Shrink a training checkpoint by merging the statistics of its oldest periods (partitions) into one prior.
+def compact_state(store: Store, cluster: str, config: TrainingConfig) -> None:
+    """Shrink a training state by merging the statistics of its oldest periods (partitions) into one prior.
 
     A full fit covers at most `max_activations` rows, so partitions beyond that can never be refitted and need not be
     kept separately.
 
     Raises:
-        CheckpointConflict: If another process replaced the checkpoint in the meantime.
+        StateConflict: If another process replaced the training state in the meantime.
     """
     base = store.read(lambda con: checkpoints.read_manifest(con, cluster))
     if base is None:
@@ -87,14 +87,14 @@ def compact_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> No
     if not n_merged:
         return
 
-    reader = CheckpointReader(store, cluster, base)
+    reader = StateReader(store, cluster, base)
     try:
         prior: StatsByVictim = PackedStats(reader.read(base.carried_over))
         oldest = map(reader.read_partition, base.partitions[:n_merged])
         prior = apply_partitions(prior, oldest, config.engine_options().memory)
-    except CheckpointDamaged as error:
+    except StateDamaged as error:
         _log.warning(
-            "cannot compact the checkpoint; the next full fit replaces it", cluster=cluster, error=str(error)
+            "cannot compact the training state; the next full fit replaces it", cluster=cluster, error=str(error)
         )
         return
 
@@ -108,10 +108,10 @@ def compact_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> No
         store.write(commit)
 
 
-def _must_restart(con: DuckDBPyConnection, cluster: str, header: CheckpointHeader) -> bool:
+def _must_restart(con: DuckDBPyConnection, cluster: str, header: StateHeader) -> bool:
     """Return whether training must start over, because data was imported for a period that had none before.
 
-    This applies only to a checkpoint that holds no training rows yet.
+    This applies only to a training state that holds no training rows yet.
     """
     if has_committed_data(header):
         return False

@@ -1,6 +1,6 @@
-"""Check that incremental training is correct by recomputing a checkpoint's statistics from the stored activations.
+"""Check that incremental training is correct by recomputing a state's statistics from the stored activations.
 
-This implements ``colocate learn --refold``.
+This implements ``colocate learn --verify``.
 """
 
 import math
@@ -11,10 +11,10 @@ import numpy as np
 from featurestore.engines.base import TrainingData, TrainingOptions
 from featurestore.engines.preparation import prepare_data
 from featurestore.engines.time_partitions import summarize_partition
-from featurestore.model.incremental.checkpoint import Checkpoint, PartitionStats, StatsByVictim, apply_partitions
+from featurestore.model.incremental.checkpoint import PartitionStats, StatsByVictim, TrainingState, apply_partitions
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.registry import checkpoints
-from featurestore.registry.checkpoints import CheckpointConflict
+from featurestore.registry.checkpoints import StateConflict
 from featurestore.store import late_data_queries, training_windows
 from featurestore.store.database import Store
 from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros, to_micros
@@ -24,40 +24,40 @@ from pipeline.records import Window
 TOLERANCE = 1e-9
 
 
-def verify_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> float:
-    """Recompute a training checkpoint's statistics from the stored activations, and return the largest difference.
+def verify_state(store: Store, cluster: str, config: TrainingConfig) -> float:
+    """Recompute a training state's statistics from the stored activations, and return the largest difference.
 
-    Two parts cannot be recomputed and are taken as stored: the summary of data older than the training window, and
+    Two parts cannot be recomputed and are taken as stored: the summary of data older than the training period, and
     the adjustment that makes the statistics agree with the last fit from scratch.
 
     Returns:
-        The difference, relative to the largest value of each statistic. It is 0 without a checkpoint, and infinite if
+        The difference, relative to the largest value of each statistic. It is 0 without a state, and infinite if
         the two cover different functions or regression variables.
 
     Raises:
-        CheckpointDamaged: If a checkpoint file is missing or corrupt.
+        StateDamaged: If a training state file is missing or corrupt.
     """
-    checkpoint = _load_latest(store, cluster)
-    if checkpoint is None:
+    training_state = _load_latest(store, cluster)
+    if training_state is None:
         return 0.0
     # The windows determine the step, whatever the settings say.
-    config = replace(config, usage_step=int(checkpoint.header.hyperparameters["step_us"]) * MICROSECOND)
+    config = replace(config, usage_step=int(training_state.header.hyperparameters["step_us"]) * MICROSECOND)
     options = config.engine_options()
     partitions = [
         partition
         if partition.since == partition.until
-        else _recompute(store, cluster, config, options, checkpoint, partition)
-        for partition in checkpoint.partitions
+        else _recompute(store, cluster, config, options, training_state, partition)
+        for partition in training_state.partitions
     ]
-    recomputed = apply_partitions(checkpoint.carried_over, partitions, options.memory)
-    return _max_relative_difference(recomputed, dict(checkpoint.current.items()))
+    recomputed = apply_partitions(training_state.carried_over, partitions, options.memory)
+    return _max_relative_difference(recomputed, dict(training_state.current.items()))
 
 
-def _load_latest(store: Store, cluster: str) -> Checkpoint | None:
+def _load_latest(store: Store, cluster: str) -> TrainingState | None:
     while manifest := store.read(lambda con: checkpoints.read_manifest(con, cluster)):
         try:
-            return checkpoints.load_checkpoint(store, cluster, manifest, with_history=True)
-        except CheckpointConflict:
+            return checkpoints.load_state(store, cluster, manifest, with_history=True)
+        except StateConflict:
             continue
     return None
 
@@ -67,19 +67,19 @@ def _recompute(
     cluster: str,
     config: TrainingConfig,
     options: TrainingOptions,
-    checkpoint: Checkpoint,
+    training_state: TrainingState,
     partition: PartitionStats,
 ) -> PartitionStats:
     margin = 2 * config.usage_step
     first_start = store.read(
         lambda con: late_data_queries.earliest_start_needed(con, cluster, from_micros(partition.since))
     )
-    window = Window(first_start - margin, from_micros(partition.until) + margin)
-    tables = training_windows.read_window(store, cluster, window)
-    data = TrainingData(**tables, since=partition.since, until=to_micros(window.until))
-    header = checkpoint.header
+    period = Window(first_start - margin, from_micros(partition.until) + margin)
+    tables = training_windows.read_period(store, cluster, period)
+    data = TrainingData(**tables, since=partition.since, until=to_micros(period.until))
+    header = training_state.header
     prepared = prepare_data(data, replace(options, usage_since_us=partition.until), header)
-    points = checkpoint.points_at(partition.since)
+    points = training_state.points_at(partition.since)
     with single_threaded_blas():
         summary = summarize_partition(prepared.activations, partition.since, partition.until, points, options)
     return summary.partition

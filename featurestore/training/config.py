@@ -21,8 +21,8 @@ class TrainingConfig:
 
     Attributes:
         snapshot_path: Where the snapshot is published.
-        code_version: Product version. A checkpoint from another version triggers a full fit.
-        window: Length of the history that a full fit covers.
+        code_version: Product version. A training state from another version triggers a full fit.
+        period: Length of the history that a full fit covers.
         max_activations: Number of activations that one fit may hold in memory.
         max_windows: Number of latency and usage windows that one fit may hold in memory.
         full_fit_interval: Longest time between two full fits.
@@ -36,7 +36,7 @@ class TrainingConfig:
 
     snapshot_path: Path
     code_version: str
-    window: timedelta
+    period: timedelta
     max_activations: int
     full_fit_interval: timedelta
     clock_skew: timedelta

@@ -18,7 +18,7 @@ from pipeline.records import Window
 
 def save_plots(store: Store, model: Model) -> None:
     """Compute the plots of a saved model's top findings, and add them to the model as the table ``pair_plots``."""
-    if model.window_start is None or model.window_end is None:
+    if model.period_start is None or model.period_end is None:
         return
     tables = store.read(partial(_read_finding_tables, model=model))
     from_windows = {(row["victim"], row["aggressor"]) for row in iter_rows(tables["pairs"]) if row["signal"]}
@@ -27,7 +27,7 @@ def save_plots(store: Store, model: Model) -> None:
     functions = [finding for finding in findings if (finding.victim, finding.aggressor) not in from_windows]
 
     plots = build_plots(
-        store, model.cluster, Window(model.window_start, model.window_end), workloads, functions[:MAX_FUNCTION_PLOTS]
+        store, model.cluster, Window(model.period_start, model.period_end), workloads, functions[:MAX_FUNCTION_PLOTS]
     )
     rows = [
         {"victim": victim, "aggressor": aggressor, "document": msgspec.json.encode(plot).decode()}
@@ -42,5 +42,5 @@ def _read_finding_tables(con: DuckDBPyConnection, model: Model) -> dict[str, pa.
     query = "SELECT * FROM pairs WHERE cluster = ? AND model = ? AND status = 'observed' AND probability >= ?"
     return {
         "pairs": query_arrow(con, query, [model.cluster, model.model, MIN_PROBABILITY]),
-        **{name: models.read_table(con, model, name) for name in ("window_pairs", "functions", "base_times")},
+        **{name: models.read_table(con, model, name) for name in ("window_pairs", "functions", "baselines")},
     }

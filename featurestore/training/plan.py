@@ -1,7 +1,7 @@
 """Decide whether a training run updates the model incrementally or refits it from scratch, and what data it reads.
 
-An incremental run adds new data to the saved statistics (the checkpoint), but cannot revise them. A fit from scratch
-is therefore planned when the settings or the code changed, when data arrived for a period that the checkpoint already
+An incremental run adds new data to the saved statistics (the state), but cannot revise them. A fit from scratch
+is therefore planned when the settings or the code changed, when data arrived for a period that the state already
 covers, and at regular intervals.
 """
 
@@ -13,7 +13,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.engines.checkpoint_compatibility import hyperparameter_fingerprint
 from featurestore.engines.incremental import PreviousModel
 from featurestore.engines.result_assembly import Coverage
-from featurestore.model.incremental.checkpoint import CheckpointHeader
+from featurestore.model.incremental.checkpoint import StateHeader
 from featurestore.registry import checkpoints, models
 from featurestore.registry.checkpoints import Manifest
 from featurestore.registry.models import Model
@@ -39,8 +39,8 @@ class Chunk:
 
     Attributes:
         until: End of the data to read.
-        commit_until: Time up to which the training checkpoint is expected to be final after this chunk.
-        since: Start of the data to read, or None to continue from the checkpoint.
+        commit_until: Time up to which the training state is expected to be final after this chunk.
+        since: Start of the data to read, or None to continue from the training state.
     """
 
     until: datetime
@@ -54,16 +54,16 @@ class RunContext:
 
     Attributes:
         cluster: The cluster to train.
-        window: The training window.
+        period: The training period.
         complete_until: No more data is expected for activations that ended before this time.
         usage_since: Resource usage must be recomputed from this time on. None means all of it.
         usage_final_until: After this run, resource usage before this time will not change.
         newest_model: The most recently saved model, whether or not it is active.
-        manifest: The stored checkpoint. The run can only be saved if this has not changed.
+        manifest: The stored training state. The run can only be saved if this has not changed.
     """
 
     cluster: str
-    window: Window
+    period: Window
     complete_until: datetime
     usage_since: datetime | None
     usage_final_until: datetime
@@ -73,16 +73,16 @@ class RunContext:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FullFitPlan:
-    """A plan to fit the model from scratch on the whole training window, and to start a new checkpoint.
+    """A plan to fit the model from scratch on the whole training period, and to start a new training state.
 
     Attributes:
         context: The state of the store.
         since: Activations that ended at or after this time are training rows.
         read_from: Activations that started at or after this time must be read.
         reason: Why a full fit is needed.
-        previous: The checkpoint from which older data is carried over, if any.
+        previous: The training state from which older data is carried over, if any.
         unexpected_cause: Set if the user should see why the fit is needed: data arrived for periods that were
-            already trained, or the checkpoint is damaged.
+            already trained, or the training state is damaged.
     """
 
     context: RunContext
@@ -95,15 +95,15 @@ class FullFitPlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IncrementalPlan:
-    """A plan to update the model with only the new activations, continuing from the stored checkpoint.
+    """A plan to update the model with only the new activations, continuing from the stored training state.
 
     Attributes:
         context: The state of the store.
         since: Activations that ended at or after this time are new training rows.
         read_from: Activations that started at or after this time must be read.
-        base: The checkpoint to continue from.
+        base: The training state to continue from.
         previous_model: The tables and metrics of the newest model.
-        commit_only: Only update the checkpoint and produce no model, because more of a long history follows.
+        commit_only: Only update the state and produce no model, because more of a long history follows.
     """
 
     context: RunContext
@@ -143,7 +143,7 @@ def plan_training(
     if newest is None:
         return plan_full_fit(con, context, config, "first model")
     if manifest is None:
-        return plan_full_fit(con, context, config, "there is no checkpoint to continue from")
+        return plan_full_fit(con, context, config, "there is no training state to continue from")
 
     header = manifest.header
     if imported_pods.has_changed_since(con, cluster, _last_read(header, newest)):
@@ -152,13 +152,13 @@ def plan_training(
     late_data = _describe_late_data(con, cluster, since, header, newest)
     reason = _describe_incompatibility(context, since, header, config) or late_data
     last_full_fit = from_micros(header.fitted_at)
-    if not reason and chunk is None and context.window.until - last_full_fit >= config.full_fit_interval:
+    if not reason and chunk is None and context.period.until - last_full_fit >= config.full_fit_interval:
         reason = f"scheduled; the last full fit was at {format_minute(last_full_fit)}"
     if reason:
         return replace(plan_full_fit(con, context, config, reason), unexpected_cause=late_data)
 
     earliest_end = since if context.usage_since is None else min(since, context.usage_since)
-    last_hour = context.window.until - timedelta(hours=1)  # always needed for the concurrency table
+    last_hour = context.period.until - timedelta(hours=1)  # always needed for the concurrency table
     tables = models.read_activation_tables(con, newest, models.SNAPSHOT_TABLES)
     return IncrementalPlan(
         context=context,
@@ -174,14 +174,14 @@ def plan_training(
 def plan_full_fit(
     con: DuckDBPyConnection, context: RunContext, config: TrainingConfig, reason: str, *, carry_over: bool = True
 ) -> FullFitPlan:
-    """Plan to refit the model from scratch, by default keeping the checkpoint's summary of older data as a prior.
+    """Plan to refit the model from scratch, by default keeping the state's summary of older data as a prior.
 
-    The checkpoint stores statistics per period of up to a day. The fit starts before the training window if the
-    window begins inside such a period, or if the checkpoint ends before the window. Otherwise that data would be
+    The state stores statistics per period of up to a day. The fit starts before the training period if the
+    period begins inside such a period, or if the state ends before the period. Otherwise that data would be
     lost.
     """
     previous = context.manifest if carry_over else None
-    since_us = to_micros(context.window.since)
+    since_us = to_micros(context.period.since)
     if previous is not None:
         straddling = [
             partition.since for partition in previous.partitions if partition.since < since_us < partition.until
@@ -202,18 +202,18 @@ def stored_usage_final_until(model: Model | None) -> datetime | None:
     return from_micros(model.metrics[USAGE_FINAL_METRIC])
 
 
-def describe_late_imports(con: DuckDBPyConnection, cluster: str, header: CheckpointHeader, newest: Model) -> str:
+def describe_late_imports(con: DuckDBPyConnection, cluster: str, header: StateHeader, newest: Model) -> str:
     """Describe data that was imported from files for a period that was already trained, or return "" if none was.
 
     Such data requires a fit from scratch. This only applies to clusters whose history comes from imports alone: their
-    training window does not advance with the clock, so no scheduled refit would pick up the change.
+    training period does not advance with the clock, so no scheduled refit would pick up the change.
     """
     if imported_pods.has_changed_since(con, cluster, _last_read(header, newest)):
         return _PODS_IMPORTED
     if is_collected(con, cluster):
         return ""
     last_end = Coverage.from_metrics(newest.metrics).last_end
-    trained_until = from_micros(last_end) if last_end else newest.window_end or newest.created
+    trained_until = from_micros(last_end) if last_end else newest.period_end or newest.created
     committed_until, last_read = from_micros(header.committed_until), _last_read(header, newest)
     n_late = late_data_queries.count_late_activations(con, cluster, committed_until, last_read)
     # An increment rereads the uncommitted period anyway, but only runs if there are newer activations.
@@ -235,8 +235,8 @@ def is_collected(con: DuckDBPyConnection, cluster: str) -> bool:
     return queries.oldest_watermark(con, cluster, "activations") is not None
 
 
-def has_committed_data(header: CheckpointHeader) -> bool:
-    """Return whether a training checkpoint holds the statistics of any activations, recent or old."""
+def has_committed_data(header: StateHeader) -> bool:
+    """Return whether a training state holds the statistics of any activations, recent or old."""
     return bool(header.rows or header.carried_over_until)
 
 
@@ -247,28 +247,30 @@ def _read_context(
     manifest = checkpoints.read_manifest(con, cluster)
     newest = models.get_newest_model(con, cluster)
     until = now if chunk is None else chunk.until
-    unlimited = training_windows.choose_window(con, cluster, until, config.window)
-    window = training_windows.choose_window(con, cluster, until, config.window, config.max_activations)
-    is_limited = window.since > unlimited.since
+    unlimited = training_windows.choose_period(con, cluster, until, config.period)
+    period = training_windows.choose_period(con, cluster, until, config.period, config.max_activations)
+    is_limited = period.since > unlimited.since
     if chunk is not None and chunk.since is not None:
-        window = Window(min(chunk.since, window.since), window.until)
-    elif chunk is None and manifest is None:  # without a checkpoint, nothing would remember the part that was cut off
-        window = Window(min(unlimited.since, window.since), window.until)
+        period = Window(min(chunk.since, period.since), period.until)
+    elif (
+        chunk is None and manifest is None
+    ):  # without a training state, nothing would remember the part that was cut off
+        period = Window(min(unlimited.since, period.since), period.until)
 
     usage_since = _first_unfinished_usage(con, cluster, newest, config)
     if usage_since is not None and is_limited:
-        usage_since = max(usage_since, window.since)
+        usage_since = max(usage_since, period.since)
 
-    usage_until = min(window.until, queries.read_watermark(con, cluster, "windows") or window.until)
-    collected_until = min(usage_until, queries.oldest_watermark(con, cluster, "activations") or window.until)
-    collected_until = max(collected_until, window.until - _MAX_SOURCE_LAG)
+    usage_until = min(period.until, queries.read_watermark(con, cluster, "windows") or period.until)
+    collected_until = min(usage_until, queries.oldest_watermark(con, cluster, "activations") or period.until)
+    collected_until = max(collected_until, period.until - _MAX_SOURCE_LAG)
     if chunk is not None:  # a chunk lies in the past, so all its data has arrived
-        collected_until = max(collected_until, min(now, window.until))
+        collected_until = max(collected_until, min(now, period.until))
 
-    since = window.since if manifest is None else _resume_time(manifest.header, unlimited, window)
+    since = period.since if manifest is None else _resume_time(manifest.header, unlimited, period)
     context = RunContext(
         cluster=cluster,
-        window=window,
+        period=period,
         complete_until=collected_until - config.completion_delay,
         usage_since=usage_since,
         usage_final_until=usage_until - config.usage_delay,
@@ -291,33 +293,33 @@ def _first_unfinished_usage(
     )
 
 
-def _resume_time(header: CheckpointHeader, unlimited: Window, window: Window) -> datetime:
-    """Return the time from which incremental training must read activations to continue from a checkpoint."""
+def _resume_time(header: StateHeader, unlimited: Window, period: Window) -> datetime:
+    """Return the time from which incremental training must read activations to continue from a training state."""
     committed_until = from_micros(header.committed_until)
     if has_committed_data(header):
         return committed_until
-    # In a busy cluster, the size-limited window can move on before any partition in it is complete. Rows that were
+    # In a busy cluster, the size-limited period can move on before any partition in it is complete. Rows that were
     # fitted but not committed yet must stay in range.
-    return max(committed_until, (unlimited if header.full_fit_rows else window).since)
+    return max(committed_until, (unlimited if header.full_fit_rows else period).since)
 
 
 def _describe_incompatibility(
-    context: RunContext, since: datetime, header: CheckpointHeader, config: TrainingConfig
+    context: RunContext, since: datetime, header: StateHeader, config: TrainingConfig
 ) -> str:
-    """Describe why incremental training cannot resume from the checkpoint, or return "" if it can."""
+    """Describe why incremental training cannot resume from the training state, or return "" if it can."""
     if header.code_version != config.code_version:
         return f"the version changed from {header.code_version} to {config.code_version}"
     for name, value in hyperparameter_fingerprint(config.engine_options()).items():
         if header.hyperparameters.get(name) != value:
             return f"setting {name} changed from {header.hyperparameters.get(name, 'none')} to {value}"
-    window = context.window
-    if not min(window.since, window.until - config.window) <= since <= window.until:
-        return "the checkpoint ends outside the training window"
+    period = context.period
+    if not min(period.since, period.until - config.period) <= since <= period.until:
+        return "the training state ends outside the training period"
     return ""
 
 
 def _describe_late_data(
-    con: DuckDBPyConnection, cluster: str, since: datetime, header: CheckpointHeader, newest: Model
+    con: DuckDBPyConnection, cluster: str, since: datetime, header: StateHeader, newest: Model
 ) -> str:
     """Describe activations that arrived after their period was trained, if they justify an immediate full fit.
 
@@ -330,13 +332,13 @@ def _describe_late_data(
     n_logged = activation_context.count_late_logs(con, cluster, since, last_read)
     if n_logged >= max(_MIN_LATE_ROWS, _MIN_LATE_SHARE * header.rows):
         return f"the invoker logs of {n_logged:,} activations arrived for periods that were already committed"
-    # An empty checkpoint has no linearization points, so an increment could not use the first training rows.
+    # An empty training state has no linearization points, so an increment could not use the first training rows.
     is_empty = not header.full_fit_rows and not has_committed_data(header)
     if is_empty and (n_placed := late_data_queries.count_placed_activations(con, cluster, last_read)):
         return f"the first {n_placed:,} activations with a known node arrived"
     return describe_late_imports(con, cluster, header, newest)
 
 
-def _last_read(header: CheckpointHeader, newest: Model) -> datetime:
-    """Return when training last read the store. Backfill chunks update the checkpoint without saving a model."""
+def _last_read(header: StateHeader, newest: Model) -> datetime:
+    """Return when training last read the store. Backfill chunks update the state without saving a model."""
     return max(newest.created, from_micros(header.read_until))

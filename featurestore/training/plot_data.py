@@ -57,7 +57,7 @@ _ACTIVATIONS = """
 SELECT list_position($functions, function) AS function, (hash(node) >> 1)::BIGINT AS node, epoch("start") AS "start",
     epoch("end") AS "end", latency_ms / 1000 AS latency_s
 FROM (
-    SELECT function, node, "start", "end", latency_ms FROM activation_use
+    SELECT function, node, "start", "end", latency_ms FROM activation_usage
     WHERE cluster = $cluster AND "start" >= $since AND "start" <= $until AND node IS NOT NULL AND "end" IS NOT NULL
         AND latency_ms IS NOT NULL
     ORDER BY "start" DESC LIMIT $limit

@@ -26,10 +26,10 @@ class TrainingReport:
         cluster: The cluster that was trained.
         model: Name of the new model, or of the previous one if nothing changed.
         snapshot: Version of the published snapshot.
-        window_start: Start of the model's training window.
-        window_end: End of the model's training window.
+        period_start: Start of the model's training period.
+        period_end: End of the model's training period.
         activations: Number of activations read.
-        evidence: Number of training rows.
+        training_rows: Number of training rows.
         functions: Number of functions.
         pairs: Number of (victim, aggressor) pairs by status, such as observed or unknown.
         attribution: Number of activations by the method that determined their node.
@@ -45,10 +45,10 @@ class TrainingReport:
     cluster: str
     model: str
     snapshot: str
-    window_start: datetime
-    window_end: datetime
+    period_start: datetime
+    period_end: datetime
     activations: int
-    evidence: int
+    training_rows: int
     functions: int
     pairs: Mapping[str, int]
     attribution: Mapping[str, float]
@@ -100,10 +100,10 @@ def build_report(
         cluster=plan.context.cluster,
         model=model.model,
         snapshot=snapshot_version,
-        window_start=model.window_start or plan.context.window.since,
-        window_end=model.window_end or plan.context.window.until,
+        period_start=model.period_start or plan.context.period.since,
+        period_end=model.period_end or plan.context.period.until,
         activations=result.metrics["activations"],
-        evidence=result.metrics["evidence"],
+        training_rows=result.metrics["training_rows"],
         functions=result.metrics["functions"],
         pairs=result.metrics["pairs"],
         attribution=result.attribution,
@@ -141,7 +141,7 @@ def _describe_data_problem(result: TrainingResult) -> str:
     metrics = result.metrics
     if not metrics["activations"]:
         return "no activations or windows to learn from; collect or import some first"
-    if not metrics["evidence"]:
+    if not metrics["training_rows"]:
         if describe_usable_share(result.attribution)[0]:
             return ""  # The usable share is reported separately.
         return "no successful activation could be placed on a node, so interference cannot be estimated"

@@ -3,7 +3,7 @@
 A run trains on activations, on latency and usage windows (`window_training`), or on both, and saves one model.
 
 The database is only open for short transactions. Fitting works on a copy of the data, so collectors and other
-training runs can use the store in the meantime. If another run saves a checkpoint first, this run starts again.
+training runs can use the store in the meantime. If another run saves a state first, this run starts again.
 """
 
 from collections.abc import Callable
@@ -19,17 +19,17 @@ from duckdb import DuckDBPyConnection
 from featurestore.engines.base import (
     Engine,
     FitRequest,
+    PeriodSpec,
     Progress,
     TrainingData,
     TrainingOptions,
     TrainingResult,
-    WindowSpec,
     no_progress,
 )
 from featurestore.engines.incremental import FullFitRequired, commit_chunk, fit_increment
 from featurestore.engines.result_assembly import Coverage, build_empty_result
 from featurestore.registry import checkpoints, models
-from featurestore.registry.checkpoints import CheckpointConflict, CheckpointDamaged, Manifest
+from featurestore.registry.checkpoints import Manifest, StateConflict, StateDamaged
 from featurestore.registry.models import Model
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.schemas import DETAIL_TABLES
@@ -37,7 +37,7 @@ from featurestore.store import queries, training_windows
 from featurestore.store.activation_staging import split_resource_usage, write_resource_usage
 from featurestore.store.database import Store
 from featurestore.training import window_training
-from featurestore.training.backfill_chunks import compact_checkpoint, next_chunk
+from featurestore.training.backfill_chunks import compact_state, next_chunk
 from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros, to_micros
 from featurestore.training.malloc_tuning import release_memory
 from featurestore.training.model_plots import save_plots
@@ -65,7 +65,7 @@ class Trainer:
     """Trains the model of one cluster.
 
     Attributes:
-        store: The store that holds the history, the models and the checkpoint.
+        store: The store that holds the history, the models and the training state.
         config: Training settings.
         cluster: The cluster to train.
         now: Returns the current time.
@@ -89,7 +89,7 @@ class Trainer:
             full: Refit from scratch even if an incremental update would do. Training on Spark always does.
 
         Raises:
-            BadInput: If the store, the checkpoint directory or the snapshot cannot be written.
+            BadInput: If the store, the training state directory or the snapshot cannot be written.
         """
         if self._reads_export:
             return self._run(full=True)
@@ -97,7 +97,7 @@ class Trainer:
             try:
                 n_chunks = self._backfill()
                 report = self._run(full=full)
-            except CheckpointConflict:
+            except StateConflict:
                 continue  # the other run succeeded, so concurrent runs cannot block each other forever
             return report.after_backfill(n_chunks) if n_chunks else report
 
@@ -114,7 +114,7 @@ class Trainer:
             committed_before = self._committed_until()
             self._run(chunk=chunk)
             release_memory(collect_cycles=True)
-            compact_checkpoint(self.store, self.cluster, self.config)
+            compact_state(self.store, self.cluster, self.config)
             # Chunks are sized by stored rows but partitions by training rows, so a chunk may commit nothing.
             stalled_at = chunk.commit_until if self._committed_until() <= committed_before else None
             n_chunks += 1
@@ -131,7 +131,7 @@ class Trainer:
         plan = self.store.read(lambda con: self._plan(con, started, full, chunk))
         windows = self._update_windows(plan.context.newest_model, started, full=full, may_fit=chunk is None)
         if windows.tables and not self._has_function_data(plan.context):
-            result = replace(build_empty_result(), window=windows.period)
+            result = replace(build_empty_result(), period=windows.period)
         else:
             plan, result = self._fit(plan, name, started)
         reason = _describe_fit(plan, result) if result.changed else windows.reason
@@ -192,8 +192,8 @@ class Trainer:
                 return plan, self._fit_full(plan, options, now)
             except FullFitRequired as error:
                 plan = self._replan(plan, str(error), carry_over=True)
-            except CheckpointDamaged as error:
-                reason = f"{error}; data from before the training window is lost"
+            except StateDamaged as error:
+                reason = f"{error}; data from before the training period is lost"
                 plan = replace(self._replan(plan, reason, carry_over=False), unexpected_cause=reason)
 
     def _replan(self, plan: Plan, reason: str, *, carry_over: bool) -> FullFitPlan:
@@ -202,21 +202,21 @@ class Trainer:
         )
 
     def _fit_increment(self, plan: IncrementalPlan, options: TrainingOptions) -> TrainingResult:
-        checkpoint = checkpoints.load_checkpoint(self.store, self.cluster, plan.base)
+        training_state = checkpoints.load_state(self.store, self.cluster, plan.base)
         update = commit_chunk if plan.commit_only else fit_increment
-        return update(self._load_data(plan), options, checkpoint, plan.previous_model)
+        return update(self._load_data(plan), options, training_state, plan.previous_model)
 
     def _fit_full(self, plan: FullFitPlan, options: TrainingOptions, now: datetime) -> TrainingResult:
         previous = None
         if plan.previous is not None:
-            previous = checkpoints.load_checkpoint(self.store, self.cluster, plan.previous, with_history=True)
+            previous = checkpoints.load_state(self.store, self.cluster, plan.previous, with_history=True)
         writes: list[Future[None]] = []
         with ThreadPoolExecutor(1) as writer:
             request = FitRequest(
                 options=options,
                 previous=previous,
                 load_data=partial(self._load_data, plan),
-                describe_window=partial(self._describe_window, plan.context, now),
+                describe_period=partial(self._describe_period, plan.context, now),
                 progress=self.progress,
                 save_resource_usage=lambda rows: writes.append(writer.submit(self._save_resource_usage, rows)),
             )
@@ -230,8 +230,8 @@ class Trainer:
         return replace(self.config.engine_options(), model=name, usage_since_us=usage_since)
 
     def _load_data(self, plan: Plan) -> TrainingData:
-        until = plan.context.window.until
-        tables = training_windows.read_window(self.store, self.cluster, Window(plan.read_from, until))
+        until = plan.context.period.until
+        tables = training_windows.read_period(self.store, self.cluster, Window(plan.read_from, until))
         release_memory(collect_cycles=isinstance(plan, FullFitPlan))
         return TrainingData(
             **tables,
@@ -240,7 +240,7 @@ class Trainer:
             complete_until=to_micros(plan.context.complete_until),
         )
 
-    def _describe_window(self, context: RunContext, now: datetime) -> WindowSpec:
+    def _describe_period(self, context: RunContext, now: datetime) -> PeriodSpec:
         def count_stored(since: int, until: int) -> int:
             interval = Window(from_micros(since), from_micros(max(since, until)))
             _, counts = self.store.read(
@@ -248,11 +248,11 @@ class Trainer:
             )
             return int(counts.sum())
 
-        return WindowSpec(
+        return PeriodSpec(
             cluster=self.cluster,
-            length=self.config.window // MICROSECOND,
+            length=self.config.period // MICROSECOND,
             now=to_micros(now),
-            lag=(context.window.until - context.complete_until) // MICROSECOND,
+            lag=(context.period.until - context.complete_until) // MICROSECOND,
             min_start=to_micros(training_windows.EARLIEST_TIME),
             collected=self.store.read(lambda con: is_collected(con, self.cluster)),
             count_stored=count_stored,
@@ -278,16 +278,16 @@ class Trainer:
     def _describe_model(
         self, name: str, started: datetime, reason: str, plan: Plan, result: TrainingResult, held_back: HeldBack
     ) -> Model:
-        window = _trained_window(plan, result)
+        period = _trained_period(plan, result)
         if windows := result.metrics[WINDOWS_METRIC]:  # imported windows may cover another period than activations
             since, until = from_micros(windows["since"]), from_micros(windows["until"])
-            window = Window(min(since, window.since), max(until, window.until))
+            period = Window(min(since, period.since), max(until, period.until))
         return Model(
             model=name,
             cluster=self.cluster,
             created=started,
-            window_start=window.since,
-            window_end=window.until,
+            period_start=period.since,
+            period_end=period.until,
             code_version=self.config.code_version,
             reason=reason,
             active=not held_back.reason,
@@ -297,7 +297,7 @@ class Trainer:
     def _save(
         self, plan: Plan, result: TrainingResult, model: Model, held_back: HeldBack, finished: datetime
     ) -> None:
-        """Write the checkpoint files, then save their list, the model and a run record in one transaction."""
+        """Write the training state files, then save their list, the model and a run record in one transaction."""
         job_run = queries.JobRun(
             self.cluster,
             "learn",
@@ -310,7 +310,7 @@ class Trainer:
         )
 
         def commit(con: DuckDBPyConnection) -> None:
-            # A fit from an export does not build on the stored checkpoint, so it cannot conflict with another run.
+            # A fit from an export does not build on the stored state, so it cannot conflict with another run.
             if not self._reads_export:
                 checkpoints.check_unchanged(con, self.cluster, plan.context.manifest)
             if result.changed:
@@ -321,29 +321,29 @@ class Trainer:
                 checkpoints.commit_manifest(con, self.cluster, manifest)
             queries.record_run(con, job_run)
 
-        with nullcontext() if result.checkpoint is None else checkpoints.write_lock(self.store):
-            manifest = self._write_checkpoint(plan, result, read_at=model.created)
+        with nullcontext() if result.training_state is None else checkpoints.write_lock(self.store):
+            manifest = self._write_state(plan, result, read_at=model.created)
             self.store.write(commit)
 
-    def _write_checkpoint(self, plan: Plan, result: TrainingResult, read_at: datetime) -> Manifest | None:
-        if result.checkpoint is None:
+    def _write_state(self, plan: Plan, result: TrainingResult, read_at: datetime) -> Manifest | None:
+        if result.training_state is None:
             return None
-        checkpoint = replace(
-            result.checkpoint, header=replace(result.checkpoint.header, read_until=to_micros(read_at))
+        training_state = replace(
+            result.training_state, header=replace(result.training_state.header, read_until=to_micros(read_at))
         )
         if isinstance(plan, IncrementalPlan):
-            return checkpoints.write_increment(self.store, checkpoint, plan.base)
-        return checkpoints.write_checkpoint(self.store, checkpoint)
+            return checkpoints.write_increment(self.store, training_state, plan.base)
+        return checkpoints.write_state(self.store, training_state)
 
 
 def _model_name(at: datetime) -> str:
     return f"{at.astimezone(UTC):%Y%m%dT%H%M%S}{at.microsecond // 1000:03d}Z"
 
 
-def _trained_window(plan: Plan, result: TrainingResult) -> Window:
-    if result.window is None:
-        return plan.context.window
-    since, until = result.window
+def _trained_period(plan: Plan, result: TrainingResult) -> Window:
+    if result.period is None:
+        return plan.context.period
+    since, until = result.period
     return Window(from_micros(since), from_micros(until))
 
 
@@ -353,6 +353,6 @@ def _describe_fit(plan: Plan, result: TrainingResult) -> str:
     n_new = Coverage.from_metrics(result.metrics).rows - plan.previous_model.coverage.rows
     if n_new > 0:
         return f"newer history: {n_new:,} more activations"
-    if result.checkpoint is not None:
+    if result.training_state is not None:
         return "newer history: completed periods were committed"
     return "newer history: concurrency in the last hour changed"

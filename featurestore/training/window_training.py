@@ -89,18 +89,18 @@ def plan_windows(
     full: bool,
 ) -> WindowPlan | None:
     """Choose the windows to train on and decide whether to fit them, or return None if the cluster has none."""
-    period = window_queries.choose_period(con, cluster, now, config.window, config.max_windows)
+    period = window_queries.choose_period(con, cluster, now, config.period, config.max_windows)
     if period is None:
         return None
     n_rows, last_written = window_queries.count_rows(con, cluster, period)
     calls = queries.read_workload_calls(con, cluster)
-    settings = repr((config.code_version, config.window, config.max_windows, calls))
+    settings = repr((config.code_version, config.period, config.max_windows, calls))
     metrics = {
         "rows": n_rows,
         "calls": len(calls),
         "since": to_micros(period.since),
         "until": to_micros(period.until),
-        "shortened": period != window_queries.choose_period(con, cluster, now, config.window),
+        "shortened": period != window_queries.choose_period(con, cluster, now, config.period),
         "last_written": to_micros(last_written),
         "fitted_at": to_micros(now),
         "fingerprint": hashlib.blake2b(settings.encode(), digest_size=8).hexdigest(),
@@ -198,8 +198,8 @@ def _build_pair_rows(estimates: pa.Table, period: Window) -> pa.Table:
     columns = {
         **{name: estimates[name] for name in estimates.column_names},
         "node_type": pa.repeat("", n_rows),
-        "window_start": pa.repeat(pa.scalar(period.since, TIME), n_rows),
-        "window_end": pa.repeat(pa.scalar(period.until, TIME), n_rows),
+        "period_start": pa.repeat(pa.scalar(period.since, TIME), n_rows),
+        "period_end": pa.repeat(pa.scalar(period.until, TIME), n_rows),
     }
     schema = table_schema("pairs")
     return pa.table({name: columns.get(name, pa.nulls(n_rows)) for name in schema.names}).cast(schema)

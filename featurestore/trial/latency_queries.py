@@ -12,7 +12,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.store.activation_context import LOGGED_PODS
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
-from featurestore.store.training_windows import split_window
+from featurestore.store.training_windows import split_period
 from featurestore.trial_records import Trial
 from pipeline.records import Window
 from pipeline.schemas import IMPORTED_UID_PREFIX
@@ -126,7 +126,7 @@ WITH pods AS (
     FROM (SELECT *, {_WARM_MS} AS warm_ms FROM {_USABLE_ACTIVATIONS} AND function IN (SELECT unnest($workloads))) AS a
     LEFT JOIN {LOGGED_PODS} AS l USING (activation_id)
     LEFT JOIN (
-        FROM activation_use WHERE cluster = $cluster AND "start" >= $since AND "start" < $until
+        FROM activation_usage WHERE cluster = $cluster AND "start" >= $since AND "start" < $until
     ) AS u USING (activation_id)
 ), attributed AS (
     SELECT a.function, a.version, epoch_ms(a."start") AS ms, a.warm_ms, coalesce(a.pod, pods.pod) AS pod
@@ -159,7 +159,7 @@ def read_series(store: Store, trial: Trial, source: Source, workloads: Sequence[
             return query_arrow(con, _WINDOW_SERIES, values)
         return query_arrow(con, _ACTIVATION_SERIES, values | {"slot_ms": slot // timedelta(milliseconds=1)})
 
-    parts = store.read(lambda con: split_window(con, source, trial.cluster, span))
+    parts = store.read(lambda con: split_period(con, source, trial.cluster, span))
     # A slot must not be split between two transactions.
     cuts = {part.since - timedelta(seconds=part.since.timestamp() % slot.seconds) for part in parts}
     starts = sorted(cuts)

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from jobs.cli.common import read_settings, report, utc_now
-from jobs.cli.learn import forget
+from jobs.cli.learn import purge
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
 from pipeline.timestamp_format import format_minute
@@ -19,7 +19,7 @@ _PREFIX, _SUFFIX = "colocation-backup-", ".tar"
 def register(app: typer.Typer) -> None:
     """Add the commands of this module to the application."""
     group = typer.Typer(no_args_is_help=True, help="Back up, restore or delete the stored data.")
-    for command in (backup, restore, forget):
+    for command in (backup, restore, purge):
         group.command()(command)
     app.add_typer(group, name="store")
 

@@ -27,7 +27,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "import nodes nodes.yaml --cluster edge",
         "import profiles profiles.parquet --cluster edge",
     ),
-    "store forget": ("store forget test", "store forget test -o json"),
+    "store purge": ("store purge test", "store purge test -o json"),
     "store backup": ("store backup", "store backup colocation.tar"),
     "store restore": ("store restore colocation.tar",),
     "doctor": ("doctor", "doctor -o json"),

@@ -1,4 +1,4 @@
-"""The ``learn``, ``import``, ``store forget`` and ``doctor`` commands."""
+"""The ``learn``, ``import``, ``store purge`` and ``doctor`` commands."""
 
 from collections.abc import Callable, Sequence
 from enum import StrEnum
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
     from jobs.config import Settings
 
 
-#: Output columns of ``learn --refold``.
+#: Output columns of ``learn --verify``.
 VERIFY_COLUMNS = ("difference", "agrees", "cluster")
 
 
 #: The output columns of ``learn`` that describe only one kind of training data.
-_ACTIVATION_COLUMNS = ("activations", "evidence", "functions", "attribution")
+_ACTIVATION_COLUMNS = ("activations", "training_rows", "functions", "attribution")
 _WINDOW_COLUMNS = ("windows", "workloads", "assessed")
 
 #: Run Spark on all local cores.
@@ -65,7 +65,7 @@ def register(app: typer.Typer) -> None:
 def learn(
     context: typer.Context,
     cluster: Clusters = None,
-    full: Annotated[bool, typer.Option("--full", help="refit from the whole window")] = False,
+    full: Annotated[bool, typer.Option("--full", help="refit from the whole period")] = False,
     list_models: Annotated[
         bool, typer.Option("--list", help="list the saved models instead of training; -o json shows all columns")
     ] = False,
@@ -75,8 +75,8 @@ def learn(
             "--use", metavar="N", help="activate a saved model by number or name, or the newest one with 'newest'"
         ),
     ] = None,
-    refold: Annotated[
-        bool, typer.Option("--refold", help="verify the incremental training checkpoint instead of training")
+    verify: Annotated[
+        bool, typer.Option("--verify", help="verify the incremental training state instead of training")
     ] = False,
     engine: Annotated[Engine, typer.Option("--engine", help="compute engine")] = Engine.local,
     master: Annotated[
@@ -93,15 +93,15 @@ def learn(
     profiles and the interference estimates that recommendations use.
 
     If the new model has no pairs although the active one has some, it is saved but not selected, and the exit code
-    is 3. A model selected with --use stays active until you run --use newest. With --refold, the exit code is 1 if
-    the checkpoint does not match the stored statistics. With --engine spark, the whole window is fitted on Spark from
+    is 3. A model selected with --use stays active until you run --use newest. With --verify, the exit code is 1 if
+    the state does not match the stored statistics. With --engine spark, the whole period is fitted on Spark from
     the output of `colocate export parquet`, and the model and the snapshot are saved locally.
     """
     from featurestore.store.database import Store
     from jobs import learn as learn_job
     from jobs.config import client_factories
 
-    modes = (("--full", full), ("--list", list_models), ("--use", use is not None), ("--refold", refold))
+    modes = (("--full", full), ("--list", list_models), ("--use", use is not None), ("--verify", verify))
     if conflicts := [name for name, enabled in modes if enabled][1:]:
         raise BadInput(f"{conflicts[0]}: use only one of {', '.join(name for name, _ in modes)}")
     if engine is Engine.spark:
@@ -126,10 +126,8 @@ def learn(
     if use is not None:
         _select_model(settings, store, cluster or available, use, output)
         return
-    if refold:
-        raise typer.Exit(
-            EXIT_OK if _verify_checkpoints(settings, store, cluster or available, output) else EXIT_NEGATIVE
-        )
+    if verify:
+        raise typer.Exit(EXIT_OK if _verify_states(settings, store, cluster or available, output) else EXIT_NEGATIVE)
     outcomes = []
     with progress_bar() as bar:
         for name in cluster or available:
@@ -176,8 +174,8 @@ def _select_model(settings: "Settings", store: "Store", clusters: Sequence[str],
         typer.echo(selection.words)
 
 
-def _verify_checkpoints(settings: "Settings", store: "Store", clusters: Sequence[str], output: Format) -> bool:
-    """Recompute each cluster's training checkpoint from its stored statistics and print the difference.
+def _verify_states(settings: "Settings", store: "Store", clusters: Sequence[str], output: Format) -> bool:
+    """Recompute each cluster's training state from its stored statistics and print the difference.
 
     Returns:
         Whether every difference is within the tolerance.
@@ -186,7 +184,7 @@ def _verify_checkpoints(settings: "Settings", store: "Store", clusters: Sequence
     from jobs.learn import training_config
 
     differences = {
-        name: checkpoint_verification.verify_checkpoint(store, name, training_config(settings)) for name in clusters
+        name: checkpoint_verification.verify_state(store, name, training_config(settings)) for name in clusters
     }
     rows = [
         {
@@ -196,7 +194,7 @@ def _verify_checkpoints(settings: "Settings", store: "Store", clusters: Sequence
         }
         for name, difference in differences.items()
     ]
-    typer.echo(render_rows(VERIFY_COLUMNS, rows, output, title="checkpoints"), nl=False)
+    typer.echo(render_rows(VERIFY_COLUMNS, rows, output, title="training_states"), nl=False)
     return all(difference <= checkpoint_verification.TOLERANCE for difference in differences.values())
 
 
@@ -218,7 +216,7 @@ def _print_reports(outcomes: "list[TrainingReport]", output: Format) -> None:
         "model",
         "snapshot",
         "activations",
-        "evidence",
+        "training_rows",
         "functions",
         "pairs",
         "attribution",
@@ -284,7 +282,7 @@ def import_(
     raise typer.Exit(EXIT_PARTIAL if result.refused else EXIT_OK)
 
 
-def forget(
+def purge(
     context: typer.Context,
     cluster: Annotated[str, typer.Argument(help="cluster name; it must no longer be in the settings")],
     output: Output = Format.table,
@@ -297,7 +295,7 @@ def forget(
 
     with progress_bar() as bar:
         progress = track_progress(bar, f"deleting {escape_unprintable(cluster)}", "tables")
-        purged = import_history.forget_cluster(read_settings(context), cluster, now=utc_now, progress=progress)
+        purged = import_history.purge_cluster(read_settings(context), cluster, now=utc_now, progress=progress)
     rows = [{"table": table.table, "rows": table.rows, "cluster": table.cluster} for table in purged]
     typer.echo(render_rows(("table", "rows", "cluster"), rows, output), nl=False)
 

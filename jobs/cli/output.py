@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _HEADERS: Final = {
     "asked": "request",
     "declared_otherwise": "declaration mismatch",
-    "evidence": "training rows",
+    "training_rows": "training rows",
     "refused": "rejected",
     "said": "detail",
     "why": "reason",

@@ -54,10 +54,10 @@ def _describe_evidence(explanation: Explanation) -> Iterator[str]:
     )
     if evidence["alone"] is not None:
         yield f"{evidence['alone']:,} activations ran alone."
-    if explanation["base_ms"]:
+    if explanation["baseline_ms"]:
         durations = ", ".join(
             f"{format_number(ms)} ms on {f'node type {node_type}' if node_type else 'any node'}"
-            for node_type, ms in explanation["base_ms"].items()
+            for node_type, ms in explanation["baseline_ms"].items()
         )
         yield f"Without interference, {victim} takes {durations}."
     if estimate["slowdown"] is not None:
@@ -78,10 +78,10 @@ def _render_nodes(explanation: Explanation) -> str:
 
 
 def _describe_checks(explanation: Explanation) -> Iterator[str]:
-    if explanation["controls"]:
+    if explanation["covariates"]:
         covariates = ", ".join(
             f"{_COVARIATE_LABELS.get(name, name)} {format_percent(effect)}"
-            for name, effect in explanation["controls"].items()
+            for name, effect in explanation["covariates"].items()
         )
         yield f"The estimate is adjusted for these factors (with their effect on the run time): {covariates}."
     for key, label in (("placebo", "Placebo test"), ("naive", "Naive comparison")):

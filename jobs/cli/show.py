@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from featurestore.snapshot import Snapshot
 
 #: Columns that the table of pairs shows only with ``--wide``.
-_WIDE_COLUMNS = ["effective_overlaps", "activations", "window_start", "window_end"]
+_WIDE_COLUMNS = ["effective_overlaps", "activations", "period_start", "period_end"]
 _PAIRS_LEGEND = (
     "slowdown: extra latency of the victim while the aggressor is busy on its node.\nlow, high: its 90 % interval."
 )
@@ -201,7 +201,7 @@ def _explain_missing_percentiles(rows: Sequence[Mapping[str, Any]], snapshot: "S
 
     blank = [row for row in rows if row["p50_ms"] is None]
     if idle := [row for row in blank if not row["activations"]]:
-        yield f"No p50_ms or p95_ms for {_list_functions(idle)}: the training window has no activations to measure."
+        yield f"No p50_ms or p95_ms for {_list_functions(idle)}: the training period has no activations to measure."
     if unusable := [row for row in blank if row["activations"]]:
         yield (
             f"No p50_ms or p95_ms for {_list_functions(unusable)}: percentiles use only activations that succeeded,"

@@ -78,7 +78,7 @@ class ScheduleSettings(SettingsGroup):
     retry_gaps_for: Duration = Field(
         timedelta(hours=3), description="how long a range for which a source has no data is retried"
     )
-    first_window: Duration = Field(timedelta(hours=24), description="how far back the first collection reads")
+    backfill: Duration = Field(timedelta(hours=24), description="how far back the first collection reads")
     step: Duration = Field(timedelta(minutes=5), description="step of usage series")
     job_limit: Duration = Field(timedelta(minutes=10), description="timeout of one scheduled job")
 
@@ -91,7 +91,7 @@ class LearnSettings(SettingsGroup):
     """Settings for training the interference model: how much history to use, and what counts as a slowdown."""
 
     skew: Duration = Field(timedelta(seconds=1), description="tolerated clock skew between machines")
-    window: Duration = Field(timedelta(days=14), description="length of the history used by a full fit")
+    period: Duration = Field(timedelta(days=14), description="length of the history used by a full fit")
     activations: int = Field(
         DEFAULT_MAX_ACTIVATIONS,
         ge=1,

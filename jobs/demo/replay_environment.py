@@ -27,7 +27,7 @@ retain_activations = "36500d"
 retain_placements = "36500d"
 
 [schedule]
-first_window = "{hours}h"
+backfill = "{hours}h"
 # The recorded sessions last only seconds. With a longer step they would look idle.
 step = "1m"
 

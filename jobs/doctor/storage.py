@@ -110,7 +110,7 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[Finding]:
         return
     store.verify()
     for error in checkpoints.find_damaged_files(store)[:1]:
-        yield Finding("", "store", "checkpoint", "warning", str(error), "run colocate learn --full")
+        yield Finding("", "store", "training_state", "warning", str(error), "run colocate learn --full")
     collected = {cluster.name for cluster in settings.clusters}
     sources = store.read(queries.read_source_health).to_pylist()
     if not sources and not store.read(training_windows.list_clusters):
@@ -124,7 +124,7 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[Finding]:
             message += f", collected up to {format_minute(row['watermark'])} UTC"
         yield Finding(row["cluster"], row["source"], "history", verdict, message, _history_fix(row, verdict))
     for gap in store.read(gaps.summarize_gaps):
-        if not gap.lost or now - gap.until < settings.learn.window:
+        if not gap.lost or now - gap.until < settings.learn.period:
             yield _describe_gap(gap)
 
 

@@ -49,7 +49,7 @@ def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
 
 def _running_activations(snapshot: Snapshot) -> Metric:
     """Return the mean number of concurrent activations on each node."""
-    summed = iter_rows(snapshot["busyness"].group_by([*_NODE_LABELS]).aggregate([("running", "sum")]))
+    summed = iter_rows(snapshot["concurrency"].group_by([*_NODE_LABELS]).aggregate([("running", "sum")]))
     by_node: dict[tuple[str, ...], float] = {(row["cluster"], row["node"]): row["running_sum"] for row in summed}
     return gauge_from_counts(
         "colocation_node_running_activations",

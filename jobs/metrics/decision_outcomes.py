@@ -8,7 +8,7 @@ from prometheus_client.metrics_core import Metric
 
 from jobs.runtime.status_files import OutcomeStatus
 
-_OUTCOME_LABELS = ("cluster", "mode", "followed")
+_OUTCOME_LABELS = ("cluster", "mode", "compliant")
 #: The name, the field of `OutcomeStatus` and the description of each harm metric.
 _HARM_METRICS = (
     (
@@ -42,7 +42,7 @@ def outcome_metrics(outcomes: Sequence[OutcomeStatus]) -> Iterator[Metric]:
         labels=_OUTCOME_LABELS,
     )
     for outcome in outcomes:
-        labels = (outcome.cluster, outcome.mode, outcome.followed)
+        labels = (outcome.cluster, outcome.mode, outcome.compliant)
         pods.add_metric(labels, outcome.pods)
         if outcome.latency_ratio is not None:
             latency.add_metric(labels, outcome.latency_ratio)

@@ -69,9 +69,9 @@ class WatchStatus(msgspec.Struct, frozen=True):
 
 
 class OutcomeStatus(msgspec.Struct, frozen=True):
-    """Summary of how pods fared after admission, grouped by cluster, webhook mode and `followed`.
+    """Summary of how pods fared after admission, grouped by cluster, webhook mode and `compliant`.
 
-    `followed` tells whether the pods ran on a recommended node: ``yes``, ``no`` or ``unknown``. `pods` counts the
+    `compliant` tells whether the pods ran on a recommended node: ``yes``, ``no`` or ``unknown``. `pods` counts the
     pods that were scheduled. `latency_ratio` is the median over these pods of their median duration divided by their
     function's usual duration, or None without data. The model estimated the harm of `estimated_pods` of the pods.
     `baseline_harm` is their total harm on an average node, and `avoided_harm` is how much less it is on their nodes.
@@ -79,7 +79,7 @@ class OutcomeStatus(msgspec.Struct, frozen=True):
 
     cluster: str
     mode: str
-    followed: str
+    compliant: str
     pods: int
     latency_ratio: float | None
     estimated_pods: int = 0

@@ -37,11 +37,11 @@ def describe_evidence(evidence: Evidence, *, per_pod: bool = False) -> str:
         f"{evidence.aggressor} slows {evidence.victim} by {slowdown} per {unit} "
         f"({source}; interval {low} to {high}, probability {evidence.probability:.2f}, "
         f"{evidence.effective_overlaps:,.0f} effective overlaps, on {node_types}"
-        f"{_describe_window(evidence.window_start, evidence.window_end)})"
+        f"{_describe_period(evidence.period_start, evidence.period_end)})"
     )
 
 
-def _describe_window(start: datetime | None, end: datetime | None) -> str:
+def _describe_period(start: datetime | None, end: datetime | None) -> str:
     if start is None or end is None:
         return ""
     return f", from {format_minute(start)} to {format_minute(end)} UTC"

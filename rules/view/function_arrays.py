@@ -331,8 +331,8 @@ class Evidence(msgspec.Struct, frozen=True, gc=False):
     probability: float
     effective_overlaps: float
     node_type: str
-    window_start: datetime | None
-    window_end: datetime | None
+    period_start: datetime | None
+    period_end: datetime | None
     signal: str = ""
 
 
@@ -348,8 +348,8 @@ class Pairs:
         type_of: Index into the view's node types, or `ALL_NODE_TYPES` or `ABSENT_NODE_TYPE`.
         status: The status names that `status_of` indexes.
         signals: The signal names that `signal_of` indexes. The first is empty, for estimates from activations.
-        window_start: Start of the training window in epoch microseconds, or `MISSING_TIME`.
-        window_end: End of the training window, likewise.
+        period_start: Start of the training period in epoch microseconds, or `MISSING_TIME`.
+        period_end: End of the training period, likewise.
         usable: Whether the pair is observed or predicted, with a finite slowdown and probability.
         observed: Whether the two were seen on the same node.
         victim_start: The first row of each victim.
@@ -373,8 +373,8 @@ class Pairs:
     high: Floats
     probability: Floats
     overlaps: Floats
-    window_start: Ints
-    window_end: Ints
+    period_start: Ints
+    period_end: Ints
     usable: Mask
     observed: Mask
     victim_start: Ints
@@ -430,8 +430,8 @@ class Pairs:
             probability=float(self.probability[row]),
             effective_overlaps=float(self.overlaps[row]),
             node_type=self.type_names[self.type_name[row]],
-            window_start=_to_datetime(int(self.window_start[row])),
-            window_end=_to_datetime(int(self.window_end[row])),
+            period_start=_to_datetime(int(self.period_start[row])),
+            period_end=_to_datetime(int(self.period_end[row])),
             signal=self.signals[self.signal_of[row]],
         )
 

@@ -267,8 +267,8 @@ def read_latency_tables(tables: Mapping[str, pa.Table], functions: Sequence[str]
     medians = _read_medians(tables["latencies"], functions, nodes)
     return LatencyTables(
         medians=medians,
-        by_co_runners=_read_co_runner_medians(tables["company"], functions, nodes),
-        baselines=_read_baselines(tables["base_times"], medians, functions, nodes),
+        by_co_runners=_read_co_runner_medians(tables["co_runner_sets"], functions, nodes),
+        baselines=_read_baselines(tables["baselines"], medians, functions, nodes),
     )
 
 
@@ -293,7 +293,7 @@ def _read_co_runner_medians(table: pa.Table, functions: Sequence[str], nodes: No
         start=_first_rows(function[order], len(functions)),
         node=node[order],
         type_of=node_type[order],
-        co_runner_set=to_ints(table["company"], 0)[order],
+        co_runner_set=to_ints(table["co_runner_set"], 0)[order],
         activations=to_ints(table["activations"], 0)[order],
         p50=to_floats(table["p50_ms"])[order],
     )
@@ -302,7 +302,7 @@ def _read_co_runner_medians(table: pa.Table, functions: Sequence[str], nodes: No
 def _read_baselines(table: pa.Table, medians: Latencies, functions: Sequence[str], nodes: Nodes) -> Baselines:
     n_types = len(nodes.types)
     function, node_type = _lookup(table["function"], functions), _lookup(table["node_type"], nodes.types)
-    baseline_ms = to_floats(table["base_ms"])
+    baseline_ms = to_floats(table["baseline_ms"])
     order = _sort_by_function(function, (node_type >= 0) & (baseline_ms > 0))
     function, node_type = function[order], node_type[order]
 
@@ -345,8 +345,8 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
         high=to_floats(table["high"])[order],
         probability=probability,
         overlaps=to_floats(table["effective_overlaps"])[order],
-        window_start=to_ints(table["window_start"], MISSING_TIME)[order],
-        window_end=to_ints(table["window_end"], MISSING_TIME)[order],
+        period_start=to_ints(table["period_start"], MISSING_TIME)[order],
+        period_end=to_ints(table["period_end"], MISSING_TIME)[order],
         usable=usable_status & np.isfinite(slowdown) & np.isfinite(probability),
         observed=np.array([status == "observed" for status in statuses])[status_of],
         victim_start=_first_rows(victim, len(functions)),

@@ -250,7 +250,7 @@ def build_view(
             _to_columns(pending, assumed_functions, [True] * len(pending), node_table, functions)
         )
 
-    concurrency = snapshot_conversion.read_concurrency(tables["busyness"], node_table.names, index.functions.names)
+    concurrency = snapshot_conversion.read_concurrency(tables["concurrency"], node_table.names, index.functions.names)
     latency = snapshot_conversion.read_latency_tables(tables, index.functions.names, node_table)
     requested = columns.sum_requests(len(node_table))
     running = columns.count_running(len(node_table), functions.is_workload, concurrency)

@@ -12,7 +12,7 @@ from benchmarks.simulation import openwhisk
 from benchmarks.simulation.openwhisk import Conditions, simulate
 from featurestore.registry.checkpoints import read_manifest
 from featurestore.store.database import Store
-from featurestore.training.checkpoint_verification import TOLERANCE, verify_checkpoint
+from featurestore.training.checkpoint_verification import TOLERANCE, verify_state
 from jobs.config import Settings, StoreSettings
 from jobs.learn import run_training, training_config
 
@@ -86,7 +86,7 @@ def test_warns_if_placements_are_incomplete(tmp_path):
     assert f"{n_pods} cold starts but only {(n_pods + 1) // 2} recorded pods" in report["message"]
 
 
-def test_checkpoint_can_be_recomputed_from_single_partitions(tmp_path, monkeypatch):
+def test_state_can_be_recomputed_from_single_partitions(tmp_path, monkeypatch):
     """The history crosses midnight, so the second partition needs the end of the first one to assign its pods."""
     monkeypatch.setattr(openwhisk, "EPOCH_S", openwhisk.EPOCH_S - 5_000)
     difficult = {"node_given": False, "other_pods": True, "bimodal": True, "saturation": True, "busy": 1.5}
@@ -98,4 +98,4 @@ def test_checkpoint_can_be_recomputed_from_single_partitions(tmp_path, monkeypat
     store = Store(settings.store.path)
     manifest = store.read(lambda con: read_manifest(con, "simulated"))
     assert manifest.header.traits.busy_usage and len(manifest.partitions) >= 2
-    assert verify_checkpoint(store, "simulated", training_config(settings)) <= TOLERANCE
+    assert verify_state(store, "simulated", training_config(settings)) <= TOLERANCE

@@ -224,14 +224,14 @@ def test_decisions_match_history_newest_first(demo: Demo, page: Page, tab: Brows
     shown = tab.texts("#decision-rows tr:not(.details)")
     stored = rows(
         demo,
-        'SELECT d."at", d.namespace, d.pod, d.function, d.mode, o.node, o.followed FROM decisions AS d'
+        'SELECT d."at", d.namespace, d.pod, d.function, d.mode, o.node, o.compliant FROM decisions AS d'
         ' JOIN decision_outcomes AS o USING (cluster, decision) ORDER BY d."at" DESC',
     )
     recent, older = shown[: -len(stored)], shown[-len(stored) :]
     assert [row[1] for row in recent] == ["team/p"] * 3
     assert {tuple(row[:4]) + tuple(row[5:7]) for row in older} == {
-        (local_time(at), f"{namespace}/{name}", function, mode, node, "0% / 25%" if followed else "40% / 25%")
-        for at, namespace, name, function, mode, node, followed in stored
+        (local_time(at), f"{namespace}/{name}", function, mode, node, "0% / 25%" if compliant else "40% / 25%")
+        for at, namespace, name, function, mode, node, compliant in stored
     }
     assert [row[0] for row in shown] == sorted((row[0] for row in shown), reverse=True)
     page.fill("#decisions-search", stored[0][2])

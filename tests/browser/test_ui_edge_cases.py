@@ -45,9 +45,9 @@ def health(source: str, reason: str = "") -> dict[str, Any]:
 
 def explanation(*, explained: Mapping[str, Any]) -> dict[str, Any]:
     base = {
-            "status": "observed", "slowdown": 0.5, "low": 0.1, "high": 0.9, "probability": 0.99, "window_start": None,
-            "window_end": None, "model": {}, "estimate": {"slowdown": None}, "controls": {}, "placebo": None,
-            "naive": None, "base_ms": {}, "other_direction": None, "missing": [],
+            "status": "observed", "slowdown": 0.5, "low": 0.1, "high": 0.9, "probability": 0.99, "period_start": None,
+            "period_end": None, "model": {}, "estimate": {"slowdown": None}, "covariates": {}, "placebo": None,
+            "naive": None, "baseline_ms": {}, "other_direction": None, "missing": [],
             "evidence": {"effective_overlaps": 40.0, "activations": 9, "runs": None, "alone": None, "nodes": []},
     }  # fmt: skip
     return {**base, **explained}
@@ -70,7 +70,7 @@ def test_markup_in_names_is_escaped(chromium: Browser) -> None:
     }  # fmt: skip
     explained = explanation(explained={
         "victim": HOSTILE, "aggressor": HOSTILE, "meaning": HOSTILE, "missing": [HOSTILE],
-        "model": {"model": HOSTILE}, "controls": {HOSTILE: 0.1}, "base_ms": {HOSTILE: 1.0},
+        "model": {"model": HOSTILE}, "covariates": {HOSTILE: 0.1}, "baseline_ms": {HOSTILE: 1.0},
         "placebo": {"meaning": HOSTILE}, "naive": {"meaning": HOSTILE}, "other_direction": pair(HOSTILE, HOSTILE),
     })  # fmt: skip
     app = backend.app(

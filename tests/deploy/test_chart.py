@@ -94,7 +94,7 @@ def test_names_and_labels_follow_the_release(values: dict[str, str], prefix: str
 
 def test_settings_are_merged_with_the_defaults() -> None:
     custom = {
-        "learn": {"activations": 3_000_000, "min_effect": 0.1, "window": None},
+        "learn": {"activations": 3_000_000, "min_effect": 0.1, "period": None},
         "serve": {"open_admission": False},
         "advice": {"excluded_namespaces": ["batch"]},
         "clusters": [{"prometheus": {"match": 'cluster="a"'}}],

@@ -14,7 +14,8 @@ def replay(external_inputs: Path) -> Callable[[str], str]:
     cases = external_inputs / "cases" / "field"
 
     def run(name: str) -> str:
-        command = [sys.executable, cases / "replay.py", Path(sys.executable).with_name("colocate"), cases / name]
+        script = (cases / "replay.py").read_text().replace("first_window", "backfill")  # the setting's former name
+        command = [sys.executable, "-c", script, Path(sys.executable).with_name("colocate"), cases / name]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
     return run

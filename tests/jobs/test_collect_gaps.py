@@ -65,7 +65,7 @@ class Installation:
         return Settings.model_validate(
             {
                 "store": {"path": self.store.path, "spool": self.directory / "spool"},
-                "schedule": {"first_window": "1h"},
+                "schedule": {"backfill": "1h"},
                 "clusters": [{"name": "c", "prometheus": {"url": url, "window_seconds": seconds}}],
             }
         )

@@ -1,4 +1,4 @@
-"""Tests of ``colocate store forget``."""
+"""Tests of ``colocate store purge``."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -41,7 +41,7 @@ def rows(settings: Settings, cluster: str) -> dict[str, int]:
 
 def test_deletes_only_the_named_cluster(settings: Settings) -> None:
     before, other = rows(settings, "trial"), rows(settings, "edge")
-    deleted = import_history.forget_cluster(settings, "trial", now=lambda: NOW)
+    deleted = import_history.purge_cluster(settings, "trial", now=lambda: NOW)
     assert {purged.table: purged.rows for purged in deleted} == {
         name: count for name, count in before.items() if count
     }
@@ -54,11 +54,11 @@ def test_deletes_only_the_named_cluster(settings: Settings) -> None:
 
 def test_rejects_configured_or_unknown_cluster(settings: Settings) -> None:
     with pytest.raises(BadInput, match="cluster 'moon': not found in the store; stored clusters: edge, trial"):
-        import_history.forget_cluster(settings, "moon", now=lambda: NOW)
+        import_history.purge_cluster(settings, "moon", now=lambda: NOW)
     configured = settings.model_copy(update={"clusters": [ClusterSettings(name="edge")]})
     before = rows(settings, "edge")
     with pytest.raises(BadInput, match="cluster 'edge': still configured"):
-        import_history.forget_cluster(configured, "edge", now=lambda: NOW)
+        import_history.purge_cluster(configured, "edge", now=lambda: NOW)
     assert rows(settings, "edge") == before
 
 
@@ -67,6 +67,6 @@ def test_forgotten_cluster_can_be_imported_again(settings: Settings) -> None:
     file.write_text("activation_id,function,start,end\na,ns/f,1714521600000,1714521601000\n", "utf-8")
     for _ in range(2):
         assert import_history.import_files(settings, "activations", [file], cluster="new", now=lambda: NOW).rows == 1
-        assert {purged.table for purged in import_history.forget_cluster(settings, "new", now=lambda: NOW)} >= {
+        assert {purged.table for purged in import_history.purge_cluster(settings, "new", now=lambda: NOW)} >= {
             "activations"
         }

@@ -135,7 +135,7 @@ def test_windows_of_function_pods_are_usage_samples(run_import, store):
     run_import("placements", PLACEMENTS)
     run_import("activations", ACTIVATIONS)
     run_import("windows", HEADER + windows("f-1", 0, 20) + windows("db-0", 0))
-    usage = training_windows.read_window(store, "c1", Window(START, NOW))["usage"].to_pylist()
+    usage = training_windows.read_period(store, "c1", Window(START, NOW))["usage"].to_pylist()
     assert [(row["name"], row["metric"], (row["at"] - START).seconds, row["value"]) for row in usage] == [
         ("f-1", "cpu_cores", 20, 0.2),
         ("f-1", "cpu_cores", 40, 0.2),
@@ -150,6 +150,6 @@ def test_placements_imported_after_training_give_activations_a_node_and_its_type
     run_import("placements", PLACEMENTS, now=NOW + dt.timedelta(minutes=1))
     report = learn.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=2))
     assert report.attribution["exact"] == 2
-    assert select(store, "SELECT node FROM activation_use ORDER BY activation_id") == [("n1",), ("n2",)]
+    assert select(store, "SELECT node FROM activation_usage ORDER BY activation_id") == [("n1",), ("n2",)]
     types = select(store, f"SELECT node, node_type FROM latencies WHERE node <> '' AND model = '{report.model}'")
     assert dict(types) == {"n1": "small", "n2": "large"}

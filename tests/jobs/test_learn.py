@@ -64,7 +64,7 @@ def test_training_publishes_a_snapshot(settings, store):
     actual = pair(snapshot)
     assert actual["status"] == "observed"
     assert actual["low"] <= 0.6 <= actual["high"]
-    assert actual["window_start"] >= BEGIN
+    assert actual["period_start"] >= BEGIN
     [health] = [row for row in snapshot["health"].to_pylist() if row["source"] == "learn"]
     assert health["outcome"] == "ok"
 
@@ -92,11 +92,11 @@ def test_model_records_its_reason_and_window(settings, store):
     assert (newest.model, older.model) == (second.model, first.model)
     assert (newest.active, older.active) == (True, False)
     assert (newest.reason, older.reason) == ("full fit requested", "first model")
-    assert newest.window_end == later
+    assert newest.period_end == later
     [[last]] = store.read(lambda con: con.execute('SELECT max("start") FROM activations').fetchall())
-    assert newest.window_start == last + dt.timedelta(seconds=1) - settings.learn.window
+    assert newest.period_start == last + dt.timedelta(seconds=1) - settings.learn.period
     assert newest.code_version
-    assert newest.metrics["evidence"] == second.evidence
+    assert newest.metrics["training_rows"] == second.training_rows
 
 
 @pytest.mark.slow
@@ -111,8 +111,8 @@ def test_run_without_new_data_reports_the_existing_model(settings, store):
     assert again.message.startswith(news)
     [stored] = jobs_models.list_model_rows(store, ["c1"])
     for item in (first, again):
-        assert (item.model, item.window_start, item.window_end) == (stored["model"], stored["window_start"], at)
-    assert stored["window_end"] == at
+        assert (item.model, item.period_start, item.period_end) == (stored["model"], stored["period_start"], at)
+    assert stored["period_end"] == at
 
 
 @pytest.mark.slow
@@ -141,7 +141,7 @@ def test_learns_from_imported_files_alone(settings, store, tmp_path):
 
 def stored_usage(store):
     return store.read(
-        lambda con: queries.query_arrow(con, 'SELECT * FROM activation_use ORDER BY "start", activation_id')
+        lambda con: queries.query_arrow(con, 'SELECT * FROM activation_usage ORDER BY "start", activation_id')
     )
 
 
@@ -223,8 +223,8 @@ def usage_from_single_run(settings, simulated):
 def test_sliced_window_read_equals_a_single_read(settings, store):
     ingest_history(store, simulate_history(hours=8))
     span = Window(BEGIN, NOW)
-    whole = training_windows.read_window(store, "c1", span)
-    sliced = training_windows.read_window(store, "c1", span, part=700)
+    whole = training_windows.read_period(store, "c1", span)
+    sliced = training_windows.read_period(store, "c1", span, part=700)
     for name in ("activations", "usage"):
         assert whole[name].num_rows > 1000
         assert len(sliced[name]["function" if name == "activations" else "name"].chunks) > 2

@@ -78,7 +78,7 @@ def kept_kinds(directory: Path) -> set[str]:
 
 @pytest.fixture(scope="module")
 def intact(tmp_path_factory) -> Path:
-    """An installation with a model, a checkpoint, stream jobs and spooled decisions."""
+    """An installation with a model, a training state, stream jobs and spooled decisions."""
     directory = tmp_path_factory.mktemp("intact")
     store = Store(directory / DATABASE)
     ingest_history(store, simulate_history(an_hour=100), "c1")
@@ -183,18 +183,18 @@ def test_damaged_snapshot_is_kept_and_rebuilt(intact, damaged_copies):
         load_snapshot(directory / SNAPSHOT)
 
 
-def test_damaged_checkpoint_is_kept_reported_and_replaced(intact, damaged_copies):
-    for number, directory in enumerate(damaged_copies(intact, "*.checkpoints/*.arrow")):
+def test_damaged_state_is_kept_reported_and_replaced(intact, damaged_copies):
+    for number, directory in enumerate(damaged_copies(intact, "*.training/*.arrow")):
         store = Store(directory / DATABASE)
-        assert len(checkpoints.find_damaged_files(store)) == 1 and kept_kinds(directory) == {"checkpoint"}
+        assert len(checkpoints.find_damaged_files(store)) == 1 and kept_kinds(directory) == {"training_state"}
         if number % 10 == 0:
             learn.run_training(settings_in(directory), "c1", now=lambda: NOW, full=True)
             assert not checkpoints.find_damaged_files(store)
-            assert "damaged checkpoint" in [f.check for f in storage.check_files(settings_in(directory), NOW)]
+            assert "damaged training state" in [f.check for f in storage.check_files(settings_in(directory), NOW)]
 
 
 @pytest.mark.usefixtures("real_store_creation")
-def test_new_database_does_not_delete_the_checkpoint_of_the_old_one(copy):
+def test_new_database_does_not_delete_the_state_of_the_old_one(copy):
     store = Store(copy / DATABASE)
     old = store.path.replace(copy / "old")
     for _ in range(2):
@@ -207,7 +207,7 @@ def test_restore_replaces_damaged_files_and_keeps_them(intact, copy, monkeypatch
     monkeypatch.chdir(copy)
     assert main(["store", "backup"]) == 0
     expected = read_content(intact)
-    shutil.rmtree(Store(copy / DATABASE).checkpoint_directory)
+    shutil.rmtree(Store(copy / DATABASE).state_directory)
     for name in (DATABASE, CONTROL, SNAPSHOT):
         os.truncate(name, 100)
     assert main(["store", "restore", "."]) == 0

@@ -17,7 +17,7 @@ from jobs import learn
 from jobs.config import Settings, StoreSettings
 from jobs.export.parquet import export_parquet
 from pipeline.errors import BadInput
-from tests.support.checkpoints import stored_checkpoint, stored_header
+from tests.support.checkpoints import stored_header, stored_state
 from tests.support.history import (
     BEGIN,
     activations_ended_between,
@@ -104,7 +104,7 @@ def test_fit_is_saved_even_if_another_run_saved_first(spark: Any, tmp_path: Path
     )
     saved = store.read(lambda con: models.list_models(con, "c1"))
     assert [(item.model, item.active) for item in saved] == [(result.model, True), (others[0], False)]
-    stored = stored_checkpoint(store)
+    stored = stored_state(store)
     assert (stored.header.model, stored.header.serial) == (result.model, 2)
 
 

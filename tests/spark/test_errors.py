@@ -68,7 +68,7 @@ def test_too_many_activations(
 ) -> None:
     monkeypatch.setattr(training_window, "MAX_ACTIVATIONS", 3)
     assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_BAD_INPUT
-    assert capsys.readouterr().err.splitlines()[-1].endswith("exceed the limit of 3 per fit; shorten learn.window")
+    assert capsys.readouterr().err.splitlines()[-1].endswith("exceed the limit of 3 per fit; shorten learn.period")
     assert not (home / "snapshot").exists()
 
 

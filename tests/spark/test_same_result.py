@@ -22,7 +22,7 @@ from jobs.config import Settings, StoreSettings
 from jobs.export.parquet import export_parquet
 from tests.spark.conftest import Cluster
 from tests.spark.worker_killer import Part, WorkerKiller
-from tests.support.checkpoints import stored_checkpoint
+from tests.support.checkpoints import stored_state
 from tests.support.history import BEGIN, ingest_history, simulate_history
 
 HOUR = dt.timedelta(hours=1)
@@ -77,14 +77,14 @@ def test_spark_matches_local_after_losing_a_worker(tmp_path: Path, cluster: Clus
     assert killer.interrupted <= retried  # and succeeded on the other worker
 
     [spark_model], [local_model] = (store.read(lambda con: models.list_models(con, "c1")) for store in (spark, local))
-    assert (spark_model.window_start, spark_model.window_end) == (local_model.window_start, local_model.window_end)
+    assert (spark_model.period_start, spark_model.period_end) == (local_model.period_start, local_model.period_end)
     for name in (*models.SNAPSHOT_TABLES, *DETAIL_TABLES):
         actual, expected = (
             store.read(lambda con, model=model, name=name: models.read_table(con, model, name))
             for store, model in ((spark, spark_model), (local, local_model))
         )
         assert_same(actual, expected)
-    for name in ("activations", "composites", "placed", "functions", "evidence", "seen", "exposures", "pairs"):
+    for name in ("activations", "composites", "placed", "functions", "training_rows", "seen", "exposures", "pairs"):
         assert spark_model.metrics[name] == local_model.metrics[name]
     assert spark_model.metrics["attribution"] == local_model.metrics["attribution"]
     snapshot = snapshot_file.load_snapshot(spark_settings.store.snapshot)
@@ -109,7 +109,7 @@ def test_spark_matches_local_after_losing_a_worker(tmp_path: Path, cluster: Clus
     assert steps["attribution"]["retried"] == 0
     assert steps["fit"]["retried"] >= len(killer.interrupted)
 
-    actual, expected = (stored_checkpoint(store) for store in (spark, local))
+    actual, expected = (stored_state(store) for store in (spark, local))
     assert [(step.since, step.until, step.rows, step.running_kernels) for step in actual.partitions] == [
         (step.since, step.until, step.rows, step.running_kernels) for step in expected.partitions
     ]
@@ -120,7 +120,7 @@ def test_spark_matches_local_after_losing_a_worker(tmp_path: Path, cluster: Clus
             actual.current[victim].kernel_information, victim_stats.kernel_information, rtol=1e-7
         )
         np.testing.assert_allclose(actual.current[victim].gram, victim_stats.gram, rtol=1e-7, atol=1e-6)
-    # resumes from Spark's checkpoint and finds no new data
+    # resumes from Spark's training state and finds no new data
     learn.run_training(spark_settings, "c1", now=lambda: NOW, store=spark)
     assert spark.read(lambda con: models.list_models(con, "c1")) == [spark_model]
 
@@ -148,7 +148,7 @@ def test_spark_matches_local_under_all_conditions_of_real_clusters(tmp_path: Pat
 
     assert_same(spark.read(read_pairs), local.read(read_pairs))
     manifest = spark.read(lambda con: checkpoints.read_manifest(con, "simulated"))
-    traits, points = manifest.header.traits, checkpoints.load_checkpoint(spark, "simulated", manifest).points
+    traits, points = manifest.header.traits, checkpoints.load_state(spark, "simulated", manifest).points
     assert traits.related and traits.busy_usage and traits.capacity
     assert any(len(point.modes.centers) > 1 for point in points.values())
 

@@ -1,7 +1,7 @@
-"""Read and verify the stored checkpoint of cluster c1."""
+"""Read and verify the stored training state of cluster c1."""
 
 from featurestore.registry import checkpoints
-from featurestore.training.checkpoint_verification import verify_checkpoint
+from featurestore.training.checkpoint_verification import verify_state
 from jobs.learn import training_config
 
 
@@ -13,11 +13,11 @@ def stored_header(store):
     return stored_manifest(store).header
 
 
-def stored_checkpoint(store):
-    """Load the checkpoint with its history."""
-    return checkpoints.load_checkpoint(store, "c1", stored_manifest(store), with_history=True)
+def stored_state(store):
+    """Load the training state with its history."""
+    return checkpoints.load_state(store, "c1", stored_manifest(store), with_history=True)
 
 
 def recomputation_error(settings, store):
-    """Return the relative difference between the checkpoint and its recomputation from the stored activations."""
-    return verify_checkpoint(store, "c1", training_config(settings))
+    """Return the relative difference between the state and its recomputation from the stored activations."""
+    return verify_state(store, "c1", training_config(settings))

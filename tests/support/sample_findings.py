@@ -23,7 +23,7 @@ def pair(
         "cluster": "c1", "victim": victim, "aggressor": aggressor, "node_type": "", "status": "observed",
         "slowdown": slowdown, "low": slowdown and 0.8 * slowdown, "high": slowdown and 1.25 * slowdown,
         "probability": probability, "activations": 500, "effective_overlaps": 100.0, "signal": "latency",
-        "resource": "cpu", "note": "", "window_start": UNTIL - timedelta(days=7), "window_end": UNTIL, **more,
+        "resource": "cpu", "note": "", "period_start": UNTIL - timedelta(days=7), "period_end": UNTIL, **more,
     }  # fmt: skip
 
 

@@ -43,7 +43,7 @@ def make_sample_snapshot(
     """Return a fresh snapshot in which Model_training slows hello by 80 %, but not the reverse."""
     now = datetime.now(UTC)
     common = {"cluster": cluster, "node_type": "", "status": "observed", "effective_overlaps": 500.0,
-              "activations": 2000, "window_start": now, "window_end": now}  # fmt: skip
+              "activations": 2000, "period_start": now, "period_end": now}  # fmt: skip
     pairs = [
         {**common, "victim": VICTIM, "aggressor": AGGRESSOR, "slowdown": 0.8, "low": 0.7, "high": 0.9,
          "probability": 0.99},

@@ -144,13 +144,13 @@ class Scenario:
                      node=where if where in names else "", activations=100, p50_ms=p50, p95_ms=2 * p50)
                 for (name, where), p50 in self.medians.items()
             ],
-            "base_times": [
-                _row("base_times", function=name, node_type=kind, base_ms=alone)
+            "baselines": [
+                _row("baselines", function=name, node_type=kind, baseline_ms=alone)
                 for (name, kind), alone in self.baselines.items()
             ],
-            "company": [
-                _row("company", function=name, node_type="" if where in names else where,
-                     node=where if where in names else "", company=_co_runner_hash(co_runners),
+            "co_runner_sets": [
+                _row("co_runner_sets", function=name, node_type="" if where in names else where,
+                     node=where if where in names else "", co_runner_set=_co_runner_hash(co_runners),
                      activations=100, p50_ms=p50)
                 for (name, where, co_runners), p50 in self.co_runner_medians.items()
             ],
@@ -159,8 +159,8 @@ class Scenario:
                 for (victim, aggressor), fields in self.slowdowns.items()
             ],
             "placements": [_placement(other_pod) for other_pod in self.pods],
-            "busyness": [
-                _row("busyness", node=where, function=name, running=mean, pods=self.mean_pods.get((where, name)))
+            "concurrency": [
+                _row("concurrency", node=where, function=name, running=mean, pods=self.mean_pods.get((where, name)))
                 for (where, name), mean in self.concurrency.items()
             ],
             "workflows": [
@@ -258,7 +258,7 @@ def _pair(victim: str, aggressor: str, fields: Mapping[str, Any]) -> dict[str, A
     return _row("pairs", **{
         "victim": victim, "aggressor": aggressor, "node_type": "", "status": "observed", "low": slowdown - 0.1,
         "high": slowdown + 0.1, "probability": 0.99, "effective_overlaps": 250.0, "activations": 4000,
-        "window_start": NOW - timedelta(days=14), "window_end": NOW - timedelta(hours=1), **fields,
+        "period_start": NOW - timedelta(days=14), "period_end": NOW - timedelta(hours=1), **fields,
     })  # fmt: skip
 
 

@@ -77,10 +77,10 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
         "": _field_names(TrainingReport),
         "--list": model_activation.COLUMNS,
         "--use": _field_names(model_activation.ModelSelection),
-        "--refold": learn.VERIFY_COLUMNS,
+        "--verify": learn.VERIFY_COLUMNS,
     },
     "import": {"": _field_names(import_history.ImportResult)},
-    "store forget": {"": _field_names(import_history.PurgedTable)},
+    "store purge": {"": _field_names(import_history.PurgedTable)},
     "doctor": {"": _field_names(Finding)},
     "recommend": {"": _field_names(Recommendation), "-o patch": "`-o patch` prints a JSON Patch (RFC 6902)."},
     "interference": {

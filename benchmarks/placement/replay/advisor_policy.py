@@ -163,7 +163,7 @@ class AdvisorPolicy(LeastLoaded):
         if usage is not None:
             nodes = _replace_column(nodes, "cpu_used_cores", usage[:, 0])
             nodes = _replace_column(nodes, "memory_used_bytes", usage[:, 1])
-        tables = {**self._indexed.tables, "nodes": nodes, "busyness": self._mean_concurrency(at)}
+        tables = {**self._indexed.tables, "nodes": nodes, "concurrency": self._mean_concurrency(at)}
         indexed = replace(self._indexed, created=now, tables=tables)
         view = build_view(indexed, now, pods=list(self._running.values()))
         if view.pods.concurrency is None:
@@ -179,7 +179,7 @@ class AdvisorPolicy(LeastLoaded):
         During the first hour of the replay, recorded values fill the rest of the hour.
         """
         scenario = self._cluster.scenario
-        before, nodes = self._indexed.tables["busyness"], len(scenario.nodes)
+        before, nodes = self._indexed.tables["concurrency"], len(scenario.nodes)
         share = max(0.0, 1.0 - at / _HOUR_S)
         parts = [
             (interval.cell, interval.busy_seconds / _HOUR_S, interval.pod_seconds / _HOUR_S)
@@ -194,7 +194,7 @@ class AdvisorPolicy(LeastLoaded):
                 (function * nodes + node, *(share * before[name].to_numpy() for name in ("running", "pods")))
             )
         if not parts:
-            return TABLES["busyness"].empty_table()
+            return TABLES["concurrency"].empty_table()
         cells, running, pods = (np.concatenate(columns) for columns in zip(*parts, strict=True))
         cell, row = np.unique(cells, return_inverse=True)
         columns = {
@@ -204,7 +204,7 @@ class AdvisorPolicy(LeastLoaded):
             "running": pa.array(np.bincount(row, running, len(cell))),
             "pods": pa.array(np.bincount(row, pods, len(cell))),
         }
-        return pa.table(columns).cast(TABLES["busyness"])
+        return pa.table(columns).cast(TABLES["concurrency"])
 
 
 @dataclass(frozen=True, slots=True, eq=False)

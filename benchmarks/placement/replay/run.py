@@ -109,6 +109,6 @@ def replay_history(
 
 
 def _load_period(settings: Settings, store: Store, cluster: str, window: Window) -> Period:
-    tables = training_windows.read_window(store, cluster, window)
+    tables = training_windows.read_period(store, cluster, window)
     inputs = TrainingData(**tables, since=to_micros(window.since), until=to_micros(window.until))
     return Period(window, tables, fit_full(inputs, training_config(settings).engine_options()))

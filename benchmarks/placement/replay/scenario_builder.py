@@ -391,7 +391,7 @@ def _resource_usage(table: pa.Table, functions: pa.Array) -> tuple[Floats, Float
 def _build_snapshot(cluster: str, period: Period, nodes: pa.Table, concurrency: pa.Table) -> Snapshot:
     """Build the snapshot (trained model and cluster data) that the simulated advisor uses, from a training period."""
     sources = {**period.model.details, **period.model.tables, "nodes": nodes, "workflows": period.tables["workflows"]}
-    sources["busyness"] = concurrency
+    sources["concurrency"] = concurrency
     tables = {}
     for name, schema in TABLES.items():
         rows = sources.get(name)

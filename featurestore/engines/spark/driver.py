@@ -64,9 +64,9 @@ class SparkEngine:
         """Train a model on Spark from the Parquet export. The result has no per-activation resource usage.
 
         Raises:
-            BadInput: If the export has no activations in the window, too many, or far fewer than the store.
+            BadInput: If the export has no activations in the period, too many, or far fewer than the store.
         """
-        spark, spec = self.session, request.describe_window()
+        spark, spec = self.session, request.describe_period()
         reader, retries = ExportReader(spark, self.export, spec.cluster), RetryTracker(spark)
         cores = spark.sparkContext.defaultParallelism
 
@@ -115,7 +115,7 @@ class SparkEngine:
             result = finalize_full_fit(output, prepared, data, request.options, carried_over, None)
         task_info = [*(summary.task_info for summary in summaries), *victims.task_info, *partition_tasks]
         metrics = {**result.metrics, "engine": _engine_metrics(spark, task_info, retry_counts)}
-        return replace(result, metrics=metrics, window=(data.since, data.until))
+        return replace(result, metrics=metrics, period=(data.since, data.until))
 
     def map_victims(self, fit: Callable[[Design], Fit], designs: Iterable[Design]) -> Iterator[Fit]:
         """Fit each victim in its own Spark task, and yield the results in order.
@@ -148,10 +148,10 @@ def _merge_output(
         "latencies": result_merging.concat_sorted(
             [task.latencies for task in summaries], ("node", "function", "node_type")
         ),
-        "company": output_tables.keep_most_frequent(
+        "co_runner_sets": output_tables.keep_most_frequent(
             result_merging.concat_sorted(victims.co_runner_tables, ("node", "function"))
         ),
-        "busyness": result_merging.concat_sorted([task.concurrency for task in summaries], ("node", "function")),
+        "concurrency": result_merging.concat_sorted([task.concurrency for task in summaries], ("node", "function")),
     }
     return FullFitOutput(
         fits=victims.fits,

@@ -83,7 +83,7 @@ def fit_all_victims(
 ) -> VictimResults:
     """Run two Spark stages: compute the overlaps between activations by node, then each function's regression.
 
-    Functions are grouped so that the tasks have similar sizes. The second stage also computes the checkpoint's
+    Functions are grouped so that the tasks have similar sizes. The second stage also computes the state's
     statistics. `executions` holds all activations in order of function.
     """
     counts = np.bincount(executions.function, minlength=len(context.functions))
@@ -127,7 +127,8 @@ def fit_all_victims(
         [fits[code]] = InterferenceModel(context.options.estimation).fit([empty_design]).fits_
     return VictimResults(
         fits=[fits[code] for code in range(len(counts))],
-        co_runner_tables=[task.co_runner_table for task in task_results] or [output_tables.empty_tables()["company"]],
+        co_runner_tables=[task.co_runner_table for task in task_results]
+        or [output_tables.empty_tables()["co_runner_sets"]],
         comparisons=[task.comparisons for task in task_results] or [diagnostic_tables.empty_detail_tables()],
         n_exposures=sum(task.n_exposures for task in task_results),
         task_info=[task.task_info for task in task_results],
@@ -152,7 +153,7 @@ def _collect_partitions(
 ) -> ShardedPartitions:
     """Index the serialized regression statistics from the Spark tasks by group of functions and by time period.
 
-    `edges` holds the boundaries of the periods. The statistics later go into the checkpoint for incremental training.
+    `edges` holds the boundaries of the periods. The statistics later go into the state for incremental training.
     """
     by_shard: dict[int, dict[int, list[memoryview]]] = {}
     for key, body in task_helpers.read_payloads(output, worker.STATS_PART):
@@ -173,7 +174,7 @@ def summarize_separate_partitions(
     A period is skipped if an activation longer than a day overlaps it.
 
     Returns:
-        All partitions of the window, and the `describe_task` record of each task.
+        All partitions of the period, and the `describe_task` record of each task.
     """
     if not len(fit_output.separate):
         return fit_output.partitions, []

@@ -1,4 +1,4 @@
-"""Choose the training window in a Parquet export, load its activations and group them by function."""
+"""Choose the training period in a Parquet export, load its activations and group them by function."""
 
 import pickle
 from datetime import UTC, datetime, timedelta
@@ -7,7 +7,7 @@ from typing import Any
 import pyarrow as pa
 
 from featurestore.arrow_conversion import unique_strings
-from featurestore.engines.base import TrainingData, TrainingOptions, WindowSpec
+from featurestore.engines.base import PeriodSpec, TrainingData, TrainingOptions
 from featurestore.engines.spark import parquet_reader, task_helpers, worker
 from featurestore.engines.spark.parquet_reader import ExportReader
 from featurestore.engines.spark.serialization import DDL, iter_payloads
@@ -35,9 +35,9 @@ def count_groups(n_rows: int, rows_per_group: int, cores: int) -> int:
 
 
 def load_window(
-    export: ExportReader, spec: WindowSpec, options: TrainingOptions, cores: int
+    export: ExportReader, spec: PeriodSpec, options: TrainingOptions, cores: int
 ) -> tuple[worker.TaskContext, TrainingData, Any, tuple[int, int]]:
-    """Load the activations of the training window.
+    """Load the activations of the training period.
 
     Returns:
         The task context, the training data without its large tables, the activations as cached batches (to be
@@ -48,7 +48,7 @@ def load_window(
     """
     since, until, export_end = _window_bounds(export, spec)
     first = since
-    for _ in range(2):  # first the window's activations, then their co-runners
+    for _ in range(2):  # first the period's activations, then their co-runners
         [earliest] = (
             export.read_table("activations", _format_day(since - DAY), _format_day(first))
             .filter(
@@ -89,7 +89,7 @@ def load_window(
     if count - composites > MAX_ACTIVATIONS:
         raise BadInput(
             f"{export.location}: {count - composites:,} activations exceed the limit of {MAX_ACTIVATIONS:,} per fit;"
-            " shorten learn.window"
+            " shorten learn.period"
         )
     names = {name: pa.chunked_array([summary[name] for summary in summaries]) for name in worker.CODED_COLUMNS}
     specs = export.collect_table("nodes")
@@ -135,8 +135,8 @@ def _collect_other_pods(export: ExportReader, since: int, until: int) -> pa.Tabl
     return windows.join(function_pods, "pod", "left_anti").select(*OTHER_PODS.names).toArrow().cast(OTHER_PODS)
 
 
-def _complete_until(export: ExportReader, spec: WindowSpec, times: tuple[int, int, int], count: int) -> int:
-    """Return the time up to which the Parquet export has all activations, so that they can be checkpointed.
+def _complete_until(export: ExportReader, spec: PeriodSpec, times: tuple[int, int, int], count: int) -> int:
+    """Return the time up to which the Parquet export has all activations, so that they can be committed.
 
     Later activations are left to the next incremental training run, which reads them from the database. `times` holds
     the start and end of the loaded time range, and the end of the export. `count` is the number of activations
@@ -149,13 +149,13 @@ def _complete_until(export: ExportReader, spec: WindowSpec, times: tuple[int, in
     complete_until = (export_end if spec.count_stored(export_end, until) else until) - spec.lag
     if (n_missing := spec.count_stored(low, complete_until) - count) > _MAX_MISSING_SHARE * count:
         raise BadInput(
-            f"{export.location}: at least {n_missing:,} of the window's stored activations are missing;"
+            f"{export.location}: at least {n_missing:,} of the period's stored activations are missing;"
             " export again (colocate export parquet)"
         )
     return complete_until
 
 
-def _window_bounds(export: ExportReader, spec: WindowSpec) -> tuple[int, int, int]:
+def _window_bounds(export: ExportReader, spec: PeriodSpec) -> tuple[int, int, int]:
     """Return the start and end of the time range to train on, and the time at which the Parquet export ends.
 
     The search for the newest activation tries the last day first, to avoid a full scan. Activations that start in the

@@ -65,7 +65,7 @@ ACTIVATIONS_PART, SUMMARY_PART, STATS_PART = "attributed", "summary", "stats"
 
 @dataclass(frozen=True, slots=True)
 class TaskContext:
-    """The inputs that all tasks share: the cluster's names and node specifications, the window and options.
+    """The inputs that all tasks share: the cluster's names and node specifications, the period and options.
 
     `other_pods` and `capacity` are those of `Activations`. They are known only after the attribution stage.
     """

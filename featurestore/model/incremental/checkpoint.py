@@ -1,7 +1,7 @@
-"""The checkpoint from which incremental training resumes, and its serialisation as Arrow streams.
+"""The training state from which incremental training resumes, and its serialisation as Arrow streams.
 
-A full fit creates a checkpoint. It holds each victim's linearisation point, the statistics carried over from before
-the fit's window, the statistics of each partition since then, and their accumulated total. Applying the partitions to
+A full fit creates a state. It holds each victim's linearisation point, the statistics carried over from before
+the fit's period, the statistics of each partition since then, and their accumulated total. Applying the partitions to
 the carried-over statistics in order reproduces the total.
 """
 
@@ -20,7 +20,7 @@ from featurestore.model.incremental.update import discount_retired_kernels, upda
 from featurestore.model.types import DurationModes, PairPredictions, TailEffects
 from featurestore.numeric.linalg import single_threaded_blas
 
-#: Version of the serialised format. Checkpoints with another version are ignored.
+#: Version of the serialised format. Training states with another version are ignored.
 FORMAT_VERSION = 2
 #: Maximum number of victims in one Arrow stream.
 VICTIMS_PER_PART = 125
@@ -88,15 +88,15 @@ class ClusterTraits:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CheckpointHeader:
-    """The metadata of a checkpoint. Times are microseconds since the epoch. The field names are stored as JSON keys.
+class StateHeader:
+    """The metadata of a state. Times are microseconds since the epoch. The field names are stored as JSON keys.
 
     Attributes:
-        model: ID of the model whose full fit created the checkpoint.
+        model: ID of the model whose full fit created the training state.
         fitted_at: Time of that full fit.
-        since: Start of its training window.
-        committed_until: Activations that ended from `since` up to this time are committed to the checkpoint.
-        code_version: Version of the software that created the checkpoint.
+        since: Start of its training period.
+        committed_until: Activations that ended from `since` up to this time are committed to the state.
+        code_version: Version of the software that created the training state.
         hyperparameters: The estimator's hyperparameters, as strings.
         declarations_digest: Digest of the declared profiles and workflows.
         names: Function names. A function code is an index into them.
@@ -104,7 +104,7 @@ class CheckpointHeader:
         rows: Number of committed training rows.
         full_fit_rows: Number of training rows in the full fit, including uncommitted ones.
         drift: Drift of each victim at the full fit, by name.
-        serial: Number of times that the checkpoint has changed.
+        serial: Number of times that the training state has changed.
         carried_over_until: Activations that ended before this time are carried over. 0 if there are none.
         carried_over_rows: Number of carried-over training rows from before `since`.
         read_until: Data collected up to this time has been read. 0 means the time of the newest model.
@@ -152,10 +152,10 @@ class PartitionStats:
 
 
 @dataclass(frozen=True, slots=True)
-class Checkpoint:
+class TrainingState:
     """The accumulated regression statistics of one cluster, from which incremental training resumes.
 
-    `partitions` and `previous_points` hold only the entries that are not stored yet, unless the checkpoint was loaded
+    `partitions` and `previous_points` hold only the entries that are not stored yet, unless the state was loaded
     with its full history.
 
     Attributes:
@@ -168,7 +168,7 @@ class Checkpoint:
         previous_points: Points that have since moved, by the time in microseconds until which they applied.
     """
 
-    header: CheckpointHeader
+    header: StateHeader
     points: PointsByVictim
     current: StatsByVictim
     predictions: PairPredictions | None = None
@@ -176,9 +176,9 @@ class Checkpoint:
     carried_over: StatsByVictim = field(default_factory=dict)
     previous_points: Mapping[int, PointsByVictim] = field(default_factory=dict)
 
-    def header_only(self) -> "Checkpoint":
-        """Return a copy of the checkpoint with only its metadata, so that the large statistics can be freed."""
-        return Checkpoint(self.header, {}, {})
+    def header_only(self) -> "TrainingState":
+        """Return a copy of the training state with only its metadata, so that the large statistics can be freed."""
+        return TrainingState(self.header, {}, {})
 
     def points_at(self, since: int) -> PointsByVictim:
         """Return the parameters around which each function's model was linearised at time `since`.

@@ -21,7 +21,7 @@ from featurestore.model.types import VictimDesign
 NODE_TYPE = "node type"  # The baseline duration on each type of node.
 COLD_START = "cold start"  # Whether the activation had to initialise its container.
 VERSION = "version"  # The function's version and resource limits.
-TREND = "slow change"  # A piecewise linear trend over the training window.
+TREND = "slow change"  # A piecewise linear trend over the training period.
 NODE = "node"  # A constant offset for each node.
 NODE_PERIOD = "spell of a node"  # An offset for each node in each period of the window.
 CPU_THROTTLING = "CPU throttling"  # How much the pod was throttled at its CPU limit.

@@ -141,7 +141,7 @@ def list_node_loads(
     ``functions_total`` and ``functions``. Each function entry has a name, a pod count and ``running``, its mean
     number of concurrent activations. Functions with pods come first, then the most active ones.
     """
-    nodes, pods, busy = (_filter_cluster(snapshot[name], cluster) for name in ("nodes", "placements", "busyness"))
+    nodes, pods, busy = (_filter_cluster(snapshot[name], cluster) for name in ("nodes", "placements", "concurrency"))
     nodes = nodes.select(list(_NODE_COLUMNS))
     if search:
         nodes = nodes.filter(

@@ -281,7 +281,7 @@ def test_concurrency_before_the_replay_applies_to_the_first_pods():
             for name, present in zip(("guest/a", "guest/c"), pods, strict=True)
         ]
         with_history = replace(
-            scenario.snapshot, tables={**scenario.snapshot.tables, "busyness": table("busyness", rows)}
+            scenario.snapshot, tables={**scenario.snapshot.tables, "concurrency": table("concurrency", rows)}
         )
         requested = np.tile([0.5, 0.0, 1.0], (2, 1))
         cluster = Cluster(

@@ -6,7 +6,7 @@ import pytest
 
 from featurestore.engines.checkpoint_carry_over import extract_carried_over
 from featurestore.features.activation_arrays import Activations
-from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader, PartitionStats
+from featurestore.model.incremental.checkpoint import PartitionStats, StateHeader, TrainingState
 from featurestore.model.incremental.statistics_types import LinearizationPoint, SufficientStats
 
 NONE = np.zeros(0)
@@ -20,9 +20,9 @@ def no_activations():
     return Activations(*arrays, np.zeros(0, bool), NO_CODES, np.zeros(0, bool))
 
 
-def checkpoint_with(stats):
-    """A checkpoint of two functions whose only partition is a correction with the given statistics."""
-    head = CheckpointHeader(
+def state_with(stats):
+    """A training state of two functions whose only partition is a correction with the given statistics."""
+    head = StateHeader(
         model="m",
         fitted_at=9,
         since=0,
@@ -45,15 +45,15 @@ def checkpoint_with(stats):
         se_factors=NONE,
         noise=0.1,
     )
-    return Checkpoint(head, {0: point}, {0: stats}, partitions=[PartitionStats(5, 5, 0.0, {0: stats})])
+    return TrainingState(head, {0: point}, {0: stats}, partitions=[PartitionStats(5, 5, 0.0, {0: stats})])
 
 
 def test_correction_without_data_is_dropped(no_activations):
-    """Older checkpoints can hold a score without information, which would imply arbitrary slowdowns."""
+    """Older training states can hold a score without information, which would imply arbitrary slowdowns."""
     correction = SufficientStats(
         types=np.array([0]), columns=np.array([1]), gram=np.zeros((3, 3)), rhs=np.array([9.0, 3.0, 0.0])
     )
-    carried_over, _ = extract_carried_over(checkpoint_with(correction), no_activations, 7, 1e9)
+    carried_over, _ = extract_carried_over(state_with(correction), no_activations, 7, 1e9)
     assert (carried_over.stats, carried_over.points) == ({}, {})
 
 
@@ -61,5 +61,5 @@ def test_statistics_with_data_are_carried_over(no_activations):
     observed = SufficientStats(
         types=np.array([0]), columns=np.array([1]), gram=np.eye(3), rhs=np.array([9.0, 3.0, 0.0]), rows=4.0
     )
-    carried_over, _ = extract_carried_over(checkpoint_with(observed), no_activations, 7, 1e9)
+    carried_over, _ = extract_carried_over(state_with(observed), no_activations, 7, 1e9)
     assert list(carried_over.stats) == [0]

@@ -111,11 +111,14 @@ def test_co_runner_medians_match_a_direct_calculation(simulated, trained):
         if {name for name, share in exposure.items() if share >= 0.5} == {"guest/f1"}:
             times.append(row["duration_ms"] - (row["init_ms"] or 0))
     result = matching_rows(
-        trained.tables["company"], function="guest/f0", node="", company=_signed(hash_function("guest/f1"))
+        trained.tables["co_runner_sets"],
+        function="guest/f0",
+        node="",
+        co_runner_set=_signed(hash_function("guest/f1")),
     )
     assert sum(row["activations"] for row in result) == pytest.approx(len(times), abs=2)
     assert result[0]["p50_ms"] == pytest.approx(np.median(times), rel=0.01)
-    [alone] = matching_rows(trained.tables["company"], function="guest/f0", node="", company=0)
+    [alone] = matching_rows(trained.tables["co_runner_sets"], function="guest/f0", node="", co_runner_set=0)
     assert 1.4 < result[0]["p50_ms"] / alone["p50_ms"] < 1.75
 
 
@@ -155,7 +158,7 @@ def test_concurrency_is_the_mean_of_the_last_hour(simulated, trained):
     overlap = np.clip(np.minimum(end, last) - np.maximum(start, last - 3_600_000_000), 0, None)
     name = np.array(simulated.activations["function"].to_pylist())
     for function in ("guest/f0", "guest/f1"):
-        result = sum(row["running"] for row in matching_rows(trained.tables["busyness"], function=function))
+        result = sum(row["running"] for row in matching_rows(trained.tables["concurrency"], function=function))
         assert result == pytest.approx(overlap[name == function].sum() / 3.6e9)
 
 
@@ -242,8 +245,8 @@ def test_empty_window_gives_empty_tables(simulated):
         "pairs": 0,
         "functions": 0,
         "latencies": 0,
-        "busyness": 0,
-        "company": 0,
+        "concurrency": 0,
+        "co_runner_sets": 0,
     }
 
 
@@ -258,7 +261,7 @@ def test_no_training_rows_without_placements(simulated):
     result = fit_full(training_data(simulated, placements=simulated.placements[:0]), OPTIONS)
     assert result.attribution["none"] == simulated.activations.num_rows
     assert result.tables["pairs"].num_rows == 0
-    assert result.metrics["evidence"] == 0
+    assert result.metrics["training_rows"] == 0
 
 
 @pytest.mark.parametrize("defect", ["failed", "cold", "constant", "zero"])

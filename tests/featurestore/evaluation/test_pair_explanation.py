@@ -18,8 +18,8 @@ PAIR = {
     "probability": 0.99,
     "effective_overlaps": 40.0,
     "activations": 90,
-    "window_start": BEGIN,
-    "window_end": BEGIN + dt.timedelta(days=4),
+    "period_start": BEGIN,
+    "period_end": BEGIN + dt.timedelta(days=4),
     "cluster": "c",
 }
 UNKNOWN = PAIR | {"status": "unknown"} | dict.fromkeys(("slowdown", "low", "high", "probability"))
@@ -37,7 +37,7 @@ def missing_data(pair=PAIR, **facts):
         "overlaps_by_node": OVERLAPS,
         "nodes": 2,
         "node_types": ("t1", "t2"),
-        "base_ms": {"t1": 9.0, "t2": 9.5},
+        "baseline_ms": {"t1": 9.0, "t2": 9.5},
     } | facts
     return list(describe_missing_data(PairFacts(pair, {}, 30.0, 0.05, **arguments)))
 
@@ -68,7 +68,7 @@ def test_too_few_overlaps_report_how_many_are_needed():
     assert missing_data(few) == [
         "about 6 more effective overlaps are needed for a direct estimate (24 hours at the current rate)"
     ]
-    soon = UNKNOWN | {"effective_overlaps": 29.0, "window_end": BEGIN + dt.timedelta(hours=29)}
+    soon = UNKNOWN | {"effective_overlaps": 29.0, "period_end": BEGIN + dt.timedelta(hours=29)}
     assert missing_data(soon) == [  # one an hour
         "about 1 more effective overlaps are needed for a direct estimate (60 minutes at the current rate)"
     ]
@@ -86,7 +86,7 @@ def test_too_few_overlaps_report_how_many_are_needed():
         ({"comparison": {"alone": 0}}, "a never ran alone on a node"),
         ({"fit": {"reason": "", "runs": 90}}, "a never ran without b, so the estimate relies on"),
         ({"nodes": 1}, "the cluster has one node"),
-        ({"fit": {"reason": "", "runs": 50}, "base_ms": {"t1": 9.0}}, "a never ran on node type t2"),
+        ({"fit": {"reason": "", "runs": 50}, "baseline_ms": {"t1": 9.0}}, "a never ran on node type t2"),
         ({"overlaps_by_node": OVERLAPS[:1]}, "the two never ran together on node type t2"),
         ({"overlaps_by_node": OVERLAPS[:1]}, "all overlaps were on one node, n1"),
         (

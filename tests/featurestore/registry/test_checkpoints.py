@@ -1,4 +1,4 @@
-"""Checkpoint files: crash safety, concurrent runs, damage and clean-up."""
+"""Training state files: crash safety, concurrent runs, damage and clean-up."""
 
 import datetime as dt
 import shutil
@@ -18,9 +18,9 @@ from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
-from jobs.import_history import forget_cluster
+from jobs.import_history import purge_cluster
 from pipeline.errors import BadInput
-from tests.support.checkpoints import stored_checkpoint, stored_manifest
+from tests.support.checkpoints import stored_manifest, stored_state
 from tests.support.history import BEGIN, ingest_history, simulate_history
 from tests.support.stores import select
 
@@ -80,22 +80,22 @@ def active_model(directory):
     return model.number, snapshot["pairs"].to_pylist()
 
 
-def checkpoint_content(directory):
-    """Return the stored checkpoint in a form that can be compared, without its serial number."""
-    checkpoint = stored_checkpoint(store_in(directory))
+def state_content(directory):
+    """Return the stored training state in a form that can be compared, without its serial number."""
+    training_state = stored_state(store_in(directory))
     return (
-        replace(checkpoint.header, serial=0),
-        pack_points(checkpoint.points),
-        pack_stats(checkpoint.current),
-        pack_stats(checkpoint.carried_over),
-        pack_predictions(checkpoint.predictions),
-        [(p.since, p.until, p.rows, p.running_kernels, pack_stats(p.stats)) for p in checkpoint.partitions],
-        {until: pack_points(points) for until, points in checkpoint.previous_points.items()},
+        replace(training_state.header, serial=0),
+        pack_points(training_state.points),
+        pack_stats(training_state.current),
+        pack_stats(training_state.carried_over),
+        pack_predictions(training_state.predictions),
+        [(p.since, p.until, p.rows, p.running_kernels, pack_stats(p.stats)) for p in training_state.partitions],
+        {until: pack_points(points) for until, points in training_state.previous_points.items()},
     )
 
 
 def files_on_disk(directory):
-    return {path.name for path in checkpoints.checkpoint_directory(store_in(directory)).glob("*.arrow")}
+    return {path.name for path in checkpoints.state_directory(store_in(directory)).glob("*.arrow")}
 
 
 def orphans(directory):
@@ -140,19 +140,19 @@ def test_increment_keeps_unchanged_files_and_appends_a_partition(directory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("killed_after", ["write_file", "write_checkpoint", "commit_manifest"])
+@pytest.mark.parametrize("killed_after", ["write_file", "write_state", "commit_manifest"])
 def test_kill_during_a_save_keeps_the_previous_model(trained_once, trained_twice, directory, killed_after):
     """The kill comes after the first file, after all files, and inside the transaction that saves the model."""
     process = subprocess.run([sys.executable, "-c", KILLED_RUN, str(directory), killed_after], check=False)
     assert process.returncode == -signal.SIGKILL
     assert active_model(directory) == active_model(trained_once)
-    assert checkpoint_content(directory) == checkpoint_content(trained_once)
+    assert state_content(directory) == state_content(trained_once)
     assert select(store_in(directory), "SELECT count(DISTINCT model) FROM pairs") == [(1,)]
     assert orphans(directory)
 
     refit(directory)
     assert active_model(directory) == active_model(trained_twice)
-    assert checkpoint_content(directory) == checkpoint_content(trained_twice)
+    assert state_content(directory) == state_content(trained_twice)
     assert not orphans(directory)
 
 
@@ -202,15 +202,15 @@ def test_superseded_files_are_a_conflict_and_not_damage(directory):
     store = store_in(directory)
     outdated = stored_manifest(store)
     refit(directory)
-    with pytest.raises(checkpoints.CheckpointConflict):
-        checkpoints.load_checkpoint(store, "c1", outdated)
+    with pytest.raises(checkpoints.StateConflict):
+        checkpoints.load_state(store, "c1", outdated)
 
 
 def test_cleanup_waits_for_a_save_in_progress(directory):
     store = store_in(directory)
-    checkpoint = stored_checkpoint(store)
+    training_state = stored_state(store)
     with ThreadPoolExecutor(1) as pool, checkpoints.write_lock(store):
-        manifest = checkpoints.write_checkpoint(store, checkpoint)
+        manifest = checkpoints.write_state(store, training_state)
         cleanup = pool.submit(checkpoints.delete_orphan_files, store)
         with pytest.raises(TimeoutError):
             cleanup.result(0.2)
@@ -235,15 +235,15 @@ def flip_last_bit(path):
     ],
 )
 def test_damaged_file_leads_to_a_full_fit(trained_twice, directory, kind, damage, full, problem):
-    folder = checkpoints.checkpoint_directory(store_in(directory))
+    folder = checkpoints.state_directory(store_in(directory))
     damage(next(folder.glob(f"{kind}-*")))
     report = train(directory, full=full)
     reason = newest_reason(directory)
     assert reason in report.message
-    assert reason.startswith(f"checkpoint file {folder}/")
+    assert reason.startswith(f"training state file {folder}/")
     assert problem in reason
     assert active_model(directory) == active_model(trained_twice)
-    assert checkpoint_content(directory) == checkpoint_content(trained_twice)
+    assert state_content(directory) == state_content(trained_twice)
     assert not orphans(directory)
 
 
@@ -252,22 +252,22 @@ def test_unwritable_directory_is_named(trained_once, directory):
     no_space = OSError(28, "No space left on device")
     with (
         mock.patch.object(checkpoints.os, "fsync", side_effect=no_space),
-        pytest.raises(BadInput, match=r"history\.duckdb\.checkpoints: .*No space left"),
+        pytest.raises(BadInput, match=r"history\.duckdb\.training: .*No space left"),
     ):
         refit(directory)
-    assert checkpoint_content(directory) == checkpoint_content(trained_once)
+    assert state_content(directory) == state_content(trained_once)
 
 
 def test_symbolic_link_to_the_store_uses_the_same_directory(tmp_path):
     (tmp_path / "link.duckdb").symlink_to(tmp_path / "real.duckdb")
-    assert checkpoints.checkpoint_directory(Store(tmp_path / "link.duckdb")).name == "real.duckdb.checkpoints"
+    assert checkpoints.state_directory(Store(tmp_path / "link.duckdb")).name == "real.duckdb.training"
 
 
-def test_forget_deletes_only_that_clusters_files(directory):
+def test_purge_deletes_only_that_clusters_files(directory):
     store = store_in(directory)
-    checkpoint = stored_checkpoint(store)
+    training_state = stored_state(store)
     with checkpoints.write_lock(store):
-        other = checkpoints.write_checkpoint(store, checkpoint)
+        other = checkpoints.write_state(store, training_state)
         store.write(lambda con: checkpoints.commit_manifest(con, "c2", other))
-    forget_cluster(settings_in(directory), "c1", now=lambda: SECOND_RUN)
+    purge_cluster(settings_in(directory), "c1", now=lambda: SECOND_RUN)
     assert files_on_disk(directory) == {file.name for file in other.files()}

@@ -31,8 +31,8 @@ PAIR: dict[str, Any] = {
     "probability": 0.99,
     "effective_overlaps": 120.5,
     "activations": 400,
-    "window_start": NOON,
-    "window_end": NOON + minutes(60),
+    "period_start": NOON,
+    "period_end": NOON + minutes(60),
     "slowdown_p95": 0.8,
     "signal": "latency",
 }
@@ -53,8 +53,8 @@ def save(store: Store, name: str, minute: int, *, slowdown: float = 0.5, **optio
     keep = options.pop("keep", 5)
     tables = {
         "pairs": model_table("pairs", PAIR | {"slowdown": slowdown}),
-        "busyness": model_table(
-            "busyness", {"node": "n1", "function": "a", "running": slowdown, "pods": 2 * slowdown}
+        "concurrency": model_table(
+            "concurrency", {"node": "n1", "function": "a", "running": slowdown, "pods": 2 * slowdown}
         ),
     }
     model = Model(name, options.pop("cluster", "east"), NOON + minutes(minute), **options)
@@ -95,7 +95,7 @@ def test_saving_the_same_name_replaces_only_that_clusters_model(store: Store) ->
 
 def test_model_round_trip(store: Store) -> None:
     metrics = {"attribution": {"exact": 3.0, "ambiguous": 1.0}, "pairs": 1}
-    save(store, "m1", 1, window_start=NOON, window_end=NOON + minutes(60), reason="scheduled", metrics=metrics)
+    save(store, "m1", 1, period_start=NOON, period_end=NOON + minutes(60), reason="scheduled", metrics=metrics)
     model = store.read(lambda con: models.get_active_model(con, "east"))
     assert model == Model(
         "m1", "east", NOON + minutes(1), NOON, NOON + minutes(60), "", "scheduled", True, metrics, 1
@@ -223,7 +223,7 @@ def test_snapshot_holds_the_current_state(store: Store) -> None:
     assert sorted(snapshot["placements"]["uid"].to_pylist()) == ["alive", "pending"]
     assert set(snapshot["placements"]["other_requests"].to_pylist()) == {'{"nvidia.com/gpu":1.0}'}
     assert snapshot["pairs"].to_pylist() == [PAIR | {"cluster": "east"}]
-    assert snapshot["busyness"].to_pylist() == [
+    assert snapshot["concurrency"].to_pylist() == [
         {"cluster": "east", "node": "n1", "function": "a", "running": 0.5, "pods": 1.0}
     ]
     assert snapshot["workflows"].num_rows == 1

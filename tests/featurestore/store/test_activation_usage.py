@@ -45,7 +45,7 @@ def test_inserts_new_rows_and_replaces_changed_ones(
     assert write(usage_rows(*range(35, 50))) == 10, "five are already stored"
     assert write(usage_rows(3, 41, 60, cpu=2.0)) == 3, "two changed and one is new"
     assert write(usage_rows(3), "west") == 1, "of another cluster"
-    stored = select(store, "SELECT cluster, activation_id::INT, cpu_seconds FROM activation_use")
+    stored = select(store, "SELECT cluster, activation_id::INT, cpu_seconds FROM activation_usage")
     changed = {3: 2.0, 41: 2.0, 60: 2.0}
     expected = [("east", number, changed.get(number, 1.0)) for number in [*range(50), 60]]
     assert sorted(stored) == sorted([*expected, ("west", 3, 1.0)])

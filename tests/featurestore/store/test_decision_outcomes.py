@@ -60,7 +60,7 @@ def add_activation(store: Store, number: int, node: str, pod: str | None, at: fl
     row = ["east", f"a{number}", NOON + minutes(at), "guest/hello", node, pod, latency]
     store.write(
         lambda con: con.execute(
-            'INSERT INTO activation_use (cluster, activation_id, "start", function, node, pod, latency_ms)'
+            'INSERT INTO activation_usage (cluster, activation_id, "start", function, node, pod, latency_ms)'
             " VALUES (?, ?, ?, ?, ?, ?, ?)",
             row,
         )
@@ -95,12 +95,12 @@ def test_outcome_has_node_latency_and_usual_latency(store: Store, tmp_path: Path
     store.write(lambda con: models.save_model(con, models.Model("m", "east", NOON), {"functions": table}))
     assert update(store) == 2
     # d2's pod had ended before its last run; n2 is ranked as high as n1, n3 is not.
-    assert outcomes(store, "decision", "uid", "node", "followed", "activations", "p50_ms", "usual_ms") == [
+    assert outcomes(store, "decision", "uid", "node", "compliant", "activations", "p50_ms", "usual_ms") == [
         ("d1", "u1", "n2", True, 3, 20.0, 25.0),
         ("d2", "u2", "n3", False, 1, 50.0, 25.0),
     ]
     listed = store.read(lambda con: store_spool.list_decisions(con, limit=9).to_pylist())
-    assert [(row["decision"], row["node"], row["followed"], row["p50_ms"]) for row in listed] == [
+    assert [(row["decision"], row["node"], row["compliant"], row["p50_ms"]) for row in listed] == [
         ("d2", "n3", False, 50.0), ("d1", "n2", True, 20.0),
     ]  # fmt: skip
 
@@ -159,13 +159,13 @@ def test_outcome_is_updated_until_pod_has_ended(store: Store, tmp_path: Path) ->
     assert select(store, "SELECT count(*) FROM decision_outcomes") == [(1,)]
 
 
-def test_followed_is_unknown_for_truncated_ranking(store: Store, tmp_path: Path) -> None:
+def test_compliant_is_unknown_for_truncated_ranking(store: Store, tmp_path: Path) -> None:
     decide(store, tmp_path, ("d1", "hello-1", 0), nodes=NODES[:2])
     add_placement(store, "u1", "hello-1", "n3", 0.1)
     decide(store, tmp_path, ("d2", "hello-2", 0), nodes=[])
     add_placement(store, "u2", "hello-2", "n1", 0.1)
     assert update(store) == 2
-    assert outcomes(store, "decision", "followed") == [("d1", None), ("d2", None)]
+    assert outcomes(store, "decision", "compliant") == [("d1", None), ("d2", None)]
 
 
 def test_outcomes_expire_with_decisions(store: Store, tmp_path: Path) -> None:

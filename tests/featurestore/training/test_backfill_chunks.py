@@ -11,7 +11,7 @@ from featurestore.training.backfill_chunks import next_chunk
 from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Window
-from tests.support.checkpoints import recomputation_error, stored_checkpoint, stored_header
+from tests.support.checkpoints import recomputation_error, stored_header, stored_state
 from tests.support.history import BEGIN, ingest_history, simulate_history
 
 HOUR = dt.timedelta(hours=1)
@@ -70,7 +70,7 @@ def test_long_history_is_read_in_chunks(chunked, simulated):
     # A chunk rereads the co-runners of its first rows and the last hour of the previous chunk.
     assert all(PER_DAY <= count <= MAX_ACTIVATIONS + PER_DAY for (count,) in counts)
     assert reasons(store)[0] == "first model"
-    assert outcome.evidence + stored_header(store).carried_over_rows == simulated.activations.num_rows
+    assert outcome.training_rows + stored_header(store).carried_over_rows == simulated.activations.num_rows
 
 
 def test_chunked_estimates_match_a_single_fit(chunked, single_fit):
@@ -87,13 +87,13 @@ def test_chunked_estimates_match_a_single_fit(chunked, single_fit):
 
 def test_old_partitions_are_compacted(chunked, single_fit):
     settings, store, _ = chunked
-    state = stored_checkpoint(store)
+    state = stored_state(store)
     assert PER_DAY <= sum(partition.rows for partition in state.partitions) <= MAX_ACTIVATIONS + PER_DAY
     first = next(partition for partition in state.partitions if partition.rows)
     assert state.header.carried_over_until == first.since == int((UNTIL - 48 * HOUR).timestamp()) * 1_000_000
     assert state.carried_over
     assert recomputation_error(settings, store) <= 1e-9
-    everything = stored_checkpoint(single_fit[1])
+    everything = stored_state(single_fit[1])
     assert everything.header.carried_over_until == 0
     assert not everything.carried_over
 
@@ -105,7 +105,7 @@ def test_later_full_fit_counts_nothing_twice(chunked, simulated, tmp_path):
     before = pairs(settings)
     outcome = learn.run_training(settings, "c1", now=lambda: UNTIL + HOUR, store=store, full=True)
     assert outcome.activations <= MAX_ACTIVATIONS + PER_DAY
-    assert outcome.evidence + stored_header(store).carried_over_rows == simulated.activations.num_rows
+    assert outcome.training_rows + stored_header(store).carried_over_rows == simulated.activations.num_rows
     for pair, row in pairs(settings).items():
         assert row["effective_overlaps"] == pytest.approx(before[pair]["effective_overlaps"], rel=0.05)
 
@@ -116,7 +116,7 @@ def test_window_is_limited_to_max_activations(single_fit, simulated):
     days = dt.timedelta(days=14)
 
     def window(limit):
-        return store.read(lambda con: training_windows.choose_window(con, "c1", UNTIL, days, limit))
+        return store.read(lambda con: training_windows.choose_period(con, "c1", UNTIL, days, limit))
 
     assert window(500) == Window(UNTIL - 6 * HOUR, UNTIL)
     assert window(3) == Window(UNTIL - HOUR, UNTIL)

@@ -186,7 +186,7 @@ def test_window_of_imported_data_ends_at_the_last_activation(example, offline, c
     rows, _ = example
     ended = pc.max(rows["start"]).as_py() + dt.timedelta(seconds=1)
     offline.settings = Settings(
-        store=offline.settings.store, learn=LearnSettings(min_overlaps=10, window=dt.timedelta(days=2))
+        store=offline.settings.store, learn=LearnSettings(min_overlaps=10, period=dt.timedelta(days=2))
     )
     if collected:
         offline.store.write(lambda con: queries.advance_watermark(con, "c1", "activations", "guest", ended))
@@ -194,12 +194,12 @@ def test_window_of_imported_data_ends_at_the_last_activation(example, offline, c
     offline.put(rows)
     outcome = offline.learn()
     since = offline.at - dt.timedelta(days=2) if collected else ended - dt.timedelta(days=2)
-    assert outcome.evidence == sum(end >= since for end in rows["end"].to_pylist())
+    assert outcome.training_rows == sum(end >= since for end in rows["end"].to_pylist())
     if not collected:
         offline.at += dt.timedelta(hours=11)
         assert offline.learn().message.startswith("nothing new since model 1 was learned")
         offline.at += dt.timedelta(days=3)
-        assert offline.learn().evidence == outcome.evidence
+        assert offline.learn().evidence == outcome.training_rows
 
 
 @pytest.fixture
@@ -210,8 +210,8 @@ def chunked(offline):
     return offline
 
 
-def rows_in_checkpoint(offline):
-    """Return the number of training rows that the checkpoint summarizes."""
+def rows_in_state(offline):
+    """Return the number of training rows that the training state summarizes."""
     head = stored_header(offline.store)
     return head.rows + head.carried_over_rows
 
@@ -220,10 +220,10 @@ def test_chunked_history_restarts_when_nodes_are_imported(example, chunked):
     rows, _ = example
     chunked.put(with_nulls(rows, "node", range(len(rows))))
     chunked.learn()
-    assert rows_in_checkpoint(chunked) == 0
+    assert rows_in_state(chunked) == 0
     chunked.put(rows)
     chunked.learn()
-    assert rows_in_checkpoint(chunked) == rows_in_first_three_days(rows)
+    assert rows_in_state(chunked) == rows_in_first_three_days(rows)
 
 
 def test_full_fit_keeps_the_chunked_prior_of_untyped_nodes(example, chunked):
@@ -232,7 +232,7 @@ def test_full_fit_keeps_the_chunked_prior_of_untyped_nodes(example, chunked):
     chunked.learn()
     before = snapshot_file.load_snapshot(chunked.settings.store.snapshot)["pairs"]
     learn.run_training(chunked.settings, "c1", now=lambda: chunked.at + MINUTE, store=chunked.store, full=True)
-    assert rows_in_checkpoint(chunked) == rows_in_first_three_days(rows)
+    assert rows_in_state(chunked) == rows_in_first_three_days(rows)
     again = snapshot_file.load_snapshot(chunked.settings.store.snapshot)["pairs"]
     assert again["slowdown"].to_pylist() == pytest.approx(before["slowdown"].to_pylist(), abs=0.1, nan_ok=True)
 

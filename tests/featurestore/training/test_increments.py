@@ -1,4 +1,4 @@
-"""Incremental training on a real store: accuracy, verification, and what the checkpoint remembers."""
+"""Incremental training on a real store: accuracy, verification, and what the training state remembers."""
 
 import csv
 import datetime as dt
@@ -17,7 +17,7 @@ from featurestore.store.database import Store
 from jobs import learn
 from jobs.cli import main
 from jobs.config import LearnSettings, Settings, StoreSettings
-from tests.support.checkpoints import recomputation_error, stored_checkpoint, stored_manifest
+from tests.support.checkpoints import recomputation_error, stored_manifest, stored_state
 from tests.support.history import (
     BEGIN,
     TIME,
@@ -58,7 +58,7 @@ def reasons(store):
     return [model.reason for model in reversed(store.read(lambda con: models.list_models(con, "c1")))]
 
 
-def stored(store, table="checkpoints"):
+def stored(store, table="training_states"):
     return store.read(lambda con: queries.query_arrow(con, f"SELECT * FROM {table} ORDER BY ALL"))
 
 
@@ -112,7 +112,7 @@ def test_increments_follow_the_first_full_fit(incremental):
     )
 
 
-def test_checkpoint_verifies_after_increments(incremental):
+def test_state_verifies_after_increments(incremental):
     settings, store, _ = incremental
     assert (
         len(stored_manifest(store).partitions) == 1
@@ -122,7 +122,7 @@ def test_checkpoint_verifies_after_increments(incremental):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", [False, True])
-def test_refold_command_detects_deleted_activations(incremental, tmp_path, capsys, lost):
+def test_verify_command_detects_deleted_activations(incremental, tmp_path, capsys, lost):
     settings, _, _ = incremental
     shutil.copytree(settings.store.path.parent, tmp_path, dirs_exist_ok=True)
     config = tmp_path / "colocate.toml"
@@ -132,7 +132,7 @@ def test_refold_command_detects_deleted_activations(incremental, tmp_path, capsy
         Store(tmp_path / "history.duckdb").write(
             lambda con: con.execute('DELETE FROM activations WHERE "end" < ?', [early])
         )
-    assert main(["--config", str(config), "learn", "--refold", "-o", "csv"]) == (1 if lost else 0)
+    assert main(["--config", str(config), "learn", "--verify", "-o", "csv"]) == (1 if lost else 0)
     [row] = csv.DictReader(io.StringIO(capsys.readouterr().out))
     assert (row["agrees"], row["cluster"]) == ("no" if lost else "yes", "c1")
     assert (float(row["difference"]) <= 1e-9) is not lost
@@ -198,11 +198,11 @@ def test_training_without_new_data_changes_nothing(incremental):
     last = learn.run_training(
         settings, "c1", now=lambda: BEGIN + 35.5 * HOUR, store=store
     )  # no activations in the last hour
-    before = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_use")
+    before = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_usage")
     snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
     again = learn.run_training(settings, "c1", now=lambda: BEGIN + 35.6 * HOUR, store=store)
     assert again.model == last.model
-    after = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_use")
+    after = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_usage")
     assert all(old.equals(new) for old, new in zip(before, after, strict=True))
     assert snapshot_file.load_snapshot(settings.store.snapshot)["pairs"].equals(snapshot["pairs"])
 
@@ -240,7 +240,7 @@ def test_interrupted_increment_changes_nothing(simulated, tmp_path):
 @pytest.mark.slow
 def test_separated_pair_is_remembered_beyond_window_and_retention(simulated, tmp_path):
     """After the first day, f1 never overlaps f0 again. Window and retention are one day."""
-    settings, store = make_store(tmp_path, window=dt.timedelta(days=1))
+    settings, store = make_store(tmp_path, period=dt.timedelta(days=1))
     ingest_placements(store, simulated)
     collect_and_train(settings, store, simulated, 0, 24)
     before = pairs(settings)["guest/f0", "guest/f1"]
@@ -301,11 +301,11 @@ def test_new_version_discounts_old_data(simulated, tmp_path, version, upper_boun
     assert (actual < upper_bound) if version == "0.0.2" else (0.25 < actual < upper_bound)
 
 
-def test_checkpoint_is_sparse_and_keyed_by_name(incremental):
+def test_state_is_sparse_and_keyed_by_name(incremental):
     """A victim's statistics have columns only for its own co-runners."""
 
     _, store, _ = incremental
-    state = stored_checkpoint(store)
+    state = stored_state(store)
     assert state.header.names == tuple(f"guest/f{f}" for f in range(5))
     for victim_stats in state.current.values():
         assert len(victim_stats.columns) <= 5

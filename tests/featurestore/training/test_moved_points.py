@@ -8,7 +8,7 @@ import pyarrow.compute as pc
 import pytest
 
 from featurestore.engines import incremental
-from featurestore.training.backfill_chunks import compact_checkpoint
+from featurestore.training.backfill_chunks import compact_state
 from jobs.config import LearnSettings
 from jobs.learn import training_config
 from tests.featurestore.training.test_increments import (
@@ -18,7 +18,7 @@ from tests.featurestore.training.test_increments import (
     pairs,
     reasons,
 )
-from tests.support.checkpoints import recomputation_error, stored_checkpoint
+from tests.support.checkpoints import recomputation_error, stored_state
 from tests.support.history import BEGIN, TIME, simulate_history
 
 pytestmark = pytest.mark.slow
@@ -56,7 +56,7 @@ def train_in_steps(tmp_path, simulated, monkeypatch, share):
 def test_a_few_moved_victims_get_new_points(tmp_path, changed, monkeypatch):
     settings, store = train_in_steps(tmp_path, changed, monkeypatch, 0.2)
     assert [reason.split(":")[0] for reason in reasons(store)] == ["first model", *["newer history"] * 4]
-    stored = stored_checkpoint(store)
+    stored = stored_state(store)
     f0, f1 = (stored.header.names.index(f"guest/{name}") for name in ("f0", "f1"))
     [(until, old_points)] = stored.previous_points.items()
     assert list(old_points) == [f0]
@@ -73,8 +73,8 @@ def test_a_few_moved_victims_get_new_points(tmp_path, changed, monkeypatch):
     assert recomputation_error(settings, store) <= 1e-9
     assert pairs(settings)["guest/f0", "guest/f1"]["slowdown"] > 0.25
     small_limit = settings.model_copy(update={"learn": LearnSettings(activations=1000)})
-    compact_checkpoint(store, "c1", training_config(small_limit))
-    compacted = stored_checkpoint(store)
+    compact_state(store, "c1", training_config(small_limit))
+    compacted = stored_state(store)
     assert [item.until for item in compacted.partitions] == [days[-1]]
     assert compacted.previous_points == {}, "no remaining partition uses the old point"
     assert compacted.points[f0].slowdown.tolist() == stored.points[f0].slowdown.tolist()
@@ -84,4 +84,4 @@ def test_a_few_moved_victims_get_new_points(tmp_path, changed, monkeypatch):
 def test_many_moved_victims_trigger_a_full_fit(tmp_path, changed, monkeypatch):
     _, store = train_in_steps(tmp_path, changed, monkeypatch, 0.05)
     assert any(reason.startswith("guest/f0: a slowdown moved by ") for reason in reasons(store))
-    assert stored_checkpoint(store).previous_points == {}
+    assert stored_state(store).previous_points == {}

@@ -14,7 +14,7 @@ from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
-from tests.support.checkpoints import recomputation_error, stored_checkpoint
+from tests.support.checkpoints import recomputation_error, stored_state
 from tests.support.history import BEGIN, collected_placements, simulate_history
 
 pytestmark = pytest.mark.slow
@@ -52,7 +52,7 @@ def upgraded(tmp_path_factory):
         ended = np.array([item < BEGIN + end * HOUR for item in simulated.activations["end"].to_pylist()])
         put(store, "activations", simulated.activations.filter(pa.array(ended)), now - dt.timedelta(seconds=1))
         learn.run_training(settings, "c1", now=lambda now=now: now, store=store)
-        snapshots.append(stored_checkpoint(store))
+        snapshots.append(stored_state(store))
     return settings, store, snapshots
 
 
@@ -87,7 +87,7 @@ def test_old_kernel_data_is_discounted_on_the_first_day_without_it(upgraded):
         assert np.trace(now) / np.trace(then) == pytest.approx(1 - old + old * STALE_WEIGHT, rel=1e-6)
 
 
-def test_checkpoint_with_kernels_verifies(upgraded):
+def test_state_with_kernels_verifies(upgraded):
     settings, store, _ = upgraded
     assert recomputation_error(settings, store) <= 1e-9
 
@@ -96,7 +96,7 @@ def test_full_fit_across_the_upgrade_stores_no_correction(upgraded):
     """The full fit pools both kernels, so it must not correct the discounted statistics."""
     settings, store, (_, after) = upgraded
     learn.run_training(settings, "c1", now=lambda: BEGIN + 51 * HOUR, store=store, full=True)
-    stored = stored_checkpoint(store)
+    stored = stored_state(store)
     assert stored.header.model != after.header.model
     assert [partition.running_kernels for partition in stored.partitions] == [("6.1.0", "6.8.0"), ("6.8.0",)]
     assert all(victim_stats.os_kernels == ("6.8.0",) for victim_stats in stored.current.values())

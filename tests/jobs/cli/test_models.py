@@ -50,11 +50,11 @@ def save_model(store, number, *, cluster="c1", slowdown=0.5):
     """Save a model with one pair, trained in hour `number`."""
     pair = {
         "victim": "a", "aggressor": "b", "node_type": "", "status": "observed", "slowdown": slowdown, "low": 0.1,
-        "high": 0.9, "probability": 1.0, "effective_overlaps": 50.0, "activations": 90, "window_start": NOW,
-        "window_end": NOW,
+        "high": 0.9, "probability": 1.0, "effective_overlaps": 50.0, "activations": 90, "period_start": NOW,
+        "period_end": NOW,
     }  # fmt: skip
     created = NOW + dt.timedelta(hours=number)
-    metrics = {"activations": 100 * number, "evidence": 90 * number, "functions": 2, "pairs": {"observed": 1}}
+    metrics = {"activations": 100 * number, "training_rows": 90 * number, "functions": 2, "pairs": {"observed": 1}}
     if number > 1:  # The first model has no predecessor to compare with.
         metrics["distance"] = {"typical": 0.3, "largest": 1.25, "before": 2.0}
     model = Model(f"m{number}", cluster, created, NOW, created, "1.2", "newer history", True, metrics)
@@ -79,8 +79,8 @@ def test_list_shows_models_newest_first(home, store, capsys):
     newest, older = csv.DictReader(io.StringIO(capsys.readouterr().out))
     assert (newest["number"], newest["model"], newest["active"]) == ("2", "m2", "yes")
     assert (older["number"], older["model"], older["active"]) == ("1", "m1", "")
-    assert (newest["window_end"], newest["code_version"]) == ("2024-05-01T02:00:00Z", "1.2")
-    assert (newest["reason"], newest["evidence"], newest["observed"], newest["unknown"]) == (
+    assert (newest["period_end"], newest["code_version"]) == ("2024-05-01T02:00:00Z", "1.2")
+    assert (newest["reason"], newest["training_rows"], newest["observed"], newest["unknown"]) == (
         "newer history", "180", "1", "0",
     )  # fmt: skip
     assert (newest["distance_typical"], newest["distance_largest"]) == ("0.3", "1.25")

@@ -108,7 +108,7 @@ def scan(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "missing"))
-    monkeypatch.setenv("COLOCATE_LEARN__WINDOW", "invalid")
+    monkeypatch.setenv("COLOCATE_LEARN__PERIOD", "invalid")
     (tmp_path / "colocate.toml").write_text("not TOML")
 
     def run(case: str, *options: str, url: str = prometheus, until: datetime = END) -> Result:

@@ -111,7 +111,7 @@ def test_explanation_matches_independent_count(config, capsys):
     assert naive["slowdown"] == pytest.approx(np.expm1(typical[0] - typical[1]))
     assert math.prod(1 + part for part in naive["parts"].values()) == pytest.approx(1 + naive["slowdown"])
     assert naive["cold_beside"] == pytest.approx(np.mean([row["init_ms"] is not None for row in overlapping]))
-    assert explanation["base_ms"] == {
+    assert explanation["baseline_ms"] == {
         "": pytest.approx(1000, rel=0.05)
     }  # No nodes were imported, so the type is unknown.
 
@@ -119,7 +119,7 @@ def test_explanation_matches_independent_count(config, capsys):
 def test_explanation_lists_covariates_and_missing_data(config, capsys):
     file, _ = config
     [explanation] = json.loads(run_command(capsys, file, "interference", "guest/f0", "guest/f1", "-o", "json"))
-    assert {"cold start", "load of the node", "node"} <= set(explanation["controls"])
+    assert {"cold start", "load of the node", "node"} <= set(explanation["covariates"])
     assert abs(explanation["placebo"]["effect"]) < 3 * explanation["placebo"]["error"]
     assert explanation["estimate"]["beyond_chance"] is True
     assert explanation["model"]["number"] == 1
@@ -183,7 +183,7 @@ def test_known_function_may_have_no_matching_rows(config, capsys):
 
 COLUMNS = [
     "victim", "aggressor", "node_type", "status", "slowdown", "low", "high", "probability", "effective_overlaps",
-    "activations", "window_start", "window_end", "slowdown_p95", "signal", "cluster",
+    "activations", "period_start", "period_end", "slowdown_p95", "signal", "cluster",
 ]  # fmt: skip
 
 

@@ -76,7 +76,7 @@ PAIRS = [
     {
         "victim": f"guest/{letter * 20}", "aggressor": "guest/compress-the-archive", "node_type": f"type-{letter}",
         "status": "observed", "slowdown": 0.25, "low": 0.2, "high": 0.3, "probability": 0.99,
-        "effective_overlaps": 123456.0, "window_start": datetime(2026, 1, 5, 8, tzinfo=UTC),
+        "effective_overlaps": 123456.0, "period_start": datetime(2026, 1, 5, 8, tzinfo=UTC),
         "message": f"a long sentence about {letter} that has to go over several lines",
     }
     for letter in "abc"

@@ -198,7 +198,7 @@ def test_an_openwhisk_namespace_needs_exactly_one_key(tmp_path: Path) -> None:
     ("text", "field"),
     [
         ('[store]\ndeadline = "99999999999999d"', "store.deadline"),
-        ('[schedule]\nfirst_window = "5000000d"', "schedule.first_window"),
+        ('[schedule]\nbackfill = "5000000d"', "schedule.backfill"),
         ("[learn]\nmin_overlaps = inf", "learn.min_overlaps"),
         ('[store]\npath = ""', "store.path"),
         ('[store]\nspool = "a\\u0000b"', "store.spool"),

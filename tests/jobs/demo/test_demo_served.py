@@ -62,7 +62,7 @@ def scraped(demo: Demo) -> Iterator[PanelChecker]:
             """Send more requests so that the counters grow, and check for the series that appear last."""
             time.sleep(0.5)
             send_sample_requests(client)
-            return bool(asking.series('colocation_decided_latency_ratio{followed="no"}')) and bool(
+            return bool(asking.series('colocation_decided_latency_ratio{compliant="no"}')) and bool(
                 asking.series("rate(colocation_refusals_total[15s])")
             )
 

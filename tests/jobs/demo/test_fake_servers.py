@@ -33,7 +33,7 @@ def _responses() -> dict[demo_recording.RangeQuery, str]:
     return {("up", epoch, epoch + 1500, 300.0): body}
 
 
-def test_replays_whole_and_partial_windows() -> None:
+def test_replays_whole_and_partial_reads() -> None:
     with serve_json(fake_servers.prometheus_handler(_responses())) as url:
         client = PrometheusClient(url)
         whole = client("up", _at(0), _at(5), STEP)

@@ -12,7 +12,7 @@ def make_pair(learned, measured):
     slowdown, low, high = learned
     evidence = Evidence(
         victim="a", aggressor="b", node_type="", status="observed", slowdown=slowdown, low=low, high=high,
-        probability=1.0, effective_overlaps=99.0, window_start=None, window_end=None,
+        probability=1.0, effective_overlaps=99.0, period_start=None, period_end=None,
     )  # fmt: skip
     direct = None if measured is None else dict(zip(("slowdown", "low", "high"), measured, strict=True))
     return PairComparison(evidence, True, direct)

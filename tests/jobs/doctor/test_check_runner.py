@@ -69,7 +69,7 @@ def test_store_is_empty_after_purging_only_cluster(tmp_path: Path, monkeypatch: 
     file = tmp_path / "h.csv"
     file.write_text("activation_id,function,start,end\n1,guest/a,2026-02-01T00:00:00Z,2026-02-01T00:00:01Z\n")
     import_history.import_files(settings, "activations", [file], cluster="sim", now=lambda: NOW)
-    import_history.forget_cluster(settings, "sim", now=lambda: NOW)
+    import_history.purge_cluster(settings, "sim", now=lambda: NOW)
     findings = _verdicts(settings)
     path = settings.store.path
     assert findings["", "store", "history"][:2] == ("warning", f"{path}: nothing is stored")

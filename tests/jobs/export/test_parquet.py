@@ -67,7 +67,7 @@ def ordered(rows: pa.Table, names: list[str]) -> list[dict[str, object]]:
 
 @pytest.mark.parametrize("table", ["activations", "placements", "nodes", "usage", "declared", "workflows"])
 def test_export_matches_training_window(store: Store, exported: Path, table: str) -> None:
-    learned_from = training_windows.read_window(store, CLUSTER, SPAN)[table]
+    learned_from = training_windows.read_period(store, CLUSTER, SPAN)[table]
     result = read(exported, table)
     names = list(learned_from.column_names)
     assert sorted(names) == sorted(name for name in EXPORT_TABLES[table].names if (table, name) != ("usage", "node"))
@@ -92,7 +92,7 @@ def test_partitions_by_cluster_day_and_node(exported: Path) -> None:
 def test_sample_is_partitioned_by_node_of_its_pod(store: Store, exported: Path) -> None:
     nodes = {
         row["pod"]: row["node"]
-        for row in training_windows.read_window(store, CLUSTER, SPAN)["placements"].to_pylist()
+        for row in training_windows.read_period(store, CLUSTER, SPAN)["placements"].to_pylist()
     }  # pod names are unique in this history
     result = {(row["name"], row["node"]) for row in read(exported, "usage").to_pylist()}
     assert len(result) > 20

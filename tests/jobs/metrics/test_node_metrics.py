@@ -19,7 +19,7 @@ def test_nodes_are_counted_by_type_and_state_and_their_activations_summed() -> N
                 {"cluster": "c1", "node": node, "node_type": kind, "ready": ready, "schedulable": schedulable}
                 for node, kind, ready, schedulable in rows
             ],
-            "busyness": [
+            "concurrency": [
                 {"cluster": "c1", "node": "n1", "function": "f", "running": 1.5},
                 {"cluster": "c1", "node": "n1", "function": "g", "running": 0.25},
             ],

@@ -8,9 +8,9 @@ from tests.support.metrics import key, samples
 def test_outcomes_are_exported_by_mode_and_compliance() -> None:
     statuses = [OutcomeStatus("c1", "prefer", "yes", 7, 0.9), OutcomeStatus("c1", "prefer", "unknown", 2, None)]
     assert samples(outcome_metrics(statuses)) == {
-        key("decided_pods", cluster="c1", mode="prefer", followed="yes"): 7,
-        key("decided_pods", cluster="c1", mode="prefer", followed="unknown"): 2,
-        key("decided_latency_ratio", cluster="c1", mode="prefer", followed="yes"): 0.9,
+        key("decided_pods", cluster="c1", mode="prefer", compliant="yes"): 7,
+        key("decided_pods", cluster="c1", mode="prefer", compliant="unknown"): 2,
+        key("decided_latency_ratio", cluster="c1", mode="prefer", compliant="yes"): 0.9,
     }
 
 

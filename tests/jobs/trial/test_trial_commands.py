@@ -284,11 +284,11 @@ def test_restore_continues_a_trial_and_never_lifts_a_halt(
 
 
 @pytest.mark.slow
-def test_forget_deletes_only_the_trials_of_its_cluster(colocate: Colocate) -> None:
+def test_purge_deletes_only_the_trials_of_its_cluster(colocate: Colocate) -> None:
     start_harmful_trial()
     start_harmful_trial("old")
     assert len(colocate("trial status")) == 2
-    assert {"trial_enrolments", "trial_pods"} <= {entry["table"] for entry in colocate("store forget old")}
+    assert {"trial_enrolments", "trial_pods"} <= {entry["table"] for entry in colocate("store purge old")}
     assert [stored.trial.cluster for stored in list_trials(control_store())] == ["c1"]
     for table in ("trial_enrolments", "trial_pods", "trial_scores"):
         assert select(Store(Settings().store.path), f"SELECT DISTINCT cluster FROM {table}") == [("c1",)]

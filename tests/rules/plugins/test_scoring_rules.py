@@ -73,7 +73,7 @@ def test_pair_with_a_term_shows_its_evidence():
     assert (evidence.victim, evidence.aggressor, evidence.status) == ("hello", "batch", "observed")
     assert (evidence.slowdown, evidence.probability, evidence.effective_overlaps) == (0.5, 0.99, 250.0)
     assert (evidence.low, evidence.high) == pytest.approx((0.4, 0.6))
-    assert (evidence.window_start, evidence.window_end) == (NOW - timedelta(days=14), NOW - timedelta(hours=1))
+    assert (evidence.period_start, evidence.period_end) == (NOW - timedelta(days=14), NOW - timedelta(hours=1))
     for fragment in (
         "hello",
         "batch",

@@ -36,8 +36,8 @@ function figures(explanation) {
     fact(explanation.windows ? "Shared windows" : "Overlapping activations", `${count(evidence.activations)}${total}`),
     evidence.alone === null ? null : fact("Activations that ran alone", count(evidence.alone)),
     estimate(explanation.estimate),
-    explanation.window_start ? fact("Data from", time(explanation.window_start)) : null,
-    explanation.window_end ? fact("Data until", time(explanation.window_end)) : null,
+    explanation.period_start ? fact("Data from", time(explanation.period_start)) : null,
+    explanation.period_end ? fact("Data until", time(explanation.period_end)) : null,
   );
 }
 
@@ -95,8 +95,8 @@ function renderExplanation(explanation) {
     nodeTable(explanation),
     paragraph("Placebo test", explanation.placebo?.meaning),
     paragraph("Naive estimate", explanation.naive?.meaning),
-    paragraph("Covariates and their effect on duration", formatEntries(explanation.controls, (value) => percent(value))),
-    paragraph("Baseline duration by node type", formatEntries(explanation.base_ms, milliseconds)),
+    paragraph("Covariates and their effect on duration", formatEntries(explanation.covariates, (value) => percent(value))),
+    paragraph("Baseline duration by node type", formatEntries(explanation.baseline_ms, milliseconds)),
     paragraph("Reverse direction", reversePair(explanation.other_direction)),
     section("How to improve this estimate", explanation.missing),
     explanation.model?.model ? h("p", { class: "quiet" }, "Model ", h("code", {}, explanation.model.model), ".") : null,

@@ -71,7 +71,7 @@ def test_packed_and_unpacked_statistics_update_identically(packed, original):
 
 
 def test_stored_columns_keep_their_names_and_layout():
-    """Checkpoints in existing stores use these columns, with the Gram matrix as its lower triangle, row by row."""
+    """States in existing stores use these columns, with the Gram matrix as its lower triangle, row by row."""
     [part] = PackedStats.pack({7: make_stats(7)}).parts
     assert pa.ipc.open_stream(part).read_all().to_pylist() == [
         {

@@ -36,7 +36,7 @@ def test_decision_includes_node_activations_and_median(tmp_path: Path) -> None:
                 placement,
             ),
             con.executemany(
-                'INSERT INTO activation_use (cluster, activation_id, "start", function, node, pod, latency_ms)'
+                'INSERT INTO activation_usage (cluster, activation_id, "start", function, node, pod, latency_ms)'
                 " VALUES (?, ?, ?, ?, ?, ?, ?)",
                 runs,
             ),
@@ -49,7 +49,7 @@ def test_decision_includes_node_activations_and_median(tmp_path: Path) -> None:
         items = {row["decision"]: row for row in client.get("/v1/decisions").json()["items"]}
         limited = client.get("/v1/decisions", params={"function": "guest/hello", "limit": 1}).json()["items"]
     outcomes = {
-        name: [row[key] for key in ("node", "followed", "activations", "p50_ms")] for name, row in items.items()
+        name: [row[key] for key in ("node", "compliant", "activations", "p50_ms")] for name, row in items.items()
     }
     assert outcomes == {"d1": ["n1", True, 3, 30.0], "d2": [None, None, None, None]}
     assert len(limited) == 1

@@ -15,7 +15,7 @@ from tests.support.snapshots import snapshot
 PAIRS = [
     {"cluster": "c1", "victim": "a", "aggressor": "b", "node_type": "", "status": "observed", "slowdown": 0.25,
      "low": 0.1, "high": 0.4, "probability": 0.99, "effective_overlaps": 80.0, "activations": 900,
-     "window_start": datetime(2026, 2, 1, tzinfo=UTC), "window_end": datetime(2026, 3, 1, tzinfo=UTC)},
+     "period_start": datetime(2026, 2, 1, tzinfo=UTC), "period_end": datetime(2026, 3, 1, tzinfo=UTC)},
     {"cluster": "c1", "victim": "b", "aggressor": "a", "node_type": "", "status": "unknown",
      "slowdown": float("nan"), "low": float("-inf"), "high": float("inf"),
      "effective_overlaps": 3.0, "activations": 9},
@@ -53,11 +53,11 @@ def test_interference_csv_columns(client: httpx.Client) -> None:
     response = client.get("/v1/interference?format=csv")
     assert response.text.splitlines()[0] == (
         "victim,aggressor,node_type,status,slowdown,low,high,probability,effective_overlaps,activations,"
-        "window_start,window_end,slowdown_p95,signal,cluster"
+        "period_start,period_end,slowdown_p95,signal,cluster"
     )
     strongest = _rows(response)[0]
     assert (strongest["victim"], strongest["slowdown"], strongest["cluster"]) == ("a", "0.25", "c1")
-    assert strongest["window_end"] == "2026-03-01T00:00:00Z"
+    assert strongest["period_end"] == "2026-03-01T00:00:00Z"
 
 
 def test_non_finite_numbers_are_null_or_empty(client: httpx.Client) -> None:

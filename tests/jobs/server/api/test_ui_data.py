@@ -61,7 +61,7 @@ HEALTH = [
 ]  # fmt: skip
 SNAPSHOT = snapshot(
     AT,
-    {"nodes": NODES, "placements": PODS, "busyness": BUSY, "pairs": PAIRS, "health": HEALTH},
+    {"nodes": NODES, "placements": PODS, "concurrency": BUSY, "pairs": PAIRS, "health": HEALTH},
     clusters=("c1", "c2"),
 )
 
@@ -303,9 +303,9 @@ def test_stored_outcome_is_added_to_recent_decision() -> None:
     with serve_app(backend.app(stored=stored)) as url, httpx.Client(base_url=url) as client:
         client.post("/mutate", content=encode_json(review(uid="new")))
         assert _json(client, "/v1/decisions/new")["node"] is None
-        rows["new"] = {"decision": "new", "node": "n1", "followed": True, "document": msgspec.Raw(b"{}")}
+        rows["new"] = {"decision": "new", "node": "n1", "compliant": True, "document": msgspec.Raw(b"{}")}
         body = _json(client, "/v1/decisions/new")
-        assert (body["node"], body["followed"]) == ("n1", True)
+        assert (body["node"], body["compliant"]) == ("n1", True)
         rows["new"] = BadInput("store.duckdb: not a DuckDB database")
         assert _json(client, "/v1/decisions/new")["decision"] == "new", "a recent decision does not need the store"
         rows["other"] = rows["new"] = TemporaryError("store", "busy", "in use by another process")
