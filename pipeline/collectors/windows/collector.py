@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
 import numpy as np
@@ -285,8 +285,10 @@ def _read_level(
     if column == "memory_bytes":
         return reader.read_means(selectors[0], aggregations)
     counters = [Counter(selector) for selector in selectors]
+    is_ratio = column in ("throttled_ratio", "cpu_pressure", "memory_pressure")
+    reader = replace(reader, counts_from_start=not is_ratio)
     rates = reader.read_rates(counters, aggregations, definition.combine, precise=column == "cpu_cores")
-    if column in ("throttled_ratio", "cpu_pressure", "memory_pressure"):
+    if is_ratio:
         return {key: np.minimum(values, 1.0) for key, values in rates.items()}
     return _combine_cpus(rates) if column == "cpu_cores" else rates
 

@@ -85,11 +85,13 @@ class WindowReader:
         source: The Prometheus server.
         grid: The windows.
         interval_s: Typical time between two samples of a series.
+        counts_from_start: Whether the counters are zero when their container starts. See `_add_origin`.
     """
 
     source: MetricsSource
     grid: Grid
     interval_s: int
+    counts_from_start: bool = False
 
     def read_rates(
         self,
@@ -175,7 +177,20 @@ class WindowReader:
             promql, lag = f"{counter.function}({counter.promql})[{span}s:{self.interval_s}s]", self.interval_s / 2
         for series in self.source.instant(promql, to_datetime(self.grid.end + max_gap)):
             shifted = Series(series.labels, series.times - lag, series.values)
+            if self.counts_from_start:
+                shifted = _add_origin(shifted, self.grid)
             yield tuple(sorted(series.labels.items())), interpolate_rates(shifted, self.grid, max_gap)
+
+
+def _add_origin(series: Series, grid: Grid) -> Series:
+    """Let a new container's counter start from zero with its first window, so that its first work is not lost.
+
+    A counter counts as new if it appears within the grid and at least doubles by its second sample.
+    """
+    times, values = series.times, series.values
+    if len(times) < 2 or times[0] <= grid.start or not times[0] % grid.seconds or values[1] < 2 * values[0]:
+        return series
+    return Series(series.labels, np.r_[times[0] - times[0] % grid.seconds, times], np.r_[0.0, values])
 
 
 def uses_raw_samples(window_s: int, interval_s: int, *, precise: bool = False) -> bool:

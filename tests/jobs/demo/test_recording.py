@@ -155,5 +155,5 @@ def _values(body: str) -> dict[Any, float]:
     return {
         (*sorted(series["metric"].items()), at): float(value)
         for series in json.loads(body)["data"]["result"]
-        for at, value in series["values"]
+        for at, value in series.get("values") or [series["value"]]
     }

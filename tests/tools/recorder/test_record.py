@@ -111,7 +111,7 @@ def test_collected_cpu_time_matches_the_recording(recording: Path, tmp_path: Pat
         recorded_cpu[record["name"]] += record["response"]["result"]["cpu_ms"] / 1000
     with duckdb.connect(str(tmp_path / "colocation.duckdb"), read_only=True) as con:
         collected = con.execute("SELECT workload, sum(cpu_cores * seconds) FROM windows GROUP BY ALL").fetchall()
-    # The counters also include CPU time between invocations, and a pod's first partial window can be missing.
+    # The counters also include CPU time between invocations.
     assert {name.split("/")[1]: cpu for name, cpu in collected} == pytest.approx(recorded_cpu, rel=0.15)
     assert {name for name, _ in collected} == set(THREADS) <= set(FUNCTIONS)
 
