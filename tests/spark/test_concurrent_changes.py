@@ -62,7 +62,7 @@ def test_next_increment_picks_up_data_newer_than_the_export(spark: Any, tmp_path
         settings, "c1", engine=SparkEngine(spark, str(tmp_path / "tables")), now=lambda: hour(53), store=store
     )
     assert stored_header(store).committed_until == hour(24).timestamp() * 1e6
-    assert learn.run_training(settings, "c1", now=lambda: hour(54)).evidence == count
+    assert learn.run_training(settings, "c1", now=lambda: hour(54)).training_rows == count
 
 
 def test_rejects_an_export_that_lacks_earlier_days(spark: Any, tmp_path: Path) -> None:

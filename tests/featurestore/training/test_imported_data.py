@@ -89,7 +89,7 @@ def node_rows(nodes, at):
 def test_nodes_imported_later_trigger_a_full_fit(example, offline):
     rows, _ = example
     offline.put(with_nulls(rows, "node", range(len(rows))))
-    assert offline.learn().evidence == 0
+    assert offline.learn().training_rows == 0
     offline.put(rows)
     outcome = offline.learn()
     assert outcome.attribution["given"] == len(rows)
@@ -199,7 +199,7 @@ def test_window_of_imported_data_ends_at_the_last_activation(example, offline, c
         offline.at += dt.timedelta(hours=11)
         assert offline.learn().message.startswith("nothing new since model 1 was learned")
         offline.at += dt.timedelta(days=3)
-        assert offline.learn().evidence == outcome.training_rows
+        assert offline.learn().training_rows == outcome.training_rows
 
 
 @pytest.fixture
@@ -247,7 +247,7 @@ def test_first_imported_nodes_trigger_a_full_fit_of_collected_data(example, offl
     day = rows.filter(pc.less(rows["end"], pa.scalar(BEGIN + dt.timedelta(hours=20), rows.schema.field("end").type)))
     offline.store.write(lambda con: queries.advance_watermark(con, "c1", "activations", "guest", BEGIN))
     offline.put(with_nulls(day, "node", range(len(day))), source="activations")
-    assert offline.learn().evidence == 0
+    assert offline.learn().training_rows == 0
     offline.put(day)
     outcome = offline.learn()
     assert outcome.attribution["given"] == len(day)

@@ -91,7 +91,7 @@ def test_increments_follow_the_first_full_fit(incremental):
     first, *others = reasons(store)
     assert first == "first model"
     assert all(reason.startswith("newer history: ") for reason in others)
-    assert outcomes[-1].evidence == len(
+    assert outcomes[-1].training_rows == len(
         activations_ended_between(simulate_history(slowdown=0.6, hours=36, an_hour=40), 0, 34)
     )
     actual = pairs(settings)["guest/f0", "guest/f1"]
