@@ -56,7 +56,7 @@ def sent(tmp_path: Path) -> bytes:
     return (tmp_path / "sent").read_bytes()
 
 
-def _control(schema: int = 2) -> Reply:
+def _control(schema: int = 4) -> Reply:
     content = msgspec.json.encode([schema, [], [], []])
     return Reply(content, headers=digest_headers.digest_headers(digest_headers.sha256_bytes(content)))
 
