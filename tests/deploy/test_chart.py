@@ -81,7 +81,7 @@ def test_the_usual_values_reach_every_pod() -> None:
     [({}, "advisor-colocation-advisor"), ({"nameOverride": "x"}, "advisor-x"), ({"fullnameOverride": "y"}, "y")],
 )
 def test_names_and_labels_follow_the_release(values: dict[str, str], prefix: str) -> None:
-    objects = render(**values, schedule="cron", serviceMonitor=True, features={"disks": True, "hosts": True})
+    objects = render(**values, schedule="cron", serviceMonitor=True, features={"disks": True, "streams": True})
     for item in objects:
         assert item["metadata"]["name"].startswith(prefix)
         assert item["metadata"]["labels"]["app.kubernetes.io/instance"] == "advisor"
