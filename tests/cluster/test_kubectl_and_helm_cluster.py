@@ -43,7 +43,8 @@ def _existing(
     exists = {}
     for document in documents:
         kind, name = document["kind"], document["metadata"]["name"]
-        status, answer = cluster.call("GET", f"{PATHS[kind].replace(SYSTEM, namespace)}/{name}")
+        path = PATHS[kind].replace(SYSTEM, document["metadata"].get("namespace", namespace))
+        status, answer = cluster.call("GET", f"{path}/{name}")
         assert status in (200, 404), (kind, name, answer)
         exists[kind, name] = status == 200 and "deletionTimestamp" not in answer["metadata"]
     return exists
