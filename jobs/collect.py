@@ -373,7 +373,7 @@ def prepare_spool(spool: Path) -> None:
     try:
         spool.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise BadInput(f"store.spool: {spool}: {error.strerror}") from None
+        raise BadInput(f"store.path: {spool}: {error.strerror}") from None
     for leftover in spool.glob(f"{_PAGE_DIRECTORY_PREFIX}*"):
         try:
             with (leftover / _LOCK_FILE).open("w") as lock:
@@ -400,7 +400,7 @@ def page_directory(spool: Path, name: str) -> Iterator[Path]:
             spool / f"{_PAGE_DIRECTORY_PREFIX}{directory.name[1:]}"
         )  # clean-up sees it only once it is locked
     except OSError as error:
-        raise BadInput(f"store.spool: {spool}: {error.strerror}") from None
+        raise BadInput(f"store.path: {spool}: {error.strerror}") from None
     with lock:
         try:
             yield directory

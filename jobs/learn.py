@@ -138,9 +138,7 @@ def join_decision_outcomes(store: Store, at: datetime) -> int:
 def apply_retention(settings: Settings, store: Store, at: datetime) -> Mapping[str, int]:
     """Delete expired rows and orphaned training state files. Return the number of deleted rows by table."""
     limits = settings.store
-    retention = queries.Retention(
-        limits.retain_usage, limits.retain_activations, limits.retain_placements, limits.retain_decisions
-    )
+    retention = queries.Retention(limits.retention, limits.retention, 3 * limits.retention, 3 * limits.retention)
     try:
         trials = [stored.trial.id for stored in list_trials(ControlStore(limits.control, limits.deadline))]
     except ColocationError:  # Training does not need the control store, and colocate doctor reports its damage.

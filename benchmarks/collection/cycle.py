@@ -169,9 +169,6 @@ def _fake_cluster(nodes: int, pods: int, rate: int) -> Iterator[Settings]:
         yield Settings(
             store=StoreSettings(
                 path=directory / "history.duckdb",
-                snapshot=directory / "snapshot",
-                spool=directory / "spool",
-                control=directory / "control",
             ),
             schedule=ScheduleSettings(backfill=ScheduleSettings().overlap + INTERVAL),
             clusters=[

@@ -67,11 +67,7 @@ def _measure_daily_sizes(scale: float) -> list[int]:
         settings = Settings(
             store=StoreSettings(
                 path=Path(directory) / "history.duckdb",
-                snapshot=Path(directory) / "snapshot",
-                retain_usage=retention,
-                retain_activations=retention,
-                retain_placements=retention,
-                retain_decisions=retention,
+                retention=retention,
             )
         )
         store = Store(settings.store.path)

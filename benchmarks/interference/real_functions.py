@@ -238,9 +238,7 @@ def _summarize(row: Row, by_seed: Sequence[float]) -> Figure:
 
 def import_history(history: History, directory: Path) -> None:
     """Write a history to files, and import them into a store in the same directory."""
-    paths = {"path": "store.duckdb", "snapshot": "snapshot", "spool": "spool", "control": "control.sqlite"}
-    settings = "".join(f'{key} = "{directory / name}"\n' for key, name in paths.items())
-    (directory / "colocate.toml").write_text(f"[store]\n{settings}")
+    (directory / "colocate.toml").write_text(f'[store]\npath = "{directory / "store.duckdb"}"\n')
     for kind in ("activations", "placements", "windows"):
         csv.write_csv(getattr(history, kind), directory / f"{kind}.csv")
         run_command(directory, "import", kind, str(directory / f"{kind}.csv"), "--cluster", "simulated")

@@ -46,7 +46,7 @@ def simulate_policies(seed: int, setting: cluster.ScenarioConfig = SETTING) -> d
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         pq.write_table(records, directory / "activations.parquet")
-        settings = config.Settings(store=config.StoreSettings(path=directory / "db", spool=directory / "spool"))
+        settings = config.Settings(store=config.StoreSettings(path=directory / "db"))
         now = _START + timedelta(seconds=elapsed)
         import_history.import_files(
             settings, "activations", [directory / "activations.parquet"], cluster=_CLUSTER, now=lambda: now

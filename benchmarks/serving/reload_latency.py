@@ -42,7 +42,7 @@ _REQUESTED_FUNCTIONS = 200
 _PAUSE_S = 4.0
 #: Activations to train on, at full scale.
 _ACTIVATIONS = 20_000
-_SCHEDULE = "[schedule]\nnodes = '15s'\nplacements = '10s'\nworkflows = '60s'\nlearn = '15s'\n"
+_SCHEDULE = "[schedule]\ncollect = '15s'\nlearn = '15s'\n"
 _STARTUP_TIMEOUT_S = 120
 
 

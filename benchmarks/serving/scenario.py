@@ -121,8 +121,7 @@ def write_config(directory: Path, name: str, extra_toml: str = "") -> Path:
     """Write a configuration whose files start with ``name``, and return its path."""
     path = directory / f"{name}.toml"
     path.write_text(
-        f"[store]\npath = {str(directory / f'{name}.db')!r}\nsnapshot = {str(directory / f'{name}.snapshot')!r}\n"
-        f"spool = {str(directory / f'{name}.spool')!r}\ncontrol = {str(directory / f'{name}.control')!r}\n"
+        f"[store]\npath = {str(directory / f'{name}.db')!r}\n"
         f"[advice]\nmode = 'prefer'\nstale_after = '7d'\n[serve]\ncluster = '{CLUSTER}'\n{extra_toml}"
     )
     return path

@@ -96,7 +96,7 @@ def create_store(directory: Path, activations: int, functions: int, nodes: int) 
 
 def build_settings(directory: Path) -> Settings:
     """Return settings under which the whole history is trained in a single fit."""
-    store = StoreSettings(path=directory / "history.duckdb", snapshot=directory / "snapshot")
+    store = StoreSettings(path=directory / "history.duckdb")
     return Settings(store=store, learn=LearnSettings(activations=10 * ACTIVATIONS))
 
 

@@ -82,7 +82,7 @@ def _at_most(name: str, value: float, unit: str, limit: float) -> Figure:
 
 
 def _settings(directory: Path) -> Settings:
-    return Settings(store=StoreSettings(path=directory / "history.duckdb", snapshot=directory / "snapshot"))
+    return Settings(store=StoreSettings(path=directory / "history.duckdb"))
 
 
 def _time_training(settings: Settings, store: Store, at: datetime, *, full: bool = False) -> float:

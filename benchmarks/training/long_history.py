@@ -67,12 +67,10 @@ def _measure(days: int, scale: float, functions: int, *, daily: bool) -> Figure:
 
 def _settings(directory: Path, scale: float) -> Settings:
     """Return settings without periodic full fits, so that new days are added incrementally."""
-    learning = LearnSettings(
-        activations=max(1000, round(_CHUNK_ACTIVATIONS * scale)), full_every=2 * SOAK_DAYS * _DAY
+    learning = LearnSettings(activations=max(1000, round(_CHUNK_ACTIVATIONS * scale))).model_copy(
+        update={"full_every": 2 * SOAK_DAYS * _DAY}
     )
-    return Settings(
-        store=StoreSettings(path=directory / "history.duckdb", snapshot=directory / "snapshot"), learn=learning
-    )
+    return Settings(store=StoreSettings(path=directory / "history.duckdb"), learn=learning)
 
 
 def _train(directory: Path, scale: float, ends: list[datetime]) -> tuple[float, float]:

@@ -51,9 +51,7 @@ def _measure(size: float, quarters: Sequence[int]) -> Iterator[Figure]:
     scenario = cluster.draw_scenario(histories.SEED, setting)
     records = cluster.run(scenario)
     with tempfile.TemporaryDirectory(prefix="learning-at-rate-") as directory:
-        settings = Settings(
-            store=StoreSettings(path=Path(directory, "history.duckdb"), snapshot=Path(directory, "snapshot"))
-        )
+        settings = Settings(store=StoreSettings(path=Path(directory, "history.duckdb")))
         store, schedule = Store(settings.store.path), settings.schedule
         limit = schedule.job_limit.total_seconds()
         for number in range(1, max(quarters) + 1):

@@ -3,6 +3,7 @@
 import os
 from datetime import timedelta
 from pathlib import Path
+from typing import ClassVar
 
 from pydantic import Field, model_validator
 
@@ -11,75 +12,62 @@ from rules.view.policy_settings import Mode
 
 
 class StoreSettings(SettingsGroup):
-    """File locations and retention periods."""
+    """The location of the data, and how long it is kept."""
 
-    path: File = Field(Path("colocation.duckdb"), description="DuckDB file that stores the history and the models")
-    control: File = Field(
-        Path("colocation.control.sqlite"),
-        description="SQLite file that stores user requests, such as intents and stream jobs",
+    #: Maximum wait while another process has a database open.
+    deadline: ClassVar[timedelta] = timedelta(seconds=30)
+
+    path: File = Field(
+        Path("colocation.duckdb"),
+        description="DuckDB file with the history and the models; the other files have the same stem",
     )
-    snapshot: File = Field(
-        Path("colocation.snapshot"), description="snapshot file from which recommendations are served"
+    retention: Duration = Field(
+        timedelta(days=30),
+        description="how long usage, windows and activations are kept; placements and decisions three times as long",
     )
-    spool: File = Field(
-        Path("colocation.spool"),
-        description="directory for API result pages and decisions that are not yet in the database",
-    )
-    deadline: Duration = Field(
-        timedelta(seconds=30), description="maximum wait while another process has the database open"
-    )
-    retain_usage: Duration = Field(timedelta(days=30), description="older usage and windows are deleted")
-    retain_activations: Duration = Field(timedelta(days=30), description="activations older than this are deleted")
-    retain_placements: Duration = Field(
-        timedelta(days=90), description="ended placements older than this are deleted"
-    )
-    retain_decisions: Duration = Field(timedelta(days=90), description="decisions older than this are deleted")
+
+    @property
+    def control(self) -> Path:
+        """The SQLite file with what users submit, such as intents and stream jobs."""
+        return self.path.parent / f"{self.path.stem}.control.sqlite"
+
+    @property
+    def snapshot(self) -> Path:
+        """The file from which recommendations are served."""
+        return self.path.parent / f"{self.path.stem}.snapshot"
+
+    @property
+    def spool(self) -> Path:
+        """The directory for API result pages and decisions that are not yet in the database."""
+        return self.path.parent / f"{self.path.stem}.spool"
 
     @model_validator(mode="after")
-    def _check_distinct_paths(self) -> "StoreSettings":
-        """Reject equal paths: publishing a snapshot could otherwise overwrite the database."""
-        seen: dict[Path, str] = {}
-        for name in ("path", "control", "snapshot", "spool"):
-            path = Path(os.path.abspath(getattr(self, name)))  # noqa: PTH100 - links are not followed
-            if path in seen:
-                raise ValueError(f"{seen[path]} and {name} are the same file")
-            seen[path] = name
+    def _check_suffix(self) -> "StoreSettings":
+        if self.path in (self.snapshot, self.spool):
+            raise ValueError(f"path must not end in {self.path.suffix}; use .duckdb")
         return self
 
 
 class ScheduleSettings(SettingsGroup):
     """Intervals and timeouts of collection and training."""
 
+    #: How far before the watermark each collection starts, to pick up late data.
+    overlap: ClassVar[timedelta] = timedelta(minutes=10)
+    #: How long a range for which a source has no data is retried.
+    retry_gaps_for: ClassVar[timedelta] = timedelta(hours=3)
+
     built_in: bool = Field(
         True, description="collect and learn while serving; set to false if cron runs these commands"
     )
-    usage: Duration = Field(timedelta(minutes=5), description="how often usage is collected")
-    windows: Duration = Field(timedelta(minutes=5), description="how often latency and usage windows are collected")
-    workloads: Duration = Field(timedelta(minutes=5), description="how often workloads and selectors are listed")
-    activations: Duration = Field(timedelta(minutes=5), description="how often activations are collected")
-    invoker_logs: Duration = Field(
-        timedelta(minutes=1),
-        description="how often invoker logs are read; lines are lost when the kubelet rotates a log",
-    )
-    placements: Duration = Field(
-        timedelta(minutes=5), description="how often placements are listed; changes are watched while serving"
-    )
-    workflows: Duration = Field(timedelta(minutes=5), description="how often workflows are listed")
-    disks: Duration = Field(timedelta(minutes=5), description="how often drives, volumes and claims are listed")
-    nodes: Duration = Field(
-        timedelta(days=1), description="how often nodes are listed; changes are watched while serving"
+    collect: Duration = Field(
+        timedelta(minutes=5),
+        description="how often each source is collected; invoker logs at least once a minute, and nodes once a day",
     )
     learn: Duration = Field(
         timedelta(minutes=15), description="how often the model is updated and the snapshot published"
     )
-    overlap: Duration = Field(
-        timedelta(minutes=10), description="how far before the watermark each collection starts, to pick up late data"
-    )
-    retry_gaps_for: Duration = Field(
-        timedelta(hours=3), description="how long a range for which a source has no data is retried"
-    )
     backfill: Duration = Field(timedelta(hours=24), description="how far back the first collection reads")
-    step: Duration = Field(timedelta(minutes=5), description="step of usage series")
+    step: Duration = Field(timedelta(minutes=5), description="step of the usage of nodes and drives")
     job_limit: Duration = Field(timedelta(minutes=10), description="timeout of one scheduled job")
 
 
@@ -90,7 +78,11 @@ DEFAULT_MAX_ACTIVATIONS = 1_000_000
 class LearnSettings(SettingsGroup):
     """Settings for training the interference model: how much history to use, and what counts as a slowdown."""
 
-    skew: Duration = Field(timedelta(seconds=1), description="tolerated clock skew between machines")
+    #: Tolerated clock skew between machines.
+    skew: ClassVar[timedelta] = timedelta(seconds=1)
+    #: Interval between full fits. Updates in between are incremental.
+    full_every: ClassVar[timedelta] = timedelta(days=1)
+
     period: Duration = Field(timedelta(days=14), description="length of the history used by a full fit")
     activations: int = Field(
         DEFAULT_MAX_ACTIVATIONS,
@@ -101,9 +93,6 @@ class LearnSettings(SettingsGroup):
         12_000_000,
         ge=1,
         description="maximum pod windows fitted at once (at least one hour); older ones are left out",
-    )
-    full_every: Duration = Field(
-        timedelta(days=1), description="interval between full fits; updates in between are incremental"
     )
     min_overlaps: float = Field(
         30.0,

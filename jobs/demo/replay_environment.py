@@ -18,13 +18,8 @@ _SETTINGS = """\
 # Written by the demo. A real cluster is configured in the same way.
 [store]
 path = {path}
-control = {control}
-snapshot = {snapshot}
-spool = {spool}
 # The recording is old, so disable retention.
-retain_usage = "36500d"
-retain_activations = "36500d"
-retain_placements = "36500d"
+retention = "36500d"
 
 [schedule]
 backfill = "{hours}h"
@@ -88,9 +83,6 @@ def replay(
         settings = directory / "colocate.toml"
         text = _SETTINGS.format(
             path=_toml_string(directory / "colocation.duckdb"),
-            control=_toml_string(directory / "colocation.control.sqlite"),
-            snapshot=_toml_string(directory / "colocation.snapshot"),
-            spool=_toml_string(directory / "colocation.spool"),
             hours=_window_hours(recording),
             cluster=CLUSTER,
             kubeconfig=_toml_string(kubeconfig),

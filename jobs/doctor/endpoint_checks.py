@@ -152,7 +152,7 @@ def check_clock(cluster: str, source: str, reading: ClockReading | None, limit: 
         return
     direction = "ahead of" if offset > timedelta(0) else "behind"
     message = f"at least {_format_seconds(abs(offset))} {direction} this machine's"
-    fix = "synchronise both clocks (NTP); if that is not possible, raise learn.skew"
+    fix = "synchronise both clocks (NTP)"
     yield Finding(cluster, source, "clock", "warning", message, fix)
 
 

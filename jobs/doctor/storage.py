@@ -82,7 +82,7 @@ def _check_disk_space(path: Path) -> Iterator[Finding]:
         return
     if free < _LOW_DISK_BYTES:
         message = f"{directory}: {free // 1024**2:,} MiB are free"
-        fix = "free some disk space, or shorten store.retain_activations and store.retain_usage"
+        fix = "free some disk space, or shorten store.retention"
         yield Finding("", "store", "disk", "failed" if free < _CRITICAL_DISK_BYTES else "warning", message, fix)
 
 

@@ -135,21 +135,21 @@ def plan_jobs(settings: Settings, config_path: Path | None) -> list[ScheduledJob
     intervals: dict[str, timedelta] = {}
     if any(cluster.kubernetes is not None for cluster in settings.clusters):
         intervals |= {
-            "nodes": schedule.nodes,
-            "workflows": schedule.workflows,
-            "placements": schedule.placements,
-            "workloads": schedule.workloads,
+            "nodes": timedelta(days=1),  # changes are watched in between
+            "workflows": schedule.collect,
+            "placements": schedule.collect,
+            "workloads": schedule.collect,
         }
         if settings.disks.collect:
-            intervals["disks"] = schedule.disks
+            intervals["disks"] = schedule.collect
     if any(cluster.prometheus is not None for cluster in settings.clusters):
-        intervals["usage"] = schedule.usage
+        intervals["usage"] = schedule.collect
     if any(cluster.prometheus is not None and cluster.prometheus.windows for cluster in settings.clusters):
-        intervals["windows"] = schedule.windows
+        intervals["windows"] = schedule.collect
     if any(cluster.openwhisk is not None for cluster in settings.clusters):
-        intervals["activations"] = schedule.activations
+        intervals["activations"] = schedule.collect
     if any(cluster.invoker_namespace for cluster in settings.clusters):
-        intervals["invoker-logs"] = schedule.invoker_logs
+        intervals["invoker-logs"] = min(schedule.collect, timedelta(minutes=1))  # the kubelet rotates logs
     if not intervals:
         return []
     jobs = [

@@ -92,7 +92,7 @@ def test_state_can_be_recomputed_from_single_partitions(tmp_path, monkeypatch):
     difficult = {"node_given": False, "other_pods": True, "bimodal": True, "saturation": True, "busy": 1.5}
     history = simulate(1, replace(SMALL, **difficult))
     import_history(history, tmp_path)
-    settings = Settings(store=StoreSettings(path=tmp_path / "store.duckdb", snapshot=tmp_path / "snapshot"))
+    settings = Settings(store=StoreSettings(path=tmp_path / "store.duckdb"))
     later = datetime.fromtimestamp(openwhisk.EPOCH_S, UTC) + timedelta(days=2)
     run_training(settings, "simulated", now=lambda: later)
     store = Store(settings.store.path)

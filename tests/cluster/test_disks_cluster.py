@@ -107,8 +107,7 @@ def disks(
     port = ports.free_port()
     config = tmp_path / "colocate.toml"
     config.write_text(
-        f"[store]\npath = '{tmp_path / 'db'}'\nsnapshot = '{tmp_path / 'snapshot'}'\nspool = '{tmp_path / 'spool'}'\n"
-        f"control = '{tmp_path / 'control'}'\n"
+        f"[store]\npath = '{tmp_path / 'db'}'\n"
         f"[serve]\nport = {port}\nhost = '127.0.0.1'\n[disks]\nlive = true\n{options.get('settings', '')}\n"
         f"[[clusters]]\nname = 'c1'\n[clusters.kubernetes]\nkubeconfig = '{cluster.kubeconfig}'\n"
     )

@@ -100,7 +100,7 @@ def colocate(tmp_path, capsys, monkeypatch):
         database, "MAX_LOCK_TIME", timedelta(hours=1)
     )  # Avoid warnings about long locks on a busy machine.
     config = tmp_path / "colocate.toml"
-    config.write_text(f'[store]\npath = "{tmp_path}/h.duckdb"\nsnapshot = "{tmp_path}/s"\n', encoding="utf-8")
+    config.write_text(f'[store]\npath = "{tmp_path}/h.duckdb"\n', encoding="utf-8")
 
     def run_command(*arguments):
         with warnings_as_errors():

@@ -32,9 +32,6 @@ def run_doctor(
     store = settings.store.model_copy(
         update={
             "path": cluster.database,
-            "snapshot": cluster.home / "s.snapshot",
-            "spool": cluster.home / "spool",
-            "control": cluster.home / settings.store.control.name,
         }
     )
     findings = check_runner.run_checks(

@@ -214,7 +214,7 @@ GROUP = f"{COMPOSITE}/deployment-intent-groups/my-dig1"
 def server(tmp_path) -> Iterator[httpx.Client]:
     """A server that has the project, composite application and group that the examples assume."""
     with (
-        serve_app(FakeBackend(control=tmp_path / "control.sqlite").app()) as url,
+        serve_app(FakeBackend(control=tmp_path / "colocation.control.sqlite").app()) as url,
         httpx.Client(base_url=f"{url}/v2", timeout=60) as client,
     ):
         for path, name, spec in (
@@ -248,7 +248,6 @@ def workload(kind: str, name: str, container: str) -> dict[str, Any]:
 @pytest.mark.parametrize("source", ["url", "store"])
 def test_posted_usage_example_changes_one_applications_manifests(seed, server, colocate, source):
     assert post_usage_example(seed("hpa-intents"), server) == 13
-    Path("colocate.toml").write_text("[store]\ncontrol = 'control.sqlite'\n")
     options = ["--url", str(server.base_url)] if source == "url" else []
     options += ["--cluster", "edge", "--nodes", write("edge.yaml", node("a", **{"nvidia.com/gpu": "1"}))]
     fwall = [workload("StatefulSet", "core-fwall", "palo-alto-e3000"), workload("Deployment", "api-server", "nginx")]

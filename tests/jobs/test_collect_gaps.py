@@ -64,7 +64,7 @@ class Installation:
     def settings(self, url: str, seconds: int | None = 300) -> Settings:
         return Settings.model_validate(
             {
-                "store": {"path": self.store.path, "spool": self.directory / "spool"},
+                "store": {"path": self.store.path},
                 "schedule": {"backfill": "1h"},
                 "clusters": [{"name": "c", "prometheus": {"url": url, "window_seconds": seconds}}],
             }

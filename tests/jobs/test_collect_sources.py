@@ -35,7 +35,7 @@ def test_cluster_without_drives_skips_drive_usage_in_one_step(tmp_path: Path) ->
     settings = Settings.model_validate(
         {
             "clusters": [{"name": "c1", "prometheus": prometheus}],
-            "store": {"path": tmp_path / "s.duckdb", "spool": tmp_path / "spool"},
+            "store": {"path": tmp_path / "s.duckdb"},
         }
     )
     now, writes = datetime(2026, 11, 29, tzinfo=UTC), []
@@ -51,7 +51,6 @@ def test_cluster_without_drives_skips_drive_usage_in_one_step(tmp_path: Path) ->
     results = collect.run(settings, now=lambda: now, only=["usage"], store=store)
     assert [(result.scope, result.outcome) for result in results] == [
         ("node", "failed"),
-        ("pod", "failed"),
         ("drive", "ok"),
     ]
     assert results[-1].message == "skipped: no drives have been collected for this cluster"

@@ -23,7 +23,7 @@ HEADER = "time,workload,pod,node,requests,latency_sum_s,cpu_cores\n"
 
 @pytest.fixture
 def settings(tmp_path):
-    return Settings(store=StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot"))
+    return Settings(store=StoreSettings(path=tmp_path / "history.duckdb"))
 
 
 @pytest.fixture

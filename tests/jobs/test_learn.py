@@ -34,7 +34,7 @@ NOW = BEGIN + dt.timedelta(hours=36)
 
 @pytest.fixture
 def settings(tmp_path):
-    return Settings(store=StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot"))
+    return Settings(store=StoreSettings(path=tmp_path / "history.duckdb"))
 
 
 @pytest.fixture
@@ -261,8 +261,8 @@ def test_reports_activations_without_placements(settings, store):
 
 
 def test_unwritable_snapshot_error_names_the_path(settings, store, tmp_path):
-    nowhere = tmp_path / "missing" / "snapshot"
-    changed_settings = settings.model_copy(update={"store": settings.store.model_copy(update={"snapshot": nowhere})})
+    nowhere = tmp_path / "missing" / "history.duckdb"
+    changed_settings = settings.model_copy(update={"store": settings.store.model_copy(update={"path": nowhere})})
     with pytest.raises(BadInput, match="missing"):
         learn.run_training(changed_settings, "c1", now=lambda: NOW, store=store)
 
@@ -354,7 +354,7 @@ def test_region_that_drains_slower_next_to_a_function_is_its_victim(settings, st
     assert not any(name.startswith("regions:") for name in snapshot["pairs"]["aggressor"].to_pylist())
 
     file = tmp_path / "colocate.toml"
-    file.write_text(f'[store]\npath = "{settings.store.path}"\nsnapshot = "{settings.store.snapshot}"\n')
+    file.write_text(f'[store]\npath = "{settings.store.path}"\n')
 
     def run_command(*arguments):
         capsys.readouterr()  # discard warnings about long transactions on a busy machine

@@ -44,5 +44,5 @@ def test_prepare_deletes_only_abandoned_directories(tmp_path: Path) -> None:
 def test_rejects_file_as_spool(tmp_path: Path) -> None:
     file = tmp_path / "spool"
     file.write_text("")
-    with pytest.raises(BadInput, match=f"store.spool: {file}"):
+    with pytest.raises(BadInput, match=f"store.path: {file}"):
         collect.prepare_spool(file)

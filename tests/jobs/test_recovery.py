@@ -44,8 +44,7 @@ DOCUMENTS = {f"job-{number}": {"text": f"{number} " * 200} for number in range(4
 
 
 def settings_in(directory: Path) -> Settings:
-    files = {"path": DATABASE, "control": CONTROL, "snapshot": SNAPSHOT, "spool": "colocation.spool"}
-    store = StoreSettings(**{key: directory / name for key, name in files.items()})
+    store = StoreSettings(path=directory / DATABASE)
     return Settings(store=store, learn=LearnSettings(min_overlaps=10))
 
 

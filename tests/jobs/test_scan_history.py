@@ -244,7 +244,7 @@ def test_mistakes_in_the_users_queries_are_named(options: ScanOptions) -> None:
 
 
 def _settings(cluster: Cluster, tmp_path: Path, extra: str = "") -> config.Settings:
-    paths = "".join(f'{name} = "{tmp_path / name}"\n' for name in ("path", "control", "snapshot", "spool"))
+    paths = f'path = "{tmp_path / "path"}"\n'
     (tmp_path / "colocate.toml").write_text(
         f'[store]\n{paths}[schedule]\nbackfill = "15m"\n[[clusters]]\nname = "c"\n[clusters.kubernetes]\n'
         f'[clusters.prometheus]\nurl = "{cluster.url}"\n{extra}'

@@ -39,7 +39,7 @@ def now() -> datetime:
 
 
 def make_store(home: Path) -> tuple[Settings, Store]:
-    return Settings(store=StoreSettings(path=home / "store", snapshot=home / "snapshot")), Store(home / "store")
+    return Settings(store=StoreSettings(path=home / "store")), Store(home / "store")
 
 
 def store_with_stale_export(home: Path, first: tuple[int, int], then: tuple[int, int]) -> tuple[Settings, Store, int]:

@@ -20,9 +20,7 @@ from tests.support.history import ingest_history, simulate_history
 @pytest.fixture
 def home(tmp_path: Path) -> Path:
     """A directory with a store and an export of one hour of cluster c1."""
-    (tmp_path / "colocate.toml").write_text(
-        f'[store]\npath = "{tmp_path}/history.duckdb"\nsnapshot = "{tmp_path}/snapshot"\n', encoding="utf-8"
-    )
+    (tmp_path / "colocate.toml").write_text(f'[store]\npath = "{tmp_path}/history.duckdb"\n', encoding="utf-8")
     store = Store(tmp_path / "history.duckdb")
     ingest_history(store, simulate_history(hours=1, an_hour=5))
     export_parquet(store, tmp_path / "tables")
@@ -44,7 +42,7 @@ def test_unreachable_master(home: Path, capsys: pytest.CaptureFixture[str]) -> N
         .err.splitlines()[-1]
         .endswith(f"--master {url}: cannot connect to the Spark master: Connection refused")
     )
-    assert not (home / "snapshot").exists()
+    assert not (home / "history.snapshot").exists()
 
 
 def test_missing_java(home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,7 +67,7 @@ def test_too_many_activations(
     monkeypatch.setattr(training_window, "MAX_ACTIVATIONS", 3)
     assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_BAD_INPUT
     assert capsys.readouterr().err.splitlines()[-1].endswith("exceed the limit of 3 per fit; shorten learn.period")
-    assert not (home / "snapshot").exists()
+    assert not (home / "history.snapshot").exists()
 
 
 def test_invalid_master_url(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -81,7 +79,7 @@ def test_invalid_master_url(home: Path, capsys: pytest.CaptureFixture[str]) -> N
 def test_missing_export(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert learn_on_spark(home, "local[1]", home / "elsewhere") == EXIT_BAD_INPUT
     assert f"{home}/elsewhere: no activations of cluster 'c1'" in capsys.readouterr().err.splitlines()[-1]
-    assert not (home / "snapshot").exists()
+    assert not (home / "history.snapshot").exists()
 
 
 def test_future_activation_does_not_hide_the_history(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -90,7 +88,7 @@ def test_future_activation_does_not_hide_the_history(home: Path, capsys: pytest.
     assert main(["--config", str(home / "colocate.toml"), *command]) == EXIT_OK
     export_parquet(Store(home / "history.duckdb"), home / "tables")
     assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_OK
-    assert (home / "snapshot").exists()
+    assert (home / "history.snapshot").exists()
 
 
 def test_missing_object_store_connector(home: Path, capsys: pytest.CaptureFixture[str]) -> None:

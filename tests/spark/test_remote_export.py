@@ -17,7 +17,7 @@ from tests.support.history import ingest_history, simulate_history
 def learn_on_spark(home: Path, name: str, tables: str) -> int:
     """Run `colocate learn` on Spark with a store and a snapshot of the given name."""
     config = home / f"{name}.toml"
-    config.write_text(f'[store]\npath = "{home}/{name}.duckdb"\nsnapshot = "{home}/{name}.snapshot"\n', "utf-8")
+    config.write_text(f'[store]\npath = "{home}/{name}.duckdb"\n', "utf-8")
     command = ["learn", "--engine", "spark", "--master", "local[2]", "--from", tables]
     return main(["--config", str(config), *command])
 

@@ -161,7 +161,7 @@ def _long_activation(activations: pa.Table) -> pa.Table:
 
 
 def _settings(place: Path, name: str) -> Settings:
-    return Settings(store=StoreSettings(path=place / f"{name}.duckdb", snapshot=place / f"{name}.snapshot"))
+    return Settings(store=StoreSettings(path=place / f"{name}.duckdb"))
 
 
 def assert_same(actual: pa.Table, expected: pa.Table) -> None:

@@ -20,7 +20,7 @@ def approx(value):
 
 
 def test_window_fits_on_spark_equal_the_local_ones(cluster, tmp_path):
-    settings = Settings(store=StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot"))
+    settings = Settings(store=StoreSettings(path=tmp_path / "history.duckdb"))
     store, now = Store(settings.store.path), BEGIN + dt.timedelta(days=1)
     windows = simulate_windows(hours=6).to_pandas()
     other = simulate_windows(hours=6, seed=2).to_pandas()  # a second victim, on other nodes

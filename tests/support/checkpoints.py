@@ -2,6 +2,7 @@
 
 from featurestore.registry import checkpoints
 from featurestore.training.checkpoint_verification import verify_state
+from jobs.config import LearnSettings
 from jobs.learn import training_config
 
 
@@ -21,3 +22,8 @@ def stored_state(store):
 def recomputation_error(settings, store):
     """Return the relative difference between the state and its recomputation from the stored activations."""
     return verify_state(store, "c1", training_config(settings))
+
+
+def learn_settings(**values):
+    """Return training settings in which constants such as `full_every` can be replaced too."""
+    return LearnSettings().model_copy(update=values)

@@ -90,6 +90,14 @@ class FixedState:
         self.current = replace(self.current, view=view)
 
 
+class _ControlOnly(StoreSettings):
+    """Settings whose path is that of the control store."""
+
+    @property
+    def control(self) -> Path:
+        return self.path
+
+
 class FakeBackend:
     """Fakes the advisor and the decision log, and records their calls. Replace `decide_with` to inject errors."""
 
@@ -100,7 +108,7 @@ class FakeBackend:
         control: Path = Path("nowhere/c.sqlite"),
     ) -> None:
         self.intents = IntentStore(ControlStore(control))
-        self.store = StoreSettings(control=control, snapshot=Path("nowhere/snapshot"), spool=Path("nowhere/spool"))
+        self.store = _ControlOnly(path=control)
         self.hosts = HostJobs(ControlStore(control), "c1", _no_cluster)
         self.snapshot = snapshot or empty_snapshot(AT)
         self._directory = directory

@@ -65,9 +65,7 @@ class SupervisorProcess:
 
 def write_config(directory: Path, serve: Mapping[str, Any] | None = None, rest: str = "") -> Path:
     """Write a settings file that keeps all data in `directory`."""
-    lines = ["[store]"]
-    names = {"path": "store.duckdb", "control": "control.sqlite", "snapshot": "snapshot", "spool": "spool"}
-    lines += [f"{name} = {str(directory / file)!r}" for name, file in names.items()]
+    lines = ["[store]", f"path = '{directory / 'store.duckdb'}'"]
     lines += ["[serve]", *(f"{name} = {value!r}" for name, value in {"port": 0, **(serve or {})}.items())]
     file = directory / "colocate.toml"
     file.write_text("\n".join([*lines, rest]) + "\n")

@@ -102,11 +102,10 @@ def serving(cluster: Cluster, tmp_path: Path, snapshot: Snapshot | None = None) 
     """Run the service with its files in `tmp_path`, registered as a webhook of the cluster."""
     _define_workflows(cluster)
     certificate, key = make_certificate(tmp_path)
-    snapshot_file.write_snapshot(snapshot or make_sample_snapshot(version="first"), tmp_path / "snapshot")
+    snapshot_file.write_snapshot(snapshot or make_sample_snapshot(version="first"), tmp_path / "db.snapshot")
     config = tmp_path / "colocate.toml"
     config.write_text(
-        f"[store]\ncontrol = '{tmp_path / 'control'}'\npath = '{tmp_path / 'db'}'\n"
-        f"snapshot = '{tmp_path / 'snapshot'}'\nspool = '{tmp_path / 'spool'}'\n"
+        f"[store]\npath = '{tmp_path / 'db'}'\n"
         f"[serve]\nport = 0\nhost = '127.0.0.1'\ntls_cert = '{certificate}'\ntls_key = '{key}'\n"
         "[advice]\nmode = 'prefer'\n"
         f"[[clusters]]\nname = 'c1'\n[clusters.kubernetes]\nkubeconfig = '{cluster.kubeconfig}'\n"

@@ -57,7 +57,7 @@ def markdown() -> str:
 
 async def _fetch_openapi() -> Any:
     with TemporaryDirectory() as directory:
-        store = {name: Path(directory, name) for name in ("path", "snapshot", "spool", "control")}
+        store = {"path": Path(directory, "store.duckdb")}
         worker = Worker(Settings.model_validate({"store": store}), None)
         async with httpx.AsyncClient(transport=httpx.ASGITransport(worker.app), base_url=_BASE_URL) as client:
             return (await client.get("/openapi.json")).raise_for_status().json()

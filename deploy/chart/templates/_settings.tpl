@@ -8,9 +8,6 @@
 {{- define "advisor.defaultSettings" -}}
 store:
   path: /var/lib/colocate/colocation.duckdb
-  control: /var/lib/colocate/colocation.control.sqlite
-  snapshot: /var/lib/colocate/colocation.snapshot
-  spool: /var/lib/colocate/spool
 advice:
   mode: {{ .Values.mode }}
 serve:

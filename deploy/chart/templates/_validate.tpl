@@ -64,7 +64,7 @@
 {{- if not (has $url (list "" "http://prometheus.monitoring:9090" (($cluster.prometheus).url | default $url))) }}
 {{- $errors = append $errors "prometheus.url and settings.clusters[0].prometheus.url differ: set only prometheus.url" }}
 {{- end }}
-{{- range $key, $path := pick ($settings.store | default dict) "path" "control" }}
+{{- range $key, $path := pick ($settings.store | default dict) "path" }}
 {{- if and $path (not (hasPrefix "/var/lib/colocate/" (clean (toString $path)))) }}
 {{- $errors = append $errors (printf "settings.store.%s must be in /var/lib/colocate, or the data is lost when the pod restarts" $key) }}
 {{- end }}

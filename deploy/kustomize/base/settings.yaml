@@ -29,10 +29,7 @@ data:
       token_file = "/etc/colocate/tokens/token"
 
     [store]
-      control = "/var/lib/colocate/colocation.control.sqlite"
       path = "/var/lib/colocate/colocation.duckdb"
-      snapshot = "/var/lib/colocate/colocation.snapshot"
-      spool = "/var/lib/colocate/spool"
 
     [streams]
       collect = false

@@ -32,7 +32,7 @@ def activations() -> str:
 
 def test_outcomes_with_true_slowdowns(tmp_path: Path) -> None:
     config, file = tmp_path / "colocate.toml", tmp_path / "runs.csv"
-    config.write_text(f"[store]\npath = '{tmp_path / 'db'}'\nspool = '{tmp_path / 'spool'}'\n")
+    config.write_text(f"[store]\npath = '{tmp_path / 'db'}'\n")
     file.write_text(activations())
     assert main(["--config", str(config), "import", "activations", str(file), "--cluster", "hand"]) == 0
     truth = pa.table({"victim": ["guest/a"], "aggressor": ["guest/b"], "slowdown": [1.0]})

@@ -17,10 +17,10 @@ from featurestore.registry import checkpoints, models
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from jobs import learn
-from jobs.config import LearnSettings, Settings, StoreSettings
+from jobs.config import Settings, StoreSettings
 from jobs.import_history import purge_cluster
 from pipeline.errors import BadInput
-from tests.support.checkpoints import stored_manifest, stored_state
+from tests.support.checkpoints import learn_settings, stored_manifest, stored_state
 from tests.support.history import BEGIN, ingest_history, simulate_history
 from tests.support.stores import select
 
@@ -52,8 +52,8 @@ refit(sys.argv[1])
 
 
 def settings_in(directory):
-    paths = StoreSettings(path=f"{directory}/history.duckdb", snapshot=f"{directory}/snapshot")
-    return Settings(store=paths, learn=LearnSettings(min_overlaps=10, full_every=dt.timedelta(days=9)))
+    paths = StoreSettings(path=f"{directory}/history.duckdb")
+    return Settings(store=paths, learn=learn_settings(min_overlaps=10, full_every=dt.timedelta(days=9)))
 
 
 def store_in(directory):
@@ -75,7 +75,7 @@ def newest_reason(directory):
 def active_model(directory):
     """Return the number and the published pairs of the active model, which the snapshot must name."""
     model = store_in(directory).read(lambda con: models.get_active_model(con, "c1"))
-    snapshot = load_snapshot(directory / "snapshot")
+    snapshot = load_snapshot(directory / "history.snapshot")
     assert snapshot.models == {"c1": model.model}
     return model.number, snapshot["pairs"].to_pylist()
 

@@ -9,9 +9,9 @@ from featurestore.store import training_windows
 from featurestore.store.database import Store
 from featurestore.training.backfill_chunks import next_chunk
 from jobs import learn
-from jobs.config import LearnSettings, Settings, StoreSettings
+from jobs.config import Settings, StoreSettings
 from pipeline.records import Window
-from tests.support.checkpoints import recomputation_error, stored_header, stored_state
+from tests.support.checkpoints import learn_settings, recomputation_error, stored_header, stored_state
 from tests.support.history import BEGIN, ingest_history, simulate_history
 
 HOUR = dt.timedelta(hours=1)
@@ -23,8 +23,8 @@ MAX_ACTIVATIONS = 3_000
 
 
 def make_settings(tmp_path, **learning):
-    place = StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot")
-    return Settings(store=place, learn=LearnSettings(min_overlaps=10, **learning))
+    place = StoreSettings(path=tmp_path / "history.duckdb")
+    return Settings(store=place, learn=learn_settings(min_overlaps=10, **learning))
 
 
 @pytest.fixture(scope="module")

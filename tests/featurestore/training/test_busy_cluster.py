@@ -44,7 +44,7 @@ def activation_table():
 
 def train_at_hours(directory, activation_table, max_activations, after, **learning):
     """Train at each of the given hours. Return overlaps by pair, hours committed, and the largest read."""
-    paths = StoreSettings(path=directory / "history.duckdb", snapshot=directory / "snapshot")
+    paths = StoreSettings(path=directory / "history.duckdb")
     settings, store = (
         Settings(store=paths, learn=LearnSettings(activations=max_activations, **learning)),
         Store(paths.path),

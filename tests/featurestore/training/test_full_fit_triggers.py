@@ -23,7 +23,7 @@ def simulated():
 
 def reason_of_second_model(directory, simulated, first, then, hours):
     """Train on `first` at hour 5 and on `then` at the given hour. Return the second model's reason."""
-    settings = Settings(store=StoreSettings(path=directory / "history.duckdb", snapshot=directory / "snapshot"))
+    settings = Settings(store=StoreSettings(path=directory / "history.duckdb"))
     store = Store(settings.store.path)
     ingest_placements(store, simulated)
     for rows, at in ((first, BEGIN + 5 * HOUR), (then, BEGIN + hours * HOUR)):

@@ -71,7 +71,7 @@ class Offline:
 
 @pytest.fixture
 def offline(tmp_path):
-    place = StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot")
+    place = StoreSettings(path=tmp_path / "history.duckdb")
     return Offline(Settings(store=place, learn=LearnSettings(min_overlaps=10)), Store(place.path))
 
 
@@ -169,7 +169,7 @@ def test_overlapping_files_are_trained_incrementally(example, offline, tmp_path)
     offline.put(second)
     assert offline.learn().attribution["given"] == len(rows)
     assert offline.reason().startswith("newer history: ")
-    place = StoreSettings(path=tmp_path / "whole.duckdb", snapshot=tmp_path / "whole")
+    place = StoreSettings(path=tmp_path / "whole.duckdb")
     whole = Offline(Settings(store=place, learn=offline.settings.learn), Store(place.path))
     whole.put(rows)
     whole.learn()

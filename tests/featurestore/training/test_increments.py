@@ -16,8 +16,8 @@ from featurestore.store import queries
 from featurestore.store.database import Store
 from jobs import learn
 from jobs.cli import main
-from jobs.config import LearnSettings, Settings, StoreSettings
-from tests.support.checkpoints import recomputation_error, stored_manifest, stored_state
+from jobs.config import Settings, StoreSettings
+from tests.support.checkpoints import learn_settings, recomputation_error, stored_manifest, stored_state
 from tests.support.history import (
     BEGIN,
     TIME,
@@ -31,8 +31,8 @@ HOUR = dt.timedelta(hours=1)
 
 
 def make_store(tmp_path, **learning):
-    place = StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot")
-    return Settings(store=place, learn=LearnSettings(**learning)), Store(tmp_path / "history.duckdb")
+    place = StoreSettings(path=tmp_path / "history.duckdb")
+    return Settings(store=place, learn=learn_settings(**learning)), Store(tmp_path / "history.duckdb")
 
 
 @pytest.fixture(scope="module")
@@ -126,7 +126,7 @@ def test_verify_command_detects_deleted_activations(incremental, tmp_path, capsy
     settings, _, _ = incremental
     shutil.copytree(settings.store.path.parent, tmp_path, dirs_exist_ok=True)
     config = tmp_path / "colocate.toml"
-    config.write_text(f'[store]\npath = "{tmp_path}/history.duckdb"\nsnapshot = "{tmp_path}/snapshot"\n', "utf-8")
+    config.write_text(f'[store]\npath = "{tmp_path}/history.duckdb"\n', "utf-8")
     if lost:
         early = BEGIN + 6 * HOUR
         Store(tmp_path / "history.duckdb").write(

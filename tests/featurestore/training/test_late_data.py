@@ -8,7 +8,8 @@ import pytest
 from featurestore.registry import models
 from featurestore.store.database import Store
 from jobs import learn
-from jobs.config import LearnSettings, Settings, StoreSettings
+from jobs.config import Settings, StoreSettings
+from tests.support.checkpoints import learn_settings
 from tests.support.history import BEGIN, activations_ended_between, ingest_placements, ingest_rows, simulate_history
 
 pytestmark = pytest.mark.slow
@@ -28,8 +29,8 @@ def simulated():
 @pytest.fixture
 def trained(tmp_path, simulated):
     """A store with a model of the first 36 hours."""
-    place = StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot")
-    learning = LearnSettings(min_overlaps=10, activations=MAX_ACTIVATIONS, full_every=dt.timedelta(days=99))
+    place = StoreSettings(path=tmp_path / "history.duckdb")
+    learning = learn_settings(min_overlaps=10, activations=MAX_ACTIVATIONS, full_every=dt.timedelta(days=99))
     settings, store = Settings(store=place, learn=learning), Store(place.path)
     ingest_placements(store, simulated)
     ingest_rows(store, "activations", activations_ended_between(simulated, 0, 36), FIRST)

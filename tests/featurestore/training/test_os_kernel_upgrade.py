@@ -11,10 +11,10 @@ from featurestore.model.incremental.update import DEFAULT_MEMORY, STALE_WEIGHT
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs import learn
-from jobs.config import LearnSettings, Settings, StoreSettings
+from jobs.config import Settings, StoreSettings
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
-from tests.support.checkpoints import recomputation_error, stored_state
+from tests.support.checkpoints import learn_settings, recomputation_error, stored_state
 from tests.support.history import BEGIN, collected_placements, simulate_history
 
 pytestmark = pytest.mark.slow
@@ -40,8 +40,8 @@ def ingest_nodes(store, nodes, kernel, at):
 def upgraded(tmp_path_factory):
     """30 hours of history, the first 12 on kernel 6.1. A full fit runs at hour 26 and an increment at hour 50."""
     directory = tmp_path_factory.mktemp("upgraded")
-    place = StoreSettings(path=directory / "history.duckdb", snapshot=directory / "snapshot")
-    settings = Settings(store=place, learn=LearnSettings(full_every=dt.timedelta(days=9)))
+    place = StoreSettings(path=directory / "history.duckdb")
+    settings = Settings(store=place, learn=learn_settings(full_every=dt.timedelta(days=9)))
     store, simulated = Store(place.path), simulate_history(slowdown=0.6, hours=30, an_hour=40)
     put(store, "placements", collected_placements(simulated), BEGIN)
     ingest_nodes(store, simulated.nodes, "6.1.0", BEGIN)

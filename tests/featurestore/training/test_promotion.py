@@ -12,7 +12,7 @@ from tests.support.history import BEGIN_US
 @pytest.mark.slow
 def test_model_without_pairs_does_not_replace_one_with_pairs(tmp_path, capsys):
     store, config = Store(tmp_path / "h.duckdb"), tmp_path / "colocate.toml"
-    config.write_text(f'[store]\npath = "{store.path}"\nsnapshot = "{tmp_path}/s"\n', encoding="utf-8")
+    config.write_text(f'[store]\npath = "{store.path}"\n', encoding="utf-8")
     history = tmp_path / "history.csv"
     rows = [
         f"a{n},guest/f{n % 2},{BEGIN_US // 1000 + 300 * n},{BEGIN_US // 1000 + 300 * n + 500 + n % 7},n1"

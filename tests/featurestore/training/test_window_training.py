@@ -31,7 +31,7 @@ HOUR = dt.timedelta(hours=1)
 
 @pytest.fixture
 def settings(tmp_path):
-    return Settings(store=StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot"))
+    return Settings(store=StoreSettings(path=tmp_path / "history.duckdb"))
 
 
 @pytest.fixture

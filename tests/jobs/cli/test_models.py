@@ -35,9 +35,7 @@ ACTIVATION = pa.Table.from_pylist(
 
 @pytest.fixture
 def home(tmp_path):
-    (tmp_path / "colocate.toml").write_text(
-        f'[store]\npath = "{tmp_path}/history.duckdb"\nsnapshot = "{tmp_path}/snapshot"\n', encoding="utf-8"
-    )
+    (tmp_path / "colocate.toml").write_text(f'[store]\npath = "{tmp_path}/history.duckdb"\n', encoding="utf-8")
     return tmp_path
 
 
@@ -68,7 +66,7 @@ def run(home, *arguments):
 
 
 def active_model(home):
-    snapshot = snapshot_file.load_snapshot(home / "snapshot")
+    snapshot = snapshot_file.load_snapshot(home / "history.snapshot")
     return snapshot.models, [row["slowdown"] for row in snapshot["pairs"].to_pylist()]
 
 
@@ -145,7 +143,7 @@ def test_invalid_options_print_one_line(home, store, capsys, arguments, message)
     error = capsys.readouterr().err
     assert message in error
     assert error.count("\n") == 1
-    assert not (home / "snapshot").exists()
+    assert not (home / "history.snapshot").exists()
 
 
 def test_missing_pyspark_is_reported(home, store, capsys, monkeypatch):

@@ -49,9 +49,11 @@ def write_patches(directory: Path, capsys: pytest.CaptureFixture[str], hog_selec
         slowdowns={(f"shop/{kind.lower()}/web", HOG): {"slowdown": 1.0, "probability": 1.0} for kind in KINDS},
         selectors={HOG: hog_selector},
     )
-    snapshot_file.write_snapshot(replace(scenario.snapshot(), created=datetime.now(UTC)), directory / "snapshot")
+    snapshot_file.write_snapshot(
+        replace(scenario.snapshot(), created=datetime.now(UTC)), directory / "history.snapshot"
+    )
     config, manifests = directory / "colocate.toml", directory / "web.yaml"
-    config.write_text(f'[store]\nsnapshot = "{directory}/snapshot"\n[[clusters]]\nname = "c1"\n')
+    config.write_text(f'[store]\npath = "{directory}/history.duckdb"\n[[clusters]]\nname = "c1"\n')
     documents = [
         {"apiVersion": version, "kind": kind, "metadata": {"name": "web"}, "spec": spec}
         for kind, (version, spec) in KINDS.items()

@@ -43,7 +43,7 @@ def config(tmp_path: Path) -> Path:
     )
     snapshot_file.write_snapshot(replace(scenario.snapshot(), created=datetime.now(UTC)), tmp_path / "s.snapshot")
     file = tmp_path / "colocate.toml"
-    file.write_text(f'[store]\nsnapshot = "{tmp_path}/s.snapshot"\n[[clusters]]\nname = "c1"\n', encoding="utf-8")
+    file.write_text(f'[store]\npath = "{tmp_path}/s.duckdb"\n[[clusters]]\nname = "c1"\n', encoding="utf-8")
     return file
 
 

@@ -41,7 +41,7 @@ def train(history, home, nodes="", kind=None):
 
     `nodes` is a prefix for the node names. `kind` is the type of all nodes.
     """
-    settings = Settings(store=StoreSettings(path=home / "history.duckdb", snapshot=home / "snapshot"))
+    settings = Settings(store=StoreSettings(path=home / "history.duckdb"))
     where = {row["function"] + str(row["started"]): row["node"] for row in history.placements.to_pylist()}
     rows = history.activations.to_pylist()
     for row in rows:
@@ -52,7 +52,7 @@ def train(history, home, nodes="", kind=None):
     ingest(store, "c1", Batch("activations", rows=table), collected=NOW, overlap=dt.timedelta(minutes=10))
     learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     file = home / "colocate.toml"
-    file.write_text(f'[store]\npath = "{home}/history.duckdb"\nsnapshot = "{home}/snapshot"\n', encoding="utf-8")
+    file.write_text(f'[store]\npath = "{home}/history.duckdb"\n', encoding="utf-8")
     return file, rows
 
 

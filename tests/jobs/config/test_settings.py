@@ -44,27 +44,19 @@ def test_default_mode_is_observe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ],
 )
 def test_durations_are_parsed(tmp_path: Path, text: str, span: timedelta) -> None:
-    assert load_text(tmp_path, f'[schedule]\nusage = "{text}"\n').schedule.usage == span
+    assert load_text(tmp_path, f'[schedule]\ncollect = "{text}"\n').schedule.collect == span
 
 
 @pytest.mark.parametrize("text", ["0s", "-5m", "5 minutes", "5x", ""])
 def test_invalid_duration_error_names_its_field(tmp_path: Path, text: str) -> None:
-    message = error_for(tmp_path, f'[schedule]\nusage = "{text}"\n')
-    assert "schedule.usage" in message
+    message = error_for(tmp_path, f'[schedule]\ncollect = "{text}"\n')
+    assert "schedule.collect" in message
     assert "colocate.toml" in message
     assert "must be" in message
 
 
-@pytest.mark.parametrize(
-    ("text", "named"),
-    [
-        ('path = "a"\nsnapshot = "a"', "path and snapshot are the same file"),
-        ('control = "a"\nspool = "./b/../a"', "control and spool are the same file"),
-        ('snapshot = "colocation.duckdb"', "path and snapshot are the same file"),
-    ],
-)
-def test_identical_store_paths_are_rejected(tmp_path: Path, text: str, named: str) -> None:
-    assert error_for(tmp_path, f"[store]\n{text}\n").endswith(f"store: {named}")
+def test_store_path_must_differ_from_the_derived_paths(tmp_path: Path) -> None:
+    assert "path must not end in .snapshot" in error_for(tmp_path, '[store]\npath = "a.snapshot"\n')
 
 
 FORM = "must be http(s)://HOST[:PORT][/PATH]"
@@ -136,9 +128,9 @@ def test_missing_explicit_file_is_rejected(tmp_path: Path) -> None:
 
 def test_the_environment_wins_over_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLOCATE_STORE__PATH", "/elsewhere.duckdb")
-    settings = load_text(tmp_path, '[store]\npath = "here.duckdb"\ndeadline = "7s"\n')
+    settings = load_text(tmp_path, '[store]\npath = "here.duckdb"\nretention = "7s"\n')
     assert settings.store.path == Path("/elsewhere.duckdb")
-    assert settings.store.deadline == timedelta(seconds=7)
+    assert settings.store.retention == timedelta(seconds=7)
 
 
 def test_unknown_variable_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -197,11 +189,11 @@ def test_an_openwhisk_namespace_needs_exactly_one_key(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "field"),
     [
-        ('[store]\ndeadline = "99999999999999d"', "store.deadline"),
+        ('[store]\nretention = "99999999999999d"', "store.retention"),
         ('[schedule]\nbackfill = "5000000d"', "schedule.backfill"),
         ("[learn]\nmin_overlaps = inf", "learn.min_overlaps"),
         ('[store]\npath = ""', "store.path"),
-        ('[store]\nspool = "a\\u0000b"', "store.spool"),
+        ('[store]\npath = "a\\u0000b"', "store.path"),
         ('[serve]\ntoken_file = "a\\u0000b"', "serve.token_file"),
         ('[serve]\ntoken = ""', "serve.token"),
         ('[serve]\nreplica_token = " "', "serve.replica_token"),
@@ -230,13 +222,11 @@ def test_paths_are_relative_to_working_directory(tmp_path: Path, monkeypatch: py
     here.mkdir()
     elsewhere.mkdir()
     monkeypatch.chdir(here)
-    monkeypatch.setenv("COLOCATE_STORE__SPOOL", "by/environment")
     namespace = '[[clusters.openwhisk.namespaces]]\nname = "guest"\nkey_file = "key"\n'
     cluster = f'[[clusters]]\nname = "a"\n[clusters.openwhisk]\nurl = "https://o"\n{namespace}'
     settings = load_text(elsewhere, f'[store]\npath = "../by.file"\n[serve]\ntls_cert = "/etc/crt"\n{cluster}')
     assert settings.store.path == here / ".." / "by.file"
-    assert settings.store.spool == here / "by" / "environment"
-    assert settings.store.snapshot == here / "colocation.snapshot"
+    assert settings.store.snapshot == here / ".." / "by.snapshot"
     assert (settings.serve.tls_cert, settings.serve.tls_key) == (Path("/etc/crt"), None)
     openwhisk = settings.clusters[0].openwhisk
     assert openwhisk is not None

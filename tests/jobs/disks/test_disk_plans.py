@@ -137,7 +137,7 @@ def test_rejection_reports_that_there_are_no_disks(tmp_path, capsys):
     file = tmp_path / "pod.yaml"
     file.write_text(yaml.safe_dump_all([pod(claims=["a"]), claim("a", "hdd", 1), *storage_classes()]))
     config = tmp_path / "colocate.toml"
-    config.write_text(f"[store]\npath = '{tmp_path}/s.duckdb'\nsnapshot = '{tmp_path}/snapshot'\n")
+    config.write_text(f"[store]\npath = '{tmp_path}/s.duckdb'\n")
     code, out, _ = run(capsys, "--config", config, "disks", "plan", "-f", file, "-o", "csv")
     assert (code, out.splitlines()[1]) == (1, "web-0,,,REJECTED,no node with disks was found")
 
@@ -233,7 +233,7 @@ def collected(server, tmp_path, settings):
 
 
 def test_plan_uses_collected_objects(cluster, tmp_path, capsys):
-    settings = Settings(store=StoreSettings(path=tmp_path / "s.duckdb", snapshot=tmp_path / "snapshot"))
+    settings = Settings(store=StoreSettings(path=tmp_path / "s.duckdb"))
     store, batch, written = collected(cluster, tmp_path, settings)
     assert not batch.rejected and written.rows == batch.rows.num_rows
     names = {(row["kind"], row["name"]) for row in batch.rows.to_pylist()}
@@ -245,7 +245,7 @@ def test_plan_uses_collected_objects(cluster, tmp_path, capsys):
     ingest(store, "c1", usage, collected=NOON, overlap=OVERLAP)
     publish_snapshot(store, settings.store.snapshot, NOON)
     config = tmp_path / "colocate.toml"
-    config.write_text(f"[store]\npath = '{settings.store.path}'\nsnapshot = '{settings.store.snapshot}'\n")
+    config.write_text(f"[store]\npath = '{settings.store.path}'\n")
     file = tmp_path / "pod.yaml"
     file.write_text(yaml.safe_dump_all([pod(claims=["a"]), claim("a", "hdd", 50)]))
     code, out, _ = run(capsys, "--config", config, "disks", "plan", "-f", file, "-o", "json")

@@ -136,7 +136,7 @@ def _run_doctor(directory: Path, url: str, trusted: Path | None = None) -> dict[
     file.write_text(
         f"""
 [store]
-snapshot = "{directory}/snapshot"
+path = "{directory}/colocation.duckdb"
 [[clusters]]
 name = "edge"
 [clusters.kubernetes]

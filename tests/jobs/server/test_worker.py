@@ -39,7 +39,7 @@ def _pod(name: str = "hello-1") -> dict[str, Any]:
 
 
 def _settings(directory: Path, mode: str = "prefer", kubeconfig: Path | None = None) -> Settings:
-    store = {"path": directory / "db", "snapshot": directory / "snapshot", "spool": directory / "spool"}
+    store = {"path": directory / "db"}
     cluster: dict[str, Any] = {"name": "c1"}
     if kubeconfig is not None:
         cluster["kubernetes"] = {"kubeconfig": kubeconfig}
@@ -50,13 +50,13 @@ def _publish(directory: Path, version: str = "v1", busy: str = "a") -> None:
     nodes = [node_row("a"), node_row("b")]
     placements = [placement_row("training", busy, AGGRESSOR)]
     snapshot_file.write_snapshot(
-        make_sample_snapshot(version=version, nodes=nodes, placements=placements), directory / "snapshot"
+        make_sample_snapshot(version=version, nodes=nodes, placements=placements), directory / "db.snapshot"
     )
 
 
 def test_unreadable_snapshot_is_not_ready_and_applies_only_declared_needs(tmp_path: Path) -> None:
     _publish(tmp_path)
-    os.truncate(tmp_path / "snapshot", 1000)
+    os.truncate(tmp_path / "db.snapshot", 1000)
     process = Worker(_settings(tmp_path), None)
     process.start()
     try:
@@ -74,7 +74,7 @@ def test_unreadable_snapshot_is_not_ready_and_applies_only_declared_needs(tmp_pa
             assert all("affinity" not in item["path"] for item in recommendation["patch"])
             _publish(tmp_path)
             wait_until(lambda: client.get("/readyz").json()["status"] == "ready")
-            os.truncate(tmp_path / "snapshot", 1000)
+            os.truncate(tmp_path / "db.snapshot", 1000)
             wait_until(lambda: process.state.unreadable)
             assert client.get("/readyz").json() == {"status": "ready", "snapshot": "v1", "live": False}
             assert datetime.fromisoformat(client.get("/v1/sources").json()["created"]) == process.state.created
@@ -136,7 +136,8 @@ def test_warns_when_no_cluster_is_selected(
     tmp_path: Path, clusters: tuple[str, ...], selected: str | None, warned: list[str]
 ) -> None:
     snapshot_file.write_snapshot(
-        replace(make_sample_snapshot(version="v1", nodes=[node_row("a")]), clusters=clusters), tmp_path / "snapshot"
+        replace(make_sample_snapshot(version="v1", nodes=[node_row("a")]), clusters=clusters),
+        tmp_path / "db.snapshot",
     )
     with capture_logs() as logs:
         Worker(_settings_without_clusters(tmp_path, selected), None)
@@ -160,7 +161,7 @@ def test_only_cluster_in_snapshot_is_selected_automatically(tmp_path: Path) -> N
             assert sorted(clusters) == ["c1", "default"]
 
             both = replace(make_sample_snapshot(version="v2", nodes=[node_row("a")]), clusters=("c1", "c2"))
-            snapshot_file.write_snapshot(both, tmp_path / "snapshot")
+            snapshot_file.write_snapshot(both, tmp_path / "db.snapshot")
             wait_until(lambda: process.state.current.snapshot.version == "v2")
             assert process.state.cluster == "default"
     finally:
@@ -217,7 +218,7 @@ def test_observe_mode_records_without_patching(tmp_path: Path) -> None:
     finally:
         process.close()
     store = Store(tmp_path / "db")
-    assert decision_spool.flush_spool(store, tmp_path / "spool").rows == 1
+    assert decision_spool.flush_spool(store, tmp_path / "db.spool").rows == 1
     document = store.read(lambda con: con.execute("SELECT document FROM decisions").fetchall())[0][0]
     assert "Model_training" in document
     assert json.loads(document)["nodes"][0]["name"] == "b"

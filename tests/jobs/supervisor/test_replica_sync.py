@@ -39,11 +39,7 @@ Handler = Callable[[ReceivedRequest], Reply]
 def _replica(directory: Path, url: str, statuses: list[WriterStatus]) -> Replica:
     settings = Settings.model_validate(
         {
-            "store": {
-                "snapshot": directory / "snapshot",
-                "control": directory / "control.sqlite",
-                "spool": directory / "spool",
-            },
+            "store": {"path": directory / "store.duckdb"},
             "replica": {"writer": url, "token": "s3cret"},
         }
     )
@@ -79,7 +75,7 @@ def test_unchanged_snapshot_is_not_downloaded_after_restart(tmp_path: Path, sent
     with serve_http(reply) as url:
         _replica(tmp_path, url, statuses).fetch()
         _replica(tmp_path, url + "/", statuses).fetch()
-    assert snapshot_file.load_snapshot(tmp_path / "snapshot").version == "sent"
+    assert snapshot_file.load_snapshot(tmp_path / "store.snapshot").version == "sent"
     assert [one.exchanges["snapshot"] for one in statuses] == [{"changed": 1}, {"unchanged": 1}]
     assert [one.confirmed for one in statuses] == [100.0, 100.0]
     assert {request.headers["authorization"] for request in requests} == {"Bearer s3cret"}
@@ -111,14 +107,14 @@ def _file_identity(path: Path) -> tuple[int, int, bytes]:
 
 @pytest.mark.parametrize("how", list(_invalid_replies(b"x" * 10)))
 def test_invalid_snapshot_download_is_rejected(tmp_path: Path, sent: bytes, how: str) -> None:
-    snapshot_file.write_snapshot(snapshot(AT, {}, version="former"), tmp_path / "snapshot")
-    before = _file_identity(tmp_path / "snapshot")
+    snapshot_file.write_snapshot(snapshot(AT, {}, version="former"), tmp_path / "store.snapshot")
+    before = _file_identity(tmp_path / "store.snapshot")
     statuses: list[WriterStatus] = []
     with serve_http(
         lambda request: _control() if request.path.endswith("control") else _invalid_replies(sent)[how]
     ) as url:
         _replica(tmp_path, url, statuses).fetch()
-    assert _file_identity(tmp_path / "snapshot") == before
+    assert _file_identity(tmp_path / "store.snapshot") == before
     assert statuses[-1].exchanges["snapshot"] == {"failed": 1}
     assert statuses[-1].confirmed is None
     assert not list(tmp_path.glob("*.fetched")) and not list(tmp_path.glob(".*.fetched"))
@@ -139,7 +135,7 @@ def test_incompatible_snapshot_is_reported_as_unreadable(tmp_path: Path, sent: b
     with serve_http(reply) as url:
         replica = _replica(tmp_path, url, statuses)
         replica.fetch()
-        state = StateLoader(tmp_path / "snapshot", "c1", lambda snapshot, cluster, at: snapshot.version)
+        state = StateLoader(tmp_path / "store.snapshot", "c1", lambda snapshot, cluster, at: snapshot.version)
         assert (state.unreadable, state.has_snapshot) == (True, False)
         replica.fetch()  # not downloaded again, but still counted as a failure
         assert (statuses[-1].exchanges["snapshot"], statuses[-1].confirmed) == ({"failed": 2}, None)
@@ -149,7 +145,7 @@ def test_incompatible_snapshot_is_reported_as_unreadable(tmp_path: Path, sent: b
         offered[0] = other
         replica.fetch()
     assert (state.unreadable, state.current.view) == (False, "sent")
-    assert snapshot_file.load_snapshot(tmp_path / "snapshot").version == "sent"
+    assert snapshot_file.load_snapshot(tmp_path / "store.snapshot").version == "sent"
     assert statuses[-1].exchanges["snapshot"] == {"failed": 3, "changed": 1}
     assert etags == [None, *[f'"{hashlib.sha256(body).hexdigest()}"' for body in (other, other, sent)]]
 
@@ -170,7 +166,7 @@ def test_a_writer_without_a_snapshot_is_no_failure(tmp_path: Path) -> None:
 
 
 def test_decisions_stay_until_the_writer_has_them(tmp_path: Path) -> None:
-    spool = Spool(tmp_path / "spool")
+    spool = Spool(tmp_path / "store.spool")
     spool.append([decision(1), decision(2)])
     spool.close()
     replies = iter([Reply("", status=503), Reply("not json"), Reply('{"accepted": 2, "refused": 0}')])
@@ -179,7 +175,7 @@ def test_decisions_stay_until_the_writer_has_them(tmp_path: Path) -> None:
         replica = _replica(tmp_path, url, statuses)
         for left in (1, 1, 0):
             replica.forward_decisions()
-            assert len(list((tmp_path / "spool").iterdir())) == left
+            assert len(list((tmp_path / "store.spool").iterdir())) == left
     assert [one.waiting > 0 for one in statuses] == [True, True, False]
     assert (statuses[-1].handed_back, statuses[-1].lost) == (2, 0)
     assert statuses[-1].exchanges == {"decisions": {"failed": 2}}
@@ -189,7 +185,7 @@ def _publish(directory: Path, version: str, busy: str) -> None:
     nodes = [node_row("a"), node_row("b")]
     placements = [placement_row("training", busy, AGGRESSOR)]
     snapshot_file.write_snapshot(
-        make_sample_snapshot(version=version, nodes=nodes, placements=placements), directory / "snapshot"
+        make_sample_snapshot(version=version, nodes=nodes, placements=placements), directory / "store.snapshot"
     )
 
 
@@ -310,7 +306,7 @@ def _writer(settings: Settings, port: int = 0) -> Iterator[str]:
 def _spooled(place: Path) -> set[str]:
     """Return the IDs of the decisions in a directory's spool."""
     result = set()
-    for path in (place / "spool").glob("decisions-*"):
+    for path in (place / "store.spool").glob("decisions-*"):
         with suppress(FileNotFoundError):  # forwarded in the meantime
             result |= {json.loads(line)["decision"] for line in path.read_bytes().splitlines() if line.endswith(b"}")}
     return result

@@ -33,7 +33,7 @@ def config(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("content", [b"COLOSNP1 of a former version", b""])
 @pytest.mark.slow
 def test_unreadable_snapshot_is_rebuilt(config: Path, content: bytes) -> None:
-    (config.parent / "snapshot").write_bytes(content)
+    (config.parent / "store.snapshot").write_bytes(content)
     with run_supervisor(config) as served:
         served.wait()
         wait_until(lambda: httpx.get(served.url + "/v1/nodes").json()["total"] == 2, TIMEOUT_S)
@@ -42,7 +42,7 @@ def test_unreadable_snapshot_is_rebuilt(config: Path, content: bytes) -> None:
 
 @pytest.mark.slow
 def test_snapshot_is_kept_if_readable_or_without_a_store(config: Path) -> None:
-    path = config.parent / "snapshot"
+    path = config.parent / "store.snapshot"
     snapshot_file.write_snapshot(snapshot(AT, {}, version="mine"), path)
     with run_supervisor(config) as served:
         served.wait()

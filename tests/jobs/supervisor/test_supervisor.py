@@ -51,7 +51,7 @@ def test_serves_reviews_stores_decisions_and_cleans_up(tmp_path: Path) -> None:
     assert [(row["decision"], row["namespace"], row["mode"]) for row in rows_stored] == [
         ("decision-1", "team", "observe")
     ]
-    assert not list((config.parent / "spool").glob("decisions-*"))
+    assert not list((config.parent / "store.spool").glob("decisions-*"))
 
 
 def test_port_in_use_gives_one_line_error(served: SupervisorProcess, tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ def test_new_snapshot_is_loaded_while_serving(served: SupervisorProcess, directo
     assert httpx.get(served.url + "/v1/nodes").json()["total"] == 0
     node = {"cluster": "c1", "node": "n1", "ready": True, "schedulable": True, "labels": "{}", "taints": "[]",
             "allocatable": '{"cpu": 4}', "cpu_cores": 4.0, "gpu_count": 0}  # fmt: skip
-    snapshot_file.write_snapshot(snapshot(AT, {"nodes": [node]}, version="fresh"), directory / "snapshot")
+    snapshot_file.write_snapshot(snapshot(AT, {"nodes": [node]}, version="fresh"), directory / "store.snapshot")
     wait_until(lambda: httpx.get(served.url + "/readyz").json()["snapshot"] == "fresh")
     assert httpx.get(served.url + "/v1/nodes").json()["total"] == 1
 

@@ -16,7 +16,7 @@ from tests.support.stores import NOON, minutes
 
 
 def test_decision_includes_node_activations_and_median(tmp_path: Path) -> None:
-    settings = Settings(store=StoreSettings(path=tmp_path / "s.duckdb", spool=tmp_path / "spool"))
+    settings = Settings(store=StoreSettings(path=tmp_path / "s.duckdb"))
     store, spool = Store(settings.store.path), Spool(settings.store.spool)
     ranked = {"nodes": [{"name": "n1", "score": 90.0}, {"name": "n2", "score": 80.0}]}
     spool.append(

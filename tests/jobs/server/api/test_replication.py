@@ -25,9 +25,7 @@ from tests.support.snapshots import snapshot
 
 @pytest.fixture
 def store(tmp_path: Path) -> StoreSettings:
-    return StoreSettings(
-        snapshot=tmp_path / "snapshot", control=tmp_path / "control.sqlite", spool=tmp_path / "spool"
-    )
+    return StoreSettings(path=tmp_path / "store.duckdb")
 
 
 @pytest.fixture

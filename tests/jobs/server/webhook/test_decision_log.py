@@ -49,7 +49,7 @@ def log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DecisionLog:
     spool.close()
     flush_spool(store, tmp_path / "handed")
     monkeypatch.setattr(decision_log, "STORE_TIMEOUT", timedelta(seconds=0.2))
-    return DecisionLog(StoreSettings.model_validate({"path": tmp_path / "db", "spool": tmp_path / "spool"}))
+    return DecisionLog(StoreSettings.model_validate({"path": tmp_path / "db"}))
 
 
 def names(rows: Any) -> list[str]:
@@ -76,6 +76,6 @@ def test_get_returns_the_document_and_raises_if_the_store_is_locked(log: Decisio
 
 
 def test_missing_store_is_not_created(tmp_path: Path) -> None:
-    log = DecisionLog(StoreSettings.model_validate({"path": tmp_path / "db", "spool": tmp_path / "spool"}))
+    log = DecisionLog(StoreSettings.model_validate({"path": tmp_path / "db"}))
     assert (log.read({}, 10), log.get("d1")) == ((), None)
     assert not (tmp_path / "db").exists()

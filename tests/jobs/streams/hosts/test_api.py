@@ -39,10 +39,9 @@ NODES = {"items": [{"metadata": {"name": name}} for name in "abc"]}
 def client(tmp_path: Path) -> Iterator[httpx.Client]:
     taint = json.dumps([{"key": "streams.ibm.com/exclusive", "value": "ex", "effect": "NoSchedule"}])
     rows = [node_row("a") | {"taints": taint}, node_row("b"), node_row("c")]
-    snapshot_file.write_snapshot(make_sample_snapshot(version="v1", nodes=rows), tmp_path / "snapshot")
+    snapshot_file.write_snapshot(make_sample_snapshot(version="v1", nodes=rows), tmp_path / "db.snapshot")
     store = {
-        "path": tmp_path / "db", "snapshot": tmp_path / "snapshot", "spool": tmp_path / "spool",
-        "control": tmp_path / "control.sqlite",
+        "path": tmp_path / "db",
     }  # fmt: skip
     settings = {"store": store, "advice": {"mode": "prefer"}, "clusters": [{"name": "c1"}]}
     process = Worker(Settings.model_validate(settings), None)
@@ -141,7 +140,7 @@ def test_job_name_is_unique_across_namespaces(client: httpx.Client) -> None:
 
 def test_unreadable_jobs_and_those_of_other_clusters_are_skipped(client: httpx.Client, tmp_path: Path) -> None:
     assert _post(client).status_code == 200
-    store = ControlStore(tmp_path / "control.sqlite")
+    store = ControlStore(tmp_path / "db.control.sqlite")
     store.write(lambda con: control_store.put_document(con, "host-job", "c1/odd", {"job": "odd"}, datetime.now(UTC)))
     assert list(load_host_rules(store, "c1")) == [("team", "ex")]
     assert load_host_rules(store, "c2") == {}
