@@ -209,7 +209,7 @@ def _predict_informed(scenario: cluster.Scenario, fitted: Sequence[VictimFit]) -
     return probability
 
 
-def predict_row_and_column(ours: TrainedPairs, functions: int) -> Floats:
+def predict_row_and_column(ours: TrainedPairs | PairTable, functions: int) -> Floats:
     """Predict each pair from the mean probabilities of the victim's and the aggressor's other seen pairs."""
     seen = (ours.effective_overlaps >= 30).reshape(functions, functions)
     p = np.where(seen, np.nan_to_num(ours.probability).reshape(functions, functions), 0.0)

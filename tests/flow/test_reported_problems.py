@@ -14,7 +14,8 @@ def replay(external_inputs: Path) -> Callable[[str], str]:
     cases = external_inputs / "cases" / "field"
 
     def run(name: str) -> str:
-        script = (cases / "replay.py").read_text().replace("first_window", "backfill")  # the setting's former name
+        # The script writes one setting that has been renamed, and one that has been removed.
+        script = (cases / "replay.py").read_text().replace("first_window", "backfill").replace('deadline = "60s"', "")
         command = [sys.executable, "-c", script, Path(sys.executable).with_name("colocate"), cases / name]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 

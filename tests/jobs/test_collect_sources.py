@@ -56,4 +56,4 @@ def test_cluster_without_drives_skips_drive_usage_in_one_step(tmp_path: Path) ->
     assert results[-1].message == "skipped: no drives have been collected for this cluster"
     assert all("not asked" not in result.message for result in results[:-1])
     assert store.read(lambda con: queries.read_watermark(con, "c1", "usage", "drive")) == now
-    assert len(writes) == 4, "one for the watermark, one for the job run, and one for each of the two gaps"
+    assert len(writes) == 3, "one for the watermark, one for the job run, and one for the gap"
