@@ -42,10 +42,9 @@ def record_responses(recording: demo_recording.Recording, prometheus: str) -> di
         replay_environment.replay(recording, Path(directory), prometheus=proxy) as settings,
     ):
         now = replay_environment.collection_time(recording)
-        # A second collection sends other queries, because it starts near the end of the first.
-        outcomes = [
-            outcome for _ in range(2) for outcome in collect.run(config.load_settings(settings), now=lambda: now)
-        ]
+        outcomes = [*collect.run(config.load_settings(settings), now=lambda: now)]
+        # A second collection starts near the end of the first, so it asks for other raw samples.
+        outcomes += collect.run(config.load_settings(settings), now=lambda: now, only=("windows",))
     for outcome in outcomes:
         if outcome.outcome != "ok":
             raise ColocationError(f"{outcome.source}/{outcome.scope}: {outcome.message}")
