@@ -78,13 +78,6 @@ def read_stdin() -> str:
         raise BadInput(f"standard input: cannot be read: {error.strerror}") from None
 
 
-def require_regular_file(file: Path) -> Path:
-    """Return the path, or raise `BadInput` if it is a pipe or device, which cannot be read twice."""
-    if file.exists() and not (file.is_file() or file.is_dir()):
-        raise BadInput(f"{file}: expected a regular file, not a pipe or a device")
-    return file
-
-
 def _read_first_byte(file: Path, pipe: FileIO) -> bytes:
     """Read at most one byte from a pipe. Raise `BadInput` if no process opens it for writing within the timeout."""
     poll = select.poll()

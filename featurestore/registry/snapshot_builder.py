@@ -143,32 +143,6 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
     )
 
 
-def build_model_snapshot(con: DuckDBPyConnection, cluster: str, model: str) -> Snapshot:
-    """Build a snapshot that holds only the tables of one saved model, active or not."""
-    condition = "m.cluster = $cluster AND m.model = $model"
-    parameters = {"cluster": cluster, "model": model}
-    [[created, text]] = con.execute(
-        f"SELECT created, metrics FROM models AS m WHERE {condition}", parameters
-    ).fetchall()
-    metrics = json.loads(text)
-    raw_tables = {
-        name: _read_model_table(con, name, store_table, condition, parameters)
-        for name, store_table in PUBLISHED_TABLES.items()
-    }
-    return Snapshot(
-        version=model,
-        created=created,
-        clusters=(cluster,),
-        models={cluster: model},
-        attribution={cluster: metrics.get("attribution", {})},
-        tables={
-            name: raw_tables[name].select(schema.names).cast(schema) if name in raw_tables else schema.empty_table()
-            for name, schema in TABLES.items()
-        },
-        learning={cluster: _training_metrics(metrics)},
-    )
-
-
 def _read_model_table(
     con: DuckDBPyConnection,
     name: str,

@@ -52,12 +52,6 @@ def newest_activation_start(con: DuckDBPyConnection, cluster: str, now: datetime
     return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
 
 
-def oldest_activation_start(con: DuckDBPyConnection, cluster: str) -> datetime | None:
-    """Return the earliest activation start of a cluster, or None."""
-    row = con.execute('SELECT min("start") FROM activations WHERE cluster = ?', [cluster]).fetchone()
-    return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
-
-
 def choose_period(
     con: DuckDBPyConnection, cluster: str, now: datetime, span: timedelta, max_activations: int | None = None
 ) -> Window:
