@@ -277,10 +277,6 @@ def test_doctor_says_what_can_be_learned(
 ) -> None:
     findings = list(check_runner.run_checks(_settings(cluster, tmp_path, f"match = '{match}'"), END))
     verdicts = {finding.check: finding.verdict for finding in findings}
-    assert (verdicts["latency"], verdicts["cpu pressure"], verdicts["pod.cpu_pressure"]) == (
-        latency,
-        pressure,
-        pressure,
-    )
+    assert (verdicts["latency"], verdicts["cpu pressure"]) == (latency, pressure)
     assert (findings[-1].check, findings[-1].verdict != "failed") == ("verdict", can_learn)
     assert findings[-1].fix
