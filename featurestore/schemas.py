@@ -15,7 +15,7 @@ from pipeline.schemas import WINDOWS, WORKLOAD_CALLS, WORKLOADS, make_schema
 
 _STRING, _NUMBER, _FLAG = pa.string(), pa.float64(), pa.bool_()
 
-#: Ways to find the node of an activation. `featurestore.features.attribution.matching` defines each method.
+#: Ways to find the node of an activation. `featurestore.functions.attribution.matching` defines each method.
 ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given", "logged")
 EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN, LOGGED = range(7)
 #: The methods whose node is certain.

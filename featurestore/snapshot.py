@@ -141,7 +141,7 @@ TABLES: Mapping[str, pa.Schema] = {
         own_load_slowdown=pa.float64(),
         shared_backend_slowdown=pa.float64(),
     ),
-    "pair_plots": make_schema(  # A `featurestore.evaluation.pair_plots.PairPlot` as JSON for each top finding.
+    "pair_plots": make_schema(  # A `featurestore.findings.pair_plots.PairPlot` as JSON for each top finding.
         cluster=_TEXT, victim=_TEXT, aggressor=_TEXT, document=pa.string()
     ),
     "placements": make_schema(

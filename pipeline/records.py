@@ -207,7 +207,7 @@ class Listing:
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
+class Period:
     """The half-open time interval [since, until), in UTC."""
 
     since: datetime

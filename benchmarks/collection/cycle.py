@@ -21,7 +21,6 @@ from benchmarks.processes import enter_in_subprocess, peak_memory_mib, run_in_su
 from benchmarks.reporting import Figure
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.database import MAX_LOCK_TIME, Store
-from jobs import collect
 from jobs.config import (
     ClusterSettings,
     KubernetesSettings,
@@ -32,6 +31,7 @@ from jobs.config import (
     Settings,
     StoreSettings,
 )
+from jobs.history import collect
 
 NODES, PODS, ACTIVATIONS_PER_SECOND = 5_000, 150_000, 2_000
 INTERVAL = timedelta(minutes=5)

@@ -15,11 +15,11 @@ import pyarrow.compute as pc
 
 from benchmarks.reporting import Figure
 from benchmarks.simulation import histories
-from featurestore.registry.checkpoints import state_directory
+from featurestore.registry.training_states import state_directory
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs import learn
 from jobs.config import Settings, StoreSettings
+from jobs.history import learn
 from pipeline.records import Batch
 from pipeline.schemas import TABLES, WINDOW_MEASUREMENTS
 

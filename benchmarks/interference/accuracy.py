@@ -35,7 +35,7 @@ from benchmarks.placement import feedback
 from benchmarks.reporting import Figure, format_table
 from benchmarks.simulation import cluster
 from benchmarks.training import incremental
-from featurestore.model.types import VictimFit
+from featurestore.functions.types import VictimFit
 
 #: Seeds of the reported scenarios, chosen in advance. Tuning used seeds below 1,000 and 70,001 to 70,030. Earlier
 #: reports used 90,001 to 90,010, 640,001 to 640,010, 750,001 to 750,010 and 760,001 to 760,010.

@@ -10,10 +10,10 @@ from sklearn.metrics import f1_score
 from benchmarks.interference.metrics import Floats
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
-from featurestore.features import resource_classifier, resource_profiles
-from featurestore.model.types import VictimFit
+from featurestore.functions.types import VictimFit
+from featurestore.profiles import classifier, function_profiles
 
-_CLASSES = np.array([*resource_profiles.RESOURCES, "mixed"])
+_CLASSES = np.array([*function_profiles.RESOURCES, "mixed"])
 #: The "informed" method samples this many functions from the simulator, and tries these weights for "mixed".
 _PRIOR_SAMPLES = 40_000
 _MIXED_WEIGHTS = (0.5, 1.0, 1.5, 2.0, 3.0, 5.0)
@@ -58,7 +58,7 @@ def measure_accuracy(scenarios: Sequence[cluster.Scenario], fits: Sequence[Seque
 
 
 def _classify(shares: Floats) -> NDArray[np.str_]:
-    return np.array([resource_profiles.find_dominant_resource(row) for row in shares])
+    return np.array([function_profiles.find_dominant_resource(row) for row in shares])
 
 
 def _majority_class(names: NDArray[np.str_]) -> str:
@@ -104,8 +104,8 @@ def cross_validate_classifier(
         log_slowdowns = np.stack([np.log1p(np.where(fit.se < 0.25, fit.slowdown, np.nan)) for fit in fitted])
         positions = np.nonzero(np.isfinite(log_slowdowns))
         matrix = sparse.coo_matrix((log_slowdowns[positions], positions), shape=log_slowdowns.shape)
-        score = resource_classifier.fit_predict_levels(
-            resource_classifier.interference_features(matrix, labels.tolist()), {"dominant": labels.tolist()}
+        score = classifier.fit_predict_levels(
+            classifier.interference_features(matrix, labels.tolist()), {"dominant": labels.tolist()}
         ).scores.get("dominant", {})
         predicted.append(score.get("macro_f1", np.nan))
         majority.append(score.get("majority", np.nan))

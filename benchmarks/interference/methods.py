@@ -37,19 +37,19 @@ from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import build_designs, fit_victims, naive_ratio
 from benchmarks.training.incremental import END, to_activation_table
 from featurestore.arrow_conversion import to_codes, to_floats
-from featurestore.engines.base import TrainingData, TrainingOptions
-from featurestore.engines.local import fit_full
-from featurestore.features.resource_profiles import AMOUNTS
-from featurestore.model.pairs.classify import PairTable, estimate_pairs
-from featurestore.model.pairs.posterior import fit_posterior
-from featurestore.model.pairs.systematic_error import SYSTEMATIC_ERROR
-from featurestore.model.pairs.unseen_pair_prediction import predict_pairs
-from featurestore.model.types import EstimatorOptions, PairEvidence, PairPredictions, VictimFit
+from featurestore.functions.pairs.classify import PairTable, estimate_pairs
+from featurestore.functions.pairs.posterior import fit_posterior
+from featurestore.functions.pairs.systematic_error import SYSTEMATIC_ERROR
+from featurestore.functions.pairs.unseen_pair_prediction import predict_pairs
+from featurestore.functions.types import EstimatorOptions, PairEvidence, PairPredictions, VictimFit
+from featurestore.profiles.function_profiles import AMOUNTS
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.store.training_windows import read_period
+from featurestore.store.training_data import read_period
 from featurestore.training.config import to_micros
-from pipeline.records import Batch, Window
+from featurestore.training.engines.base import TrainingData, TrainingOptions
+from featurestore.training.engines.local import fit_full
+from pipeline.records import Batch, Period
 from pipeline.schemas import PROFILES
 
 Ints = NDArray[np.int64]
@@ -126,7 +126,7 @@ def train_pair_table(scenario: cluster.Scenario, records: cluster.Records) -> Tr
         store = Store(Path(directory) / "history.duckdb")
         for name, rows in (("activations", activations), ("profiles", pa.table(declared, PROFILES))):
             ingest(store, "bench", Batch(name, rows), collected=END, overlap=timedelta(0))
-        period = Window(END - timedelta(seconds=seconds + 1), END + timedelta(seconds=1))
+        period = Period(END - timedelta(seconds=seconds + 1), END + timedelta(seconds=1))
         tables = read_period(store, "bench", period)
     data = TrainingData(**tables, since=to_micros(period.since), until=to_micros(period.until))
     pairs = fit_full(data, TrainingOptions()).tables["pairs"]

@@ -7,9 +7,9 @@ import pandas as pd
 import pyarrow as pa
 from scipy import special
 
-from featurestore.features.windows.exposure import Activity
-from featurestore.features.windows.panel import Panel, build_panel
-from featurestore.model.windows.prior import MIN_EFFECT
+from featurestore.services.exposure import Activity
+from featurestore.services.panel import Panel, build_panel
+from featurestore.services.prior import MIN_EFFECT
 
 BASELINES = ("correlation", "top CPU user", "with and without")
 _COLUMNS = ["method", "victim", "aggressor", "slowdown", "low", "high", "probability"]

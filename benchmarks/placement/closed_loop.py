@@ -38,7 +38,7 @@ from benchmarks.serving.scenario import CLUSTER, build_table, function_name, wri
 from featurestore.array_types import Floats, Ints
 from featurestore.registry.snapshot_file import write_snapshot
 from featurestore.snapshot import Snapshot, empty_snapshot
-from jobs.certificates.issue import issue_ca, issue_server_certificate
+from jobs.server.certificates.issue import issue_ca, issue_server_certificate
 from rules.view.policy_settings import Policy
 
 #: The rules were tuned on seeds below 100.

@@ -9,7 +9,7 @@ from benchmarks.interference.metrics import Floats
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import build_designs, learn_pair_table, naive_ratio
-from featurestore.model.pairs.classify import PairTable
+from featurestore.functions.pairs.classify import PairTable
 
 #: A lightly loaded cluster, so that placement has a choice of nodes.
 SCENARIO = cluster.ScenarioConfig(activations=20_000, busy=1.2)

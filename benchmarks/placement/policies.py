@@ -18,8 +18,9 @@ import pyarrow.parquet as pq
 from benchmarks.placement.replay.run import Outcome, replay_history
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
-from jobs import config, import_history
-from pipeline.records import Window
+from jobs import config
+from jobs.history import importing
+from pipeline.records import Period
 
 #: Seeds of the reported scenarios, chosen in advance. Tuning used 71,001 to 71,040. Earlier reports used 95,101 to
 #: 95,110, 95,201 to 95,210 and 95,301 to 95,310.
@@ -48,11 +49,11 @@ def simulate_policies(seed: int, setting: cluster.ScenarioConfig = SETTING) -> d
         pq.write_table(records, directory / "activations.parquet")
         settings = config.Settings(store=config.StoreSettings(path=directory / "db"))
         now = _START + timedelta(seconds=elapsed)
-        import_history.import_files(
+        importing.import_files(
             settings, "activations", [directory / "activations.parquet"], cluster=_CLUSTER, now=lambda: now
         )
         middle = _START + timedelta(seconds=split)
-        training, replayed = Window(_START, middle), Window(middle, now)
+        training, replayed = Period(_START, middle), Period(middle, now)
         return replay_history(settings, _CLUSTER, training, replayed, _true_slowdowns(scenario), seed)
 
 

@@ -11,8 +11,8 @@ from typing import Any
 from benchmarks.serving import cpu_affinity
 from jobs.config import load_settings
 from jobs.server import main
-from jobs.supervisor import main as supervisor_main
-from jobs.supervisor import processes
+from jobs.server.supervisor import main as supervisor_main
+from jobs.server.supervisor import processes
 
 
 def run_supervisor(config: Path) -> int:

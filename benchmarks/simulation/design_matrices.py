@@ -7,11 +7,11 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from benchmarks.simulation.cluster import Records
-from featurestore.features.concurrency import ConcurrencyQuery, build_events, sweep_concurrency
-from featurestore.features.exposure import sweep_exposure
-from featurestore.model.pairs.classify import PairTable, estimate_pairs
-from featurestore.model.regression.victim_fit import fit_victim
-from featurestore.model.types import ClusterConcurrency, EstimatorOptions, VictimDesign, VictimFit
+from featurestore.functions.features.concurrency import ConcurrencyQuery, build_events, sweep_concurrency
+from featurestore.functions.features.exposure import sweep_exposure
+from featurestore.functions.pairs.classify import PairTable, estimate_pairs
+from featurestore.functions.regression.victim_fit import fit_victim
+from featurestore.functions.types import ClusterConcurrency, EstimatorOptions, VictimDesign, VictimFit
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]

@@ -20,8 +20,8 @@ from benchmarks.reporting import ROUNDS, Figure, summarize
 from benchmarks.simulation import histories
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
+from jobs.history import learn
 from pipeline.records import Batch
 
 ACTIVATIONS, DAYS = 10_000_000, 10

@@ -16,10 +16,10 @@ from benchmarks.simulation import cluster
 from featurestore.registry import models
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import checkpoint_verification
-from jobs import learn
+from featurestore.training import state_verification
 from jobs.config import Settings, StoreSettings
-from jobs.learn import training_config
+from jobs.history import learn
+from jobs.history.learn import training_config
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 
@@ -60,7 +60,7 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
 
 def _compare_with_full_fit(settings: Settings, store: Store) -> list[Figure]:
     """Compare incremental estimates with a full fit, in standard errors, and verify the training state."""
-    replay_error = checkpoint_verification.verify_state(store, "bench", training_config(settings))
+    replay_error = state_verification.verify_state(store, "bench", training_config(settings))
     distance = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]
     _time_training(settings, store, END + timedelta(seconds=1), full=True)
     drift = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]["before"]
@@ -72,7 +72,7 @@ def _compare_with_full_fit(settings: Settings, store: Store) -> list[Figure]:
             "difference between the replayed partitions and the training state",
             replay_error,
             "",
-            checkpoint_verification.TOLERANCE,
+            state_verification.TOLERANCE,
         ),
     ]
 

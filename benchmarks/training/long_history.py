@@ -14,8 +14,8 @@ import pyarrow.parquet as pq
 from benchmarks.processes import peak_memory_mib, run_in_subprocess
 from benchmarks.reporting import Figure
 from benchmarks.simulation import histories
-from jobs import import_history, learn
 from jobs.config import LearnSettings, Settings, StoreSettings
+from jobs.history import importing, learn
 
 ACTIVATIONS_PER_DAY = 1_000_000
 #: History lengths in days.
@@ -53,7 +53,7 @@ def _measure(days: int, scale: float, functions: int, *, daily: bool) -> Figure:
         for at, rows in zip(ends, tables, strict=True):
             file = Path(directory, "day.parquet")
             pq.write_table(rows, file)
-            import_history.import_files(settings, "activations", [file], cluster="bench", now=lambda at=at: at)  # type: ignore[misc]
+            importing.import_files(settings, "activations", [file], cluster="bench", now=lambda at=at: at)  # type: ignore[misc]
         peak, cpu_seconds = run_in_subprocess(_train, Path(directory), scale, ends if daily else ends[-1:])
     return Figure(
         f"peak memory of training on {count:,} activations{' day by day' if daily else ''}",

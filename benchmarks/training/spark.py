@@ -30,12 +30,12 @@ from benchmarks.training.full_fit import (
     history_size,
     train_locally,
 )
-from featurestore.engines.spark.driver import SparkEngine
-from featurestore.engines.spark.session import open_session
 from featurestore.registry import models
 from featurestore.store.database import Store
-from jobs import learn
-from jobs.export.parquet import export_parquet
+from featurestore.training.spark.driver import SparkEngine
+from featurestore.training.spark.session import open_session
+from jobs.history import learn
+from jobs.history.parquet_export import export_parquet
 
 MASTER = "local-cluster[2,1,4096]"
 #: The JVMs live for minutes and only pass bytes on, so their optimising compiler costs more than it saves.

@@ -14,12 +14,12 @@ from pathlib import Path
 from benchmarks.processes import peak_memory_mib, run_in_subprocess
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster, histories
-from featurestore.registry import checkpoints
+from featurestore.registry import training_states
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from featurestore.training.report import TrainingReport
-from jobs import learn
 from jobs.config import Settings, StoreSettings
+from jobs.history import learn
 from pipeline.records import Batch
 
 ACTIVATIONS_PER_SECOND, FUNCTIONS, NODES = 2_000, 10_000, 5_000
@@ -61,7 +61,7 @@ def _measure(size: float, quarters: Sequence[int]) -> Iterator[Figure]:
             ingest(store, "bench", batch, collected=end, overlap=schedule.overlap, started=end)
             if number in quarters:
                 report, seconds, cpu_seconds, peak = run_in_subprocess(_train, settings, end)
-                manifest = store.read(lambda con: checkpoints.read_manifest(con, "bench"))
+                manifest = store.read(lambda con: training_states.read_manifest(con, "bench"))
                 carried_over = manifest.header.carried_over_rows if manifest else 0
                 used = (report.training_rows + carried_over) / (number * rows.num_rows)
                 yield Figure(

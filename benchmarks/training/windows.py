@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 from benchmarks.processes import peak_memory_mib, run_in_subprocess
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
-from featurestore.engines.windows import analyze_windows
+from featurestore.services.analysis import analyze_windows
 
 PODS = 5_000
 _PODS_PER_NODE = 20

@@ -8,8 +8,8 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.schemas import EXPORT_TABLES
-from featurestore.store import activation_context, imported_pods, queries, training_windows
-from pipeline.records import Window
+from featurestore.store import imported_pods, lineage_and_pods, queries, training_data
+from pipeline.records import Period
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,12 +22,12 @@ class ExportSource:
         always_full: Export all days every time, because the end time of an old row may be filled in later.
     """
 
-    read: Callable[[DuckDBPyConnection, str, Window], pa.Table]
+    read: Callable[[DuckDBPyConnection, str, Period], pa.Table]
     time_query: str | None = None
     always_full: bool = False
 
 
-def _read_usage(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+def _read_usage(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
     """Read pod usage samples, adding the node of the most recently started pod with the same name."""
     return queries.query_arrow(
         con,
@@ -41,41 +41,41 @@ def _read_usage(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table
     )
 
 
-def _read_placements(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+def _read_placements(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
     query = "SELECT * EXCLUDE (cluster, decision) FROM placements WHERE cluster = ? AND started >= ? AND started < ?"
     return queries.query_arrow(con, query, [cluster, span.since, span.until])
 
 
-def _read_windows(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+def _read_windows(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
     query = 'FROM windows WHERE cluster = ? AND "time" >= ? AND "time" < ?'
     return queries.query_arrow(con, query, [cluster, span.since, span.until])
 
 
-def _read_workloads(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+def _read_workloads(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
     return queries.read_workloads(con, cluster)
 
 
-def _read_workload_calls(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+def _read_workload_calls(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
     return queries.query_arrow(con, "FROM workload_calls WHERE cluster = ?", [cluster])
 
 
-def _read_nodes(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+def _read_nodes(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
     query = "SELECT * EXCLUDE (cluster) FROM node_specs WHERE cluster = ? AND valid_from >= ? AND valid_from < ?"
     return queries.query_arrow(con, query, [cluster, span.since, span.until])
 
 
-def _read_declared_profiles(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+def _read_declared_profiles(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
     return queries.read_declared_profiles(con, cluster)
 
 
-def _read_workflows(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
+def _read_workflows(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
     return queries.read_workflows(con, cluster)
 
 
 #: The source of each exported table.
 EXPORT_SOURCES: Mapping[str, ExportSource] = {
     "activations": ExportSource(
-        training_windows.read_activations,
+        training_data.read_activations,
         'SELECT "start" FROM activations WHERE cluster = $cluster'
         " UNION ALL SELECT started FROM region_spans WHERE cluster = $cluster AND kind = 'drain'",
     ),
@@ -92,12 +92,12 @@ EXPORT_SOURCES: Mapping[str, ExportSource] = {
     "workflows": ExportSource(_read_workflows),
     "windows": ExportSource(_read_windows, 'SELECT "time" FROM windows WHERE cluster = $cluster'),
     "workloads": ExportSource(_read_workloads),
-    "lineage": ExportSource(lambda con, cluster, span: activation_context.read_lineage(con, cluster)),
+    "lineage": ExportSource(lambda con, cluster, span: lineage_and_pods.read_lineage(con, cluster)),
     "workload_calls": ExportSource(_read_workload_calls),
 }
 
 
-def read_export_rows(con: DuckDBPyConnection, table: str, cluster: str, span: Window) -> pa.Table:
+def read_export_rows(con: DuckDBPyConnection, table: str, cluster: str, span: Period) -> pa.Table:
     """Return the rows of a table in a time window, converted to the export schema."""
     rows = EXPORT_SOURCES[table].read(con, cluster, span)
     return rows.select(EXPORT_TABLES[table].names).cast(EXPORT_TABLES[table])
@@ -112,9 +112,9 @@ def list_days(con: DuckDBPyConnection, table: str, cluster: str) -> list[date]:
     return [day for (day,) in result.fetchall()]
 
 
-def split_day(con: DuckDBPyConnection, table: str, cluster: str, day: date) -> list[Window]:
+def split_day(con: DuckDBPyConnection, table: str, cluster: str, day: date) -> list[Period]:
     """Split one UTC day of a table into time ranges that the export can each read in one short transaction."""
     first = datetime.combine(day, time(), UTC)
-    span = Window(first, datetime.max.replace(tzinfo=UTC) if day == date.max else first + timedelta(days=1))
-    is_large = table == "windows" or table in training_windows.LARGE_TABLES
-    return training_windows.split_period(con, table, cluster, span) if is_large else [span]
+    span = Period(first, datetime.max.replace(tzinfo=UTC) if day == date.max else first + timedelta(days=1))
+    is_large = table == "windows" or table in training_data.LARGE_TABLES
+    return training_data.split_period(con, table, cluster, span) if is_large else [span]

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from duckdb import DuckDBPyConnection
 
 from featurestore.store import queries
-from pipeline.records import NO_DATA_REASONS, Gap, Window
+from pipeline.records import NO_DATA_REASONS, Gap, Period
 
 _SOURCE = "cluster = ? AND source = ? AND scope = ?"
 #: Cluster, source and scope.
@@ -43,7 +43,7 @@ class Attempt:
         give_up_after: How long to wait for data that the source does not have.
     """
 
-    window: Window
+    window: Period
     gaps: Sequence[Gap]
     at: datetime
     give_up_after: timedelta
@@ -129,7 +129,7 @@ def _advance(con: DuckDBPyConnection, key: SourceKey, progress: datetime, start:
         queries.advance_watermark(con, *key, first_gap)
 
 
-def _subtract(span: Gap | StoredGap, others: Iterable[Gap | Window]) -> Iterator[tuple[datetime, datetime]]:
+def _subtract(span: Gap | StoredGap, others: Iterable[Gap | Period]) -> Iterator[tuple[datetime, datetime]]:
     """Yield the parts of a time range that none of the others covers."""
     since = span.since
     for other in sorted(others, key=lambda other: other.since):

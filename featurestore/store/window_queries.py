@@ -6,10 +6,10 @@ from functools import partial
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import training_windows
+from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
-from pipeline.records import Window
+from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 
 _IN_PERIOD = 'FROM windows WHERE cluster = ? AND "time" >= ? AND "time" < ?'
@@ -18,7 +18,7 @@ _COLUMNS = ", ".join(f'"{name}"' for name in WINDOWS.names)
 
 def choose_period(
     con: DuckDBPyConnection, cluster: str, now: datetime, length: timedelta, max_rows: int | None = None
-) -> Window | None:
+) -> Period | None:
     """Choose the period whose windows are used for training, or return None if the cluster has no windows.
 
     The period ends with the newest window, so that history from the past is used like current history. Windows that
@@ -33,7 +33,7 @@ def choose_period(
             included.
     """
     query = f'SELECT max("time") {_IN_PERIOD}'
-    [[newest]] = con.execute(query, [cluster, training_windows.EARLIEST_TIME, now]).fetchall()
+    [[newest]] = con.execute(query, [cluster, training_data.EARLIEST_TIME, now]).fetchall()
     if newest is None:
         return None
     query = 'SELECT min(seconds) FROM windows WHERE cluster = ? AND "time" = ?'
@@ -51,10 +51,10 @@ def choose_period(
         if max_rows is not None and n_rows > max_rows:
             break
         since = first
-    return Window(since.astimezone(UTC), until)
+    return Period(since.astimezone(UTC), until)
 
 
-def count_rows(con: DuckDBPyConnection, cluster: str, period: Window) -> tuple[int, datetime]:
+def count_rows(con: DuckDBPyConnection, cluster: str, period: Period) -> tuple[int, datetime]:
     """Return the number of windows in a period that has some, and when the last of them was written."""
     [[count, last_written]] = con.execute(
         f"SELECT count(*), max(collected) {_IN_PERIOD}", [cluster, period.since, period.until]
@@ -63,7 +63,7 @@ def count_rows(con: DuckDBPyConnection, cluster: str, period: Window) -> tuple[i
 
 
 def count_changes(
-    con: DuckDBPyConnection, cluster: str, period: Window, written_after: datetime
+    con: DuckDBPyConnection, cluster: str, period: Period, written_after: datetime
 ) -> tuple[int, datetime | None]:
     """Return how many windows of a period were written after a given time, and the start of the oldest of them."""
     [[count, oldest]] = con.execute(
@@ -73,18 +73,18 @@ def count_changes(
     return int(count), None if oldest is None else oldest.astimezone(UTC)
 
 
-def read_windows(store: Store, cluster: str, period: Window) -> pa.Table:
+def read_windows(store: Store, cluster: str, period: Period) -> pa.Table:
     """Read the windows that start in a period, in short transactions.
 
     Returns:
         The columns of `pipeline.schemas.WINDOWS`, sorted by time and pod. Strings are dictionary-encoded.
     """
 
-    def read_slice(con: DuckDBPyConnection, part: Window) -> pa.Table:
+    def read_slice(con: DuckDBPyConnection, part: Period) -> pa.Table:
         return query_arrow(
             con, f'SELECT {_COLUMNS} {_IN_PERIOD} ORDER BY "time", pod', [cluster, part.since, part.until]
         )
 
-    slices = store.read(lambda con: training_windows.split_period(con, "windows", cluster, period))
-    tables = training_windows.read_and_compact(store, (partial(read_slice, part=part) for part in slices))
+    slices = store.read(lambda con: training_data.split_period(con, "windows", cluster, period))
+    tables = training_data.read_and_compact(store, (partial(read_slice, part=part) for part in slices))
     return pa.concat_tables(tables).unify_dictionaries()

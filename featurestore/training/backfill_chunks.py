@@ -11,15 +11,20 @@ from datetime import datetime
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.engines.time_partitions import HOUR, edges_from_hourly_counts
-from featurestore.model.incremental.checkpoint import PackedStats, StateHeader, StatsByVictim, apply_partitions
-from featurestore.registry import checkpoints, models
-from featurestore.registry.checkpoints import StateDamaged, StateReader
-from featurestore.store import training_windows
+from featurestore.functions.incremental.training_state import (
+    PackedStats,
+    StateHeader,
+    StatsByVictim,
+    apply_partitions,
+)
+from featurestore.registry import models, training_states
+from featurestore.registry.training_states import StateDamaged, StateReader
+from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.training.config import TrainingConfig, from_micros, to_micros
+from featurestore.training.engines.time_partitions import HOUR, edges_from_hourly_counts
 from featurestore.training.plan import Chunk, describe_late_imports, has_committed_data
-from pipeline.records import Window
+from pipeline.records import Period
 
 _log = structlog.get_logger(__name__)
 
@@ -40,14 +45,14 @@ def next_chunk(
         stalled_at: Where the previous chunk was expected to advance the training state to, if it made no
             progress. This chunk then ends later.
     """
-    period = training_windows.choose_period(con, cluster, now, config.period)
-    manifest = checkpoints.read_manifest(con, cluster)
+    period = training_data.choose_period(con, cluster, now, config.period)
+    manifest = training_states.read_manifest(con, cluster)
     since = period.since
     if manifest is not None and not _must_restart(con, cluster, manifest.header):
         committed_until = min(from_micros(manifest.header.committed_until), period.until)
         # Include any uncommitted data that has already left the period.
         since = committed_until if has_committed_data(manifest.header) else max(since, committed_until)
-    hours, counts = training_windows.count_by_hour(con, cluster, "end", Window(since, period.until))
+    hours, counts = training_data.count_by_hour(con, cluster, "end", Period(since, period.until))
     if counts.sum() <= config.max_activations:
         return None
 
@@ -77,7 +82,7 @@ def compact_state(store: Store, cluster: str, config: TrainingConfig) -> None:
     Raises:
         StateConflict: If another process replaced the training state in the meantime.
     """
-    base = store.read(lambda con: checkpoints.read_manifest(con, cluster))
+    base = store.read(lambda con: training_states.read_manifest(con, cluster))
     if base is None:
         return
     n_merged, newer_rows = len(base.partitions), 0.0
@@ -98,12 +103,12 @@ def compact_state(store: Store, cluster: str, config: TrainingConfig) -> None:
         )
         return
 
-    with checkpoints.write_lock(store):
-        manifest = checkpoints.write_compacted(store, base, n_merged, prior)
+    with training_states.write_lock(store):
+        manifest = training_states.write_compacted(store, base, n_merged, prior)
 
         def commit(con: DuckDBPyConnection) -> None:
-            checkpoints.check_unchanged(con, cluster, base)
-            checkpoints.commit_manifest(con, cluster, manifest)
+            training_states.check_unchanged(con, cluster, base)
+            training_states.commit_manifest(con, cluster, manifest)
 
         store.write(commit)
 

@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from featurestore.engines.base import TrainingOptions
-from featurestore.engines.time_partitions import MAX_INCREMENT_ROWS
-from featurestore.model.types import EstimatorOptions
+from featurestore.functions.types import EstimatorOptions
+from featurestore.training.engines.base import TrainingOptions
+from featurestore.training.engines.time_partitions import MAX_INCREMENT_ROWS
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MICROSECOND = timedelta(microseconds=1)

@@ -6,14 +6,14 @@ import msgspec
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.evaluation.findings import MIN_PROBABILITY, join_pair_details, rank_neighbours
+from featurestore.findings.plot_queries import MAX_FUNCTION_PLOTS, MAX_PLOTS, build_plots
+from featurestore.findings.ranking import MIN_PROBABILITY, join_pair_details, rank_neighbours
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.snapshot import iter_rows
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
-from featurestore.training.plot_data import MAX_FUNCTION_PLOTS, MAX_PLOTS, build_plots
-from pipeline.records import Window
+from pipeline.records import Period
 
 
 def save_plots(store: Store, model: Model) -> None:
@@ -27,7 +27,7 @@ def save_plots(store: Store, model: Model) -> None:
     functions = [finding for finding in findings if (finding.victim, finding.aggressor) not in from_windows]
 
     plots = build_plots(
-        store, model.cluster, Window(model.period_start, model.period_end), workloads, functions[:MAX_FUNCTION_PLOTS]
+        store, model.cluster, Period(model.period_start, model.period_end), workloads, functions[:MAX_FUNCTION_PLOTS]
     )
     rows = [
         {"victim": victim, "aggressor": aggressor, "document": msgspec.json.encode(plot).decode()}

@@ -10,17 +10,17 @@ from datetime import datetime, timedelta
 
 from duckdb import DuckDBPyConnection
 
-from featurestore.engines.checkpoint_compatibility import hyperparameter_fingerprint
-from featurestore.engines.incremental import PreviousModel
-from featurestore.engines.result_assembly import Coverage
-from featurestore.model.incremental.checkpoint import StateHeader
-from featurestore.registry import checkpoints, models
-from featurestore.registry.checkpoints import Manifest
+from featurestore.functions.incremental.training_state import StateHeader
+from featurestore.registry import models, training_states
 from featurestore.registry.models import Model
-from featurestore.store import activation_context, imported_pods, late_data_queries, queries, training_windows
+from featurestore.registry.training_states import Manifest
+from featurestore.store import imported_pods, late_data_queries, lineage_and_pods, queries, training_data
 from featurestore.store.activation_staging import earliest_end_collected_since
 from featurestore.training.config import TrainingConfig, from_micros, to_micros
-from pipeline.records import Window
+from featurestore.training.engines.incremental import PreviousModel
+from featurestore.training.engines.result_assembly import Coverage
+from featurestore.training.engines.state_compatibility import hyperparameter_fingerprint
+from pipeline.records import Period
 from pipeline.timestamp_format import format_minute
 
 #: Key of `RunContext.usage_final_until` in a model's metrics, in epoch microseconds.
@@ -63,7 +63,7 @@ class RunContext:
     """
 
     cluster: str
-    period: Window
+    period: Period
     complete_until: datetime
     usage_since: datetime | None
     usage_final_until: datetime
@@ -223,7 +223,7 @@ def describe_late_imports(con: DuckDBPyConnection, cluster: str, header: StateHe
         )
     if n_late:
         return f"{n_late:,} activations or their nodes were imported for periods that were already trained"
-    if n_logged := activation_context.count_late_logs(con, cluster, trained_until, last_read):
+    if n_logged := lineage_and_pods.count_late_logs(con, cluster, trained_until, last_read):
         return f"the invoker logs of {n_logged:,} activations were imported for periods that were already trained"
     if n_nodes := queries.count_newly_typed_nodes(con, cluster, last_read):
         return f"the node type was imported for {n_nodes} node{'' if n_nodes == 1 else 's'} used in earlier training"
@@ -244,18 +244,18 @@ def _read_context(
     con: DuckDBPyConnection, cluster: str, now: datetime, config: TrainingConfig, chunk: Chunk | None
 ) -> tuple[RunContext, datetime]:
     """Read the facts needed to plan a training run, and the time from which an incremental update would continue."""
-    manifest = checkpoints.read_manifest(con, cluster)
+    manifest = training_states.read_manifest(con, cluster)
     newest = models.get_newest_model(con, cluster)
     until = now if chunk is None else chunk.until
-    unlimited = training_windows.choose_period(con, cluster, until, config.period)
-    period = training_windows.choose_period(con, cluster, until, config.period, config.max_activations)
+    unlimited = training_data.choose_period(con, cluster, until, config.period)
+    period = training_data.choose_period(con, cluster, until, config.period, config.max_activations)
     is_limited = period.since > unlimited.since
     if chunk is not None and chunk.since is not None:
-        period = Window(min(chunk.since, period.since), period.until)
+        period = Period(min(chunk.since, period.since), period.until)
     elif (
         chunk is None and manifest is None
     ):  # without a training state, nothing would remember the part that was cut off
-        period = Window(min(unlimited.since, period.since), period.until)
+        period = Period(min(unlimited.since, period.since), period.until)
 
     usage_since = _first_unfinished_usage(con, cluster, newest, config)
     if usage_since is not None and is_limited:
@@ -288,12 +288,10 @@ def _first_unfinished_usage(
     if newest is None or final_until is None:
         return None
     earliest_new = earliest_end_collected_since(con, cluster, newest.created - config.collection_overlap)
-    return (
-        final_until if earliest_new is None else min(final_until, max(earliest_new, training_windows.EARLIEST_TIME))
-    )
+    return final_until if earliest_new is None else min(final_until, max(earliest_new, training_data.EARLIEST_TIME))
 
 
-def _resume_time(header: StateHeader, unlimited: Window, period: Window) -> datetime:
+def _resume_time(header: StateHeader, unlimited: Period, period: Period) -> datetime:
     """Return the time from which incremental training must read activations to continue from a training state."""
     committed_until = from_micros(header.committed_until)
     if has_committed_data(header):
@@ -329,7 +327,7 @@ def _describe_late_data(
     n_late = late_data_queries.count_late_activations(con, cluster, since, last_read)
     if n_late >= max(_MIN_LATE_ROWS, _MIN_LATE_SHARE * header.rows):
         return f"{n_late:,} activations arrived late for periods that were already committed"
-    n_logged = activation_context.count_late_logs(con, cluster, since, last_read)
+    n_logged = lineage_and_pods.count_late_logs(con, cluster, since, last_read)
     if n_logged >= max(_MIN_LATE_ROWS, _MIN_LATE_SHARE * header.rows):
         return f"the invoker logs of {n_logged:,} activations arrived for periods that were already committed"
     # An empty training state has no linearization points, so an increment could not use the first training rows.

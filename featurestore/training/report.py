@@ -5,12 +5,12 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from featurestore.engines.base import TrainingResult
-from featurestore.evaluation.window_explanation import explain_code
+from featurestore.findings.service_explanation import explain_code
 from featurestore.registry.models import Model
 from featurestore.schemas import describe_usable_share
+from featurestore.training.acceptance import HeldBack
+from featurestore.training.engines.base import TrainingResult
 from featurestore.training.plan import FullFitPlan, Plan
-from featurestore.training.promotion import HeldBack
 from featurestore.training.window_training import WINDOWS_METRIC
 from pipeline.timestamp_format import format_minute
 

@@ -16,7 +16,19 @@ from functools import partial
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.engines.base import (
+from featurestore.registry import models, training_states
+from featurestore.registry.models import Model
+from featurestore.registry.snapshot_builder import publish_snapshot
+from featurestore.registry.training_states import Manifest, StateConflict, StateDamaged
+from featurestore.schemas import DETAIL_TABLES
+from featurestore.store import queries, training_data
+from featurestore.store.activation_staging import split_resource_usage, write_resource_usage
+from featurestore.store.database import Store
+from featurestore.training import window_training
+from featurestore.training.acceptance import EMPTY, HeldBack, check_new_model, check_newest_model
+from featurestore.training.backfill_chunks import compact_state, next_chunk
+from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros, to_micros
+from featurestore.training.engines.base import (
     Engine,
     FitRequest,
     PeriodSpec,
@@ -26,19 +38,8 @@ from featurestore.engines.base import (
     TrainingResult,
     no_progress,
 )
-from featurestore.engines.incremental import FullFitRequired, commit_chunk, fit_increment
-from featurestore.engines.result_assembly import Coverage, build_empty_result
-from featurestore.registry import checkpoints, models
-from featurestore.registry.checkpoints import Manifest, StateConflict, StateDamaged
-from featurestore.registry.models import Model
-from featurestore.registry.snapshot_builder import publish_snapshot
-from featurestore.schemas import DETAIL_TABLES
-from featurestore.store import queries, training_windows
-from featurestore.store.activation_staging import split_resource_usage, write_resource_usage
-from featurestore.store.database import Store
-from featurestore.training import window_training
-from featurestore.training.backfill_chunks import compact_state, next_chunk
-from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros, to_micros
+from featurestore.training.engines.incremental import FullFitRequired, commit_chunk, fit_increment
+from featurestore.training.engines.result_assembly import Coverage, build_empty_result
 from featurestore.training.malloc_tuning import release_memory
 from featurestore.training.model_plots import save_plots
 from featurestore.training.plan import (
@@ -54,10 +55,9 @@ from featurestore.training.plan import (
     plan_training,
     stored_usage_final_until,
 )
-from featurestore.training.promotion import EMPTY, HeldBack, check_new_model, check_newest_model
 from featurestore.training.report import TrainingReport, build_report
 from featurestore.training.window_training import WINDOWS_METRIC, WindowResult
-from pipeline.records import Window
+from pipeline.records import Period
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ class Trainer:
         return n_chunks
 
     def _committed_until(self) -> int:
-        manifest = self.store.read(lambda con: checkpoints.read_manifest(con, self.cluster))
+        manifest = self.store.read(lambda con: training_states.read_manifest(con, self.cluster))
         return 0 if manifest is None else manifest.header.committed_until
 
     def _run(self, *, full: bool = False, chunk: Chunk | None = None) -> TrainingReport:
@@ -177,7 +177,7 @@ class Trainer:
     def _has_function_data(self, context: RunContext) -> bool:
         if context.manifest is not None and has_committed_data(context.manifest.header):
             return True
-        return self.store.read(lambda con: training_windows.has_function_data(con, self.cluster))
+        return self.store.read(lambda con: training_data.has_function_data(con, self.cluster))
 
     def _fit(self, plan: Plan, name: str, now: datetime) -> tuple[Plan, TrainingResult]:
         """Fit the model as planned, and refit from scratch if an incremental update turns out to be impossible.
@@ -202,14 +202,14 @@ class Trainer:
         )
 
     def _fit_increment(self, plan: IncrementalPlan, options: TrainingOptions) -> TrainingResult:
-        training_state = checkpoints.load_state(self.store, self.cluster, plan.base)
+        training_state = training_states.load_state(self.store, self.cluster, plan.base)
         update = commit_chunk if plan.commit_only else fit_increment
         return update(self._load_data(plan), options, training_state, plan.previous_model)
 
     def _fit_full(self, plan: FullFitPlan, options: TrainingOptions, now: datetime) -> TrainingResult:
         previous = None
         if plan.previous is not None:
-            previous = checkpoints.load_state(self.store, self.cluster, plan.previous, with_history=True)
+            previous = training_states.load_state(self.store, self.cluster, plan.previous, with_history=True)
         writes: list[Future[None]] = []
         with ThreadPoolExecutor(1) as writer:
             request = FitRequest(
@@ -231,7 +231,7 @@ class Trainer:
 
     def _load_data(self, plan: Plan) -> TrainingData:
         until = plan.context.period.until
-        tables = training_windows.read_period(self.store, self.cluster, Window(plan.read_from, until))
+        tables = training_data.read_period(self.store, self.cluster, Period(plan.read_from, until))
         release_memory(collect_cycles=isinstance(plan, FullFitPlan))
         return TrainingData(
             **tables,
@@ -242,10 +242,8 @@ class Trainer:
 
     def _describe_period(self, context: RunContext, now: datetime) -> PeriodSpec:
         def count_stored(since: int, until: int) -> int:
-            interval = Window(from_micros(since), from_micros(max(since, until)))
-            _, counts = self.store.read(
-                lambda con: training_windows.count_by_hour(con, self.cluster, "start", interval)
-            )
+            interval = Period(from_micros(since), from_micros(max(since, until)))
+            _, counts = self.store.read(lambda con: training_data.count_by_hour(con, self.cluster, "start", interval))
             return int(counts.sum())
 
         return PeriodSpec(
@@ -253,7 +251,7 @@ class Trainer:
             length=self.config.period // MICROSECOND,
             now=to_micros(now),
             lag=(context.period.until - context.complete_until) // MICROSECOND,
-            min_start=to_micros(training_windows.EARLIEST_TIME),
+            min_start=to_micros(training_data.EARLIEST_TIME),
             collected=self.store.read(lambda con: is_collected(con, self.cluster)),
             count_stored=count_stored,
         )
@@ -281,7 +279,7 @@ class Trainer:
         period = _trained_period(plan, result)
         if windows := result.metrics[WINDOWS_METRIC]:  # imported windows may cover another period than activations
             since, until = from_micros(windows["since"]), from_micros(windows["until"])
-            period = Window(min(since, period.since), max(until, period.until))
+            period = Period(min(since, period.since), max(until, period.until))
         return Model(
             model=name,
             cluster=self.cluster,
@@ -312,16 +310,16 @@ class Trainer:
         def commit(con: DuckDBPyConnection) -> None:
             # A fit from an export does not build on the stored state, so it cannot conflict with another run.
             if not self._reads_export:
-                checkpoints.check_unchanged(con, self.cluster, plan.context.manifest)
+                training_states.check_unchanged(con, self.cluster, plan.context.manifest)
             if result.changed:
                 models.save_model(con, model, {**result.tables, **result.details})
                 inherited = [table for table in DETAIL_TABLES if table not in result.details]
                 models.copy_from_previous(con, self.cluster, model.model, inherited)
             if manifest is not None:
-                checkpoints.commit_manifest(con, self.cluster, manifest)
+                training_states.commit_manifest(con, self.cluster, manifest)
             queries.record_run(con, job_run)
 
-        with nullcontext() if result.training_state is None else checkpoints.write_lock(self.store):
+        with nullcontext() if result.training_state is None else training_states.write_lock(self.store):
             manifest = self._write_state(plan, result, read_at=model.created)
             self.store.write(commit)
 
@@ -332,19 +330,19 @@ class Trainer:
             result.training_state, header=replace(result.training_state.header, read_until=to_micros(read_at))
         )
         if isinstance(plan, IncrementalPlan):
-            return checkpoints.write_increment(self.store, training_state, plan.base)
-        return checkpoints.write_state(self.store, training_state)
+            return training_states.write_increment(self.store, training_state, plan.base)
+        return training_states.write_state(self.store, training_state)
 
 
 def _model_name(at: datetime) -> str:
     return f"{at.astimezone(UTC):%Y%m%dT%H%M%S}{at.microsecond // 1000:03d}Z"
 
 
-def _trained_period(plan: Plan, result: TrainingResult) -> Window:
+def _trained_period(plan: Plan, result: TrainingResult) -> Period:
     if result.period is None:
         return plan.context.period
     since, until = result.period
-    return Window(from_micros(since), from_micros(until))
+    return Period(from_micros(since), from_micros(until))
 
 
 def _describe_fit(plan: Plan, result: TrainingResult) -> str:

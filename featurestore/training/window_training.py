@@ -17,17 +17,17 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import TIME
-from featurestore.engines.base import Engine, Progress, TrainingResult
-from featurestore.engines.output_tables import table_schema
-from featurestore.engines.windows import analyze_windows
-from featurestore.features.workload_profiles import build_workload_profiles
+from featurestore.profiles.workload_profiles import build_workload_profiles
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.schemas import DETAIL_TABLES, WINDOW_PAIRS
+from featurestore.services.analysis import analyze_windows
 from featurestore.store import queries, window_queries
 from featurestore.store.database import Store
 from featurestore.training.config import TrainingConfig, from_micros, to_micros
-from pipeline.records import Window
+from featurestore.training.engines.base import Engine, Progress, TrainingResult
+from featurestore.training.engines.output_tables import table_schema
+from pipeline.records import Period
 
 #: Key of the window estimator's entries in a model's metrics.
 WINDOWS_METRIC = "windows"
@@ -53,7 +53,7 @@ class WindowPlan:
         reason: Why a new fit is needed, or "" if the previous results are still good.
     """
 
-    period: Window
+    period: Period
     calls: list[tuple[str, str]]
     metrics: Mapping[str, Any]
     reason: str
@@ -173,7 +173,7 @@ def combine_results(result: TrainingResult, windows: WindowResult) -> TrainingRe
 def _describe_changes(
     con: DuckDBPyConnection,
     cluster: str,
-    period: Window,
+    period: Period,
     before: Mapping[str, Any],
     current: Mapping[str, Any],
     config: TrainingConfig,
@@ -192,7 +192,7 @@ def _describe_changes(
     return ""
 
 
-def _build_pair_rows(estimates: pa.Table, period: Window) -> pa.Table:
+def _build_pair_rows(estimates: pa.Table, period: Period) -> pa.Table:
     """Convert the window estimator's pairs to rows of the snapshot's pair table."""
     n_rows = estimates.num_rows
     columns = {

@@ -9,12 +9,12 @@ from typing import Final, Literal
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.store.activation_context import LOGGED_PODS
 from featurestore.store.database import Store
+from featurestore.store.lineage_and_pods import LOGGED_PODS
 from featurestore.store.queries import query_arrow
-from featurestore.store.training_windows import split_period
+from featurestore.store.training_data import split_period
 from featurestore.trial_records import Trial
-from pipeline.records import Window
+from pipeline.records import Period
 from pipeline.schemas import IMPORTED_UID_PREFIX
 
 Source = Literal["windows", "activations"]
@@ -141,7 +141,7 @@ FROM attributed WHERE pod IS NOT NULL GROUP BY function, pod, slot
 """
 
 
-def read_series(store: Store, trial: Trial, source: Source, workloads: Sequence[str], span: Window) -> pa.Table:
+def read_series(store: Store, trial: Trial, source: Source, workloads: Sequence[str], span: Period) -> pa.Table:
     """Read the latency of all pods of some workloads, in short transactions.
 
     Activations count if they succeeded, without their initialisation time. They are averaged over slots of a sixth of
@@ -153,7 +153,7 @@ def read_series(store: Store, trial: Trial, source: Source, workloads: Sequence[
     """
     slot = timedelta(seconds=max(1, min(trial.follow_up_s // 6, 600)))
 
-    def read_part(con: DuckDBPyConnection, part: Window) -> pa.Table:
+    def read_part(con: DuckDBPyConnection, part: Period) -> pa.Table:
         values = {"cluster": trial.cluster, "since": part.since, "until": part.until, "workloads": list(workloads)}
         if source == "windows":
             return query_arrow(con, _WINDOW_SERIES, values)
@@ -163,7 +163,7 @@ def read_series(store: Store, trial: Trial, source: Source, workloads: Sequence[
     # A slot must not be split between two transactions.
     cuts = {part.since - timedelta(seconds=part.since.timestamp() % slot.seconds) for part in parts}
     starts = sorted(cuts)
-    spans = map(Window, starts, [*starts[1:], span.until])
+    spans = map(Period, starts, [*starts[1:], span.until])
     return pa.concat_tables([store.read(partial(read_part, part=part)) for part in spans])
 
 
@@ -192,7 +192,7 @@ QUALIFY preference = min(preference) OVER (PARTITION BY workload)
 
 
 def read_workload_latency(
-    con: DuckDBPyConnection, trial: Trial, span: Window
+    con: DuckDBPyConnection, trial: Trial, span: Period
 ) -> tuple[dict[str, float], dict[str, float]]:
     """Return the mean log latency and the mean number of pods of each workload in a trial's scope during a time."""
     values = {"cluster": trial.cluster, "namespace": trial.namespace, "trial": trial.id}
@@ -200,7 +200,7 @@ def read_workload_latency(
     return {workload: value for workload, value, _ in rows}, {workload: pods for workload, _, pods in rows}
 
 
-def count_nodes_in_use(con: DuckDBPyConnection, trial: Trial, span: Window) -> float | None:
+def count_nodes_in_use(con: DuckDBPyConnection, trial: Trial, span: Period) -> float | None:
     """Return the mean number of nodes with a pod of a trial's scope, or None if no such pod is known.
 
     The mean is taken over six instants. DaemonSet pods do not count, because they run on every node.

@@ -23,7 +23,7 @@ from featurestore.trial import latency_queries
 from featurestore.trial.latency_queries import Coverage, Source
 from featurestore.trial.scores import LatencySeries, list_reference_lags, score_period, score_pods
 from featurestore.trial_records import ENROLMENT_LABEL, Trial
-from pipeline.records import Window
+from pipeline.records import Period
 
 NOT_STARTED: Final = "not seen on a node"
 NO_SIGNAL: Final = "no latency signal"
@@ -163,7 +163,7 @@ def _score_due_pods(
 
 def _score_batch(store: Store, trial: Trial, source: Source, pods: pa.Table) -> pa.Table:
     follow_up = timedelta(seconds=trial.follow_up_s)
-    span = Window(pc.min(pods["at"]).as_py() - 2 * follow_up, pc.max(pods["at"]).as_py())
+    span = Period(pc.min(pods["at"]).as_py() - 2 * follow_up, pc.max(pods["at"]).as_py())
     rows = latency_queries.read_series(store, trial, source, unique_strings(pods["workload"]).to_pylist(), span)
     scores, is_measured = _score_column(rows, "log_latency", pods, trial)
     causes = np.where(is_measured, NO_REFERENCE, np.where(pods["has_started"].to_numpy(), NO_SIGNAL, NOT_STARTED))
@@ -206,16 +206,16 @@ def _score_due_periods(
     rows = []
     for number, arm, share in store.read(lambda con: con.execute(_DUE_PERIODS, values).fetchall()):
         end = trial.started + (number + 1) * period
-        measurement = store.read(partial(_measure_period, trial=trial, span=Window(end - period / 2, end)))
+        measurement = store.read(partial(_measure_period, trial=trial, span=Period(end - period / 2, end)))
         rows.append({"unit": str(number), "at": end, "arm": arm, "holdout_share": share} | measurement)
     if rows:
         yield pa.Table.from_pylist(rows)
 
 
-def _measure_period(con: DuckDBPyConnection, trial: Trial, span: Window) -> dict[str, object]:
+def _measure_period(con: DuckDBPyConnection, trial: Trial, span: Period) -> dict[str, object]:
     log_latency, pods = latency_queries.read_workload_latency(con, trial, span)
     references = [
-        latency_queries.read_workload_latency(con, trial, Window(span.since - lag, span.until - lag))[0]
+        latency_queries.read_workload_latency(con, trial, Period(span.since - lag, span.until - lag))[0]
         for lag in list_reference_lags(timedelta(seconds=trial.period_s))
     ]
     score = score_period(log_latency, pods, references)

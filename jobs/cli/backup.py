@@ -36,7 +36,7 @@ def backup(
     It holds the history, the models, the intents, the stream jobs and the trials, but no settings. The server may
     keep running.
     """
-    from jobs.backup import is_backup, write_backup
+    from jobs.history.backup import is_backup, write_backup
 
     settings, now = read_settings(context), utc_now()
     if str(target) == "-":
@@ -66,7 +66,7 @@ def restore(
 
     The server may keep running. The archive is verified first, and the files that it replaces are kept.
     """
-    from jobs.backup import restore_backup
+    from jobs.history.backup import restore_backup
 
     settings = read_settings(context)
     if source.is_dir():

@@ -10,7 +10,7 @@ from jobs.cli.trial import update_trials
 from jobs.runtime.text_wrapping import wrap_text
 
 if TYPE_CHECKING:
-    from jobs import collect as collection
+    from jobs.history import collect as collection
 
 #: The sources whose data can change the result of a trial.
 _TRIAL_SOURCES = frozenset({"placements", "activations", "windows"})
@@ -37,7 +37,7 @@ def collect(
 
     Several collections may run at the same time. Exits with code 3 if some sources fail.
     """
-    from jobs import collect as collection
+    from jobs.history import collect as collection
 
     settings = read_settings(context)
     with progress_bar() as bar:

@@ -46,7 +46,7 @@ def parquet(
     export. DIR can be copied to an object store unchanged.
     """
     from featurestore.store.database import Store
-    from jobs.export.parquet import ExportedPartition, export_parquet
+    from jobs.history.parquet_export import ExportedPartition, export_parquet
 
     settings = read_settings(context)
     with progress_bar() as bar:

@@ -98,8 +98,8 @@ def learn(
     the output of `colocate export parquet`, and the model and the snapshot are saved locally.
     """
     from featurestore.store.database import Store
-    from jobs import learn as learn_job
     from jobs.config import client_factories
+    from jobs.history import learn as learn_job
 
     modes = (("--full", full), ("--list", list_models), ("--use", use is not None), ("--verify", verify))
     if conflicts := [name for name, enabled in modes if enabled][1:]:
@@ -151,20 +151,20 @@ def learn(
 
 
 def _list_models(store: "Store", clusters: Sequence[str], output: Format) -> None:
-    from jobs import model_activation
+    from jobs.history import model_selection
 
-    columns = model_activation.DEFAULT_COLUMNS if output is Format.table else model_activation.COLUMNS
+    columns = model_selection.DEFAULT_COLUMNS if output is Format.table else model_selection.COLUMNS
     typer.echo(
-        render_rows(columns, model_activation.list_model_rows(store, clusters), output, title="models"), nl=False
+        render_rows(columns, model_selection.list_model_rows(store, clusters), output, title="models"), nl=False
     )
 
 
 def _select_model(settings: "Settings", store: "Store", clusters: Sequence[str], model: str, output: Format) -> None:
-    from jobs import model_activation
+    from jobs.history import model_selection
 
     if len(clusters) != 1:
         raise BadInput(f"--use: select a cluster with --cluster; available clusters: {', '.join(clusters)}")
-    selection = model_activation.select_model(settings, store, clusters[0], model, utc_now)
+    selection = model_selection.select_model(settings, store, clusters[0], model, utc_now)
     if output in (Format.json, Format.yaml):
         typer.echo(render_document(selection, output), nl=False)
     elif output is Format.csv:
@@ -180,28 +180,26 @@ def _verify_states(settings: "Settings", store: "Store", clusters: Sequence[str]
     Returns:
         Whether every difference is within the tolerance.
     """
-    from featurestore.training import checkpoint_verification
-    from jobs.learn import training_config
+    from featurestore.training import state_verification
+    from jobs.history.learn import training_config
 
-    differences = {
-        name: checkpoint_verification.verify_state(store, name, training_config(settings)) for name in clusters
-    }
+    differences = {name: state_verification.verify_state(store, name, training_config(settings)) for name in clusters}
     rows = [
         {
             "difference": f"{difference:.1e}",
-            "agrees": "yes" if difference <= checkpoint_verification.TOLERANCE else "no",
+            "agrees": "yes" if difference <= state_verification.TOLERANCE else "no",
             "cluster": name,
         }
         for name, difference in differences.items()
     ]
     typer.echo(render_rows(VERIFY_COLUMNS, rows, output, title="training_states"), nl=False)
-    return all(difference <= checkpoint_verification.TOLERANCE for difference in differences.values())
+    return all(difference <= state_verification.TOLERANCE for difference in differences.values())
 
 
 def _train_on_spark(
     settings: "Settings", store: "Store", cluster: str, master: str, tables: str, progress: Callable[[int, int], None]
 ) -> "TrainingReport":
-    from jobs import learn as jobs_learn
+    from jobs.history import learn as jobs_learn
 
     return jobs_learn.run_spark_training(
         settings, cluster, master=master, tables=tables, now=utc_now, store=store, progress=progress
@@ -255,11 +253,11 @@ def import_(
     Importing the same data again adds nothing. If a file is unreadable or a table has an invalid row, nothing is
     imported. Invalid OpenWhisk records and Kubernetes objects are skipped, and the exit code is 3.
     """
-    from jobs import import_history
+    from jobs.history import importing
 
     with progress_bar() as bar:
         progress = track_progress(bar, f"importing {escape_unprintable(kind)}", "steps")
-        result = import_history.import_files(
+        result = importing.import_files(
             read_settings(context), kind, files, cluster=cluster, now=utc_now, progress=progress
         )
     for rejection in result.refusals:
@@ -291,11 +289,11 @@ def purge(
 
     The command then publishes a snapshot without the cluster. Use it to remove a test cluster or a wrong import.
     """
-    from jobs import import_history
+    from jobs.history import importing
 
     with progress_bar() as bar:
         progress = track_progress(bar, f"deleting {escape_unprintable(cluster)}", "tables")
-        purged = import_history.purge_cluster(read_settings(context), cluster, now=utc_now, progress=progress)
+        purged = importing.purge_cluster(read_settings(context), cluster, now=utc_now, progress=progress)
     rows = [{"table": table.table, "rows": table.rows, "cluster": table.cluster} for table in purged]
     typer.echo(render_rows(("table", "rows", "cluster"), rows, output), nl=False)
 

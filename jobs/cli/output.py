@@ -177,7 +177,7 @@ def _format_cell(column: str, value: object) -> str:
     if not isinstance(value, float):
         return escape_unprintable(str(value))
     if column in _SLOWDOWN_FIELDS:
-        from featurestore.evaluation.pair_explanation import format_slowdown
+        from featurestore.findings.function_explanation import format_slowdown
 
         return format_slowdown(value)
     if column == "probability":

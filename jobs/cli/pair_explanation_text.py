@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from featurestore.evaluation.pair_explanation import format_percent, format_slowdown
+from featurestore.findings.function_explanation import format_percent, format_slowdown
 from jobs.cli.output import render_table
 from jobs.runtime.json_conversion import escape_unprintable
 from jobs.runtime.text_wrapping import format_list, wrap_text

@@ -68,7 +68,7 @@ def recommend(
     from featurestore.store.control_store import ControlStore
     from jobs.config import client_factories
     from jobs.disks.inputs import read_pods
-    from jobs.manifest_recommendation import evaluate_manifest
+    from jobs.report.recommendation import evaluate_manifest
     from jobs.streams.hosts.job_service import load_host_rules
     from jobs.trial.assignment import TrialIndex
     from jobs.trial.lifecycle import describe_halt
@@ -109,7 +109,7 @@ def recommend(
 
 def _print_kustomize(manifests: list["Manifest"], evaluations: list["Evaluation"]) -> None:
     """Print one YAML document per manifest that gets a patch. Explanations go to standard error."""
-    from jobs.manifest_recommendation import explain_patch
+    from jobs.report.recommendation import explain_patch
     from jobs.runtime.json_conversion import escape_unprintable
     from rules.gitops import build_manifest_patch
 
@@ -123,7 +123,7 @@ def _print_kustomize(manifests: list["Manifest"], evaluations: list["Evaluation"
 
 
 def _render(names: list[str], recommendations: list["Recommendation"], output: RecommendationFormat) -> str:
-    from jobs.manifest_recommendation import format_recommendation
+    from jobs.report.recommendation import format_recommendation
 
     if output is RecommendationFormat.table:
         text = "\n".join(f"{format_recommendation(result)}\n" for result in recommendations)

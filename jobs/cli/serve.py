@@ -26,7 +26,7 @@ def serve(
     The server also exposes metrics, and it collects data and trains on a schedule.
     """
     from jobs.runtime.signals import run_and_exit_cleanly
-    from jobs.supervisor.main import serve as run
+    from jobs.server.supervisor.main import serve as run
 
     settings, config_path = read_settings(context), context.find_root().obj
     raise typer.Exit(
@@ -83,9 +83,9 @@ def bootstrap(
 
     The Secrets hold the API tokens, the CA and the server certificate. Certificates are renewed before they expire.
     """
-    from jobs.certificates.secret_controller import CertificateConfig, CertificateController, run_controller
     from jobs.runtime import logs
     from jobs.runtime.signals import ShutdownEvent, install_shutdown_handlers
+    from jobs.server.certificates.secret_controller import CertificateConfig, CertificateController, run_controller
     from pipeline.clients.kubernetes import KubernetesClient
 
     logs.configure()

@@ -113,8 +113,8 @@ def _is_narrow_terminal() -> bool:
 
 
 def _short_names(snapshot: "Snapshot") -> dict[str, str]:
-    from featurestore.evaluation.findings import omit_kinds
-    from jobs.pair_explanation_data import names_by_cluster
+    from featurestore.findings.ranking import omit_kinds
+    from jobs.report.pair_evidence import names_by_cluster
 
     return omit_kinds({name for names in names_by_cluster(snapshot).values() for name in names})
 
@@ -128,7 +128,7 @@ def _explain_pair(
     context: typer.Context, victim: str, aggressor: str, cluster: str | None, node_type: str | None, output: Format
 ) -> None:
     from jobs.cli.pair_explanation_text import render_explanation
-    from jobs.pair_explanation_data import explain
+    from jobs.report.pair_evidence import explain
 
     settings = read_settings(context)
     snapshot = read_snapshot(settings)
@@ -163,7 +163,7 @@ def workloads(
 
     With --functions, it also shows where the measured usage differs from the profile that a workflow declares.
     """
-    from featurestore.evaluation.window_explanation import describe_workload
+    from featurestore.findings.service_explanation import describe_workload
 
     if functions:
         filters = {"function": workload, "dominant": dominant, "node_type": node_type, "cluster": cluster}
@@ -182,7 +182,7 @@ def workloads(
 def _print_function_profiles(
     context: typer.Context, filters: Mapping[str, str | None], limit: int, wide: bool, output: Format
 ) -> None:
-    from featurestore.features.resource_profiles import describe_declared_mismatches
+    from featurestore.profiles.function_profiles import describe_declared_mismatches
 
     profiles, snapshot = _query(
         context, "functions", filters, limit, required_names=(filters["function"],), wide=wide
@@ -328,8 +328,8 @@ def _query(
 
     If no row matches, raise `BadInput` for any function in `required_names` that does not exist.
     """
-    from jobs.pair_explanation_data import names_by_cluster, require_names
-    from jobs.table_listing import TABLE_SPECS, select_rows
+    from jobs.report.pair_evidence import names_by_cluster, require_names
+    from jobs.report.tables import TABLE_SPECS, select_rows
 
     settings = read_settings(context)
     snapshot = read_snapshot(settings)

@@ -39,11 +39,11 @@ from pipeline.collectors import (
 )
 from pipeline.errors import BadInput
 from pipeline.function_names import FunctionIndex
-from pipeline.records import Batch, Window
+from pipeline.records import Batch, Period
 from pipeline.retry import MAX_ATTEMPTS
 from rules.view.policy_settings import Mode, Policy
 
-Collector = Callable[[Window, Path], Batch]
+Collector = Callable[[Period, Path], Batch]
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ _LOG_SLICE = timedelta(days=3650)
 
 
 def configured_sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[Source]:
-    """Yield a cluster's configured sources in the order of `SOURCES`, except ``windows`` (`jobs.window_collection`).
+    """Yield a cluster's configured sources in the order of `SOURCES`, except ``windows``.
 
     No server is contacted until a source's `open_collector` is entered.
     """
@@ -286,7 +286,7 @@ def _usage_source(
     client = connect_prometheus(settings)
     try:
 
-        def collector(window: Window, spool: Path) -> Batch:
+        def collector(window: Period, spool: Path) -> Batch:
             # Each sample belongs to the node that had its name or address at the time.
             history = store.read(lambda con: queries.read_address_history(con, cluster, window.since))
             batch = collect(

@@ -8,13 +8,13 @@ from collections.abc import Collection, Sequence
 from datetime import datetime
 from pathlib import Path
 
-from featurestore.evaluation.findings import Findings, shorten_names
-from featurestore.features.resource_profiles import RESOURCES
+from featurestore.findings.ranking import Findings, shorten_names
+from featurestore.profiles.function_profiles import RESOURCES
 from jobs.demo.recording import Recording
 from jobs.demo.replay_environment import CLUSTER
 from jobs.demo.results import DemoResult, PairComparison, count_consistent, count_detections, most_harmless_pair
 from jobs.demo.service_scan import THRESHOLD, ServiceRecording, count_scan_detections
-from jobs.manifest_recommendation import format_recommendation
+from jobs.report.recommendation import format_recommendation
 from jobs.report.terminal import render_summary
 from jobs.runtime.text_wrapping import wrap_text
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from featurestore.snapshot import Snapshot
-from jobs.collect import CollectionResult
 from jobs.demo.recording import Recording
+from jobs.history.collect import CollectionResult
 from rules.recommend import Recommendation
 from rules.view.function_arrays import Evidence
 from rules.view.policy_settings import Policy

@@ -10,13 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from featurestore.registry import snapshot_file
-from jobs import collect, config, learn
+from jobs import config
 from jobs.config import client_factories
 from jobs.demo import output, service_scan
 from jobs.demo.recording import Recording, load_recording
 from jobs.demo.replay_environment import CLUSTER, collection_time, replay
 from jobs.demo.results import DemoResult, compare_pairs, strongest_pair
-from jobs.manifest_recommendation import evaluate_manifest
+from jobs.history import collect, learn
+from jobs.report.recommendation import evaluate_manifest
 from jobs.runtime import listen_socket
 from jobs.runtime.manifest_pods import Manifest
 from jobs.scan import output_files
@@ -108,7 +109,7 @@ def _scan_services(html: Path | None, *, verbose: bool) -> None:
 
 
 def _serve(settings: config.Settings, path: Path) -> int:
-    from jobs.supervisor.main import serve
+    from jobs.server.supervisor.main import serve
 
     port = listen_socket.listen_port(settings.serve)
     address = f"at http://127.0.0.1:{port}/" if port else "on the port shown in the log"

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from featurestore.evaluation.findings import Finding
+from featurestore.findings.ranking import Finding
 from jobs.demo.fake_servers import JsonHandler, list_handler, serve_json, write_kubeconfig
 from jobs.scan.analysis import ScanResult, run_scan
 from jobs.scan.history import ScanOptions

@@ -19,8 +19,8 @@ from jobs.disks.scheduler_extender import (
     filter_nodes,
     prioritize_nodes,
 )
-from jobs.metrics.request_counters import OnFeatureRejection
 from jobs.runtime.litestar_setup import parse_object
+from jobs.runtime.request_counters import OnFeatureRejection
 from pipeline.errors import BadInput
 from rules.disks.plan import Plan
 

@@ -18,7 +18,7 @@ from jobs.doctor.endpoint_checks import T, call_with_timeout
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
 from pipeline.collectors import node_usage, nodes, placements, regions, workflows, workloads
 from pipeline.errors import ColocationError, SourceError, TemporaryError
-from pipeline.records import Batch, Window
+from pipeline.records import Batch, Period
 from rules.affinity.recommendation_warnings import AUTOSCALER_WARNING, detect_autoscalers
 
 _log = structlog.get_logger(__name__)
@@ -259,7 +259,7 @@ def _check_prometheus(
         if client.instant(f"count(up) unless count(up offset {int(step.total_seconds())}s)", now):
             # Samples are taken at multiples of the step, and a new Prometheus may not have reached one yet.
             step = min(step, timedelta(minutes=1))
-        window = Window(now - 3 * step, now)
+        window = Period(now - 3 * step, now)
         addresses = _node_addresses(settings.store, cluster.name)
         collect_nodes = partial(
             node_usage.collect_node_usage,

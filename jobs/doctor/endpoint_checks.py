@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from jobs.config import ReplicaSettings
 from jobs.doctor.finding import PRESSURE_FIX, Finding, Verdict, suggest_fix
 from jobs.runtime.digest_headers import REPLICATION_PREFIX
-from jobs.supervisor.replica_sync import REQUEST_TIMEOUT, connect_to_writer
+from jobs.server.supervisor.replica_sync import REQUEST_TIMEOUT, connect_to_writer
 from pipeline.clients.http_helpers import CertificateProblem, find_certificate_problem
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import node_usage

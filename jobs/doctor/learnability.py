@@ -15,13 +15,13 @@ from jobs.config.client_factories import expects_usage_of_all_pods
 from jobs.doctor import usage_checks
 from jobs.doctor.endpoint_checks import describe_metric
 from jobs.doctor.finding import PRESSURE_FIX, Finding, Verdict
-from jobs.window_collection import build_query_options
+from jobs.history.window_collection import build_query_options
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid
 from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import PRESSURE, choose_window_length, survey_server
 from pipeline.errors import ColocationError
-from pipeline.records import Window
+from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 from pipeline.source_interfaces import MetricsSource
 
@@ -67,7 +67,7 @@ def check_signals(
             count = len(windows.filter(pc.field(metric).is_valid())["pod"].unique())
             yield describe_metric(cluster, "pod", metric, count, required=metric in ("cpu_cores", "memory_bytes"))
     if expects_usage_of_all_pods(settings):
-        yield from usage_checks.check_running_pods(cluster, seen, Window(now - _PERIOD / 2, now - _STEP), _STEP)
+        yield from usage_checks.check_running_pods(cluster, seen, Period(now - _PERIOD / 2, now - _STEP), _STEP)
 
     if sources:
         families = ", ".join(f"{name}: {count:,}" for name, count in sorted(Counter(sources.values()).items()))

@@ -6,15 +6,15 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from featurestore.registry import checkpoints, snapshot_file
+from featurestore.registry import snapshot_file, training_states
 from featurestore.schemas import compute_usable_share, describe_usable_share
-from featurestore.store import gaps, queries, training_windows
+from featurestore.store import gaps, queries, training_data
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.recovery import RESTORE_ADVICE
 from jobs.config import Settings, StoreSettings
-from jobs.damage import find_kept_files
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
+from jobs.history.damaged_files import find_kept_files
 from jobs.trial.eligibility import check_eligibility
 from jobs.trial.lifecycle import describe_halt, describe_scope
 from jobs.trial.trial_store import list_trials
@@ -109,11 +109,11 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[Finding]:
         yield Finding("", "store", "history", "warning", f"{store.path}: does not exist yet", empty_fix)
         return
     store.verify()
-    for error in checkpoints.find_damaged_files(store)[:1]:
+    for error in training_states.find_damaged_files(store)[:1]:
         yield Finding("", "store", "training_state", "warning", str(error), "run colocate learn --full")
     collected = {cluster.name for cluster in settings.clusters}
     sources = store.read(queries.read_source_health).to_pylist()
-    if not sources and not store.read(training_windows.list_clusters):
+    if not sources and not store.read(training_data.list_clusters):
         yield Finding("", "store", "history", "warning", f"{store.path}: nothing is stored", empty_fix)
     for row in sources:
         late = row["watermark"] is not None and now - row["watermark"] > timedelta(hours=1)
@@ -189,7 +189,7 @@ def check_without_clusters(store: StoreSettings) -> Iterator[Finding]:
     """Check an installation without configured clusters, which is valid only with imported data."""
     path = store.path
     try:
-        imported = Store(path, store.deadline).read(training_windows.list_clusters) if path.exists() else []
+        imported = Store(path, store.deadline).read(training_data.list_clusters) if path.exists() else []
     except ColocationError as error:  # the damage may be limited to the tables that are read here
         yield _unreadable_store(error)
         return

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from jobs.doctor.finding import Finding, suggest_fix
 from pipeline.collectors.missing_usage import RunningPod, find_pods_without_usage, list_cpu_samples
-from pipeline.records import Batch, Window
+from pipeline.records import Batch, Period
 
 #: An idle action container uses less CPU than this.
 _BUSY_CORES: Final = 0.005
@@ -44,7 +44,7 @@ class Observations:
         return [pod for pod in pods if pod["phase"] == "Running" and pod["node"] not in not_ready]
 
 
-def check_running_pods(cluster: str, seen: Observations, window: Window, step: timedelta) -> Iterator[Finding]:
+def check_running_pods(cluster: str, seen: Observations, window: Period, step: timedelta) -> Iterator[Finding]:
     """Name the nodes whose running pods have no CPU usage in Prometheus."""
     pods = [RunningPod(pod["namespace"], pod["pod"], pod["node"], pod["started"]) for pod in seen.running_pods()]
     if not pods or "windows" not in seen.tables:

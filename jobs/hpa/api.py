@@ -15,8 +15,8 @@ from msgspec import Struct
 from featurestore.snapshot import Snapshot
 from featurestore.store.control_store import ItemConflictError, ItemNotFoundError
 from jobs.hpa.intent_store import IntentStore
-from jobs.metrics.request_counters import OnFeatureRejection
 from jobs.runtime.litestar_setup import HttpRequest, MalformedBody, as_problem, parse_object, read_query, with_query
+from jobs.runtime.request_counters import OnFeatureRejection
 from pipeline.errors import BadInput, TemporaryError
 from rules.hpa import schema
 from rules.hpa.cluster_explanations import Unsatisfied

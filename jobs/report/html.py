@@ -7,8 +7,8 @@ from importlib import resources
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from featurestore.evaluation.findings import Finding, Findings, Neighbours, format_change, shorten_names
-from featurestore.evaluation.pair_plots import PairPlot
+from featurestore.findings.pair_plots import PairPlot
+from featurestore.findings.ranking import Finding, Findings, Neighbours, format_change, shorten_names
 from jobs.report import wording
 from jobs.report.markup import element, to_html
 from jobs.report.plots import render_plot

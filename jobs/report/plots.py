@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from featurestore.evaluation.pair_plots import PairPlot, Series
+from featurestore.findings.pair_plots import PairPlot, Series
 from featurestore.trial_records import GainPoint
 from jobs.report.markup import element
 from jobs.report.wording import format_duration

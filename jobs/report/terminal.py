@@ -12,7 +12,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from featurestore.evaluation.findings import Finding, Findings, format_change, shorten_names
+from featurestore.findings.ranking import Finding, Findings, format_change, shorten_names
 from jobs.report import wording
 from jobs.runtime.json_conversion import escape_unprintable
 

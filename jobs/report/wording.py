@@ -4,7 +4,7 @@ from collections import defaultdict
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.evaluation.findings import Finding, Findings, format_change
+from featurestore.findings.ranking import Finding, Findings, format_change
 from pipeline.timestamp_format import format_minute
 
 CAUSES: Final = {

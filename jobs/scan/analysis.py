@@ -11,15 +11,15 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import to_frame
-from featurestore.engines.parallel_map import map_ordered
-from featurestore.engines.windows import analyze_windows
-from featurestore.evaluation.findings import Finding, Findings, build_findings
-from featurestore.evaluation.pair_plots import PairPlot
+from featurestore.findings.pair_plots import PairPlot
+from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
+from featurestore.findings.ranking import Finding, Findings, build_findings
+from featurestore.numeric.parallel_map import map_ordered
+from featurestore.services.analysis import analyze_windows
 from featurestore.store import collected_windows, queries, window_queries
-from featurestore.training.plot_data import MAX_PLOTS, build_plots
 from jobs.scan.history import Progress, ScanHistory, ScanOptions, open_history
 from pipeline.cpu_limit import available_cpus
-from pipeline.records import Window
+from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 
 #: The columns of ``scan -o csv``.
@@ -88,7 +88,7 @@ def _analyze(history: ScanHistory, namespaces: Sequence[str], progress: Progress
 
 
 def _read_cluster(
-    con: DuckDBPyConnection, cluster: str, period: Window
+    con: DuckDBPyConnection, cluster: str, period: Period
 ) -> tuple[list[tuple[str, str]], dict[str, str | None], int]:
     return (
         queries.read_workload_calls(con, cluster),

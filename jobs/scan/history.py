@@ -21,8 +21,8 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.store import collected_windows, damaged_files, ingest
 from featurestore.store.database import Store
+from jobs.history.window_collection import SCRAPE_DELAY, read_known_cluster
 from jobs.scan.discovery import discover_prometheus
-from jobs.window_collection import SCRAPE_DELAY, read_known_cluster
 from pipeline.clients.http_helpers import is_header_safe, parse_base_url
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import yaml
 
-from featurestore.evaluation.findings import Finding, format_change
+from featurestore.findings.ranking import Finding, format_change
 from jobs.report.html import render_report
 from jobs.report.wording import join_names
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable

@@ -33,12 +33,11 @@ from jobs.disks.reservation_controller import ControllerRunner, ReservationContr
 from jobs.disks.scheduler_extender import ReservingPlanner
 from jobs.hpa import api as hpa_api
 from jobs.hpa.intent_store import IntentStore, IntentWatcher
-from jobs.metrics.exposition import MetricsExporter
-from jobs.metrics.request_counters import ServerCounters
-from jobs.pair_explanation_data import explain
+from jobs.report.pair_evidence import explain
 from jobs.runtime import logs
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.runtime.periodic import PeriodicTask
+from jobs.runtime.request_counters import ServerCounters
 from jobs.runtime.status_files import WatchStatus
 from jobs.runtime.tls import create_tls_context
 from jobs.server.api import (
@@ -53,6 +52,7 @@ from jobs.server.api import (
 )
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy
+from jobs.server.metrics.exposition import MetricsExporter
 from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from jobs.server.state.cluster_cache import ClusterCache
 from jobs.server.state.snapshot_loader import StateLoader, get_load_stats, get_readiness

@@ -18,11 +18,11 @@ Fields of a record (OpenWhisk's ``WhiskActivation``):
 
 from pathlib import Path
 
-from pipeline.records import Batch, Window
+from pipeline.records import Batch, Period
 from pipeline.source_interfaces import ActivationPages
 
 
-def collect(pages: ActivationPages, window: Window, spool: Path, *, scope: str = "") -> Batch:
+def collect(pages: ActivationPages, window: Period, spool: Path, *, scope: str = "") -> Batch:
     """Download the records that started in a window.
 
     The server stores a record only after the activation ends. The next window must therefore overlap this one by the

@@ -14,7 +14,7 @@ from pipeline.clients import api_paths
 from pipeline.collectors.kubernetes_helpers import parse_items
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError
 from pipeline.objects.invoker_logs import InvokerLog
-from pipeline.records import Batch, Rejection, Window
+from pipeline.records import Batch, Period, Rejection
 from pipeline.schemas import LOGGED_PODS
 from pipeline.source_interfaces import ListObjects
 
@@ -48,7 +48,7 @@ class _Pod(msgspec.Struct):
 
 
 def collect(
-    list_objects: ListObjects, get: Callable[..., bytes], window: Window, *, namespace: str, overlap: timedelta
+    list_objects: ListObjects, get: Callable[..., bytes], window: Period, *, namespace: str, overlap: timedelta
 ) -> Batch:
     """Read what the invokers logged since the start of a window.
 

@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipeline.records import Gap, Window
+from pipeline.records import Gap, Period
 from pipeline.schemas import TIME
 
 _MAX_LISTED_NAMES = 5
@@ -51,14 +51,14 @@ class MissingUsage:
         return f"no CPU usage for {', nor for '.join(parts)}"
 
 
-def list_steps(window: Window, step: timedelta) -> npt.NDArray[np.int64]:
+def list_steps(window: Period, step: timedelta) -> npt.NDArray[np.int64]:
     """Return the multiples of `step` in a window, in epoch seconds."""
     seconds = int(step.total_seconds())
     first, stop = (-int(-at.timestamp() // seconds) * seconds for at in (window.since, window.until))
     return np.arange(first, stop, seconds, dtype=np.int64)
 
 
-def to_gaps(steps: Iterable[int], window: Window, step: timedelta, reason: str, message: str) -> list[Gap]:
+def to_gaps(steps: Iterable[int], window: Period, step: timedelta, reason: str, message: str) -> list[Gap]:
     """Convert ascending steps without data to time ranges. A gap at the first step starts with the window."""
     gaps = []
     for _, group in groupby(enumerate(steps), lambda item: item[1] - item[0] * step.total_seconds()):
@@ -68,12 +68,12 @@ def to_gaps(steps: Iterable[int], window: Window, step: timedelta, reason: str, 
     return gaps
 
 
-def find_empty_steps(rows: pa.Table, window: Window, step: timedelta) -> list[int]:
+def find_empty_steps(rows: pa.Table, window: Period, step: timedelta) -> list[int]:
     """Return the steps of a window, in epoch seconds, for which a table of usage samples has no row."""
     return [int(seconds) for seconds in np.setdiff1d(list_steps(window, step), _sample_times(rows))]
 
 
-def list_cpu_samples(windows: pa.Table, period: Window, step: timedelta) -> pa.Table:
+def list_cpu_samples(windows: pa.Table, period: Period, step: timedelta) -> pa.Table:
     """Return the `pod` of each window with CPU usage, and the end of its step (`at`) if that lies in the period."""
     rows, step_us = windows.filter(pc.is_valid(windows["cpu_cores"])), step // timedelta(microseconds=1)
     ends = (rows["time"].cast(pa.int64()).to_numpy() // step_us + 1) * step_us
@@ -84,7 +84,7 @@ def list_cpu_samples(windows: pa.Table, period: Window, step: timedelta) -> pa.T
 def find_pods_without_usage(
     rows: pa.Table,
     pods: Sequence[RunningPod],
-    window: Window,
+    window: Period,
     step: timedelta,
     *,
     reported_until: datetime | None = None,

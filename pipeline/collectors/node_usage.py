@@ -17,7 +17,7 @@ from pipeline.collectors.usage_query_runner import (
     collect_usage,
 )
 from pipeline.errors import BadInput
-from pipeline.records import Batch, Labels, NodeAddress, Rejection, Series, Window
+from pipeline.records import Batch, Labels, NodeAddress, Period, Rejection, Series
 from pipeline.source_interfaces import RangeQuery
 
 
@@ -70,7 +70,7 @@ NODE_QUERIES: Mapping[str, MetricQuery] = {
 
 def collect_node_usage(
     query: RangeQuery,
-    window: Window,
+    window: Period,
     *,
     step: timedelta = timedelta(minutes=5),
     queries: Mapping[str, str] | None = None,
@@ -201,7 +201,7 @@ DRIVE_QUERIES: Mapping[str, MetricQuery] = {
 
 def collect_drive_usage(
     query: RangeQuery,
-    window: Window,
+    window: Period,
     *,
     step: timedelta = timedelta(minutes=5),
     queries: Mapping[str, str] | None = None,

@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from pipeline.collectors.missing_usage import find_empty_steps, list_steps, to_gaps
 from pipeline.errors import BadInput, PermanentError, SourceError
-from pipeline.records import Batch, Gap, Labels, Rejection, Series, Window
+from pipeline.records import Batch, Gap, Labels, Period, Rejection, Series
 from pipeline.schemas import METRICS, USAGE
 from pipeline.source_interfaces import RangeQuery
 
@@ -45,7 +45,7 @@ SeriesIdentifier = Callable[[Labels], tuple[str, str] | Rejection]
 
 def collect_usage(
     query: RangeQuery,
-    window: Window,
+    window: Period,
     step: timedelta,
     scope: str,
     metrics: Mapping[str, MetricQuery],

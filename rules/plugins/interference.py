@@ -41,9 +41,9 @@ from rules.framework.request import Request
 from rules.framework.result_combination import Candidates, Indices, SparseScores
 from rules.framework.score_scaling import grades_to_scores
 from rules.framework.trial_role import not_held_out
+from rules.plugins.anti_affinity_effects import allowed_nodes, leaves_node_for
 from rules.plugins.co_runner_lookup import FunctionPairs, get_co_runners, get_pairs
 from rules.plugins.node_type_factors import get_node_type_factors
-from rules.plugins.required_anti_affinity import allowed_nodes, leaves_node_for
 from rules.view.function_arrays import ABSENT_NODE_TYPE, ALL_NODE_TYPES, MEDIUM, namespace_of
 from rules.view.labels import is_hashed
 from rules.view.pod_groups import Label

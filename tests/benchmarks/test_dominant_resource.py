@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from benchmarks.interference.dominant_resource import cross_validate_classifier
-from featurestore.features.resource_profiles import RESOURCES
-from featurestore.model.types import VictimFit
+from featurestore.functions.types import VictimFit
+from featurestore.profiles.function_profiles import RESOURCES
 
 LABELS = np.repeat(np.array(RESOURCES), 10)
 

@@ -10,11 +10,11 @@ import pytest
 from benchmarks.interference.real_functions import METRICS, Outcome, import_history, learn_pairs, run_command
 from benchmarks.simulation import openwhisk
 from benchmarks.simulation.openwhisk import Conditions, simulate
-from featurestore.registry.checkpoints import read_manifest
+from featurestore.registry.training_states import read_manifest
 from featurestore.store.database import Store
-from featurestore.training.checkpoint_verification import TOLERANCE, verify_state
+from featurestore.training.state_verification import TOLERANCE, verify_state
 from jobs.config import Settings, StoreSettings
-from jobs.learn import run_training, training_config
+from jobs.history.learn import run_training, training_config
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, expect
 
-from featurestore.evaluation.findings import read_findings, read_plots
+from featurestore.findings.ranking import read_findings, read_plots
 from jobs.report.html import render_report
 from tests.support.browser import needs_chromium, open_tab
 from tests.support.sample_findings import build_snapshot

@@ -9,7 +9,7 @@ import yaml
 
 from dashboards.generate import DIRECTORY, documents
 from dashboards.registry import DASHBOARDS
-from jobs.metrics import model
+from jobs.server.metrics import model
 from tests.support.dashboards import panels, queries, variables
 from tools.docgen import metrics
 

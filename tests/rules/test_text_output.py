@@ -2,7 +2,7 @@
 
 import pytest
 
-from jobs import manifest_recommendation
+from jobs.report import recommendation
 from pipeline.errors import BadInput
 from tests.support.scenarios import Scenario, critical_action, make_workflow, node, pod, running_pod, workflow_pod
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
@@ -16,7 +16,7 @@ SCENARIO = Scenario(
 
 
 def test_output_has_a_headline_a_table_and_reasons():
-    lines = manifest_recommendation.format_recommendation(SCENARIO.advise(workflow_pod("hello"))).splitlines()
+    lines = recommendation.format_recommendation(SCENARIO.advise(workflow_pod("hello"))).splitlines()
     assert lines[0] == "Pod ow/new would be patched (mode prefer). Best node: B."
     assert lines[2].startswith("Nodes, best first")
     assert [line.split()[0] for line in lines[3:5]] == ["B", "A"]
@@ -26,10 +26,10 @@ def test_output_has_a_headline_a_table_and_reasons():
 
 def test_output_reports_unsatisfiable_and_skipped_pods():
     unsatisfiable = Scenario([node("A")], workflows=[make_workflow({"name": "f", "extraResources": {"fpga": True}})])
-    lines = manifest_recommendation.format_recommendation(unsatisfiable.advise(workflow_pod("f"))).splitlines()
+    lines = recommendation.format_recommendation(unsatisfiable.advise(workflow_pod("f"))).splitlines()
     assert lines[0].endswith("No node meets its requirements.")
     assert any("fpga" in line for line in lines)
-    skipped = manifest_recommendation.format_recommendation(SCENARIO.advise(pod(spec={"nodeName": "A"})))
+    skipped = recommendation.format_recommendation(SCENARIO.advise(pod(spec={"nodeName": "A"})))
     assert skipped.startswith("Pod ow/new is skipped")
 
 

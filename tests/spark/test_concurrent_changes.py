@@ -8,14 +8,14 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from featurestore.engines.spark import serialization, task_helpers
-from featurestore.engines.spark.driver import SparkEngine
-from featurestore.engines.spark.session import open_session
 from featurestore.registry import models
 from featurestore.store.database import Store
-from jobs import learn
+from featurestore.training.spark import serialization, task_helpers
+from featurestore.training.spark.driver import SparkEngine
+from featurestore.training.spark.session import open_session
 from jobs.config import Settings, StoreSettings
-from jobs.export.parquet import export_parquet
+from jobs.history import learn
+from jobs.history.parquet_export import export_parquet
 from pipeline.errors import BadInput
 from tests.support.checkpoints import stored_header, stored_state
 from tests.support.history import (

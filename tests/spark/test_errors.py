@@ -7,12 +7,12 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from featurestore.engines.spark import training_window
-from featurestore.engines.spark.session import open_session
 from featurestore.store.database import Store
+from featurestore.training.spark import training_period
+from featurestore.training.spark.session import open_session
 from jobs.cli import main
 from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK
-from jobs.export.parquet import export_parquet
+from jobs.history.parquet_export import export_parquet
 from pipeline.errors import PermanentError
 from tests.support.history import ingest_history, simulate_history
 
@@ -64,7 +64,7 @@ def test_java_home_takes_precedence_over_path(
 def test_too_many_activations(
     home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(training_window, "MAX_ACTIVATIONS", 3)
+    monkeypatch.setattr(training_period, "MAX_ACTIVATIONS", 3)
     assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_BAD_INPUT
     assert capsys.readouterr().err.splitlines()[-1].endswith("exceed the limit of 3 per fit; shorten learn.period")
     assert not (home / "history.snapshot").exists()

@@ -8,7 +8,7 @@ from featurestore.registry import snapshot_file
 from featurestore.store.database import Store
 from jobs.cli import main
 from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK
-from jobs.export.parquet import export_parquet
+from jobs.history.parquet_export import export_parquet
 from tests.spark.test_same_result import assert_same
 from tests.spark.webhdfs import serve_directory
 from tests.support.history import ingest_history, simulate_history

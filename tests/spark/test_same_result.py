@@ -14,12 +14,12 @@ import pyarrow as pa
 
 from benchmarks.interference.real_functions import CONDITIONS, import_history
 from benchmarks.simulation.openwhisk import simulate
-from featurestore.registry import checkpoints, models, snapshot_file
+from featurestore.registry import models, snapshot_file, training_states
 from featurestore.schemas import DETAIL_TABLES
 from featurestore.store.database import Store
-from jobs import learn
 from jobs.config import Settings, StoreSettings
-from jobs.export.parquet import export_parquet
+from jobs.history import learn
+from jobs.history.parquet_export import export_parquet
 from tests.spark.conftest import Cluster
 from tests.spark.worker_killer import Part, WorkerKiller
 from tests.support.checkpoints import stored_state
@@ -147,8 +147,8 @@ def test_spark_matches_local_under_all_conditions_of_real_clusters(tmp_path: Pat
         return models.read_table(con, models.list_models(con, "simulated")[0], "pairs")
 
     assert_same(spark.read(read_pairs), local.read(read_pairs))
-    manifest = spark.read(lambda con: checkpoints.read_manifest(con, "simulated"))
-    traits, points = manifest.header.traits, checkpoints.load_state(spark, "simulated", manifest).points
+    manifest = spark.read(lambda con: training_states.read_manifest(con, "simulated"))
+    traits, points = manifest.header.traits, training_states.load_state(spark, "simulated", manifest).points
     assert traits.related and traits.busy_usage and traits.capacity
     assert any(len(point.modes.centers) > 1 for point in points.values())
 

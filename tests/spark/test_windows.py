@@ -8,8 +8,8 @@ import pytest
 
 from featurestore.registry import models
 from featurestore.store.database import Store
-from jobs import learn
 from jobs.config import Settings, StoreSettings
+from jobs.history import learn
 from tests.support.history import BEGIN, ingest_rows
 from tests.support.pod_windows import CART, REPORT, simulate_windows
 from tests.support.stores import select

@@ -1,13 +1,13 @@
 """Read and verify the stored training state of cluster c1."""
 
-from featurestore.registry import checkpoints
-from featurestore.training.checkpoint_verification import verify_state
+from featurestore.registry import training_states
+from featurestore.training.state_verification import verify_state
 from jobs.config import LearnSettings
-from jobs.learn import training_config
+from jobs.history.learn import training_config
 
 
 def stored_manifest(store):
-    return store.read(lambda con: checkpoints.read_manifest(con, "c1"))
+    return store.read(lambda con: training_states.read_manifest(con, "c1"))
 
 
 def stored_header(store):
@@ -16,7 +16,7 @@ def stored_header(store):
 
 def stored_state(store):
     """Load the training state with its history."""
-    return checkpoints.load_state(store, "c1", stored_manifest(store), with_history=True)
+    return training_states.load_state(store, "c1", stored_manifest(store), with_history=True)
 
 
 def recomputation_error(settings, store):

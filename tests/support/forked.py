@@ -15,7 +15,7 @@ CONTEXT = multiprocessing.get_context("forkserver")
 #: Modules that the fork server imports. One server is shared by all tests of a pytest worker.
 PRELOADED_MODULES = (
     "jobs.cli.main",
-    "jobs.collect",
+    "jobs.history.collect",
     "benchmarks.collection.crash_recovery",
     "tests.support.region_operators",
 )

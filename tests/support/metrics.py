@@ -6,7 +6,7 @@ from typing import Any
 
 from prometheus_client.metrics_core import Metric
 
-from jobs.metrics.request_counters import ServerCounters
+from jobs.runtime.request_counters import ServerCounters
 
 SampleKey = tuple[str, frozenset[tuple[str, str]]]
 Samples = Mapping[SampleKey, float]

@@ -26,7 +26,6 @@ from jobs.disks import api as disks_api
 from jobs.disks.planning_service import DiskPlanner
 from jobs.hpa import api as hpa_api
 from jobs.hpa.intent_store import IntentStore
-from jobs.metrics.exposition import MetricsExporter
 from jobs.runtime.http_errors import ASGIApp
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.server.api import (
@@ -41,6 +40,7 @@ from jobs.server.api import (
 )
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy, Token
+from jobs.server.metrics.exposition import MetricsExporter
 from jobs.server.schemas import Readiness, RecommendationRequest
 from jobs.server.state.snapshot_loader import ServingState
 from jobs.server.webhook.admission_review import AdmissionRequest

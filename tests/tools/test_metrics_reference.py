@@ -8,10 +8,10 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from featurestore.snapshot import empty_snapshot
-from jobs.metrics.exposition import MetricsExporter
-from jobs.metrics.request_counters import ServerCounters
 from jobs.runtime import status_files
+from jobs.runtime.request_counters import ServerCounters
 from jobs.runtime.status_files import Status
+from jobs.server.metrics.exposition import MetricsExporter
 from tests.support.service import AT
 from tools.docgen import metrics as docgen_metrics
 

@@ -7,20 +7,20 @@ from typing import Any
 
 import typer
 
-from featurestore.evaluation.findings import Findings
+from featurestore.findings.ranking import Findings
 from featurestore.training.report import TrainingReport
 from featurestore.trial_records import Trial, TrialResult, TrialStatus
-from jobs import collect as collection
-from jobs import import_history, model_activation
 from jobs.cli import export, learn, trial
 from jobs.cli.help_examples import EXAMPLES, walk_commands
 from jobs.cli.main import app
 from jobs.cli.regions import REQUEST_COLUMNS
 from jobs.doctor.finding import Finding
+from jobs.history import collect as collection
+from jobs.history import importing, model_selection
+from jobs.report.tables import DECISION_SCHEMA, TABLE_SPECS
 from jobs.scan.analysis import CSV_COLUMNS
 from jobs.streams import lifecycle, status
 from jobs.streams.regions import cli_client
-from jobs.table_listing import DECISION_SCHEMA, TABLE_SPECS
 from rules.disks.plan import Plan
 from rules.recommend import Recommendation
 
@@ -75,12 +75,12 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "collect": {"": _field_names(collection.CollectionResult)},
     "learn": {
         "": _field_names(TrainingReport),
-        "--list": model_activation.COLUMNS,
-        "--use": _field_names(model_activation.ModelSelection),
+        "--list": model_selection.COLUMNS,
+        "--use": _field_names(model_selection.ModelSelection),
         "--verify": learn.VERIFY_COLUMNS,
     },
-    "import": {"": _field_names(import_history.ImportResult)},
-    "store purge": {"": _field_names(import_history.PurgedTable)},
+    "import": {"": _field_names(importing.ImportResult)},
+    "store purge": {"": _field_names(importing.PurgedTable)},
     "doctor": {"": _field_names(Finding)},
     "recommend": {"": _field_names(Recommendation), "-o patch": "`-o patch` prints a JSON Patch (RFC 6902)."},
     "interference": {

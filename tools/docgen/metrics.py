@@ -6,10 +6,10 @@ from datetime import UTC, datetime
 from prometheus_client.metrics_core import Metric
 
 from featurestore.snapshot import TABLES, empty_snapshot
-from jobs.metrics import cluster, decision_outcomes, pipeline_health, trials
-from jobs.metrics.exposition import snapshot_families
-from jobs.metrics.request_counters import ServerCounters
+from jobs.runtime.request_counters import ServerCounters
 from jobs.runtime.status_files import Status, WriterStatus
+from jobs.server.metrics import cluster, decision_outcomes, pipeline_health, trials
+from jobs.server.metrics.exposition import snapshot_families
 from jobs.streams.regions import metrics
 
 _INTRODUCTION = """\

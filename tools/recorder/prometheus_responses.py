@@ -13,10 +13,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from urllib.parse import urlencode
 
-from jobs import collect, config
+from jobs import config
 from jobs.demo import recording as demo_recording
 from jobs.demo import replay_environment
 from jobs.demo.fake_servers import parse_range_query, serve_json
+from jobs.history import collect
 from pipeline.errors import ColocationError
 from tools.recorder import assemble
 

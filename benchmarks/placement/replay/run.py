@@ -7,17 +7,17 @@ import pyarrow as pa
 
 from benchmarks.placement.replay.policy_registry import POLICIES
 from benchmarks.placement.replay.scenario import Scenario
-from benchmarks.placement.replay.scenario_builder import Period, build_scenario
+from benchmarks.placement.replay.scenario_builder import FittedPeriod, build_scenario
 from benchmarks.placement.replay.scheduling import ReplayResult, replay_scenario
 from featurestore.array_types import Floats
-from featurestore.engines.base import TrainingData
-from featurestore.engines.local import fit_full
-from featurestore.store import training_windows
+from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.training.config import to_micros
+from featurestore.training.engines.base import TrainingData
+from featurestore.training.engines.local import fit_full
 from jobs.config import Settings, client_factories
-from jobs.learn import training_config
-from pipeline.records import Window
+from jobs.history.learn import training_config
+from pipeline.records import Period
 
 #: An activation counts as slowed if its relative latency exceeds this factor.
 SLOWED_FACTOR = 1.5
@@ -85,7 +85,7 @@ def _relative_latency(scenario: Scenario, replayed: ReplayResult) -> Floats:
 
 
 def replay_history(
-    settings: Settings, cluster: str, training: Window, replayed: Window, true_slowdowns: pa.Table, seed: int
+    settings: Settings, cluster: str, training: Period, replayed: Period, true_slowdowns: pa.Table, seed: int
 ) -> dict[str, Outcome]:
     """Train on one period of a stored history, and return each policy's outcome in the next.
 
@@ -108,7 +108,7 @@ def replay_history(
     }
 
 
-def _load_period(settings: Settings, store: Store, cluster: str, window: Window) -> Period:
-    tables = training_windows.read_period(store, cluster, window)
+def _load_period(settings: Settings, store: Store, cluster: str, window: Period) -> FittedPeriod:
+    tables = training_data.read_period(store, cluster, window)
     inputs = TrainingData(**tables, since=to_micros(window.since), until=to_micros(window.until))
-    return Period(window, tables, fit_full(inputs, training_config(settings).engine_options()))
+    return FittedPeriod(window, tables, fit_full(inputs, training_config(settings).engine_options()))

@@ -21,12 +21,12 @@ from benchmarks.placement.replay.events import ReplayInput, assign_round_robin
 from benchmarks.placement.replay.scenario import Nodes, Pods, Scenario, estimate_hardware_factors, to_csr_by_victim
 from featurestore.array_types import OPEN_END, Floats, Ints
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
-from featurestore.engines.base import TrainingResult
-from featurestore.engines.output_tables import HOUR
-from featurestore.features.exposure import Exposure, sweep_exposure
+from featurestore.functions.features.exposure import Exposure, sweep_exposure
 from featurestore.snapshot import TABLES, Snapshot
+from featurestore.training.engines.base import TrainingResult
+from featurestore.training.engines.output_tables import HOUR
 from pipeline.errors import BadInput
-from pipeline.records import Window
+from pipeline.records import Period
 from pipeline.timestamp_format import format_minute
 
 #: OpenWhisk's idle timeout. A synthetic pod ends when it has been idle for this long.
@@ -182,15 +182,17 @@ _SECOND_US: Final = 1_000_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Period:
+class FittedPeriod:
     """One period of a cluster's history, with its store tables and the model that was trained on them."""
 
-    window: Window
+    window: Period
     tables: Mapping[str, pa.Table]
     model: TrainingResult
 
 
-def build_scenario(cluster: str, earlier: Period, later: Period, truth: pa.Table | None = None) -> Scenario:
+def build_scenario(
+    cluster: str, earlier: FittedPeriod, later: FittedPeriod, truth: pa.Table | None = None
+) -> Scenario:
     """Build the input of a placement simulation from a training period and the period that follows it.
 
     Args:
@@ -276,7 +278,7 @@ def build_scenario(cluster: str, earlier: Period, later: Period, truth: pa.Table
     )
 
 
-def _node_table(period: Period) -> pa.Table:
+def _node_table(period: FittedPeriod) -> pa.Table:
     """Return the latest specification of each node. Nodes without one get unlimited capacity."""
     specs = period.tables["nodes"]
     latest = {row["node"]: row for row in specs.sort_by("valid_from").to_pylist()}
@@ -388,7 +390,7 @@ def _resource_usage(table: pa.Table, functions: pa.Array) -> tuple[Floats, Float
     return usage[0], usage[1]
 
 
-def _build_snapshot(cluster: str, period: Period, nodes: pa.Table, concurrency: pa.Table) -> Snapshot:
+def _build_snapshot(cluster: str, period: FittedPeriod, nodes: pa.Table, concurrency: pa.Table) -> Snapshot:
     """Build the snapshot (trained model and cluster data) that the simulated advisor uses, from a training period."""
     sources = {**period.model.details, **period.model.tables, "nodes": nodes, "workflows": period.tables["workflows"]}
     sources["concurrency"] = concurrency
@@ -407,7 +409,7 @@ def _build_snapshot(cluster: str, period: Period, nodes: pa.Table, concurrency: 
 
 
 def _mean_concurrency(
-    pods: RecordedPods, activations: RecordedActivations, window: Window, functions: pa.Array, nodes: pa.Array
+    pods: RecordedPods, activations: RecordedActivations, window: Period, functions: pa.Array, nodes: pa.Array
 ) -> pa.Table:
     """Return the mean counts of running executions and pods per function and node in the last hour of `window`."""
     until = _micros(window.until)

@@ -10,10 +10,10 @@ from litestar.params import FromPath
 
 from featurestore.snapshot import Snapshot
 from jobs.config.client_factories import require_known_cluster
+from jobs.report.tables import DECISION_SCHEMA
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
 from jobs.server.api.tables import PAGING_PARAMETERS, Page, parse_paging, table_response, without_paging
 from jobs.server.webhook.handler import AdmissionResult
-from jobs.table_listing import DECISION_SCHEMA
 from pipeline.errors import ColocationError, SourceError
 
 _FILTERS: Final = {

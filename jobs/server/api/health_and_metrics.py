@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from litestar import MediaType, Response, Router, get
 
-from jobs.metrics.exposition import CONTENT_TYPE, MetricsExporter
+from jobs.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from jobs.server.schemas import Readiness
 
 

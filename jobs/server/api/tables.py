@@ -13,10 +13,10 @@ from litestar import Response, Router, get
 
 from featurestore.snapshot import Snapshot
 from jobs.config.client_factories import require_known_cluster
+from jobs.report.tables import TABLE_SPECS, select_rows
 from jobs.runtime.filter_validation import parse_count
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
 from jobs.runtime.status_files import with_latest_regions
-from jobs.table_listing import TABLE_SPECS, select_rows
 
 DEFAULT_LIMIT, MAX_LIMIT = 1000, 100_000
 

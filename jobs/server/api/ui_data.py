@@ -11,9 +11,9 @@ import pyarrow.compute as pc
 
 from featurestore.arrow_conversion import decode_dictionaries
 from featurestore.snapshot import NEVER, Snapshot
+from jobs.report.tables import TABLE_SPECS
 from jobs.runtime.status_files import SourceHealth
 from jobs.server.api.tables import json_rows
-from jobs.table_listing import TABLE_SPECS
 from pipeline.errors import BadInput
 
 #: Data is stale once its next collection or training run is overdue by this much.

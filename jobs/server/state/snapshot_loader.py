@@ -18,8 +18,8 @@ import structlog
 
 from featurestore.registry.snapshot_file import load_last_copy, load_snapshot
 from featurestore.snapshot import NEVER, Snapshot, empty_snapshot
-from jobs.metrics.pipeline_health import SnapshotLoadStatus
 from jobs.runtime.periodic import FileSignature, PeriodicTask, file_signature
+from jobs.server.metrics.pipeline_health import SnapshotLoadStatus
 from jobs.server.schemas import Readiness
 from jobs.server.state.cluster_cache import ClusterCache
 from pipeline.errors import BadInput

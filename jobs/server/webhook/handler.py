@@ -13,9 +13,9 @@ import msgspec
 import structlog
 
 from featurestore.store.decisions import Decision
-from jobs.metrics.request_counters import ServerCounters
 from jobs.runtime.http_errors import Receive, Scope, Send, problem_response
 from jobs.runtime.http_limits import BodyTooLarge, read_body
+from jobs.runtime.request_counters import ServerCounters
 from jobs.server.webhook.admission_review import (
     AdmissionRequest,
     InvalidReview,

@@ -7,9 +7,9 @@ from litestar import Response, Router, delete, post
 from litestar.exceptions import NotFoundException
 from litestar.params import FromPath, RawBody
 
-from jobs.metrics.request_counters import OnFeatureRejection
 from jobs.runtime.http_errors import PROBLEM_MEDIA_TYPE, Problem
 from jobs.runtime.litestar_setup import as_problem, parse_object
+from jobs.runtime.request_counters import OnFeatureRejection
 from jobs.streams.hosts.job_service import HostConstraints, HostConstraintsRequest, HostJobs
 from pipeline.errors import SourceError, TemporaryError
 from rules.hosts.model import Conflict

@@ -2,7 +2,7 @@
 
 import duckdb
 
-from featurestore.store.activation_context import read_lineage
+from featurestore.store.lineage_and_pods import read_lineage
 
 
 def test_a_root_that_names_itself_as_its_parent_is_not_its_own_callee():

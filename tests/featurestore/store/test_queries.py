@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store import queries, training_windows
+from featurestore.store import queries, training_data
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from featurestore.store.queries import JobRun, Retention
-from pipeline.records import Batch, Window
+from pipeline.records import Batch, Period
 from tests.support.stores import NOON, minutes, put, put_pages, record, select, write_page
 
 
@@ -19,9 +19,9 @@ def store(tmp_path: Path) -> Store:
 
 def test_activation_window_is_half_open_and_sorted(store: Store, tmp_path: Path) -> None:
     put_pages(store, write_page(tmp_path / "p.json", [record(number) for number in (60, 0, 59, 30)]))
-    result = training_windows.read_period(store, "east", Window(NOON, NOON + minutes(1)))["activations"]
+    result = training_data.read_period(store, "east", Period(NOON, NOON + minutes(1)))["activations"]
     assert [int(text, 16) for text in result["activation_id"].to_pylist()] == [0, 30, 59]
-    assert training_windows.read_period(store, "west", Window(NOON, NOON + minutes(1)))["activations"].num_rows == 0
+    assert training_data.read_period(store, "west", Period(NOON, NOON + minutes(1)))["activations"].num_rows == 0
 
 
 def test_sliced_read_equals_single_read(store: Store, tmp_path: Path) -> None:
@@ -31,9 +31,9 @@ def test_sliced_read_equals_single_read(store: Store, tmp_path: Path) -> None:
         for second, name in enumerate(names)
     ]  # three per start time, with unordered IDs
     put_pages(store, write_page(tmp_path / "p.json", records[::-1]))
-    span = Window(NOON - minutes(1), NOON + minutes(60))
-    whole = training_windows.read_period(store, "east", span)["activations"]
-    sliced = training_windows.read_period(store, "east", span, 50)["activations"]
+    span = Period(NOON - minutes(1), NOON + minutes(60))
+    whole = training_data.read_period(store, "east", span)["activations"]
+    sliced = training_data.read_period(store, "east", span, 50)["activations"]
     assert sliced["function"].num_chunks == 4  # 180 activations per minute
     assert sliced.to_pylist() == whole.to_pylist()
     expected = sorted((second // 3, name, f"guest/f{second % 7}") for second, name in enumerate(names))

@@ -5,12 +5,12 @@ import datetime as dt
 import pytest
 
 from featurestore.registry import models, snapshot_file
-from featurestore.store import training_windows
+from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.training.backfill_chunks import next_chunk
-from jobs import learn
 from jobs.config import Settings, StoreSettings
-from pipeline.records import Window
+from jobs.history import learn
+from pipeline.records import Period
 from tests.support.checkpoints import learn_settings, recomputation_error, stored_header, stored_state
 from tests.support.history import BEGIN, ingest_history, simulate_history
 
@@ -116,12 +116,12 @@ def test_window_is_limited_to_max_activations(single_fit, simulated):
     days = dt.timedelta(days=14)
 
     def window(limit):
-        return store.read(lambda con: training_windows.choose_period(con, "c1", UNTIL, days, limit))
+        return store.read(lambda con: training_data.choose_period(con, "c1", UNTIL, days, limit))
 
-    assert window(500) == Window(UNTIL - 6 * HOUR, UNTIL)
-    assert window(3) == Window(UNTIL - HOUR, UNTIL)
+    assert window(500) == Period(UNTIL - 6 * HOUR, UNTIL)
+    assert window(3) == Period(UNTIL - HOUR, UNTIL)
     last = simulated.activations["start"].to_pylist()
-    assert window(DAYS * PER_DAY) == window(None) == Window(max(last) + dt.timedelta(seconds=1) - days, UNTIL)
+    assert window(DAYS * PER_DAY) == window(None) == Period(max(last) + dt.timedelta(seconds=1) - days, UNTIL)
 
 
 def test_short_history_needs_no_chunks(single_fit):

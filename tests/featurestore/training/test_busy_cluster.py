@@ -7,13 +7,13 @@ import pyarrow.compute as pc
 import pytest
 
 from benchmarks.simulation import cluster, histories
-from featurestore.engines import incremental
 from featurestore.registry import snapshot_file
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from featurestore.training import config
-from jobs import learn
+from featurestore.training.engines import incremental
 from jobs.config import LearnSettings, Settings, StoreSettings
+from jobs.history import learn
 from pipeline.records import Batch
 from tests.support.checkpoints import stored_header
 from tests.support.history import BEGIN

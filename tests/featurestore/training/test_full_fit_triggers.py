@@ -6,11 +6,11 @@ from unittest.mock import patch
 import pyarrow as pa
 import pytest
 
-from featurestore.engines import incremental
 from featurestore.registry import models
 from featurestore.store.database import Store
-from jobs import learn
+from featurestore.training.engines import incremental
 from jobs.config import Settings, StoreSettings
+from jobs.history import learn
 from tests.support.history import BEGIN, activations_ended_between, ingest_placements, ingest_rows, simulate_history
 
 HOUR = dt.timedelta(hours=1)

@@ -12,8 +12,8 @@ from featurestore.registry import models, snapshot_file
 from featurestore.store import queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import IMPORT_SOURCE, ingest
-from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
+from jobs.history import learn
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 from tests.support.checkpoints import stored_header

@@ -14,9 +14,9 @@ import pytest
 from featurestore.registry import models, snapshot_file
 from featurestore.store import queries
 from featurestore.store.database import Store
-from jobs import learn
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
+from jobs.history import learn
 from tests.support.checkpoints import learn_settings, recomputation_error, stored_manifest, stored_state
 from tests.support.history import (
     BEGIN,

@@ -7,8 +7,8 @@ import pytest
 
 from featurestore.registry import models
 from featurestore.store.database import Store
-from jobs import learn
 from jobs.config import Settings, StoreSettings
+from jobs.history import learn
 from tests.support.checkpoints import learn_settings
 from tests.support.history import BEGIN, activations_ended_between, ingest_placements, ingest_rows, simulate_history
 

@@ -7,10 +7,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.engines import incremental
 from featurestore.training.backfill_chunks import compact_state
+from featurestore.training.engines import incremental
 from jobs.config import LearnSettings
-from jobs.learn import training_config
+from jobs.history.learn import training_config
 from tests.featurestore.training.test_increments import (
     collect_and_train,
     ingest_placements,

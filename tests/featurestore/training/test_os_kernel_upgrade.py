@@ -6,12 +6,12 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.model.incremental.checkpoint import PartitionStats, apply_partitions
-from featurestore.model.incremental.update import DEFAULT_MEMORY, STALE_WEIGHT
+from featurestore.functions.incremental.training_state import PartitionStats, apply_partitions
+from featurestore.functions.incremental.update import DEFAULT_MEMORY, STALE_WEIGHT
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs import learn
 from jobs.config import Settings, StoreSettings
+from jobs.history import learn
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 from tests.support.checkpoints import learn_settings, recomputation_error, stored_state

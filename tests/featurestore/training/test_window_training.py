@@ -9,18 +9,18 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.engines.base import TrainingResult
-from featurestore.engines.output_tables import table_schema
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.schemas import WINDOW_PAIRS
 from featurestore.store import window_queries
 from featurestore.store.database import Store
 from featurestore.training import window_training
+from featurestore.training.engines.base import TrainingResult
+from featurestore.training.engines.output_tables import table_schema
 from featurestore.training.window_training import WindowResult, combine_results
-from jobs import learn
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
-from jobs.metrics.exposition import render_families, snapshot_families
+from jobs.history import learn
+from jobs.server.metrics.exposition import render_families, snapshot_families
 from tests.support import history
 from tests.support.history import BEGIN, ingest_rows
 from tests.support.pod_windows import CART, IDLE, REPORT, SLOWDOWN, simulate_windows

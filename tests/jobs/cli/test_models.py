@@ -10,11 +10,11 @@ from functools import partial
 import pyarrow as pa
 import pytest
 
-from featurestore.engines.output_tables import table_schema
 from featurestore.registry import models, snapshot_file
 from featurestore.registry.models import Model
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
+from featurestore.training.engines.output_tables import table_schema
 from jobs.cli import main
 from pipeline.records import Batch
 from pipeline.schemas import TABLES

@@ -16,9 +16,9 @@ import yaml
 
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs import learn
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
+from jobs.history import learn
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 from tests.support.history import BEGIN, simulate_history

@@ -14,9 +14,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from dashboards.generate import documents
 from dashboards.registry import DASHBOARDS
 from featurestore.registry import snapshot_file
-from jobs.metrics import model
-from jobs.metrics.exposition import CONTENT_TYPE, MetricsExporter
-from jobs.metrics.request_counters import ServerCounters
+from jobs.runtime.request_counters import ServerCounters
+from jobs.server.metrics import model
+from jobs.server.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from tests.support.dashboards import panels
 from tests.support.http_server import Reply, serve_http
 from tests.support.panels import PanelChecker

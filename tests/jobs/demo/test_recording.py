@@ -11,9 +11,10 @@ from typing import Any
 import duckdb
 import pytest
 
-from jobs import collect, config
+from jobs import config
 from jobs.demo import recording as demo_recording
 from jobs.demo import replay_environment
+from jobs.history import collect
 from pipeline.errors import BadInput
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tools.recorder import prometheus_responses

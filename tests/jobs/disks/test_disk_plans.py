@@ -15,7 +15,7 @@ from featurestore.store.ingest import ingest
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
 from jobs.disks.inputs import inventory_from_snapshot, read_pods, with_objects
-from jobs.manifest_recommendation import evaluate_manifest
+from jobs.report.recommendation import evaluate_manifest
 from jobs.runtime.manifest_pods import read_manifests
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import disks

@@ -13,9 +13,9 @@ from duckdb import DuckDBPyConnection
 from featurestore.registry import snapshot_file
 from featurestore.store import queries
 from featurestore.store.database import Store
-from jobs import import_history
 from jobs.config import ClusterSettings, ReplicaSettings, Settings
 from jobs.doctor import check_runner
+from jobs.history import importing
 from pipeline.errors import CorruptFileError
 from tests.support.history import ingest_history, simulate_history
 from tests.support.snapshots import snapshot
@@ -56,7 +56,7 @@ def test_imported_history_needs_no_configured_cluster(tmp_path: Path, monkeypatc
     settings = Settings()
     file = tmp_path / "h.csv"
     file.write_text("activation_id,function,start,end\n1,guest/a,2026-02-01T00:00:00Z,2026-02-01T00:00:01Z\n")
-    import_history.import_files(settings, "activations", [file], cluster="sim", now=lambda: NOW)
+    importing.import_files(settings, "activations", [file], cluster="sim", now=lambda: NOW)
     findings = _verdicts(settings)
     assert findings[CLUSTERS] == ("ok", "none is configured; imported from files: sim", "")
     assert not [finding for finding in findings.values() if finding[0] == "failed"]
@@ -68,8 +68,8 @@ def test_store_is_empty_after_purging_only_cluster(tmp_path: Path, monkeypatch: 
     settings = Settings()
     file = tmp_path / "h.csv"
     file.write_text("activation_id,function,start,end\n1,guest/a,2026-02-01T00:00:00Z,2026-02-01T00:00:01Z\n")
-    import_history.import_files(settings, "activations", [file], cluster="sim", now=lambda: NOW)
-    import_history.purge_cluster(settings, "sim", now=lambda: NOW)
+    importing.import_files(settings, "activations", [file], cluster="sim", now=lambda: NOW)
+    importing.purge_cluster(settings, "sim", now=lambda: NOW)
     findings = _verdicts(settings)
     path = settings.store.path
     assert findings["", "store", "history"][:2] == ("warning", f"{path}: nothing is stored")

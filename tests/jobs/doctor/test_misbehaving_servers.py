@@ -116,7 +116,7 @@ SOURCES = ("kubernetes", "prometheus", "openwhisk", "writer")
 
 @pytest.fixture(autouse=True)
 def short_writer_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("jobs.doctor.endpoint_checks", "jobs.supervisor.replica_sync"):
+    for module in ("jobs.doctor.endpoint_checks", "jobs.server.supervisor.replica_sync"):
         monkeypatch.setattr(f"{module}.REQUEST_TIMEOUT", timedelta(milliseconds=300))
 
 

@@ -69,7 +69,7 @@ def test_untrusted_certificate_is_reported(tmp_path: Path) -> None:
 
 
 def test_silent_writer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("jobs.doctor.endpoint_checks", "jobs.supervisor.replica_sync"):
+    for module in ("jobs.doctor.endpoint_checks", "jobs.server.supervisor.replica_sync"):
         monkeypatch.setattr(f"{module}.REQUEST_TIMEOUT", timedelta(milliseconds=100))
     with serve_http(lambda request: Reply(pause=0.6)) as url:
         options = ReplicaSettings.model_validate({"writer": url})

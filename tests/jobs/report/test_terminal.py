@@ -1,6 +1,6 @@
 """The terminal summary is complete, fits 100 columns and stays short."""
 
-from featurestore.evaluation.findings import Findings, read_findings
+from featurestore.findings.ranking import Findings, read_findings
 from jobs.report.terminal import render_summary
 from tests.support.sample_findings import UNTIL, assessment, build_snapshot, pair
 from tests.support.snapshots import snapshot

@@ -6,7 +6,7 @@ from pathlib import Path
 import yaml
 from msgspec.structs import replace
 
-from featurestore.evaluation.findings import read_findings
+from featurestore.findings.ranking import read_findings
 from jobs.scan.analysis import ScanResult
 from jobs.scan.output_files import patch_file_name, write_patches
 from tests.support.sample_findings import BACKUP, ENCODE, build_snapshot

@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from jobs.config import Settings
+from jobs.server.supervisor.scheduler import plan_jobs
 from jobs.streams import lifecycle
 from jobs.streams.job_file import parse_definition
-from jobs.supervisor.scheduler import plan_jobs
 from pipeline.errors import BadInput, PermanentError
 from pipeline.records import Listing
 

@@ -14,10 +14,10 @@ from featurestore.registry import snapshot_file
 from featurestore.store.control_store import ControlStore, dump_control_store, restore_control_store
 from featurestore.store.database import Store
 from featurestore.trial_records import Trial, TrialResult
-from jobs import learn
 from jobs.cli.main import main
 from jobs.config import Settings, load_settings
 from jobs.doctor import storage
+from jobs.history import learn
 from jobs.server.auth import Token
 from jobs.server.main import Worker
 from jobs.trial.assignment import draw_enrolment

@@ -14,7 +14,7 @@ from jobs.demo.fake_openwhisk import FakeOpenWhisk, Fault, LateRecords
 from pipeline.clients.openwhisk import ApiKey, OpenWhiskClient, read_key
 from pipeline.collectors import activations
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
-from pipeline.records import Window
+from pipeline.records import Period
 from pipeline.retry import MAX_ATTEMPTS
 from tests.support.activations import activation, read_back
 from tests.support.certificate import make_certificate
@@ -274,7 +274,7 @@ def test_real_records_are_downloaded_unchanged(name, real, tmp_path):
     record = json.loads((real / name).read_text())
     namespace = record["namespace"]
     others = [activation(n, record["start"] + n % 3, namespace=namespace) for n in range(7)]
-    window = Window(at(record["start"]), at(record["start"] + 2))
+    window = Period(at(record["start"]), at(record["start"] + 2))
     with (
         FakeOpenWhisk([record, *others], {namespace: KEY.value}) as server,
         OpenWhiskClient(server.url, namespace, KEY, page=2) as client,
@@ -291,7 +291,7 @@ def test_real_records_are_downloaded_unchanged(name, real, tmp_path):
 def test_failed_page_fails_whole_batch(tmp_path):
     server = FakeOpenWhisk([activation(n, n) for n in range(5)], KEYS, faults=[None, *["error"] * MAX_ATTEMPTS])
     with server, connect(server.url, page=2) as client, pytest.raises(TemporaryError):
-        activations.collect(client, Window(at(0), at(9)), tmp_path)
+        activations.collect(client, Period(at(0), at(9)), tmp_path)
 
 
 def test_reads_key_from_settings_file_or_environment(tmp_path, monkeypatch):

@@ -6,7 +6,7 @@ import pytest
 
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import node_usage
-from pipeline.records import Window
+from pipeline.records import Period
 from pipeline.schemas import METRICS
 from tests.support.openmetrics import MetricHistory, linear_counter
 from tests.support.prometheus import needs_prometheus, start_prometheus
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
 
 T0 = 1_700_000_100
 AT = datetime.fromtimestamp(T0 + 300, UTC)
-WINDOW = Window(AT - timedelta(minutes=1), AT + timedelta(seconds=1))
+WINDOW = Period(AT - timedelta(minutes=1), AT + timedelta(seconds=1))
 
 #: Per-second rate of each counter of the drive sdc.
 RATES = {

@@ -10,7 +10,7 @@ import pytest
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import node_usage
 from pipeline.errors import BadInput, TemporaryError
-from pipeline.records import Batch, Series, Window
+from pipeline.records import Batch, Period, Series
 from pipeline.schemas import METRICS
 from tests.support.openmetrics import MetricHistory, linear_counter
 from tests.support.prometheus import needs_prometheus, start_prometheus
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
 #: A multiple of 300; the history lasts five minutes from here on.
 T0 = 1_700_000_100
 AT = datetime.fromtimestamp(T0 + 300, UTC)
-WINDOW = Window(AT - timedelta(minutes=1), AT + timedelta(seconds=1))
+WINDOW = Period(AT - timedelta(minutes=1), AT + timedelta(seconds=1))
 CPU = "node_cpu_seconds_total"
 TOTAL, AVAILABLE = "node_memory_MemTotal_bytes", "node_memory_MemAvailable_bytes"
 

@@ -7,11 +7,11 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 import pytest
 
-from jobs.import_history import IMPORT_KINDS
+from jobs.history.importing import IMPORT_KINDS
 from pipeline.collectors import invoker_logs
 from pipeline.errors import PermanentError
 from pipeline.objects.invoker_logs import InvokerLog
-from pipeline.records import Listing, Window
+from pipeline.records import Listing, Period
 
 NOON = datetime(2026, 1, 5, 12, tzinfo=UTC)
 DOCKER_ID = "a3" * 32
@@ -128,7 +128,7 @@ def collect(logs):
         return "".join(f"{line}\n" for line in log if line[1:20] >= since).encode()[: int(query["limitBytes"])]
 
     listing = Listing(tuple(msgspec.Raw(json.dumps(item).encode()) for item in items), "1")
-    window = Window(NOON - timedelta(hours=1), NOON + timedelta(hours=1))
+    window = Period(NOON - timedelta(hours=1), NOON + timedelta(hours=1))
     return invoker_logs.collect(lambda path, **_: listing, get, window, namespace="whisk", overlap=timedelta(0))
 
 

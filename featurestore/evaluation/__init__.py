@@ -1,1 +1,0 @@
-"""Evaluate and explain models: naive estimates and pair explanations."""

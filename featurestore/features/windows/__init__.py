@@ -1,1 +1,0 @@
-"""Turn per-pod time windows into the inputs of the window model."""

@@ -1,0 +1,1 @@
+"""Estimates as users see them: ranked findings, explanations of pairs, and plot data."""

@@ -1,0 +1,350 @@
+"""Explain the estimate of how much one function slows down another, for the user.
+
+The explanation covers the supporting data, the covariates, the placebo test, the naive estimate and the missing data.
+
+This module does no input or output.
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from featurestore.arrow_conversion import TEXT, TIME, from_codes, to_codes, to_micros, unique_strings
+from featurestore.functions.pairs.systematic_error import SYSTEMATIC_ERROR, Z_90, evidence_factor_to_halve
+
+Row = Mapping[str, Any]
+
+#: A pair whose probability of interfering lies between these values is reported as undecided.
+UNDECIDED = (0.1, 0.9)
+
+#: Per node: the first and last start of the victim's activations that overlapped with the aggressor, and their count.
+OVERLAP_SCHEMA = pa.schema([("node", TEXT), ("from", TIME), ("to", TIME), ("runs", pa.int64())])
+
+#: Effects beyond this many standard errors are reported as significant.
+_SIGNIFICANT_Z = 2.0
+_DAY_S = 86_400.0
+#: The parts of the naive estimate, by column. These names are keys in the JSON output.
+_NAIVE_PARTS = {
+    "own_part": "the aggressor",
+    "others_part": "other co-runners",
+    "node_types_part": "node types",
+    "rest_part": "all else",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class PairFacts:
+    """The stored data that is needed to explain how much one function (aggressor) slows another (victim).
+
+    Attributes:
+        pair: The pair's row in the snapshot.
+        model: The identity of the model.
+        min_overlaps: Effective overlaps that an estimate needs.
+        min_effect: Smallest slowdown that counts as interference.
+        reverse: The row with victim and aggressor swapped.
+        evidence: The pair's row in the detail table pair_evidence.
+        fit: The victim's row in the detail table fits.
+        comparison: The pair's row in the detail table comparisons.
+        covariates: The effect of each covariate on the victim.
+        baseline_ms: The victim's baseline duration by node type.
+        overlaps_by_node: Rows of `OVERLAP_SCHEMA`, each with its node_type.
+        node_types: The cluster's node types.
+        nodes: The cluster's number of nodes.
+        min_runs: Activations that a victim needs to be fitted.
+        unattributed: A warning that the node of many activations is unknown, with advice, or "".
+        has_details: Whether the store has the model's detail tables.
+        aggressor_is_workload: Whether the aggressor is a workload without activations, such as a batch job.
+    """
+
+    pair: Row
+    model: Row
+    min_overlaps: float
+    min_effect: float
+    reverse: Row | None = None
+    evidence: Row = field(default_factory=dict)
+    fit: Row = field(default_factory=dict)
+    comparison: Row = field(default_factory=dict)
+    covariates: Mapping[str, float] = field(default_factory=dict)
+    baseline_ms: Mapping[str, float] = field(default_factory=dict)
+    overlaps_by_node: Sequence[Row] = ()
+    node_types: Sequence[str] = ()
+    nodes: int = 0
+    min_runs: int = 20
+    unattributed: str = ""
+    has_details: bool = True
+    aggressor_is_workload: bool = False
+
+
+def format_percent(share: float, *, sign: bool = False) -> str:
+    """Format a fraction as a percentage, with one decimal below 100 % unless it is zero: "12.3 %", "5 %"."""
+    decimals = 1 if abs(share) < 1 else 0
+    number = f"{100 * share:{'+' if sign else ''}.{decimals}f}".removesuffix(".0")
+    return "0 %" if number in ("-0", "+0") else f"{number} %"
+
+
+def format_slowdown(slowdown: float) -> str:
+    """Format a slowdown with its sign: 5.706 becomes "+571 %"."""
+    return format_percent(slowdown, sign=True)
+
+
+def format_verdict(pair: Row, min_effect: float) -> str:
+    """State in one sentence whether the aggressor slows down the victim."""
+    victim, aggressor, status, probability = (pair[name] for name in ("victim", "aggressor", "status", "probability"))
+    if status == "shared_cause":
+        return f"{aggressor} is not the cause of the slowdown of {victim}"
+    if status == "related":
+        return f"{victim} and {aggressor} work on the same requests, so neither is blamed"
+    if status == "unknown" or probability is None:
+        return f"it is not known whether {aggressor} slows down {victim}"
+    probably = "" if status == "observed" else "probably "
+    effect = f"{victim} by more than {format_percent(min_effect)}"
+    if probability >= UNDECIDED[1]:
+        return f"{aggressor} {probably}slows down {effect}"
+    if probability <= UNDECIDED[0]:
+        return f"{aggressor} {probably}does not slow down {effect}"
+    return f"it is undecided whether {aggressor} slows down {effect}"
+
+
+def explain_pair(facts: PairFacts) -> dict[str, Any]:
+    """Build the document that explains one slowdown estimate: its verdict, supporting data and checks.
+
+    The document also contains all columns of the pair's row in the snapshot.
+    """
+    pair, inflation = facts.pair, facts.evidence.get("inflation")
+    by_node_type: dict[str, int] = {}
+    for node in facts.overlaps_by_node:
+        by_node_type[node["node_type"]] = by_node_type.get(node["node_type"], 0) + node["runs"]
+    return {
+        **pair,
+        "verdict": format_verdict(pair, facts.min_effect),
+        "meaning": _describe_estimate(facts),
+        "model": dict(facts.model),
+        "evidence": {
+            "effective_overlaps": pair["effective_overlaps"],
+            "activations": pair["activations"],
+            "runs": _victim_activations(facts),
+            "alone": facts.comparison.get("alone"),
+            "node_types": by_node_type,
+            "nodes": [dict(node) for node in facts.overlaps_by_node],
+        },
+        "estimate": {
+            "slowdown": facts.evidence.get("estimate"),
+            "error": facts.evidence.get("error"),
+            "widened": None if inflation is None else math.sqrt(inflation),
+            "beyond_chance": facts.evidence.get("discovered") if _is_testable(facts) else None,
+        },
+        "covariates": dict(facts.covariates),
+        "placebo": _explain_placebo(facts),
+        "naive": _explain_naive_estimate(facts.comparison),
+        "baseline_ms": dict(facts.baseline_ms),
+        "other_direction": None if facts.reverse is None else dict(facts.reverse),
+        "missing": list(describe_missing_data(facts)),
+    }
+
+
+def describe_missing_data(facts: PairFacts) -> Iterator[str]:
+    """Yield one sentence for each kind of data that would improve the estimate."""
+    pair, victim, aggressor = facts.pair, facts.pair["victim"], facts.pair["aggressor"]
+    if not facts.has_details:
+        yield "the store has no details for this model, so the evidence, placebo test and naive estimate are omitted"
+    yield from _describe_missing_fit(facts)
+    overlaps = float(pair["effective_overlaps"] or 0.0)
+    if (shortfall := facts.min_overlaps - overlaps) > 0:
+        yield (
+            f"about {math.ceil(shortfall):,} more effective overlaps are needed for a direct estimate"
+            f"{_describe_wait(pair, shortfall)}"
+        )
+    elif pair["status"] == "unknown" and facts.evidence.get("estimate") is not None:
+        yield (
+            f"{victim} appears much faster when co-located with {aggressor}, which interference cannot cause: one may"
+            " trigger the other, or both may start together; activations that overlap by chance are needed"
+        )
+    elif pair["status"] == "unknown" and not facts.fit.get("reason"):
+        yield (
+            f"{victim} overlapped with {aggressor} only when other functions also ran; overlaps with {aggressor}"
+            " alone are needed to separate their effects"
+        )
+    else:
+        if pair["low"] is not None and pair["high"] > pair["low"]:
+            yield _describe_narrowing(pair, overlaps)
+        if pair["probability"] is not None and UNDECIDED[0] < pair["probability"] < UNDECIDED[1]:
+            yield f"undecided: the slowdown may be below or above {format_percent(facts.min_effect)}"
+    if not facts.fit.get("reason") and pair["activations"] == (_victim_activations(facts) or 0) > 0:
+        yield f"{victim} never ran without {aggressor}, so the estimate relies on how much the overlaps varied"
+    if facts.comparison.get("alone") == 0:
+        yield f"{victim} never ran alone on a node, so its baseline duration is extrapolated from partial overlaps"
+    yield from _describe_missing_coverage(facts)
+
+
+def count_overlaps_by_node(victim: pa.Table, aggressor: pa.Table, *, same: bool = False) -> pa.Table:
+    """Count the victim's activations that overlapped with the aggressor on each node.
+
+    Args:
+        victim: The victim's activations, with the columns node, start and end, and no nulls.
+        aggressor: The aggressor's activations.
+        same: Whether both are the same function. An activation does not overlap with itself.
+
+    Returns:
+        An `OVERLAP_SCHEMA` table, with the highest count first.
+    """
+    nodes = unique_strings(victim["node"])
+    victim_node, other_node = to_codes(victim["node"], nodes), to_codes(aggressor["node"], nodes)
+    start, end = to_micros(victim["start"]), to_micros(victim["end"])
+    other_start, other_end = to_micros(aggressor["start"]), to_micros(aggressor["end"])
+    rows: list[tuple[int, int, int, int]] = []
+    for node in range(len(nodes)):
+        own = np.flatnonzero(victim_node == node)
+        others = np.flatnonzero((other_node == node) & (other_end > other_start))
+        started_before_end = np.searchsorted(np.sort(other_start[others]), end[own])
+        ended_before_start = np.searchsorted(np.sort(other_end[others]), start[own], side="right")
+        itself = (end[own] > start[own]) if same else 0
+        starts = start[own][started_before_end - ended_before_start - itself > 0]
+        if len(starts):
+            rows.append((node, int(starts.min()), int(starts.max()), len(starts)))
+    rows.sort(key=lambda row: (-row[3], row[0]))
+    code, first, last, count = np.array(rows, np.int64).reshape(-1, 4).T
+    columns = [from_codes(code, nodes), pa.array(first).cast(TIME), pa.array(last).cast(TIME), pa.array(count)]
+    return pa.table(columns, names=OVERLAP_SCHEMA.names).cast(OVERLAP_SCHEMA)
+
+
+def _is_testable(facts: PairFacts) -> bool:
+    """Return whether it is meaningful to test if one function slows down another.
+
+    The two must have run together often enough, and the estimate must not be a significant speed-up.
+    """
+    estimate, error = (float(facts.evidence.get(name) or 0.0) for name in ("estimate", "error"))
+    has_enough_data = float(facts.pair["effective_overlaps"] or 0.0) >= facts.min_overlaps
+    return has_enough_data and facts.pair["status"] != "unknown" and estimate >= -_SIGNIFICANT_Z * error
+
+
+def _victim_activations(facts: PairFacts) -> int | None:
+    """Return the number of activations that the slowed function was trained on, for display in an explanation.
+
+    Return None if it is unknown, or lower than the counts with the aggressor and alone added together. That can
+    happen because only the total down-weights older versions of the function.
+    """
+    total: int | None = facts.fit.get("runs")
+    counted = facts.pair["activations"] + (facts.comparison.get("alone") or 0)
+    return None if total is None or counted > total else total
+
+
+def _describe_estimate(facts: PairFacts) -> str:
+    pair = facts.pair
+    victim, aggressor, status = pair["victim"], pair["aggressor"], pair["status"]
+    if status == "related":
+        return (
+            f"{victim} and {aggressor} belong to one workflow, or {victim} waits for a function that {aggressor}"
+            " slows down; their durations rise together, which is no evidence of interference"
+        )
+    if status == "unknown" or pair["slowdown"] is None:
+        return f"it is not known whether {aggressor} slows down {victim}"
+    cause = (
+        f"one pod of {aggressor} is busy" if facts.aggressor_is_workload else f"one activation of {aggressor} runs"
+    )
+    estimate = (
+        f"the slowdown of {victim} is {format_slowdown(pair['slowdown'])} while {cause} on"
+        f" its node (90 % interval {format_slowdown(pair['low'])} to {format_slowdown(pair['high'])}); the"
+        f" probability that it exceeds {format_percent(facts.min_effect)} is {pair['probability']:.2f}"
+    )
+    if (p95 := pair.get("slowdown_p95")) is not None and p95 != pair["slowdown"]:
+        estimate += f"; only some activations suffer, and the 95th percentile changes by {format_slowdown(p95)}"
+    if status == "predicted":
+        frequency = "rarely" if pair["activations"] else "never"
+        return f"predicted from similar functions, because the two {frequency} ran together: {estimate}"
+    if status == "shared_cause":
+        return f"{victim} is also slow while {aggressor} runs on other nodes, so they share a cause ({estimate})"
+    return estimate
+
+
+def _explain_placebo(facts: PairFacts) -> dict[str, Any] | None:
+    effect, error = facts.evidence.get("placebo"), facts.evidence.get("placebo_error")
+    if effect is None or not error:
+        return None
+    conclusion = "this suggests a shared cause" if effect > _SIGNIFICANT_Z * error else "no sign of a shared cause"
+    meaning = (
+        f"with one more activation of {facts.pair['aggressor']} on other nodes, the duration of"
+        f" {facts.pair['victim']} changes by {format_slowdown(effect)} ± {format_percent(Z_90 * error)}: {conclusion}"
+    )
+    return {"effect": effect, "error": error, "meaning": meaning}
+
+
+def _explain_naive_estimate(comparison: Row) -> dict[str, Any] | None:
+    if comparison.get("naive") is None:
+        return None
+    parts = {
+        name: math.expm1(part) for key, name in _NAIVE_PARTS.items() if (part := comparison.get(key)) is not None
+    }
+    meaning = f"durations with the aggressor differ by {format_slowdown(comparison['naive'])} from those without it"
+    if parts:
+        meaning += "; the model attributes this to "
+        meaning += ", ".join(f"{name} {format_slowdown(part)}" for name, part in parts.items())
+    cold_with, cold_without = comparison["cold_beside"], comparison["cold_without"]
+    if None not in (cold_with, cold_without) and max(cold_with, cold_without) > 0:
+        meaning += f" (cold starts: {format_percent(cold_with)} with it, {format_percent(cold_without)} without it)"
+    return {
+        "slowdown": comparison["naive"],
+        "parts": parts,
+        "cold_beside": cold_with,
+        "cold_without": cold_without,
+        "meaning": meaning,
+    }
+
+
+def _describe_missing_fit(facts: PairFacts) -> Iterator[str]:
+    reason, victim, count = facts.fit.get("reason"), facts.pair["victim"], facts.fit.get("runs") or 0
+    if not reason:
+        return
+    if count < facts.min_runs:
+        yield f"{victim} has {count:,} usable activations; {facts.min_runs - count:,} more are needed for an estimate"
+        if facts.unattributed:
+            yield facts.unattributed
+    else:
+        yield f"nothing can be estimated for {victim}: {reason}"
+
+
+def _describe_missing_coverage(facts: PairFacts) -> Iterator[str]:
+    nodes = facts.overlaps_by_node
+    if facts.nodes == 1:
+        yield "the cluster has one node, so a shared cause cannot be distinguished from interference"
+    covered_types = {node["node_type"] for node in nodes}
+    for node_type in facts.node_types:
+        if facts.fit and not facts.fit.get("reason") and node_type not in facts.baseline_ms:
+            yield f"{facts.pair['victim']} never ran on node type {node_type}"
+        elif nodes and node_type not in covered_types:
+            yield f"the two never ran together on node type {node_type}"
+    if len(nodes) == 1 and facts.nodes > 1:
+        yield f"all overlaps were on one node, {nodes[0]['node']}; overlaps on another would confirm the estimate"
+    if nodes:
+        span = max(node["to"] for node in nodes) - min(node["from"] for node in nodes)
+        if span.total_seconds() < _DAY_S:
+            yield "all overlaps were within one day; another day would separate interference from the time of day"
+
+
+def _describe_narrowing(pair: Row, overlaps: float) -> str:
+    factor = evidence_factor_to_halve(pair["low"], pair["high"])
+    if factor is None:
+        limit = format_percent(math.expm1(Z_90 * SYSTEMATIC_ERROR))
+        return f"more data cannot halve the interval: partial overlaps and clock skew leave an error of ± {limit}"
+    needed = (factor - 1) * overlaps
+    return f"about {needed:,.0f} more effective overlaps would halve the interval{_describe_wait(pair, needed)}"
+
+
+def _describe_wait(pair: Row, needed: float) -> str:
+    """Estimate how long it takes until two functions have run together on a node `needed` more times.
+
+    Return a phrase such as " (3 days at the current rate)", or "" if the rate is unknown.
+    """
+    start, end, overlaps = pair["period_start"], pair["period_end"], pair["effective_overlaps"]
+    if start is None or end is None or not overlaps or end <= start:
+        return ""
+    hours = needed * (end - start).total_seconds() / 3600 / overlaps
+    if hours < 2:
+        minutes = max(1, round(60 * hours))
+        duration = f"{minutes:,} minute{'' if minutes == 1 else 's'}"
+    else:
+        duration = f"{hours / 24:,.0f} days" if hours >= 48 else f"{hours:,.0f} hours"
+    return f" ({duration} at the current rate)"

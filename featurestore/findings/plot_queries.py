@@ -1,0 +1,113 @@
+"""Compute the plot data of findings from the stored history."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+
+from featurestore.arrow_conversion import to_floats, to_ints
+from featurestore.findings.pair_plots import Activations, PairPlot, build_activation_plot, build_plot
+from featurestore.findings.ranking import Finding
+from featurestore.store.database import Store
+from featurestore.store.queries import query_arrow
+from pipeline.records import Period
+
+#: Runs a query on the model's cluster and period, with further parameters.
+_Read = Callable[[str, Mapping[str, object]], pa.Table]
+
+#: Number of findings, from the top, that get a plot.
+MAX_PLOTS: Final = 200
+#: Fewer pairs of functions are plotted, and only from the latest activations, to keep incremental training fast.
+MAX_FUNCTION_PLOTS, _MAX_ACTIVATIONS = 40, 50_000
+#: Pairs per query. This bounds the memory that the query needs.
+_PAIRS_PER_QUERY: Final = 100
+
+_WINDOW_SERIES = """
+WITH pairs AS (
+    SELECT unnest(range(len($victims))) AS pair, unnest($victims) AS victim, unnest($aggressors) AS aggressor,
+        unnest($signals) AS signal, unnest($resources) AS resource
+), nodes AS (
+    SELECT workload, node, floor(epoch("time") / seconds) * seconds AS start, count(*) AS pods,
+        sum(requests) FILTER (latency_sum_s IS NOT NULL) AS requests,
+        sum(latency_sum_s) FILTER (requests > 0) AS latency_sum_s,
+        count(cpu_pressure) AS pressure_count, sum(cpu_pressure) AS pressure_sum,
+        sum(cpu_cores) AS cpu, sum(network_bytes_per_s) AS network, sum(disk_bytes_per_s) AS disk
+    FROM windows
+    WHERE cluster = $cluster AND "time" >= $since AND "time" < $until AND workload IN (
+        SELECT victim FROM pairs UNION SELECT aggressor FROM pairs
+    )
+    GROUP BY ALL
+), joined AS (
+    SELECT pair, v.start, coalesce(a.pods > (victim = aggressor)::INTEGER, false) AS together,
+        if(signal = 'latency', v.latency_sum_s, v.pressure_sum) AS total,
+        if(signal = 'latency', v.requests, v.pressure_count) AS weight,
+        CASE resource WHEN 'network' THEN a.network WHEN 'disk' THEN a.disk ELSE a.cpu END AS usage
+    FROM pairs JOIN nodes AS v ON v.workload = victim
+    LEFT JOIN nodes AS a ON a.workload = aggressor AND a.node = v.node AND a.start = v.start
+)
+SELECT pair, start,
+    sum(total) FILTER (together) / nullif(sum(weight) FILTER (together), 0) AS together,
+    sum(total) FILTER (NOT together) / nullif(sum(weight) FILTER (NOT together), 0) AS elsewhere,
+    avg(usage) FILTER (together) AS usage
+FROM joined GROUP BY pair, start ORDER BY pair, start
+"""
+
+_ACTIVATIONS = """
+SELECT list_position($functions, function) AS function, (hash(node) >> 1)::BIGINT AS node, epoch("start") AS "start",
+    epoch("end") AS "end", latency_ms / 1000 AS latency_s
+FROM (
+    SELECT function, node, "start", "end", latency_ms FROM activation_usage
+    WHERE cluster = $cluster AND "start" >= $since AND "start" <= $until AND node IS NOT NULL AND "end" IS NOT NULL
+        AND latency_ms IS NOT NULL
+    ORDER BY "start" DESC LIMIT $limit
+)
+"""
+
+
+def build_plots(
+    store: Store, cluster: str, period: Period, workloads: Sequence[Finding], functions: Sequence[Finding] = ()
+) -> dict[tuple[str, str], PairPlot]:
+    """Return the plots of findings by victim and aggressor. Findings with too little stored history get none.
+
+    Args:
+        store: Holds the history.
+        cluster: The cluster of the findings.
+        period: The period to plot.
+        workloads: Findings that were estimated from windows.
+        functions: Findings that were estimated from activations.
+    """
+
+    def read(query: str, values: Mapping[str, object]) -> pa.Table:
+        scope = {"cluster": cluster, "since": period.since, "until": period.until}
+        return store.read(lambda con: query_arrow(con, query, {**scope, **values}))
+
+    plots = [*_plot_functions(read, functions)]
+    for first in range(0, len(workloads), _PAIRS_PER_QUERY):
+        plots += _plot_windows(read, workloads[first : first + _PAIRS_PER_QUERY])
+    return {(finding.victim, finding.aggressor): plot for finding, plot in plots if plot is not None}
+
+
+def _plot_windows(read: _Read, findings: Sequence[Finding]) -> Iterator[tuple[Finding, PairPlot | None]]:
+    fields = ("victim", "aggressor", "signal", "resource")
+    table = read(_WINDOW_SERIES, {f"{name}s": [getattr(finding, name) for finding in findings] for name in fields})
+    bounds = np.searchsorted(to_ints(table["pair"], -1), np.arange(len(findings) + 1))
+    columns = [to_floats(table[name]) for name in ("start", "together", "elsewhere", "usage")]
+    for finding, first, last in zip(findings, bounds, bounds[1:], strict=False):
+        yield finding, build_plot(finding.signal, finding.resource or "cpu", *(each[first:last] for each in columns))
+
+
+def _plot_functions(read: _Read, findings: Sequence[Finding]) -> Iterator[tuple[Finding, PairPlot | None]]:
+    if not findings:
+        return
+    names = sorted({name for finding in findings for name in (finding.victim, finding.aggressor)})
+    table = read(_ACTIVATIONS, {"functions": names, "limit": _MAX_ACTIVATIONS})
+    function, node = to_ints(table["function"], 0), to_ints(table["node"], 0)
+    start, end, latency_s = (to_floats(table[name]) for name in ("start", "end", "latency_s"))
+    activations = {}
+    for position, name in enumerate(names, 1):
+        rows = np.flatnonzero(function == position)
+        activations[name] = Activations(start[rows], end[rows], node[rows], latency_s[rows])
+    for finding in findings:
+        victim, aggressor = activations[finding.victim], activations[finding.aggressor]
+        yield finding, build_activation_plot(victim, aggressor, same=finding.victim == finding.aggressor)

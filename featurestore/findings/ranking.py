@@ -1,0 +1,373 @@
+"""Turn estimates into findings: who slows down whom, what it costs, and what to do about it.
+
+`colocate scan`, its HTML report and the web UI all show the `Findings` that `build_findings` returns.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from datetime import datetime
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from featurestore.arrow_conversion import to_frame, to_records
+from featurestore.findings.pair_plots import PairPlot
+from featurestore.schemas import WINDOW_EXPLANATIONS, describe_usable_share
+from featurestore.snapshot import Snapshot, iter_rows
+
+#: A pair is a finding if its probability of interfering is at least this.
+MIN_PROBABILITY: Final = 0.9
+#: Below `MIN_PROBABILITY`, a neighbour is suspected from this probability upwards.
+_SUSPECTED_FROM: Final = 0.5
+#: A neighbour is cleared up to this probability.
+_CLEARED_UP_TO: Final = 0.1
+#: Smaller slowdowns on other nodes are not mentioned.
+MIN_REMOTE_SLOWDOWN: Final = 0.05
+_DAY_S: Final = 86_400.0
+
+NO_CALLS_NOTE: Final = (
+    "No service mesh metrics show which workloads call each other. A workload that waits for a busy callee on its"
+    " node looks like that callee's victim, so check whether a victim calls its aggressor before you separate them."
+)
+
+_EXPLANATIONS: Final = {
+    "no_effect": "it shared a node with the victim and did not slow it down",
+    "likely": "a slowdown is more likely than not, but more history is needed to be sure",
+    "inconclusive": "the data neither shows nor rules out a slowdown",
+    "too_few_overlaps": "the two rarely ran together",
+    "cpu_pressure_only": "it does not raise the victim's CPU pressure, but other harm would only show in latency",
+    **WINDOW_EXPLANATIONS,
+}
+
+#: Action and advice for each slowdown that a workload causes itself.
+_OWN_CAUSES: Final = {
+    "cpu_limit": ("raise_cpu_limit", "It is slower while its own CPU limit throttles it. Raise or remove the limit."),
+    "own_load": ("add_replicas", "It is slower when its own request rate is high. Add replicas or scale up earlier."),
+    "shared_backend": (
+        "check_backend",
+        "It is slower on all nodes at once. Check the databases and services that it calls. Moving it will not help.",
+    ),
+}
+_SHARED_CAUSE_ADVICE: Final = (
+    "It is slower while the other workload is busy on any node, so moving it will not help. Look for a disk, network"
+    " link or backend that both use."
+)
+RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
+
+
+class Finding(msgspec.Struct, frozen=True, kw_only=True):
+    """One reason why a workload is slow. Slowdowns are fractions: 0.25 means 25 % more latency.
+
+    Attributes:
+        rank: Position among the noisy neighbours, from 1. None for other causes.
+        cause: ``neighbour``, or one of ``cpu_limit``, ``own_load``, ``shared_backend`` and ``shared_cause``,
+            for which no neighbour is to blame.
+        victim: The workload that is slow.
+        aggressor: The noisy neighbour, or "" for other causes.
+        slowdown: Slowdown next to one busy pod of the aggressor, or one running activation of a function. For a
+            workload's own causes, it is the slowdown in the worst periods.
+        low: Lower end of the 90 % interval.
+        high: Upper end of the 90 % interval.
+        probability: Probability that the slowdown exceeds the minimum effect.
+        affected_share: Share of the victim's requests that ran next to the busy aggressor.
+        latency_cost_s_per_day: Extra latency, summed over the victim's requests of one day.
+        signal: What was measured on the victim: ``latency``, or ``cpu_pressure``, which is weaker evidence.
+        resource: The aggressor's usage that explains the slowdown: ``cpu``, ``network``, ``disk`` or "".
+        remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
+        related: For the cause ``shared_cause``, the workload whose activity coincides.
+        action: Code of the advice: ``anti_affinity``, ``spread_replicas``, ``limit_aggressor``, ``add_node``,
+            ``raise_cpu_limit``, ``add_replicas`` or ``check_backend``.
+        advice: What to do, in sentences.
+    """
+
+    rank: int | None = None
+    cause: str
+    victim: str
+    aggressor: str = ""
+    slowdown: float | None
+    low: float | None = None
+    high: float | None = None
+    probability: float | None = None
+    affected_share: float | None = None
+    latency_cost_s_per_day: float | None = None
+    signal: str = "latency"
+    resource: str = ""
+    remote_slowdown: float | None = None
+    related: str = ""
+    action: str
+    advice: str
+
+
+class Neighbours(msgspec.Struct, frozen=True):
+    """The neighbours of a victim that are not findings and have the same verdict for the same reason.
+
+    The verdict is ``cleared``, ``suspected``, ``related`` (one calls the other) or ``unknown``. `reason` is a code,
+    and `explanation` its meaning.
+    """
+
+    victim: str
+    verdict: str
+    reason: str
+    explanation: str
+    workloads: list[str]
+
+
+class NotAssessed(msgspec.Struct, frozen=True):
+    """A workload that could not be assessed as a victim. It can still be named as an aggressor."""
+
+    workload: str
+    reason: str
+    explanation: str
+
+
+class Findings(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that a model says about one cluster.
+
+    Attributes:
+        since: Start of the analysed period, or None without data.
+        until: End of that period.
+        workloads: Number of workloads and functions.
+        assessed: Number of those that were assessed as victims.
+        findings: The noisy neighbours, by descending latency cost. Those from CPU pressure come last.
+        other_causes: Slowdowns that are no neighbour's fault, largest first.
+        neighbours: The verdicts on all other pairs that shared a node.
+        not_assessed: The workloads that could not be assessed.
+        notes: Missing data and limitations, in sentences.
+    """
+
+    since: datetime | None = None
+    until: datetime | None = None
+    workloads: int = 0
+    assessed: int = 0
+    findings: list[Finding] = []
+    other_causes: list[Finding] = []
+    neighbours: list[Neighbours] = []
+    not_assessed: list[NotAssessed] = []
+    notes: list[str] = []
+
+    def count_pairs(self, verdict: str) -> int:
+        """Return the number of pairs that have a verdict of `Neighbours`."""
+        return sum(len(group.workloads) for group in self.neighbours if group.verdict == verdict)
+
+
+def build_findings(
+    pairs: pd.DataFrame,
+    workloads: pd.DataFrame,
+    *,
+    nodes: int = 0,
+    knows_calls: bool = False,
+    namespaces: Collection[str] = (),
+) -> Findings:
+    """Build the findings from an estimator's tables. The period is left empty.
+
+    Args:
+        pairs: The columns of `WINDOW_ESTIMATES`. The signal is null for pairs of functions.
+        workloads: The columns of `WORKLOAD_ASSESSMENTS`.
+        nodes: Number of nodes in the cluster, or 0 if it is unknown.
+        knows_calls: Whether any calls between workloads are known.
+        namespaces: If any are given, only the workloads in them are reported as victims.
+    """
+    if namespaces:
+        prefixes = tuple(f"{namespace}/" for namespace in namespaces)
+        pairs = pairs[pairs["victim"].str.startswith(prefixes)]
+        workloads = workloads[workloads["workload"].str.startswith(prefixes)]
+    skipped = workloads.loc[~workloads["assessed"], ["workload", "reason"]].fillna("")
+    other_causes = [*_list_own_causes(workloads), *_list_shared_causes(pairs)]
+    knows_calls = knows_calls or bool(pairs["status"].eq("related").any())
+    needs_calls = (_is_finding(pairs) & pairs["signal"].eq("latency")).any()
+    return Findings(
+        workloads=len(workloads),
+        assessed=len(workloads) - len(skipped),
+        findings=rank_neighbours(pairs, single_node=nodes == 1),
+        other_causes=sorted(other_causes, key=lambda finding: (-(finding.slowdown or 0.0), finding.victim)),
+        neighbours=_group_neighbours(pairs[~pairs["victim"].isin(skipped["workload"])]),
+        not_assessed=[NotAssessed(name, code, _explain(code)) for name, code in skipped.itertuples(index=False)],
+        notes=[NO_CALLS_NOTE] if needs_calls and not knows_calls else [],
+    )
+
+
+def read_findings(snapshot: Snapshot, cluster: str) -> Findings:
+    """Build the findings of a cluster from the model in a snapshot."""
+    names = ("pairs", "window_pairs", "workload_assessments", "functions", "baselines", "nodes")
+    tables = {name: _select_cluster(snapshot, name, cluster) for name in names}
+    pairs, workloads = join_pair_details(tables), to_frame(tables["workload_assessments"])
+    # A function that has activations is assessed from them, even if its pods report no latency.
+    functions = pd.DataFrame({"workload": _profile_functions(tables).index, "assessed": True})
+    workloads = pd.concat([workloads[workloads["assessed"]], functions, workloads]).drop_duplicates("workload")
+    knows_calls = bool(snapshot.learning.get(cluster, {}).get("windows", {}).get("calls"))
+    findings = build_findings(pairs, workloads, nodes=tables["nodes"].num_rows, knows_calls=knows_calls)
+    problem, advice = describe_usable_share(snapshot.attribution.get(cluster, {}), below=0.99)
+    return msgspec.structs.replace(
+        findings,
+        since=pc.min(tables["pairs"]["period_start"]).as_py(),
+        until=pc.max(tables["pairs"]["period_end"]).as_py(),
+        notes=[*findings.notes, *([f"{problem.capitalize()}. To raise the share, {advice}."] if problem else [])],
+    )
+
+
+def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
+    """Return the pairs for `build_findings`, given a model's pairs, window_pairs, functions and baselines.
+
+    For a pair of functions, an activation loses its baseline duration times the slowdown times its exposure to the
+    aggressor, and ``effective_overlaps`` is the sum of these exposures.
+    """
+    pairs, details = to_frame(tables["pairs"]), to_frame(tables["window_pairs"])
+    pairs = pairs[pairs["node_type"].fillna("").eq("")]
+    pairs = pairs.merge(details.drop(columns="signal", errors="ignore"), "left", ["victim", "aggressor"])
+    profiles = _profile_functions(tables).reindex(pairs["victim"].where(pairs["signal"].isna())).set_axis(pairs.index)
+    days = (pairs["period_end"] - pairs["period_start"]).dt.total_seconds() / _DAY_S
+    lost_s = profiles["baseline_ms"] / 1000 * pairs["slowdown"] * pairs["effective_overlaps"]
+    return pairs.fillna(
+        {
+            "affected_share": (pairs["activations"] / profiles["activations"]).clip(upper=1.0),
+            "latency_cost_s_per_day": lost_s / days.where(days > 0),
+        }
+    )
+
+
+def rank_neighbours(pairs: pd.DataFrame, *, single_node: bool = False) -> list[Finding]:
+    """Return the noisy neighbours among the pairs of `build_findings`, in the order of `Findings.findings`."""
+    pairs = pairs[_is_finding(pairs)]
+    ranked = pairs.assign(is_weak=pairs["signal"].eq("cpu_pressure")).sort_values(
+        ["is_weak", "latency_cost_s_per_day", "slowdown", "victim", "aggressor"],
+        ascending=[True, False, False, True, True],
+    )
+    return [_describe_neighbour(rank, row, single_node) for rank, row in enumerate(to_records(ranked), 1)]
+
+
+def read_plots(snapshot: Snapshot, cluster: str) -> dict[tuple[str, str], PairPlot]:
+    """Return the plots that were saved with the cluster's model, by victim and aggressor."""
+    return {
+        (row["victim"], row["aggressor"]): msgspec.json.decode(row["document"], type=PairPlot)
+        for row in iter_rows(_select_cluster(snapshot, "pair_plots", cluster))
+    }
+
+
+def shorten_names(findings: Findings) -> dict[str, str]:
+    """Apply `omit_kinds` to all workloads that the findings mention."""
+    names = {entry.workload for entry in findings.not_assessed}
+    for finding in (*findings.findings, *findings.other_causes):
+        names |= {finding.victim, finding.aggressor, finding.related}
+    for group in findings.neighbours:
+        names |= {group.victim, *group.workloads}
+    return omit_kinds(names)
+
+
+def omit_kinds(names: set[str]) -> dict[str, str]:
+    """Map each workload name to ``namespace/name``, or to itself if it would be ambiguous without its kind."""
+    short = {name: "/".join(name.split("/")[::2]) if _kind(name) else name for name in names}
+    counts = Counter(short.values())
+    return {name: short[name] if counts[short[name]] == 1 else name for name in names}
+
+
+def format_change(slowdown: float | None) -> str:
+    """Format a slowdown in whole percent, with its sign: 0.784 becomes "+78 %"."""
+    return "-" if slowdown is None else f"{round(100 * slowdown):+,} %"
+
+
+def _kind(workload: str) -> str:
+    """Return the kind in a name such as ``shop/deployment/web``, or "" if it is not a well-known kind."""
+    parts = workload.split("/")
+    kinds = ("deployment", "statefulset", "daemonset", "cronjob", "job", "replicaset", "pod", "service", "rollout")
+    return parts[1] if len(parts) == 3 and parts[1] in kinds else ""
+
+
+def _explain(code: str) -> str:
+    return _EXPLANATIONS.get(code, code.replace("_", " "))
+
+
+def _select_cluster(snapshot: Snapshot, name: str, cluster: str) -> pa.Table:
+    table = snapshot[name]
+    return table.filter(pc.equal(table["cluster"].cast(pa.string()), cluster)).drop_columns(["cluster"])
+
+
+def _profile_functions(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
+    """Return the `activations` and the baseline duration `baseline_ms` of each function that ran, indexed by name."""
+    functions = to_frame(tables["functions"])
+    functions = functions[functions["node_type"].fillna("").eq("") & (functions["activations"] > 0)]
+    functions = functions.set_index("function")
+    baselines = to_frame(tables["baselines"]).groupby("function")["baseline_ms"].mean()
+    return functions.assign(baseline_ms=baselines.reindex(functions.index).fillna(functions["p50_ms"]))
+
+
+def _is_finding(pairs: pd.DataFrame) -> "pd.Series[bool]":
+    return pairs["status"].eq("observed") & (pairs["probability"] >= MIN_PROBABILITY) & pairs["slowdown"].notna()
+
+
+def _describe_neighbour(rank: int, row: Mapping[str, Any], single_node: bool) -> Finding:
+    victim, aggressor, resource = row["victim"], row["aggressor"], row["resource"] or ""
+    usage = f"{RESOURCE_NAMES.get(resource, 'resource')} usage"
+    if single_node:
+        action, advice = "add_node", f"There is only one node. Add another, or limit the aggressor's {usage}."
+    elif victim == aggressor:
+        action, advice = "spread_replicas", "Its replicas slow each other down. Spread them with pod anti-affinity."
+    elif "daemonset" in (_kind(victim), _kind(aggressor)):
+        action, advice = "limit_aggressor", f"A DaemonSet runs on every node, so limit the aggressor's {usage}."
+    else:
+        action, advice = "anti_affinity", "Keep the two on different nodes with pod anti-affinity."
+    remote = row["remote_slowdown"] if (row["remote_slowdown"] or 0.0) >= MIN_REMOTE_SLOWDOWN else None
+    if remote is not None:
+        advice += (
+            f" Replicas on other nodes also slow down, by {format_change(remote)}. Moving pods will not remove that"
+            " part: look for a disk, network link or backend that the nodes share."
+        )
+    if row["signal"] == "cpu_pressure":
+        advice += " This is weaker evidence: the victim has no latency metric, so its CPU pressure was used."
+    return Finding(
+        rank=rank,
+        cause="neighbour",
+        signal=row["signal"] or "latency",
+        resource=resource,
+        remote_slowdown=remote,
+        action=action,
+        advice=advice,
+        **{name: row[name] for name in ("victim", "aggressor", "slowdown", "low", "high", "probability")},
+        **{name: row[name] for name in ("affected_share", "latency_cost_s_per_day")},
+    )
+
+
+def _list_own_causes(workloads: pd.DataFrame) -> Iterator[Finding]:
+    for cause, (action, advice) in _OWN_CAUSES.items():
+        for row in to_records(workloads.dropna(subset=f"{cause}_slowdown")):
+            slowdown = row[f"{cause}_slowdown"]
+            yield Finding(cause=cause, victim=row["workload"], slowdown=slowdown, action=action, advice=advice)
+
+
+def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[Finding]:
+    """Yield the pairs whose latency and usage rise together whether or not they share a node."""
+    for row in to_records(pairs[pairs["status"].eq("shared_cause")]):
+        yield Finding(
+            cause="shared_cause",
+            victim=row["victim"],
+            related=row["aggressor"],
+            slowdown=row["remote_slowdown"],
+            signal=row["signal"] or "latency",
+            action="check_backend",
+            advice=_SHARED_CAUSE_ADVICE,
+        )
+
+
+def _group_neighbours(pairs: pd.DataFrame) -> list[Neighbours]:
+    """Group the pairs that shared a node and are not findings by victim, verdict and reason."""
+    pairs = pairs[(pairs["activations"] > 0) & pairs["status"].ne("shared_cause") & ~_is_finding(pairs)]
+    probability = pairs["probability"].where(pairs["status"].eq("observed"))
+    is_harmless = probability <= _CLEARED_UP_TO
+    cases = {  # The first case that holds is the reason.
+        "calls": pairs["status"].eq("related"),
+        "cpu_pressure_only": is_harmless & pairs["signal"].eq("cpu_pressure"),
+        "no_effect": is_harmless,
+        "likely": probability >= _SUSPECTED_FROM,
+        "inconclusive": probability.notna(),
+    }
+    note = pairs["note"].fillna("").replace("", "too_few_overlaps").to_numpy(str)
+    pairs = pairs.assign(reason=np.select(list(cases.values()), list(cases), note))
+    groups = pairs.sort_values("aggressor").groupby(["victim", "reason"], as_index=False)["aggressor"].agg(list)
+    verdicts = {"no_effect": "cleared", "likely": "suspected", "calls": "related"}
+    return [
+        Neighbours(victim, verdicts.get(reason, "unknown"), reason, _explain(reason), aggressors)
+        for victim, reason, aggressors in groups.to_numpy()
+    ]

@@ -1,0 +1,200 @@
+"""Explain, in plain words, what the window estimator found about a pair of workloads or about one workload.
+
+This module does no input or output.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from featurestore.findings.function_explanation import UNDECIDED, Row, format_percent, format_slowdown, format_verdict
+from featurestore.findings.ranking import MIN_REMOTE_SLOWDOWN, RESOURCE_NAMES
+from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
+
+#: The slowdowns that are no neighbour's fault: for each column, a name for the cause and what to do about it. They
+#: refer to the worst tenth of a workload's windows.
+OWN_CAUSES: Mapping[str, tuple[str, str]] = {
+    "cpu_limit_slowdown": ("its own CPU limit", "raise or remove the limit"),
+    "own_load_slowdown": ("its own request load", "add replicas"),
+    "shared_backend_slowdown": ("a shared backend", "check the databases and services that it calls"),
+}
+
+#: Printed with every estimate that is based on CPU pressure.
+WEAKER_EVIDENCE = "weaker evidence: based on CPU pressure, because the victim reports no request latency"
+
+
+@dataclass(frozen=True, slots=True)
+class WindowPairFacts:
+    """The stored data that is needed to explain how much one workload (aggressor) slows another (victim).
+
+    Attributes:
+        pair: The pair's row in the snapshot.
+        model: The identity of the model.
+        reverse: The row with victim and aggressor swapped.
+        details: The pair's row in the table window_pairs. It is empty if the two never shared a node.
+        victim: The victim's row in the snapshot's workload summaries.
+        knows_calls: Whether any calls between the cluster's workloads are known.
+    """
+
+    pair: Row
+    model: Row
+    reverse: Row | None = None
+    details: Row = field(default_factory=dict)
+    victim: Row = field(default_factory=dict)
+    knows_calls: bool = False
+
+
+def explain_window_pair(facts: WindowPairFacts) -> dict[str, Any]:
+    """Build the document that explains one estimate from windows.
+
+    It has the same keys as the result of `pair_explanation.explain_pair`, and in addition ``windows``: the stored
+    details, the sentences ``observations`` about the data, and the sentences ``advice``.
+    """
+    pair = facts.pair
+    return {
+        **pair,
+        "verdict": format_verdict(pair, WINDOW_MIN_EFFECT),
+        "meaning": _describe_estimate(facts),
+        "model": dict(facts.model),
+        "evidence": {
+            "effective_overlaps": pair["effective_overlaps"],
+            "activations": pair["activations"],
+            "runs": None,
+            "alone": None,
+            "node_types": {},
+            "nodes": [],
+        },
+        "estimate": dict.fromkeys(("slowdown", "error", "widened", "beyond_chance")),
+        "covariates": {},
+        "placebo": None,
+        "naive": None,
+        "baseline_ms": {},
+        "other_direction": None if facts.reverse is None else dict(facts.reverse),
+        "missing": list(_describe_missing_data(facts)),
+        "windows": {
+            **{name: value for name, value in facts.details.items() if name not in ("victim", "aggressor")},
+            "observations": list(_describe_observations(facts)),
+            "advice": list(_give_advice(facts)),
+        },
+    }
+
+
+def describe_workload(workload: Row) -> str:
+    """Say why a workload was not assessed, or which slowdowns are no neighbour's fault. Otherwise return ""."""
+    if not workload["assessed"]:
+        return f"not assessed: {explain_code(workload['reason'])}" if workload["reason"] else ""
+    notes = [f"up to {format_slowdown(size)} from {cause}: {advice}" for size, cause, advice in _own_causes(workload)]
+    return "; ".join([*notes, *(["weaker evidence"] if workload["signal"] == "cpu_pressure" else [])])
+
+
+def explain_code(code: str) -> str:
+    """Return the explanation of a reason or note code, or the code itself if it has none."""
+    return WINDOW_EXPLANATIONS.get(code, code)
+
+
+def _own_causes(workload: Row) -> list[tuple[float, str, str]]:
+    return [(workload[column], *texts) for column, texts in OWN_CAUSES.items() if workload.get(column)]
+
+
+def _describe_estimate(facts: WindowPairFacts) -> str:
+    pair = facts.pair
+    victim, aggressor = pair["victim"], pair["aggressor"]
+    if pair["status"] == "related":
+        return (
+            f"{victim} can be slow while {aggressor} is busy because they work on the same requests, so this is not"
+            " counted as interference"
+        )
+    if pair["status"] == "unknown" or pair["slowdown"] is None:
+        return f"there is no estimate, which does not mean that {aggressor} is harmless"
+    uses_pressure = pair["signal"] == "cpu_pressure"
+    subject = f"the time that {victim} needs for its work" if uses_pressure else f"the mean latency of {victim}"
+    estimate = (
+        f"{subject} changes by {format_slowdown(pair['slowdown'])} while one busy pod of {aggressor} runs on its node"
+        f" (90 % interval {format_slowdown(pair['low'])} to {format_slowdown(pair['high'])}); the probability that"
+        f" the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)} is {pair['probability']:.2f}"
+    )
+    if pair["status"] == "shared_cause":
+        return f"{victim} is also slow while {aggressor} is busy on other nodes, so they share a cause ({estimate})"
+    return f"{estimate}; this is {WEAKER_EVIDENCE}" if uses_pressure else estimate
+
+
+def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
+    pair, details, workload = facts.pair, facts.details, facts.victim
+    victim, aggressor = pair["victim"], pair["aggressor"]
+    if minutes := details.get("shared_minutes"):
+        length = f", measured in windows of {workload['window_s']:g} s" if workload.get("window_s") else ""
+        yield f"the two shared a node for {_format_duration(60 * minutes)}{length}"
+    if workload.get("mean_latency_s") and workload.get("requests"):
+        yield (
+            f"{victim} served {workload['requests']:,.0f} requests with a mean latency of"
+            f" {_format_duration(workload['mean_latency_s'])}"
+        )
+    if pair["status"] != "observed" or pair["slowdown"] is None:
+        return
+    yield f"a pod counts as busy at the 90th percentile of the usage of {aggressor}"
+    if (workload.get("replicas") or 0) > 1:
+        yield f"replicas of {victim} on other nodes served as the comparison at the same moments"
+    if not _interferes(pair):
+        return
+    if resource := RESOURCE_NAMES.get(details.get("resource") or ""):
+        yield f"the slowdown follows the {resource} usage of {aggressor} most closely"
+    if pair["signal"] != "cpu_pressure" and details.get("affected_share") is not None:
+        yield f"{format_percent(details['affected_share'])} of the requests ran next to the busy aggressor"
+    if pair["signal"] != "cpu_pressure" and (cost := details.get("latency_cost_s_per_day")):
+        yield f"this adds {_format_duration(cost)} of waiting per day, summed over all requests"
+
+
+def _give_advice(facts: WindowPairFacts) -> Iterator[str]:
+    pair = facts.pair
+    victim, aggressor = pair["victim"], pair["aggressor"]
+    if _interferes(pair):
+        apart = f"the replicas of {victim}" if victim == aggressor else f"{victim} and {aggressor}"
+        yield f"keep {apart} on different nodes; colocate recommend writes the anti-affinity"
+    if (remote := facts.details.get("remote_slowdown") or 0.0) >= MIN_REMOTE_SLOWDOWN:
+        yield (
+            f"replicas on other nodes also slow down by {format_slowdown(remote)} while {aggressor} is busy, which"
+            " moving a pod will not remove; look for a shared disk or backend"
+        )
+    for size, cause, advice in _own_causes(facts.victim):
+        yield (
+            f"in its worst periods, {victim} is slowed down by {cause} ({format_slowdown(size)}), which is no"
+            f" neighbour's fault; {advice}"
+        )
+
+
+def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
+    pair, workload = facts.pair, facts.victim
+    victim, aggressor = pair["victim"], pair["aggressor"]
+    if workload.get("reason") and not workload["assessed"]:
+        yield f"{victim} was not assessed: {explain_code(workload['reason'])}"
+    elif note := facts.details.get("note"):
+        yield explain_code(note)
+    elif victim == aggressor and not pair["activations"]:
+        yield "the effect of a workload on its own replicas was not estimated"
+    elif not pair["activations"]:
+        yield "the two did not share a node while both were measured"
+    if pair["status"] != "observed" or pair["probability"] is None:
+        return
+    if UNDECIDED[0] < pair["probability"] < UNDECIDED[1]:
+        yield f"more time together would show whether the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)}"
+    if pair["signal"] == "cpu_pressure":
+        yield f"CPU pressure shows only competition for CPU time; export a request latency metric from {victim}"
+    if workload.get("replicas") == 1:
+        yield f"{victim} has one replica; a second one on another node would give a direct comparison"
+    if _interferes(pair) and victim != aggressor and not facts.knows_calls:
+        yield (
+            f"no service mesh metrics show which workloads call each other; if {victim} calls {aggressor}, it may"
+            " only be waiting for its responses"
+        )
+
+
+def _interferes(pair: Row) -> bool:
+    return bool(pair["status"] == "observed" and (pair["probability"] or 0.0) >= UNDECIDED[1])
+
+
+def _format_duration(seconds: float) -> str:
+    """Format a duration in the largest unit of which it has at least two: "36 hours", "4.2 ms"."""
+    units = ((86_400.0, "days"), (3600.0, "hours"), (60.0, "minutes"), (1.0, "s"))
+    size, unit = next(((size, unit) for size, unit in units if seconds >= 2 * size), (0.001, "ms"))
+    amount = seconds / size
+    return f"{amount:,.0f} {unit}" if amount >= 10 else f"{amount:.2g} {unit}"

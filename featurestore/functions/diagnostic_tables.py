@@ -1,0 +1,110 @@
+"""Build the diagnostic tables that are saved with a model and later explain each slowdown estimate.
+
+The schemas are in `featurestore.schemas.DETAIL_TABLES`. Slowdowns are fractions, and the ``*_part`` columns are
+differences of logarithms.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+import pyarrow as pa
+
+from featurestore.arrow_conversion import from_codes, from_floats
+from featurestore.functions.naive_estimate import NaiveComparison
+from featurestore.functions.pairs.classify import PairTable
+from featurestore.functions.regression.reverse_causation import correct_reverse_causation
+from featurestore.functions.types import SparseFit
+from featurestore.schemas import DETAIL_TABLES
+
+#: The tables that only a full fit produces. Incremental updates keep those of the last full fit.
+FULL_FIT_TABLES = ("covariates", "comparisons")
+
+
+def empty_detail_tables() -> dict[str, pa.Table]:
+    """Return an empty Arrow table for each of a model's diagnostic tables (`DETAIL_TABLES`)."""
+    return {name: schema.empty_table() for name, schema in DETAIL_TABLES.items()}
+
+
+def build_fit_tables(
+    functions: pa.Array, node_types: pa.Array, fits: Sequence[SparseFit], pairs: PairTable
+) -> dict[str, pa.Table]:
+    """Build the diagnostic tables that describe the regressions: raw estimates, fit quality and baselines.
+
+    They are named pair_evidence, fits and baselines. `fits` must hold one result per function.
+    """
+    if not fits:
+        return {name: DETAIL_TABLES[name].empty_table() for name in ("pair_evidence", "fits", "baselines")}
+    fits = correct_reverse_causation(fits)
+    # The pairs that overlapped are in the same order in the pair table and in the concatenated fits.
+    rows = np.flatnonzero(pairs.effective_overlaps > 0)
+    overlapped = np.concatenate([fit.effective_overlaps > 0 for fit in fits])
+
+    def pair_column(name: str) -> pa.Array:
+        return from_floats(np.concatenate([getattr(fit, name) for fit in fits])[overlapped])
+
+    baselines = [(fit.victim, node_type, seconds) for fit in fits for node_type, seconds in fit.baselines.items()]
+    type_names = [*node_types.to_pylist(), ""]  # The last element is for type -1.
+    return {
+        "pair_evidence": _build_table(
+            "pair_evidence",
+            victim=from_codes(pairs.victim[rows], functions),
+            aggressor=from_codes(pairs.aggressor[rows], functions),
+            estimate=pair_column("slowdown"),
+            error=pair_column("se"),
+            inflation=pair_column("inflation"),
+            discovered=pa.array(pairs.discovered[rows]),
+            placebo=from_floats(pairs.placebo[rows]),
+            placebo_error=from_floats(pairs.placebo_se[rows]),
+        ),
+        "fits": _build_table(
+            "fits",
+            function=from_codes(np.array([fit.victim for fit in fits]), functions),
+            runs=pa.array([fit.rows for fit in fits]),
+            reason=pa.array([fit.reason for fit in fits]),
+            noise=from_floats(np.array([fit.noise for fit in fits])),
+            drift=from_floats(np.array([fit.drift for fit in fits])),
+        ),
+        "baselines": _build_table(
+            "baselines",
+            function=from_codes(np.array([victim for victim, _, _ in baselines], np.int64), functions),
+            node_type=pa.array([type_names[node_type] for _, node_type, _ in baselines], pa.string()),
+            baseline_ms=pa.array([1000 * seconds for _, _, seconds in baselines], pa.float64()),
+        ),
+    }
+
+
+def build_comparison_tables(
+    functions: pa.Array, fits: Sequence[SparseFit], comparisons: Sequence[NaiveComparison]
+) -> dict[str, pa.Table]:
+    """Build the diagnostic tables of covariate effects and naive slowdown estimates (comparisons).
+
+    `comparisons` holds one entry for each of `fits`.
+    """
+    if not fits:
+        return {name: DETAIL_TABLES[name].empty_table() for name in FULL_FIT_TABLES}
+    n_aggressors = [len(comparison.aggressor) for comparison in comparisons]
+
+    def pair_column(name: str) -> pa.Array:
+        return from_floats(np.concatenate([getattr(comparison, name) for comparison in comparisons]))
+
+    effects = [(fit.victim, name, float(effect)) for fit in fits for name, effect in fit.covariate_effects.items()]
+    return {
+        "covariates": _build_table(
+            "covariates",
+            function=from_codes(np.array([victim for victim, _, _ in effects], np.int64), functions),
+            covariate=pa.array([name for _, name, _ in effects], pa.string()),
+            effect=pa.array([effect for _, _, effect in effects], pa.float64()),
+        ),
+        "comparisons": _build_table(
+            "comparisons",
+            victim=from_codes(np.repeat([fit.victim for fit in fits], n_aggressors), functions),
+            aggressor=from_codes(np.concatenate([comparison.aggressor for comparison in comparisons]), functions),
+            alone=pa.array(np.repeat([comparison.alone for comparison in comparisons], n_aggressors)),
+            **{name: pair_column(name) for name in ("naive", "cold_beside", "cold_without")},
+            **{f"{part}_part": pair_column(part) for part in ("own", "others", "node_types", "rest")},
+        ),
+    }
+
+
+def _build_table(name: str, **columns: pa.Array) -> pa.Table:
+    return pa.table(columns).select(DETAIL_TABLES[name].names).cast(DETAIL_TABLES[name])

@@ -1,0 +1,1 @@
+"""From stored records to activation arrays, exposures and design matrices."""

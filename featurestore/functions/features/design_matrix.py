@@ -1,0 +1,307 @@
+"""Build each victim's design matrix from its activations and their exposure (see `exposure`) to co-runners."""
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from scipy import sparse
+
+from featurestore.array_types import Floats, Ids, Ints, Mask
+from featurestore.arrow_conversion import to_codes, to_floats, to_micros
+from featurestore.functions.features.activation_arrays import Activations
+from featurestore.functions.features.concurrency import (
+    ClusterEvents,
+    ConcurrencyQuery,
+    build_events,
+    sweep_concurrency,
+)
+from featurestore.functions.features.exposure import Exposure, from_matrix, sweep_exposure, take_csr_rows, to_matrix
+from featurestore.functions.features.saturation import measure_saturation
+from featurestore.functions.types import ClusterConcurrency, VictimDesign
+from featurestore.numeric.grouping import group_by_code, search_in_groups
+
+#: Victims are batched, because computing their concurrency takes one pass over all events. A batch holds up to this
+#: many values (4 bytes each), or this many values per activation if that is more.
+_BATCH_VALUES, _BATCH_VALUES_PER_ACTIVATION = 8_000_000, 6
+#: A worker that has only part of a cluster sizes its batches for at most this multiple of its own activations.
+_MAX_CLUSTER_FACTOR = 20
+
+_ROW_FIELDS = (
+    *("execution", "start", "end", "cold", "node", "node_type"),
+    *("throttled", "pressure", "version", "saturation", "node_draws"),
+)
+
+
+class _PendingDesign(NamedTuple):
+    """A design matrix, its activations (`rows`), and the functions whose cluster-wide concurrency it still lacks."""
+
+    design: VictimDesign
+    rows: Ints
+    columns: Ints
+
+
+def compute_exposure(activations: Activations, threads: int = 1, on_nodes: Mask | None = None) -> Exposure:
+    """Compute each activation's exposure to each function and other workload on its node.
+
+    If nodes are uncertain, the result is the expectation under their draws. Activations without any node are omitted.
+    `Exposure.rows` indexes `activations`.
+
+    With `on_nodes`, draws on other nodes count as zero, so that results for separate sets of nodes add up. `threads`
+    nodes are processed concurrently.
+    """
+    placed = np.flatnonzero(activations.node >= 0).astype(np.int32)
+    draws = [(activations.node, activations.node_type)]
+    if activations.node_draws is not None and activations.node_type_draws is not None:
+        draws = list(zip(activations.node_draws.T, activations.node_type_draws.T, strict=True))
+        if on_nodes is not None:
+            draws = [(np.where(on_nodes[node], node, -1), node_type) for node, node_type in draws]
+
+    saturation = None
+    if (capacity := activations.capacity) is not None:
+        saturation = np.zeros((len(activations), 2))
+        for node, node_type in draws:
+            share = capacity.shares(activations.function, node_type)
+            saturation += measure_saturation(node, activations.start, activations.end, share) / len(draws)
+        saturation *= min(capacity.response, 1.0)
+    if len(draws) == 1 and activations.other_pods is None:
+        exposure = _sweep(activations, activations.node, threads)
+        return exposure if saturation is None else replace(exposure, saturation=saturation[exposure.rows])
+
+    shape = (len(activations), len(activations.functions))
+    total = sparse.csr_array(shape, dtype=np.complex128)
+    for node, _ in draws:
+        total += to_matrix(_sweep(activations, node, threads), shape)
+    if len(draws) > 1:
+        # Functions are assigned independently, so any draw of one may be paired with any draw of another. Pairing
+        # only equal draws would add noise to the exposures, which biases slowdowns towards zero.
+        own = sparse.csr_array((np.ones(shape[0]), activations.function, np.arange(shape[0] + 1)), shape)
+        all_pairs = _sweep_all_pairs(activations, np.column_stack([node for node, _ in draws]), threads) / len(draws)
+        total = total * own + (all_pairs - all_pairs * own)
+    for node, _ in draws:
+        if activations.other_pods is not None:
+            total += activations.other_pods.measure_exposure(node, activations.start, activations.end, shape[1])
+    return from_matrix(total / len(draws), placed, saturation)
+
+
+def _sweep(activations: Activations, node: Ids, threads: int) -> Exposure:
+    sweep = partial(sweep_exposure, functions=len(activations.functions), threads=threads)
+    start, end, function = activations.start, activations.end, activations.function
+    if node.min(initial=0) >= 0:
+        return sweep(node, start, end, function)
+    placed = np.flatnonzero(node >= 0).astype(np.int32)
+    exposure = sweep(node[placed], start[placed], end[placed], function[placed])
+    return replace(exposure, rows=placed[exposure.rows])
+
+
+def _sweep_all_pairs(activations: Activations, draws: Ids, threads: int) -> sparse.csr_array:
+    """Sum the exposures over all pairs of a draw of the activation and a draw of its co-runners, as a `to_matrix`."""
+    row, draw = np.nonzero(draws >= 0)
+    counts = sparse.csr_array(
+        (np.ones(len(row), np.int64), (row, draws[row, draw])), (len(draws), len(activations.nodes))
+    ).tocoo()
+    start, end, function = (
+        values[counts.row] for values in (activations.start, activations.end, activations.function)
+    )
+    n_functions = len(activations.functions)
+    exposure = sweep_exposure(
+        counts.col, start, end, function, functions=n_functions, threads=threads, weight=counts.data
+    )
+    weight = np.repeat(counts.data[exposure.rows], np.diff(exposure.indptr))
+    weighted = replace(
+        exposure,
+        rows=counts.row[exposure.rows],
+        values=weight * exposure.values,
+        end_counts=weight * exposure.end_counts,
+    )
+    return to_matrix(weighted, (len(draws), n_functions))
+
+
+def add_pressure_covariates(activations: Activations, usage: pa.Table, step: int) -> Activations:
+    """Add CPU throttling and memory pressure from the first sample that each pod has after an activation's start.
+
+    `usage` holds pod samples with the columns name, metric, at and value. `step` is the sampling interval in
+    microseconds. Samples more than two steps after the start are ignored.
+    """
+    return replace(
+        activations,
+        throttled=_sample_after_start(activations, usage, "cpu_throttled", step),
+        pressure=_sample_after_start(activations, usage, "memory_pressure", step),
+    )
+
+
+def iter_designs(
+    activations: Activations,
+    exposure: Exposure,
+    min_overlaps: float,
+    include_empty: bool = True,
+    cluster: tuple[ClusterEvents, Ints] | None = None,
+) -> Iterator[tuple[VictimDesign, Ints]]:
+    """Yield the design matrix of each function, in order of function code.
+
+    A background thread prepares the next batch of victims while the caller works on the current one.
+
+    Args:
+        activations: The activations. Only those with `is_training_row` set become rows.
+        exposure: The result of `compute_exposure`.
+        min_overlaps: Effective overlaps from which a co-runner gets a cluster-wide concurrency column.
+        include_empty: Whether to yield functions that have no rows.
+        cluster: If `activations` is only part of a cluster: the events of the whole cluster, and the index that each
+            activation has in them.
+
+    Yields:
+        A design, and the positions of its rows in `activations`.
+    """
+    if cluster is None:
+        events = build_events(activations.function, activations.start, activations.end, len(activations.functions))
+        cluster_index = None
+    else:
+        events, cluster_index = cluster
+    n_activations = min(len(events.function), _MAX_CLUSTER_FACTOR * len(activations))
+    max_values = max(_BATCH_VALUES, _BATCH_VALUES_PER_ACTIVATION * n_activations)
+    batches = _batch(_iter_local_designs(activations, exposure, include_empty), min_overlaps, max_values)
+
+    def prepare_batch() -> deque[tuple[VictimDesign, Ints]]:
+        return deque(_add_concurrency(activations, events, next(batches, []), cluster_index))
+
+    with ThreadPoolExecutor(1) as background:
+        next_batch = background.submit(prepare_batch)
+        while batch := next_batch.result():
+            next_batch = background.submit(prepare_batch)
+            while batch:
+                yield batch.popleft()
+
+
+def build_design(victim: int, activations: Activations, exposure: Exposure, rows: Ids) -> VictimDesign:
+    """Build a victim's design matrix from the given rows of `exposure`, without the cluster-wide concurrency."""
+    indptr, entries = take_csr_rows(rows, exposure.indptr)
+    selected = exposure.rows[rows].astype(np.int64)
+    return VictimDesign(
+        victim=victim,
+        functions=len(activations.functions),
+        execution=activations.execution[selected],
+        start=activations.start[selected] / 1e6,
+        end=activations.end[selected] / 1e6,
+        cold=activations.cold[selected],
+        node=activations.node[selected].astype(np.int64),
+        node_type=activations.node_type[selected].astype(np.int64),
+        indptr=indptr,
+        indices=exposure.indices[entries].astype(np.int64),
+        values=exposure.values[entries],
+        end_counts=exposure.end_counts[entries],
+        throttled=None if activations.throttled is None else activations.throttled[selected],
+        pressure=None if activations.pressure is None else activations.pressure[selected],
+        version=_recode_versions(activations.version[selected]),
+        saturation=None if exposure.saturation is None else exposure.saturation[rows],
+        node_draws=None if activations.node_draws is None else activations.node_draws[selected],
+    )
+
+
+def select_rows(design: VictimDesign, rows: Ints) -> VictimDesign:
+    """Return a design matrix with only the given rows, which must ascend. A contiguous range is not copied."""
+    first, last = (int(rows[0]), int(rows[-1]) + 1) if len(rows) else (0, 0)
+    selected: slice | Ints
+    entries: slice | Ints
+    if last - first == len(rows):
+        selected, entries = slice(first, last), slice(design.indptr[first], design.indptr[last])
+        indptr = design.indptr[first : last + 1] - design.indptr[first]
+    else:
+        selected = rows
+        indptr, entries = take_csr_rows(rows, design.indptr)
+    changes: dict[str, Any] = {
+        name: column[selected] for name in _ROW_FIELDS if (column := getattr(design, name)) is not None
+    }
+    if (cluster := design.concurrency) is not None:
+        changes["concurrency"] = replace(
+            cluster, total=cluster.total[selected], per_function=cluster.per_function[selected]
+        )
+    if design.end_counts is not None:
+        changes["end_counts"] = design.end_counts[entries]
+    return replace(design, indptr=indptr, indices=design.indices[entries], values=design.values[entries], **changes)
+
+
+def _iter_local_designs(
+    activations: Activations, exposure: Exposure, include_empty: bool
+) -> Iterator[tuple[VictimDesign, Ints]]:
+    """Yield each design matrix without the cluster-wide concurrency, and its rows' positions in `activations`."""
+    exposure_row = np.full(len(activations), -1, np.int32)
+    exposure_row[exposure.rows] = np.arange(len(exposure.rows), dtype=np.int32)
+    # Activations that are not training rows go into an extra group after the last function.
+    n_functions = len(activations.functions)
+    order, offsets = group_by_code(
+        np.where(activations.is_training_row & (exposure_row >= 0), activations.function, n_functions)
+    )
+    for victim in range(n_functions):
+        rows = order[offsets[victim] : offsets[victim + 1]] if victim + 1 < len(offsets) else order[:0]
+        if include_empty or len(rows):
+            yield build_design(victim, activations, exposure, exposure_row[rows]), rows.astype(np.int64)
+
+
+def _batch(
+    designs: Iterable[tuple[VictimDesign, Ints]], min_overlaps: float, max_values: int
+) -> Iterator[list[_PendingDesign]]:
+    """Group design matrices so that a batch needs at most `max_values` concurrency values, or has only one matrix."""
+    batch, n_values = list[_PendingDesign](), 0
+    for design, rows in designs:
+        overlaps = np.bincount(design.indices, design.values)
+        columns = np.flatnonzero((overlaps >= min_overlaps) & (overlaps > 0))
+        if batch and n_values + len(rows) * len(columns) > max_values:
+            yield batch
+            batch, n_values = [], 0
+        batch.append(_PendingDesign(design, rows, columns))
+        n_values += len(rows) * len(columns)
+    if batch:
+        yield batch
+
+
+def _add_concurrency(
+    activations: Activations, events: ClusterEvents, batch: Sequence[_PendingDesign], cluster_index: Ints | None
+) -> Iterator[tuple[VictimDesign, Ints]]:
+    if not batch:
+        return
+    all_rows = np.concatenate([pending.rows for pending in batch])
+    query = ConcurrencyQuery(
+        activation=all_rows if cluster_index is None else cluster_index[all_rows],
+        victim=np.repeat(np.arange(len(batch)), [len(pending.rows) for pending in batch]),
+        offsets=np.cumsum([0, *(len(pending.columns) for pending in batch)]),
+        columns=np.concatenate([pending.columns for pending in batch]),
+    )
+    total, per_function = sweep_concurrency(events, query)
+    levels = {} if activations.other_pods is None else activations.other_pods.in_cluster
+    for design, rows, columns in batch:
+        own_total, total = np.split(total, [len(rows)])
+        own_values, per_function = np.split(per_function, [len(rows) * len(columns)])
+        concurrency = ClusterConcurrency(own_total, columns, own_values.reshape(len(rows), len(columns)))
+        for index in np.flatnonzero(np.isin(columns, list(levels))):
+            concurrency.per_function[:, index] = levels[columns[index]].mean(
+                activations.start[rows], activations.end[rows]
+            )
+        yield replace(design, concurrency=concurrency), rows
+
+
+def _sample_after_start(activations: Activations, usage: pa.Table, metric: str, step: int) -> Floats | None:
+    """Return each activation's sample, NaN if there is none in time, or None if the metric has no samples at all."""
+    samples = usage.filter(pc.equal(usage["metric"], metric))
+    if samples.num_rows == 0 or len(activations) == 0:
+        return None
+    pod, time = to_codes(samples["name"], activations.pods), to_micros(samples["at"])
+    order = np.lexsort((time, pod))
+    pod, time, value = pod[order], time[order], to_floats(samples["value"])[order]
+    start = activations.start
+    row = np.minimum(search_in_groups(pod, time, activations.pod, start, "right"), len(pod) - 1)
+    same_pod = (pod[row] == activations.pod) & (activations.pod >= 0)
+    return np.where(same_pod & (time[row] > start) & (time[row] <= start + 2 * step), value[row], np.nan)
+
+
+def _recode_versions(version: Ints) -> Ints | None:
+    """Renumber one function's versions, giving 0 to that of the last activation. Return None if there is only one."""
+    if not len(version) or (version == version[0]).all():
+        return None
+    versions, code = np.unique(version, return_inverse=True)
+    recoded: Ints = (code - code[-1]) % len(versions)
+    return recoded

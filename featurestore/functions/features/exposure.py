@@ -1,0 +1,220 @@
+"""Exposure: how much each activation overlapped with other functions on its node.
+
+The exposure E[i, b] is the time-averaged number of other activations of function b on the same node while activation
+i ran. Let I_b(t) be the integral of the number of running activations of b. Then::
+
+    E[i, b] = (I_b(end_i) - I_b(start_i)) / (end_i - start_i)
+
+minus one if b is the activation's own function. One sweep over a node's events computes all of its rows without
+comparing pairs of activations. The integrals are integer microseconds, so results do not depend on the input order.
+
+Intervals are half-open, so activations that only touch do not overlap. An activation of zero length counts the
+activations that run at that instant and adds to no other row. An end before the start is treated as zero length.
+"""
+
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from itertools import pairwise
+
+import numpy as np
+from scipy import sparse
+
+from featurestore.array_types import OPEN_END, Counts, Floats, Ids, Ints
+from featurestore.functions.features import exposure_jit
+from featurestore.numeric.grouping import expand_ranges, group_by_code
+
+#: Longest supported time span in microseconds (36,000 years). Longer spans could overflow.
+_MAX_SPAN_US = 1 << 60
+#: First guess for the number of non-zero entries per row. Untouched pages of a buffer use no memory.
+_ENTRIES_PER_ROW = 32
+
+
+@dataclass(frozen=True, slots=True)
+class Exposure:
+    """The exposure of each activation (row) to each function (column), in CSR format.
+
+    Attributes:
+        rows: The input activation that each row describes. Rows are ordered by node, then by end time.
+        indptr: Row boundaries, shape (n_rows + 1,).
+        indices: Function of each entry, ascending within a row. The type is uint16 if all functions fit into it.
+        values: Exposure of each entry, greater than zero.
+        end_counts: Number of other activations of the entry's function that ran just before the activation ended.
+        saturation: Each row's result of `saturation.measure_saturation`, shape (n_rows, 2), if nodes can be full.
+    """
+
+    rows: Ids
+    indptr: Ints
+    indices: Ids | Counts
+    values: Floats
+    end_counts: Counts | Floats
+    saturation: Floats | None = None
+
+
+def sweep_exposure(
+    node: Ids,
+    start: Ints,
+    end: Ints,
+    function: Ids,
+    *,
+    functions: int,
+    horizon: int | None = None,
+    threads: int = 1,
+    weight: Ints | None = None,
+) -> Exposure:
+    """Compute each activation's exposure to each function.
+
+    Args:
+        node: Node code of each activation, shape (n_activations,). Activations may be in any order.
+        start: Start times in microseconds.
+        end: End times in microseconds, or `OPEN_END`.
+        function: Function codes.
+        functions: Number of functions.
+        horizon: Time at which open activations are cut off. Defaults to the latest time in the input.
+        threads: Number of nodes to process concurrently. It does not affect the result.
+        weight: How many times each activation counts as a co-runner. Defaults to once.
+
+    Raises:
+        ValueError: If the arrays differ in length or a value is out of range.
+    """
+    _validate(node, start, end, function, functions)
+    end = _close_open_ends(start, end, horizon)
+    order, offsets = group_by_code(node)
+
+    def sweep(members: Ids) -> Exposure:
+        weights = np.ones(len(members), np.int64) if weight is None else weight[members]
+        return _sweep_node(members, start[members], end[members], function[members], weights, functions)
+
+    nodes = [order[first:last] for first, last in pairwise(offsets) if first < last]
+    with ThreadPoolExecutor(threads, "exposure") as pool:
+        parts = deque(pool.map(sweep, nodes) if threads > 1 else map(sweep, nodes))
+    return _concatenate(parts, functions)
+
+
+def to_matrix(exposure: Exposure, shape: tuple[int, int]) -> sparse.csr_array:
+    """Return a matrix with one row per activation, in which several exposures of one activation are added up.
+
+    Its entries are complex: the real part is the exposure, and the imaginary part the end count. This keeps both on
+    the same sparsity pattern when matrices are added.
+    """
+    rows = np.repeat(exposure.rows, np.diff(exposure.indptr))
+    return sparse.csr_array((exposure.values + 1j * exposure.end_counts, (rows, exposure.indices)), shape)
+
+
+def from_matrix(matrix: sparse.csr_array, rows: Ids, saturation: Floats | None) -> Exposure:
+    """Convert the given rows of a `to_matrix` result back. `saturation` has one row per activation."""
+    selected = matrix[rows]
+    selected.sort_indices()
+    return Exposure(
+        rows=rows,
+        indptr=selected.indptr.astype(np.int64),
+        indices=selected.indices.astype(np.int32),
+        values=selected.data.real.copy(),
+        end_counts=selected.data.imag.copy(),
+        saturation=None if saturation is None else saturation[rows],
+    )
+
+
+def take_csr_rows(rows: Ids | Ints, indptr: Ints) -> tuple[Ints, Ints]:
+    """Return the row boundaries of a selection of CSR rows, and the positions of their entries in the source."""
+    first = indptr[rows]
+    lengths = indptr[rows + 1] - first
+    return np.concatenate([[0], np.cumsum(lengths)]), expand_ranges(first, lengths)
+
+
+def _validate(node: Ids, start: Ints, end: Ints, function: Ids, functions: int) -> None:
+    if not len(node) == len(start) == len(end) == len(function):
+        raise ValueError("node, start, end and function differ in length")
+    if len(start) == 0:
+        return
+    if int(function.min()) < 0 or int(function.max()) >= functions or int(node.min()) < 0:
+        raise ValueError("a node code or function code is out of range")
+    if int(start.max()) - int(start.min()) > _MAX_SPAN_US:
+        raise ValueError("start times are too far apart")
+
+
+def _close_open_ends(start: Ints, end: Ints, horizon: int | None) -> Ints:
+    is_open = end == OPEN_END
+    if not is_open.any():
+        return end
+    if horizon is None:
+        horizon = int(np.maximum(start, np.where(is_open, start, end)).max())
+    return np.where(is_open, np.maximum(start, horizon), end)
+
+
+def _index_type(functions: int) -> type[np.uint16 | np.int32]:
+    return np.uint16 if functions <= 1 << 16 else np.int32
+
+
+def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Ints, functions: int) -> Exposure:
+    """Compute the overlaps between the activations of one node. All arrays contain only that node's activations."""
+    start, end = start - start.min(), end - start.min()
+    lasting, instant = np.flatnonzero(end > start), np.flatnonzero(end <= start)
+
+    # The sort is stable, so at equal times ends come first, then starts, then activations of zero length.
+    time = np.concatenate([end[lasting], start[lasting], start[instant]])
+    order = np.argsort(time, kind="stable")
+    activation = np.concatenate([lasting, lasting, instant])[order]
+    step = np.concatenate([-weight[lasting], weight[lasting], np.zeros_like(instant)])[order]
+    events = (time[order], step, function[activation].astype(np.int32, copy=False), start[activation])
+
+    n_breakpoints = 1 + 2 * np.bincount(function[lasting], minlength=functions)
+    oldest = np.cumsum(n_breakpoints) - n_breakpoints
+    breakpoints = np.empty((n_breakpoints.sum(), 3), np.int64)
+    breakpoints[oldest] = -1, 0, 0
+    # At first the two sentinels point at each other, and every function points at itself.
+    links = np.append(np.arange(functions), [functions + 1, functions])
+
+    indptr = np.zeros(len(members) + 1, np.int64)
+    capacity = _ENTRIES_PER_ROW * len(members)
+    while True:
+        indices, values, end_counts = np.empty(capacity, np.int32), np.empty(capacity), np.empty(capacity, np.uint16)
+        if exposure_jit.sweep_node(
+            *events,
+            breakpoints,
+            oldest,
+            oldest.copy(),
+            links.copy(),
+            links.copy(),
+            indptr,
+            indices,
+            values,
+            end_counts,
+        ):
+            break
+        capacity *= 4
+
+    # The kernel's order within a row depends on earlier activations. Sorting makes later sums reproducible.
+    size = indptr[-1]
+    positions = sparse.csr_array((np.arange(size), indices[:size], indptr), shape=(len(members), functions))
+    positions.sort_indices()
+    return Exposure(
+        rows=members[activation[step <= 0]],
+        indptr=indptr,
+        indices=positions.indices.astype(_index_type(functions)),
+        values=values[positions.data],
+        end_counts=end_counts[positions.data],
+    )
+
+
+def _concatenate(parts: deque[Exposure], functions: int) -> Exposure:
+    """Stack the nodes' exposures, releasing each part once copied so that the matrix is never in memory twice."""
+    n_rows, n_entries = sum(len(part.rows) for part in parts), sum(len(part.values) for part in parts)
+    stacked = Exposure(
+        rows=np.empty(n_rows, np.int32),
+        indptr=np.zeros(n_rows + 1, np.int64),
+        indices=np.empty(n_entries, _index_type(functions)),  # type: ignore[arg-type]
+        values=np.empty(n_entries),
+        end_counts=np.empty(n_entries, np.uint16),
+    )
+    row = entry = 0
+    while parts:
+        part = parts.popleft()
+        rows, entries = slice(row, row + len(part.rows)), slice(entry, entry + len(part.values))
+        stacked.rows[rows] = part.rows
+        stacked.indptr[1:][rows] = entry + part.indptr[1:]
+        stacked.indices[entries] = part.indices
+        stacked.values[entries] = part.values
+        stacked.end_counts[entries] = part.end_counts
+        row, entry = rows.stop, entries.stop
+    return stacked

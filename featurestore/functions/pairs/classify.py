@@ -1,0 +1,345 @@
+"""Decide from the per-function regressions which functions slow down which others, and by how much.
+
+Each pair's slowdown is tested against a minimum size, with false discovery control. A placebo test checks whether
+activity anywhere in the cluster has an effect too, which would indicate a shared cause. Empirical Bayes then gives
+each pair a probability of interference and a shrunken slowdown. Pairs with too little data are predicted from others.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import Any
+
+import numpy as np
+from scipy import special
+
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.functions.pairs.calibration import Calibration, calibrate, clipped_logit
+from featurestore.functions.pairs.mixture import Mixture, benjamini_hochberg, summarize_posterior
+from featurestore.functions.pairs.posterior import (
+    PairEstimates,
+    Posterior,
+    calibrate_split_half,
+    compute_evidence,
+    fit_posterior,
+    predicted_probabilities,
+    prior_probabilities,
+)
+from featurestore.functions.pairs.size_prediction import fit_size_model
+from featurestore.functions.pairs.unseen_pair_prediction import predict_pairs
+from featurestore.functions.types import (
+    NO_RELATED_PAIRS,
+    EstimatorOptions,
+    PairPredictions,
+    RelatedPairs,
+    SparseFit,
+    VictimFit,
+    is_implausible_speedup,
+)
+
+OBSERVED, PREDICTED, UNKNOWN, SHARED_CAUSE, RELATED = "observed", "predicted", "unknown", "shared_cause", "related"
+
+#: Evidence and predictions improve each other, and have converged after this many rounds.
+PREDICTION_ROUNDS = 2
+
+#: Added to the log odds of pairs with too little data. Weak effects look harmless in the evidence, so the estimated
+#: share of interfering pairs is too low. The value was tuned on simulated clusters.
+_UNSEEN_LOG_ODDS_BIAS = 0.2
+
+#: For a pair without measurements, probabilities above the first value are compressed to stay below the second. The
+#: default threshold for anti-affinity is 0.9.
+_UNSEEN_COMPRESSED_FROM, _UNSEEN_MAX_PROBABILITY = 0.8, 0.89
+
+#: A caller's slowdown is attributed to its callee if it is below this fraction of the callee's.
+_MAX_PASSED_ON = 0.8
+
+#: `size_prediction` is considered only if at least this share of the measured pairs is expected to interfere.
+_MIN_DENSE_SHARE = 0.3
+
+#: Wrongly inferred nodes make slowdowns too low, and more data does not reveal that. Upper bounds therefore grow by
+#: this multiple of the root of `VictimFit.node_doubt`.
+_DOUBT_WIDENING = 0.8
+
+#: Beta prior of the share of pairs with an effect on only some activations: this many pairs with one, and without.
+_TAIL_PRIOR_PAIRS = (0.2, 20.0)
+#: Few activations reveal such an effect, so its absence is weak evidence. Upper bounds use odds that are higher by a
+#: factor. It rises between these shares of pairs with such an effect, from the first value to the second.
+_TAIL_CAUTION_SHARES, _TAIL_CAUTION = (0.005, 0.03), (8.0, 20.0)
+
+
+@dataclass(frozen=True, slots=True)
+class PairTable:
+    """The estimated slowdowns, with one row per pair.
+
+    Only pairs that ran together or have a prediction are listed. All other pairs are unknown.
+
+    Attributes:
+        victim: Function code of the victim.
+        aggressor: Function code of the aggressor.
+        status: `OBSERVED`, `PREDICTED`, `SHARED_CAUSE`, `RELATED` or `UNKNOWN`. The last two have NaN estimates.
+        slowdown: Posterior median of the effect on the mean duration, as a fraction.
+        low: Lower end of the credible interval.
+        high: Upper end of the credible interval.
+        probability: Probability that the slowdown exceeds the minimum effect.
+        effective_overlaps: Sum of the victim's exposures to the aggressor.
+        activations: Number of the victim's activations that overlapped with the aggressor.
+        discovered: Whether the slowdown significantly exceeds the minimum effect, under false discovery control.
+        placebo: Effect of the aggressor's cluster-wide concurrency.
+        placebo_se: Its standard error.
+        slowdown_p95: Effect on the 95th percentile of the duration. None if the estimator does not measure it.
+    """
+
+    victim: Ints
+    aggressor: Ints
+    status: list[str]
+    slowdown: Floats
+    low: Floats
+    high: Floats
+    probability: Floats
+    effective_overlaps: Floats
+    activations: Ints
+    discovered: Mask
+    placebo: Floats
+    placebo_se: Floats
+    slowdown_p95: Floats | None = None
+
+    def to_dense(self, functions: int) -> "PairTable":
+        """Return a table with a row for every pair of functions, ordered by victim and then aggressor."""
+        victim, aggressor = np.divmod(np.arange(functions * functions), max(functions, 1))
+        rows = self.victim * functions + self.aggressor
+        defaults = {"effective_overlaps": 0.0, "activations": 0, "discovered": False}
+        columns: dict[str, Any] = {}
+        for name in (field.name for field in fields(self) if field.name not in ("victim", "aggressor", "status")):
+            if (values := getattr(self, name)) is None:
+                continue
+            columns[name] = np.full(len(victim), defaults.get(name, np.nan), values.dtype)
+            columns[name][rows] = values
+        status = np.full(len(victim), UNKNOWN, object)
+        status[rows] = self.status
+        return PairTable(victim, aggressor, status.tolist(), **columns)
+
+
+def estimate_pairs(
+    fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None
+) -> PairTable:
+    """Estimate the slowdown and the probability of all pairs from one fit per function, in order of function code.
+
+    This runs `fit_pair_prior`, calibrates the probabilities, and calls `classify_pairs`. `profiles` holds resource
+    profiles in any non-negative units, shape (n_functions, n_resources), NaN if unknown.
+    """
+    options = options or EstimatorOptions()
+    prior = fit_pair_prior(fits, profiles, options)
+    posterior = fit_posterior(fits, options, prior)
+    return classify_pairs(fits, options, prior, calibrate_split_half(fits, options, prior, posterior), posterior)
+
+
+def fit_pair_prior(
+    fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None
+) -> PairPredictions | None:
+    """Predict each pair's probability from resource profiles and the other pairs.
+
+    The probabilities are calibrated and out-of-fold, so they can serve as priors. The result is None if too few pairs
+    have data.
+    """
+    prior: PairPredictions | None = None
+    for round_number in range(PREDICTION_ROUNDS):
+        evidence, share = compute_evidence(fits, options, prior)
+        prior = predict_pairs(evidence, profiles, share, trees=round_number == PREDICTION_ROUNDS - 1)
+        if prior is not None:
+            calibration = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
+            prior = replace(prior, probability=calibration.apply(prior.probability))
+    return prior
+
+
+def measure_calibration(
+    fits: Sequence[VictimFit | SparseFit],
+    options: EstimatorOptions,
+    prior: PairPredictions | None,
+    cached: Posterior | None = None,
+) -> Mapping[str, Any]:
+    """Return the calibration of the observed and of the predicted pairs as JSON values, each if it is measurable."""
+    posterior = fit_posterior(fits, options, prior, cached)
+    observed = calibrate_split_half(fits, options, prior, posterior)
+    by_status = {} if observed is None else {OBSERVED: observed.to_document()}
+    if prior is not None:
+        evidence, _ = compute_evidence(fits, options, prior, posterior)
+        predicted = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
+        by_status[PREDICTED] = predicted.to_document()
+    return by_status
+
+
+def classify_pairs(
+    fits: Sequence[VictimFit | SparseFit],
+    options: EstimatorOptions | None = None,
+    prior: PairPredictions | None = None,
+    calibration: Calibration | None = None,
+    cached: Posterior | None = None,
+    related: RelatedPairs = NO_RELATED_PAIRS,
+) -> PairTable:
+    """Compute the slowdown, probability and status of each pair that ran together or has a prediction.
+
+    Args:
+        fits: One fit per victim.
+        options: Hyperparameters. A pair with fewer than `min_overlaps` overlaps is predicted or unknown.
+        prior: The result of `fit_pair_prior`.
+        calibration: Correction for the probabilities of observed pairs.
+        cached: An earlier result of `fit_posterior` for the same options and prior.
+        related: The functions that belong to one workflow. See `exclude_aggressors` for their fits.
+    """
+    options = options or EstimatorOptions()
+    posterior = fit_posterior(fits, options, prior, cached)
+    pairs, mixture, estimate, error = posterior.pairs, posterior.mixture, posterior.estimate, posterior.error
+    if prior is not None:
+        pairs, rows = _add_predicted_pairs(pairs, prior)
+        estimate, error = np.full((2, len(pairs.victim)), np.nan)
+        estimate[rows], error[rows] = posterior.estimate, posterior.error
+    has_enough_data = pairs.overlaps >= options.min_overlaps
+
+    # The calibration is applied to the prior, so that the probability and the interval stay consistent.
+    pair_prior = mixture.rescale_prior(prior_probabilities(pairs, prior))
+    if calibration is not None and (calibration.intercept, calibration.slope) != (0.0, 1.0):
+        uncalibrated = summarize_posterior(mixture, estimate, error, pair_prior, options.interval)[0]
+        shift = special.logit(calibration.apply(uncalibrated)) - clipped_logit(uncalibrated)
+        pair_prior = np.where(has_enough_data, special.expit(clipped_logit(pair_prior) + shift), pair_prior)
+    unseen_prior = special.expit(special.logit(pair_prior) + _UNSEEN_LOG_ODDS_BIAS)
+    pair_prior = np.where(has_enough_data, pair_prior, unseen_prior)
+    tail, cautious_tail = _weigh_tail_effects(posterior.corrected_fits, pairs)
+    summary = np.array(summarize_posterior(mixture, estimate, error, pair_prior, options.interval, tail[:, :3]))
+    # The error scale is fitted mostly to harmless pairs, whose errors are smaller than those of interfering ones.
+    rows = np.flatnonzero(np.isfinite(estimate) & (np.maximum(summary[0], cautious_tail[:, 0]) > 0.01))
+    unscaled = replace(mixture, error_scale=max(mixture.error_scale, 1.0))
+    cautious = summarize_posterior(
+        unscaled, estimate[rows], error[rows], pair_prior[rows], options.interval, cautious_tail[rows, :3]
+    )
+    summary[2, rows] = np.minimum(summary[2, rows], cautious[2])
+    summary[3, rows] = np.maximum(summary[3, rows], cautious[3])
+    if prior is not None:
+        _predict_unmeasured(summary, pairs, estimate, mixture, pair_prior, options)
+    probability, slowdown, low, high = summary
+    doubt = {fit.victim: fit.node_doubt for fit in fits if fit.node_doubt}
+    if doubt:
+        high *= 1.0 + _DOUBT_WIDENING * np.sqrt([doubt.get(victim, 0.0) for victim in pairs.victim.tolist()])
+    # The typical slowdown scales all quantiles alike. Only a tail effect sets the 95th percentile apart.
+    typical = np.maximum(slowdown - np.where(tail[:, 0] > 0.5, np.exp(tail[:, 1]), 0.0), 0.0)
+    slowdown_p95 = np.where(tail[:, 0] > 0.5, (1.0 + typical) * np.exp(tail[:, 3]) - 1.0, slowdown)
+
+    z = (estimate - np.log1p(options.min_effect)) / np.where(error > 0, error * mixture.error_scale, np.nan)
+    discovered = benjamini_hochberg(np.where(has_enough_data, special.ndtr(-z), np.nan), options.false_discovery)
+    placebo_z = pairs.placebo / np.where(pairs.placebo_se > 0, pairs.placebo_se, np.nan)
+    has_placebo_effect = benjamini_hochberg(special.ndtr(-placebo_z), options.placebo_level)
+
+    is_observed = has_enough_data & np.isfinite(pairs.estimate)
+    is_predicted = np.isfinite(predicted_probabilities(pairs, prior))
+    status = np.select([is_observed, is_predicted], [OBSERVED, PREDICTED], default=UNKNOWN).astype(object)
+    status[is_observed & has_placebo_effect & ~discovered & (probability < 0.5)] = SHARED_CAUSE
+    # Aggressors that always ran together cannot be separated, and a prediction does not say which one is to blame.
+    fitted_victims = [fit.victim for fit in fits if not fit.reason]
+    status[has_enough_data & np.isin(pairs.victim, fitted_victims) & ~np.isfinite(pairs.estimate)] = UNKNOWN
+    status[has_enough_data & is_implausible_speedup(pairs.estimate, pairs.error)] = UNKNOWN
+    status[_find_related(pairs, related, probability, slowdown)] = RELATED
+    for values in (probability, slowdown, low, high, slowdown_p95):
+        values[(status == UNKNOWN) | (status == RELATED)] = np.nan
+    return PairTable(
+        victim=pairs.victim,
+        aggressor=pairs.aggressor,
+        status=status.tolist(),
+        slowdown=slowdown,
+        low=low,
+        high=high,
+        probability=probability,
+        effective_overlaps=pairs.overlaps,
+        activations=pairs.activations,
+        discovered=discovered,
+        placebo=pairs.placebo,
+        placebo_se=pairs.placebo_se,
+        slowdown_p95=slowdown_p95,
+    )
+
+
+def _pair_keys(victim: Ints | int, aggressor: Ints | int) -> Ints:
+    """Return integers that sort like the (victim, aggressor) pairs."""
+    return np.asarray(victim, np.int64) << 32 | aggressor
+
+
+def _find_related(pairs: PairEstimates, related: RelatedPairs, probability: Floats, slowdown: Floats) -> Mask:
+    """Return a mask of the related pairs, and of the callers that only pass on a slowdown of their callee.
+
+    A caller waits for its callee, which often runs on the same node. Whatever slows down the callee then seems to
+    slow down the caller too, though by less.
+    """
+    keys = _pair_keys(pairs.victim, pairs.aggressor)
+    is_related = np.isin(keys, [_pair_keys(*pair) for pair in related.pairs])
+    interferes = (probability >= 0.5) & np.isfinite(pairs.estimate) & ~is_related
+    for caller, callee in related.calls:
+        rows, sources = (np.flatnonzero(interferes & (pairs.victim == victim)) for victim in (caller, callee))
+        _, row, source = np.intersect1d(pairs.aggressor[rows], pairs.aggressor[sources], return_indices=True)
+        is_related[rows[row][slowdown[rows[row]] < _MAX_PASSED_ON * slowdown[sources[source]]]] = True
+    return is_related
+
+
+def _weigh_tail_effects(fits: Sequence[SparseFit], pairs: PairEstimates) -> tuple[Floats, Floats]:
+    """Return `TailEffects.values` for every pair, with posterior probabilities in place of the likelihood ratios.
+
+    The prior probability is the share of pairs with such an effect, which is estimated by EM. The second result uses
+    the higher prior for upper bounds.
+    """
+    tail, keys = np.zeros((len(pairs.victim), 4)), _pair_keys(pairs.victim, pairs.aggressor)
+    examined = [fit for fit in fits if len(fit.tail.aggressors)]
+    if not examined:
+        return tail, tail
+    values = np.concatenate([fit.tail.values for fit in examined])
+    with_effect, without = _TAIL_PRIOR_PAIRS
+    n_pairs, share = max(sum(len(fit.columns) for fit in fits), len(values)), 0.05
+    for _ in range(30):
+        probability = special.expit(special.logit(share) + values[:, 0])
+        share = (probability.sum() + with_effect) / (n_pairs + with_effect + without)
+    values[:, 0] = probability
+    examined_keys = np.concatenate([_pair_keys(fit.victim, fit.tail.aggressors) for fit in examined])
+    _, rows, sources = np.intersect1d(keys, examined_keys, assume_unique=True, return_indices=True)
+    tail[rows] = values[sources]
+    cautious, odds = tail.copy(), np.interp(share, _TAIL_CAUTION_SHARES, _TAIL_CAUTION) * tail[:, 0]
+    cautious[:, 0] = odds / (odds + 1.0 - tail[:, 0])
+    return tail, cautious
+
+
+def _predict_unmeasured(
+    summary: Floats,
+    pairs: PairEstimates,
+    estimate: Floats,
+    mixture: Mixture,
+    pair_prior: Floats,
+    options: EstimatorOptions,
+) -> None:
+    """Improve, in place, the `summarize_posterior` results of the pairs that have no estimate of their own."""
+    unmeasured = np.flatnonzero(~np.isfinite(estimate))
+    rows = np.flatnonzero(np.isfinite(pairs.estimate) & (pairs.overlaps >= options.min_overlaps))
+    if not len(unmeasured):
+        return
+    levels, no_data = np.linspace(0.0, 1.0, 101), np.full(101, np.nan)
+    prior_median = np.interp(pair_prior[rows], levels, summarize_posterior(mixture, no_data, no_data, levels, 0.9)[1])
+    n_functions = 1 + int(max(pairs.victim.max(), pairs.aggressor.max()))
+    # The raw estimates are used, because shrinkage would make every prediction too low.
+    measured = (pairs.victim[rows], pairs.aggressor[rows], pairs.estimate[rows], pairs.error[rows])
+    is_dense = summary[0, rows].sum() >= _MIN_DENSE_SHARE * len(rows)
+    if is_dense and (model := fit_size_model(*measured, np.log1p(prior_median), n_functions)) is not None:
+        victim, aggressor = pairs.victim[unmeasured], pairs.aggressor[unmeasured]
+        summary[:, unmeasured] = model.summarize(victim, aggressor, options.min_effect, options.interval)
+    knots = [0.0, _UNSEEN_COMPRESSED_FROM]
+    summary[0, unmeasured] = np.interp(summary[0, unmeasured], [*knots, 1.0], [*knots, _UNSEEN_MAX_PROBABILITY])
+
+
+def _add_predicted_pairs(pairs: PairEstimates, prior: PairPredictions) -> tuple[PairEstimates, Ints]:
+    """Add the pairs that have only a prediction, with NaN estimates.
+
+    Return the sorted table and the new positions of the original rows.
+    """
+    victim, aggressor = prior.pairs()
+    estimated_keys, predicted_keys = _pair_keys(pairs.victim, pairs.aggressor), _pair_keys(victim, aggressor)
+    is_new = ~np.isin(predicted_keys, estimated_keys)
+    order = np.argsort(np.concatenate([estimated_keys, predicted_keys[is_new]]), kind="stable")
+    new_rows = {"victim": victim[is_new], "aggressor": aggressor[is_new], "overlaps": 0.0, "activations": 0}
+    columns: dict[str, Any] = {}
+    for field in fields(pairs):
+        values = getattr(pairs, field.name)
+        added = np.broadcast_to(np.asarray(new_rows.get(field.name, np.nan), values.dtype), int(is_new.sum()))
+        columns[field.name] = np.concatenate([values, added])[order]
+    return PairEstimates(**columns), np.argsort(order, kind="stable")[: len(estimated_keys)]

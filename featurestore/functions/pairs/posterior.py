@@ -1,0 +1,344 @@
+"""Empirical Bayes step: fit one prior distribution of slowdowns to the regression results of all functions.
+
+A victim's estimates are correlated, because its aggressors often run together. `marginalize` therefore averages over
+the other aggressors under their priors before a pair is judged. `fit_posterior` alternates this with fitting the
+mixture.
+
+References:
+    Minka, Uncertainty in Artificial Intelligence (2001) 362 (expectation propagation).
+    Hernandez-Lobato et al., J. Mach. Learn. Res. 14 (2013) 1891 (its use with spike-and-slab priors).
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+from scipy import special
+
+from featurestore.array_types import Floats, Ints
+from featurestore.functions.pairs.calibration import Calibration, calibrate
+from featurestore.functions.pairs.mixture import (
+    GRID_POWERS,
+    TYPICAL_SHARE,
+    Mixture,
+    class_likelihoods,
+    default_mixture,
+    fit_mixture,
+    log_likelihood_ratio,
+    normal_log_likelihood,
+)
+from featurestore.functions.regression.reverse_causation import correct_reverse_causation
+from featurestore.functions.types import (
+    EstimatorOptions,
+    PairEvidence,
+    PairPredictions,
+    SparseFit,
+    TailEffects,
+    VictimFit,
+    is_implausible_speedup,
+    to_sparse_fit,
+)
+from featurestore.numeric.linalg import Cholesky, invert_positive_definite
+
+#: Number of slowdown classes in the evidence from which unseen pairs are predicted.
+_SLOWDOWN_CLASSES = 10
+
+#: The fields of a fit on which the posterior depends.
+_POSTERIOR_INPUTS = (
+    *("slowdown", "se", "effective_overlaps", "activations", "placebo", "placebo_se"),
+    *("columns", "log_slowdown", "precision", "baselines"),
+)
+
+_EP_MAX_ITERATIONS = 8
+#: Expectation propagation stops when no mean moves by this share of its error, and no precision by this share.
+_EP_TOLERANCE = 1e-2
+_EP_DAMPING = 0.7
+#: An estimate is dropped if excluded aggressors leave it less than this share of its precision.
+_MIN_OWN_PRECISION = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class PairEstimates:
+    """The regression estimates, with one row per pair.
+
+    Attributes:
+        victim: Function code of the victim.
+        aggressor: Function code of the aggressor.
+        estimate: Estimate of log(1 + slowdown).
+        error: Its standard error.
+        overlaps: Effective overlaps.
+        activations: Number of the victim's activations that overlapped with the aggressor.
+        placebo: Effect of the aggressor's cluster-wide concurrency.
+        placebo_se: Its standard error.
+    """
+
+    victim: Ints
+    aggressor: Ints
+    estimate: Floats
+    error: Floats
+    overlaps: Floats
+    activations: Ints
+    placebo: Floats
+    placebo_se: Floats
+
+
+@dataclass(frozen=True, slots=True)
+class Posterior:
+    """The fitted mixture, and each pair's estimate under it. Arrays have one element per row of `pairs`.
+
+    Attributes:
+        fits: The input.
+        corrected_fits: The fits after the correction for reverse causation.
+        pairs: The estimates of `corrected_fits`.
+        prior_probability: Prior probability of interfering, at a base rate of `TYPICAL_SHARE`.
+        estimate: Estimate of log(1 + slowdown) with the victim's other aggressors marginalised.
+        error: Its standard error.
+    """
+
+    fits: Sequence[VictimFit | SparseFit]
+    corrected_fits: Sequence[SparseFit]
+    pairs: PairEstimates
+    prior_probability: Floats
+    mixture: Mixture
+    estimate: Floats
+    error: Floats
+
+
+def fit_posterior(
+    fits: Sequence[VictimFit | SparseFit],
+    options: EstimatorOptions,
+    prior: PairPredictions | None = None,
+    cached: Posterior | None = None,
+) -> Posterior:
+    """Fit the mixture to all pairs, from one fit per victim, and refine each pair's estimate with `marginalize`.
+
+    Pairs without a prediction in `prior` get `TYPICAL_SHARE`. `cached` is an earlier result for the same options and
+    prior. It is reused if its fits have the same estimates.
+    """
+    if cached is not None and _have_same_estimates(cached.fits, fits):
+        return cached
+    corrected = correct_reverse_causation([to_sparse_fit(fit) for fit in fits])
+    pairs = _collect_estimates(corrected)
+    probability = prior_probabilities(pairs, prior)
+    has_enough_data = pairs.overlaps >= options.min_overlaps
+    # The mixture is never fitted to the raw estimates. If something slows down every activation that has co-runners,
+    # harmless pairs look alike slowed, and the fit would conclude that nearly all pairs interfere. Marginalising
+    # under the default mixture first removes the error that a victim's pairs have in common.
+    mixture, error_scale = default_mixture(options.min_effect), None
+    for _ in range(2):
+        estimate, error = _marginalize_all(corrected, mixture.rescale_prior(probability), mixture, options)
+        usable = np.where(has_enough_data, estimate, np.nan)
+        mixture = fit_mixture(usable, error, options.min_effect, probability, error_scale)
+        error_scale = mixture.error_scale
+    return Posterior(fits, corrected, pairs, probability, mixture, estimate, error)
+
+
+def compute_evidence(
+    fits: Sequence[VictimFit | SparseFit],
+    options: EstimatorOptions | None = None,
+    prior: PairPredictions | None = None,
+    cached: Posterior | None = None,
+) -> tuple[PairEvidence, float]:
+    """Return each pair's likelihood ratio of interfering, and the estimated share of pairs that interfere.
+
+    The prior affects a pair's evidence only through the other pairs. The arguments are those of `fit_posterior`.
+    """
+    posterior = fit_posterior(fits, options or EstimatorOptions(), prior, cached)
+    rows = np.flatnonzero(np.isfinite(posterior.estimate))
+    estimate, error = posterior.estimate[rows], posterior.error[rows]
+    evidence = PairEvidence(
+        functions=posterior.corrected_fits[0].functions if fits else 0,
+        victim=posterior.pairs.victim[rows],
+        aggressor=posterior.pairs.aggressor[rows],
+        log_odds=log_likelihood_ratio(posterior.mixture, estimate, error),
+        weight=1.0 / (1.0 + (error / 0.1) ** 2),
+        class_likelihoods=class_likelihoods(posterior.mixture, estimate, error, _SLOWDOWN_CLASSES),
+    )
+    return evidence, posterior.mixture.share
+
+
+def calibrate_split_half(
+    fits: Sequence[VictimFit | SparseFit],
+    options: EstimatorOptions,
+    prior: PairPredictions | None = None,
+    cached: Posterior | None = None,
+) -> Calibration | None:
+    """Calibrate the probabilities of interference by checking each half of the data against the other half.
+
+    The training period is divided into consecutive intervals, and the halves are the even and the odd ones.
+
+    The arguments are those of `fit_posterior`. The result is None if no fit has split-half estimates.
+    """
+    if not any(fit.halves for fit in fits):
+        return None
+    posterior = fit_posterior(fits, options, prior, cached)
+    mixture = posterior.mixture
+    probability = mixture.rescale_prior(posterior.prior_probability)
+    ratios = np.full((2, len(probability)), np.nan)
+    for half in (0, 1):
+        estimate, error = _marginalize_all(posterior.corrected_fits, probability, mixture, options, half)
+        usable = (posterior.pairs.overlaps >= options.min_overlaps) & np.isfinite(estimate)
+        ratios[half, usable] = log_likelihood_ratio(mixture, estimate[usable], error[usable])
+    predicted = special.expit(special.logit(np.clip(probability, 1e-5, 1 - 1e-5)) + ratios)
+    return calibrate(predicted.ravel(), ratios[::-1].ravel())
+
+
+def exclude_aggressors(fit: SparseFit, aggressors: Collection[int]) -> SparseFit:
+    """Return a fit without estimates for the given aggressors, whose effects stay in the model as covariates.
+
+    An aggressor that cannot be distinguished from the given ones loses its estimate too.
+    """
+    keep = ~np.isin(fit.columns, list(aggressors))
+
+    def marginal(precision: Floats) -> Floats:
+        if keep.all() or not keep.any():
+            return precision[np.ix_(keep, keep)]
+        explained = Cholesky(precision[np.ix_(~keep, ~keep)]).inverse_quadratic_form(precision[np.ix_(~keep, keep)])
+        return precision[np.ix_(keep, keep)] - explained
+
+    is_confounded = np.diag(marginal(fit.precision)) < _MIN_OWN_PRECISION * np.diag(fit.precision)[keep]
+    aggressors = [*aggressors, *fit.columns[keep][is_confounded]]
+    is_excluded, keep = np.isin(fit.co_runners, aggressors), ~np.isin(fit.columns, aggressors)
+    has_tail = ~np.isin(fit.tail.aggressors, aggressors)
+    return replace(
+        fit,
+        slowdown=np.where(is_excluded, np.nan, fit.slowdown),
+        se=np.where(is_excluded, np.nan, fit.se),
+        placebo=np.where(is_excluded, np.nan, fit.placebo),
+        columns=fit.columns[keep],
+        log_slowdown=fit.log_slowdown[keep],
+        precision=marginal(fit.precision),
+        halves=tuple((half[keep], marginal(precision)) for half, precision in fit.halves),
+        tail=TailEffects(fit.tail.aggressors[has_tail], fit.tail.values[has_tail]),
+    )
+
+
+def predicted_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> Floats:
+    """Return each pair's predicted probability, or NaN if it has none."""
+    return np.full(len(pairs.victim), np.nan) if prior is None else prior.lookup(pairs.victim, pairs.aggressor)
+
+
+def prior_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> Floats:
+    """Return each pair's predicted probability, or the base rate `TYPICAL_SHARE` if it has none."""
+    predicted = predicted_probabilities(pairs, prior)
+    return np.where(np.isfinite(predicted), predicted, TYPICAL_SHARE)
+
+
+def marginalize(estimate: Floats, precision: Floats, prior: Floats, common_sd: float) -> tuple[Floats, Floats]:
+    """Separate one function's correlated slowdown estimates into an independent likelihood per aggressor.
+
+    For each aggressor, the slowdowns by the others are marginalised under their priors.
+
+    Args:
+        estimate: Estimates of log(1 + slowdown), shape (n_aggressors,).
+        precision: Their inverse covariance matrix.
+        prior: Prior masses on `LOG_GRID`, shape (n_aggressors, n_grid).
+        common_sd: Standard deviation of an error that all of the victim's estimates share.
+
+    Returns:
+        The mean and standard deviation of a normal approximation to each likelihood.
+    """
+    if len(estimate) == 0:
+        return np.zeros(0), np.zeros(0)
+    # An implausible speed-up means that the model does not hold for that pair, so it must not affect the others.
+    # The conditional errors are lower bounds of the marginal ones, which saves an inversion in the usual case.
+    if is_implausible_speedup(estimate, 1.0 / np.sqrt(np.maximum(np.diag(precision), 1e-12))).any():
+        covariance = invert_positive_definite(precision)
+        mean, error = estimate.copy(), np.sqrt(np.diag(covariance))
+        plausible = ~is_implausible_speedup(estimate, error)
+        if not plausible.all():
+            sub_precision = invert_positive_definite(covariance[np.ix_(plausible, plausible)])
+            mean[plausible], error[plausible] = marginalize(
+                estimate[plausible], sub_precision, prior[plausible], common_sd
+            )
+            return mean, error
+    # Add the common error to the covariance, by the Sherman-Morrison formula.
+    row_sums = precision.sum(axis=1)
+    precision = precision - np.outer(row_sums, row_sums / (common_sd**-2 + row_sums.sum()))
+    return _expectation_propagation(precision, precision @ estimate, prior)
+
+
+def _expectation_propagation(precision: Floats, shift: Floats, prior: Floats) -> tuple[Floats, Floats]:
+    """Approximate each slowdown's likelihood, with the others marginalised, by expectation propagation.
+
+    Return the means and standard deviations of the cavity distributions. `shift` is the precision matrix times the
+    estimates.
+
+    Each prior is approximated by a normal "site". The cavity of a slowdown is its posterior without its own site.
+    """
+    mean, variance = _grid_moments(prior)
+    site_precision, site_shift = 1.0 / variance, mean / variance
+    cavity_mean, cavity_precision = np.zeros(len(shift)), np.ones(len(shift))
+    for iteration in range(_EP_MAX_ITERATIONS):
+        covariance = Cholesky(precision, site_precision).inverse()
+        variance = np.maximum(covariance.diagonal(), 1e-12)
+        previous_mean, previous_precision = cavity_mean, cavity_precision
+        cavity_precision = np.maximum(1.0 / variance - site_precision, 1e-6)
+        cavity_mean = (covariance @ (shift + site_shift) / variance - site_shift) / cavity_precision
+        change = np.maximum(
+            np.abs(cavity_mean - previous_mean) * np.sqrt(cavity_precision),
+            np.abs(cavity_precision / previous_precision - 1.0),
+        )
+        if iteration == _EP_MAX_ITERATIONS - 1 or (iteration > 0 and change.max() < _EP_TOLERANCE):
+            break
+        # Choose each site so that site times cavity has the moments of prior times cavity.
+        # Single precision is ample here, and makes the exponential, which dominates the cost, several times faster.
+        likelihood = np.exp(normal_log_likelihood(cavity_mean, 1.0 / cavity_precision), dtype=np.float32)
+        mean, variance = _grid_moments(prior * likelihood)
+        new_precision = np.maximum(1.0 / variance - cavity_precision, 1e-3)
+        new_shift = mean * (cavity_precision + new_precision) - cavity_mean * cavity_precision
+        site_precision += _EP_DAMPING * (new_precision - site_precision)
+        site_shift += _EP_DAMPING * (new_shift - site_shift)
+    return cavity_mean, 1.0 / np.sqrt(cavity_precision)
+
+
+def _grid_moments(masses: Floats) -> tuple[Floats, Floats]:
+    """Return the mean and variance of log(1 + slowdown) for each row of unnormalised weights over `LOG_GRID`."""
+    total, first, second = GRID_POWERS @ masses.T
+    total = np.maximum(total, 1e-300)
+    mean = first / total
+    return mean, np.maximum(second / total - mean**2, 1e-6)
+
+
+def _marginalize_all(
+    fits: Sequence[SparseFit], prior: Floats, mixture: Mixture, options: EstimatorOptions, half: int | None = None
+) -> tuple[Floats, Floats]:
+    """Apply `marginalize` to every victim, and return each pair's log(1 + slowdown) and its standard error.
+
+    `half` selects the data from the even (0) or odd (1) time intervals, or all data (None).
+    """
+    estimate, error = np.full(len(prior), np.nan), np.full(len(prior), np.nan)
+    first_row = 0
+    for fit in fits:
+        if len(fit.columns) and (half is None or fit.halves):
+            rows = first_row + np.searchsorted(fit.co_runners, fit.columns)
+            raw, precision = (fit.log_slowdown, fit.precision) if half is None else fit.halves[half]
+            masses = mixture.prior_masses(prior[rows])
+            estimate[rows], error[rows] = marginalize(raw, precision, masses, options.common_sd)
+        first_row += len(fit.co_runners)
+    return estimate, error
+
+
+def _collect_estimates(fits: Sequence[SparseFit]) -> PairEstimates:
+    def column(name: str) -> Floats:
+        return np.concatenate([getattr(fit, name) for fit in fits]) if fits else np.zeros(0)
+
+    return PairEstimates(
+        victim=np.repeat([fit.victim for fit in fits], [len(fit.co_runners) for fit in fits]).astype(np.int64),
+        aggressor=column("co_runners").astype(np.int64),
+        estimate=np.log1p(column("slowdown")),
+        error=column("se") / (1.0 + column("slowdown")),
+        overlaps=column("effective_overlaps"),
+        activations=column("activations").astype(np.int64),
+        placebo=column("placebo"),
+        placebo_se=column("placebo_se"),
+    )
+
+
+def _have_same_estimates(fits: Sequence[VictimFit | SparseFit], others: Sequence[VictimFit | SparseFit]) -> bool:
+    """Return whether two lists of fits share their estimate arrays, by identity, so that a posterior is reusable."""
+    return len(fits) == len(others) and all(
+        type(fit) is type(other) and getattr(fit, name) is getattr(other, name)
+        for fit, other in zip(fits, others, strict=True)
+        for name in _POSTERIOR_INPUTS
+    )

@@ -1,0 +1,153 @@
+"""Solve the slowdown regression, and estimate the uncertainty of its coefficients.
+
+This covers model-based variances, cluster-robust variances, and separate estimates from two halves of the data.
+
+References:
+    Liang and Zeger, Biometrika 73 (1986) 13, for cluster-robust errors. Bickel, J. Am. Statist. Assoc. 70 (1975) 428,
+    for the one-step estimate of each half. Hausman, Econometrica 46 (1978) 1251, for the specification test.
+"""
+
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from featurestore.array_types import Floats, Ints
+from featurestore.functions.regression.irls import (
+    RegressionProblem,
+    SolverResult,
+    constrained_step,
+    run_irls,
+    shrunk_scale,
+)
+from featurestore.functions.regression.normal_equations import compute_gram, compute_group_scores, indicator_matrix
+from featurestore.functions.types import EstimatorOptions
+from featurestore.numeric.linalg import Cholesky
+
+#: A fit has diverged if its residual scale exceeds that of the null model by this factor.
+_DIVERGENCE_FACTOR = 1.5
+#: The end-of-run correction is rejected if a slowdown is larger by this many standard errors without it.
+_REJECTION_SE = 3.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RegressionEstimate:
+    """The fitted coefficients of one victim and their uncertainty.
+
+    Attributes:
+        beta: Covariate coefficients, shape (q,).
+        slowdown: Slowdowns, shape (m,).
+        variance: Model-based variances of both, shape (q + m,).
+        precision: Inverse covariance of the slowdowns with the covariates marginalised, shape (m, m).
+        inflation: Factor of at least 1 by which clustered errors increase each slowdown's variance, shape (m,).
+        noise: Standard deviation of the log duration.
+        residual: Residuals of the log duration, shape (n,).
+        factor: The factor by which co-runners lengthened each activation, shape (n,).
+        halves: Slowdowns and their precision, estimated from each half of the data alone.
+        end_corrected: Whether `end_correction` was applied.
+    """
+
+    beta: Floats
+    slowdown: Floats
+    variance: Floats
+    precision: Floats
+    inflation: Floats
+    noise: float
+    residual: Floats
+    factor: Floats
+    halves: tuple[tuple[Floats, Floats], ...]
+    end_corrected: bool
+
+
+def fit_regression(
+    problem: RegressionProblem, error_cluster: Ints, half: Ints, options: EstimatorOptions
+) -> RegressionEstimate:
+    """Fit the robust (Huber) regression, and estimate the variances of its coefficients.
+
+    A singular problem gives large variances, not a warning. If a fit with `end_correction` diverges or fails a
+    Hausman test, it is repeated without the correction.
+
+    `error_cluster` numbers each row's cluster from 0; errors may be correlated within a cluster. `half` assigns each
+    row to half 0 or 1 of the data. Both have shape (n,).
+    """
+    result = run_irls(problem, options)
+    diverged = not (
+        np.all(np.isfinite(result.coefficients)) and result.scale <= _DIVERGENCE_FACTOR * result.null_scale
+    )
+    if problem.end_correction is None or not diverged:
+        estimate = _estimate_uncertainty(problem, result, error_cluster, half, options)
+        if estimate is not None:
+            return estimate
+    return fit_regression(replace(problem, end_correction=None), error_cluster, half, options)
+
+
+def _estimate_uncertainty(
+    problem: RegressionProblem, result: SolverResult, error_cluster: Ints, half: Ints, options: EstimatorOptions
+) -> RegressionEstimate | None:
+    """Compute the variances and the split-half estimates, or return None if the data rejects `end_correction`."""
+    q = problem.covariates.n_columns
+    threshold = options.huber * result.scale
+    inlier = np.abs(result.residual) <= threshold
+    psi = np.clip(result.residual, -threshold, threshold)
+    noise = shrunk_scale(float(psi @ psi), result.null_scale, result.degrees_of_freedom)
+    dispersion = noise**2 / max(float(inlier.mean()), 0.1)
+    penalty = result.scale**2 * result.prior_precision
+    prior_score = -penalty * result.coefficients
+
+    # The derivative of psi is zero for outliers, so only inliers enter the Gram matrices.
+    jacobian = result.terms.jacobian
+    half_masks = [(inlier & (half == index)).astype(np.float64) for index in (0, 1)]
+    grams = [compute_gram(problem.covariates, jacobian, mask / result.relative_noise**2) for mask in half_masks]
+    groups = indicator_matrix(2 * error_cluster + half, 2 * (int(error_cluster.max()) + 1))
+    scores = compute_group_scores(problem.covariates, jacobian, psi / result.relative_noise, groups)
+
+    if problem.end_correction is not None and result.correction_weight > 0.0:
+        uncorrected = Cholesky(grams[0] + grams[1], penalty)
+        if _rejects_end_correction(uncorrected, scores.sum(axis=0) + prior_score, dispersion, q):
+            return None
+        scores += result.correction_weight * problem.end_correction.group_scores(result.terms, groups)
+        for gram, mask in zip(grams, half_masks, strict=True):
+            gram[q:, q:] += result.correction_weight * problem.end_correction.gram(result.terms, mask)
+
+    halves = []
+    for index, gram in enumerate(grams):
+        half_cholesky = Cholesky(gram, penalty)
+        step = half_cholesky.solve(scores[index::2].sum(axis=0) + prior_score)
+        halves.append(((result.coefficients + step)[q:], half_cholesky.marginal_precision(q) / dispersion))
+
+    cholesky = Cholesky(grams[0] + grams[1], penalty)
+    variance = cholesky.inverse_diagonal() * dispersion
+    cluster_influence = (scores[::2] + scores[1::2]) @ cholesky.solve(np.eye(len(penalty))[:, q:])
+    return RegressionEstimate(
+        beta=result.coefficients[:q],
+        slowdown=result.coefficients[q:],
+        variance=variance,
+        precision=cholesky.marginal_precision(q) / dispersion,
+        inflation=_variance_inflation(cluster_influence, variance[q:]),
+        noise=noise,
+        residual=result.residual * result.relative_noise,
+        factor=result.terms.factor,
+        halves=tuple(halves),
+        end_corrected=problem.end_correction is not None,
+    )
+
+
+def _rejects_end_correction(uncorrected: Cholesky, score: Floats, dispersion: float, q: int) -> bool:
+    """Return whether one Newton step without `end_correction` would make some slowdown significantly larger.
+
+    The correction is meant to raise the estimates. Slowdowns may not decrease in that step; otherwise one estimate
+    could rise merely because a correlated one falls.
+    """
+    step = constrained_step(uncorrected, score, non_negative=np.arange(len(score)) >= q)[q:]
+    standard_error = np.sqrt(uncorrected.inverse_diagonal()[q:] * dispersion)
+    return bool(np.any(step > _REJECTION_SE * standard_error) or not np.all(np.isfinite(step)))
+
+
+def _variance_inflation(cluster_influence: Floats, model_variance: Floats) -> Floats:
+    """Return the sandwich variance over the model variance, reduced by what chance explains, and at least 1."""
+    n_clusters = len(cluster_influence)
+    squares = cluster_influence**2
+    sandwich = squares.sum(axis=0) * n_clusters / max(n_clusters - 1, 1)
+    effective_clusters = squares.sum(axis=0) ** 2 / np.maximum(np.sum(squares**2, axis=0), 1e-300)
+    chance = 1.0 + np.sqrt(2.0 / np.maximum(effective_clusters, 1.0))
+    inflation: Floats = np.maximum(sandwich / np.maximum(model_variance, 1e-300) / chance, 1.0)
+    return inflation

@@ -1,0 +1,173 @@
+"""Find aggressors that slow down only a share of a function's activations.
+
+The robust regression describes the typical activation and down-weights outliers, so it cannot see such an effect.
+This module examines the residuals. A share q of the victim's activations is assumed to be susceptible, and to suffer
+an additional slowdown S_b from aggressor b. The likelihood of activation i with log residual e is::
+
+    (1 - q) f(e) + q f(e - log(1 + G_i)) (1 + G_i) / (1 + N_i)
+
+Here f is the density of the residuals of unaffected activations, G_i sums g(E_ib, S_b) as in `slowdown_model`, and
+N_i sums S_b over the co-runners at the activation's end. The last factor is the derivative of the log work with
+respect to the log duration. The mean slowdown is q S_b.
+
+Both q and S_b are marginalised on a grid. Aggressors are selected one at a time, so that a harmless function that
+often runs next to a harmful one gets no credit for the same outliers. Another aggressor may hit the same activations
+as those already selected, or others at random. Both cases count as equally likely.
+"""
+
+from dataclasses import dataclass
+
+import numpy as np
+from scipy import special
+from scipy.sparse import csc_array, csr_array
+
+from featurestore.array_types import Floats, Ints
+from featurestore.functions.regression.duration_modes import estimate_density
+from featurestore.functions.regression.slowdown_model import Exposures
+from featurestore.functions.types import TailEffects
+
+#: The grid of susceptible shares q, and that of their slowdowns S.
+_SHARES, _SLOWDOWNS = np.array([0.03, 0.06, 0.12, 0.24]), np.geomspace(1.0, 22.0, 10)
+#: Log of the mean slowdown at each grid point, shape (n_slowdowns, n_shares).
+_LOG_MEAN = np.log(np.outer(_SLOWDOWNS, _SHARES))
+#: The prior of the mean slowdown is log-normal with a median of 40 %.
+_LOG_PRIOR = special.log_softmax(-0.5 * (_LOG_MEAN - np.log(0.4)) ** 2)
+#: The log mean slowdown has at least this standard deviation, because G is only approximate for large slowdowns.
+_MIN_LOG_SD = 0.4
+#: An aggressor is selected if its log likelihood ratio exceeds this value.
+_SELECTION_LOG_RATIO = 2.0
+_MAX_SELECTED = 8
+#: Lower bound of the density, which limits the evidence from any single outlier.
+_MIN_DENSITY = 2e-3
+#: At most this many activations are examined.
+_MAX_ROWS = 8_000
+
+
+def find_tail_effects(residual: Floats, exposures: Exposures, factor: Floats, aggressors: Ints) -> TailEffects:
+    """Measure the evidence that each aggressor slows down a share of the activations.
+
+    Args:
+        residual: Log residuals of the regression, including the distances between modes, shape (n,).
+        exposures: The regression's exposures. The first columns belong to `aggressors`.
+        factor: The duration factor that the regression already explains, shape (n,).
+        aggressors: Function codes, shape (m,).
+    """
+    if exposures.end_counts is None:
+        return TailEffects()
+    rows = np.linspace(0, len(residual) - 1, min(len(residual), _MAX_ROWS)).astype(np.int64)
+    entries = exposures.with_entries(np.arange(exposures.matrix.nnz))[rows][:, : len(aggressors)].tocsc()
+    exposure, end_counts = exposures.matrix.data[entries.data, None], exposures.end_counts[entries.data, None]
+    relative = _SLOWDOWNS / factor[rows][entries.indices, None]
+    covered = _estimate_coverage(entries, exposure[:, 0], end_counts[:, 0])[:, None]
+    added = relative * exposure / (1.0 + _SLOWDOWNS * exposure * (1.0 / covered - 1.0))
+    search = _Search(residual[rows], entries, added, relative * end_counts)
+
+    selected: dict[int, int] = {}
+    for _ in range(_MAX_SELECTED):
+        log_joint = search.log_joint(selected, range(len(aggressors)))
+        log_ratio = special.logsumexp(log_joint, axis=(1, 2))
+        log_ratio[list(selected)] = -np.inf
+        if log_ratio[best := int(log_ratio.argmax())] < _SELECTION_LOG_RATIO:
+            break
+        selected[best] = int(special.logsumexp(log_joint[best], axis=1).argmax())
+    for column in selected:
+        others = {other: size for other, size in selected.items() if other != column}
+        log_joint[column] = search.log_joint(others, range(column, column + 1), density_from=selected)[0]
+    return TailEffects(aggressors, _summarize(log_joint, search.residual))
+
+
+def _estimate_coverage(entries: csc_array, exposure: Floats, end_counts: Floats) -> Floats:
+    """Estimate, for each exposure, the share of the activation during which the aggressor ran at all.
+
+    A large slowdown depends on the gaps more than on the mean count. The share is min(E, 1) if the aggressor's
+    activations do not overlap each other, and 1 - exp(-E) if many short ones arrive at random. How often the
+    aggressor was running at the end of an activation shows where it lies between the two.
+    """
+    column = np.repeat(np.arange(entries.shape[1]), np.diff(entries.indptr))
+    highest = np.minimum(exposure, 1.0)
+    gap, missing = highest + np.expm1(-exposure), highest - np.minimum(end_counts, 1.0)
+    weight = np.bincount(column, gap * missing) / (np.bincount(column, gap**2) + 1.0)
+    covered: Floats = np.maximum(highest - np.clip(weight, 0.0, 1.0)[column] * gap, 1e-12)
+    return covered
+
+
+@dataclass(frozen=True, slots=True)
+class _Search:
+    """The residuals and exposures of one victim, and the likelihood of tail effects given them.
+
+    `added` and `added_at_end` hold the terms of G and N for each entry of `entries` and each slowdown in the grid.
+    """
+
+    residual: Floats
+    entries: csc_array
+    added: Floats
+    added_at_end: Floats
+
+    def log_joint(
+        self, selected: dict[int, int], columns: range, density_from: dict[int, int] | None = None
+    ) -> Floats:
+        """Return the log of the prior times the likelihood ratio of one more tail effect for each of `columns`.
+
+        The shape is (len(columns), n_slowdowns, n_shares). `selected` maps the aggressors that are already in the
+        model to their slowdown's index. The outliers that `density_from` explains are excluded from f.
+        """
+        density = estimate_density(self.residual)
+
+        def ratio(residual: Floats, total: Floats, at_end: Floats) -> Floats:
+            affected = np.maximum(density(residual - np.log(total)), _MIN_DENSITY) * total / at_end
+            return affected / np.maximum(density(residual), _MIN_DENSITY)
+
+        if explained := density_from or selected:
+            for _ in range(3):
+                odds = ratio(self.residual, *self._sum_terms(explained)) * _SHARES[1] / (1.0 - _SHARES[1])
+                density = estimate_density(self.residual, 1.0 / (1.0 + odds))
+
+        total, at_end = self._sum_terms(selected)
+        by_selected = ratio(self.residual, total, at_end)[:, None]
+        offsets = self.entries.indptr[columns.start : columns.stop + 1]
+        part = slice(offsets[0], offsets[-1])
+        rows, added, added_at_end = self.entries.indices[part], self.added[part], self.added_at_end[part]
+        n = len(rows)
+        by_column = csr_array((np.ones(n), np.arange(n), offsets - offsets[0]), (len(columns), n))
+
+        by_all = ratio(self.residual[rows, None], total[rows, None] + added, at_end[rows, None] + added_at_end)
+        log_likelihood = np.dstack([by_column @ np.log(1.0 - q + q * by_all) for q in _SHARES])
+        if selected:
+            by_one = ratio(self.residual[rows, None], 1.0 + added, 1.0 + added_at_end) + by_selected[rows]
+            independent = [by_column @ np.log((1 - q) ** 2 + q * (1 - q) * by_one + q**2 * by_all) for q in _SHARES]
+            log_likelihood = np.logaddexp(log_likelihood, np.dstack(independent)) - np.log(2.0)
+        without = np.log(1.0 - _SHARES + _SHARES * by_selected)
+        log_prior = _LOG_PRIOR + special.log_softmax(without.sum(axis=0)) + np.log(len(_SHARES))
+        log_joint: Floats = log_prior + log_likelihood - (by_column @ without[rows])[:, None]
+        return log_joint
+
+    def _sum_terms(self, selected: dict[int, int]) -> tuple[Floats, Floats]:
+        """Return 1 + G and 1 + N of every activation."""
+        total, at_end = np.ones((2, len(self.residual)))
+        for column, size in selected.items():
+            part = slice(*self.entries.indptr[column : column + 2])
+            total[self.entries.indices[part]] += self.added[part, size]
+            at_end[self.entries.indices[part]] += self.added_at_end[part, size]
+        return total, at_end
+
+
+def _summarize(log_joint: Floats, residual: Floats) -> Floats:
+    """Reduce each aggressor's posterior on the grid to the columns of `TailEffects.values`."""
+    log_ratio = special.logsumexp(log_joint, axis=(1, 2))
+    posterior = np.exp(log_joint - log_ratio[:, None, None])
+    mean, square, p95 = (
+        np.tensordot(posterior, values) for values in (_LOG_MEAN, _LOG_MEAN**2, _p95_shifts(residual))
+    )
+    return np.column_stack([log_ratio, mean, np.sqrt(square - mean**2 + _MIN_LOG_SD**2), p95])
+
+
+def _p95_shifts(residual: Floats) -> Floats:
+    """Return by how much each grid point raises the 95th percentile of the log duration."""
+    levels = np.linspace(0.0, 1.0, 201)
+    quantiles = np.quantile(residual, levels)
+    shifts = np.linspace(0.0, np.log1p(_SLOWDOWNS[-1]), 200)
+    unaffected = np.interp(quantiles[190] + shifts, quantiles, levels)
+    affected = np.interp(quantiles[190] + shifts - np.log1p(_SLOWDOWNS)[:, None], quantiles, levels)
+    below = unaffected + _SHARES[:, None] * (affected[:, None, :] - unaffected)
+    p95_shifts: Floats = shifts[np.minimum((below < 0.95).sum(axis=2), len(shifts) - 1)]
+    return p95_shifts

@@ -1,0 +1,174 @@
+"""Estimate how much one function (the victim) is slowed down by each function that shared its node.
+
+One regression of the victim's log durations covers all of these co-runners.
+
+This is the entry point of the package. For activation i on a node of type k, the model is::
+
+    log(execution_i) = log_baseline[k] + covariates_i @ beta + log(1 + sum_b g(E_ib, S_b)) + noise
+
+E_ib is the exposure to aggressor b, and S_b is the slowdown. A slowdown of 0.25 means that the victim takes 25 %
+longer while one activation of the aggressor runs on the same node. Victims are independent, so they can be fitted in
+any order and in any process.
+
+`slowdown_model` defines g, and `covariates` builds the other regressors. `irls` solves the regression with the terms
+from `end_correction`, and `coefficient_estimation` estimates the uncertainty. `duration_modes` removes the distance
+between several modes of the duration, and `tail_effects` examines the outliers that the regression down-weights.
+"""
+
+from dataclasses import replace
+
+import numpy as np
+
+from featurestore.array_types import Floats, Ints
+from featurestore.functions.regression.coefficient_estimation import RegressionEstimate, fit_regression
+from featurestore.functions.regression.covariates import (
+    PLACEBO,
+    PRIOR_SD,
+    Covariates,
+    baseline_durations,
+    build_covariates,
+    cluster_load_effect,
+    covariate_effects,
+    log_durations,
+    rank_codes,
+)
+from featurestore.functions.regression.duration_modes import scale_durations, separate_modes
+from featurestore.functions.regression.end_correction import build_end_correction
+from featurestore.functions.regression.irls import RandomEffect, RegressionProblem
+from featurestore.functions.regression.slowdown_model import (
+    Exposures,
+    count_overlaps,
+    select_aggressors,
+    select_exposures,
+)
+from featurestore.functions.regression.tail_effects import find_tail_effects
+from featurestore.functions.types import EstimatorOptions, VictimDesign, VictimFit, is_informative
+
+#: Activations are assigned to modes again after a fit without the modes, whose residuals are more precise.
+_MODE_ROUNDS = 2
+
+
+def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
+    """Estimate the victim's slowdown by each of its co-runners.
+
+    The result is deterministic. Insufficient data causes no exception or warning: the estimates are NaN, and
+    `VictimFit.reason` says why. The check for shared causes (placebo estimates) needs the cluster-wide concurrency
+    and at least two nodes.
+    """
+    options = options or EstimatorOptions()
+    rows = np.flatnonzero(np.isfinite(design.execution) & (design.execution >= 0))
+    fit = _fit_without_estimates(design, len(rows))
+    if len(rows) > options.max_rows:
+        rows = rows[np.linspace(0, len(rows) - 1, options.max_rows).astype(np.int64)]
+    aggressors = select_aggressors(fit.effective_overlaps, options.column_overlaps, options.max_columns)
+    log_duration = log_durations(design, rows)
+    if len(rows) < options.min_rows:
+        return replace(fit, reason="too few activations")
+    if np.ptp(log_duration) < 1e-9:
+        return replace(fit, reason="constant duration")
+    if len(aggressors) == 0:
+        return replace(fit, reason="no co-runners")
+
+    exposures = select_exposures(design, rows, aggressors, pool_others=True)
+    estimate, covariates = _regress(design, rows, aggressors, exposures, options)
+    offset = np.zeros(len(design.execution))
+    for _ in range(_MODE_ROUNDS):
+        residual = estimate.residual + offset[rows]
+        if not np.all(np.isfinite(residual)) or (separated := separate_modes(residual)) is None:
+            break
+        modes, offset[rows] = separated
+        fit = replace(fit, modes=modes)
+        estimate, covariates = _regress(scale_durations(design, offset), rows, aggressors, exposures, options)
+    if not np.all(np.isfinite(estimate.slowdown)):
+        return replace(fit, reason="the fit did not converge")
+    tail = find_tail_effects(estimate.residual + offset[rows], exposures, estimate.factor, aggressors)
+    if design.node_draws is not None:
+        fit = replace(fit, node_doubt=float(np.mean(design.node_draws != design.node[:, None])))
+    return _with_estimates(replace(fit, tail=tail), estimate, aggressors, covariates, options)
+
+
+def _regress(
+    design: VictimDesign, rows: Ints, aggressors: Ints, exposures: Exposures, options: EstimatorOptions
+) -> tuple[RegressionEstimate, Covariates]:
+    covariates = build_covariates(design, rows, aggressors, options.blocks)
+    problem = RegressionProblem(
+        log_duration=log_durations(design, rows),
+        covariates=covariates.matrix,
+        exposures=exposures,
+        cold=design.cold[rows],
+        random_effects=[
+            RandomEffect(columns, PRIOR_SD[name]) for name, columns in covariates.groups.items() if name in PRIOR_SD
+        ],
+        end_correction=build_end_correction(design, rows, exposures, covariates),
+    )
+    _, error_cluster = rank_codes(design.node[rows] * options.blocks + covariates.time_block)
+    return fit_regression(problem, error_cluster, covariates.time_block % 2, options), covariates
+
+
+def _fit_without_estimates(design: VictimDesign, n_rows: int) -> VictimFit:
+    effective_overlaps, activations = count_overlaps(design)
+    return VictimFit(
+        victim=design.victim,
+        rows=n_rows,
+        reason="",
+        slowdown=np.full(design.functions, np.nan),
+        se=np.full(design.functions, np.nan),
+        placebo=np.full(design.functions, np.nan),
+        placebo_se=np.full(design.functions, np.nan),
+        effective_overlaps=effective_overlaps,
+        activations=activations,
+        columns=np.zeros(0, np.int64),
+        log_slowdown=np.zeros(0),
+        precision=np.zeros((0, 0)),
+        inflation=np.ones(design.functions),
+    )
+
+
+def _with_estimates(
+    fit: VictimFit, estimate: RegressionEstimate, aggressors: Ints, covariates: Covariates, options: EstimatorOptions
+) -> VictimFit:
+    """Return a copy of `fit` with the regression's results, except the pooled coefficient of rare co-runners."""
+    m, q = len(aggressors), len(estimate.beta)
+    slowdown, inflation = estimate.slowdown[:m], estimate.inflation[:m]
+    se = np.sqrt(estimate.variance[q : q + m] * inflation)
+    reported = is_informative(slowdown, se, options) & (estimate.precision.diagonal()[:m] > 0)
+
+    def by_function(values: Floats, default: float = np.nan) -> Floats:
+        expanded = np.full(len(fit.slowdown), default)
+        expanded[aggressors] = values
+        return expanded
+
+    if (placebos := covariates.groups.get(PLACEBO)) is not None:
+        placebo_se = np.sqrt(estimate.variance[placebos])
+        fit = replace(fit, placebo=by_function(estimate.beta[placebos]), placebo_se=by_function(placebo_se))
+
+    # The delta method converts precisions to the scale of log(1 + slowdown).
+    derivative = (1.0 + slowdown) / np.sqrt(inflation)
+    to_log_scale = np.outer(derivative, derivative)
+    log_slowdown = np.log1p(slowdown)
+    return replace(
+        fit,
+        slowdown=by_function(np.where(reported, slowdown, np.nan)),
+        se=by_function(np.where(reported, se, np.nan)),
+        inflation=by_function(inflation, default=1.0),
+        columns=aggressors,
+        log_slowdown=log_slowdown,
+        precision=estimate.precision[:m, :m] * to_log_scale,
+        baselines=baseline_durations(covariates, estimate.beta),
+        noise=estimate.noise,
+        drift=_drift(estimate.residual, covariates.time_block),
+        covariate_effects=covariate_effects(covariates, estimate.beta),
+        cluster_load_effect=cluster_load_effect(covariates, estimate.beta),
+        halves=tuple(
+            (log_slowdown + (half[:m] - slowdown) / (1.0 + slowdown), precision[:m, :m] * to_log_scale)
+            for half, precision in estimate.halves
+        ),
+        end_corrected=estimate.end_corrected,
+    )
+
+
+def _drift(residual: Floats, time_block: Ints) -> float:
+    """Return the mean residual of the newest time block, divided by its standard error."""
+    newest = residual[time_block == time_block.max()]
+    spread = float(np.std(residual))
+    return float(np.mean(newest) / spread * np.sqrt(len(newest))) if spread > 0 else 0.0

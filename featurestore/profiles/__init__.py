@@ -1,0 +1,1 @@
+"""Resource profiles and classes of functions and other workloads."""

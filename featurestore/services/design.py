@@ -1,0 +1,186 @@
+"""Build the window model's regression input for one victim."""
+
+from dataclasses import dataclass
+
+import numpy as np
+from scipy import sparse
+
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.services.exposure import Activity, NodeExposure
+from featurestore.services.panel import HEAVY_USAGE, Panel
+from featurestore.services.shared_slowness import SharedSlowness
+from featurestore.services.signals import LATENCY, Signal
+from featurestore.services.types import CPU_LIMIT, OWN_LOAD, RESOURCES, Neighbours, WindowDesign, WindowOptions
+
+#: An exposure is steady if it varies less than this within the victim's pods, in multiples of the busy usage.
+_MIN_VARIATION = 0.08
+#: A neighbour is busy from this activity on.
+_BUSY_ACTIVITY = 0.5
+
+#: Errors are clustered in about this many blocks of time, each within these limits.
+_BLOCKS, _MIN_BLOCK_WINDOWS, _MAX_BLOCK_S = 24, 3, 7_200.0
+#: Usage and latency are sampled at times that differ by about this many seconds.
+_TIMING_ERROR_S = 3.0
+#: Relative error of an exposure for other reasons, such as an effect that is not proportional to the usage.
+_EXPOSURE_ERROR = 0.08
+
+#: Prior standard deviations of a workload's effect from any node. See `_build_placebos`.
+_PLACEBO_SD, _WIDE_PLACEBO_SD, _NARROW_PLACEBO_SD = 0.1, 0.2, 0.04
+#: Workloads that were never neighbours get a placebo while there are fewer than this many.
+_MAX_PLACEBOS = 50
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Overlaps:
+    """The overlap of one victim with each of the N workloads with which it shared a node. Shapes are (N,).
+
+    Attributes:
+        workload: Workload codes, ascending.
+        windows: Number of the victim's rows next to the workload.
+        minutes: The time for which they shared a node, summed over the victim's pods.
+        exposure: Sum of the workload's activity over these rows.
+        affected_share: Share of the victim's requests that ran next to the busy workload.
+        is_steady: Whether its activity next to the victim hardly changed.
+    """
+
+    workload: Ints
+    windows: Ints
+    minutes: Floats
+    exposure: Floats
+    affected_share: Floats
+    is_steady: Mask
+
+
+def build_design(
+    panel: Panel,
+    activity: Activity,
+    signal: Signal,
+    options: WindowOptions,
+    shared: SharedSlowness | None = None,
+) -> tuple[WindowDesign, Overlaps]:
+    """Build one victim's regression input, and describe its overlaps with other workloads.
+
+    Args:
+        panel: The windows.
+        activity: The activity of all workloads.
+        signal: The victim's response.
+        options: Hyperparameters.
+        shared: The slowness that workloads have in common, which is known only after a first fit.
+    """
+    rows, victim = signal.rows, int(panel.workload[signal.rows[0]])
+    pod = np.unique(panel.pod[rows], return_inverse=True)[1]
+    window = panel.window[rows].astype(np.int64)
+    windows = np.unique(window)
+    nearby = activity.measure_exposure(rows)
+    varies = _find_varying(nearby, pod) & activity.is_used[nearby.workload]
+    overlaps = _summarize_overlaps(panel, activity, signal, nearby, varies)
+
+    with np.errstate(divide="ignore"):
+        log_usage = np.nan_to_num(np.log(panel.busy_usage[nearby.workload] / list(HEAVY_USAGE.values())).clip(-5, 2))
+    importance = overlaps.exposure * np.exp(log_usage).max(axis=1) * ~overlaps.is_steady
+    chosen = np.sort(np.argsort(-importance, kind="stable")[: options.max_neighbours])
+    chosen = chosen[importance[chosen] > 0]
+    columns = (len(RESOURCES) * chosen[:, None] + np.arange(len(RESOURCES))).ravel()
+
+    covariates = _build_own_covariates(panel, activity, rows)
+    peers = np.zeros((len(windows), 0))
+    if shared is not None:
+        covariates["node"] = shared.measure_node_slowness(rows)
+        # A service that is usually on the victim's node shares its aggressors, so it is no control.
+        pod_windows = activity.cluster_pods[np.ix_(nearby.workload, windows)].sum(axis=1)
+        is_companion = overlaps.windows > np.sqrt(len(rows) * pod_windows) / 2
+        peers = shared.find_peers(victim, nearby.workload[is_companion])[windows]
+    placebos, placebo_workload, placebo_sd = _build_placebos(activity, victim, window, nearby, chosen)
+    block_windows = min(panel.n_windows // _BLOCKS, int(_MAX_BLOCK_S / panel.window_s))
+    design = WindowDesign(
+        victim=victim,
+        response=signal.response,
+        noise=signal.noise,
+        pod=pod,
+        window=window,
+        windows_per_block=max(block_windows, _MIN_BLOCK_WINDOWS),
+        misalignment=float(np.hypot(_EXPOSURE_ERROR, _TIMING_ERROR_S / panel.window_s)),
+        neighbours=Neighbours(
+            workload=nearby.workload[chosen],
+            usable=varies[chosen],
+            log_usage=log_usage[chosen],
+            shared_windows=overlaps.windows[chosen],
+            total_exposure=overlaps.exposure[chosen],
+        ),
+        exposure=nearby.activity[:, columns],
+        covariates=covariates,
+        peers=peers,
+        placebos=placebos,
+        placebo_workload=placebo_workload,
+        placebo_sd=placebo_sd,
+    )
+    return design, overlaps
+
+
+def _find_varying(nearby: NodeExposure, pod: Ints) -> Mask:
+    """Return whether each workload's activity for each resource changes during the life of a pod, shape (N, 3)."""
+    pod_sums = sparse.csr_array((np.ones(len(pod)), (pod, np.arange(len(pod))))) @ nearby.activity
+    squares = nearby.activity.astype(np.float64).power(2).sum(axis=0) - (1 / np.bincount(pod)) @ pod_sums.power(2)
+    shared_windows = (nearby.pods > 0).sum(axis=0)
+    varies: Mask = squares.reshape(-1, len(RESOURCES)) > _MIN_VARIATION**2 * shared_windows[:, None]
+    return varies
+
+
+def _summarize_overlaps(
+    panel: Panel, activity: Activity, signal: Signal, nearby: NodeExposure, varies: Mask
+) -> Overlaps:
+    is_used = activity.is_used[nearby.workload]
+    column = np.arange(is_used.size)
+    share = (is_used / np.maximum(is_used.sum(axis=1, keepdims=True), 1)).ravel()
+    averaging = sparse.csr_array((share, (column, column // len(RESOURCES))), (len(column), len(is_used)))
+    mean_activity = nearby.activity @ averaging
+    work = (panel.requests if signal.name == LATENCY else panel.presence)[signal.rows].astype(np.float64)
+    return Overlaps(
+        workload=nearby.workload,
+        windows=(nearby.pods > 0).sum(axis=0),
+        minutes=panel.presence[signal.rows].astype(np.float64) @ nearby.pods.minimum(1) * panel.window_s / 60,
+        exposure=mean_activity.sum(axis=0),
+        affected_share=work @ (mean_activity >= _BUSY_ACTIVITY) / work.sum(),
+        is_steady=varies.sum(axis=1) == 0,
+    )
+
+
+def _build_own_covariates(panel: Panel, activity: Activity, rows: Ints) -> dict[str, Floats]:
+    """Return the victim's own causes of slowness. Its CPU usage is not one, because interference increases it."""
+    rate = panel.request_rate[rows].astype(np.float64)
+    rate = np.nan_to_num(rate, nan=float(np.nanmean(rate)) if np.isfinite(rate).any() else 0.0)
+    load = np.column_stack([rate / max(np.quantile(rate, 0.9), 1e-9), activity.per_row[rows, 1:]])
+    load[:, 1:] /= panel.presence[rows, None]
+    throttled = np.nan_to_num(panel.throttled[rows].astype(np.float64))
+    return {
+        OWN_LOAD: np.hstack([load, load**2]),
+        CPU_LIMIT: np.column_stack([throttled, np.log1p(4 * throttled) / 2, throttled**2]),
+        "warm_up": panel.warm_up[rows, None].astype(np.float64) ** [1, 3],
+    }
+
+
+def _build_placebos(
+    activity: Activity, victim: int, window: Ints, nearby: NodeExposure, chosen: Ints
+) -> tuple[Floats, Ints, Floats]:
+    """Return the cluster-wide activity of other workloads, the workload of each column, and its prior deviation."""
+    windows = np.unique(window)
+    neighbours = nearby.workload[chosen]
+    others = np.setdiff1d(np.flatnonzero(activity.is_used.any(axis=1)), nearby.workload)
+    workload = np.concatenate([neighbours, others if len(neighbours) + len(others) <= _MAX_PLACEBOS else others[:0]])
+    pods = activity.cluster_pods[np.ix_(workload, windows)].T.astype(np.float64)
+    level = activity.cluster_activity[np.ix_(workload, windows)].T / activity.replicas[workload]
+
+    # Jobs and large workloads are the most likely to load a shared backend or to follow the victim's traffic.
+    is_job = (pods == 0).mean(axis=0) > 0.1
+    is_large = activity.replicas[workload] > 2
+    prior_sd = np.where(is_job | is_large, _WIDE_PLACEBO_SD, _PLACEBO_SD)
+    # If a small workload is always next to every replica of the victim, nothing shows what it would do from another
+    # node. It is then assumed to do little, or no neighbour could be blamed on a cluster whose pods never move.
+    rows_while_running = np.bincount(window)[windows] @ (pods[:, : len(chosen)] > 0)
+    always_together = np.flatnonzero((nearby.pods[:, chosen] > 0).sum(axis=0) >= 0.9 * rows_while_running)
+    prior_sd[always_together[~is_large[always_together]]] = _NARROW_PLACEBO_SD
+
+    # A job gets a second placebo for its presence, because its own usage need not show its load on a backend.
+    columns = np.hstack([level, np.minimum(pods / activity.replicas[workload], 1)[:, is_job]])
+    workload, prior_sd = np.append(workload, workload[is_job]), np.append(prior_sd, prior_sd[is_job])
+    return columns[:, workload != victim], workload[workload != victim], prior_sd[workload != victim]

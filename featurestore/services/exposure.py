@@ -1,0 +1,148 @@
+"""Measure how active each workload was on each node, and in the whole cluster."""
+
+from dataclasses import dataclass
+
+import numpy as np
+from scipy import optimize, sparse
+
+from featurestore.array_types import Floats, Ints, Mask, Singles
+from featurestore.services.panel import Panel
+from featurestore.services.types import RESOURCES
+
+#: Activity is capped at this multiple of the busy usage, so that a few windows cannot decide a fit.
+_MAX_ACTIVITY = 4.0
+#: Usage above this multiple is a measurement error, such as a counter reset, if it occurs at most this often.
+_SPIKE_ACTIVITY, _MAX_FAULTY_WINDOWS = 10.0, 4
+#: Waiting grows faster than the usage of a shared resource, so the activity is the relative usage to this power.
+_CURVATURE = 1.2
+#: The correction of inflated CPU usage is phased in between these correlations. It needs this many rows.
+_INFLATION_CORRELATIONS, _MIN_INFLATION_ROWS = (0.2, 0.4), 10
+#: The correlation is that of the changes over this time, which excludes daily cycles and sampling errors.
+_INFLATION_LAG_S = 120.0
+#: A slow node changes the CPU time per request by at most this factor. Larger changes are real work.
+_MAX_INFLATION = 1.6
+
+
+@dataclass(frozen=True, slots=True)
+class NodeExposure:
+    """The other pods on the node in each of a victim's n rows. N is the number of workloads among them.
+
+    Attributes:
+        workload: Workload codes, ascending, shape (N,).
+        pods: Number of their pods, shape (n, N).
+        activity: Their summed activity, shape (n, 3 N). Column ``3 a + r`` belongs to workload a and resource r.
+    """
+
+    workload: Ints
+    pods: sparse.csr_array
+    activity: sparse.csr_array
+
+
+class Activity:
+    """Each pod's usage as a multiple of its workload's busy usage, indexed by node and window.
+
+    Resources that a workload hardly uses have no activity. If its usage was never measured, its presence counts as
+    CPU activity.
+
+    Attributes:
+        is_used: Whether each workload has activity for each resource, shape (W, 3).
+        per_row: Activity of each panel row, shape (n_rows, 3).
+        cluster_activity: Each workload's activity on all nodes, averaged over its resources, shape (W, n_windows).
+        cluster_pods: Its number of pods, shape (W, n_windows).
+        replicas: Its median number of pods while it has any, shape (W,).
+    """
+
+    def __init__(self, panel: Panel) -> None:
+        self._panel = panel
+        n_workloads = len(panel.workloads)
+        self.is_used: Mask = panel.busy_usage > 0
+        self.is_used[:, 0] |= np.isnan(panel.busy_usage).all(axis=1)
+        self.per_row: Singles = np.zeros(panel.usage.shape, np.float32)
+        self.cluster_activity: Singles = np.zeros((n_workloads, panel.n_windows), np.float32)
+        self.cluster_pods: Singles = np.zeros_like(self.cluster_activity)
+        self.replicas: Floats = np.zeros(n_workloads)
+        cpu_inflation = _estimate_cpu_inflation(panel)
+        for workload in range(n_workloads):
+            if len(rows := panel.rows_of(workload)):
+                self._add_workload(workload, rows, cpu_inflation[rows])
+        cells = panel.cells()
+        self._rows_by_cell = sparse.csr_array((np.ones(len(cells), bool), (cells, np.arange(len(cells)))))
+
+    def _add_workload(self, workload: int, rows: Ints, cpu_inflation: Singles) -> None:
+        panel, used = self._panel, np.flatnonzero(self.is_used[workload])
+        presence, window = panel.presence[rows], panel.window[rows]
+        usage = panel.usage[rows]
+        usage[:, 0] /= cpu_inflation
+        for resource in used:
+            activity = usage[:, resource] / panel.busy_usage[workload, resource]
+            if np.sum(is_spike := activity > _SPIKE_ACTIVITY) <= _MAX_FAULTY_WINDOWS:
+                activity[is_spike] = np.nan
+            activity = _fill_missing(np.minimum(activity, _MAX_ACTIVITY))
+            self.per_row[rows, resource] = activity**_CURVATURE * presence
+        mean_activity = self.per_row[rows].sum(axis=1) / max(len(used), 1)
+        self.cluster_activity[workload] = np.bincount(window, mean_activity, panel.n_windows)
+        self.cluster_pods[workload] = pods = np.bincount(window, presence, panel.n_windows)
+        self.replicas[workload] = max(np.rint(np.median(pods[pods > 0])), 1)
+
+    def find_co_located(self, rows: Ints) -> tuple[Ints, Ints]:
+        """Return each position in `rows` paired with each other panel row on the same node in the same window."""
+        position, other = self._rows_by_cell[self._panel.cells(rows)].nonzero()
+        is_other = other != rows[position]
+        return position[is_other], other[is_other]
+
+    def measure_exposure(self, rows: Ints) -> NodeExposure:
+        """Sum the pods and the activity of each workload next to some panel rows."""
+        position, other = self.find_co_located(rows)
+        workload, column = np.unique(self._panel.workload[other], return_inverse=True)
+        width = len(RESOURCES)
+        columns = (width * column[:, None] + np.arange(width)).ravel()
+        return NodeExposure(
+            workload.astype(np.int64),
+            sparse.csr_array((self._panel.presence[other], (position, column)), (len(rows), len(workload))),
+            sparse.csr_array(
+                (self.per_row[other].ravel(), (position.repeat(width), columns)), (len(rows), width * len(workload))
+            ),
+        )
+
+
+def _fill_missing(activity: Floats) -> Floats:
+    """Interpolate single missing values, and replace longer stretches by the mean, or by 1 if nothing is known."""
+    activity = np.where(np.isnan(activity), (np.roll(activity, 1) + np.roll(activity, -1)) / 2, activity)
+    is_missing = np.isnan(activity)
+    return np.where(is_missing, 1.0 if is_missing.all() else activity[~is_missing].mean(), activity)
+
+
+def _estimate_cpu_inflation(panel: Panel) -> Singles:
+    """Return, for each row, the factor by which CPU usage is raised because the node is slow.
+
+    On a slow node, every service needs more CPU time for the same requests. Its usage then rises whenever its
+    neighbours are slow, and it would be blamed for that. A service is corrected if its CPU time per unit of work
+    rises and falls with that of the other services on its node.
+    """
+    excess = np.zeros(len(panel.pod), np.float32)
+    rows_by_workload = [panel.rows_of(workload) for workload in range(len(panel.workloads))]
+    for rows in rows_by_workload:
+        excess[rows] = _measure_excess_cpu(panel, rows)
+    lag = int(np.ceil(_INFLATION_LAG_S / panel.window_s))
+    changes = (excess - np.roll(excess, lag)) * (panel.pod == np.roll(panel.pod, lag))
+    cells = panel.cells()
+    node_changes = np.bincount(cells, changes)
+    for rows in rows_by_workload:
+        own, cell = changes[rows], np.unique(cells[rows], return_inverse=True)[1]
+        others = node_changes[cells[rows]] - np.bincount(cell, own)[cell]
+        correlation = own @ others / max(float(np.linalg.norm(own) * np.linalg.norm(others)), 1e-6)
+        excess[rows] *= np.interp(correlation, _INFLATION_CORRELATIONS, (0.0, 1.0))
+    return np.exp(excess)
+
+
+def _measure_excess_cpu(panel: Panel, rows: Ints) -> Floats:
+    """Return the log of one workload's CPU usage relative to what its requests and I/O explain, or 0 if unknown."""
+    usage, excess = np.nan_to_num(panel.usage[rows].astype(np.float64)), np.zeros(len(rows))
+    is_known = (panel.request_rate[rows] > 0) & (usage[:, 0] > 0)
+    if is_known.sum() >= _MIN_INFLATION_ROWS:
+        cpu = usage[is_known, 0]
+        work = np.column_stack([np.ones(len(rows)), panel.request_rate[rows], usage[:, 1:]])[is_known]
+        work /= np.maximum(work.mean(axis=0), 1e-12)
+        expected = work @ optimize.nnls(work, cpu)[0]
+        excess[is_known] = np.log(np.clip(cpu / np.maximum(expected, 1e-9), 1 / _MAX_INFLATION, _MAX_INFLATION))
+    return excess

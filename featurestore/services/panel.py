@@ -1,0 +1,312 @@
+"""Clean the stored windows and sum them to windows of one length, which is chosen from the data."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+
+from featurestore.array_types import Floats, Ids, Ints, Mask, Singles
+from featurestore.arrow_conversion import to_codes, to_floats, to_micros, unique_strings
+from featurestore.numeric.quantiles import grouped_quantiles
+
+#: The usage columns in the order of `featurestore.services.types.RESOURCES`, and a typical heavy user's usage.
+HEAVY_USAGE = {"cpu_cores": 0.5, "network_bytes_per_s": 2e7, "disk_bytes_per_s": 1e7}
+#: A workload whose busy usage of a resource is below this hardly uses it.
+_MIN_USAGE = np.array([0.01, 1e5, 1e5])
+
+#: Stored windows are summed to at most this length.
+_MAX_WINDOW_S = 300.0
+#: cAdvisor samples usage only every 10 to 20 s, so shorter windows add no information.
+_MIN_WINDOW_S = 10.0
+#: Windows are lengthened while this many remain, and while they keep this share of the variance of CPU usage.
+_ENOUGH_WINDOWS, _MIN_VARIANCE_KEPT = 250, 0.75
+#: The longest delay of the usage that is corrected, and how many standard errors its evidence must have.
+_MAX_DELAY_S, _MIN_DELAY_Z = 150.0, 3.5
+#: Up to this many consecutive missing windows of a pod are missed scrapes. In a longer gap the pod is absent.
+_MAX_MISSED_WINDOWS = 2
+#: Longer gaps in the whole history are shortened to this many windows.
+_MAX_GAP_WINDOWS = 100
+#: A new pod's latency is ignored for this long, or for this share of its workload's typical lifetime if that is less.
+_MAX_WARM_UP_S, _WARM_UP_SHARE = 600.0, 0.1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Panel:
+    """One row per pod and window, sorted by workload, pod and window. Missing measurements are NaN.
+
+    A pod that moves to another node under the same name counts as a new pod. W is the number of workloads.
+
+    Attributes:
+        workloads: Workload names, sorted, shape (W,).
+        window_s: Length of a window in seconds.
+        n_windows: Number of windows.
+        observed_s: The time for which there is any data, in seconds.
+        workload: Workload code.
+        pod: Pod code.
+        node: Node code.
+        window: Window number, from 0.
+        presence: Share of the window for which the pod existed.
+        warm_up: Falls from 1 at the pod's start towards 0.
+        requests: Number of requests with a known latency, after the pod has warmed up.
+        latency_sum: Their total latency in seconds.
+        request_rate: Requests per second.
+        usage: Mean usage of each resource, shape (n, 3).
+        throttled: Share of the CPU periods in which the pod was throttled.
+        pressure: Share of the time in which it waited for a CPU, after it has warmed up.
+        busy_usage: Usage of a busy pod of each workload, shape (W, 3). Zero if it hardly uses the resource.
+        total_requests: All requests of each workload, shape (W,).
+        total_latency: Their total latency in seconds, shape (W,).
+    """
+
+    workloads: list[str]
+    window_s: float
+    n_windows: int
+    observed_s: float
+    workload: Ids
+    pod: Ids
+    node: Ids
+    window: Ids
+    presence: Singles
+    warm_up: Singles
+    requests: Singles
+    latency_sum: Singles
+    request_rate: Singles
+    usage: Singles
+    throttled: Singles
+    pressure: Singles
+    busy_usage: Floats
+    total_requests: Floats
+    total_latency: Floats
+
+    def rows_of(self, workload: int) -> Ints:
+        """Return the row numbers of one workload."""
+        return np.arange(*np.searchsorted(self.workload, np.array([workload, workload + 1], np.int32)))
+
+    def cells(self, rows: Ints | slice = slice(None)) -> Ints:
+        """Return one number for each combination of node and window."""
+        return self.node[rows].astype(np.int64) * self.n_windows + self.window[rows]
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredRows:
+    """The usable rows of the stored table, sorted by pod and time. `time` is the middle of the row, in seconds."""
+
+    table: pa.Table
+    index: Ints
+    workload: Ids
+    node: Ids
+    pod: Ids
+    time: Floats
+    seconds: Singles
+
+    def read(self, name: str) -> Singles:
+        """Return a measurement. Negative and infinite values, which counter resets can cause, become NaN."""
+        if name not in self.table.column_names:
+            return np.full(len(self.index), np.nan, np.float32)
+        values = to_floats(self.table[name])
+        values[~((values >= 0) & (values < 1e30))] = np.nan
+        return values.astype(np.float32)[self.index]
+
+    def read_delayed(self, name: str, delay_s: float) -> Singles:
+        """Return the values that each pod reported `delay_s` later, by linear interpolation."""
+        values = self.read(name)
+        if not delay_s:
+            return values
+        # One time axis on which the pods follow each other.
+        axis = self.time - self.time.min() + self.pod * (np.ptp(self.time) + 1)
+        first = np.flatnonzero(np.diff(self.pod, prepend=-1))
+        start, end = axis[first][self.pod], np.maximum.reduceat(axis, first)[self.pod]
+        return np.asarray(np.interp(np.clip(axis + delay_s, start, end), axis, values), np.float32)
+
+    def sum_by_node(self, values: Floats | Singles, window: Ids) -> Floats:
+        """Sum values, skipping NaN, shape (n_nodes, n_windows)."""
+        shape = (int(self.node.max()) + 1, int(window.max()) + 1)
+        cells = np.ravel_multi_index((self.node, window), shape)
+        return np.asarray(np.bincount(cells, np.nan_to_num(values), shape[0] * shape[1]), np.float64).reshape(shape)
+
+
+def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | None:
+    """Sum stored windows to windows of one length.
+
+    Args:
+        windows: Rows of `pipeline.schemas.WINDOWS`, in any order. Duplicates are ignored.
+        window_s: The length in seconds. By default, it is the longest that does not blur bursts of CPU usage.
+
+    Returns:
+        The panel, or None if no row has a time, a workload, a pod and a node.
+    """
+    names = unique_strings(windows["workload"])
+    stored = _sort_rows(windows, names)
+    if not len(stored.index):
+        return None
+    stored_s = _find_stored_length(stored)
+    window_s = window_s or _choose_window_length(stored, stored_s)
+    delay_s = _estimate_usage_delay(stored, stored_s)
+    window = _number_windows(stored.time, window_s)
+    is_first = (np.diff(stored.pod, prepend=-1) != 0) | (np.diff(window, prepend=-1) != 0)
+    first = np.flatnonzero(is_first)
+
+    def total(values: Singles) -> Singles:
+        return np.add.reduceat(np.nan_to_num(values), first)
+
+    def mean(values: Singles) -> Singles:
+        with np.errstate(invalid="ignore"):
+            return total(values * stored.seconds) / total(np.isfinite(values) * stored.seconds)
+
+    usage, busy_usage = np.empty((len(first), len(HEAVY_USAGE)), np.float32), []
+    for resource, name in enumerate(HEAVY_USAGE):
+        values = stored.read_delayed(name, delay_s)
+        usage[:, resource] = mean(values)
+        busy_usage.append(_find_busy_usage(stored.workload, values, len(names), _MIN_USAGE[resource]))
+
+    requests, latency_sum = stored.read("requests"), stored.read("latency_sum_s")
+    # A row that fills a missed scrape repeats the usage, but its requests were not observed.
+    has_latency = (requests > 0) & (latency_sum > 0) & (np.diff(stored.index, prepend=-1) != 0)
+    warm_up = _measure_warm_up(stored, len(names))
+    is_warm = warm_up < np.exp(-1)
+    covered = total(stored.seconds)
+    fullest = np.zeros(window.max() + 1, np.float32)
+    np.maximum.at(fullest, window[first], covered)
+    return Panel(
+        workloads=names.to_pylist(),
+        window_s=window_s,
+        n_windows=len(fullest),
+        observed_s=float(fullest.sum()),
+        workload=stored.workload[first],
+        pod=stored.pod[first],
+        node=stored.node[first],
+        window=window[first],
+        presence=np.asarray(covered / fullest[window[first]], np.float32),
+        warm_up=np.nan_to_num(mean(np.where(is_warm, warm_up, np.nan))),
+        requests=total(requests * (has_latency & is_warm)),
+        latency_sum=total(latency_sum * (has_latency & is_warm)),
+        request_rate=mean(requests / stored.seconds),
+        usage=usage,
+        throttled=np.minimum(mean(stored.read_delayed("throttled_ratio", delay_s)), 1),
+        pressure=mean(np.where(is_warm, stored.read_delayed("cpu_pressure", delay_s), np.nan)),
+        busy_usage=np.column_stack(busy_usage),
+        total_requests=np.bincount(stored.workload[has_latency], requests[has_latency], len(names)).astype(float),
+        total_latency=np.bincount(stored.workload[has_latency], latency_sum[has_latency], len(names)).astype(float),
+    )
+
+
+def _sort_rows(windows: pa.Table, names: pa.Array) -> _StoredRows:
+    """Sort the rows, drop duplicates and rows without an identity, and repeat the row before a missed scrape."""
+    workload = to_codes(windows["workload"], names)
+    pod, node = (to_codes(windows[name], unique_strings(windows[name])) for name in ("pod", "node"))
+    seconds = to_floats(windows["seconds"]).astype(np.float32)
+    time = to_micros(windows["time"], missing=-1) / 1e6
+    has_node = to_codes(windows["node"], pa.array([""])) < 0
+    index = np.lexsort((time, node, pod, workload))
+    index = index[((workload >= 0) & (pod >= 0) & (node >= 0) & has_node & (seconds > 0) & (time >= 0))[index]]
+
+    is_new_pod: Mask = np.zeros(len(index), bool)
+    for codes in (workload, pod, node):
+        is_new_pod |= np.diff(codes[index], prepend=-1) != 0
+    is_distinct = is_new_pod | (np.diff(time[index], prepend=-1) > 0)
+    index, is_new_pod = index[is_distinct], is_new_pod[is_distinct]
+
+    missed = np.rint(np.diff(time[index], append=0) / seconds[index]).astype(np.int64) - 1
+    missed[np.roll(is_new_pod, -1) | (missed < 0) | (missed > _MAX_MISSED_WINDOWS)] = 0
+    source = np.repeat(np.arange(len(index)), missed + 1)
+    repetition = np.arange(len(source)) - np.searchsorted(source, source)
+    index, pod = index[source], (np.cumsum(is_new_pod, dtype=np.int32) - 1)[source]
+    middle = time[index] + (repetition + 0.5) * seconds[index]
+    return _StoredRows(windows, index, workload[index], node[index], pod, middle, seconds[index])
+
+
+def _find_stored_length(stored: _StoredRows) -> float:
+    """Return the length of the stored windows. If it varies, return the longest that covers much of the time."""
+    lengths, counts = np.unique(stored.seconds, return_counts=True)
+    covered = lengths * counts
+    return float(lengths[covered >= 0.2 * covered.max()].max())
+
+
+def _estimate_usage_delay(stored: _StoredRows, base: float) -> float:
+    """Return the seconds by which usage is reported later than latency, or 0 unless the data shows a delay clearly.
+
+    A query such as ``rate(x[40s])`` lags by half of its range. The delay is the peak of the cross-correlation between
+    the changes in a node's latency and in its usage.
+    """
+    if base > _MAX_DELAY_S:
+        return 0.0
+    window = _number_windows(stored.time, base)
+    with np.errstate(divide="ignore", invalid="ignore"):
+        latency = np.log(stored.read("latency_sum_s") / stored.read("requests"))
+    step = int(np.ceil(_MIN_WINDOW_S / base))
+
+    def sum_changes(values: Singles, limit: float) -> Floats:
+        changes = np.where(np.isfinite(values), values, np.nan)
+        changes = (changes - np.roll(changes, step)) * (stored.pod == np.roll(stored.pod, step))
+        return stored.sum_by_node(changes.clip(-limit, limit), window)
+
+    latency_changes = sum_changes(latency, 1.0)
+    usage = np.zeros_like(stored.seconds)
+    for name, heavy in HEAVY_USAGE.items():
+        usage += np.nan_to_num(stored.read(name)) / heavy
+    usage_changes = sum_changes(usage, 2.0)
+    reach = int(np.ceil(min(_MAX_DELAY_S / base, 12)))
+    lags = np.arange(-reach, reach + 1)
+    covariance = np.array([np.vdot(latency_changes, np.roll(usage_changes, -lag, axis=1)) for lag in lags])
+    error = np.sqrt(step * np.mean(latency_changes**2) * np.sum(usage_changes**2))
+    peak = int(covariance[1:-1].argmax()) + 1
+    before, top, after = covariance[peak - 1 : peak + 2]
+    if top <= max(before, after, _MIN_DELAY_Z * error) or covariance[reach] > 0.8 * top:
+        return 0.0
+    return float(base * (lags[peak] + (after - before) / (4 * top - 2 * before - 2 * after)))
+
+
+def _choose_window_length(stored: _StoredRows, base: float) -> float:
+    """Return the longest multiple of the stored length that keeps most of the variation in the nodes' CPU usage.
+
+    Longer windows average out noise and timing errors and are faster to fit, but must be shorter than the bursts.
+    """
+    shortest = int(np.ceil(_MIN_WINDOW_S / base))
+    window = _number_windows(stored.time, base)
+    n_windows = int(window.max()) + 1
+    longest = min(int(_MAX_WINDOW_S / base), n_windows // _ENOUGH_WINDOWS)
+    if longest <= shortest:
+        return base * shortest
+    node_cpu = stored.sum_by_node(stored.read("cpu_cores") * stored.seconds, window)
+
+    def variance_within(multiple: int) -> float:
+        groups = node_cpu[:, : n_windows // multiple * multiple].reshape(-1, multiple)
+        return float(groups.var(axis=1).mean())
+
+    # Daily cycles would dominate the total variance, so the reference is the variance within a few hours.
+    allowed_loss = (1 - _MIN_VARIANCE_KEPT) * variance_within(24 * longest)
+    return base * next((k for k in range(longest, shortest, -1) if variance_within(k) <= allowed_loss), shortest)
+
+
+def _number_windows(time: Floats, window_s: float) -> Ids:
+    """Number the windows from 0, and shorten long gaps so that arrays over all windows stay small."""
+    window = (time // window_s).astype(np.int64)
+    distinct = np.unique(window)
+    numbers = np.cumsum(np.minimum(np.diff(distinct, prepend=distinct[0]), _MAX_GAP_WINDOWS), dtype=np.int32)
+    return numbers[np.searchsorted(distinct, window)]
+
+
+def _find_busy_usage(workload: Ids, usage: Singles, n_workloads: int, min_usage: float) -> Floats:
+    """Return the 90th percentile of each workload's usage, 0 if it is negligible, and NaN if it was not measured.
+
+    If a workload is busy for less than a tenth of the time, that percentile describes its idle state. The percentile
+    of the windows within its bursts is used instead.
+    """
+    values = usage.astype(np.float64)
+    p90, peak = grouped_quantiles(np.where(np.isnan(usage), -1, workload), values, n_workloads, (0.9, 0.99)).T
+    is_rarely_busy = p90 < peak / 4
+    in_burst = is_rarely_busy[workload] & (values >= (peak / 4)[workload])
+    bursts = grouped_quantiles(workload[in_burst], values[in_burst], n_workloads, (0.9,))[:, 0]
+    busy = np.where(is_rarely_busy, bursts, p90)
+    return np.where(busy < min_usage, 0.0, busy)
+
+
+def _measure_warm_up(stored: _StoredRows, n_workloads: int) -> Singles:
+    """Return ``exp(-age / warm-up time)`` for each row, and 0 for pods that are older than the history."""
+    first = np.flatnonzero(np.diff(stored.pod, prepend=-1))
+    start = stored.time[first] - stored.seconds[first] / 2
+    lifetime = np.maximum.reduceat(stored.time, first) - start
+    typical_lifetime = grouped_quantiles(stored.workload[first], lifetime, n_workloads, (0.5,))[:, 0]
+    warm_up_s = np.minimum(_WARM_UP_SHARE * typical_lifetime, _MAX_WARM_UP_S)
+    start[start <= start.min() + (_MAX_MISSED_WINDOWS + 1) * stored.seconds[first]] = -np.inf
+    return np.exp((start[stored.pod] - stored.time) / warm_up_s[stored.workload]).astype(np.float32)

@@ -1,0 +1,128 @@
+"""The prior distribution of slowdowns in the window model, and its empirical Bayes fit.
+
+A pair's slowdown acts through one resource and falls into one of a few size classes. The prior is a multinomial logit
+over resources and classes. A pair's *propensity* for a resource shifts probability towards the larger classes. It is
+the sum of the victim's sensitivity, the aggressor's harmfulness and the effect of the aggressor's usage, so a service
+that suffers from one heavy disk user is expected to suffer from the next.
+
+References:
+    Anderson, J. R. Statist. Soc. B 46 (1984) 1 (the stereotype model for ordered classes).
+    Efron, Biometrika 103 (2016) 1 (fitting an exponential family of priors by penalised marginal likelihood).
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+from scipy import optimize, sparse
+
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.functions.pairs.mixture import CELL_WIDTH, GRID
+from featurestore.services.types import RESOURCES, Neighbours
+
+#: The smallest slowdown that counts as interference.
+MIN_EFFECT = 0.05
+
+#: The size classes: upper end, share of the pairs before any data is seen, and response to the propensity.
+_UPPER_ENDS, _DEFAULT_SHARES, _SCORES = np.array(
+    [
+        (0.005, 0.660, 0.0),
+        (0.020, 0.140, 0.5),
+        (MIN_EFFECT, 0.080, 0.8),
+        (0.100, 0.045, 1.0),
+        (0.200, 0.032, 1.2),
+        (0.400, 0.022, 1.4),
+        (0.800, 0.013, 1.6),
+        (1.600, 0.006, 1.7),
+        (np.inf, 0.002, 1.7),
+    ]
+).T
+
+#: The size class of each slowdown in `GRID`.
+SIZE_CLASS = np.searchsorted(_UPPER_ENDS, GRID - 1e-9)
+_density = CELL_WIDTH / (GRID + 0.005) / (1 + GRID)
+#: The distribution of slowdowns within each class, shape (n_classes, n_grid).
+CLASS_MASSES: Floats = np.eye(len(_SCORES))[:, SIZE_CLASS] * _density / np.bincount(SIZE_CLASS, _density)[:, None]
+
+#: Effect of the log usage on the propensity before any data is seen.
+_DEFAULT_USAGE_EFFECT = 0.5
+#: Prior standard deviations of the coefficients.
+_CLASS_SD, _CLUSTER_SD, _USAGE_SD, _WORKLOAD_SD, _WORKLOAD_RESOURCE_SD = 0.7, 1.0, 0.5, 0.5, 1.3
+_FOLDS = 8
+
+
+def default_prior(neighbours: Neighbours) -> Floats:
+    """Return the probability of each resource and size class before any data is seen, shape (A, 3, n_classes)."""
+    return _class_probabilities(
+        _DEFAULT_USAGE_EFFECT * neighbours.log_usage, np.zeros(len(_SCORES)), neighbours.usable
+    )
+
+
+def fit_prior(victims: Sequence[int], neighbours: Sequence[Neighbours], evidence: Sequence[Floats]) -> list[Floats]:
+    """Learn from all pairs which victims are sensitive and which aggressors are harmful.
+
+    Each pair's prior is fitted without that pair, by cross-fitting, so that its evidence is not counted twice.
+
+    Args:
+        victims: Workload codes of the victims.
+        neighbours: The neighbours of each victim.
+        evidence: For each victim, the likelihood of each resource and size class, shape (A, 3, n_classes).
+
+    Returns:
+        For each victim, the prior probabilities in the same shape.
+    """
+    counts = [len(entry.workload) for entry in neighbours]
+    if not sum(counts):
+        return [default_prior(entry) for entry in neighbours]
+    victim, aggressor = np.repeat(victims, counts), np.concatenate([entry.workload for entry in neighbours])
+    usable = np.concatenate([entry.usable for entry in neighbours])
+    log_usage = np.concatenate([entry.log_usage for entry in neighbours])
+    likelihood = np.concatenate(evidence)
+    features = _build_features(victim, aggressor, log_usage)
+
+    def predict(coefficients: Floats) -> Floats:
+        class_shifts, weights = np.split(coefficients, [len(_SCORES)])
+        propensity = _DEFAULT_USAGE_EFFECT * log_usage + (features @ weights).reshape(log_usage.shape)
+        return _class_probabilities(propensity, _CLASS_SD * class_shifts, usable)
+
+    def loss(coefficients: Floats, included: Floats) -> tuple[float, Floats]:
+        prior = predict(coefficients)
+        joint = prior * likelihood
+        marginal = joint.sum(axis=(1, 2)) + 1e-300
+        excess = (joint / marginal[:, None, None] - prior) * included[:, None, None]
+        gradient = np.concatenate([_CLASS_SD * excess.sum(axis=(0, 1)), features.T @ (excess @ _SCORES).ravel()])
+        return coefficients @ coefficients / 2 - included @ np.log(marginal), coefficients - gradient
+
+    fold = (victim + aggressor) % _FOLDS
+    prior, coefficients = np.empty_like(likelihood), np.zeros(len(_SCORES) + features.shape[1])
+    for held_out in (fold == number for number in np.unique(fold)):
+        included = (~held_out).astype(float)
+        settings = {"maxiter": 60, "ftol": 1e-5}
+        coefficients = optimize.minimize(loss, coefficients, (included,), "L-BFGS-B", jac=True, options=settings).x
+        prior[held_out] = predict(coefficients)[held_out]
+    return np.split(prior, np.cumsum(counts)[:-1])
+
+
+def _build_features(victim: Ints, aggressor: Ints, log_usage: Floats) -> sparse.csr_array:
+    """Return the features of each pair and resource, scaled so that all coefficients have a standard normal prior."""
+    n_resources = len(RESOURCES)
+    resource = np.tile(np.arange(n_resources), len(victim))
+    victim, aggressor = victim.repeat(n_resources), aggressor.repeat(n_resources)
+    terms = (
+        (0 * resource, _CLUSTER_SD),
+        (resource, _CLUSTER_SD),
+        (resource, _USAGE_SD * (log_usage - log_usage.mean(axis=0)).ravel()),
+        (victim, _WORKLOAD_SD),
+        (aggressor, _WORKLOAD_SD),
+        (victim * n_resources + resource, _WORKLOAD_RESOURCE_SD),
+        (aggressor * n_resources + resource, _WORKLOAD_SD),
+    )
+    rows = np.arange(len(resource))
+    blocks = [sparse.csr_array((value * np.ones(len(rows)), (rows, column))) for column, value in terms]
+    return sparse.hstack(blocks, format="csr")
+
+
+def _class_probabilities(propensity: Floats, class_shifts: Floats, usable: Mask) -> Floats:
+    odds = np.exp(np.clip(propensity, -30, 30)[:, :, None] * _SCORES + class_shifts) * _DEFAULT_SHARES
+    odds *= usable[:, :, None]
+    probabilities: Floats = odds / odds.sum(axis=(1, 2), keepdims=True)
+    return probabilities

@@ -1,0 +1,91 @@
+"""Choose what to measure on each victim: its request latency or, as a fallback, its CPU pressure."""
+
+from dataclasses import dataclass
+
+import numpy as np
+from scipy import optimize
+
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.services.panel import Panel
+from featurestore.services.types import WindowOptions
+
+LATENCY, CPU_PRESSURE = "latency", "cpu_pressure"
+
+#: A single window whose latency is off by this factor is a measurement error, such as a counter reset.
+_SPIKE_FACTOR = 20.0
+#: CPU pressure says nothing about a pod that uses fewer cores than this.
+_MIN_CPU_CORES = 0.005
+#: Pressure that never reaches this share of the time is no signal. Some kernels always report zero.
+_MIN_PRESSURE = 1e-4
+
+
+@dataclass(frozen=True, slots=True)
+class Signal:
+    """The response of one victim's regression.
+
+    Attributes:
+        name: `LATENCY` or `CPU_PRESSURE`.
+        rows: The panel rows that have a response, ascending, shape (n,).
+        response: Log of the mean latency, or log of the factor by which waiting stretches the CPU time, shape (n,).
+        noise: Relative variance of its measurement noise, shape (n,).
+    """
+
+    name: str
+    rows: Ints
+    response: Floats
+    noise: Floats
+
+
+def choose_signal(panel: Panel, workload: int, options: WindowOptions) -> tuple[Signal | None, bool]:
+    """Return a workload's best signal, or None if it has none, and whether there is enough of it for a fit."""
+    rows = panel.rows_of(workload)
+    signals = [signal for signal in (_read_latency(panel, rows), _read_pressure(panel, rows)) if signal]
+    for signal in signals:
+        # A pod's first row only determines its own baseline.
+        comparable = signal.rows[np.diff(panel.pod[signal.rows], prepend=-1) == 0]
+        if len(np.unique(panel.window[comparable])) + 1 >= options.min_windows:
+            return _limit_rows(panel, signal, options.max_rows), True
+    return (signals[0] if signals else None), False
+
+
+def _read_latency(panel: Panel, rows: Ints) -> Signal | None:
+    if not len(rows) or not panel.total_requests[panel.workload[rows[0]]]:
+        return None
+    rows = rows[panel.requests[rows] > 0]
+    rows = rows[~_is_spike(np.log(panel.latency_sum[rows] / panel.requests[rows]).astype(np.float64))]
+    requests = panel.requests[rows].astype(np.float64)
+    typical = np.median(requests) if len(rows) else 1.0
+    # Half of the noise is assumed to be sampling noise, which falls with the number of requests.
+    return Signal(LATENCY, rows, np.log(panel.latency_sum[rows] / requests), (1 + typical / requests) / 2)
+
+
+def _is_spike(log_latency: Floats) -> Mask:
+    """Flag the values that are far above or far below both the previous and the next one."""
+    rise, fall = log_latency - np.roll(log_latency, 1), log_latency - np.roll(log_latency, -1)
+    is_spike: Mask = (rise * fall > 0) & (np.minimum(np.abs(rise), np.abs(fall)) > np.log(_SPIKE_FACTOR))
+    return is_spike
+
+
+def _read_pressure(panel: Panel, rows: Ints) -> Signal | None:
+    """Convert CPU pressure into a slowdown: a task that waits w seconds per CPU second takes 1 + w times as long."""
+    rows = rows[np.isfinite(panel.pressure[rows]) & (panel.usage[rows, 0] >= _MIN_CPU_CORES)]
+    if not len(rows) or panel.pressure[rows].max() < _MIN_PRESSURE:
+        return None
+    waiting = -np.log1p(-np.minimum(panel.pressure[rows].astype(np.float64), 0.99))
+    running = np.minimum(panel.usage[rows, 0].astype(np.float64), 1.0)
+    throttled = np.nan_to_num(panel.throttled[rows].astype(np.float64))
+    # Pressure includes the time for which the pod's own CPU limit stops it.
+    own_waiting = throttled * optimize.nnls(np.column_stack([running, throttled]), waiting)[0][1]
+    stretch = np.maximum(1 + (waiting - own_waiting) / running, 0.5)
+    noise = (1 + np.median(running) / running) / 2 * (1 + (own_waiting / running / 0.1) ** 2)
+    return Signal(CPU_PRESSURE, rows, np.log(stretch), noise / np.median(noise))
+
+
+def _limit_rows(panel: Panel, signal: Signal, max_rows: int) -> Signal:
+    """Keep the rows on as many nodes as fit into `max_rows`, and at least those on two nodes."""
+    node = panel.node[signal.rows]
+    nodes, counts = np.unique(node, return_counts=True)
+    order = np.argsort(-counts, kind="stable")
+    n_kept = max(int(np.searchsorted(np.cumsum(counts[order]), max_rows, side="right")), 2)
+    kept = np.isin(node, nodes[order[:n_kept]])
+    return Signal(signal.name, signal.rows[kept], signal.response[kept], signal.noise[kept])

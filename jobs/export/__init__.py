@@ -1,1 +1,0 @@
-"""Export of the stored history as Parquet files."""

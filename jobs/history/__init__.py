@@ -1,0 +1,1 @@
+"""The jobs that fill, train on, export and back up the stored history."""

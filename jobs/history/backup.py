@@ -1,0 +1,197 @@
+"""Back up and restore an installation's data while other processes use it.
+
+A backup is one tar archive with the database, its state files, the control store, the decisions that are not in
+the database yet, and a manifest with the SHA-256 digest of each. The snapshot is rebuilt after a restore.
+"""
+
+import os
+import re
+import shutil
+import tarfile
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import msgspec
+
+from featurestore.registry import training_states
+from featurestore.registry.snapshot_builder import publish_snapshot
+from featurestore.store import control_store, damaged_files, decision_spool, recovery
+from featurestore.store.control_store import ControlStore
+from featurestore.store.database import Store
+from jobs.config import StoreSettings
+from jobs.runtime.digest_headers import sha256_path
+from jobs.trial import trial_store
+from pipeline.errors import BadInput, CorruptFileError
+
+_FORMAT: Final = 2
+_MANIFEST, _DATABASE, _CONTROL = "manifest.json", "store.duckdb", "control.json"
+#: All files that an archive may contain. Nothing else is extracted.
+_MEMBER: Final = re.compile(
+    r"manifest\.json|control\.json|store\.duckdb|store\.duckdb\.training/[\w-]+\.arrow|spool/[\w.-]+\.jsonl"
+)
+#: The errors that tarfile raises for a damaged archive. A truncated gzip header causes a TypeError.
+_ARCHIVE_ERRORS: Final = (tarfile.TarError, EOFError, TypeError, ValueError)
+
+
+class BackupManifest(msgspec.Struct, frozen=True):
+    """The time of a backup, and the SHA-256 digest of each file in it."""
+
+    format: int
+    created: datetime
+    files: dict[str, str]
+
+
+def write_backup(settings: StoreSettings, out: BinaryIO, now: datetime) -> BackupManifest:
+    """Write a verified, consistent archive. Writers wait only while the database file is copied.
+
+    Raises:
+        BadInput: If there is no store, or if a part of it is damaged.
+        TemporaryError: If the store stays locked.
+    """
+    if not settings.path.exists() and not settings.control.exists():
+        raise BadInput(f"store.path: {settings.path}: no such file, so there is nothing to back up")
+    store = Store(settings.path, settings.deadline)
+    store.read(lambda con: None)
+    with _work_directory(settings) as directory:
+        # The spool comes first: a decision that moves to the database meanwhile is then saved twice, not lost.
+        (directory / "spool").mkdir()
+        for path in decision_spool.list_ready_files(settings.spool):
+            with suppress(FileNotFoundError):
+                shutil.copyfile(path, directory / "spool" / path.name)
+        control = ControlStore(settings.control, settings.deadline)
+        (directory / _CONTROL).write_bytes(control_store.dump_control_store(control))
+        _copy_store(store, Store(directory / _DATABASE, settings.deadline))
+        names = sorted(filter(_MEMBER.fullmatch, (str(path.relative_to(directory)) for path in directory.rglob("*"))))
+        manifest = BackupManifest(_FORMAT, now, {name: sha256_path(directory / name) for name in names})
+        (directory / _MANIFEST).write_bytes(msgspec.json.encode(manifest))
+        with tarfile.open(fileobj=out, mode="w|", bufsize=1 << 20) as archive:
+            for name in (_MANIFEST, *names):
+                archive.add(directory / name, name)
+    return manifest
+
+
+def is_backup(path: Path) -> bool:
+    """Return whether a file starts like a backup. The rest of it is not verified."""
+    if not path.is_file():
+        return False
+    try:
+        with tarfile.open(path, mode="r|*") as archive:
+            return getattr(archive.next(), "name", "") == _MANIFEST
+    except _ARCHIVE_ERRORS:
+        return False
+
+
+def _copy_store(store: Store, copy: Store) -> None:
+    """Copy the database and its training state files, and verify the copy."""
+    with training_states.lock_directory(store):
+        with store.exclude_writers() as source, copy.path.open("wb") as target:
+            shutil.copyfileobj(source, target, 1 << 20)
+            with suppress(FileNotFoundError):
+                shutil.copyfile(recovery.log_path(store.path), recovery.log_path(copy.path))
+        try:
+            copy.write(lambda con: con.execute("COMMIT; CHECKPOINT; BEGIN"))  # merge the log, if there is one
+            copy.verify()
+        except CorruptFileError:
+            raise CorruptFileError(f"{store.path}: is damaged and was not backed up; run colocate doctor") from None
+        copy.state_directory.mkdir()
+        for name in copy.read(training_states.list_referenced_files):
+            with suppress(FileNotFoundError):  # training recovers from a missing file
+                shutil.copyfile(store.state_directory / name, copy.state_directory / name)
+
+
+def restore_backup(
+    settings: StoreSettings, source: BinaryIO, name: str, now: datetime
+) -> tuple[BackupManifest, list[Path]]:
+    """Replace the installation's data with a backup, and publish a snapshot of it.
+
+    The archive is verified before anything changes. An interrupted restore can be repeated. Trials that are halted
+    stay halted, even if the backup is older than the halt.
+
+    Args:
+        settings: Locations of the files.
+        source: The archive, which may be compressed.
+        name: Name of the archive for error messages.
+        now: Time of the new snapshot.
+
+    Returns:
+        The backup's manifest, and the new names of the files that were replaced.
+
+    Raises:
+        BadInput: If the archive is damaged, is not a backup, or has another format.
+    """
+    store, control = Store(settings.path, settings.deadline), ControlStore(settings.control, settings.deadline)
+    for path in (settings.path, settings.control, settings.snapshot):
+        path.parent.mkdir(parents=True, exist_ok=True)
+    with _work_directory(settings) as directory:
+        manifest = _extract(source, name, directory)
+        restored, dump = Store(directory / _DATABASE, settings.deadline), (directory / _CONTROL).read_bytes()
+        restored_control = ControlStore(directory / "control.sqlite")
+        try:
+            restored.read(lambda con: None)  # migrates an older schema and rejects a newer one
+            control_store.restore_control_store(restored_control, dump)
+        except BadInput as error:
+            raise BadInput(f"{name}: {str(error).removeprefix(f'{restored.path}: ')}") from None
+        with restored.path.open("rb") as file:
+            os.fsync(file.fileno())
+        with training_states.lock_directory(store):
+            training_states.adopt_files(store, list(restored.state_directory.glob("*.arrow")))
+            replaced = _replace_database(store, restored.path)
+        with suppress(CorruptFileError):
+            trial_store.copy_halted_trials(control, restored_control, now)
+        replaced += control_store.replace_control_store(control, control_store.dump_control_store(restored_control))
+        settings.spool.mkdir(parents=True, exist_ok=True)
+        for path in directory.glob("spool/*"):
+            decision_spool.receive_decisions(settings.spool, path.read_bytes())
+    decision_spool.flush_spool(store, settings.spool)
+    publish_snapshot(store, settings.snapshot, now)
+    return manifest, replaced
+
+
+def _replace_database(store: Store, new: Path) -> list[Path]:
+    path = store.path.resolve()
+    kept = damaged_files.name_kept_file(path, ".replaced-")
+    if not path.exists():
+        recovery.replace_database(path, new, kept)
+        return []
+    with store.exclude_writers():
+        os.link(path, kept)
+        recovery.replace_database(path, new, kept)
+    return [kept]
+
+
+def _extract(source: BinaryIO, name: str, directory: Path) -> BackupManifest:
+    """Extract an archive and verify it against its manifest."""
+    invalid = BadInput(f"{name}: is damaged or is not a backup from colocate store backup; nothing was changed")
+    digests = {}
+    try:
+        with tarfile.open(fileobj=source, mode="r|*", bufsize=1 << 20) as archive:
+            for member in archive:
+                content = archive.extractfile(member) if member.isfile() else None
+                if content is None or not _MEMBER.fullmatch(member.name):
+                    raise invalid
+                path = directory / member.name
+                path.parent.mkdir(exist_ok=True)
+                with path.open("wb") as target:
+                    shutil.copyfileobj(content, target, 1 << 20)
+                digests[member.name] = sha256_path(path)
+        if digests.pop(_MANIFEST, None) is None:
+            raise invalid
+        manifest = msgspec.json.decode((directory / _MANIFEST).read_bytes(), type=BackupManifest)
+    except (*_ARCHIVE_ERRORS, RecursionError, msgspec.MsgspecError):
+        raise invalid from None
+    if manifest.format != _FORMAT:
+        raise BadInput(f"{name}: has backup format {manifest.format}, not {_FORMAT}; use the version that wrote it")
+    if digests != manifest.files or not {_DATABASE, _CONTROL} <= digests.keys():
+        raise invalid
+    return manifest
+
+
+@contextmanager
+def _work_directory(settings: StoreSettings) -> Iterator[Path]:
+    """Yield a temporary directory on the database's file system, from which files can be renamed into place."""
+    with tempfile.TemporaryDirectory(prefix=".backup-", dir=settings.path.resolve().parent) as name:
+        yield Path(name)

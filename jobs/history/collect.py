@@ -1,0 +1,408 @@
+"""The collection job, which queries every configured source and writes the results to the store.
+
+Sources are collected independently, so a failing source does not affect the others. The job is idempotent and can run
+concurrently with itself, because each watermark advances in the same transaction as its rows. A range that a source
+does not deliver completely is recorded as a gap, and later collections retry it.
+"""
+
+import fcntl
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import structlog
+from duckdb import DuckDBPyConnection
+
+from featurestore.store import decision_spool, gaps, ingest, queries
+from featurestore.store.database import Store
+from featurestore.store.ingest import IngestResult
+from jobs.config import ClusterSettings, Settings
+from jobs.config.client_factories import SOURCES, Collector, Source, configured_sources
+from jobs.history.window_collection import configured_window_sources
+from pipeline.errors import BadInput, ColocationError, SourceError
+from pipeline.records import Batch, Gap, Period
+
+_log = structlog.get_logger(__name__)
+
+#: Sources mostly wait for remote servers, so several are collected in parallel.
+_MAX_CONCURRENT_SOURCES = 8
+#: Usage and windows are matched with the nodes and pods that these sources store, so they are collected later.
+_BEFORE_USAGE = ("nodes", "placements")
+
+
+@dataclass(frozen=True, slots=True)
+class CollectionResult:
+    """The result of collecting one data source of one cluster, as ``colocate collect -o json`` prints it.
+
+    Attributes:
+        scope: Part of the source that is collected separately, such as one OpenWhisk namespace.
+        rows: Number of rows written to the store.
+        duplicates: Number of rows that were already stored.
+        refused: Number of records rejected as invalid. The field keeps this name because it is published.
+        outcome: ``ok``, ``partial`` or ``failed``.
+        reason: Error code of the failure, or "".
+        message: The first failure or rejected record, or why the source was skipped. Otherwise it is empty.
+    """
+
+    cluster: str
+    source: str
+    scope: str
+    rows: int
+    duplicates: int
+    refused: int
+    outcome: str
+    reason: str
+    message: str
+    seconds: float
+
+
+def run(
+    settings: Settings,
+    *,
+    now: Callable[[], datetime],
+    only: Sequence[str] = (),
+    clusters: Sequence[str] = (),
+    store: Store | None = None,
+    progress: Callable[[CollectionResult], None] = lambda _: None,
+) -> list[CollectionResult]:
+    """Collect the selected sources and record the job runs in the store.
+
+    Args:
+        settings: Application settings.
+        now: Returns the current time, up to which data is collected.
+        only: Source names. Defaults to all.
+        clusters: Cluster names. Defaults to all.
+        store: Store to write to. Defaults to the configured store.
+        progress: Called with the result of each source.
+
+    Returns:
+        One result per source and scope. Failures of a source are reported here and are not raised.
+
+    Raises:
+        BadInput: If a name is unknown, nothing is configured, or the store is unusable.
+    """
+    for name in only:
+        if name not in SOURCES:
+            raise BadInput(f"source {name!r}: must be one of {', '.join(SOURCES)}")
+    selected = _select_clusters(settings, clusters)
+    store = store or Store(settings.store.path, settings.store.deadline)
+    store.read(lambda con: None)  # report an unusable store once, before querying any source
+    prepare_spool(settings.store.spool)
+    work = [
+        (cluster, source)
+        for cluster in selected
+        for list_sources in (configured_sources, configured_window_sources)
+        for source in list_sources(settings, cluster, store)
+        if not only or source.name in only
+    ]
+    if only and not work:
+        raise BadInput(f"clusters: no cluster is configured to collect {', '.join(only)}")
+    with ThreadPoolExecutor(_MAX_CONCURRENT_SOURCES) as pool:
+
+        def collect_one(cluster: str, source: Source, after: list[Future[CollectionResult]]) -> CollectionResult:
+            wait(after)
+            outcome = _collect_source(settings, cluster, source, store, now)
+            progress(outcome)
+            return outcome
+
+        started = now()
+        futures: list[Future[CollectionResult]] = []
+        for cluster, source in work:
+            after = [
+                future
+                for future, (other, earlier) in zip(futures, work, strict=False)
+                if other is cluster and source.name in ("usage", "windows") and earlier.name in _BEFORE_USAGE
+            ]
+            futures.append(pool.submit(collect_one, cluster.name, source, after))
+        outcomes = [future.result() for future in futures]
+    _record_runs(store, outcomes, started, now())
+    decision_spool.flush_spool(store, settings.store.spool)  # in case no supervisor is running
+    return outcomes
+
+
+def exit_code(outcomes: Sequence[CollectionResult]) -> int:
+    """Return 0 if every source succeeded, and 3 (partial failure) otherwise."""
+    return 0 if all(outcome.outcome == "ok" for outcome in outcomes) else 3
+
+
+def plan_windows(
+    watermark: datetime | None, now: datetime, first: timedelta, overlap: timedelta, slice_: timedelta
+) -> Iterator[Period]:
+    """Split the time since the last collection into windows of at most `slice_`.
+
+    The windows start `overlap` before `watermark`, the time up to which data is already stored, and end at `now`.
+    Without a watermark, they cover the period `first` before `now`. Each window is committed with its own watermark,
+    so an interrupted collection resumes where it stopped. A watermark in the future, which occurs after the clock is
+    set back, is treated as `now`.
+    """
+    since = now - first if watermark is None else min(watermark, now) - overlap
+    while since < now:
+        until = min(since + slice_, now)
+        yield Period(since, until)
+        since = until
+
+
+def plan_retries(
+    open_gaps: Sequence[gaps.StoredGap], before: datetime, overlap: timedelta, slice_: timedelta
+) -> list[Period]:
+    """Cover the gaps, up to the time `before`, with windows of at most `slice_` that start `overlap` earlier.
+
+    `open_gaps` must be sorted by time. The range that has waited longest for a retry comes first, so that one that
+    always fails does not block the others.
+    """
+    ranges: list[tuple[datetime, Period]] = []
+    for gap in open_gaps:
+        if gap.since > before:
+            break
+        tried, since, until = gap.last_tried, gap.since - overlap, min(gap.until, before)
+        if ranges and since <= ranges[-1][1].until and until - ranges[-1][1].since <= slice_:
+            earlier, merged = ranges.pop()
+            tried, since = min(tried, earlier), merged.since
+        ranges.append((tried, Period(since, until)))
+    return [
+        window
+        for _, span in sorted(ranges, key=lambda item: item[0])
+        for window in plan_windows(span.since, span.until, slice_, timedelta(0), slice_)
+    ]
+
+
+def _select_clusters(settings: Settings, names: Sequence[str]) -> list[ClusterSettings]:
+    if not settings.clusters:
+        raise BadInput("no cluster is configured; add a [[clusters]] section to colocate.toml")
+    by_name = {cluster.name: cluster for cluster in settings.clusters}
+    for name in names:
+        if name not in by_name:
+            raise BadInput(f"cluster {name!r}: not configured; the configured clusters are {', '.join(by_name)}")
+    return [by_name[name] for name in names] if names else list(settings.clusters)
+
+
+def _collect_source(
+    settings: Settings, cluster: str, source: Source, store: Store, now: Callable[[], datetime]
+) -> CollectionResult:
+    started = now()
+    report = _SourceReport(source.skip_reason)
+    try:
+        with page_directory(settings.store.spool, source.name) as spool, source.open_collector() as collector:
+            _SourceCollection(settings, cluster, source, store, started, collector, spool, report).run()
+    except SourceError as error:
+        report.add_failure(error.reason, str(error))
+    except ColocationError as error:
+        report.add_failure("input", str(error))
+    except OSError as error:  # network failures are raised as SourceError
+        report.add_failure("spool", f"{error.filename or settings.store.spool}: {error.strerror}")
+    except Exception as error:  # a bug in one collector must not stop the others
+        _log.exception("collector failed", cluster=cluster, source=source.name)
+        report.add_failure("internal", f"{type(error).__name__} in collector {source.name}")
+    return CollectionResult(
+        cluster,
+        source.name,
+        source.scope,
+        report.rows,
+        report.duplicates,
+        report.rejected,
+        report.outcome,
+        report.reason,
+        report.message,
+        (now() - started).total_seconds(),
+    )
+
+
+class _SourceReport:
+    """Accumulates the row counts and the outcome while one data source is collected, window by window."""
+
+    def __init__(self, skip_reason: str) -> None:
+        self.rows = self.duplicates = self.rejected = 0
+        self.outcome, self.reason, self.message = "ok", "", skip_reason
+
+    def add_batch(self, batch: Batch, *, last: bool) -> None:
+        # Early windows may predate the server's data, so an empty result counts only in the last window.
+        failures = [failure for failure in batch.failures if last or failure.reason != "empty"]
+        self.rejected += len(batch.rejected)
+        if failures:
+            self.outcome, self.reason, self.message = "partial", failures[0].reason, str(failures[0])
+        elif batch.rejected and not self.message:
+            self.message = f"{batch.rejected[0].what}: {batch.rejected[0].why}"
+
+    def add_gap(self, message: str) -> None:
+        if self.outcome == "ok":
+            self.message = f"{message}; the gap will be retried"
+
+    def add_ingested(self, written: IngestResult) -> None:
+        self.rows += written.rows
+        self.duplicates += written.duplicates
+        self.rejected += written.rejected
+        if self.outcome == "failed" and self.rows:
+            self.outcome = "partial"
+
+    def add_failure(self, reason: str, message: str) -> None:
+        self.outcome, self.reason, self.message = "partial" if self.rows else "failed", reason, message
+
+
+@dataclass(frozen=True, slots=True)
+class _SourceCollection:
+    """One collection from one source: first the time since the last collection, and then the open gaps."""
+
+    settings: Settings
+    cluster: str
+    source: Source
+    store: Store
+    started: datetime
+    collector: Collector
+    spool: Path
+    report: _SourceReport
+
+    @property
+    def key(self) -> gaps.SourceKey:
+        return self.cluster, self.source.name, self.source.scope
+
+    def run(self) -> None:
+        if self.source.slice is None:
+            self._ingest(self.collector(Period(self.started, self.started), self.spool), None, last=True)
+            return
+        schedule = self.settings.schedule
+        watermark, progress, open_gaps = self.store.read(
+            lambda con: (
+                queries.read_watermark(con, *self.key),
+                gaps.read_progress(con, self.key),
+                gaps.read_open_gaps(con, self.key),
+            )
+        )
+        windows = list(plan_windows(progress, self.started, schedule.backfill, schedule.overlap, self.source.slice))
+        for window in windows:
+            failure = self._collect(window, last=window is windows[-1])
+            if failure is not None and failure.affects_all_queries:
+                return
+        before = windows[0].since if windows else self.started
+        overlap = schedule.overlap if watermark else timedelta(0)  # stay within the first collection's range
+        for window in plan_retries(open_gaps, before, overlap, self.source.slice):
+            if self._collect(window, last=False) is not None:
+                return  # the next collection starts with another gap
+        if remaining := self.store.read(lambda con: gaps.read_open_gaps(con, self.key)):
+            self.store.write(lambda con: gaps.drop_leading_gaps(con, self.key))
+            remaining = self.store.read(lambda con: gaps.read_open_gaps(con, self.key))
+        if remaining:
+            self.report.add_gap(remaining[-1].message)
+
+    def _collect(self, window: Period, *, last: bool) -> SourceError | None:
+        """Collect and store one window. Return the error if a request failed, which makes the window a gap."""
+        try:
+            batch = self.collector(window, self.spool)
+        except SourceError as error:
+            if error.source == "store":
+                raise
+            self.report.add_failure(error.reason, str(error))
+            failed = self._failed_attempt(window, error)
+            self.store.write(lambda con: gaps.record_attempt(con, self.key, failed))
+            return error
+        if batch.watermark is not None:
+            reached = Period(window.since, batch.watermark)
+            attempt = gaps.Attempt(reached, batch.gaps, self.started, self.settings.schedule.retry_gaps_for)
+            self._ingest(batch, attempt, last=last)
+            return None
+        failure = next((failure for failure in reversed(batch.failures) if failure.reason != "empty"), None)
+        self._ingest(batch, self._failed_attempt(window, failure) if failure else None, last=last)
+        return failure
+
+    def _failed_attempt(self, window: Period, error: SourceError) -> gaps.Attempt:
+        gap = Gap(window.since, window.until, error.reason, str(error))
+        return gaps.Attempt(window, [gap], self.started, self.settings.schedule.retry_gaps_for)
+
+    def _ingest(self, batch: Batch, attempt: gaps.Attempt | None, *, last: bool) -> None:
+        self.report.add_batch(batch, last=last)
+        written = ingest.ingest(
+            self.store,
+            self.cluster,
+            batch,
+            collected=self.started,
+            overlap=self.settings.schedule.overlap,
+            source=self.source.name,
+            attempt=attempt,
+        )
+        self.report.add_ingested(written)
+        for path in batch.files:
+            path.unlink(missing_ok=True)
+
+
+def _record_runs(store: Store, outcomes: Sequence[CollectionResult], started: datetime, finished: datetime) -> None:
+    """Add one entry per cluster and data source to the store's log of job runs.
+
+    A source can have several results, such as one per OpenWhisk namespace. The run is failed if all of them failed,
+    and partial if only some succeeded.
+    """
+    by_source: dict[tuple[str, str], list[CollectionResult]] = {}
+    for outcome in outcomes:
+        by_source.setdefault((outcome.cluster, outcome.source), []).append(outcome)
+    runs = []
+    for (cluster, source), parts in by_source.items():
+        unsuccessful = [part for part in parts if part.outcome != "ok"]
+        status = (
+            "ok" if not unsuccessful else "failed" if all(part.outcome == "failed" for part in parts) else "partial"
+        )
+        rows, rejected = sum(part.rows for part in parts), sum(part.refused for part in parts)
+        reason, message = (unsuccessful[0].reason, unsuccessful[0].message) if unsuccessful else ("", "")
+        runs.append(queries.JobRun(cluster, source, started, finished, rows, rejected, status, reason, message))
+
+    def record(con: DuckDBPyConnection) -> None:
+        for job_run in runs:
+            queries.record_run(con, job_run)
+
+    if runs:
+        store.write(record)
+
+
+def utc_now() -> datetime:
+    """Return the current time in UTC."""
+    return datetime.now(UTC)
+
+
+_PAGE_DIRECTORY_PREFIX = "pages-"
+_LOCK_FILE = "lock"
+
+
+def prepare_spool(spool: Path) -> None:
+    """Create the spool directory, and delete the temporary downloads that crashed collections left in it.
+
+    Raises:
+        BadInput: If the directory cannot be created.
+    """
+    try:
+        spool.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise BadInput(f"store.path: {spool}: {error.strerror}") from None
+    for leftover in spool.glob(f"{_PAGE_DIRECTORY_PREFIX}*"):
+        try:
+            with (leftover / _LOCK_FILE).open("w") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                shutil.rmtree(leftover, ignore_errors=True)
+        except OSError:  # still in use, or already deleted
+            continue
+
+
+@contextmanager
+def page_directory(spool: Path, name: str) -> Iterator[Path]:
+    """Yield a locked temporary directory for the API result pages that a collector downloads.
+
+    After a crash, `prepare_spool` deletes it.
+
+    Raises:
+        BadInput: If the directory cannot be created.
+    """
+    try:
+        directory = Path(tempfile.mkdtemp(prefix=f".{name}-", dir=spool))
+        lock = (directory / _LOCK_FILE).open("w")
+        fcntl.flock(lock, fcntl.LOCK_EX)  # released by the kernel when this process exits
+        directory = directory.rename(
+            spool / f"{_PAGE_DIRECTORY_PREFIX}{directory.name[1:]}"
+        )  # clean-up sees it only once it is locked
+    except OSError as error:
+        raise BadInput(f"store.path: {spool}: {error.strerror}") from None
+    with lock:
+        try:
+            yield directory
+        finally:
+            shutil.rmtree(directory, ignore_errors=True)

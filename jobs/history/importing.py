@@ -1,0 +1,381 @@
+"""The ``colocate import`` and ``colocate store purge`` commands, which add and remove a cluster's history.
+
+An import validates all files before it writes anything, so one invalid file leaves the store unchanged.
+"""
+
+import codecs
+import gzip
+import io
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import accumulate, count, pairwise
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from duckdb import DuckDBPyConnection
+
+from featurestore.registry.snapshot_builder import publish_snapshot
+from featurestore.registry.training_states import delete_orphan_files
+from featurestore.store import activation_staging, imported_pods, queries
+from featurestore.store.control_store import ControlStore
+from featurestore.store.database import Store, staging_connection
+from featurestore.store.ingest import IMPORT_SOURCE, ingest
+from jobs.config import Settings, client_factories
+from jobs.trial.trial_store import delete_cluster_trials
+from pipeline.collectors import nodes
+from pipeline.collectors.kubernetes_helpers import rows_to_table
+from pipeline.errors import BadInput
+from pipeline.importers import openwhisk_validation, sanity_checks, table_conversion, windows
+from pipeline.importers.json_yaml_reader import read_documents
+from pipeline.objects import node_from_mapping
+from pipeline.objects.invoker_logs import InvokerLog
+from pipeline.records import Batch, Rejection
+from pipeline.schemas import NODES
+
+_NODE_LIST_KINDS = ("List", "NodeList")
+
+
+@dataclass(frozen=True, slots=True)
+class ImportResult:
+    """The result of an import.
+
+    Attributes:
+        rows: Rows inserted or updated.
+        duplicates: Rows that were already stored.
+        refused: Number of invalid records or objects.
+        refusals: The first few invalid records or objects.
+        ignored: Names of unknown columns.
+        notes: Warnings about data that was imported but looks wrong.
+    """
+
+    kind: str
+    cluster: str
+    rows: int
+    duplicates: int
+    refused: int
+    refusals: tuple[Rejection, ...]
+    ignored: tuple[str, ...]
+    notes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class _Parsed:
+    batches: tuple[Batch, ...]
+    ignored: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    node_types: pa.Table | None = None
+
+
+def import_files(
+    settings: Settings,
+    kind: str,
+    files: Sequence[Path],
+    *,
+    cluster: str,
+    now: Callable[[], datetime],
+    store: Store | None = None,
+    progress: Callable[[int, int], None] = lambda done, of: None,
+) -> ImportResult:
+    """Import files into a cluster's history. Importing the same files again changes nothing.
+
+    Args:
+        settings: Application settings.
+        kind: A key of `IMPORT_KINDS`.
+        files: Files to import.
+        cluster: Cluster that the history belongs to.
+        now: Returns the current time.
+        store: Store to write to. Defaults to the configured store.
+        progress: Called with the completed and total steps: one per file, and one for writing.
+
+    Raises:
+        BadInput: If a file is invalid. Nothing is written in that case.
+    """
+    if kind not in IMPORT_KINDS:
+        raise BadInput(f"import {kind!r}: must be one of {', '.join(IMPORT_KINDS)}")
+    if not cluster:
+        raise BadInput("--cluster is required; name the cluster that the history belongs to")
+    client_factories.validate_cluster_name(cluster)
+    if not files:
+        raise BadInput(f"import {kind}: specify at least one file")
+    for file in files:
+        if not file.is_file():
+            problem = (
+                "is a directory; specify the files in it"
+                if file.is_dir()
+                else "is not a regular file"
+                if file.exists()
+                else "no such file"
+            )
+            raise BadInput(f"{file}: {problem}")
+    at = now()
+    steps, done = len(files) + 1, count(1)
+    parsed = IMPORT_KINDS[kind](files, at, lambda _: progress(next(done), steps))
+    store = store or Store(settings.store.path, settings.store.deadline)
+    results = [
+        ingest(store, cluster, batch, collected=at, overlap=settings.schedule.overlap, source=IMPORT_SOURCE)
+        for batch in parsed.batches
+    ]
+
+    def complete_pods(con: DuckDBPyConnection) -> None:
+        imported_pods.link_functions(con, cluster)
+        if parsed.node_types is not None:
+            imported_pods.add_node_types(con, cluster, parsed.node_types, at)
+
+    store.write(complete_pods)
+    progress(steps, steps)
+    parse_rejections = tuple(rejection for batch in parsed.batches for rejection in batch.rejected)
+    store_rejections = tuple(
+        rejection
+        for batch, result in zip(parsed.batches, results, strict=True)
+        if result.rejected
+        for rejection in _find_rejected_records(batch)
+    )
+    return ImportResult(
+        kind,
+        cluster,
+        sum(result.rows for result in results),
+        sum(result.duplicates for result in results),
+        sum(result.rejected for result in results) + len(parse_rejections),
+        (parse_rejections + store_rejections)[:5],
+        parsed.ignored,
+        (*parsed.notes, *_conflict_notes(sum(result.conflicts for result in results))),
+    )
+
+
+def _conflict_notes(count: int) -> Iterator[str]:
+    if count:
+        subject = "activation is" if count == 1 else "activations are"
+        yield (
+            f"{count:,} {subject} already stored with a different start, end, function, status or node; the stored"
+            " values were kept (to replace them, run colocate store purge and import again)"
+        )
+
+
+def _find_rejected_records(batch: Batch) -> tuple[Rejection, ...]:
+    with staging_connection() as con:
+        return activation_staging.find_rejections(con, batch.files)
+
+
+def _parse_activations(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+    """Parse any mix of OpenWhisk JSON files and CSV or Parquet tables."""
+    records, imported, notes = list[Path](), list[tuple[pa.Table, tuple[str, ...]]](), list[str]()
+    for file in files:
+        if openwhisk_validation.looks_like_json(file):
+            last = openwhisk_validation.validate_records(file)
+            records.append(file)
+        else:
+            imported.append(table_conversion.read_activations(file))
+            rows = imported[-1][0]
+            last = pc.max(rows["start"].cast(pa.int64())).as_py()
+            notes += [f"{file}: {note}" for note in sanity_checks.check_activations(rows)]
+        notes += [f"{file}: {note}" for note in sanity_checks.check_time_unit(last)]
+        done(file)
+    notes += sanity_checks.check_node_columns(
+        [file for file in files if file not in records], [rows for rows, _ in imported]
+    )
+    batches = [Batch("activations", files=tuple(records))] if records else []
+    if imported:
+        batches.append(Batch("activations", rows=pa.concat_tables([rows for rows, _ in imported])))
+    return _Parsed(tuple(batches), _ignored_columns(imported), tuple(notes))
+
+
+def _parse_windows(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+    imported = []
+    for file in files:
+        imported.append(windows.read_windows(file))
+        done(file)
+    rows, notes = windows.combine_windows(imported)
+    if n_future := pc.sum(pc.greater(rows["time"], at)).as_py():
+        notes += (f"windows that start in the future ({n_future:,}) are not used for training until then",)
+    # One batch per file, so that a file of latencies and a file of usage complete each other's rows.
+    ends = list(accumulate((file.rows.num_rows for file in imported), initial=0))
+    return _Parsed(
+        tuple(Batch("windows", rows=rows[first:end]) for first, end in pairwise(ends)),
+        tuple(dict.fromkeys(name for file in imported for name in file.ignored)),
+        (*(note for file in imported for note in file.notes), *notes),
+    )
+
+
+def _parse_placements(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+    """Parse pod placements. The batch is not a complete list, so stored pods that it lacks keep running."""
+    imported, notes = list[table_conversion.ImportedTable](), list[str]()
+    for file in files:
+        imported.append(table_conversion.read_placements(file))
+        last = pc.max(imported[-1][0]["start"].cast(pa.int64())).as_py()
+        notes += [f"{file}: {note}" for note in sanity_checks.check_time_unit(last)]
+        done(file)
+    rows = pa.concat_tables([rows for rows, _ in imported])
+    typed = rows.filter(pc.is_valid(rows["node_type"]))
+    node_types = typed.group_by("node").aggregate([("node_type", "max"), ("start", "min")])
+    return _Parsed(
+        (Batch("placements", rows=table_conversion.to_placement_rows(rows, at), complete=False),),
+        _ignored_columns(imported),
+        tuple(notes),
+        node_types.rename_columns({"node_type_max": "node_type", "start_min": "started"}),
+    )
+
+
+def _parse_invoker_logs(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+    """Parse the output of ``kubectl logs``. What cannot be used is counted, and left to the joint assignment."""
+    tables, notes = [], []
+    for file in files:
+        log = InvokerLog()
+        try:
+            log.read(_read_log_lines(file))
+        except (EOFError, zlib.error, gzip.BadGzipFile):
+            notes.append(f"{file}: the gzip file is damaged or cut off; only its first lines were read")
+        except OSError as error:
+            raise BadInput(f"{file}: {error.strerror}") from None
+        tables.append(log.to_table())
+        notes += [f"{file}: {problem}" for problem in log.describe_problems()]
+        if n_docker := log.docker_containers:
+            notes.append(
+                f"{file}: {n_docker:,} activations ran in Docker containers, whose node only colocate collect finds"
+            )
+        if log.unknown_lines and not log.recognized_lines:
+            notes.append(f"{file}: not an invoker's log; save the output of kubectl logs as text or gzip")
+        elif not log.containers:
+            notes.append(
+                f"{file}: no activation found; the invoker must log at level INFO,"
+                " and the log must include its 'containerStart' and 'sending arguments' lines"
+            )
+        done(file)
+    if notes:
+        notes.append("activations that no log covers are assigned to pods by their timing and CPU usage")
+    return _Parsed((Batch("logged_pods", rows=pa.concat_tables(tables)),), notes=tuple(notes))
+
+
+def _read_log_lines(file: Path) -> Iterator[str]:
+    """Yield the lines of a log. Rotated logs are often compressed, and Windows PowerShell writes UTF-16."""
+    with file.open("rb") as raw:
+        stream = gzip.GzipFile(fileobj=raw) if raw.peek(2).startswith(b"\x1f\x8b") else raw
+        is_utf16 = stream.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        # A carriage return in user data must not start a new line.
+        with io.TextIOWrapper(stream, "utf-16" if is_utf16 else "utf-8-sig", "replace", newline="\n") as lines:
+            yield from lines
+
+
+def _parse_profiles(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+    imported = []
+    for file in files:
+        imported.append(table_conversion.read_profiles(file))
+        done(file)
+    return _Parsed(
+        (Batch("profiles", rows=pa.concat_tables([rows for rows, _ in imported])),), _ignored_columns(imported)
+    )
+
+
+def _parse_nodes(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+    """Parse Node objects, skipping malformed ones. A file without a valid node is an error.
+
+    The batch is not a complete list, so stored nodes that are missing from the files are kept.
+    """
+    rows: dict[str, tuple[object, ...]] = {}
+    rejected: list[Rejection] = []
+    for file in files:
+        valid, invalid = dict[str, tuple[object, ...]](), list[Rejection]()
+        for number, mapping in enumerate(_read_node_objects(file), 1):
+            try:
+                row = nodes.node_row(node_from_mapping(mapping), at)
+            except BadInput as error:
+                invalid.append(Rejection(f"{file}, object {number}", str(error)))
+            else:
+                valid[str(row[0])] = row
+        if not valid:
+            raise BadInput(f"{invalid[0].what}: {invalid[0].why}" if invalid else f"{file}: contains no nodes")
+        rows |= valid
+        rejected += invalid
+        done(file)
+    return _Parsed(
+        (Batch("nodes", rows=rows_to_table(NODES, list(rows.values())), rejected=tuple(rejected), complete=False),)
+    )
+
+
+#: Parser for each kind of import.
+IMPORT_KINDS: Mapping[str, Callable[[Sequence[Path], datetime, Callable[[Path], None]], _Parsed]] = {
+    "activations": _parse_activations,
+    "profiles": _parse_profiles,
+    "nodes": _parse_nodes,
+    "windows": _parse_windows,
+    "placements": _parse_placements,
+    "invoker-logs": _parse_invoker_logs,
+}
+
+
+def _ignored_columns(tables: Sequence[tuple[pa.Table, tuple[str, ...]]]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(name for _, names in tables for name in names))
+
+
+def _read_node_objects(file: Path) -> Iterator[Mapping[str, Any]]:
+    """Yield the nodes in a file's documents and lists. Other kinds are an error only if there is nothing else."""
+    documents = read_documents(file)
+    kinds = [document.get("kind") if isinstance(document, Mapping) else None for document in documents]
+    has_nodes = any(kind in ("Node", *_NODE_LIST_KINDS) for kind in kinds)
+    for document in documents:
+        if not isinstance(document, Mapping):
+            raise BadInput(f"{file}: does not contain a Kubernetes object")
+        kind = document.get("kind")
+        if kind in _NODE_LIST_KINDS or (kind is None and isinstance(document.get("items"), list)):
+            items = document.get("items")
+            if not isinstance(items, list):
+                raise BadInput(f"{file}: items must be a list")
+            for item in items:
+                if isinstance(item, Mapping) and item.get("kind") in (None, "Node") and not _is_pod(item):
+                    yield item
+        elif kind == "Node" or (kind is None and not _is_pod(document)):
+            yield document
+        elif kind is None:
+            raise BadInput(f"{file}: expected a node, got a pod")
+        elif not has_nodes:
+            raise BadInput(f"{file}: expected kind Node, got kind {kind}")
+
+
+def _is_pod(item: Mapping[str, Any]) -> bool:
+    """Return whether an object without a ``kind`` is a pod, which would otherwise parse as a node."""
+    spec = item.get("spec")
+    return isinstance(spec, Mapping) and "containers" in spec
+
+
+@dataclass(frozen=True, slots=True)
+class PurgedTable:
+    """The number of rows deleted from one table."""
+
+    table: str
+    rows: int
+    cluster: str
+
+
+def purge_cluster(
+    settings: Settings,
+    cluster: str,
+    *,
+    now: Callable[[], datetime],
+    progress: Callable[[int, int], None] = lambda done, of: None,
+) -> list[PurgedTable]:
+    """Delete all stored data of a cluster and publish a snapshot without it.
+
+    Returns:
+        The number of rows deleted from each table that had any.
+
+    Raises:
+        BadInput: If the cluster is still configured or is not in the store.
+    """
+    path = settings.store.path
+    if any(configured.name == cluster for configured in settings.clusters):
+        raise BadInput(
+            f"cluster {cluster!r}: still configured; remove it from [[clusters]] first, or it will be collected again"
+        )
+    store = Store(path, settings.store.deadline)
+    stored = store.read(queries.list_stored_clusters) if path.exists() else []
+    if cluster not in stored:
+        raise BadInput(f"cluster {cluster!r}: not found in the store; stored clusters: {', '.join(stored) or 'none'}")
+    delete_cluster_trials(ControlStore(settings.store.control, settings.store.deadline), cluster)
+    with store.session() as session:
+        deleted = queries.purge_cluster(session, cluster, progress)
+        delete_orphan_files(session)
+        publish_snapshot(session, settings.store.snapshot, now())
+    return [PurgedTable(table, rows, cluster) for table, rows in deleted.items()]

@@ -1,0 +1,148 @@
+"""The ``learn`` job, which trains a cluster's interference model locally or on Spark.
+
+After training, it matches past placement decisions with their results and deletes expired data.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from datetime import datetime
+from functools import cache
+from importlib.metadata import PackageNotFoundError, version
+
+from featurestore.registry.training_states import delete_orphan_files
+from featurestore.store import decisions, imported_pods, queries, training_data
+from featurestore.store.control_store import ControlStore
+from featurestore.store.database import Store
+from featurestore.store.lineage_and_pods import count_cold_starts_and_pods, count_unmatched_pods
+from featurestore.training.config import TrainingConfig
+from featurestore.training.engines.base import Engine, Progress, no_progress
+from featurestore.training.engines.local import LocalEngine
+from featurestore.training.malloc_tuning import configure_allocator
+from featurestore.training.report import TrainingReport
+from featurestore.training.trainer import Trainer
+from jobs.config import Settings
+from jobs.trial.trial_store import list_trials
+from pipeline.errors import ColocationError
+from pipeline.records import Period
+
+
+def run_training(
+    settings: Settings,
+    cluster: str,
+    *,
+    now: Callable[[], datetime],
+    full: bool = False,
+    store: Store | None = None,
+    progress: Progress = no_progress,
+    engine: Engine | None = None,
+) -> TrainingReport:
+    """Train on a cluster's new data, save the model and publish the snapshot.
+
+    Args:
+        settings: The product's settings.
+        cluster: The cluster to train.
+        now: Returns the current time.
+        full: Fit the whole period even if an increment would do.
+        store: The store to use. Defaults to the configured one.
+        progress: Called with the completed and total work of a full fit.
+        engine: Computes full fits. Defaults to the local engine.
+
+    Raises:
+        BadInput: If the store, the training state directory or the snapshot cannot be written.
+    """
+    if engine is None:
+        configure_allocator(settings.learn.activations)
+        engine = LocalEngine()
+    store = store or Store(settings.store.path, settings.store.deadline)
+    with store.session() as session:
+        config = training_config(settings)
+        if step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
+            config = replace(config, usage_step=step)
+        report = Trainer(session, config, cluster, now, engine, progress).train(full=full)
+        period = Period(report.period_start, report.period_end)
+        report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, period)))
+        if report.attribution.get("ambiguous"):
+            counts = session.read(lambda con: count_cold_starts_and_pods(con, cluster, period))
+            report = report.with_missing_pods(*counts)
+        return report
+
+
+def run_spark_training(
+    settings: Settings,
+    cluster: str,
+    *,
+    master: str,
+    tables: str,
+    now: Callable[[], datetime],
+    store: Store | None = None,
+    progress: Progress = no_progress,
+) -> TrainingReport:
+    """Run a full fit on the Spark cluster `master` from the Parquet export `tables`, a path or URL.
+
+    The model is saved like any other, and later local runs continue from its state. They also compute the
+    resource usage of single activations, which Spark skips.
+
+    Raises:
+        BadInput: If pyspark or Java is missing, or the export has no data for the cluster.
+        PermanentError: If Spark fails.
+    """
+    from featurestore.training.spark.driver import SparkEngine
+    from featurestore.training.spark.session import open_session
+
+    with open_session(master) as spark:
+        engine = SparkEngine(spark, tables)
+        return run_training(settings, cluster, now=now, full=True, store=store, progress=progress, engine=engine)
+
+
+def training_config(settings: Settings) -> TrainingConfig:
+    """Extract the settings that training depends on."""
+    return TrainingConfig(
+        snapshot_path=settings.store.snapshot,
+        code_version=code_version(),
+        period=settings.learn.period,
+        max_activations=settings.learn.activations,
+        max_windows=settings.learn.windows,
+        full_fit_interval=settings.learn.full_every,
+        clock_skew=settings.learn.skew,
+        usage_step=settings.schedule.step,
+        collection_overlap=settings.schedule.overlap,
+        min_overlaps=settings.learn.min_overlaps,
+        min_effect=settings.learn.min_effect,
+    )
+
+
+@cache
+def code_version() -> str:
+    """Return the version of the installed product."""
+    try:
+        return version("colocation-advisor")
+    except PackageNotFoundError:
+        return "unknown"
+
+
+def list_clusters(settings: Settings, store: Store) -> list[str]:
+    """Return the configured clusters, followed by the other clusters that have stored history."""
+    configured = [cluster.name for cluster in settings.clusters]
+    return configured + [name for name in store.read(training_data.list_clusters) if name not in configured]
+
+
+def join_decision_outcomes(store: Store, at: datetime) -> int:
+    """Record where the pod of each webhook decision ran, and how long its activations took.
+
+    Returns:
+        The number of decisions whose pod was found.
+    """
+    return store.write(lambda con: decisions.update_outcomes(con, at))
+
+
+def apply_retention(settings: Settings, store: Store, at: datetime) -> Mapping[str, int]:
+    """Delete expired rows and orphaned training state files. Return the number of deleted rows by table."""
+    limits = settings.store
+    retention = queries.Retention(limits.retention, limits.retention, 3 * limits.retention, 3 * limits.retention)
+    try:
+        trials = [stored.trial.id for stored in list_trials(ControlStore(limits.control, limits.deadline))]
+    except ColocationError:  # Training does not need the control store, and colocate doctor reports its damage.
+        trials = None
+    deleted = store.write(lambda con: queries.apply_retention(con, at, retention, trials))
+    delete_orphan_files(store)
+    return deleted

@@ -1,0 +1,187 @@
+"""The ``colocate export parquet`` command, which writes the training inputs as partitioned Parquet files.
+
+Each day of a table is copied into a staging database, sorted, written to a temporary directory and renamed into
+place. An interrupted export therefore never leaves a partial day. Days that are no longer in the store are kept in
+the export.
+"""
+
+import os
+import re
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, date, datetime
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import quote, unquote
+
+import duckdb
+from duckdb import DuckDBPyConnection
+
+from featurestore.schemas import EXPORT_TABLES
+from featurestore.store import export_queries as store_export
+from featurestore.store import training_data
+from featurestore.store.database import Store, staging_connection
+from jobs.history.directory_lock import lock_export_directory
+from pipeline.errors import BadInput
+from pipeline.hive_partitions import format_partition
+from pipeline.records import Period
+
+#: Directories for the partition being written and the partition being replaced. Parquet readers ignore names that
+#: begin with a dot.
+_STAGING_DIRECTORY, _BACKUP_DIRECTORY = ".writing", ".before"
+
+
+#: Window for tables that are not partitioned by day.
+_ALL_TIME = (Period(datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)),)
+
+
+class ExportedPartition(NamedTuple):
+    """An exported directory (one day of a table, or an unpartitioned table) and its number of rows."""
+
+    path: Path
+    rows: int
+
+
+def export_parquet(
+    store: Store,
+    directory: Path,
+    *,
+    clusters: Sequence[str] = (),
+    since: datetime | None = None,
+    on_partition: Callable[[ExportedPartition], None] = lambda _: None,
+) -> list[ExportedPartition]:
+    """Write the stored history as Parquet files, replacing existing days, and return the partitions.
+
+    Args:
+        store: Store to read.
+        directory: Output directory.
+        clusters: Cluster names. Defaults to all.
+        since: Export activations and usage from the UTC day of this time. Defaults to the oldest record.
+        on_partition: Called after each partition is written.
+
+    Raises:
+        BadInput: If there is no history, a cluster is unknown, or the directory is not writable or is in use by
+            another export.
+    """
+    if not store.path.exists():
+        raise BadInput(f"{store.path}: no history yet; run colocate collect or colocate import first")
+    stored = store.read(training_data.list_clusters)
+    for name in clusters:
+        if name not in stored:
+            raise BadInput(
+                f"cluster {name!r}: not found in the store; stored clusters: {', '.join(stored) or 'none'}"
+            )
+    if not stored:
+        raise BadInput(f"{store.path}: the history is empty")
+    written: list[ExportedPartition] = []
+    try:
+        with (
+            _lock_and_recover(directory),
+            store.session() as session,
+            staging_connection(store.spill_directory) as con,
+        ):
+            for cluster in clusters or stored:
+                for table in EXPORT_TABLES:
+                    for day in _days_to_export(session, table, cluster, since):
+                        written.append(_export_day(session, con, directory, table, cluster, day))
+                        on_partition(written[-1])
+    except OSError as error:
+        raise BadInput(f"{error.filename or directory}: {error.strerror}") from error
+    return written
+
+
+def _days_to_export(store: Store, table: str, cluster: str, since: datetime | None) -> Sequence[date | None]:
+    source = store_export.EXPORT_SOURCES[table]
+    if source.time_query is None:
+        return [None]
+    days = store.read(lambda con: store_export.list_days(con, table, cluster))
+    return [day for day in days if source.always_full or since is None or day >= since.date()]
+
+
+def _export_day(
+    store: Store, con: DuckDBPyConnection, directory: Path, table: str, cluster: str, day: date | None
+) -> ExportedPartition:
+    """Export one day of a table, or the whole table if `day` is None."""
+    relative_path = Path(table) / format_partition("cluster", cluster)
+    relative_path = relative_path if day is None else relative_path / format_partition("day", day.isoformat())
+    con.execute("DROP TABLE IF EXISTS exported")
+    con.register("empty", EXPORT_TABLES[table].empty_table())
+    con.execute("CREATE TEMP TABLE exported AS FROM empty")
+    for part in (
+        _ALL_TIME
+        if day is None
+        else store.read(partial(store_export.split_day, table=table, cluster=cluster, day=day))
+    ):
+        con.register(
+            "slice", store.read(partial(store_export.read_export_rows, table=table, cluster=cluster, span=part))
+        )
+        con.execute("INSERT INTO exported FROM slice")
+        con.unregister("slice")
+    temporary = directory / _STAGING_DIRECTORY / "day"
+    [[count]] = con.execute("SELECT count(*) FROM exported").fetchall()
+    order = ", ".join(f'"{name}"' for name in EXPORT_TABLES[table].names)
+    temporary.parent.mkdir(exist_ok=True)
+    if day is None:
+        temporary.mkdir()
+        target, options = temporary / "data_0.parquet", ""
+    else:
+        target, options = temporary, ", PARTITION_BY (node)"
+    try:
+        con.execute(
+            f"COPY (FROM exported ORDER BY {order}) TO {_sql_literal(target)}"
+            f" (FORMAT parquet, COMPRESSION zstd{options})"
+        )
+    except duckdb.IOException as error:  # errors in the spill directory are reported unchanged
+        number = re.search(r'"errno":"(\d+)"', str(error))
+        if number is None or str(directory) not in str(error):
+            raise
+        raise OSError(int(number[1]), os.strerror(int(number[1])), str(directory)) from error
+    con.execute("DROP TABLE exported")
+    _replace_partition(directory, relative_path, temporary)
+    return ExportedPartition(directory / relative_path, int(count))
+
+
+@contextmanager
+def _lock_and_recover(directory: Path) -> Iterator[None]:
+    """Lock the directory, and restore partitions that an interrupted export had moved away."""
+    with lock_export_directory(directory):
+        backup = directory / _BACKUP_DIRECTORY
+        if backup.is_dir():
+            for old in backup.iterdir():
+                relative_path = directory / unquote(old.name)
+                if not relative_path.exists():
+                    old.rename(relative_path)
+        _remove_temporary_directories(directory)
+        try:
+            yield
+        finally:
+            _remove_temporary_directories(directory)
+
+
+def _remove_temporary_directories(directory: Path) -> None:
+    for name in (_STAGING_DIRECTORY, _BACKUP_DIRECTORY):
+        if (directory / name).exists():
+            shutil.rmtree(directory / name)
+
+
+def _replace_partition(directory: Path, relative_path: Path, temporary: Path) -> None:
+    """Move a new partition into place.
+
+    A directory cannot be replaced atomically, so the old one is first moved to the backup directory, where
+    `_lock_and_recover` finds it after a crash.
+    """
+    target = directory / relative_path
+    target.parent.mkdir(parents=True, exist_ok=True)
+    backup = directory / _BACKUP_DIRECTORY / quote(str(relative_path), safe="")
+    if target.exists():
+        backup.parent.mkdir(exist_ok=True)
+        target.rename(backup)
+    temporary.rename(target)
+    if backup.exists():
+        shutil.rmtree(backup)
+
+
+def _sql_literal(path: Path) -> str:
+    return "'" + str(path).replace("'", "''") + "'"

@@ -1,0 +1,190 @@
+"""The ``windows`` source of scheduled collection, and the parts of it that ``colocate scan`` shares."""
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import pyarrow as pa
+import structlog
+from duckdb import DuckDBPyConnection
+
+from featurestore.store import collected_windows, gaps, ingest, queries
+from featurestore.store.database import Store
+from jobs.config import ClusterSettings, PrometheusSettings, Settings
+from jobs.config.client_factories import (
+    Collector,
+    Source,
+    connect_kubernetes,
+    connect_prometheus,
+    expects_usage_of_all_pods,
+)
+from pipeline.collectors import missing_usage, workloads
+from pipeline.collectors.windows.collector import collect_windows
+from pipeline.collectors.windows.counters import Grid, to_datetime
+from pipeline.collectors.windows.pod_history import KnownCluster
+from pipeline.collectors.windows.survey import WINDOW_LENGTHS_S, QueryOptions, choose_window_length, survey_server
+from pipeline.errors import ColocationError, PermanentError
+from pipeline.function_names import FunctionIndex
+from pipeline.records import Batch, Gap, NodeAddress, Period, Rejection
+from pipeline.schemas import WINDOWS
+from pipeline.source_interfaces import MetricsSource
+
+_log = structlog.get_logger(__name__)
+
+#: A window can be interpolated only once the first samples after its end have been scraped.
+SCRAPE_DELAY: Final = timedelta(seconds=45)
+
+_SLICE: Final = timedelta(hours=6)
+_LONGEST_WINDOW: Final = timedelta(seconds=WINDOW_LENGTHS_S[-1])
+_EMPTY: Final = "no CPU usage of any pod"
+
+
+def build_query_options(settings: PrometheusSettings) -> QueryOptions:
+    """Return what the settings say about the queries for windows."""
+    families = tuple(entry.to_family() for entry in settings.latency)
+    return QueryOptions(settings.match, families, settings.node_label, settings.replica_labels, settings.queries)
+
+
+def read_known_cluster(
+    con: DuckDBPyConnection, cluster: str, since: datetime, objects: workloads.ClusterObjects
+) -> KnownCluster:
+    """Combine the current Kubernetes objects with what the store knows about pods since a time, and about nodes."""
+    addresses: dict[str, list[NodeAddress]] = {}
+    for entry in queries.read_address_history(con, cluster, since):
+        addresses.setdefault(entry.address, []).append(entry)
+    return KnownCluster(
+        objects,
+        collected_windows.read_pod_workloads(con, cluster, since - _LONGEST_WINDOW),
+        node_addresses=addresses,
+        node_types=collected_windows.read_node_types(con, cluster),
+    )
+
+
+def configured_window_sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[Source]:
+    """Yield the ``windows`` source, if the cluster has a Prometheus server and the source is enabled."""
+    if cluster.prometheus is not None and cluster.prometheus.windows:
+        yield Source("windows", "", _SLICE, partial(_open_collector, settings, cluster, cluster.prometheus, store))
+
+
+@contextmanager
+def _open_collector(
+    settings: Settings, cluster: ClusterSettings, prometheus: PrometheusSettings, store: Store
+) -> Iterator[Collector]:
+    functions = FunctionIndex(store.read(lambda con: queries.list_functions(con, cluster.name)))
+    objects = workloads.ClusterObjects()
+    if (kubernetes := cluster.kubernetes) is not None:
+        try:
+            client = connect_kubernetes(kubernetes)
+            objects = workloads.read_objects(
+                client.list, function_labels=kubernetes.function_labels, functions=functions
+            )
+        except ColocationError as error:  # the Kubernetes sources report the failure
+            _log.debug("owners come from earlier collections", cluster=cluster.name, error=str(error))
+    with closing(connect_prometheus(prometheus)) as source:
+        yield _ScheduledCollector(settings, cluster.name, prometheus, store, source, objects, functions)
+
+
+class _ScheduledCollector:
+    """Collects the windows of consecutive periods. It stores workloads and calls itself, and returns the windows."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        cluster: str,
+        prometheus: PrometheusSettings,
+        store: Store,
+        source: MetricsSource,
+        objects: workloads.ClusterObjects,
+        functions: FunctionIndex,
+    ) -> None:
+        self._settings, self._cluster, self._prometheus, self._store = settings, cluster, prometheus, store
+        self._source, self._objects, self._functions = source, objects, functions
+        self._options = replace(build_query_options(prometheus), memory_pressure=True)
+
+    def __call__(self, window: Period, _spool: Path) -> Batch:
+        store, cluster = self._store, self._cluster
+        since, until = window.since - SCRAPE_DELAY, window.until - SCRAPE_DELAY
+        survey = survey_server(self._source, (since - _LONGEST_WINDOW).timestamp(), until.timestamp(), self._options)
+        if not survey.peak_pods:
+            failure = PermanentError("prometheus", "empty", f"{_EMPTY}; check that cAdvisor's metrics are scraped")
+            gap = Gap(window.since, window.until, "empty", _EMPTY)
+            return Batch("windows", watermark=window.until, failures=(failure,), gaps=(gap,))
+        first, ends, known, sources = store.read(
+            lambda con: (
+                collected_windows.read_first_window(con, cluster),
+                collected_windows.read_ends_by_length(con, cluster, since - 2 * _LONGEST_WINDOW, until),
+                read_known_cluster(con, cluster, since, self._objects),
+                collected_windows.read_latency_sources(con, cluster),
+            )
+        )
+        history = min(max(until - (first or until), self._settings.schedule.backfill), self._settings.learn.period)
+        seconds = choose_window_length(
+            survey.peak_pods * history.total_seconds(), survey.resolution_s, survey.samples_per_pod_second
+        )
+        previous = max(ends, key=ends.__getitem__, default=seconds)
+        if self._prometheus.window_seconds is not None:
+            seconds = self._prometheus.window_seconds
+        elif seconds < previous <= 2.5 * seconds:  # do not alternate between two lengths
+            seconds = previous
+        # Collections overlap in time, but windows of different lengths must not.
+        start = max(
+            [since.timestamp() // seconds * seconds, *(end for length, end in ends.items() if length != seconds)]
+        )
+
+        tables, unmatched = [WINDOWS.empty_table()], set[str]()
+        known = replace(known, functions=self._functions)
+        grid = Grid.within(start, until.timestamp(), seconds)
+        for part in collect_windows(self._source, grid, survey, self._options, known, sources):
+            for batch in part.build_workload_batches():
+                ingest.ingest(store, cluster, batch, collected=window.until, overlap=timedelta(0))
+            tables.append(part.windows)
+            unmatched |= part.unmatched_families
+        rejected = tuple(
+            Rejection(f"latency metric {name}", "its series have no labels that name a running pod")
+            for name in sorted(unmatched)
+        )
+        rows = pa.concat_tables(tables)
+        return Batch(
+            "windows", rows, rejected=rejected, watermark=window.until, gaps=self._find_gaps(rows, grid, window)
+        )
+
+    def _find_missing_usage(self, samples: pa.Table, period: Period) -> missing_usage.MissingUsage | None:
+        """Compare the CPU samples with the pods that the store knows to have been running."""
+        running, lost_until = self._store.read(
+            lambda con: (
+                queries.read_running_pods(con, self._cluster, period.since, period.until),
+                gaps.read_lost_until(con, (self._cluster, "windows", "")),
+            )
+        )
+        pods = [missing_usage.RunningPod(*row) for row in running]
+        return missing_usage.find_pods_without_usage(
+            samples, pods, period, _LONGEST_WINDOW, reported_until=lost_until
+        )
+
+    def _find_gaps(self, rows: pa.Table, grid: Grid, window: Period) -> tuple[Gap, ...]:
+        """Find the whole five-minute periods in which all pods, or some running pods, have no CPU usage."""
+        step, seconds = _LONGEST_WINDOW, int(_LONGEST_WINDOW.total_seconds())
+        periods = Grid.within(grid.start, grid.end, seconds)
+        if not periods:
+            return ()
+        ends = Period(to_datetime(periods.start + 1), to_datetime(periods.end + 1))
+        samples = missing_usage.list_cpu_samples(rows, ends, step)
+        found = [("empty", _EMPTY, missing_usage.find_empty_steps(samples, ends, step))]
+        if expects_usage_of_all_pods(self._prometheus):
+            missing = self._find_missing_usage(samples, ends)
+            found += [("missing_usage", missing.describe(), list(missing.steps))] if missing else []
+        # A gap names the time at which its period is collected. The first one includes the incomplete period before.
+        return tuple(
+            Gap(
+                window.since if end - seconds == periods.start else to_datetime(end - seconds) + SCRAPE_DELAY,
+                to_datetime(end) + SCRAPE_DELAY,
+                reason,
+                message,
+            )
+            for reason, message, steps in found
+            for end in steps
+        )

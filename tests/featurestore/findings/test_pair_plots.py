@@ -1,0 +1,52 @@
+"""Plot data has a bounded size and still shows short bursts."""
+
+import numpy as np
+
+from featurestore.findings.pair_plots import MAX_POINTS, Activations, build_activation_plot, build_plot
+
+WEEK = np.arange(7 * 1440) * 60.0
+
+
+def test_one_minute_bursts_survive_in_a_week() -> None:
+    bursts = [1234, 5000, 9876]
+    usage = np.full(len(WEEK), 0.1)
+    usage[bursts] = [2.0, 3.0, 2.5]
+    plot = build_plot("latency", "cpu", WEEK, 0.01 * (1 + usage), np.full(len(WEEK), 0.01), usage)
+    assert plot is not None and plot.close_up is not None
+    assert len(plot.overview.times) <= MAX_POINTS
+    peaks = {
+        time: value for time, value in zip(plot.overview.times, plot.overview.together, strict=True) if value != 0.011
+    }
+    assert peaks == dict(zip(WEEK[bursts], [0.03, 0.04, 0.035], strict=True))
+    assert set(np.diff(plot.close_up.times)) == {60.0}
+    assert plot.close_up.usage.index(3.0) in (59, 60)
+
+
+def test_points_are_not_selected_by_latency() -> None:
+    rng = np.random.default_rng(0)
+    usage, first, second = rng.random((3, len(WEEK)))
+    one, other = (build_plot("latency", "cpu", WEEK, latency, latency, usage) for latency in (first, second))
+    assert one and other and one.close_up and other.close_up
+    assert (one.overview.times, one.close_up.times) == (other.overview.times, other.close_up.times)
+
+
+def test_short_history_is_shown_in_full_with_its_gaps() -> None:
+    values = np.array([1.0, np.nan, 3.0])
+    plot = build_plot("latency", "cpu", WEEK[:3], values, values, values)
+    assert plot is not None
+    assert (plot.overview.together, plot.close_up) == ([1.0, None, 3.0], None)
+    assert build_plot("latency", "cpu", WEEK[:1], values[:1], values[:1], values[:1]) is None
+
+
+def test_activations_count_as_together_only_if_they_overlap_on_one_node() -> None:
+    """The victim runs every second on node 0. The aggressor runs there from 12 s to 24 s, and always on node 1."""
+    start = np.arange(36.0)
+    latency = np.where((start >= 12) & (start < 24), 0.5, 0.25)
+    victim = Activations(start, start + latency, np.zeros(36, np.int64), latency)
+    aggressor = Activations(np.array([12.0, 0.0]), np.array([24.0, 36.0]), np.array([0, 1]), np.array([12.0, 36.0]))
+    plot = build_activation_plot(victim, aggressor)
+    assert plot is not None
+    series = plot.overview
+    assert (series.together, series.elsewhere, series.usage) == ([None, 0.5, None], [0.25, None, 0.25], [0, 1, 0])
+    alone = build_activation_plot(victim, victim, same=True)
+    assert alone is not None and alone.overview.usage == [0, 0, 0]

@@ -1,0 +1,43 @@
+"""Plots average the victim's replicas next to the aggressor and elsewhere, weighted by their requests."""
+
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pyarrow as pa
+
+from featurestore.findings.plot_queries import build_plots
+from featurestore.findings.ranking import Finding
+from featurestore.store.database import Store
+from featurestore.store.ingest import ingest
+from pipeline.records import Batch, Period
+from pipeline.schemas import WINDOWS
+
+START = datetime(2026, 3, 1, tzinfo=UTC)
+#: Minute, pod, node, requests, latency sum, CPU pressure and disk usage. A pod's first letter is its workload.
+ROWS = [
+    *((0, "v1", "n1", 10, 4.0, 0.5, None), (0, "v2", "n1", 30, 4.0, 0.3, None), (0, "v3", "n2", 10, 1.0, 0.1, None)),
+    *((0, "a1", "n1", None, None, None, 5.0), (0, "a2", "n1", None, None, None, 2.0)),
+    (0, "a3", "n3", None, None, None, 99.0),
+    *((1, "v1", "n1", 10, 3.0, 0.2, None), (1, "v3", "n2", 0, 0.0, None, None)),
+]
+
+
+def test_series_of_a_worked_example(tmp_path: Path) -> None:
+    columns = ("pod", "node", "requests", "latency_sum_s", "cpu_pressure", "disk_bytes_per_s")
+    rows = [
+        {"time": START + timedelta(minutes=minute), "seconds": 60.0, "workload": values[0][0], "node_type": ""}
+        | dict(zip(columns, values, strict=True))
+        for minute, *values in ROWS
+    ]
+    store = Store(tmp_path / "store.duckdb")
+    ingest(store, "c", Batch("windows", pa.Table.from_pylist(rows, WINDOWS)), collected=START, overlap=timedelta(0))
+    common = {"cause": "neighbour", "victim": "v", "slowdown": 1.0, "action": "", "advice": ""}
+    findings = [
+        Finding(aggressor="a", resource="disk", **common),
+        Finding(aggressor="v", signal="cpu_pressure", **common),
+    ]
+    plots = build_plots(store, "c", Period(START, START + timedelta(hours=1)), findings)
+    series = plots["v", "a"].overview
+    assert (series.together, series.elsewhere, series.usage) == ([0.2, None], [0.1, 0.3], [7.0, None])
+    series = plots["v", "v"].overview
+    assert (series.together, series.elsewhere) == ([0.4, None], [0.1, 0.2])

@@ -1,0 +1,81 @@
+"""Findings are ranked by cost, carry fitting advice, and never claim more than the model knows."""
+
+import pytest
+
+from featurestore.findings.ranking import NO_CALLS_NOTE, read_findings, shorten_names
+from tests.support.sample_findings import (
+    BACKUP,
+    CACHE,
+    CART,
+    ENCODE,
+    LOGS,
+    UNTIL,
+    WEB,
+    assessment,
+    build_snapshot,
+    pair,
+)
+from tests.support.snapshots import snapshot
+
+FINDINGS = read_findings(build_snapshot(), "c1")
+
+
+def test_neighbours_are_ranked_by_cost_with_cpu_pressure_last() -> None:
+    assert [(each.rank, each.victim, each.aggressor, each.action) for each in FINDINGS.findings] == [
+        (1, WEB, ENCODE, "anti_affinity"),
+        (2, CART, BACKUP, "anti_affinity"),
+        (3, CACHE, LOGS, "limit_aggressor"),
+    ]
+    assert ["other nodes" in each.advice for each in FINDINGS.findings] == [False, True, False]
+    assert ["weaker evidence" in each.advice for each in FINDINGS.findings] == [False, False, True]
+
+
+def test_other_causes_blame_no_neighbour() -> None:
+    assert [(each.victim, each.action, each.aggressor, each.related) for each in FINDINGS.other_causes] == [
+        (CART, "raise_cpu_limit", "", ""),
+        (CART, "check_backend", "", CACHE),
+        (WEB, "add_replicas", "", ""),
+        (CART, "check_backend", "", ""),
+    ]
+
+
+def test_only_latency_evidence_clears_a_neighbour() -> None:
+    verdicts = {(each.victim, *each.workloads): (each.verdict, each.reason) for each in FINDINGS.neighbours}
+    assert verdicts == {
+        (WEB, LOGS): ("cleared", "no_effect"),
+        (WEB, BACKUP): ("suspected", "likely"),
+        (WEB, CACHE): ("unknown", "steady_usage"),
+        (WEB, CART): ("related", "calls"),
+        (CART, ENCODE): ("unknown", "inconclusive"),
+        (CACHE, ENCODE): ("unknown", "cpu_pressure_only"),
+    }
+    assert (FINDINGS.workloads, FINDINGS.assessed) == (6, 3)
+    assert {each.workload for each in FINDINGS.not_assessed} == {ENCODE, BACKUP, LOGS}
+
+
+def test_missing_mesh_metrics_and_a_single_node_are_stated() -> None:
+    tables = {"pairs": [pair(WEB, ENCODE, 0.3, 0.95)], "workload_assessments": [assessment(WEB)]}
+    findings = read_findings(snapshot(UNTIL, tables | {"nodes": [{"cluster": "c1", "node": "only"}]}), "c1")
+    assert (findings.notes, findings.findings[0].action) == ([NO_CALLS_NOTE], "add_node")
+    assert FINDINGS.notes == []
+
+
+def test_cost_of_a_function_pair_follows_from_its_exposure() -> None:
+    """700 full overlaps of a 200 ms function at +50 % lose 70 s in 7 days."""
+    row = pair("a/f", "a/g", 0.5, 0.99, signal=None, effective_overlaps=700.0, activations=1000)
+    profile = {"cluster": "c1", "function": "a/f", "node_type": "", "activations": 4000, "p50_ms": 260.0}
+    tables = {"pairs": [row], "functions": [profile], "baselines": [profile | {"baseline_ms": 200.0}]}
+    findings = read_findings(snapshot(UNTIL, tables), "c1")
+    [finding] = findings.findings
+    assert (finding.latency_cost_s_per_day, finding.affected_share) == pytest.approx((10.0, 0.25))
+    assert findings.notes == []
+
+
+def test_other_clusters_are_ignored() -> None:
+    findings = read_findings(build_snapshot(), "c2")
+    assert (findings.workloads, findings.findings, findings.neighbours, findings.since) == (0, [], [], None)
+
+
+def test_names_keep_their_kind_if_they_would_be_ambiguous() -> None:
+    names = shorten_names(read_findings(build_snapshot(encode="shop/job/web"), "c1"))
+    assert (names[WEB], names["shop/job/web"], names[CART]) == (WEB, "shop/job/web", "shop/cart")

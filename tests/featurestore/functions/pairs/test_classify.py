@@ -1,0 +1,293 @@
+"""Test how pairs are classified as observed, predicted, unknown or shared cause."""
+
+from dataclasses import fields, replace
+
+import numpy as np
+import pytest
+
+from featurestore.functions.pairs import classify
+from featurestore.functions.pairs.classify import OBSERVED, PREDICTED, SHARED_CAUSE, UNKNOWN
+from featurestore.functions.pairs.posterior import fit_posterior
+from featurestore.functions.regression.victim_fit import fit_victim
+from featurestore.functions.types import EstimatorOptions, PairPredictions, VictimFit, to_sparse_fit
+from tests.support.strict_warnings import warnings_as_errors
+from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
+
+NAN = float("nan")
+
+
+def make_fit(victim, slowdown, se, overlaps, placebo=None, placebo_se=None):
+    """Build a fit with independent estimates."""
+    slowdown, se, overlaps = (np.array(values, float) for values in (slowdown, se, overlaps))
+    columns = np.flatnonzero(np.isfinite(slowdown))
+    growth = 1 + slowdown[columns]
+    nothing = np.full(len(slowdown), NAN)
+    return VictimFit(
+        victim=victim,
+        rows=1000,
+        reason="",
+        slowdown=slowdown,
+        se=se,
+        placebo=nothing if placebo is None else np.array(placebo, float),
+        placebo_se=nothing if placebo_se is None else np.array(placebo_se, float),
+        effective_overlaps=overlaps,
+        activations=(overlaps * 2).astype(np.int64),
+        columns=columns,
+        log_slowdown=np.log1p(slowdown[columns]),
+        precision=np.diag((growth / se[columns]) ** 2),
+        inflation=np.ones(len(slowdown)),
+    )
+
+
+def classify_dense(fits, *args, **kwargs):
+    """Classify the pairs, and return a row for every pair of functions."""
+    return classify.classify_pairs(fits, *args, **kwargs).to_dense(len(fits[0].slowdown))
+
+
+def estimate_dense(fits, *args):
+    return classify.estimate_pairs(fits, *args).to_dense(len(fits[0].slowdown) if fits else 0)
+
+
+def row(table, victim, aggressor):
+    [at] = np.flatnonzero((table.victim == victim) & (table.aggressor == aggressor))
+    return at
+
+
+def test_inseparable_aggressors_are_unknown_despite_a_prediction():
+    """If two aggressors always ran together, a prediction does not say how they share the effect."""
+    nothing = [NAN, NAN, NAN]
+    fits = [
+        make_fit(0, nothing, nothing, [0, 200, 20]),
+        make_fit(1, [0.0, 0.02, NAN], [0.03, 0.03, NAN], [150, 150, 0]),
+        replace(make_fit(2, nothing, nothing, [200, 0, 0]), reason="constant duration"),
+    ]
+    table = classify_dense(fits, prior=PairPredictions.from_matrix(np.full((3, 3), 0.95)))
+    inseparable = row(table, 0, 1)
+    assert table.status[inseparable] == UNKNOWN
+    assert np.isnan(
+        [table.probability[inseparable], table.slowdown[inseparable], table.low[inseparable], table.high[inseparable]]
+    ).all()
+    for sparse_pair in (row(table, 0, 2), row(table, 0, 0), row(table, 1, 2), row(table, 2, 0)):
+        assert table.status[sparse_pair] == PREDICTED
+        assert table.probability[sparse_pair] > 0.5
+
+
+def test_interfering_harmless_and_rarely_seen_pairs():
+    fits = [
+        make_fit(0, [0.8, 0.01, 0.8], [0.05, 0.03, 0.05], [200, 200, 20]),
+        make_fit(1, [0.0, 0.02, NAN], [0.03, 0.03, NAN], [150, 150, 0]),
+        make_fit(2, [NAN, NAN, NAN], [NAN, NAN, NAN], [0, 0, 0]),
+    ]
+    table = classify_dense(fits)
+    confident, harmless, sparse_pair = (row(table, 0, b) for b in range(3))
+    assert table.status[confident] == OBSERVED
+    assert table.probability[confident] > 0.99
+    assert table.discovered[confident]
+    assert table.low[confident] < 0.8 < table.high[confident]
+    assert table.status[harmless] == OBSERVED
+    assert table.probability[harmless] < 0.05
+    assert not table.discovered[harmless]
+    assert table.status[sparse_pair] == UNKNOWN
+    assert np.isnan(
+        [table.probability[sparse_pair], table.slowdown[sparse_pair], table.low[sparse_pair], table.high[sparse_pair]]
+    ).all()
+    assert table.status[row(table, 2, 0)] == UNKNOWN
+    assert table.effective_overlaps[sparse_pair] == 20
+
+
+def test_slowdown_below_the_minimum_effect_is_not_interference():
+    """A slowdown of 3 % with an error of 0.3 % is significant, but too small to count."""
+    table = classify_dense(
+        [make_fit(0, [0.03, 0.0], [0.003, 0.003], [5000, 5000]), make_fit(1, [0.0, 0.0], [0.01, 0.01], [500, 500])]
+    )
+    assert table.probability[row(table, 0, 0)] < 0.05
+    assert not table.discovered[row(table, 0, 0)]
+
+
+def test_prediction_applies_until_there_is_enough_data():
+    fits = [make_fit(0, [0.0, NAN], [0.02, NAN], [300, 0]), make_fit(1, [NAN, NAN], [NAN, NAN], [0, 0])]
+    prior = PairPredictions.from_matrix(np.array([[0.9, 0.9], [0.05, NAN]]))
+    table = classify_dense(fits, prior=prior)
+    assert table.status[row(table, 0, 1)] == PREDICTED
+    assert table.probability[row(table, 0, 1)] > 0.5
+    assert table.status[row(table, 1, 0)] == PREDICTED
+    assert table.probability[row(table, 1, 0)] < 0.2
+    assert table.status[row(table, 1, 1)] == UNKNOWN
+    assert table.status[row(table, 0, 0)] == OBSERVED
+    assert table.probability[row(table, 0, 0)] < 0.2
+
+
+def test_unseen_pairs_get_slightly_higher_odds():
+    """The odds are those of the prior, rescaled to the fitted share and multiplied by exp(0.2)."""
+    seen = [make_fit(0, [NAN, 0.8, 0.0, 0.0], [NAN, 0.05, 0.02, 0.02], [0, 300, 300, 300])]
+    fits = seen + [make_fit(victim, [NAN] * 4, [NAN] * 4, [0] * 4) for victim in (1, 2, 3)]
+    prior = PairPredictions.from_matrix(np.full((4, 4), 0.3))
+    posterior = fit_posterior(fits, EstimatorOptions(), prior)
+    table = classify_dense(fits, EstimatorOptions(), prior, cached=posterior)
+    rescaled = posterior.mixture.rescale_prior(np.array([0.3]))[0]
+    probability = table.probability[row(table, 2, 1)]
+    assert probability / (1 - probability) == pytest.approx(np.exp(0.2) * rescaled / (1 - rescaled), rel=1e-6)
+
+
+def test_an_effect_that_the_placebo_explains_is_a_shared_cause():
+    placebo, error = [0.2, 0.0], [0.02, 0.02]
+    fits = [
+        make_fit(0, [0.02, 0.6], [0.04, 0.04], [200, 200], placebo, error),
+        make_fit(1, [0, 0], [0.04, 0.04], [99, 99]),
+    ]
+    table = classify_dense(fits)
+    assert table.status[row(table, 0, 0)] == SHARED_CAUSE
+    assert table.status[row(table, 0, 1)] == OBSERVED
+
+
+def test_bias_common_to_all_of_a_victims_estimates_is_not_interference():
+    """Crowding or a shared backend raises all of a victim's estimates. Confident pairs must still be right."""
+    rng = np.random.default_rng(11)
+    truth = np.where(rng.random((25, 25)) < 0.12, rng.uniform(0.25, 0.8, (25, 25)), 0.0)
+    fits = []
+    for victim in range(25):
+        shift, error = rng.uniform(0.02, 0.14), rng.uniform(0.025, 0.05, 25)
+        log_estimate = np.log1p(truth[victim]) + shift + rng.normal(0, error)
+        fits.append(make_fit(victim, np.expm1(log_estimate), error * np.exp(log_estimate), [300] * 25))
+    table = classify_dense(fits)
+    interferes, confident = truth[table.victim, table.aggressor] > 0, table.probability >= 0.9
+    assert interferes[confident].mean() >= 0.95
+    assert confident[interferes].mean() >= 0.8
+
+
+def test_no_functions_give_an_empty_table():
+    with warnings_as_errors():
+        table = estimate_dense([])
+    assert table.status == []
+    assert len(table.victim) == len(table.probability) == 0
+
+
+@pytest.mark.parametrize("profiles", [None, np.full((40, 4), NAN), np.zeros((40, 0))])
+def test_functions_that_ran_once_stay_unknown(profiles):
+    """Of 40 functions, 36 ran once. They cause no warning and get no estimate."""
+    rng = np.random.default_rng(1)
+    fits = []
+    for victim in range(40):
+        n = 400 if victim < 4 else 1
+        exposure = np.zeros((n, 40))
+        exposure[:, :4] = random_exposures(rng, n, 4)
+        exposure[:, victim] = 0
+        truth = np.where(np.arange(40) == 1, 0.7, 0.0) * (victim == 0)
+        times = slowdown_factor(exposure, truth) * np.exp(rng.normal(0, 0.2, n))
+        fits.append((times, exposure, victim))
+    with warnings_as_errors():
+        victim_fits = [fit_victim(make_design(t, e, victim=v)) for t, e, v in fits]
+        table = estimate_dense(victim_fits, profiles)
+    assert table.status[row(table, 0, 1)] == OBSERVED
+    assert table.probability[row(table, 0, 1)] > 0.95
+    rare = (table.victim >= 4) | (table.aggressor >= 4)
+    assert {table.status[at] for at in np.flatnonzero(rare)} == {UNKNOWN}
+    assert np.isnan(table.probability[rare]).all()
+
+
+def test_collinear_aggressors_are_not_blamed_with_confidence():
+    rng = np.random.default_rng(2)
+    pair = (rng.random((800, 1)) < 0.3).astype(float)
+    exposure = np.hstack([np.zeros((800, 1)), pair, pair])
+    times = slowdown_factor(pair, [0.5]) * np.exp(rng.normal(0, 0.2, 800))
+    fits = [fit_victim(make_design(times, exposure)), *(make_fit(v, [NAN] * 3, [NAN] * 3, [0] * 3) for v in (1, 2))]
+    table = estimate_dense(fits)
+    for aggressor in (1, 2):
+        at = row(table, 0, aggressor)
+        assert table.status[at] == UNKNOWN or table.probability[at] < 0.9
+
+
+def test_too_few_overlaps_give_unknown():
+    fits = [make_fit(0, [0.8], [0.05], [200])]
+    assert classify_dense(fits, replace(EstimatorOptions(), min_overlaps=500)).status == [UNKNOWN]
+
+
+def test_cached_posterior_is_reused_only_for_the_same_estimates():
+    fits = [make_fit(victim, [NAN, 0.4, 0.02], [NAN, 0.05, 0.03], [0, 200, 200]) for victim in range(3)]
+    posterior = fit_posterior(fits, EstimatorOptions())
+    drifted = [replace(fit, drift=1.5) for fit in fits]
+    assert fit_posterior(drifted, EstimatorOptions(), None, posterior) is posterior
+    others = [replace(fits[0], log_slowdown=fits[0].log_slowdown + 0.2), *fits[1:]]
+    with_cache, without_cache = classify_dense(others, cached=posterior), classify_dense(others)
+    assert with_cache.probability.tolist() == pytest.approx(
+        without_cache.probability.tolist(), rel=1e-12, nan_ok=True
+    )
+    assert with_cache.slowdown.tolist() != pytest.approx(classify_dense(fits).slowdown.tolist(), nan_ok=True)
+
+
+def sparse_fits(functions, overlapped):
+    """Build fits in which each victim overlapped with a few random functions, a quarter of which cause +60 %."""
+    rng = np.random.default_rng(8)
+    fits = []
+    for victim in range(functions):
+        others = rng.choice(functions, overlapped, replace=False)
+        slowdown, se, overlaps = np.full(functions, NAN), np.full(functions, NAN), np.zeros(functions)
+        slowdown[others] = np.where(rng.random(overlapped) < 0.25, 0.6, 0.0) + rng.normal(0, 0.03, overlapped)
+        se[others], overlaps[others] = 0.03, rng.uniform(1, 200, overlapped)
+        fits.append(make_fit(victim, slowdown, se, overlaps))
+    return fits
+
+
+def test_idle_functions_do_not_change_other_pairs():
+    """Adding 270 idle functions to 30 active ones gives the same table."""
+    fits = sparse_fits(30, 8)
+    few = classify.classify_pairs(fits)
+    assert set(zip(few.victim.tolist(), few.aggressor.tolist(), strict=True)) == {
+        (fit.victim, int(aggressor)) for fit in fits for aggressor in np.flatnonzero(fit.effective_overlaps)
+    }
+    wide = [
+        replace(
+            make_fit(fit.victim, *(np.pad(getattr(fit, name), (0, 270), constant_values=value) for name, value in
+                                 (("slowdown", NAN), ("se", NAN), ("effective_overlaps", 0)))),
+        )
+        for fit in fits
+    ]  # fmt: skip
+    wide += [make_fit(victim, *np.full((2, 300), NAN), np.zeros(300)) for victim in range(30, 300)]
+    many = classify.classify_pairs(wide)
+    for name in ("victim", "aggressor", "probability", "slowdown", "low", "high", "effective_overlaps"):
+        np.testing.assert_array_equal(getattr(few, name), getattr(many, name))
+    assert many.status == few.status
+
+
+def test_predicted_pairs_are_merged_in_order():
+    fits = sparse_fits(12, 3)
+    probability = np.full((4, 4), 0.3)
+    probability[1, 2] = NAN
+    functions = np.array([2, 5, 7, 11])
+    prior = PairPredictions(functions, probability)
+    table = classify.classify_pairs(fits, prior=prior)
+    dense = np.full((12, 12), NAN)
+    dense[np.ix_(functions, functions)] = probability
+    dense_table = classify.classify_pairs(fits, prior=PairPredictions.from_matrix(dense))
+    overlapped = {(fit.victim, int(b)) for fit in fits for b in np.flatnonzero(fit.effective_overlaps)}
+    predicted = {(int(a), int(b)) for a in functions for b in functions if (a, b) != (5, 7)}
+    assert list(zip(table.victim.tolist(), table.aggressor.tolist(), strict=True)) == sorted(overlapped | predicted)
+    np.testing.assert_array_equal(table.probability, dense_table.probability)
+    assert table.status == dense_table.status
+    for at in np.flatnonzero(table.effective_overlaps == 0):
+        assert table.status[at] == PREDICTED
+
+
+def test_predictions_can_be_restricted_to_some_functions():
+    predictions = PairPredictions(np.array([1, 4, 6]), np.arange(9.0).reshape(3, 3) / 10)
+    restricted = predictions.restrict_to(np.array([True, True, True, True, False, True, True]))
+    pairs = (np.array([1, 6, 1, 4, 6]), np.array([6, 1, 4, 6, 2]))
+    np.testing.assert_array_equal(restricted.lookup(*pairs), [0.2, 0.6, NAN, NAN, NAN])
+    assert set(zip(*(codes.tolist() for codes in restricted.pairs()), strict=True)) == {
+        (1, 1),
+        (1, 6),
+        (6, 1),
+        (6, 6),
+    }
+
+
+def test_sparse_fit_round_trip():
+    [fit] = sparse_fits(1, 1)
+    wide = replace(make_fit(3, [NAN, 0.2, NAN, 0.1], [NAN, 0.05, NAN, 0.05], [0, 40, 3, 50], [NAN, 0.1, NAN, NAN],
+                          [NAN, 0.1, NAN, NAN]), drift=0.7, baselines={0: 1.5})  # fmt: skip
+    for original in (fit, wide):
+        sparse_fit = to_sparse_fit(original)
+        again = sparse_fit.to_dense()
+        for name in (field.name for field in fields(VictimFit)):
+            np.testing.assert_array_equal(getattr(again, name), getattr(original, name))
+    assert to_sparse_fit(wide).co_runners.tolist() == [1, 2, 3]
