@@ -19,6 +19,7 @@ State = Literal["running", "stopped", "halted"]
 
 #: ``faster`` and ``slower`` describe the advised arm. ``pending`` means that advised pods stay Pending more often.
 Verdict = Literal["none", "faster", "slower", "pending"]
+HARMFUL_VERDICTS: Final = ("slower", "pending")
 
 #: Names of the labels of an enrolled pod, without the label prefix. They hold the arm and the enrolment's ID.
 ARM_LABEL: Final = "trial-arm"

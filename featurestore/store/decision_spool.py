@@ -42,6 +42,8 @@ _DECISIONS_WITH_OUTCOMES = """decisions LEFT JOIN (
 ) USING (cluster, decision)"""
 
 
+_MAX_FLUSH_BYTES: Final = 128 << 20
+
 _ENCODER = msgspec.json.Encoder()
 _DECODER = msgspec.json.Decoder(RawDecision)
 _CHECKSUM_FIELD: Final = b',"crc32":"%08x"}'
@@ -113,7 +115,7 @@ class FlushResult:
 
 
 def flush_spool(store: Store, directory: Path, *, files: int = 256) -> FlushResult:
-    """Move the decisions in at most `files` completed files to the database.
+    """Move the decisions in at most `files` completed files, or about `_MAX_FLUSH_BYTES`, to the database.
 
     Files of crashed processes are included, and concurrent flushes are safe. If `Store.write` raises, no file is
     deleted.
@@ -121,11 +123,15 @@ def flush_spool(store: Store, directory: Path, *, files: int = 256) -> FlushResu
     adopt_orphaned_files(directory)
     paths = sorted(directory.glob("decisions-*.jsonl"))[:files]
     decisions: list[RawDecision] = []
-    refused = 0
-    for path in paths:
+    refused = size = 0
+    for count, path in enumerate(paths):
+        if size > _MAX_FLUSH_BYTES:
+            paths = paths[:count]
+            break
         valid, invalid = _read_spool_file(path)
         decisions += valid
         refused += invalid
+        size += sum(len(decision.document) for decision in valid)
     if not paths:
         return FlushResult()
     unique = {decision.decision: decision for decision in decisions}

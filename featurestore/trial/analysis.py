@@ -1,4 +1,8 @@
-"""Analyse a trial from the store: score what is new, and summarise all stored measurements."""
+"""Analyse a trial from the store: score what is new, and summarise all stored measurements.
+
+An enrolment is confirmed once its pod has been listed or has a placement. Anyone who can call the webhook can cause
+an enrolment, so in a cluster with an API server only confirmed ones count. Pods with a scheduling gate never count.
+"""
 
 from datetime import datetime, timedelta
 from typing import Final
@@ -12,7 +16,7 @@ from featurestore.store.queries import query_arrow
 from featurestore.trial.latency_queries import Coverage, read_coverage
 from featurestore.trial.scoring import ENROLLED_NAMES, NAME_PREFIX, NO_REFERENCE, PERIOD_NUMBER, update_scores
 from featurestore.trial.verdict import Measurements, Samples, build_result
-from featurestore.trial_records import ArmSummary, Trial, TrialResult
+from featurestore.trial_records import HARMFUL_VERDICTS, ArmSummary, Trial, TrialResult
 
 #: A pod counts as Pending if it has not started on a node this long after its admission, or within its follow-up.
 PENDING_AFTER: Final = timedelta(minutes=5)
@@ -29,7 +33,7 @@ _AMBIGUOUS_NAME: Final = "generated name is ambiguous; import placements with th
 # `is_pending` is null until placements have been collected for the whole waiting time, even if the pod has started.
 # It is also null if an imported placement may be the pod's. A pod with measured latency has run, even without one.
 _COLLECT_PODS = f"""
-CREATE OR REPLACE TEMP TABLE enrolled AS
+CREATE OR REPLACE TEMP TABLE counted AS
 WITH unclaimed AS (
     SELECT pod, if(started >= $started - INTERVAL 5 MINUTE, {NAME_PREFIX}, NULL) AS prefix
     FROM placements ANTI JOIN (FROM trial_pods WHERE trial = $trial) USING (uid)
@@ -40,7 +44,8 @@ WITH unclaimed AS (
         AND enrolment NOT IN (SELECT enrolment FROM trial_pods WHERE trial = $trial)
     GROUP BY enrolment
 )
-SELECT e.arm, e.holdout_share, e."at", e.unit, t.node, s.unit IS NULL AS is_waiting,
+SELECT e.arm, e.holdout_share, e."at", e.unit, e.namespace, t.node, s.unit IS NULL AS is_waiting,
+    CASE WHEN NOT is_waiting THEN coalesce(e.seen = 'crashed' OR s.stopped_early, false) END AS is_crashed,
     if(s.cause = '' OR e.unit <> e.enrolment, s.cause, coalesce(u.problem, s.cause)) AS cause,
     epoch(t.started) - epoch(least(e."at", t.started)) AS seconds_to_start,
     e.unit = e.enrolment AND coalesce(s.cause IN ('', $no_reference), false) AS has_latency,
@@ -50,7 +55,11 @@ FROM (SELECT *, {{unit}}::VARCHAR AS unit FROM trial_enrolments WHERE trial = $t
 LEFT JOIN (FROM trial_pods WHERE trial = $trial) AS t USING (enrolment)
 LEFT JOIN unidentified AS u USING (enrolment)
 LEFT JOIN (FROM trial_scores WHERE trial = $trial) AS s USING (unit)
+WHERE e.seen IS DISTINCT FROM 'gated' AND (NOT $confirmed_only OR e.seen IS NOT NULL OR t.uid IS NOT NULL)
 """
+
+# The queries below read the pods of one namespace, or of all other namespaces.
+_SELECT_PODS = "CREATE OR REPLACE TEMP TABLE enrolled AS FROM counted WHERE (namespace = $namespace) = $inside"
 
 _HAS_FUTURE_DATA = """
 SELECT EXISTS (FROM windows WHERE cluster = $cluster AND "time" > $now + INTERVAL 1 MINUTE)
@@ -63,16 +72,16 @@ SELECT arm, count(*), count(*) FILTER (cause = ''), count(*) FILTER (is_pending)
 FROM enrolled GROUP BY arm
 """
 
-_PENDING_BY_UNIT = """
-SELECT mode(arm) = 'advised' AS advised, mode(holdout_share) AS holdout_share, avg(is_pending::INTEGER) AS pending
-FROM enrolled GROUP BY unit HAVING count(is_pending) = count(*) ORDER BY min("at"), unit
+_SHARE_BY_UNIT = """
+SELECT mode(arm) = 'advised' AS advised, mode(holdout_share) AS holdout_share, avg({event}::INTEGER) AS share
+FROM enrolled GROUP BY unit HAVING count({event}) = count(*) ORDER BY min("at"), unit
 """
 
 _SCORES = """
 SELECT arm = 'advised' AS advised, holdout_share, score, p95_score, epoch("at") AS measured_at,
     bool_or(score IS NOT NULL) OVER (PARTITION BY workload) AS has_signal
 FROM trial_scores LEFT JOIN (SELECT trial, enrolment AS unit, workload FROM trial_enrolments) USING (trial, unit)
-WHERE trial = ? ORDER BY analyzed, "at", unit
+WHERE trial = ? AND unit IN (SELECT unit FROM enrolled) ORDER BY analyzed, "at", unit
 """
 
 _LONG_LIVED_SHARE = """
@@ -82,7 +91,9 @@ WHERE t.trial = $trial AND t.started + $half_period < $listed
 """
 
 
-def analyze_trial(store: Store, trial: Trial, now: datetime, *, label_prefix: str) -> TrialResult:
+def analyze_trial(
+    store: Store, trial: Trial, now: datetime, *, label_prefix: str, confirmed_only: bool = False
+) -> TrialResult:
     """Score the pods or periods whose data has arrived since the last call, and return the trial's result.
 
     New scores are written to the store. Data after `now` is ignored. A stopped trial still measures the pods that it
@@ -92,25 +103,70 @@ def analyze_trial(store: Store, trial: Trial, now: datetime, *, label_prefix: st
     Raises:
         TemporaryError: If the store stays locked.
     """
+
+    def measure(con: DuckDBPyConnection) -> Measurements:
+        _collect_pods(con, trial, coverage, confirmed_only)
+        return _read_measurements(con, trial, coverage, now)
+
     with store.session() as session:
         until = min(now, trial.ended or now) if trial.state == "halted" else now
         coverage = session.read(lambda con: read_coverage(con, trial, until))
         update_scores(session, trial, coverage, until, label_prefix)
-        measurements = session.read(lambda con: _read_measurements(con, trial, coverage, now))
+        measurements = session.read(measure)
     return build_result(trial, measurements, now)
 
 
-def _read_measurements(con: DuckDBPyConnection, trial: Trial, coverage: Coverage, now: datetime) -> Measurements:
+def find_harmed_namespaces(
+    store: Store, trial: Trial, now: datetime, *, confirmed_only: bool
+) -> dict[str, TrialResult] | None:
+    """Find out where a trial of a whole cluster shows harm, after `analyze_trial` has found some.
+
+    Returns:
+        None if the harm remains whichever namespace is left out. Otherwise, the result of each namespace whose own
+        pods show harm.
+    """
+
+    def find(con: DuckDBPyConnection) -> dict[str, TrialResult] | None:
+        def analyze(namespace: str, *, inside: bool) -> TrialResult:
+            return build_result(trial, _read_measurements(con, trial, coverage, now, namespace, inside=inside), now)
+
+        coverage = read_coverage(con, trial, now)
+        _collect_pods(con, trial, coverage, confirmed_only)
+        largest_first = "SELECT namespace FROM counted GROUP BY 1 ORDER BY count(*) DESC, 1"
+        namespaces = [namespace for (namespace,) in con.execute(largest_first).fetchall()]
+        if all(analyze(namespace, inside=False).verdict in HARMFUL_VERDICTS for namespace in namespaces):
+            return None
+        results = {namespace: analyze(namespace, inside=True) for namespace in namespaces if namespace}
+        return {namespace: result for namespace, result in results.items() if result.verdict in HARMFUL_VERDICTS}
+
+    return store.read(find)
+
+
+def _collect_pods(con: DuckDBPyConnection, trial: Trial, coverage: Coverage, confirmed_only: bool) -> None:
     is_switchback = trial.design == "switchback"
-    values = {"trial": trial.id, "listed": coverage.placements}
     con.execute(
         _COLLECT_PODS.format(unit=PERIOD_NUMBER if is_switchback else "enrolment"),
-        values
+        {"trial": trial.id, "listed": coverage.placements, "confirmed_only": confirmed_only}
         | {"cluster": trial.cluster, "started": trial.started}
         | {"timeout": min(PENDING_AFTER, timedelta(seconds=trial.follow_up_s))}
         | {"ambiguous": _AMBIGUOUS_NAME, "starts_early": _STARTS_EARLY, "no_reference": NO_REFERENCE}
         | ({"period_s": trial.period_s} if is_switchback else {}),
     )
+
+
+def _read_measurements(
+    con: DuckDBPyConnection,
+    trial: Trial,
+    coverage: Coverage,
+    now: datetime,
+    namespace: str = "",
+    *,
+    inside: bool = False,
+) -> Measurements:
+    """Summarise the collected pods that are inside a namespace, or outside it."""
+    is_switchback = trial.design == "switchback"
+    values = {"trial": trial.id, "listed": coverage.placements}
+    con.execute(_SELECT_PODS, {"namespace": namespace, "inside": inside})
     period_nodes = dict(
         con.execute("SELECT arm, avg(nodes) FROM trial_scores WHERE trial = ? GROUP BY arm", [trial.id]).fetchall()
     )
@@ -138,7 +194,8 @@ def _read_measurements(con: DuckDBPyConnection, trial: Trial, coverage: Coverage
         scores=_to_samples(scores, "score"),
         p95_scores=_to_samples(scores, "p95_score"),
         measured_at=to_floats(scores["measured_at"]),
-        pending=_to_samples(query_arrow(con, _PENDING_BY_UNIT), "pending"),
+        pending=_to_samples(query_arrow(con, _SHARE_BY_UNIT.format(event="is_pending")), "share"),
+        crashed=_to_samples(query_arrow(con, _SHARE_BY_UNIT.format(event="is_crashed")), "share"),
         waiting=waiting,
         advised=arms.get("advised", ArmSummary()),
         held_out=arms.get("held-out", ArmSummary()),

@@ -5,7 +5,7 @@ multiplies the likelihood ratios of such guesses, and averages the product over 
 nonnegative supermartingale, so by Ville's inequality it ever reaches ``1 / alpha`` with probability at most alpha.
 See Ramdas, Grünwald, Vovk and Shafer, "Game-theoretic statistics and safe anytime-valid inference" (2023).
 
-The test needs no minimum sample size, and events that affect both arms alike, such as an exhausted quota, cancel out.
+The test needs no minimum sample size, and events that affect both arms alike, such as a full cluster, cancel out.
 """
 
 from typing import Final

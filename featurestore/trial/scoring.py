@@ -6,7 +6,7 @@ A stored score never changes. A pod or period without a score is examined again 
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from functools import partial
-from math import isnan
+from math import inf, isnan
 from typing import Final
 
 import numpy as np
@@ -95,9 +95,10 @@ WITH open AS (
 )
 SELECT enrolment AS unit, deadline AS "at", arm, holdout_share, workload, is_function, due.namespace,
     coalesce(t.pod, d.pod, '') AS pod, t.pod IS NOT NULL AS has_started, greatest(t.started, due."at") AS since,
+    p.phase IS NOT DISTINCT FROM 'Succeeded' AS completed,
     least(deadline, p.ended) AS until, epoch(due."at")::BIGINT // {_BATCH_SECONDS} AS batch
 FROM due LEFT JOIN (FROM trial_pods WHERE trial = $trial) AS t USING (enrolment)
-LEFT JOIN (SELECT uid, ended FROM placements WHERE cluster = $cluster) AS p USING (uid)
+LEFT JOIN (SELECT uid, ended, phase FROM placements WHERE cluster = $cluster) AS p USING (uid)
 LEFT JOIN (
     SELECT decision, pod FROM decisions WHERE cluster = $cluster AND "at" >= (SELECT min("at") FROM due)
 ) AS d ON d.decision = enrolment
@@ -172,7 +173,20 @@ def _score_batch(store: Store, trial: Trial, source: Source, pods: pa.Table) -> 
         .append_column("score", from_floats(scores))
         .append_column("p95_score", from_floats(_score_column(rows, "log_p95", pods, trial)[0]))
         .append_column("cause", pa.array(np.where(np.isnan(scores), causes, "")))
+        .append_column("stopped_early", pa.array(_find_stopped_early(rows, pods, follow_up), pa.bool_()))
     )
+
+
+def _find_stopped_early(rows: pa.Table, pods: pa.Table, follow_up: timedelta) -> list[bool]:
+    """Return for each pod whether its latency ends before the last quarter of its follow-up, unless it completed."""
+    latest = rows.group_by("pod").aggregate([("end", "max")])
+    last_ms = dict(zip(latest["pod"].to_pylist(), latest["end_max"].to_pylist(), strict=True))
+    return [
+        not pod["completed"]
+        and last_ms.get(f"{pod['namespace']}/{pod['pod']}", last_ms.get(pod["pod"], inf))
+        < (pod["at"] - follow_up / 4).timestamp() * 1000
+        for pod in pods.select(["namespace", "pod", "at", "completed"]).to_pylist()
+    ]
 
 
 def _score_column(rows: pa.Table, column: str, pods: pa.Table, trial: Trial) -> tuple[Floats, Mask]:

@@ -22,7 +22,7 @@ from featurestore.trial_records import ArmSummary, GainPoint, Interval, Trial, T
 
 #: Probability that the Pending test ever halts a trial whose advice does not keep pods Pending.
 FALSE_PENDING_RATE: Final = 0.002
-#: No gain is claimed while advised pods stay Pending, or one arm lacks scores, more often at this significance level.
+#: No gain is claimed while advised pods stay Pending or crash, or one arm lacks scores, more often at this level.
 _ATTRITION_LEVEL: Final = 0.02
 _MAX_LOG_RATIO: Final = 100.0
 _MAX_HISTORY_POINTS: Final = 100
@@ -60,6 +60,7 @@ class Measurements:
         p95_scores: The same for the 95th percentile.
         measured_at: When each measurement ended, in epoch seconds.
         pending: For a pod, 1 if it stayed Pending and otherwise 0. For a period, the share of such pods.
+        crashed: The same for pods that crashed, or whose measurements stopped early. None means that none did.
         waiting: Number of pods or periods whose measurement has not ended or has not been collected.
         advised: Size and cost of the advised arm.
         held_out: Size and cost of the held-out arm.
@@ -72,6 +73,7 @@ class Measurements:
     p95_scores: Samples
     measured_at: Floats
     pending: Samples
+    crashed: Samples | None = None
     waiting: int = 0
     advised: ArmSummary = field(default_factory=ArmSummary)
     held_out: ArmSummary = field(default_factory=ArmSummary)
@@ -148,10 +150,7 @@ def _decide(trial: Trial, measurements: Measurements, gain: Interval | None) -> 
     """Return the verdict and its reason."""
     units = "pods" if trial.design == "holdout" else "periods"
     pending, scores = measurements.pending, measurements.scores
-    # A period counts as an event if more of its pods stayed Pending than in the average earlier period.
-    usual = (np.cumsum(pending.values) - pending.values) / np.maximum(np.arange(len(pending.values)), 1)
-    is_event = pending.values > (0 if trial.design == "holdout" else usual)
-    if shows_excess(is_event, pending.advised, pending.holdout_share, FALSE_PENDING_RATE):
+    if _is_more_frequent(trial, pending, FALSE_PENDING_RATE):
         return "pending", (
             f"{measurements.advised.pending:,} of {measurements.advised.enrolled:,} advised pods stayed Pending,"
             f" against {measurements.held_out.pending:,} of {measurements.held_out.enrolled:,} held-out pods."
@@ -170,13 +169,23 @@ def _decide(trial: Trial, measurements: Measurements, gain: Interval | None) -> 
         return "none", f"The interval still includes zero, based on {basis}."
     if held_out_lack_scores:
         return "none", _explain_missing("held-out", "advised", units)
-    if shows_excess(is_event, pending.advised, pending.holdout_share, _ATTRITION_LEVEL):
+    if _is_more_frequent(trial, pending, _ATTRITION_LEVEL):
         return "none", "Advised pods may stay Pending more often, which could explain their lower latency."
     if shows_excess(is_missing, scores.advised, scores.holdout_share, _ATTRITION_LEVEL):
         return "none", _explain_missing("advised", "held-out", units)
+    if measurements.crashed is not None and _is_more_frequent(trial, measurements.crashed, _ATTRITION_LEVEL):
+        return "none", "Advised pods crash or end early more often, which could explain their lower latency."
     if not _holds_despite_missing(scores, tuning, "faster"):
         return "none", f"The {units} without a latency measurement could still explain the gain, based on {basis}."
     return "faster", f"The whole interval is above zero, based on {basis}."
+
+
+def _is_more_frequent(trial: Trial, events: Samples, level: float) -> bool:
+    """Test whether an event is more frequent among advised pods, at a significance level."""
+    # A period counts if more of its pods had the event than in the average earlier period.
+    usual = (np.cumsum(events.values) - events.values) / np.maximum(np.arange(len(events.values)), 1)
+    occurred = events.values > (0 if trial.design == "holdout" else usual)
+    return shows_excess(occurred, events.advised, events.holdout_share, level)
 
 
 def _holds_despite_missing(scores: Samples, tuning: Tuning, verdict: Verdict) -> bool:

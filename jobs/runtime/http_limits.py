@@ -1,7 +1,8 @@
 """HTTP/1.1 serving with limits on the size and duration of requests.
 
 uvicorn limits neither the headers of a request nor the time that a client takes to send it. The protocol classes here
-add both limits. `ServerProtocol` is for the advisor's server and `OperatorProtocol` for the region operator.
+add both limits, and limit what all connections hold together. `ServerProtocol` is for the advisor's server and
+`OperatorProtocol` for the region operator.
 """
 
 import asyncio
@@ -27,8 +28,15 @@ _MAX_HEADER_COUNT: Final = 1000
 MAX_BODY_BYTES: Final = 8 * 1024 * 1024
 #: Limit on the bytes read from one request, including a body that the application has already rejected.
 MAX_REQUEST_BYTES: Final = 16 * 1024 * 1024
+#: Limit on the body of an admission review, which takes many times its size in memory once it is decoded.
+MAX_REVIEW_BYTES: Final = 1024 * 1024
 #: Key in ``scope["state"]`` that is set if Content-Length exceeds `MAX_BODY_BYTES`.
 OVERSIZED_BODY_KEY: Final = "oversized_body"
+
+#: Limits on a server's connections, and on their incomplete requests and unread responses together.
+MAX_CONNECTIONS: Final = 1000
+MAX_IN_FLIGHT_BYTES: Final = 64 * 1024 * 1024
+_MAX_PIPELINED_REQUESTS: Final = 16
 
 #: The API server waits at most 30 s for a webhook, so a slower request is useless.
 REQUEST_TIMEOUT_S: Final = 30.0
@@ -38,6 +46,40 @@ _LINGER_S: Final = 2.0
 
 _HEADERS_TOO_LARGE: Final = f"request headers exceed {MAX_HEADER_BYTES} bytes"
 _TOO_MANY_HEADERS: Final = f"request has more than {_MAX_HEADER_COUNT} headers"
+
+
+class _InFlight:
+    """The bytes that each connection of a server holds, in the order in which their latest requests began.
+
+    At a limit, the oldest connection is dropped. Refusing the newest would let slow clients keep all others out.
+    """
+
+    def __init__(self) -> None:
+        self._held: dict[asyncio.Transport, int] = {}
+        self._total = 0
+
+    def begin(self, transport: asyncio.Transport) -> None:
+        """Make a connection the newest one."""
+        self._held[transport] = self._held.pop(transport, 0)
+        if len(self._held) > MAX_CONNECTIONS:
+            self.drop(next(iter(self._held)))
+
+    def hold(self, transport: asyncio.Transport, size: int) -> None:
+        """Set the number of bytes that a connection holds."""
+        if transport in self._held:
+            self._total += size - self._held[transport]
+            self._held[transport] = size
+        while self._total > MAX_IN_FLIGHT_BYTES:
+            self.drop(next(other for other, held in self._held.items() if held))
+
+    def release(self, transport: asyncio.Transport) -> None:
+        """Forget a closed connection."""
+        self._total -= self._held.pop(transport, 0)
+
+    def drop(self, transport: asyncio.Transport) -> None:
+        """Close a connection without a response."""
+        self.release(transport)
+        transport.abort()
 
 
 class BoundedProtocol(HttpToolsProtocol):
@@ -58,16 +100,22 @@ class BoundedProtocol(HttpToolsProtocol):
     _check_header_size = False
     _rejected = False
     _timer: asyncio.TimerHandle
+    _in_flight: _InFlight
+    #: Bytes read since the last complete request.
+    _buffered = 0
 
     def connection_made(self, transport: Any) -> None:
         """Start the timer that limits how long the client may take to send its first request."""
         super().connection_made(transport)
         self._request_started = perf_counter()
         self._timer = self.loop.call_later(self.timeout_s, self._check_timeout)
+        self._in_flight = self.app_state.setdefault("in_flight", _InFlight())  # uvicorn shares it per server
+        self._in_flight.begin(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the request timeout when the connection closes."""
         self._timer.cancel()
+        self._in_flight.release(self.transport)
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
@@ -78,16 +126,31 @@ class BoundedProtocol(HttpToolsProtocol):
         self._check_header_size = len(data) > MAX_HEADER_BYTES or self._request_started is not None
         super().data_received(data)
         if self._request_started is not None:
+            self._buffered += len(data)
             self._check_incomplete_request(len(data))
+        self._report_held_bytes()
+
+    def on_response_complete(self) -> None:
+        """Count the part of the response that the client has not read."""
+        self._report_held_bytes()
+        super().on_response_complete()
+
+    def _report_held_bytes(self) -> None:
+        if not self.transport.is_closing():
+            self._in_flight.hold(self.transport, self._buffered + self.transport.get_write_buffer_size())
 
     def on_message_begin(self) -> None:
         """Record the arrival time, which the webhook uses to detect overload."""
         super().on_message_begin()
+        if not self.transport.is_closing():
+            self._in_flight.begin(self.transport)
         self._request_started = self.scope["state"]["arrived"] = perf_counter()
 
     def on_headers_complete(self) -> None:
         """Pass the request to the ASGI application, or respond with 431 if its headers exceed a limit."""
-        if len(self.headers) > _MAX_HEADER_COUNT:
+        if len(self.pipeline) >= _MAX_PIPELINED_REQUESTS:
+            self._in_flight.drop(self.transport)
+        elif len(self.headers) > _MAX_HEADER_COUNT:
             self._reject(431, _TOO_MANY_HEADERS)
         elif self._check_header_size and self._header_bytes() > MAX_HEADER_BYTES:
             self._reject(431, _HEADERS_TOO_LARGE)
@@ -98,7 +161,7 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def on_message_complete(self) -> None:
         """Stop the request timeout, because the whole request has arrived."""
-        self._request_started = None
+        self._request_started, self._buffered = None, 0
         super().on_message_complete()
 
     def send_400_response(self, msg: str) -> None:
@@ -225,7 +288,7 @@ class BodyTooLarge(ValueError):
         super().__init__(f"request body exceeds {limit} bytes")
 
 
-async def read_body(scope: Scope, receive: Receive, limit: int = MAX_BODY_BYTES) -> bytes:
+async def read_body(scope: Scope, receive: Receive, limit: int) -> bytes:
     """Read the body of a raw ASGI request. The result is empty if the client disconnects.
 
     Raises:
@@ -233,18 +296,16 @@ async def read_body(scope: Scope, receive: Receive, limit: int = MAX_BODY_BYTES)
     """
     if OVERSIZED_BODY_KEY in scope.get("state", ()):
         raise BodyTooLarge(limit)
-    chunks: list[bytes] = []
-    size = 0
+    body = bytearray()
     while True:
         message = await receive()
         if message["type"] != "http.request":
             return b""
-        chunks.append(message.get("body", b""))
-        size += len(chunks[-1])
-        if size > limit:
+        body += message.get("body", b"")
+        if len(body) > limit:
             raise BodyTooLarge(limit)
         if not message.get("more_body"):
-            return b"".join(chunks)
+            return bytes(body)
 
 
 def uvicorn_config(app: ASGIApp, protocol: type[BoundedProtocol], **options: Any) -> uvicorn.Config:

@@ -168,7 +168,9 @@ class Worker:
         )
         decider = Decider(advisor, self.assumed_pods)
         self._decision_log = DecisionLog(settings.store)
-        self.decision_queue = DecisionQueue(self._decision_log.append, counters.record_dropped)
+        self.decision_queue = DecisionQueue(
+            self._decision_log.append, counters.record_dropped, self._namespace_exists
+        )
         self.app = create_app(
             AdmissionHandler(decider.decide, self.decision_queue, counters),
             [*self._core_routers(advisor), *self._feature_routers(advisor, counters)],
@@ -261,6 +263,9 @@ class Worker:
 
     def _function_of(self, pod: Pod) -> str:
         return self.state.current.view.snapshot.resolver.function_of(pod)
+
+    def _namespace_exists(self, name: str) -> bool:
+        return self.cluster_cache is None or self.cluster_cache.may_have_namespace(name)
 
     def _cluster_changes(self) -> int:
         watched = 0 if self.cluster_cache is None else self.cluster_cache.changes

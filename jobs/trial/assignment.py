@@ -31,7 +31,7 @@ class PodOrigin(NamedTuple):
         name: The pod's name, or its ``generateName`` prefix.
         user: The user or controller that creates the pod.
         phase: The submitted ``status.phase``, which is empty unless the pod was copied from the API server.
-        dry_run: Whether the request is a dry run. Otherwise, users could repeat dry runs until they like the arm.
+        dry_run: Whether the request is a dry run.
     """
 
     namespace: str

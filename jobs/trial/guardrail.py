@@ -1,10 +1,12 @@
 """Analyses trials, and halts those in which advised pods are slower or stay Pending more often.
 
 A halted scope gets no learned terms until an operator resets its trial. The halt is reported in the log and as a
-Kubernetes Event.
+Kubernetes Event. A trial of a whole cluster is halted only if the harm does not depend on a single namespace.
+Otherwise, each namespace that shows harm leaves it and becomes a halted trial of its own.
 """
 
 import sqlite3
+import uuid
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -18,9 +20,11 @@ from featurestore.store import decision_spool
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from featurestore.store.decisions import MAX_SCHEDULING_DELAY
-from featurestore.trial_records import Trial, TrialResult, TrialStatus
-from jobs.config import Settings, client_factories
+from featurestore.trial.enrolments import move_namespace
+from featurestore.trial_records import HARMFUL_VERDICTS, Trial, TrialResult, TrialStatus
+from jobs.config import KubernetesSettings, Settings, client_factories
 from jobs.trial import trial_store
+from jobs.trial.confirmation import confirm_enrolments
 from jobs.trial.lifecycle import describe_halt
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
@@ -28,7 +32,9 @@ from pipeline.errors import ColocationError, SourceError
 
 _log = structlog.get_logger(__name__)
 
-_HARMFUL_VERDICTS: Final = ("slower", "pending")
+_INCONCLUSIVE_HARM: Final = (
+    "There are signs of harm, but they depend on one namespace, whose own pods do not prove it."
+)
 
 #: Kubernetes keeps the Events of objects without a namespace here.
 _DEFAULT_NAMESPACE: Final = "default"
@@ -60,22 +66,57 @@ def update_trials(settings: Settings, now: datetime) -> None:
 def _analyze(settings: Settings, store: Store, control: ControlStore, trial: Trial, now: datetime) -> bool:
     """Analyse one trial and store the result. Return False after an unexpected error."""
     # The analysis needs numerical libraries, which take long to load.
-    from featurestore.trial.analysis import analyze_trial
+    from featurestore.trial.analysis import analyze_trial, find_harmed_namespaces
     from jobs.trial.eligibility import check_eligibility
 
+    api_settings, prefix = _find_api_settings(settings, trial), settings.advice.label_prefix
+    analyze = partial(analyze_trial, store, trial, now, label_prefix=prefix, confirmed_only=api_settings is not None)
     try:
-        result = analyze_trial(store, trial, now, label_prefix=settings.advice.label_prefix)
+        if api_settings is not None and trial.state != "halted":
+            confirm_enrolments(store, trial, api_settings, prefix)
+        result = analyze()
+        if result.verdict in HARMFUL_VERDICTS and not trial.namespace and trial.state != "halted":
+            harmed = find_harmed_namespaces(store, trial, now, confirmed_only=api_settings is not None)
+            for namespace, evidence in (harmed or {}).items():
+                _halt_namespace(store, control, trial, namespace, evidence)
+            result = analyze() if harmed else result
+            if harmed is not None and result.verdict in HARMFUL_VERDICTS:
+                result = structs.replace(result, verdict="none", reason=_INCONCLUSIVE_HARM)
         if trial.state == "running" and not result.advised.enrolled + result.held_out.enrolled:
             result = structs.replace(result, reason=check_eligibility(settings, trial, now).explain_empty_trial())
-        halted = control.write(partial(_store_result, analyzed=trial, result=result))
+        _log_halt(control.write(partial(_store_result, analyzed=trial, result=result)))
     except ColocationError:
         raise
     except Exception:  # A bug that one trial triggers must not stop the guardrail of the others, or the caller.
         _log.exception("trial analysis failed", trial=trial.id)
         return False
+    return True
+
+
+def _find_api_settings(settings: Settings, trial: Trial) -> KubernetesSettings | None:
+    return next((entry.kubernetes for entry in settings.clusters if entry.name == trial.cluster), None)
+
+
+def _log_halt(halted: Trial | None) -> None:
     if halted is not None:
         _log.error("trial halted because the advice does harm", trial=halted.id, detail=describe_halt(halted))
-    return True
+
+
+def _halt_namespace(store: Store, control: ControlStore, trial: Trial, namespace: str, result: TrialResult) -> None:
+    """Halt one namespace of a cluster's trial. Its pods leave that trial, so that a reset starts afresh."""
+    own = structs.replace(trial, id=str(uuid.uuid4()), namespace=namespace)
+
+    def halt(con: sqlite3.Connection) -> Trial | None:
+        parent = trial_store.get_trial(con, trial.cluster, "")
+        if parent is None or parent.trial.id != trial.id:
+            return None
+        if (stored := trial_store.get_trial(con, trial.cluster, namespace)) is None:
+            stored = structs.replace(parent, trial=own)
+            trial_store.put_trial(con, stored, result.at)
+        return _store_result(con, stored.trial, result)
+
+    _log_halt(control.write(halt))
+    store.write(partial(move_namespace, namespace=namespace, source=trial.id, target=own.id))
 
 
 def _is_final(status: TrialStatus) -> bool:
@@ -92,7 +133,7 @@ def _store_result(con: sqlite3.Connection, analyzed: Trial, result: TrialResult)
     if stored is None or stored.trial.id != analyzed.id:
         return None
     trial_store.put_result(con, stored.trial, result)
-    if result.verdict not in _HARMFUL_VERDICTS or stored.trial.state == "halted":
+    if result.verdict not in HARMFUL_VERDICTS or stored.trial.state == "halted":
         return None
     halted = structs.replace(stored.trial, state="halted", ended=result.at, halt_reason=result.reason)
     trial_store.put_trial(con, structs.replace(stored, trial=halted, event_due=True), result.at)
@@ -107,8 +148,7 @@ def _clear_event_due(con: sqlite3.Connection, reported: Trial, now: datetime) ->
 
 def _report_halt(settings: Settings, trial: Trial) -> bool:
     """Create the Event about a halt, if the cluster has an API server. Return False if that must be retried."""
-    api_settings = next((entry.kubernetes for entry in settings.clusters if entry.name == trial.cluster), None)
-    if api_settings is None:
+    if (api_settings := _find_api_settings(settings, trial)) is None:
         return True
     try:
         client = client_factories.connect_kubernetes(api_settings)

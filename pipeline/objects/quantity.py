@@ -23,6 +23,9 @@ SUFFIX_SCALES: Final[Mapping[str, Decimal]] = {
     **{suffix: Decimal(2) ** power for suffix, power in _POWERS_OF_TWO.items()},
 }
 
+#: Longer text is rejected before it reaches the cache.
+_MAX_LENGTH = 1000
+
 
 class Quantity(NamedTuple):
     """A decimal value in base units, and the unit suffix or exponent that it was written with, if any."""
@@ -49,7 +52,7 @@ def parse_amount(field: str, raw: object) -> float:
         BadInput: If the value is not a quantity, is negative or is not finite. The message names `field`.
     """
     amount = math.nan
-    if isinstance(raw, str) and (quantity := parse_quantity(raw)) is not None:
+    if isinstance(raw, str) and len(raw) <= _MAX_LENGTH and (quantity := parse_quantity(raw)) is not None:
         amount = float(quantity.value)
     elif isinstance(raw, (int, float)) and not isinstance(raw, bool):
         amount = float(Decimal(raw))  # unlike float(raw), this does not raise for a huge integer

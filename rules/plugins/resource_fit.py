@@ -34,5 +34,5 @@ def _evaluate(requests: tuple[tuple[str, float], ...], nodes: Nodes) -> Advice:
         fits &= enough
     if not scarce:
         return empty_advice(NAME)
-    message = f"{np.count_nonzero(~fits)} of {len(nodes)} nodes lack free {', '.join(scarce)} for the pod"
+    message = f"{np.count_nonzero(~fits)} of {len(nodes)} nodes lack free {', '.join(scarce):.500} for the pod"
     return Advice(NAME, Candidates.from_mask(fits), reasons=lambda: (Reason(NAME, message),))

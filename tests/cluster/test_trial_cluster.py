@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
 from jobs.config import Settings, load_settings
 from jobs.trial.guardrail import update_trials
 from jobs.trial.lifecycle import TrialOptions, start_trial
+from jobs.trial.trial_store import list_statuses
 from tests.support.certificate import make_certificate
 from tests.support.cluster import Cluster, wait_for
 from tests.support.installed import NAME, Installation
@@ -47,12 +49,13 @@ def test_reinvoked_pods_are_enrolled_once(advised: WebhookCluster, tmp_path: Pat
     advised.node("a")
     settings = load_settings(tmp_path / "colocate.toml")
     start_trial(settings, "c1", "default", TrialOptions(holdout=0.5), datetime.now(UTC))
-    metadata = {"generateName": f"{advised.cluster.prefix}-", "labels": {**LABELS, **advised.labels}}
+    metadata = {"generateName": f"{advised.cluster.prefix}-", "labels": {**LABELS, **advised.labels, ARM: "x"}}
     probe = {"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "x"}]}}
 
     def is_ready() -> bool:
-        admitted = (advised.cluster.call("POST", f"{PODS}?dryRun=All", probe)[1] for _ in range(5))
-        return all({ARM, "decided"} <= pod["metadata"]["labels"].keys() for pod in admitted)
+        """A dry run gets no arm, but loses a forged one once the webhook knows of the trial."""
+        labels = advised.cluster.call("POST", f"{PODS}?dryRun=All", probe)[1]["metadata"]["labels"]
+        return "decided" in labels and ARM not in labels
 
     with second_webhook(advised, tmp_path / "second"):
         wait_for(is_ready)
@@ -66,6 +69,26 @@ def test_reinvoked_pods_are_enrolled_once(advised: WebhookCluster, tmp_path: Pat
     store = Store(settings.store.path)
     assert select(store, "SELECT count(*) FROM decisions") == [(40,)]
     assert sorted(select(store, "SELECT enrolment, arm FROM trial_enrolments")) == sorted(arms.items())
+
+
+def test_only_pods_that_exist_and_are_not_gated_count_as_pending(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    kubernetes = {"kubeconfig": cluster.kubeconfig}
+    settings = Settings.model_validate({"clusters": [{"name": "c1", "kubernetes": kubernetes}]})
+    now = datetime.now(UTC)
+    trial = start_trial(settings, "c1", "default", TrialOptions(), now - timedelta(hours=2)).trial
+    store_pending_advised_pods(Store(settings.store.path), trial, seen=None)  # None of the advised pods exists.
+    for number, spec in (
+        (1, {"nodeSelector": {"no": "node"}}),
+        (2, {"schedulingGates": [{"name": "example.org/wait"}]}),
+    ):
+        cluster.pod(f"p{number}", spec, labels={ENROLMENT: f"{trial.id}-shop-{number}"})
+    update_trials(settings, now)
+    [status] = list_statuses(ControlStore(settings.store.control))
+    assert status.result is not None
+    assert (status.trial.state, status.result.advised.enrolled, status.result.advised.pending) == ("running", 1, 1)
 
 
 def test_writer_may_create_the_event_about_a_halt(

@@ -1,6 +1,7 @@
 """Store the history of a trial whose advice does harm."""
 
 import json
+from collections.abc import Sequence
 from datetime import timedelta
 
 from duckdb import DuckDBPyConnection
@@ -9,9 +10,13 @@ from featurestore.store.database import Store
 from featurestore.trial_records import Trial
 
 
-def store_pending_advised_pods(store: Store, trial: Trial) -> None:
-    """Enrol 100 pods in the trial's first 100 seconds. After an hour, only the 20 held-out ones have started."""
-    identity = {"cluster": trial.cluster, "namespace": trial.namespace or "shop"}
+def store_pending_advised_pods(
+    store: Store, trial: Trial, namespaces: Sequence[str] = ("shop", "blog"), seen: str | None = "created"
+) -> None:
+    """Enrol 100 pods in the trial's first 100 seconds. After an hour, only the 20 held-out ones have started.
+
+    In a trial of the whole cluster, the pods are spread over `namespaces`.
+    """
     collected = trial.started + timedelta(hours=1)
 
     def insert(con: DuckDBPyConnection, table: str, **row: object) -> None:
@@ -20,10 +25,14 @@ def store_pending_advised_pods(store: Store, trial: Trial) -> None:
 
     def write(con: DuckDBPyConnection) -> None:
         for number in range(100):
-            name, at = f"{trial.id}-{number}", trial.started + timedelta(seconds=number)
+            identity = {
+                "cluster": trial.cluster,
+                "namespace": trial.namespace or namespaces[number % len(namespaces)],
+            }
+            name, at = f"{trial.id}-{namespaces[0]}-{number}", trial.started + timedelta(seconds=number)
             arm = "advised" if number % 5 else "held-out"
             enrolment = {"trial": trial.id, "enrolment": name, "at": at, "arm": arm, "holdout_share": 0.2}
-            insert(con, "trial_enrolments", **identity, **enrolment, workload="web")
+            insert(con, "trial_enrolments", **identity, **enrolment, workload="web", seen=seen)
             if arm == "held-out":
                 labels = json.dumps({"colocation.internal/trial-enrolment": name})
                 pod = {"uid": name, "pod": name, "node": "n", "phase": "Running", "labels": labels}

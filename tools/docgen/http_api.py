@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 
 from jobs.config import Settings
-from jobs.runtime.http_limits import MAX_BODY_BYTES, MAX_HEADER_BYTES, REQUEST_TIMEOUT_S
+from jobs.runtime.http_limits import MAX_BODY_BYTES, MAX_HEADER_BYTES, MAX_REVIEW_BYTES, REQUEST_TIMEOUT_S
 from jobs.runtime.litestar_setup import MAX_YAML_BYTES
 from jobs.server.main import Worker
 
@@ -27,6 +27,7 @@ Errors are problem documents (RFC 9457, `application/problem+json`) with `title`
 | Time to send a request | {REQUEST_TIMEOUT_S:.0f} s (status 408) |
 | Request headers | {MAX_HEADER_BYTES >> 10} KiB (status 431) |
 | Request body | {MAX_BODY_BYTES >> 20} MiB (status 413) |
+| Admission review | {MAX_REVIEW_BYTES >> 20} MiB (status 413; the API server admits the pod unchanged) |
 | Request body in YAML | {MAX_YAML_BYTES >> 20} MiB, without aliases |
 """
 #: Descriptions and shell commands. The placeholder stands for the server's URL.

@@ -2,62 +2,57 @@
 
 import time
 from collections.abc import Callable
-from threading import Lock
+from typing import Final
 
+from jobs.server.state.fair_buffer import FairBuffer
 from pipeline.records import Pod
 from rules.view.policy_settings import Policy
 from rules.view.running_pods import AssumedPod, pick_expected_node
 
+#: Approximate memory of an entry, and of each of its requests, without their names.
+_ENTRY_BYTES, _REQUEST_BYTES = 500, 100
+_MAX_BYTES: Final = 20 << 20
+
 
 class AssumedPods:
-    """Admitted pods that count on their expected node until they are bound or their TTL ends, by decision ID.
+    """Admitted pods that count on their expected node until they are bound or their TTL ends.
 
-    Adding an entry takes no lock, so it is safe on the admission path.
+    A pod is identified by its namespace and its decision ID, because a tenant can put any ID on its own pods.
 
     Attributes:
         changes: A counter that increases whenever a pod is added or forgotten.
     """
 
     def __init__(
-        self, ttl_s: float = 120.0, max_size: int = 20_000, clock: Callable[[], float] = time.monotonic
+        self, ttl_s: float = 120.0, max_bytes: int = _MAX_BYTES, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.changes = 0
         self._ttl_s = ttl_s
-        self._max_size = max_size
         self._clock = clock
-        self._entries: dict[str, tuple[float, AssumedPod]] = {}
-        self._prune_lock = Lock()
+        self._entries: FairBuffer[tuple[float, AssumedPod]] = FairBuffer(max_bytes)
 
-    def add(self, pod: AssumedPod) -> bool:
-        """Count an admitted pod on its expected node until the scheduler binds it.
-
-        Return False if too many pods are already tracked. Later recommendations then ignore this pod's load.
-        """
-        if len(self._entries) >= self._max_size:
-            return False
-        self._entries[pod.decision] = (self._clock() + self._ttl_s, pod)
+    def add(self, namespace: str, pod: AssumedPod) -> None:
+        """Count an admitted pod on its expected node until the scheduler binds it."""
+        names = sum(map(len, (pod.decision, pod.node, pod.function, *pod.requests)))
+        size = _ENTRY_BYTES + _REQUEST_BYTES * len(pod.requests) + names
+        self._entries.put(namespace, pod.decision, (self._clock() + self._ttl_s, pod), size)
         self.changes += 1
-        return True
 
-    def add_if_absent(self, pod: AssumedPod) -> None:
-        """Count a pod on its expected node, unless a pod with the same decision ID is already counted."""
-        if pod.decision not in self._entries:
-            self.add(pod)
+    def add_if_absent(self, namespace: str, pod: AssumedPod) -> None:
+        """Count a pod on its expected node, unless it is already counted."""
+        if self._entries.get(namespace, pod.decision) is None:
+            self.add(namespace, pod)
 
-    def forget(self, decision: str) -> None:
+    def forget(self, namespace: str, decision: str) -> None:
         """Stop counting the pod with this decision ID on its expected node. An unknown ID is ignored."""
-        if self._entries.pop(decision, None) is not None:
+        if self._entries.pop(namespace, decision) is not None:
             self.changes += 1
 
     def current(self) -> list[AssumedPod]:
         """Return the pods that were admitted but are not scheduled yet, after dropping expired entries."""
         now = self._clock()
-        with self._prune_lock:
-            entries = list(self._entries.items())
-            for decision, (expiry, _) in entries:
-                if expiry <= now:
-                    self._entries.pop(decision, None)
-        return [pod for _, (expiry, pod) in entries if expiry > now]
+        self._entries.pop_oldest(lambda entry: entry[0] <= now)
+        return [pod for _, pod in self._entries.values()]
 
 
 class PendingPodTracker:
@@ -83,7 +78,8 @@ class PendingPodTracker:
         if not decision:
             return
         if pod.node or pod.terminal or not exists:
-            self._assumed_pods.forget(decision)
+            self._assumed_pods.forget(pod.namespace, decision)
         elif node := pick_expected_node(decision, pod.annotations.get(self._expected_key, "")):
             requests = {"pods": 1.0, **pod.requests}
-            self._assumed_pods.add_if_absent(AssumedPod(decision, node, self._function_of(pod), requests))
+            assumed = AssumedPod(decision, node, self._function_of(pod), requests)
+            self._assumed_pods.add_if_absent(pod.namespace, assumed)

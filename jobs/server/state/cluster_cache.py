@@ -125,6 +125,10 @@ class ClusterCache(WatchCacheGroup):
         """Return the labels of each namespace. The result is empty before the first list."""
         return dict(self._namespaces.items)
 
+    def may_have_namespace(self, name: str) -> bool:
+        """Return whether a namespace exists, or the namespaces have not been listed yet."""
+        return name in self._namespaces.items or not self._namespaces.synced.is_set()
+
     def workflows(self) -> dict[Key, Workflow] | None:
         """Return the Workflow custom resources by namespace and name, or None if they have not been listed yet."""
         return dict(self._workflows.items) if self._workflows.changes else None

@@ -56,14 +56,14 @@ class BurstSpreader:
             at: The time of the admission.
             replaces: The ID of an earlier decision about the same pod, or an empty string.
         """
-        self._assumed_pods.forget(replaces)
+        request = evaluation.request
+        self._assumed_pods.forget(request.pod.namespace, replaces)
         best = [evaluation.view.nodes.names[node] for node in evaluation.top_nodes[:_MAX_BEST_NODES].tolist()]
         if not best:
             return
         unused = [node for node in best if node not in self._uncounted]
-        request = evaluation.request
         pod = AssumedPod(evaluation.decision, (unused or best)[0], request.identity.name, request.pod.requests)
-        self._assumed_pods.add(pod)
+        self._assumed_pods.add(request.pod.namespace, pod)
         self._patch_times.append(at)
         # A required term is safe only if the next pod sees how much capacity is left.
         if len(unused) > 1 and not evaluation.requires_learned_terms:

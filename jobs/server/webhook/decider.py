@@ -3,7 +3,6 @@
 The API server reinvokes the webhook, with a new UID, after another webhook has changed the pod.
 """
 
-from collections import OrderedDict
 from dataclasses import replace
 from datetime import datetime, timedelta
 from hashlib import blake2b
@@ -14,6 +13,7 @@ import msgspec
 from featurestore.store.decisions import Decision
 from featurestore.trial_records import Enrolment
 from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.state.fair_buffer import FairBuffer
 from jobs.server.webhook.admission_review import AdmissionRequest, encode_patch
 from jobs.server.webhook.advisor import Advisor
 from jobs.server.webhook.burst_spreading import BurstSpreader
@@ -21,12 +21,15 @@ from jobs.server.webhook.handler import AdmissionResult
 from jobs.server.webhook.trial_plan import TrialPlan, plan_trial
 from rules.affinity.json_patch import apply_patch
 from rules.affinity.merge import still_has_applied_terms
+from rules.framework.advice import Reason
 from rules.framework.request import Request
-from rules.recommend import Evaluation, change_trial_role
+from rules.recommend import Evaluation, Recommendation, change_trial_role
 from rules.view.view import View
 
-#: Number of decisions that are remembered to recognise a reinvocation or a repeated request.
-_MAX_RECENT_DECISIONS: Final = 4096
+#: Memory for the decisions that are remembered to recognise a reinvocation or a repeated request, and for each one.
+_MAX_RECENT_BYTES, _RECENT_DECISION_BYTES = 16 << 20, 1024
+#: Limit on the recommendation that is stored with a decision.
+MAX_DOCUMENT_BYTES: Final = 64 * 1024
 #: The API server's timeout for a whole request. A pod that returns later is a copy.
 _MAX_REINVOCATION_DELAY: Final = timedelta(minutes=1)
 
@@ -47,7 +50,7 @@ class Decider:
     def __init__(self, advisor: Advisor, assumed_pods: AssumedPods) -> None:
         self._advisor = advisor
         self._spreader = BurstSpreader(assumed_pods)
-        self._recent: OrderedDict[str, _RecentDecision] = OrderedDict()
+        self._recent: FairBuffer[_RecentDecision] = FairBuffer(_MAX_RECENT_BYTES)
 
     def decide(self, review: AdmissionRequest, at: datetime, *, dry_run: bool) -> AdmissionResult:
         """Decide how to patch a pod. The request's UID becomes the decision ID.
@@ -63,12 +66,9 @@ class Decider:
         view = self._spreader.current_view(advisor.state.current.view, at)
         request = advisor.build_request(pod, review.namespace, view)
         earlier_id = request.pod.annotations.get(advisor.policy.key("decision"), "")
-        earlier = self._recent.get(earlier_id)
-        is_own_result = (
-            earlier is not None
-            and at - earlier.at <= _MAX_REINVOCATION_DELAY
-            and earlier.result_digest == _digest(pod, review)
-        )
+        self._recent.pop_oldest(lambda recent: at - recent.at > _MAX_REINVOCATION_DELAY)
+        earlier = self._recent.get(review.namespace, earlier_id)
+        is_own_result = earlier is not None and earlier.result_digest == _digest(pod, review)
 
         plan = plan_trial(advisor.trials(), advisor.policy, request, review, at)
         evaluation, enrolment = self._evaluate(
@@ -92,7 +92,8 @@ class Decider:
         patch = encode_patch(recommendation.patch)
         result_digest = _digest(apply_patch(pod, recommendation.patch), review) if patch else b""
         if not keeps_terms:
-            self._remember(review.uid, _RecentDecision(at, enrolment, result_digest))
+            recent = _RecentDecision(at, enrolment, result_digest)
+            self._recent.put(review.namespace, review.uid, recent, _RECENT_DECISION_BYTES)
         decision = Decision(
             decision=review.uid,
             at=at,
@@ -104,7 +105,7 @@ class Decider:
             snapshot=recommendation.snapshot,
             satisfiable=recommendation.satisfiable,
             outcome=recommendation.outcome,
-            document=msgspec.Raw(msgspec.json.encode(recommendation)),
+            document=_encode_document(recommendation),
             trial=enrolment,
         )
         return AdmissionResult(decision, recommendation.cause or "none", patch)
@@ -115,7 +116,7 @@ class Decider:
         """Run the rules once, and enrol the pod in the plan's trial if it would get learned terms."""
         if plan.enrolling is None:
             return self._advisor.evaluate(request.with_trial(plan.role), view, decision=review.uid, at=at), None
-        repeated = self._recent.get(review.uid)
+        repeated = self._recent.get(review.namespace, review.uid)
         role, enrolment = plan.draw(review.uid, at, repeated.enrolment if repeated else None)
         # Every pod is evaluated as an advised one, so that eligibility cannot differ between the arms.
         as_advised = request.with_trial(role._replace(arm="advised"))
@@ -126,10 +127,26 @@ class Decider:
             return change_trial_role(evaluation, request.with_trial(role)), enrolment
         return evaluation, enrolment
 
-    def _remember(self, uid: str, decision: _RecentDecision) -> None:
-        self._recent[uid] = decision
-        if len(self._recent) > _MAX_RECENT_DECISIONS:
-            self._recent.popitem(last=False)
+
+def _encode_document(recommendation: Recommendation) -> msgspec.Raw:
+    """Encode a recommendation. If it is too large, omit all parts that can quote the pod."""
+    document = msgspec.json.encode(recommendation)
+    if len(document) > MAX_DOCUMENT_BYTES:
+        reason = Reason("size", f"terms and reasons are not stored, because they exceed {MAX_DOCUMENT_BYTES} bytes")
+        nodes = tuple(msgspec.structs.replace(node, reasons=()) for node in recommendation.nodes)
+        document = msgspec.json.encode(
+            replace(
+                recommendation,
+                affinity={},
+                patch=(),
+                nodes=nodes,
+                reasons=(reason,),
+                hpa=None,
+                hosts=None,
+                disks=None,
+            )
+        )
+    return msgspec.Raw(document)
 
 
 def _digest(pod: dict[str, Any], review: AdmissionRequest) -> bytes:

@@ -4,10 +4,11 @@ The webhook puts each decision into a `DecisionQueue`. A background thread appen
 supervisor moves into the store. `DecisionLog` writes those files and reads the store.
 """
 
+import itertools
 import threading
-from collections import deque
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, timedelta
+from datetime import UTC, date, timedelta
 from typing import Final
 
 import msgspec
@@ -17,6 +18,7 @@ from featurestore.store.database import Store
 from featurestore.store.decision_spool import Spool, get_decision, list_decisions
 from jobs.config import StoreSettings
 from jobs.runtime.periodic import PeriodicTask
+from jobs.server.state.fair_buffer import FairBuffer
 from jobs.server.webhook.handler import AdmissionResult
 from pipeline.errors import ColocationError
 
@@ -29,11 +31,17 @@ STORE_TIMEOUT = timedelta(seconds=3)
 _MAX_CACHED_QUERIES: Final = 16
 _MAX_CACHED_ROWS: Final = 1000
 
-_MAX_RECENT: Final = 1000
+_MAX_PENDING_BYTES, _MAX_RECENT_BYTES = 32 << 20, 4 << 20
+
+#: Bytes of decisions that a worker records per namespace and day. Beyond the first quota it omits their documents,
+#: and beyond the second it drops them.
+DOCUMENT_QUOTA_BYTES, DECISION_QUOTA_BYTES = 32 << 20, 64 << 20
+#: Further namespaces share one quota with those that do not exist.
+_MAX_QUOTAS: Final = 10_000
 
 
 class DecisionQueue:
-    """A bounded queue of decisions, which a background thread writes in batches."""
+    """A queue of decisions with a daily quota per namespace, which a background thread writes in batches."""
 
     BATCH_SIZE = 1000
 
@@ -41,37 +49,56 @@ class DecisionQueue:
         self,
         write: Callable[[Sequence[AdmissionResult]], object],
         on_lost: Callable[[int], object],
-        max_size: int = 10_000,
+        namespace_exists: Callable[[str], bool] = lambda namespace: True,
+        max_bytes: int = _MAX_PENDING_BYTES,
         interval_s: float = 1.0,
     ) -> None:
         """Create a queue.
 
         Args:
             write: Writes a batch. It receives an empty batch if no decision is pending.
-            on_lost: Receives the size of a batch for which `write` raised. The batch is not retried.
-            max_size: Number of pending decisions at which further decisions are dropped.
+            on_lost: Receives the number of decisions that were evicted, or not written because `write` raised.
+            namespace_exists: Tells real namespaces from invented ones.
+            max_bytes: Size of the pending decisions at which the largest namespace loses its oldest ones.
             interval_s: Seconds between flushes.
         """
         self._write = write
         self._on_lost = on_lost
-        self._max_size = max_size
-        self._pending: deque[AdmissionResult] = deque()
-        self._recent: deque[AdmissionResult] = deque(maxlen=_MAX_RECENT)
+        self._namespace_exists = namespace_exists
+        self._pending: FairBuffer[AdmissionResult] = FairBuffer(max_bytes)
+        self._recent: FairBuffer[AdmissionResult] = FairBuffer(_MAX_RECENT_BYTES)
+        self._keys = itertools.count()
+        self._day = date.min
+        self._used_bytes: Counter[str] = Counter()
         self._flush_lock = threading.Lock()
         self._thread = PeriodicTask("decisions", interval_s, self.flush, run_on_close=True)
 
     def __call__(self, result: AdmissionResult) -> bool:
-        """Enqueue a decision without blocking. Return False if the queue is full."""
-        self._recent.append(result)
-        if len(self._pending) >= self._max_size:
+        """Enqueue a decision without blocking. Return False if its namespace has used up its quota."""
+        decision, key = result.decision, next(self._keys)
+        if decision.at.date() != self._day:
+            self._day, self._used_bytes = decision.at.date(), Counter()
+        namespace = decision.namespace
+        if namespace not in self._used_bytes and (
+            len(self._used_bytes) >= _MAX_QUOTAS or not self._namespace_exists(namespace)
+        ):
+            namespace = ""
+        size = len(msgspec.json.encode(decision))
+        self._recent.put(namespace, key, AdmissionResult(decision, result.reason), size)
+        if self._used_bytes[namespace] >= DECISION_QUOTA_BYTES:
             return False
-        self._pending.append(result)
+        if self._used_bytes[namespace] >= DOCUMENT_QUOTA_BYTES:
+            decision = msgspec.structs.replace(decision, document={})
+            size = len(msgspec.json.encode(decision))
+        self._used_bytes[namespace] += size
+        if evicted := self._pending.put(namespace, key, AdmissionResult(decision, result.reason), size):
+            self._on_lost(evicted)
         return True
 
     @property
-    def recent(self) -> tuple[AdmissionResult, ...]:
+    def recent(self) -> list[AdmissionResult]:
         """The latest decisions of this process, oldest first."""
-        return tuple(self._recent)
+        return self._recent.values()
 
     def start(self) -> None:
         """Start the background thread."""
@@ -84,15 +111,13 @@ class DecisionQueue:
     def flush(self) -> None:
         """Write all pending decisions."""
         with self._flush_lock:
-            while True:
-                batch = [self._pending.popleft() for _ in range(min(self.BATCH_SIZE, len(self._pending)))]
+            pending = self._pending.pop_oldest()
+            for first in range(0, max(len(pending), 1), self.BATCH_SIZE):
                 try:
-                    self._write(batch)
+                    self._write(pending[first : first + self.BATCH_SIZE])
                 except Exception:
-                    self._on_lost(len(batch))
+                    self._on_lost(len(pending) - first)
                     raise
-                if not self._pending:
-                    return
 
 
 class DecisionLog:

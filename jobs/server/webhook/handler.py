@@ -14,7 +14,7 @@ import structlog
 
 from featurestore.store.decisions import Decision
 from jobs.runtime.http_errors import Receive, Scope, Send, problem_response
-from jobs.runtime.http_limits import BodyTooLarge, read_body
+from jobs.runtime.http_limits import MAX_REVIEW_BYTES, BodyTooLarge, read_body
 from jobs.runtime.request_counters import ServerCounters
 from jobs.server.webhook.admission_review import (
     AdmissionRequest,
@@ -65,7 +65,7 @@ class RecordDecision(Protocol):
     """Passes a decision to the decision log without blocking."""
 
     def __call__(self, result: AdmissionResult, /) -> bool:
-        """Queue an admission decision for the log. Return False if it was dropped because the queue is full."""
+        """Queue an admission decision for the log. Return False if it was dropped."""
 
 
 class AdmissionHandler:
@@ -93,7 +93,7 @@ class AdmissionHandler:
             await problem_response(405, "send an AdmissionReview with POST", {"Allow": "POST"})(scope, receive, send)
             return
         try:
-            body = await read_body(scope, receive)
+            body = await read_body(scope, receive, MAX_REVIEW_BYTES)
         except BodyTooLarge as error:
             self._counters.record_rejection("too_large")
             await problem_response(413, str(error))(scope, receive, send)

@@ -235,6 +235,22 @@ def test_pending_needs_collected_placements_and_a_difference_between_the_arms(hi
     assert history.analyze(600).verdict == "pending"
 
 
+@pytest.mark.parametrize(
+    ("windows", "phase", "verdict"), [(2, "Running", "faster"), (1, "Succeeded", "faster"), (1, "Failed", "none")]
+)
+def test_advised_pods_that_crash_are_no_gain(history: History, windows: int, phase: str, verdict: str) -> None:
+    for index in range(80):
+        is_advised, pod = index % 2 == 1, f"p{index}"
+        history.enrol(pod, 0, "advised" if is_advised else "held-out", share=0.5)
+        history.place(pod, 0, phase=phase if is_advised else "Running")
+        latency = 1 + index / 1000
+        history.measure(pod, 0, [latency / 2] * windows if is_advised else [latency] * 2)
+
+    result = history.analyze(60)
+
+    assert (result.samples, result.verdict, "crash" in result.reason) == (80, verdict, verdict == "none")
+
+
 def test_switchback_scores_the_second_half_of_periods_in_its_namespace(history: History) -> None:
     trial = msgspec.structs.replace(HOLDOUT, design="switchback", period_s=600, namespace="shop")
     history.measure("unenrolled", 0, [9, 1, 9, 2, 9, 4, 9])

@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from jobs.runtime import http_limits
-from jobs.runtime.http_limits import MAX_BODY_BYTES
+from jobs.runtime.http_limits import MAX_BODY_BYTES, MAX_REVIEW_BYTES
 from tests.support.service import FakeBackend, encode_json, review, serve_app
 
 HEAD = b"POST /mutate HTTP/1.1\r\nHost: x\r\n"
@@ -198,14 +198,41 @@ def test_oversized_content_length_is_413_before_body_arrives(port: int, backend:
     with _connect(port) as sock:
         sock.sendall(f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {MAX_BODY_BYTES + 1}\r\n\r\n".encode())
         status, body = _read_response(sock)
-        assert (status, json.loads(body)["detail"]) == (413, f"request body exceeds {MAX_BODY_BYTES} bytes")
+        limit = MAX_REVIEW_BYTES if path == "/mutate" else MAX_BODY_BYTES
+        assert (status, json.loads(body)["detail"]) == (413, f"request body exceeds {limit} bytes")
     assert backend.counters.rejections == ({"too_large": 1} if path == "/mutate" else {})
 
 
-def test_body_at_the_limit_is_accepted(port: int, backend: FakeBackend) -> None:
-    body = encode_json(review())
+@pytest.mark.parametrize(("excess", "status"), [(0, 200), (1, 413)])
+def test_review_size_limit_is_exact(port: int, excess: int, status: int) -> None:
     with _connect(port) as sock:
-        sock.sendall(HEAD + f"Content-Length: {MAX_BODY_BYTES}\r\n\r\n".encode())
-        sock.sendall(body + b" " * (MAX_BODY_BYTES - len(body)))
-        assert _read_response(sock)[0] == 200
-    assert len(backend.requests) == 1
+        sock.sendall(HEAD + f"Content-Length: {MAX_REVIEW_BYTES + excess}\r\n\r\n".encode())
+        sock.sendall(encode_json(review()).ljust(MAX_REVIEW_BYTES + excess))
+        assert _read_response(sock)[0] == status
+
+
+def _is_dropped(sock: socket.socket) -> bool:
+    with contextlib.suppress(ConnectionError):
+        return _read_until_closed(sock) == b""
+    return True
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_IN_FLIGHT_BYTES", 50_000), ("MAX_CONNECTIONS", 5)])
+def test_half_sent_bodies_make_room_for_a_review(
+    port: int, limit: str, value: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_limits, limit, value)
+    with contextlib.ExitStack() as stack:
+        stalled = []
+        for _ in range(10):
+            stalled.append(stack.enter_context(_connect(port)))
+            stalled[-1].sendall(HEAD + b"Content-Length: 10000\r\n\r\n" + b" " * 9999)
+        response = httpx.post(f"http://127.0.0.1:{port}/mutate", content=encode_json(review()).ljust(20_000))
+        assert response.json()["response"]["allowed"]
+        assert all(map(_is_dropped, stalled[:5]))
+
+
+def test_endless_pipeline_is_dropped(port: int) -> None:
+    with _connect(port) as sock:
+        sock.sendall(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n" * 100)
+        assert _is_dropped(sock)

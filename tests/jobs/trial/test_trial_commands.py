@@ -136,7 +136,7 @@ def test_enrolments_of_an_existing_trial_outlive_decisions(colocate: Colocate) -
     def insert(con: DuckDBPyConnection) -> None:
         for name, days in ((trial, 100), ("deleted", 100), ("deleted", 1)):
             row = [name, f"{days} days", now - timedelta(days=days)]
-            con.execute("INSERT INTO trial_enrolments VALUES (?, ?, ?, 'c1', 'shop', 'w', 'advised', 0.2)", row)
+            con.execute("INSERT INTO trial_enrolments VALUES (?, ?, ?, 'c1', 'shop', 'w', 'advised', 0.2, NULL)", row)
 
     store.write(insert)
     learn.apply_retention(Settings(), store, now)
@@ -186,8 +186,24 @@ def test_harm_halts_the_scope_until_it_is_reset(colocate: Colocate, capsys: pyte
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("design", ["holdout", "switchback"])
+def test_evidence_from_one_namespace_halts_only_that_namespace(colocate: Colocate, design: Any) -> None:
+    options = TrialOptions(holdout=0.2, design=design, period="1s" if design == "switchback" else None)
+    trial = start_trial(Settings(), "c1", "", options, datetime.now(UTC) - timedelta(hours=2)).trial
+    store_pending_advised_pods(Store(Settings().store.path), trial, ["evil"])
+
+    def summarize() -> list[tuple[str, str, int]]:
+        statuses = colocate("trial status")
+        return [(s["trial"]["namespace"], s["trial"]["state"], s["result"]["advised"]["pending"]) for s in statuses]
+
+    assert summarize() == summarize() == [("", "running", 0), ("evil", "halted", 80)]
+    colocate("trial reset --namespace evil")
+    assert summarize() == [("", "running", 0)]
+
+
+@pytest.mark.slow
 def test_failing_analysis_does_not_affect_other_trials(colocate: Colocate, monkeypatch: pytest.MonkeyPatch) -> None:
-    def analyze(store: Store, trial: Trial, now: datetime, *, label_prefix: str) -> TrialResult:
+    def analyze(store: Store, trial: Trial, now: datetime, **options: object) -> TrialResult:
         if trial.namespace == "a":
             raise ZeroDivisionError
         return TrialResult(at=now, verdict="slower", reason="Advised pods are slower.")

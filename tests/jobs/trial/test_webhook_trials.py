@@ -226,11 +226,11 @@ def test_reinvocation_on_another_replica_keeps_the_arm_after_the_share_changed(a
     assert not other.enrolments
 
 
-@pytest.mark.parametrize("change", ["later", "name", "namespace", "user", "phase", "dry run", "edited", "unsigned"])
+@pytest.mark.parametrize("change", ["later", "name", "namespace", "user", "phase", "edited", "unsigned"])
 def test_copy_of_an_advised_pod_gets_a_new_draw(change: str) -> None:
     webhook = Webhook(trial(SHARES["advised"]))
-    copied = webhook.admit(pod("guest/hello"), dryRun=change == "dry run")
-    assert len(webhook.enrolments) == (change != "dry run")
+    copied = webhook.admit(pod("guest/hello"))
+    assert len(webhook.enrolments) == 1
     metadata, request = copied["metadata"], {"uid": "new"}
     if change in ("name", "namespace"):
         metadata[change] = "other"
@@ -333,7 +333,7 @@ def test_enrolment_is_stored_once(tmp_path: Path) -> None:
     store = Store(tmp_path / "store.duckdb")
     assert [decision_spool.flush_spool(store, tmp_path / name).rows for name in ("spool", "again")] == [2, 0]
     assert store.read(lambda con: con.execute("FROM trial_enrolments").fetchall()) == [
-        ("t1", "first", NOW, "c1", "shop", WEB, "held-out", SHARES["held-out"])
+        ("t1", "first", NOW, "c1", "shop", WEB, "held-out", SHARES["held-out"], None)
     ]
 
 
@@ -368,3 +368,14 @@ def test_rules_run_once_per_pod(share: float, name: str, monkeypatch: pytest.Mon
     monkeypatch.setattr(SequentialRunner, "__call__", lambda *args: calls.append(args) or original(*args))
     Webhook(trial(share)).admit(pod(name))
     assert len(calls) == 1
+
+
+@pytest.mark.parametrize("mode", ["observe", "prefer"])
+def test_dry_runs_and_gated_pods_get_no_arm(mode: Mode) -> None:
+    gated = pod("guest/hello", spec={"schedulingGates": [{"name": "example.org/wait"}]})
+    for manifest, dry_run in ((pod("guest/hello"), True), (gated, False)):
+        webhooks = [Webhook(trial(share), mode=mode) for share in SHARES.values()]
+        first, second = (webhook.admit(manifest, uid="u", dryRun=dry_run) for webhook in webhooks)
+        assert first == second
+        assert ARM not in labels(first)
+        assert not any(webhook.enrolments for webhook in webhooks)

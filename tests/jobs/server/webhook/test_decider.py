@@ -3,6 +3,7 @@
 import base64
 import gc
 import json
+import tracemalloc
 import weakref
 from dataclasses import replace
 from datetime import timedelta
@@ -407,3 +408,40 @@ def test_burst_keeps_node_terms_only_if_they_add_to_the_anti_affinity(on_slow_ty
     patches.append(decider.decide(make_review(_hello(), "ow", 31), NOW + timedelta(seconds=11), dry_run=False).patch)
     assert all(b"podAntiAffinity" in patch for patch in patches)
     assert [b"nodeAffinity" in patch for patch in patches[-3:]] == [True, expected, True]
+
+
+def _with_large_affinity(number: int, values: int) -> dict[str, Any]:
+    expression = {"key": "zone", "operator": "NotIn", "values": [f"{number}-{index}" for index in range(values)]}
+    required = {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}
+    pod = _hello()
+    pod["spec"]["affinity"] = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}}
+    return pod
+
+
+def test_large_affinity_is_patched_but_not_stored():
+    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, deadline=60.0), AssumedPods())
+    result = decider.decide(make_review(_with_large_affinity(0, 20_000), "ow", 1), NOW, dry_run=False)
+    assert b"podAntiAffinity" in result.patch
+    assert len(result.decision.document) < 2000
+    assert len(json.loads(bytes(result.decision.document))["nodes"]) == 4
+
+
+@pytest.mark.slow
+def test_large_pods_do_not_accumulate_in_caches():
+    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, deadline=60.0), AssumedPods())
+    tracemalloc.start()
+    try:
+        for number in range(20):
+            pod, text = _with_large_affinity(number, 2000), f"{number}{'x' * 200_000}"
+            pod["metadata"]["labels"]["app"] = text
+            term = {**HELLO, "labelSelector": {"matchLabels": {"app": text}}}
+            pod["spec"]["affinity"]["podAntiAffinity"] = {"requiredDuringSchedulingIgnoredDuringExecution": [term]}
+            pod["spec"] |= {"tolerations": [{"key": text}], "nodeSelector": {"zone": text}}
+            pod["spec"]["containers"][0]["resources"] = {"requests": {text: "1"}}
+            decider.decide(make_review(pod, "ow", number), NOW, dry_run=True)
+        del pod, term, text
+        gc.collect()
+        retained, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert retained < 2_000_000  # The pods have 20 MB.

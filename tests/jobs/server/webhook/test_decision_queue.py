@@ -1,13 +1,16 @@
 """The decision queue is bounded, writes in batches, and writes no decision twice."""
 
 from collections.abc import Sequence
+from datetime import timedelta
 
 import pytest
+from msgspec import structs
 
+from jobs.server.webhook import decision_log
 from jobs.server.webhook.admission_review import AdmissionRequest, GroupVersionKind
 from jobs.server.webhook.decision_log import DecisionQueue
 from jobs.server.webhook.handler import AdmissionResult
-from tests.support.service import make_decision, wait_until
+from tests.support.service import AT, make_decision, wait_until
 
 
 def _result(number: int) -> AdmissionResult:
@@ -16,7 +19,7 @@ def _result(number: int) -> AdmissionResult:
 
 def test_pending_decisions_are_written_in_order_in_batches() -> None:
     batches: list[Sequence[AdmissionResult]] = []
-    queue = DecisionQueue(batches.append, lambda _: None, max_size=5000)
+    queue = DecisionQueue(batches.append, lambda _: None)
     assert all(queue(_result(number)) for number in range(2500))
     queue.flush()
     assert [len(batch) for batch in batches] == [1000, 1000, 500]
@@ -27,12 +30,38 @@ def test_pending_decisions_are_written_in_order_in_batches() -> None:
     assert batches[3:] == [[]]
 
 
-def test_full_queue_drops_decisions_until_flushed() -> None:
-    queue = DecisionQueue(lambda _: None, lambda _: None, max_size=2)
-    assert [queue(_result(number)) for number in range(3)] == [True, True, False]
+def _large(namespace: str, days: int = 0) -> AdmissionResult:
+    """Return a decision of about 10,200 bytes."""
+    fields = {"namespace": namespace, "document": "x" * 10_000, "at": AT + timedelta(days=days)}
+    return AdmissionResult(structs.replace(_result(0).decision, **fields), "none")
+
+
+def test_full_queue_evicts_from_the_largest_namespace() -> None:
+    written: list[AdmissionResult] = []
+    lost: list[int] = []
+    queue = DecisionQueue(written.extend, lost.append, max_bytes=55_000)
+    for namespace in ("shop", *1000 * ["evil"], "shop"):
+        queue(_large(namespace))
     queue.flush()
-    assert queue(_result(4))
-    assert [result.decision.decision for result in queue.recent] == ["u-0", "u-1", "u-2", "u-4"]
+    assert [result.decision.namespace for result in written] == ["shop", "evil", "evil", "evil", "shop"]
+    assert sum(lost) == 997
+    assert queue.recent[0].decision.namespace == "shop"
+    assert len(queue.recent) < 420  # 4 MiB
+
+
+@pytest.mark.parametrize("name", ["evil", "invented-{}"])
+def test_daily_quota_affects_only_its_namespace(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(decision_log, "DOCUMENT_QUOTA_BYTES", 20_000)
+    monkeypatch.setattr(decision_log, "DECISION_QUOTA_BYTES", 25_000)
+    written: list[AdmissionResult] = []
+    queue = DecisionQueue(written.extend, lambda _: None, {"shop", "evil"}.__contains__)
+    accepted = sum(queue(_large(name.format(number))) for number in range(100))
+    assert 2 < accepted < 30
+    assert queue(_large("shop")) and queue(_large(name, days=1))
+    queue.flush()
+    assert [bool(result.decision.document) for result in written] == [True] * 2 + [False] * (accepted - 2) + [
+        True
+    ] * 2
 
 
 def test_failed_batch_is_reported_as_lost() -> None:
