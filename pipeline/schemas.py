@@ -78,8 +78,9 @@ PLACEMENTS = make_schema(
 IMPORTED_UID_PREFIX = "import:"
 
 #: One row per pod and time window. `time` is the start of the window and `seconds` its length. A collected pod is
-#: named ``namespace/name``. `node_type` is '' if unknown. `requests` and `latency_sum_s` are totals, and the other
-#: measurements are means. A null measurement is missing, not zero.
+#: named ``namespace/name``. `node_type` and `zone` are '' if unknown. `requests`, `latency_sum_s` and `slow_requests`
+#: (those above a threshold that is fixed for the workload) are totals, and the other measurements are means.
+#: `node_steal_ratio` is the share of the node's CPU time that the hypervisor took. Null means missing, not zero.
 WINDOWS = make_schema(
     time=TIME,
     seconds=pa.float64(),
@@ -87,8 +88,10 @@ WINDOWS = make_schema(
     pod=pa.string(),
     node=pa.string(),
     node_type=pa.string(),
+    zone=pa.string(),
     requests=pa.float64(),
     latency_sum_s=pa.float64(),
+    slow_requests=pa.float64(),
     cpu_cores=pa.float64(),
     memory_bytes=pa.float64(),
     network_bytes_per_s=pa.float64(),
@@ -96,6 +99,10 @@ WINDOWS = make_schema(
     throttled_ratio=pa.float64(),
     cpu_pressure=pa.float64(),
     memory_pressure=pa.float64(),
+    cpu_request_cores=pa.float64(),
+    cpu_limit_cores=pa.float64(),
+    node_cpu_cores=pa.float64(),
+    node_steal_ratio=pa.float64(),
 )
 
 #: The columns of `WINDOWS` that hold measurements.

@@ -105,7 +105,7 @@ def _usage_windows(pods: int, since: datetime, until: datetime) -> pa.Table:
         "time": pa.array(np.tile(times, pods)).cast(_TIME),
         "seconds": np.full(n, 300.0),
         "pod": np.repeat([f"openwhisk/pod-{number}" for number in range(pods)], len(times)),
-        **{name: pa.repeat(name, n) for name in ("workload", "node", "node_type")},
+        **{name: pa.repeat(name, n) for name in ("workload", "node", "node_type", "zone")},
         **{name: rng.random(n) for name in WINDOW_MEASUREMENTS},
     }
     return pa.table(columns).select(TABLES["windows"].names).cast(TABLES["windows"])

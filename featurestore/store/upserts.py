@@ -480,7 +480,7 @@ def merge_samples(con: DuckDBPyConnection, batch: StagedBatch, part: SampleRange
     )
 
 
-_WINDOW_VALUES = ", ".join(("seconds", "workload", "node", "node_type", *WINDOW_MEASUREMENTS))
+_WINDOW_VALUES = ", ".join(("seconds", "workload", "node", "node_type", "zone", *WINDOW_MEASUREMENTS))
 _MERGED_MEASUREMENTS = ", ".join(
     f"coalesce(CASE WHEN isfinite(l.{name}) THEN l.{name} END, w.{name}) AS {name}" for name in WINDOW_MEASUREMENTS
 )
@@ -489,7 +489,8 @@ _MERGED_MEASUREMENTS = ", ".join(
 _CHANGED_WINDOWS = f"""
 CREATE OR REPLACE TEMP TABLE changed AS SELECT * EXCLUDE (before) FROM (
     SELECT w.place, l."time", l.pod, l.seconds, l.workload, l.node,
-        coalesce(nullif(l.node_type, ''), w.node_type, '') AS node_type, {_MERGED_MEASUREMENTS},
+        coalesce(nullif(l.node_type, ''), w.node_type, '') AS node_type,
+        coalesce(nullif(l.zone, ''), w.zone, '') AS zone, {_MERGED_MEASUREMENTS},
         ({_qualify("w", _WINDOW_VALUES)}) AS before
     FROM (FROM listed WHERE rowid BETWEEN $first AND $last) AS l LEFT JOIN (
         SELECT rowid AS place, * FROM windows WHERE cluster = $cluster AND "time" BETWEEN $since AND $until

@@ -119,7 +119,8 @@ def _convert(raw: RawTable) -> pa.Table:
     table_conversion.require_values(raw, columns, ("time", "workload", "pod", "node"))
     seconds = np.asarray(columns["seconds"])
     raw.reject_rows("seconds", (seconds <= 0) | (seconds > _MAX_SECONDS), "must be positive and at most a day")
-    columns["node_type"] = pc.fill_null(columns["node_type"], "")
+    for name in ("node_type", "zone"):
+        columns[name] = pc.fill_null(columns[name], "")
     return pa.table(columns).cast(WINDOWS)
 
 
@@ -130,6 +131,7 @@ def _drop_invalid_values(rows: pa.Table) -> tuple[pa.Table, list[str]]:
     counts = [f"{count:,} in {name}" for name, mask in invalid.items() if (count := np.count_nonzero(mask))]
     # A counter reset affects both totals, even if only one of them became negative.
     invalid["requests"] = invalid["latency_sum_s"] = invalid["requests"] | invalid["latency_sum_s"]
+    invalid["slow_requests"] |= invalid["requests"]
     for name, column in values.items():
         cleaned = pa.array(column, mask=invalid[name] | np.isnan(column))
         rows = rows.set_column(WINDOWS.get_field_index(name), name, cleaned)
@@ -141,6 +143,6 @@ def _check_measurements(rows: pa.Table) -> Iterator[str]:
     if has_requests != has_latency:
         missing = "latency_sum_s" if has_requests else "requests"
         yield f"there are no values for {missing}, so the file gives no latency; it needs both totals"
-    for name in ("throttled_ratio", "cpu_pressure", "memory_pressure"):
+    for name in ("throttled_ratio", "cpu_pressure", "memory_pressure", "node_steal_ratio"):
         if (largest := pc.max(rows[name]).as_py() or 0.0) > 1.5:  # rates can slightly exceed 1
             yield f"{name} reaches {largest:g}; it should be a fraction between 0 and 1, not a percentage"

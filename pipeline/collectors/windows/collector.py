@@ -354,7 +354,7 @@ def _build_table(
 ) -> pa.Table:
     """Build one row for each pod and window in which anything was measured."""
     missing = np.full(len(grid), np.nan)
-    subjects: list[tuple[str, str, str, str]] = []
+    subjects: list[tuple[str, ...]] = []
     positions, blocks = [], []
     for pod in sorted(usage.keys() | latency.keys()):
         by_node = usage.get(pod) or {history.find_node(pod): {}}
@@ -363,7 +363,7 @@ def _build_table(
             merged = {**columns, **latency.get(pod, {})}
             block = np.stack([merged.get(column, missing) for column in WINDOW_MEASUREMENTS])
             rows = np.flatnonzero((node_index == index) & ~np.isnan(block).all(axis=0))
-            subjects.append((history.find_workload(pod), "/".join(pod), node, node_types.get(node, "")))
+            subjects.append((history.find_workload(pod), "/".join(pod), node, node_types.get(node, ""), ""))
             positions.append(rows)
             blocks.append(block[:, rows])
     if not subjects:
@@ -374,7 +374,8 @@ def _build_table(
         "time": pa.array((grid.start + position.astype(np.int64) * grid.seconds) * 1_000_000, TIME),
         "seconds": pa.array(np.full(len(position), grid.seconds)),
     }
-    for column, strings in zip(("workload", "pod", "node", "node_type"), zip(*subjects, strict=True), strict=True):
+    names = ("workload", "pod", "node", "node_type", "zone")
+    for column, strings in zip(names, zip(*subjects, strict=True), strict=True):
         arrays[column] = pa.array(strings, pa.string()).take(subject)
     for column, numbers in zip(WINDOW_MEASUREMENTS, values, strict=True):
         arrays[column] = pa.array(numbers, mask=np.isnan(numbers))

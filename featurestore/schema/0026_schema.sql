@@ -70,9 +70,11 @@ CREATE TABLE activation_usage (        -- resource usage and location of each ac
 CREATE TABLE windows (               -- one row per pod and window; NULL means missing, not zero
     cluster VARCHAR NOT NULL, "time" TIMESTAMPTZ NOT NULL, seconds DOUBLE NOT NULL,    -- start and length
     workload VARCHAR NOT NULL, pod VARCHAR NOT NULL, node VARCHAR NOT NULL, node_type VARCHAR NOT NULL,
-    requests DOUBLE, latency_sum_s DOUBLE,                           -- totals; the other values are means
+    zone VARCHAR NOT NULL DEFAULT '',
+    requests DOUBLE, latency_sum_s DOUBLE, slow_requests DOUBLE,     -- totals; the other values are means
     cpu_cores DOUBLE, memory_bytes DOUBLE, network_bytes_per_s DOUBLE, disk_bytes_per_s DOUBLE,
     throttled_ratio DOUBLE, cpu_pressure DOUBLE, memory_pressure DOUBLE,
+    cpu_request_cores DOUBLE, cpu_limit_cores DOUBLE, node_cpu_cores DOUBLE, node_steal_ratio DOUBLE,
     collected TIMESTAMPTZ NOT NULL                                   -- when the row was inserted or last changed
 );
 
