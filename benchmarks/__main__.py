@@ -25,6 +25,7 @@ BENCHMARKS = {
     "real_functions": "interference.real_functions",
     "demo_slowdowns": "interference.demo_slowdowns",
     "windows": "interference.windows",
+    "situations": "interference.situations",
     "learning": "training.incremental",
     "learning_at_once": "training.full_fit",
     "learning_at_rate": "training.sustained_rate",

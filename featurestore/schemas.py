@@ -15,6 +15,10 @@ from pipeline.schemas import WINDOWS, WORKLOAD_CALLS, WORKLOADS, make_schema
 
 _STRING, _NUMBER, _FLAG = pa.string(), pa.float64(), pa.bool_()
 
+PAIR_STATUSES = OBSERVED, PREDICTED, UNKNOWN, SHARED_CAUSE, RELATED = (
+    "observed", "predicted", "unknown", "shared_cause", "related"
+)  # fmt: skip
+
 #: Ways to find the node of an activation. `featurestore.functions.attribution.matching` defines each method.
 ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given", "logged")
 EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN, LOGGED = range(7)
@@ -52,6 +56,9 @@ WINDOW_PAIRS = make_schema(
     affected_share=_NUMBER,  # share of the victim's requests that ran next to the busy aggressor
     latency_cost_s_per_day=_NUMBER,  # request seconds lost per day
     remote_slowdown=_NUMBER,  # the part that also hits replicas on other nodes, or null
+    baseline_latency_s=_NUMBER,  # the victim's mean latency without any neighbour's effect
+    slow_request_increase=_NUMBER,  # like the slowdown, for the share of slow requests; null if they are not counted
+    at_least=_FLAG,  # the aggressor's bursts are too short for the windows, so the slowdown in a burst is larger
     note=_STRING,  # why the pair is unknown or related: a key of `WINDOW_EXPLANATIONS`, or ''
 )
 
@@ -83,6 +90,17 @@ WORKLOAD_ASSESSMENTS = make_schema(
     shared_backend_slowdown=_NUMBER,
 )
 
+#: The slowdowns that a node causes, and the replicas that are always slower than their peers.
+NODE_CAUSES = make_schema(
+    cause=_STRING,  # slow_node, overcommitted_node or slow_replica
+    node=_STRING,  # for slow replicas that their node type explains, several names with commas
+    victims=pa.list_(_STRING),
+    slowdown=_NUMBER,  # mean over the affected requests
+    latency_cost_s_per_day=_NUMBER,
+    periods=pa.list_(pa.list_(_NUMBER)),  # start and end in epoch seconds
+    detail=_STRING,  # what is different about the node, as a phrase, or ''
+)
+
 #: The resource class of each workload, and the 90th percentile of one pod's usage. Levels are low, medium or high.
 WORKLOAD_PROFILES = make_schema(
     workload=_STRING,
@@ -95,7 +113,9 @@ WINDOW_EXPLANATIONS: Mapping[str, str] = {
     "no_latency_signal": "it reports neither request latency nor CPU pressure",
     "too_little_history": "it has too little history",
     "no_neighbours": "it never shared a node with another workload",
-    "steady_usage": "the neighbour's usage hardly changes, so only moving a pod would show its effect",
+    "steady_usage": "the neighbour's usage hardly changes, and too few replicas run with and without it to compare",
+    "usage_too_small": "its usage follows the victim's latency, but as measured it is too small to be the cause",
+    "levels_disagree": "the victim is slower next to it, but does not react when its usage changes",
     "low_usage": "the neighbour uses hardly any CPU, network or disk",
     "too_little_evidence": "the two shared a node too briefly, or the neighbour's usage changed too little",
     "too_many_neighbours": "the workload had so many neighbours that only the busiest ones were estimated",
@@ -124,6 +144,7 @@ DETAIL_TABLES: Mapping[str, pa.Schema] = {
     ),
     "window_pairs": WINDOW_PAIRS,
     "workload_assessments": WORKLOAD_ASSESSMENTS,
+    "node_causes": NODE_CAUSES,
     "workload_profiles": WORKLOAD_PROFILES,
 }
 

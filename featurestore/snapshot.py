@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
+from featurestore.schemas import NODE_CAUSES
 from pipeline.schemas import TIME, make_schema
 
 #: Rows that are converted to Python values at once. This holds the GIL for a millisecond or two.
@@ -129,6 +130,9 @@ TABLES: Mapping[str, pa.Schema] = {
         affected_share=pa.float64(),
         latency_cost_s_per_day=pa.float64(),
         remote_slowdown=pa.float64(),
+        baseline_latency_s=pa.float64(),
+        slow_request_increase=pa.float64(),
+        at_least=pa.bool_(),
         note=_TEXT,
     ),
     "workload_assessments": make_schema(  # Likewise for `featurestore.schemas.WORKLOAD_ASSESSMENTS`.
@@ -141,6 +145,7 @@ TABLES: Mapping[str, pa.Schema] = {
         own_load_slowdown=pa.float64(),
         shared_backend_slowdown=pa.float64(),
     ),
+    "node_causes": NODE_CAUSES.insert(0, pa.field("cluster", _TEXT)),
     "pair_plots": make_schema(  # A `featurestore.findings.pair_plots.PairPlot` as JSON for each top finding.
         cluster=_TEXT, victim=_TEXT, aggressor=_TEXT, document=pa.string()
     ),

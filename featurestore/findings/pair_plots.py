@@ -1,9 +1,8 @@
-"""The time series behind the plot of a victim and an aggressor, reduced to a bounded size.
+"""The data behind the plot of a victim and an aggressor, reduced to a bounded size.
 
-Averaging a week into a few hundred points would erase bursts that last a minute. The overview therefore keeps, from
-each stretch of time, the windows with the highest and the lowest usage of the aggressor (min-max decimation), and a
-close-up shows consecutive windows. Both select by the aggressor's usage and never by the victim's latency, so the
-selection cannot create the appearance of a slowdown.
+The plot shows the victim's latency against the aggressor's usage, next to the aggressor and elsewhere. A true effect
+makes only the first line rise, whereas a shared cause raises both. A timeline shows some consecutive windows.
+They are selected by the aggressor's usage and never by the latency, so they cannot feign a slowdown.
 """
 
 import math
@@ -14,16 +13,16 @@ import numpy as np
 
 from featurestore.array_types import Floats, Ints
 
-#: Most points in an overview.
-MAX_POINTS: Final = 200
-#: Number of windows in a close-up.
-CLOSE_UP_POINTS: Final = 120
+#: Number of windows in a timeline.
+TIMELINE_POINTS: Final = 120
+#: The usage is divided into this many equal steps. A step needs this many windows to be shown.
+_USAGE_STEPS, _MIN_STEP_WINDOWS = 6, 3
 #: Activations are averaged over windows that hold about this many of the victim's activations.
 _ACTIVATIONS_PER_WINDOW: Final = 12
 
 
 class Series(msgspec.Struct, frozen=True):
-    """The points of one plot. All lists have the same length, and None is a missing value.
+    """The points of a timeline. All lists have the same length, and None is a missing value.
 
     Attributes:
         times: Start of each window, in epoch seconds.
@@ -40,20 +39,28 @@ class Series(msgspec.Struct, frozen=True):
     max_gap_s: float
 
 
+class UsageLevel(msgspec.Struct, frozen=True):
+    """The three quartiles of the victim's signal at about the same usage, or [] if there are too few windows."""
+
+    usage: float
+    together: list[float | None]
+    elsewhere: list[float | None]
+
+
 class PairPlot(msgspec.Struct, frozen=True):
     """The plot data of one pair.
 
     Attributes:
-        signal: ``latency`` (mean, in seconds) or ``cpu_pressure`` (a fraction).
+        signal: ``latency`` (mean, in seconds), or the fractions ``slow_requests`` and ``cpu_pressure``.
         resource: ``cpu`` (cores), ``network`` or ``disk`` (bytes per second), or ``activations`` (running at once).
-        overview: The whole period.
-        close_up: An excerpt at full resolution, or None if the overview already shows every window.
+        levels: The whole period, by ascending usage.
+        timeline: The excerpt in which the usage varies most.
     """
 
     signal: str
     resource: str
-    overview: Series
-    close_up: Series | None = None
+    levels: list[UsageLevel]
+    timeline: Series
 
 
 class Activations(NamedTuple):
@@ -81,17 +88,29 @@ def build_plot(
     if len(times) < 2:
         return None
     max_gap_s = 2.5 * float(np.quantile(np.diff(times), 0.9, method="lower"))
+    rows = _most_varied_rows(np.where(np.isfinite(together), np.nan_to_num(usage), 0.0))
+    timeline = Series(
+        times[rows].tolist(), _round(together[rows]), _round(elsewhere[rows]), _round(usage[rows]), max_gap_s
+    )
+    return PairPlot(signal, resource, _group_by_usage(together, elsewhere, np.nan_to_num(usage)), timeline)
 
-    def select(rows: Ints, gap_s: float) -> Series:
-        values = (_round(column[rows]) for column in (together, elsewhere, usage))
-        return Series(times[rows].tolist(), next(values), next(values), next(values), gap_s)
 
-    if len(times) <= MAX_POINTS:
-        return PairPlot(signal, resource, select(np.arange(len(times)), max_gap_s))
-    visible_usage = np.where(np.isfinite(together), np.nan_to_num(usage), 0.0)
-    bucket_s = float(times[-1] - times[0]) / (MAX_POINTS // 2)
-    overview = select(_extreme_rows(times, visible_usage, bucket_s), max(max_gap_s, 2 * bucket_s))
-    return PairPlot(signal, resource, overview, select(_most_varied_rows(visible_usage), max_gap_s))
+def _group_by_usage(together: Floats, elsewhere: Floats, usage: Floats) -> list[UsageLevel]:
+    def find_quartiles(values: Floats) -> list[float | None]:
+        values = values[np.isfinite(values)]
+        return _round(np.quantile(values, (0.25, 0.5, 0.75))) if len(values) >= _MIN_STEP_WINDOWS else []
+
+    # While a job does not run, all replicas show the level from which its neighbours start.
+    together = np.where((usage == 0) & np.isnan(together), elsewhere, together)
+    highest = np.sort(usage)[-min(_MIN_STEP_WINDOWS, len(usage))] or 1.0
+    step = np.rint(np.minimum(usage / highest, 1) * (_USAGE_STEPS - 1))
+    levels = (
+        UsageLevel(
+            float(f"{usage[rows].mean():.3g}"), find_quartiles(together[rows]), find_quartiles(elsewhere[rows])
+        )
+        for rows in (step == number for number in np.unique(step))
+    )
+    return [level for level in levels if level.together]
 
 
 def build_activation_plot(victim: Activations, aggressor: Activations, *, same: bool = False) -> PairPlot | None:
@@ -122,23 +141,17 @@ def build_activation_plot(victim: Activations, aggressor: Activations, *, same: 
     return build_plot("latency", "activations", times, together, elsewhere, mean(overlaps, np.ones(len(overlaps))))
 
 
-def _extreme_rows(times: Floats, usage: Floats, bucket_s: float) -> Ints:
-    """Return the rows with the lowest and the highest usage of each time bucket, in order of time."""
-    bucket = np.minimum((times - times[0]) // bucket_s, MAX_POINTS // 2 - 1)
-    order = np.lexsort((usage, bucket))
-    first = np.flatnonzero(np.diff(bucket[order], prepend=-1))
-    return np.union1d(order[first], order[np.append(first[1:], len(order)) - 1])
-
-
 def _most_varied_rows(usage: Floats) -> Ints:
-    """Return the `CLOSE_UP_POINTS` consecutive rows in which the usage has the largest variance."""
-    variance = np.lib.stride_tricks.sliding_window_view(usage, CLOSE_UP_POINTS).var(axis=1)
+    """Return the `TIMELINE_POINTS` consecutive rows in which the usage has the largest variance."""
+    if len(usage) <= TIMELINE_POINTS:
+        return np.arange(len(usage))
+    variance = np.lib.stride_tricks.sliding_window_view(usage, TIMELINE_POINTS).var(axis=1)
     # All excerpts that contain a whole burst are nearly equal. The middle one has the burst in its centre.
     starts, ends = (
         np.flatnonzero(np.diff(variance >= 0.98 * variance.max(), prepend=False, append=False)).reshape(-1, 2).T
     )
     longest = np.argmax(ends - starts)
-    return np.arange(CLOSE_UP_POINTS) + int(starts[longest] + ends[longest] - 1) // 2
+    return np.arange(TIMELINE_POINTS) + int(starts[longest] + ends[longest] - 1) // 2
 
 
 def _round(values: Floats) -> list[float | None]:

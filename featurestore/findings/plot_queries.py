@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 
@@ -17,11 +18,9 @@ from pipeline.records import Period
 _Read = Callable[[str, Mapping[str, object]], pa.Table]
 
 #: Number of findings, from the top, that get a plot.
-MAX_PLOTS: Final = 200
+MAX_PLOTS: Final = 100
 #: Fewer pairs of functions are plotted, and only from the latest activations, to keep incremental training fast.
 MAX_FUNCTION_PLOTS, _MAX_ACTIVATIONS = 40, 50_000
-#: Pairs per query. This bounds the memory that the query needs.
-_PAIRS_PER_QUERY: Final = 100
 
 _WINDOW_SERIES = """
 WITH pairs AS (
@@ -31,7 +30,7 @@ WITH pairs AS (
     SELECT workload, node, floor(epoch("time") / seconds) * seconds AS start, count(*) AS pods,
         sum(requests) FILTER (latency_sum_s IS NOT NULL) AS requests,
         sum(latency_sum_s) FILTER (requests > 0) AS latency_sum_s,
-        count(cpu_pressure) AS pressure_count, sum(cpu_pressure) AS pressure_sum,
+        sum(slow_requests) AS slow_requests, count(cpu_pressure) AS pressure_count, sum(cpu_pressure) AS pressure_sum,
         sum(cpu_cores) AS cpu, sum(network_bytes_per_s) AS network, sum(disk_bytes_per_s) AS disk
     FROM windows
     WHERE cluster = $cluster AND "time" >= $since AND "time" < $until AND workload IN (
@@ -40,8 +39,9 @@ WITH pairs AS (
     GROUP BY ALL
 ), joined AS (
     SELECT pair, v.start, coalesce(a.pods > (victim = aggressor)::INTEGER, false) AS together,
-        if(signal = 'latency', v.latency_sum_s, v.pressure_sum) AS total,
-        if(signal = 'latency', v.requests, v.pressure_count) AS weight,
+        CASE signal WHEN 'latency' THEN v.latency_sum_s WHEN 'slow_requests' THEN v.slow_requests
+            ELSE v.pressure_sum END AS total,
+        if(signal = 'cpu_pressure', v.pressure_count, v.requests) AS weight,
         CASE resource WHEN 'network' THEN a.network WHEN 'disk' THEN a.disk ELSE a.cpu END AS usage
     FROM pairs JOIN nodes AS v ON v.workload = victim
     LEFT JOIN nodes AS a ON a.workload = aggressor AND a.node = v.node AND a.start = v.start
@@ -82,13 +82,16 @@ def build_plots(
         scope = {"cluster": cluster, "since": period.since, "until": period.until}
         return store.read(lambda con: query_arrow(con, query, {**scope, **values}))
 
-    plots = [*_plot_functions(read, functions)]
-    for first in range(0, len(workloads), _PAIRS_PER_QUERY):
-        plots += _plot_windows(read, workloads[first : first + _PAIRS_PER_QUERY])
+    plots = [*_plot_functions(read, functions), *_plot_windows(read, workloads)]
     return {(finding.victim, finding.aggressor): plot for finding, plot in plots if plot is not None}
 
 
 def _plot_windows(read: _Read, findings: Sequence[Finding]) -> Iterator[tuple[Finding, PairPlot | None]]:
+    if not findings:
+        return
+    findings = [
+        msgspec.structs.replace(each, signal="slow_requests") if each.is_tail_only else each for each in findings
+    ]
     fields = ("victim", "aggressor", "signal", "resource")
     table = read(_WINDOW_SERIES, {f"{name}s": [getattr(finding, name) for finding in findings] for name in fields})
     bounds = np.searchsorted(to_ints(table["pair"], -1), np.arange(len(findings) + 1))

@@ -4,8 +4,8 @@
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
-from datetime import datetime
+from collections.abc import Callable, Iterator, Mapping
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
@@ -15,8 +15,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.arrow_conversion import to_frame, to_records
+from featurestore.finding_records import Breakdown
 from featurestore.findings.pair_plots import PairPlot
-from featurestore.schemas import WINDOW_EXPLANATIONS, describe_usable_share
+from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT, describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
 
 #: A pair is a finding if its probability of interfering is at least this.
@@ -35,8 +36,8 @@ NO_CALLS_NOTE: Final = (
 )
 
 _EXPLANATIONS: Final = {
-    "no_effect": "it shared a node with the victim and did not slow it down",
-    "likely": "a slowdown is more likely than not, but more history is needed to be sure",
+    "no_effect": "a rise of the mean latency by more than 5 % is ruled out",
+    "likely": "a slowdown is more likely than not, but the evidence could be a coincidence",
     "inconclusive": "the data neither shows nor rules out a slowdown",
     "too_few_overlaps": "the two rarely ran together",
     "cpu_pressure_only": "it does not raise the victim's CPU pressure, but other harm would only show in latency",
@@ -52,6 +53,18 @@ _OWN_CAUSES: Final = {
         "It is slower on all nodes at once. Check the databases and services that it calls. Moving it will not help.",
     ),
 }
+#: Likewise for the causes in `NODE_CAUSES`.
+_NODE_CAUSES: Final = {
+    "slow_node": (
+        "drain_node",
+        "No pod explains this. Look for CPU steal or a process outside pods, and drain or replace the node.",
+    ),
+    "overcommitted_node": (
+        "raise_requests",
+        "Many pods together fill the node's CPUs. Raise the requests of those that use more than they request.",
+    ),
+    "slow_replica": ("move_replica", "Move it to another node to see whether the slowness stays behind."),
+}
 _SHARED_CAUSE_ADVICE: Final = (
     "It is slower while the other workload is busy on any node, so moving it will not help. Look for a disk, network"
     " link or backend that both use."
@@ -64,23 +77,31 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         rank: Position among the noisy neighbours, from 1. None for other causes.
-        cause: ``neighbour``, or one of ``cpu_limit``, ``own_load``, ``shared_backend`` and ``shared_cause``,
-            for which no neighbour is to blame.
-        victim: The workload that is slow.
+        cause: ``neighbour``, or one for which no neighbour is to blame: ``slow_node``, ``overcommitted_node``,
+            ``slow_replica``, ``cpu_limit``, ``own_load``, ``shared_backend`` or ``shared_cause``.
+        victim: The workload that is slow, or "" for a node, which has `victims`.
         aggressor: The noisy neighbour, or "" for other causes.
         slowdown: Slowdown next to one busy pod of the aggressor, or one running activation of a function. For a
-            workload's own causes, it is the slowdown in the worst periods.
+            workload's own causes, it is the slowdown in the worst periods, and for a node the mean in its `periods`.
+        at_least: Whether the aggressor's bursts are too short for the windows, so that the true slowdown is larger.
         low: Lower end of the 90 % interval.
         high: Upper end of the 90 % interval.
         probability: Probability that the slowdown exceeds the minimum effect.
+        baseline_latency_s: The victim's mean latency without its noisy neighbours.
+        slow_request_increase: Like `slowdown`, for the share of slow requests. None without a histogram.
         affected_share: Share of the victim's requests that ran next to the busy aggressor.
         latency_cost_s_per_day: Extra latency, summed over the victim's requests of one day.
         signal: What was measured on the victim: ``latency``, or ``cpu_pressure``, which is weaker evidence.
         resource: The aggressor's usage that explains the slowdown: ``cpu``, ``network``, ``disk`` or "".
         remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
         related: For the cause ``shared_cause``, the workload whose activity coincides.
+        node: For the causes of a node or replica, its name.
+        victims: The workloads that a node slowed down.
+        periods: Start and end of each time in which it did.
+        detail: What is different about the node, as a phrase.
         action: Code of the advice: ``anti_affinity``, ``spread_replicas``, ``limit_aggressor``, ``add_node``,
-            ``raise_cpu_limit``, ``add_replicas`` or ``check_backend``.
+            ``raise_cpu_limit``, ``add_replicas``, ``check_backend``, ``drain_node``, ``raise_requests`` or
+            ``move_replica``.
         advice: What to do, in sentences.
     """
 
@@ -89,17 +110,29 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     victim: str
     aggressor: str = ""
     slowdown: float | None
+    at_least: bool = False
     low: float | None = None
     high: float | None = None
     probability: float | None = None
+    baseline_latency_s: float | None = None
+    slow_request_increase: float | None = None
     affected_share: float | None = None
     latency_cost_s_per_day: float | None = None
     signal: str = "latency"
     resource: str = ""
     remote_slowdown: float | None = None
     related: str = ""
+    node: str = ""
+    victims: list[str] = []
+    periods: list[tuple[datetime, datetime]] = []
+    detail: str = ""
     action: str
     advice: str
+
+    @property
+    def is_tail_only(self) -> bool:
+        """Whether the aggressor adds slow requests but hardly changes the mean latency."""
+        return (self.slowdown or 0.0) < WINDOW_MIN_EFFECT and (self.slow_request_increase or 0.0) > 0
 
 
 class Neighbours(msgspec.Struct, frozen=True):
@@ -133,10 +166,11 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         workloads: Number of workloads and functions.
         assessed: Number of those that were assessed as victims.
         findings: The noisy neighbours, by descending latency cost. Those from CPU pressure come last.
-        other_causes: Slowdowns that are no neighbour's fault, largest first.
+        other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
         neighbours: The verdicts on all other pairs that shared a node.
         not_assessed: The workloads that could not be assessed.
         notes: Missing data and limitations, in sentences.
+        breakdown: The answer to ``scan --workload``.
     """
 
     since: datetime | None = None
@@ -148,6 +182,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     neighbours: list[Neighbours] = []
     not_assessed: list[NotAssessed] = []
     notes: list[str] = []
+    breakdown: Breakdown | None = None
 
     def count_pairs(self, verdict: str) -> int:
         """Return the number of pairs that have a verdict of `Neighbours`."""
@@ -157,33 +192,39 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
 def build_findings(
     pairs: pd.DataFrame,
     workloads: pd.DataFrame,
+    node_causes: pa.Table,
     *,
     nodes: int = 0,
     knows_calls: bool = False,
-    namespaces: Collection[str] = (),
+    is_reported: Callable[[str], bool] = lambda workload: True,
 ) -> Findings:
     """Build the findings from an estimator's tables. The period is left empty.
 
     Args:
         pairs: The columns of `WINDOW_ESTIMATES`. The signal is null for pairs of functions.
         workloads: The columns of `WORKLOAD_ASSESSMENTS`.
+        node_causes: Rows of `NODE_CAUSES`.
         nodes: Number of nodes in the cluster, or 0 if it is unknown.
         knows_calls: Whether any calls between workloads are known.
-        namespaces: If any are given, only the workloads in them are reported as victims.
+        is_reported: Selects the workloads that are reported as victims.
     """
-    if namespaces:
-        prefixes = tuple(f"{namespace}/" for namespace in namespaces)
-        pairs = pairs[pairs["victim"].str.startswith(prefixes)]
-        workloads = workloads[workloads["workload"].str.startswith(prefixes)]
+    reported = [name for name in {*workloads["workload"], *pairs["victim"].unique()} if is_reported(name)]
+    pairs, workloads = pairs[pairs["victim"].isin(reported)], workloads[workloads["workload"].isin(reported)]
     skipped = workloads.loc[~workloads["assessed"], ["workload", "reason"]].fillna("")
-    other_causes = [*_list_own_causes(workloads), *_list_shared_causes(pairs)]
+    other_causes = [
+        *_list_node_causes(node_causes, is_reported),
+        *_list_own_causes(workloads),
+        *_list_shared_causes(pairs),
+    ]
     knows_calls = knows_calls or bool(pairs["status"].eq("related").any())
     needs_calls = (_is_finding(pairs) & pairs["signal"].eq("latency")).any()
     return Findings(
         workloads=len(workloads),
         assessed=len(workloads) - len(skipped),
         findings=rank_neighbours(pairs, single_node=nodes == 1),
-        other_causes=sorted(other_causes, key=lambda finding: (-(finding.slowdown or 0.0), finding.victim)),
+        other_causes=sorted(
+            other_causes, key=lambda each: (-(each.latency_cost_s_per_day or 0), -(each.slowdown or 0), each.victim)
+        ),
         neighbours=_group_neighbours(pairs[~pairs["victim"].isin(skipped["workload"])]),
         not_assessed=[NotAssessed(name, code, _explain(code)) for name, code in skipped.itertuples(index=False)],
         notes=[NO_CALLS_NOTE] if needs_calls and not knows_calls else [],
@@ -192,14 +233,16 @@ def build_findings(
 
 def read_findings(snapshot: Snapshot, cluster: str) -> Findings:
     """Build the findings of a cluster from the model in a snapshot."""
-    names = ("pairs", "window_pairs", "workload_assessments", "functions", "baselines", "nodes")
+    names = ("pairs", "window_pairs", "workload_assessments", "node_causes", "functions", "baselines", "nodes")
     tables = {name: _select_cluster(snapshot, name, cluster) for name in names}
     pairs, workloads = join_pair_details(tables), to_frame(tables["workload_assessments"])
     # A function that has activations is assessed from them, even if its pods report no latency.
     functions = pd.DataFrame({"workload": _profile_functions(tables).index, "assessed": True})
     workloads = pd.concat([workloads[workloads["assessed"]], functions, workloads]).drop_duplicates("workload")
     knows_calls = bool(snapshot.learning.get(cluster, {}).get("windows", {}).get("calls"))
-    findings = build_findings(pairs, workloads, nodes=tables["nodes"].num_rows, knows_calls=knows_calls)
+    findings = build_findings(
+        pairs, workloads, tables["node_causes"], nodes=tables["nodes"].num_rows, knows_calls=knows_calls
+    )
     problem, advice = describe_usable_share(snapshot.attribution.get(cluster, {}), below=0.99)
     return msgspec.structs.replace(
         findings,
@@ -251,9 +294,11 @@ def shorten_names(findings: Findings) -> dict[str, str]:
     """Apply `omit_kinds` to all workloads that the findings mention."""
     names = {entry.workload for entry in findings.not_assessed}
     for finding in (*findings.findings, *findings.other_causes):
-        names |= {finding.victim, finding.aggressor, finding.related}
+        names |= {finding.victim, finding.aggressor, finding.related, *finding.victims}
     for group in findings.neighbours:
         names |= {group.victim, *group.workloads}
+    if findings.breakdown:
+        names |= {findings.breakdown.workload, *(suspect.workload for suspect in findings.breakdown.suspects)}
     return omit_kinds(names)
 
 
@@ -326,8 +371,21 @@ def _describe_neighbour(rank: int, row: Mapping[str, Any], single_node: bool) ->
         action=action,
         advice=advice,
         **{name: row[name] for name in ("victim", "aggressor", "slowdown", "low", "high", "probability")},
+        at_least=bool(row["at_least"]),
+        **{name: row[name] for name in ("baseline_latency_s", "slow_request_increase")},
         **{name: row[name] for name in ("affected_share", "latency_cost_s_per_day")},
     )
+
+
+def _list_node_causes(node_causes: pa.Table, is_reported: Callable[[str], bool]) -> Iterator[Finding]:
+    for row in node_causes.select(NODE_CAUSES.names).to_pylist():
+        if victims := [name for name in row["victims"] if is_reported(name)]:
+            action, advice = _NODE_CAUSES[row["cause"]]
+            periods = [tuple(datetime.fromtimestamp(time, UTC) for time in period) for period in row["periods"]]
+            victim = victims[0] if row["cause"] == "slow_replica" else ""
+            yield Finding(
+                **row | {"victims": victims, "periods": periods}, victim=victim, action=action, advice=advice
+            )
 
 
 def _list_own_causes(workloads: pd.DataFrame) -> Iterator[Finding]:

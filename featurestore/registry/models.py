@@ -31,7 +31,7 @@ SNAPSHOT_TABLES: Mapping[str, str] = {
 #: All tables of a model that the snapshot holds: those above, and those that only the findings need.
 PUBLISHED_TABLES: Mapping[str, str] = {
     **SNAPSHOT_TABLES,
-    **{name: name for name in ("window_pairs", "workload_assessments", "pair_plots")},
+    **{name: name for name in ("window_pairs", "workload_assessments", "node_causes", "pair_plots")},
 }
 
 #: Store table for every table of a model, including diagnostics.

@@ -155,7 +155,9 @@ def _read_model_table(
     Consistent regions of stream jobs are modelled like functions. They are omitted here, except as the victim of a
     pair.
     """
-    function = next(column for column in ("aggressor", "function", "workload") if column in TABLES[name].names)
+    function = next(
+        column for column in ("aggressor", "function", "workload", "node") if column in TABLES[name].names
+    )
     columns = ", ".join(f'p."{column}"' for column in TABLES[name].names)
     return queries.query_arrow(
         con,

@@ -3,34 +3,49 @@
 `analyze_windows` is the entry point. ``docs/explanation/window-model.md`` explains the method and its limits.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
-from itertools import count
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 
 from featurestore.array_types import Floats, Ints
-from featurestore.functions.pairs.classify import OBSERVED, RELATED, SHARED_CAUSE, UNKNOWN
+from featurestore.finding_records import Breakdown
 from featurestore.numeric.linalg import single_threaded_blas
-from featurestore.schemas import WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS
-from featurestore.services.design import Overlaps, build_design
-from featurestore.services.estimator import MapVictims, WindowModel, WindowPairTable
-from featurestore.services.exposure import Activity
-from featurestore.services.panel import Panel, build_panel
-from featurestore.services.shared_slowness import SharedSlowness
-from featurestore.services.signals import LATENCY, Signal, choose_signal
+from featurestore.schemas import (
+    NODE_CAUSES,
+    OBSERVED,
+    RELATED,
+    SHARED_CAUSE,
+    UNKNOWN,
+    WINDOW_ESTIMATES,
+    WORKLOAD_ASSESSMENTS,
+)
+from featurestore.services.breakdown import Question, explain_latency
+from featurestore.services.cluster_fit import ClusterFit
+from featurestore.services.estimator import MapVictims
+from featurestore.services.panel import build_panel
+from featurestore.services.signals import (
+    LATENCY,
+    TAIL_SCALE,
+)
 from featurestore.services.types import (
     CPU_LIMIT,
+    LIKELY,
     OWN_LOAD,
     RESOURCES,
     SHARED_BACKEND,
-    WindowDesign,
     WindowOptions,
 )
 
 _DAY_S = 86_400
+_ESTIMATES = ("slowdown", "low", "high", "probability", "latency_cost_s_per_day")
+
+
+#: With shorter bursts, in windows, the slowdown within a burst is larger than the windows show.
+_MIN_BURST_WINDOWS = 2.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,21 +55,14 @@ class WindowAnalysis:
     Attributes:
         pairs: The estimate for each pair that shared a node (`WINDOW_ESTIMATES`).
         workload_assessments: One row per workload (`WORKLOAD_ASSESSMENTS`).
+        node_causes: Slow nodes, overcommitted nodes and slow replicas (`NODE_CAUSES`).
+        breakdown: The answer to the question, or None if there was none or its workload has no latency in the period.
     """
 
     pairs: pa.Table
     workload_assessments: pa.Table
-
-
-@dataclass(frozen=True, slots=True)
-class _Victim:
-    """An assessed workload. See `WindowFit` for the slowdowns."""
-
-    code: int
-    signal: Signal
-    overlaps: Overlaps
-    remote_slowdowns: Mapping[int, float]
-    other_slowdowns: Mapping[str, float]
+    node_causes: pa.Table
+    breakdown: Breakdown | None = None
 
 
 def analyze_windows(
@@ -62,6 +70,7 @@ def analyze_windows(
     calls: Iterable[tuple[str, str]] = (),
     options: WindowOptions | None = None,
     *,
+    question: Question | None = None,
     map_victims: MapVictims = map,
     progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> WindowAnalysis:
@@ -71,8 +80,9 @@ def analyze_windows(
         windows: Rows of `pipeline.schemas.WINDOWS` from one cluster, in any order.
         calls: Names of workloads that call each other, as (caller, callee). Such pairs are `related`.
         options: Hyperparameters.
-        map_victims: Applies a picklable function to one picklable design per victim. It is called twice.
-        progress: Called with the number of victims that are done, and their total.
+        question: Asks why one workload was slow.
+        map_victims: Applies a picklable function to one picklable design per victim. It is called several times.
+        progress: Called with the number of regressions that are done, and their total.
 
     Returns:
         The estimates. Missing or insufficient data gives a reason for each workload, never an error.
@@ -80,145 +90,128 @@ def analyze_windows(
     options = options or WindowOptions()
     panel = build_panel(windows, options.window_s)
     if panel is None:
-        return _to_tables([], [])
-    activity = Activity(panel)
-    candidates = [choose_signal(panel, workload, options) for workload in range(len(panel.workloads))]
-    signals = {code: signal for code, (signal, is_enough) in enumerate(candidates) if signal and is_enough}
-    n_fits = count(1)
-
-    def map_with_progress(fit: Callable[[Any], Any], designs: Iterable[Any]) -> Iterator[Any]:
-        for result in map_victims(fit, designs):
-            progress(next(n_fits) // 2, len(signals))
-            yield result
-
-    model = WindowModel(options, map_victims=map_with_progress)
-    with single_threaded_blas():
-        victims = _fit_victims(panel, activity, signals, model)
-        table = model.predict()
-    related = {frozenset(call) for call in calls if call[0] != call[1]}
-    pairs = [pair for victim in victims.values() for pair in _describe_pairs(panel, activity, victim, table, related)]
-    assessments = [
-        _assess_workload(panel, activity, code, signal, victims.get(code))
-        for code, (signal, _) in enumerate(candidates)
-    ]
-    return _to_tables(pairs, assessments)
-
-
-def _fit_victims(
-    panel: Panel, activity: Activity, signals: Mapping[int, Signal], model: WindowModel
-) -> dict[int, _Victim]:
-    """Fit all victims twice. The residuals of the first fit show when a whole node or a shared backend was slow."""
-    model.fit(build_design(panel, activity, signal, model.options)[0] for signal in signals.values())
-    starts = {fit.victim: fit.slowdown for fit in model.fits_}
-    # In the second fit, other services explain away the part of an effect that reaches all nodes.
-    remote_slowdowns = {fit.victim: fit.remote_slowdowns for fit in model.fits_}
-    shared = SharedSlowness(
-        panel,
-        activity,
-        {
-            fit.victim: (signals[fit.victim].rows, fit.residual)
-            for fit in model.fits_
-            if signals[fit.victim].name == LATENCY
-        },
-    )
-    overlaps = {}
-
-    def build_second_designs() -> Iterator[WindowDesign]:
-        for code, signal in signals.items():
-            design, overlaps[code] = build_design(panel, activity, signal, model.options, shared)
-            yield replace(design, start=starts[code])
-
-    model.fit(build_second_designs())
-    return {
-        fit.victim: _Victim(
-            fit.victim, signals[fit.victim], overlaps[fit.victim], remote_slowdowns[fit.victim], fit.other_slowdowns
+        return WindowAnalysis(
+            *(schema.empty_table() for schema in (WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS, NODE_CAUSES))
         )
-        for fit in model.fits_
+    with single_threaded_blas():
+        cluster = ClusterFit(panel, options, map_victims, progress)
+        pairs = _describe_pairs(cluster, calls)
+    return WindowAnalysis(
+        pa.Table.from_pandas(pairs.reindex(columns=WINDOW_ESTIMATES.names), WINDOW_ESTIMATES)
+        if len(pairs)
+        else WINDOW_ESTIMATES.empty_table(),
+        pa.Table.from_pylist(
+            [_assess_workload(cluster, code) for code in range(len(panel.workloads))], WORKLOAD_ASSESSMENTS
+        ),
+        pa.Table.from_pylist(cluster.describe_nodes(), NODE_CAUSES),
+        explain_latency(cluster, pairs, question) if question else None,
+    )
+
+
+def _describe_pairs(cluster: ClusterFit, calls: Iterable[tuple[str, str]]) -> pd.DataFrame:
+    """Return the columns of `WINDOW_ESTIMATES` for each victim and each workload with which it shared a node."""
+    if not cluster.fits:
+        return pd.DataFrame()
+    estimates = cluster.mean.predict()
+    if cluster.tail.fits_:
+        estimates = _add_tail(estimates, cluster.tail.predict())
+    pairs = pd.concat([_describe_victim(cluster, code, estimates) for code in cluster.fits], ignore_index=True)
+    related = {call for caller, callee in calls if caller != callee for call in ((caller, callee), (callee, caller))}
+    is_related = (
+        pd.MultiIndex.from_frame(pairs[["victim", "aggressor"]]).isin(related)
+        if related
+        else np.zeros(len(pairs), bool)
+    )
+    is_shared = pairs["remote_slowdown"].notna() & ~pairs["reacts"].eq(True)
+    pairs.loc[is_shared & (pairs["probability"] >= LIKELY), list(_ESTIMATES)] = np.nan
+    # A workload that is busy next to all replicas at once may be an aggressor just as well as share a cause.
+    is_suspected = is_shared & pairs["is_everywhere"]
+    pairs.loc[is_suspected, ["probability", "low", "high", "note"]] = LIKELY, np.nan, np.nan, ""
+    pairs.loc[is_suspected, "slowdown"] = pairs["remote_slowdown"]
+    is_shared &= ~is_suspected
+    pairs["status"] = np.select(
+        [is_related, is_shared, pairs["note"].ne("")], [RELATED, SHARED_CAUSE, UNKNOWN], OBSERVED
+    )
+    pairs.loc[is_related, [*_ESTIMATES, "remote_slowdown"]] = np.nan
+    pairs.loc[is_related, ["note", "resource"]] = "calls", ""
+    return pairs
+
+
+def _add_tail(mean: pd.DataFrame, tail: pd.DataFrame) -> pd.DataFrame:
+    """Add the effect on slow requests. A pair is harmful if either effect is, and cleared only if neither may be."""
+    # Differences between pods are magnified in the tail, so they say too little about a steady neighbour.
+    tail = tail[~tail["is_steady"]].reindex(mean.index)
+    only_tail = (tail["probability"] >= LIKELY) & ~(mean["probability"] >= tail["probability"])
+    return mean.assign(
+        slow_request_increase=TAIL_SCALE * tail["slowdown"],
+        probability=np.fmax(mean["probability"], tail["probability"].where(only_tail | mean["note"].eq(""))),
+        slowdown=mean["slowdown"].mask(only_tail & mean["slowdown"].isna(), 0.0),
+        resource=mean["resource"].mask(only_tail, tail["resource"]),
+        note=mean["note"].mask(only_tail, ""),
+        reacts=mean["reacts"] | only_tail,
+    )
+
+
+def _describe_victim(cluster: ClusterFit, code: int, estimates: pd.DataFrame) -> pd.DataFrame:
+    panel, overlaps, signal = cluster.panel, cluster.overlaps[code], cluster.signals[code]
+    pairs = (
+        estimates[estimates.index.get_level_values("victim") == code].droplevel("victim").reindex(overlaps.workload)
+    )
+    is_used = cluster.activity.is_used[overlaps.workload].any(axis=1)
+    resource = pairs["resource"].fillna(0).to_numpy(np.int64)
+    is_named = (pairs["probability"] >= LIKELY).to_numpy() & np.isfinite(panel.busy_usage[overlaps.workload]).any(
+        axis=1
+    )
+    return pairs.assign(
+        victim=panel.workloads[code],
+        aggressor=np.array(panel.workloads)[overlaps.workload],
+        signal=signal.name,
+        resource=np.where(is_named, np.array(RESOURCES)[resource], ""),
+        note=np.where(pairs["note"].notna(), pairs["note"], np.where(is_used, "too_many_neighbours", "low_usage")),
+        at_least=pairs["burst_windows"] < _MIN_BURST_WINDOWS,
+        is_everywhere=is_used & (overlaps.windows >= 0.9 * len(signal.rows)),
+        effective_overlaps=overlaps.exposure,
+        activations=overlaps.windows,
+        shared_minutes=overlaps.minutes,
+        affected_share=overlaps.affected_share,
+        # In the second fit, other services explain away the part of an effect that reaches all nodes.
+        remote_slowdown=pd.Series(cluster.first_fits[code].remote_slowdowns, dtype=float).reindex(pairs.index),
+        **(_estimate_costs(cluster, code, pairs["slowdown"].to_numpy(), resource) if signal.name == LATENCY else {}),
+    )
+
+
+def _estimate_costs(cluster: ClusterFit, code: int, slowdown: Floats, resource: Ints) -> dict[str, Any]:
+    """Return the victim's mean latency without its neighbours, and the request seconds per day that each costs."""
+    panel, rows = cluster.panel, cluster.signals[code].rows
+    exposure = cluster.activity.measure_exposure(rows).activity[
+        :, len(RESOURCES) * np.arange(len(resource)) + resource
+    ]
+    latency = panel.latency_sum[rows].astype(np.float64)
+    undisturbed = latency / (1 + exposure @ np.nan_to_num(slowdown))
+    lost_share = slowdown * (undisturbed @ exposure) / max(latency.sum(), 1e-12)
+    return {
+        "baseline_latency_s": undisturbed.sum() / panel.requests[rows].sum(),
+        "latency_cost_s_per_day": lost_share * panel.total_latency[code] * _DAY_S / panel.observed_s,
     }
 
 
-def _describe_pairs(
-    panel: Panel, activity: Activity, victim: _Victim, table: WindowPairTable, related: set[frozenset[str]]
-) -> Iterator[dict[str, Any]]:
-    """Yield the columns of `WINDOW_ESTIMATES` for each of a victim's neighbours."""
-    overlaps, name = victim.overlaps, panel.workloads[victim.code]
-    rows = np.arange(*np.searchsorted(table.victim, [victim.code, victim.code + 1]))
-    row_of = dict(zip(table.aggressor[rows].tolist(), rows.tolist(), strict=True))
-    costs = dict(zip(row_of, _estimate_costs(panel, activity, victim, table, rows), strict=True))
-    for index, code in enumerate(overlaps.workload.tolist()):
-        pair = {
-            "victim": name,
-            "aggressor": panel.workloads[code],
-            "status": UNKNOWN,
-            "effective_overlaps": overlaps.exposure[index],
-            "activations": overlaps.windows[index],
-            "signal": victim.signal.name,
-            "resource": "",
-            "shared_minutes": overlaps.minutes[index],
-            "affected_share": overlaps.affected_share[index],
-            "remote_slowdown": victim.remote_slowdowns.get(code),
-        }
-        row = row_of.get(code)
-        if frozenset((name, panel.workloads[code])) in related:
-            yield pair | {"status": RELATED, "note": "calls", "remote_slowdown": None}
-        elif not activity.is_used[code].any():
-            yield pair | {"note": "low_usage"}
-        elif overlaps.is_steady[index]:
-            yield pair | {"note": "steady_usage"}
-        elif row is None:
-            yield pair | {"note": "too_many_neighbours"}
-        elif table.status[row] == UNKNOWN:
-            yield pair | {"note": "too_little_evidence"}
-        else:
-            is_likely = table.probability[row] >= 0.5
-            was_measured = np.isfinite(panel.busy_usage[code]).any()
-            yield pair | {
-                "status": SHARED_CAUSE if pair["remote_slowdown"] and not is_likely else OBSERVED,
-                **{key: getattr(table, key)[row] for key in ("slowdown", "low", "high", "probability")},
-                "resource": RESOURCES[table.resource[row]] if is_likely and was_measured else "",
-                "latency_cost_s_per_day": costs[code] if victim.signal.name == LATENCY else None,
-                "note": "",
-            }
-
-
-def _estimate_costs(panel: Panel, activity: Activity, victim: _Victim, table: WindowPairTable, rows: Ints) -> Floats:
-    """Return the request seconds per day that the aggressor in each of the table's `rows` costs the victim."""
-    nearby = activity.measure_exposure(victim.signal.rows)
-    position = np.searchsorted(nearby.workload, table.aggressor[rows])
-    exposure = nearby.activity[:, len(RESOURCES) * position + table.resource[rows]]
-    slowdown = np.nan_to_num(table.slowdown[rows])
-    latency = panel.latency_sum[victim.signal.rows].astype(np.float64)
-    undisturbed = latency / (1 + exposure @ slowdown)
-    lost_share = slowdown * (undisturbed @ exposure) / max(latency.sum(), 1e-12)
-    costs: Floats = lost_share * panel.total_latency[victim.code] * _DAY_S / panel.observed_s
-    return costs
-
-
-def _assess_workload(
-    panel: Panel, activity: Activity, code: int, signal: Signal | None, victim: _Victim | None
-) -> dict[str, Any]:
+def _assess_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
     """Return one row of `WORKLOAD_ASSESSMENTS`."""
-    if victim is None:
-        reason = "too_little_history" if signal else "no_latency_signal"
+    panel, (signal, is_fitted) = cluster.panel, cluster.candidates[code]
+    if is_fitted:
+        reason = "" if len(cluster.overlaps[code].workload) else "no_neighbours"
     else:
-        reason = "" if len(victim.overlaps.workload) else "no_neighbours"
+        reason = "too_little_history" if signal else "no_latency_signal"
     requests = panel.total_requests[code]
-    other_slowdowns = victim.other_slowdowns if victim and victim.signal.name == LATENCY else {}
+    other_slowdowns = cluster.fits[code].other_slowdowns if is_fitted and requests else {}
     return {
         "workload": panel.workloads[code],
         "signal": signal.name if signal else "",
         "assessed": not reason,
         "reason": reason,
-        "replicas": int(activity.replicas[code]),
+        "replicas": int(cluster.activity.replicas[code]),
         "requests": requests,
         "mean_latency_s": panel.total_latency[code] / requests if requests else None,
         "window_s": panel.window_s,
         **{f"{cause}_slowdown": other_slowdowns.get(cause) for cause in (CPU_LIMIT, OWN_LOAD, SHARED_BACKEND)},
     }
-
-
-def _to_tables(pairs: list[dict[str, Any]], assessments: list[dict[str, Any]]) -> WindowAnalysis:
-    return WindowAnalysis(
-        pa.Table.from_pylist(pairs, WINDOW_ESTIMATES),
-        pa.Table.from_pylist(assessments, WORKLOAD_ASSESSMENTS),
-    )

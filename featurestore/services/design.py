@@ -9,13 +9,29 @@ from featurestore.array_types import Floats, Ints, Mask
 from featurestore.services.exposure import Activity, NodeExposure
 from featurestore.services.panel import HEAVY_USAGE, Panel
 from featurestore.services.shared_slowness import SharedSlowness
-from featurestore.services.signals import LATENCY, Signal
-from featurestore.services.types import CPU_LIMIT, OWN_LOAD, RESOURCES, Neighbours, WindowDesign, WindowOptions
+from featurestore.services.signals import CPU_PRESSURE, Signal
+from featurestore.services.types import (
+    CPU_LIMIT,
+    NODE,
+    OVERCOMMITTED,
+    OWN_LOAD,
+    RESOURCES,
+    USAGE_ERROR,
+    WARM_UP,
+    Neighbours,
+    WindowDesign,
+    WindowOptions,
+)
 
 #: An exposure is steady if it varies less than this within the victim's pods, in multiples of the busy usage.
 _MIN_VARIATION = 0.08
 #: A neighbour is busy from this activity on.
 _BUSY_ACTIVITY = 0.5
+
+#: The largest slowdown that a heavy user can cause. It falls with the square of the usage, to 8 % at 0.05 cores.
+_MAX_SLOWDOWN = 8.0
+#: See `Neighbours.has_contrast`.
+_MANY_NODES = 4
 
 #: Errors are clustered in about this many blocks of time, each within these limits.
 _BLOCKS, _MIN_BLOCK_WINDOWS, _MAX_BLOCK_S = 24, 3, 7_200.0
@@ -40,7 +56,8 @@ class Overlaps:
         minutes: The time for which they shared a node, summed over the victim's pods.
         exposure: Sum of the workload's activity over these rows.
         affected_share: Share of the victim's requests that ran next to the busy workload.
-        is_steady: Whether its activity next to the victim hardly changed.
+        burst_windows: Mean number of consecutive rows in which it was busy.
+        nodes: Number of nodes that the two shared.
     """
 
     workload: Ints
@@ -48,13 +65,15 @@ class Overlaps:
     minutes: Floats
     exposure: Floats
     affected_share: Floats
-    is_steady: Mask
+    burst_windows: Floats
+    nodes: Ints
 
 
 def build_design(
     panel: Panel,
     activity: Activity,
     signal: Signal,
+    crowding: Floats,
     options: WindowOptions,
     shared: SharedSlowness | None = None,
 ) -> tuple[WindowDesign, Overlaps]:
@@ -64,6 +83,7 @@ def build_design(
         panel: The windows.
         activity: The activity of all workloads.
         signal: The victim's response.
+        crowding: The result of `nodes.estimate_crowding`.
         options: Hyperparameters.
         shared: The slowness that workloads have in common, which is known only after a first fit.
     """
@@ -73,19 +93,20 @@ def build_design(
     windows = np.unique(window)
     nearby = activity.measure_exposure(rows)
     varies = _find_varying(nearby, pod) & activity.is_used[nearby.workload]
-    overlaps = _summarize_overlaps(panel, activity, signal, nearby, varies)
+    overlaps = _summarize_overlaps(panel, activity, signal, nearby)
 
-    with np.errstate(divide="ignore"):
-        log_usage = np.nan_to_num(np.log(panel.busy_usage[nearby.workload] / list(HEAVY_USAGE.values())).clip(-5, 2))
-    importance = overlaps.exposure * np.exp(log_usage).max(axis=1) * ~overlaps.is_steady
+    usage = panel.busy_usage[nearby.workload] / list(HEAVY_USAGE.values())
+    log_usage = np.nan_to_num(np.log(usage.clip(np.exp(-5), np.exp(2))))
+    importance = overlaps.exposure * np.nan_to_num(np.fmax.reduce(usage, axis=1).clip(max=np.exp(2)), nan=1.0)
     chosen = np.sort(np.argsort(-importance, kind="stable")[: options.max_neighbours])
     chosen = chosen[importance[chosen] > 0]
     columns = (len(RESOURCES) * chosen[:, None] + np.arange(len(RESOURCES))).ravel()
 
     covariates = _build_own_covariates(panel, activity, rows)
+    covariates[OVERCOMMITTED] = crowding[panel.node[rows], window, None] ** [1, 2]
     peers = np.zeros((len(windows), 0))
     if shared is not None:
-        covariates["node"] = shared.measure_node_slowness(rows)
+        covariates[NODE] = shared.measure_node_slowness(rows)
         # A service that is usually on the victim's node shares its aggressors, so it is no control.
         pod_windows = activity.cluster_pods[np.ix_(nearby.workload, windows)].sum(axis=1)
         is_companion = overlaps.windows > np.sqrt(len(rows) * pod_windows) / 2
@@ -98,14 +119,19 @@ def build_design(
         noise=signal.noise,
         pod=pod,
         window=window,
+        node=panel.node[rows].astype(np.int64),
+        node_classes=tuple(codes[panel.node[rows]] for codes in panel.node_classes),
         windows_per_block=max(block_windows, _MIN_BLOCK_WINDOWS),
         misalignment=float(np.hypot(_EXPOSURE_ERROR, _TIMING_ERROR_S / panel.window_s)),
         neighbours=Neighbours(
             workload=nearby.workload[chosen],
-            usable=varies[chosen],
+            usable=activity.is_used[nearby.workload[chosen]],
+            varies=varies[chosen],
             log_usage=log_usage[chosen],
-            shared_windows=overlaps.windows[chosen],
-            total_exposure=overlaps.exposure[chosen],
+            max_slowdown=np.nan_to_num(_MAX_SLOWDOWN * np.fmax.reduce(usage[chosen], axis=1) ** 2, nan=np.inf),
+            burst_windows=overlaps.burst_windows[chosen],
+            has_contrast=np.minimum(overlaps.nodes, len(np.unique(panel.node[rows])) - overlaps.nodes)[chosen]
+            >= _MANY_NODES,
         ),
         exposure=nearby.activity[:, columns],
         covariates=covariates,
@@ -118,30 +144,36 @@ def build_design(
 
 
 def _find_varying(nearby: NodeExposure, pod: Ints) -> Mask:
-    """Return whether each workload's activity for each resource changes during the life of a pod, shape (N, 3)."""
-    pod_sums = sparse.csr_array((np.ones(len(pod)), (pod, np.arange(len(pod))))) @ nearby.activity
-    squares = nearby.activity.astype(np.float64).power(2).sum(axis=0) - (1 / np.bincount(pod)) @ pod_sums.power(2)
+    """Flag the activity that changes during the life of a pod by more than errors of measurement, shape (N, 3)."""
+    activity = nearby.activity.astype(np.float64)
+    pod_sums = sparse.csr_array((np.ones(len(pod)), (pod, np.arange(len(pod))))) @ activity
+    level = activity.power(2).sum(axis=0)
+    squares = level - (1 / np.bincount(pod)) @ pod_sums.power(2)
+    # Errors are independent, so they contribute their whole variance to the difference between two windows.
+    errors = np.minimum((np.diff(pod) == 0) @ (activity[1:] - activity[:-1]).power(2) / 2, USAGE_ERROR**2 * level)
     shared_windows = (nearby.pods > 0).sum(axis=0)
-    varies: Mask = squares.reshape(-1, len(RESOURCES)) > _MIN_VARIATION**2 * shared_windows[:, None]
+    varies: Mask = (squares - errors).reshape(-1, len(RESOURCES)) > _MIN_VARIATION**2 * shared_windows[:, None]
     return varies
 
 
-def _summarize_overlaps(
-    panel: Panel, activity: Activity, signal: Signal, nearby: NodeExposure, varies: Mask
-) -> Overlaps:
+def _summarize_overlaps(panel: Panel, activity: Activity, signal: Signal, nearby: NodeExposure) -> Overlaps:
     is_used = activity.is_used[nearby.workload]
     column = np.arange(is_used.size)
     share = (is_used / np.maximum(is_used.sum(axis=1, keepdims=True), 1)).ravel()
     averaging = sparse.csr_array((share, (column, column // len(RESOURCES))), (len(column), len(is_used)))
     mean_activity = nearby.activity @ averaging
-    work = (panel.requests if signal.name == LATENCY else panel.presence)[signal.rows].astype(np.float64)
+    work = (panel.presence if signal.name == CPU_PRESSURE else panel.requests)[signal.rows].astype(np.float64)
+    is_busy = (mean_activity >= _BUSY_ACTIVITY).astype(np.int32)
+    by_node = sparse.csr_array((np.ones(len(work)), (panel.node[signal.rows], np.arange(len(work)))))
     return Overlaps(
         workload=nearby.workload,
         windows=(nearby.pods > 0).sum(axis=0),
         minutes=panel.presence[signal.rows].astype(np.float64) @ nearby.pods.minimum(1) * panel.window_s / 60,
         exposure=mean_activity.sum(axis=0),
-        affected_share=work @ (mean_activity >= _BUSY_ACTIVITY) / work.sum(),
-        is_steady=varies.sum(axis=1) == 0,
+        affected_share=work @ is_busy / work.sum(),
+        burst_windows=np.maximum(is_busy.sum(axis=0), 1)
+        / np.maximum(abs(is_busy[1:] - is_busy[:-1]).sum(axis=0) / 2, 1),
+        nodes=(by_node @ nearby.pods > 0).sum(axis=0),
     )
 
 
@@ -155,7 +187,7 @@ def _build_own_covariates(panel: Panel, activity: Activity, rows: Ints) -> dict[
     return {
         OWN_LOAD: np.hstack([load, load**2]),
         CPU_LIMIT: np.column_stack([throttled, np.log1p(4 * throttled) / 2, throttled**2]),
-        "warm_up": panel.warm_up[rows, None].astype(np.float64) ** [1, 3],
+        WARM_UP: panel.warm_up[rows, None].astype(np.float64) ** [1, 3],
     }
 
 

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 import numpy as np
+import pandas as pd
 from scipy import optimize, sparse
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
@@ -14,13 +15,17 @@ _MAX_ACTIVITY = 4.0
 #: Usage above this multiple is a measurement error, such as a counter reset, if it occurs at most this often.
 _SPIKE_ACTIVITY, _MAX_FAULTY_WINDOWS = 10.0, 4
 #: Waiting grows faster than the usage of a shared resource, so the activity is the relative usage to this power.
-_CURVATURE = 1.2
+_CURVATURE = 1.1
 #: The correction of inflated CPU usage is phased in between these correlations. It needs this many rows.
 _INFLATION_CORRELATIONS, _MIN_INFLATION_ROWS = (0.2, 0.4), 10
 #: The correlation is that of the changes over this time, which excludes daily cycles and sampling errors.
 _INFLATION_LAG_S = 120.0
 #: A slow node changes the CPU time per request by at most this factor. Larger changes are real work.
 _MAX_INFLATION = 1.6
+#: A node's log CPU time per request counts as raised from this value, and from this many standard deviations.
+_MIN_NODE_INFLATION, _MIN_NODE_INFLATION_Z = 0.08, 3.0
+#: A workload's CPU usage follows that inflation with an exponent near 1: its standard deviation, and its maximum.
+_ELASTICITY_SD, _MAX_ELASTICITY = 0.3, 1.3
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +52,7 @@ class Activity:
     Attributes:
         is_used: Whether each workload has activity for each resource, shape (W, 3).
         per_row: Activity of each panel row, shape (n_rows, 3).
+        cpu_cores: Its CPU usage during the whole window, as it would be on a healthy node, shape (n_rows,).
         cluster_activity: Each workload's activity on all nodes, averaged over its resources, shape (W, n_windows).
         cluster_pods: Its number of pods, shape (W, n_windows).
         replicas: Its median number of pods while it has any, shape (W,).
@@ -62,6 +68,7 @@ class Activity:
         self.cluster_pods: Singles = np.zeros_like(self.cluster_activity)
         self.replicas: Floats = np.zeros(n_workloads)
         cpu_inflation = _estimate_cpu_inflation(panel)
+        self.cpu_cores: Singles = np.nan_to_num(panel.usage[:, 0]) * panel.presence / cpu_inflation
         for workload in range(n_workloads):
             if len(rows := panel.rows_of(workload)):
                 self._add_workload(workload, rows, cpu_inflation[rows])
@@ -115,34 +122,53 @@ def _fill_missing(activity: Floats) -> Floats:
 def _estimate_cpu_inflation(panel: Panel) -> Singles:
     """Return, for each row, the factor by which CPU usage is raised because the node is slow.
 
-    On a slow node, every service needs more CPU time for the same requests. Its usage then rises whenever its
-    neighbours are slow, and it would be blamed for that. A service is corrected if its CPU time per unit of work
-    rises and falls with that of the other services on its node.
+    On a slow node, every pod needs more CPU time for the same work. Its usage then rises whenever its neighbours are
+    slow, and it would be blamed for that. Only services show their work, so all pods are corrected by the median
+    service on their node. A service's own, smaller changes are corrected too if they follow those of the others.
     """
-    excess = np.zeros(len(panel.pod), np.float32)
+    excess = np.full(len(panel.pod), np.nan, np.float32)
     rows_by_workload = [panel.rows_of(workload) for workload in range(len(panel.workloads))]
     for rows in rows_by_workload:
         excess[rows] = _measure_excess_cpu(panel, rows)
-    lag = int(np.ceil(_INFLATION_LAG_S / panel.window_s))
-    changes = (excess - np.roll(excess, lag)) * (panel.pod == np.roll(panel.pod, lag))
     cells = panel.cells()
+    on_node = pd.Series(excess).groupby(cells).transform("median")
+    threshold = max(_MIN_NODE_INFLATION, _MIN_NODE_INFLATION_Z * 1.4826 * np.nan_to_num(on_node.abs().median()))
+    node_inflation = np.where(on_node > threshold, on_node, 0.0)
+
+    own = np.nan_to_num(excess).clip(-np.log(_MAX_INFLATION), np.log(_MAX_INFLATION))
+    lag = int(np.ceil(_INFLATION_LAG_S / panel.window_s))
+    changes = (own - np.roll(own, lag)) * (panel.pod == np.roll(panel.pod, lag))
     node_changes = np.bincount(cells, changes)
     for rows in rows_by_workload:
-        own, cell = changes[rows], np.unique(cells[rows], return_inverse=True)[1]
-        others = node_changes[cells[rows]] - np.bincount(cell, own)[cell]
-        correlation = own @ others / max(float(np.linalg.norm(own) * np.linalg.norm(others)), 1e-6)
-        excess[rows] *= np.interp(correlation, _INFLATION_CORRELATIONS, (0.0, 1.0))
-    return np.exp(excess)
+        cell = np.unique(cells[rows], return_inverse=True)[1]
+        others = node_changes[cells[rows]] - np.bincount(cell, changes[rows])[cell]
+        correlation = (
+            changes[rows] @ others / max(float(np.linalg.norm(changes[rows]) * np.linalg.norm(others)), 1e-6)
+        )
+        own[rows] *= np.interp(correlation, _INFLATION_CORRELATIONS, (0.0, 1.0))
+        if (is_inflated := node_inflation[rows] > 0).any():
+            shared = _estimate_elasticity(panel, rows, node_inflation[rows]) * node_inflation[rows]
+            own[rows] = np.where(is_inflated, np.maximum(own[rows], shared), own[rows])
+    return np.asarray(np.exp(own), np.float32)
+
+
+def _estimate_elasticity(panel: Panel, rows: Ints, node_inflation: Floats) -> float:
+    """Regress one workload's log CPU usage on the log inflation of its nodes, within pods and with a prior."""
+    values = pd.DataFrame({"x": node_inflation, "y": np.log(panel.usage[rows, 0] + 1e-3)})
+    x, y = np.nan_to_num(values - values.groupby(panel.pod[rows]).transform("mean")).T
+    prior_weight = 10 * y.var() / _ELASTICITY_SD**2 + 1e-9  # About ten consecutive errors are alike.
+    return float(np.clip((x @ y + prior_weight) / (x @ x + prior_weight), 0, _MAX_ELASTICITY))
 
 
 def _measure_excess_cpu(panel: Panel, rows: Ints) -> Floats:
-    """Return the log of one workload's CPU usage relative to what its requests and I/O explain, or 0 if unknown."""
-    usage, excess = np.nan_to_num(panel.usage[rows].astype(np.float64)), np.zeros(len(rows))
+    """Return the log of one workload's CPU usage relative to what its requests and I/O explain, or NaN."""
+    usage, excess = np.nan_to_num(panel.usage[rows].astype(np.float64)), np.full(len(rows), np.nan)
     is_known = (panel.request_rate[rows] > 0) & (usage[:, 0] > 0)
     if is_known.sum() >= _MIN_INFLATION_ROWS:
         cpu = usage[is_known, 0]
         work = np.column_stack([np.ones(len(rows)), panel.request_rate[rows], usage[:, 1:]])[is_known]
         work /= np.maximum(work.mean(axis=0), 1e-12)
         expected = work @ optimize.nnls(work, cpu)[0]
-        excess[is_known] = np.log(np.clip(cpu / np.maximum(expected, 1e-9), 1 / _MAX_INFLATION, _MAX_INFLATION))
+        ratio = cpu / np.maximum(expected, 1e-9)
+        excess[is_known] = np.log(ratio / np.median(ratio))
     return excess

@@ -66,6 +66,17 @@ class Whitener:
             whitened[:, part] = linalg.lapack.dtbtrs(self._factor, differences, uplo="L", overwrite_b=True)[0]
         return whitened
 
+    def measure_variance(self, columns: Floats) -> Floats:
+        """Return the variance of the sum of the noise weighted by each column, shape (k,)."""
+        if not columns.size:  # LAPACK corrupts its memory if there is no column.
+            return np.zeros(columns.shape[1])
+        differencing = np.vstack([np.ones(len(columns)), -np.roll(self._carry, -1)])
+        summed = linalg.lapack.dtbtrs(differencing, columns, uplo="L", trans="T")[0]
+        coloured = self._factor[0, :, None] * summed
+        coloured[:-1] += self._factor[1, :-1, None] * summed[1:]
+        variance: Floats = np.einsum("nk,nk->k", coloured, coloured)
+        return variance
+
 
 def find_gaps(series: Ints, window: Ints) -> Floats:
     """Return the number of windows since the previous row, or infinity for the first row of each series."""

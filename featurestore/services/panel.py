@@ -38,7 +38,12 @@ class Panel:
 
     Attributes:
         workloads: Workload names, sorted, shape (W,).
+        nodes: Node names, sorted, shape (n_nodes,).
+        node_types: The hardware type of each node, or "" if it is unknown.
+        node_classes: Codes of each node's type and of its zone, each of shape (n_nodes,).
+        node_cores: The CPU capacity of each node, shape (n_nodes,).
         window_s: Length of a window in seconds.
+        window_start: Start of each window in epoch seconds, or NaN if it has no data, shape (n_windows,).
         n_windows: Number of windows.
         observed_s: The time for which there is any data, in seconds.
         workload: Workload code.
@@ -49,17 +54,24 @@ class Panel:
         warm_up: Falls from 1 at the pod's start towards 0.
         requests: Number of requests with a known latency, after the pod has warmed up.
         latency_sum: Their total latency in seconds.
+        slow_requests: The number of them that exceeded the workload's threshold.
         request_rate: Requests per second.
         usage: Mean usage of each resource, shape (n, 3).
         throttled: Share of the CPU periods in which the pod was throttled.
         pressure: Share of the time in which it waited for a CPU, after it has warmed up.
+        steal: Share of the node's CPU time that the hypervisor or processes outside pods took.
         busy_usage: Usage of a busy pod of each workload, shape (W, 3). Zero if it hardly uses the resource.
         total_requests: All requests of each workload, shape (W,).
         total_latency: Their total latency in seconds, shape (W,).
     """
 
     workloads: list[str]
+    nodes: list[str]
+    node_types: list[str]
+    node_classes: tuple[Ints, ...]
+    node_cores: Floats
     window_s: float
+    window_start: Floats
     n_windows: int
     observed_s: float
     workload: Ids
@@ -70,10 +82,12 @@ class Panel:
     warm_up: Singles
     requests: Singles
     latency_sum: Singles
+    slow_requests: Singles
     request_rate: Singles
     usage: Singles
     throttled: Singles
     pressure: Singles
+    steal: Singles
     busy_usage: Floats
     total_requests: Floats
     total_latency: Floats
@@ -117,6 +131,14 @@ class _StoredRows:
         first = np.flatnonzero(np.diff(self.pod, prepend=-1))
         start, end = axis[first][self.pod], np.maximum.reduceat(axis, first)[self.pod]
         return np.asarray(np.interp(np.clip(axis + delay_s, start, end), axis, values), np.float32)
+
+    def label_nodes(self, name: str, n_nodes: int) -> list[str]:
+        """Return the value of a string column in one row of each node, or "" if there is none."""
+        if name not in self.table.column_names:
+            return [""] * n_nodes
+        row = np.zeros(n_nodes, np.int64)
+        row[self.node] = self.index
+        return [label or "" for label in self.table[name].take(row).to_pylist()]
 
     def sum_by_node(self, values: Floats | Singles, window: Ids) -> Floats:
         """Sum values, skipping NaN, shape (n_nodes, n_windows)."""
@@ -167,9 +189,20 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
     covered = total(stored.seconds)
     fullest = np.zeros(window.max() + 1, np.float32)
     np.maximum.at(fullest, window[first], covered)
+    window_start = np.full(len(fullest), np.nan)
+    window_start[window[first]] = stored.time[first] // window_s * window_s
+    nodes = unique_strings(windows["node"]).to_pylist()
+    node_types, zones = (stored.label_nodes(name, len(nodes)) for name in ("node_type", "zone"))
+    node_cores = np.full(len(nodes), np.nan)
+    np.fmax.at(node_cores, stored.node[first], mean(stored.read("node_cpu_cores")))
     return Panel(
         workloads=names.to_pylist(),
+        nodes=nodes,
+        node_types=node_types,
+        node_classes=tuple(np.unique(labels, return_inverse=True)[1] for labels in (node_types, zones)),
+        node_cores=node_cores,
         window_s=window_s,
+        window_start=window_start,
         n_windows=len(fullest),
         observed_s=float(fullest.sum()),
         workload=stored.workload[first],
@@ -180,10 +213,12 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         warm_up=np.nan_to_num(mean(np.where(is_warm, warm_up, np.nan))),
         requests=total(requests * (has_latency & is_warm)),
         latency_sum=total(latency_sum * (has_latency & is_warm)),
+        slow_requests=np.add.reduceat(np.where(has_latency & is_warm, stored.read("slow_requests"), 0), first),
         request_rate=mean(requests / stored.seconds),
         usage=usage,
         throttled=np.minimum(mean(stored.read_delayed("throttled_ratio", delay_s)), 1),
         pressure=mean(np.where(is_warm, stored.read_delayed("cpu_pressure", delay_s), np.nan)),
+        steal=mean(stored.read("node_steal_ratio")),
         busy_usage=np.column_stack(busy_usage),
         total_requests=np.bincount(stored.workload[has_latency], requests[has_latency], len(names)).astype(float),
         total_latency=np.bincount(stored.workload[has_latency], latency_sum[has_latency], len(names)).astype(float),

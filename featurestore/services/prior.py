@@ -57,6 +57,14 @@ def default_prior(neighbours: Neighbours) -> Floats:
     )
 
 
+def sizing_prior(neighbours: Neighbours, resource: Ints, is_likely: Mask) -> Floats:
+    """Like `default_prior`, but the likely aggressors act through `resource`, and their sizes are hardly shrunk."""
+    prior, widths = default_prior(neighbours), np.sqrt(np.diff(np.minimum(_UPPER_ENDS, 5.0), prepend=0))
+    prior[is_likely] *= 1e-6
+    prior[is_likely, resource[is_likely]] = widths / widths.sum()
+    return prior
+
+
 def fit_prior(victims: Sequence[int], neighbours: Sequence[Neighbours], evidence: Sequence[Floats]) -> list[Floats]:
     """Learn from all pairs which victims are sensitive and which aggressors are harmful.
 

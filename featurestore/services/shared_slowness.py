@@ -21,7 +21,11 @@ _SLOW_NODE = 0.1
 
 
 class SharedSlowness:
-    """The unexplained slowness of each node and of each service, by window."""
+    """The unexplained slowness of each node and of each service, by window.
+
+    Attributes:
+        local: Each panel row's residual minus that of the other replicas in its window.
+    """
 
     def __init__(self, panel: Panel, activity: Activity, residuals: Mapping[int, tuple[Ints, Singles]]) -> None:
         """Split each service's residuals into the part that its replicas share and the part that is local to a pod.
@@ -35,22 +39,22 @@ class SharedSlowness:
         self._services = np.array(list(residuals), np.int64)
         self._common = np.zeros((len(residuals), panel.n_windows), np.float32)
         self._changes = np.zeros_like(self._common)
-        self._local = np.zeros(len(panel.pod), np.float32)
-        self._weight = np.zeros_like(self._local)
+        self.local = np.zeros(len(panel.pod), np.float32)
+        self._weight = np.zeros_like(self.local)
         for index, (rows, residual) in enumerate(residuals.values()):
             window = panel.window[rows]
             replicas = np.bincount(window, minlength=panel.n_windows)
             self._common[index] = common = np.bincount(window, residual, panel.n_windows) / np.maximum(replicas, 1)
             self._changes[index] = _standardize(np.diff(common, prepend=0) * (replicas * np.roll(replicas, 1) > 0))
             others = replicas[window] - 1
-            self._local[rows] = local = residual - (common[window] * (others + 1) - residual) / np.maximum(others, 1)
+            self.local[rows] = local = residual - (common[window] * (others + 1) - residual) / np.maximum(others, 1)
             self._weight[rows] = 1 / (np.mean(np.abs(local)) ** 2 + 1e-3)
 
     def measure_node_slowness(self, rows: Ints) -> Floats:
         """Return the mean residual of the other workloads on the node, and its excess when large, shape (n, 2)."""
         position, other = self._activity.find_co_located(rows)
         weight = self._weight[other] * (self._panel.workload[other] != self._panel.workload[rows[0]])
-        total = np.bincount(position, weight * self._local[other], len(rows))
+        total = np.bincount(position, weight * self.local[other], len(rows))
         slowness = total / (np.bincount(position, weight, len(rows)) + _SLOW_NODE**-2)
         return np.column_stack([slowness, np.maximum(slowness - _SLOW_NODE, 0)])
 

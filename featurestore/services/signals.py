@@ -1,4 +1,4 @@
-"""Choose what to measure on each victim: its request latency or, as a fallback, its CPU pressure."""
+"""Choose what to measure on each victim: its mean latency and slow requests or, as a fallback, its CPU pressure."""
 
 from dataclasses import dataclass
 
@@ -9,10 +9,16 @@ from featurestore.array_types import Floats, Ints, Mask
 from featurestore.services.panel import Panel
 from featurestore.services.types import WindowOptions
 
-LATENCY, CPU_PRESSURE = "latency", "cpu_pressure"
+LATENCY, SLOW_REQUESTS, CPU_PRESSURE = "latency", "slow_requests", "cpu_pressure"
+
+#: The share of slow requests rises this many times as much as the response of `SLOW_REQUESTS`. With that scale, the
+#: smallest slowdown that counts, 5 %, means a quarter more slow requests.
+TAIL_SCALE = 5.0
 
 #: A single window whose latency is off by this factor is a measurement error, such as a counter reset.
 _SPIKE_FACTOR = 20.0
+#: The tail is assessed only with this many slow requests, and this many rows beyond the first of each pod.
+_MIN_SLOW_REQUESTS, _MIN_TAIL_ROWS = 100, 15
 #: CPU pressure says nothing about a pod that uses fewer cores than this.
 _MIN_CPU_CORES = 0.005
 #: Pressure that never reaches this share of the time is no signal. Some kernels always report zero.
@@ -24,7 +30,7 @@ class Signal:
     """The response of one victim's regression.
 
     Attributes:
-        name: `LATENCY` or `CPU_PRESSURE`.
+        name: `LATENCY`, `SLOW_REQUESTS` or `CPU_PRESSURE`.
         rows: The panel rows that have a response, ascending, shape (n,).
         response: Log of the mean latency, or log of the factor by which waiting stretches the CPU time, shape (n,).
         noise: Relative variance of its measurement noise, shape (n,).
@@ -34,6 +40,10 @@ class Signal:
     rows: Ints
     response: Floats
     noise: Floats
+
+    def select(self, kept: Mask) -> "Signal":
+        """Return the signal with only some of its rows."""
+        return Signal(self.name, self.rows[kept], self.response[kept], self.noise[kept])
 
 
 def choose_signal(panel: Panel, workload: int, options: WindowOptions) -> tuple[Signal | None, bool]:
@@ -46,6 +56,17 @@ def choose_signal(panel: Panel, workload: int, options: WindowOptions) -> tuple[
         if len(np.unique(panel.window[comparable])) + 1 >= options.min_windows:
             return _limit_rows(panel, signal, options.max_rows), True
     return (signals[0] if signals else None), False
+
+
+def read_slow_requests(panel: Panel, latency: Signal) -> Signal | None:
+    """Return the share of slow requests in the rows of a latency signal, or None if there are too few of them."""
+    latency = latency.select(np.isfinite(panel.slow_requests[latency.rows]))
+    slow, requests = (values[latency.rows].astype(np.float64) for values in (panel.slow_requests, panel.requests))
+    if slow.sum() < _MIN_SLOW_REQUESTS or len(slow) < len(np.unique(panel.pod[latency.rows])) + _MIN_TAIL_ROWS:
+        return None
+    share = np.minimum(slow / requests, 1.0)
+    usual = np.average(np.minimum(share, np.quantile(share, 0.75) or 1.0), weights=requests)
+    return Signal(SLOW_REQUESTS, latency.rows, np.log(share / usual + TAIL_SCALE - 1), latency.noise)
 
 
 def _read_latency(panel: Panel, rows: Ints) -> Signal | None:
@@ -87,5 +108,4 @@ def _limit_rows(panel: Panel, signal: Signal, max_rows: int) -> Signal:
     nodes, counts = np.unique(node, return_counts=True)
     order = np.argsort(-counts, kind="stable")
     n_kept = max(int(np.searchsorted(np.cumsum(counts[order]), max_rows, side="right")), 2)
-    kept = np.isin(node, nodes[order[:n_kept]])
-    return Signal(signal.name, signal.rows[kept], signal.response[kept], signal.noise[kept])
+    return signal.select(np.isin(node, nodes[order[:n_kept]]))

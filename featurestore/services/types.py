@@ -15,8 +15,16 @@ from featurestore.array_types import Floats, Ints, Mask, Singles
 #: The resources through whose usage a neighbour's activity is measured.
 RESOURCES = ("cpu", "network", "disk")
 
+#: The measured usage may be wrong by this share in each window.
+USAGE_ERROR = 0.12
+
+#: A neighbour is a likely aggressor from this probability on.
+LIKELY = 0.5
+
 #: Groups of covariates whose effect is reported, because it explains slowness that is no neighbour's fault.
 CPU_LIMIT, OWN_LOAD, SHARED_BACKEND = "cpu_limit", "own_load", "shared_backend"
+#: Further parts of the log latency. See `WindowFit.parts`.
+NEIGHBOURS, OVERCOMMITTED, WARM_UP, NODE = "neighbours", "overcommitted_node", "warm_up", "node"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,17 +52,21 @@ class Neighbours:
 
     Attributes:
         workload: Workload codes, ascending, shape (A,).
-        usable: Whether the usage of each resource can reveal an effect, shape (A, 3).
+        usable: Whether the neighbour uses each resource, shape (A, 3).
+        varies: Whether that usage changes during the life of the victim's pods, shape (A, 3).
         log_usage: Log of the busy usage relative to that of a typical heavy user, shape (A, 3).
-        shared_windows: Number of the victim's rows next to each neighbour, shape (A,).
-        total_exposure: Sum of the neighbour's activity over these rows, shape (A,).
+        max_slowdown: The largest slowdown that its usage can cause, shape (A,).
+        burst_windows: Mean number of consecutive windows for which it is busy, shape (A,).
+        has_contrast: Whether the victim ran on many nodes with it, and on many without it, shape (A,).
     """
 
     workload: Ints
     usable: Mask
+    varies: Mask
     log_usage: Floats
-    shared_windows: Ints
-    total_exposure: Floats
+    max_slowdown: Floats
+    burst_windows: Floats
+    has_contrast: Mask
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +79,8 @@ class WindowDesign:
         noise: Relative variance of each response's measurement noise, shape (n,).
         pod: Pod index, from 0, shape (n,).
         window: Window number, shape (n,).
+        node: Node code, shape (n,).
+        node_classes: Codes of the node's type and of its zone, each of shape (n,).
         windows_per_block: Errors may be correlated in any way within blocks of this many windows.
         misalignment: Share of an exposure's effect that may be misplaced because usage is measured imprecisely.
         neighbours: The candidate aggressors.
@@ -78,6 +92,7 @@ class WindowDesign:
         placebo_workload: Workload code of each placebo column, shape (m,).
         placebo_sd: Prior standard deviation of each placebo's effect, shape (m,).
         start: Slowdowns from which the iterations start, shape (A, 3).
+        needs_levels: Whether to fit more than the changes even if no neighbour is a likely aggressor.
     """
 
     victim: int
@@ -85,6 +100,8 @@ class WindowDesign:
     noise: Floats
     pod: Ints
     window: Ints
+    node: Ints
+    node_classes: tuple[Ints, ...]
     windows_per_block: int
     misalignment: float
     neighbours: Neighbours
@@ -95,6 +112,7 @@ class WindowDesign:
     placebo_workload: Ints
     placebo_sd: Floats
     start: Floats | None = None
+    needs_levels: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,6 +124,7 @@ class Likelihood:
         precision: Shape (3 A, 3 A), in the column order of `WindowDesign.exposure`.
         shift: Shape (3 A,).
         inflation: Factor by which correlated errors increase the variance of each neighbour's estimate, shape (A,).
+        blocks: Effective number of periods and nodes that the information on each neighbour comes from, shape (A,).
         misalignment: See `WindowDesign`.
     """
 
@@ -113,6 +132,7 @@ class Likelihood:
     precision: Singles
     shift: Floats
     inflation: Floats
+    blocks: Floats
     misalignment: float
 
 
@@ -122,16 +142,23 @@ class WindowFit:
 
     Attributes:
         victim: Workload code of the victim.
-        likelihood: What the data says about its slowdowns.
-        slowdown: Posterior means under the default prior, shape (A, 3).
+        changes: The evidence on its slowdowns from changes in the usage.
+        levels: The evidence from the levels of the usage, which comes from the same data.
+        pods: The evidence from the differences between pods that the likely aggressors leave.
+        slowdown: Posterior means from the changes under the default prior, shape (A, 3).
         residual: The response without the effects of neighbours, covariates and pods, shape (n,).
+        parts: The fitted log latency, split into `NEIGHBOURS`, `SHARED_BACKEND` and the groups of covariates. Each
+            has shape (n,).
         remote_slowdowns: Clear slowdowns by workloads wherever they run, by workload code.
         other_slowdowns: Clear slowdowns by `CPU_LIMIT`, `OWN_LOAD` and `SHARED_BACKEND`.
     """
 
     victim: int
-    likelihood: Likelihood
+    changes: Likelihood
+    levels: Likelihood
+    pods: Likelihood
     slowdown: Floats
     residual: Singles
+    parts: Mapping[str, Singles]
     remote_slowdowns: Mapping[int, float]
     other_slowdowns: Mapping[str, float]

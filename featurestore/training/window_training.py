@@ -33,7 +33,7 @@ from pipeline.records import Period
 WINDOWS_METRIC = "windows"
 
 #: The tables besides ``pairs`` that a fit on windows produces.
-_TABLES = ("window_pairs", "workload_assessments", "workload_profiles")
+_TABLES = ("window_pairs", "workload_assessments", "node_causes", "workload_profiles")
 #: A history of up to this many rows is fitted again after any change, because that takes only seconds.
 _MAX_SMALL_HISTORY = 250_000
 #: A larger history is fitted again when this share of its rows has changed.
@@ -127,6 +127,7 @@ def fit_windows(store: Store, cluster: str, plan: WindowPlan, engine: Engine, pr
         "pairs": _build_pair_rows(analysis.pairs, plan.period),
         "window_pairs": analysis.pairs.select(WINDOW_PAIRS.names),
         "workload_assessments": analysis.workload_assessments,
+        "node_causes": analysis.node_causes,
         "workload_profiles": profiles,
     }
     reasons = Counter(analysis.workload_assessments["reason"].to_pylist())

@@ -17,7 +17,7 @@ Plots = Mapping[tuple[str, str], PairPlot]
 Names = Mapping[str, str]
 
 #: The report lists at most this many findings, and as many rows in each other table.
-MAX_ROWS: Final = 200
+MAX_ROWS: Final = 100
 _TOP_ROWS: Final = 10
 _MAX_NAMES: Final = 30
 _MAX_NAMES_IN_CARD: Final = 8
@@ -79,6 +79,9 @@ def _findings(findings: Findings, plots: Plots, limit: int, level: int) -> Eleme
     for group in findings.neighbours:
         neighbours.setdefault(group.victim, []).append(group)
     parts = [element("p", "result", wording.describe_result(findings)), _scope(findings)]
+    if findings.breakdown:
+        summary, lines = wording.describe_breakdown(findings.breakdown, names)
+        parts += [element("p", "", summary), build_table("Why the service was slow", ("Cause", "Effect"), lines)]
     if shown:
         parts += [*_ranking(shown, len(findings.findings), names), element("p", "help", wording.COLUMN_HELP)]
     parts += (
@@ -139,15 +142,15 @@ def _ranking(shown: Sequence[Finding], total: int, names: Names) -> Iterator[Ele
             element("a", "", str(finding.rank), href=f"#finding-{finding.rank}"),
             _name(finding.victim, names),
             _name(finding.aggressor, names),
-            element("strong", "", format_change(finding.slowdown)),
+            element("strong", "", wording.format_slowdown(finding)),
             element("span", "range", _interval_bar(finding, scale), wording.format_interval(finding)),
-            wording.format_share(finding.affected_share),
+            format_change(finding.slow_request_increase),
             wording.format_cost(finding),
             element("span", "", _ACTIONS[finding.action], *_badges(finding)),
         )
         for finding in shown
     ]
-    headers = ("#Rank", "Victim", "Aggressor", "#Slowdown", "90 % interval", "#Affected", "#Time lost", "What to do")
+    headers = ("#Rank", "Victim", "Aggressor", "#Slowdown", "90 % interval", "#Tail", "#Time lost", "What to do")
     top, rest = rows[:_TOP_ROWS], rows[_TOP_ROWS:]
     yield build_table("Noisy neighbours, ranked by the latency that they cost", headers, top, 0 if rest else total)
     if rest:
@@ -190,7 +193,9 @@ def _card(
         *_badges(finding),
     )
     figures = (
-        (format_change(finding.slowdown), f"slowdown (90 % interval {wording.format_interval(finding)})"),
+        (wording.format_slowdown(finding), f"slowdown (90 % interval {wording.format_interval(finding)})"),
+        (wording.format_latency_change(finding), "mean latency"),
+        (format_change(finding.slow_request_increase), "slow requests"),
         (wording.format_share(finding.affected_share), "of requests affected"),
         (wording.format_cost(finding), "lost"),
     )
@@ -215,15 +220,19 @@ def _card(
 def _other_causes(causes: Sequence[Finding], names: Names) -> Element:
     rows = (
         (
-            _name(finding.victim, names),
-            wording.capitalize(f"{wording.CAUSES[finding.cause]} {names[finding.related]}".rstrip()),
-            wording.format_other_slowdown(finding),
+            wording.capitalize(wording.CAUSES[finding.cause]),
+            wording.describe_other_cause(finding, names),
+            wording.format_slowdown(finding),
+            wording.format_cost(finding),
             element("span", "", finding.advice, *_badges(finding)),
         )
         for finding in causes[:MAX_ROWS]
     )
     return build_table(
-        "Slowdowns without a noisy neighbour", ("Workload", "Cause", "#Slowdown", "What to do"), rows, len(causes)
+        "Slowdowns without a noisy neighbour",
+        ("Cause", "Where", "#Slowdown", "#Time lost", "What to do"),
+        rows,
+        len(causes),
     )
 
 

@@ -1,4 +1,4 @@
-"""Draw plots as inline SVG: a victim's latency above its aggressor's usage, and the gain of a trial.
+"""Draw plots as inline SVG: a victim's latency against its aggressor's usage, and the gain of a trial.
 
 Horizontal positions are percentages, so a plot fills any width while its text keeps its size. Colours come from
 ``findings.css``.
@@ -21,6 +21,7 @@ _SIGNAL_PANEL, _USAGE_PANEL, _TIME_LABELS_Y = (8, 124), (150, 48), 215
 _WIDTH: Final = 1000
 _TIME_STEPS_S: Final = (10, 30, 60, 120, 300, 600, 900, 1800, *(3600 * hours for hours in (1, 2, 3, 6, 12, 24, 48)))
 _MAX_TIME_LABELS: Final = 6
+_SIGNAL_NAMES: Final = {"latency": "Latency", "slow_requests": "Slow requests", "cpu_pressure": "CPU pressure"}
 _USAGE_NAMES: Final = {
     "cpu": "CPU usage",
     "network": "network traffic",
@@ -32,10 +33,9 @@ Values = Sequence[float | None]
 
 
 def render_plot(plot: PairPlot, victim: str, aggressor: str) -> Element:
-    """Return a figure with a legend, the overview and, for a long history, the close-up."""
-    signal = "Latency" if plot.signal == "latency" else "CPU pressure"
-    usage = _USAGE_NAMES.get(plot.resource, "usage")
-    has_elsewhere = any(value is not None for value in plot.overview.elsewhere)
+    """Return a figure with a legend, the signal by usage, and the timeline."""
+    signal, usage = _SIGNAL_NAMES[plot.signal], _USAGE_NAMES.get(plot.resource, "usage")
+    has_elsewhere = any(value is not None for value in plot.timeline.elsewhere)
     legend = element(
         "figcaption",
         "key",
@@ -43,17 +43,12 @@ def render_plot(plot: PairPlot, victim: str, aggressor: str) -> Element:
         element("span", "elsewhere", f"{signal} elsewhere") if has_elsewhere else None,
         element("span", "usage", f"{aggressor}: {usage}"),
     )
-    description = f"{signal} of {victim} next to {aggressor} and elsewhere, above the aggressor's {usage}"
-    views = [("", plot.overview)]
-    if plot.close_up is not None:
-        views = [
-            ("Close-up, where the aggressor's usage varies most", plot.close_up),
-            ("Whole period, at the aggressor's busiest and quietest moments", plot.overview),
-        ]
-    charts = (
-        element("div", "", element("p", "quiet", title) if title else None, _chart(plot, series, description))
-        for title, series in views
-    )
+    description = f"{signal} of {victim} next to {aggressor} and elsewhere"
+    views = [("Over time, where the usage varies most", _timeline_chart(plot, f"{description}, over time"))]
+    if plot.levels:
+        title = f"By the aggressor's {usage}: median and middle half of all windows"
+        views.insert(0, (title, _usage_chart(plot, f"{description}, by the aggressor's {usage}")))
+    charts = (element("div", "", element("p", "quiet", title), chart) for title, chart in views)
     return element("figure", "plot", legend, element("div", "charts", *charts))
 
 
@@ -117,16 +112,57 @@ def _gain_ticks(history: Sequence[GainPoint]) -> list[float]:
     return [number * step for number in range(math.floor(low / step), math.ceil(high / step) + 1)]
 
 
-def _chart(plot: PairPlot, series: Series, description: str) -> Element:
+def _usage_chart(plot: PairPlot, description: str) -> Element:
+    top, height = _SIGNAL_PANEL[0], sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
+    widest = _axis_maximum([[level.usage for level in plot.levels]])
+    highest = _axis_maximum([[value] for level in plot.levels for value in (*level.together, *level.elsewhere)])
+    parts = []
+    for share in (0, 0.5, 1):
+        x, y = f"{100 * share:g}%", round(top + height * (1 - share))
+        parts += [
+            element("line", "grid", x1=0, x2="100%", y1=y, y2=y),
+            element("text", "value", _signal_format(plot.signal)(share * highest) if share else "0", x=-6, y=y + 4),
+            element(
+                "text", "time", _usage_format(plot.resource)(share * widest) if share else "0", x=x, y=_TIME_LABELS_Y
+            ),
+        ]
+    paths = []
+    for name in ("elsewhere", "together"):
+        levels = [(level.usage, quartiles) for level in plot.levels if (quartiles := getattr(level, name))]
+        low, median, high = (
+            [
+                (round(_WIDTH * usage / widest, 1), round(height * (1 - values[part] / highest), 1))
+                for usage, values in levels
+            ]
+            for part in range(3)
+        )
+        if levels:
+            paths += [
+                element("path", f"{name} spread", d=f"M{_points([*high, *reversed(low)])}Z"),
+                element("path", name, d=f"M{_points(median)}"),
+                element("path", f"{name} dots", d="".join(f"M{_points([point])}h.01" for point in median)),
+            ]
+    view_box = f"0 0 {_WIDTH} {height}"
+    lines = element(
+        "svg", "", *paths, y=top, width="100%", height=height, viewBox=view_box, preserveAspectRatio="none"
+    )
+    return element("svg", "chart", *parts, lines, role="img", aria_label=description, height=_TIME_LABELS_Y + 5)
+
+
+def _signal_format(signal: str) -> Callable[[float], str]:
+    return format_duration if signal == "latency" else lambda share: f"{100 * share:g} %"
+
+
+def _timeline_chart(plot: PairPlot, description: str) -> Element:
+    series = plot.timeline
     first, last = series.times[0], series.times[-1]
-    format_signal = format_duration if plot.signal == "latency" else lambda share: f"{100 * share:g} %"
     signals = {"elsewhere": series.elsewhere, "together": series.together}
     return element(
         "svg",
         "chart",
         *_busy_bands(series),
         *_time_axis(first, last),
-        *_panel(series, signals, _SIGNAL_PANEL, format_signal, ticks=(0, 0.5, 1)),
+        *_panel(series, signals, _SIGNAL_PANEL, _signal_format(plot.signal), ticks=(0, 0.5, 1)),
         *_panel(series, {"usage": series.usage}, _USAGE_PANEL, _usage_format(plot.resource), ticks=(0, 1)),
         role="img",
         aria_label=description,

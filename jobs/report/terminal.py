@@ -31,19 +31,22 @@ def render_summary(findings: Findings, limit: int = DEFAULT_LIMIT) -> str:
     width = min(_MAX_WIDTH, max(_MIN_WIDTH, shutil.get_terminal_size().columns)) if is_terminal else _MAX_WIDTH
     buffer = io.StringIO()
     console = Console(file=buffer, width=width, force_terminal=is_terminal)
-    for part in _sections(findings, limit, width):
+    for part in _sections(findings, limit):
         console.print(part)
     return "".join(f"{line.rstrip()}\n" for line in buffer.getvalue().replace(_UNBREAKABLE_SPACE, " ").splitlines())
 
 
-def _sections(findings: Findings, limit: int, width: int) -> Iterator[RenderableType]:
+def _sections(findings: Findings, limit: int) -> Iterator[RenderableType]:
     names = shorten_names(findings)
     yield _text(wording.describe_result(findings), "bold")
     if findings.since is not None and findings.until is not None and findings.workloads:
         assessed = f"{findings.assessed:,} of {wording.count_noun(findings.workloads, 'workload')}"
         yield _text(f"Assessed {assessed}, {wording.format_period(findings.since, findings.until)}.", "dim")
+    if findings.breakdown:
+        summary, lines = wording.describe_breakdown(findings.breakdown, names)
+        yield from _section(summary, lines or [("", "No time was lost.")])
     if shown := findings.findings[:limit]:
-        yield Padding(_ranking(shown, names, width), (1, 0, 0, 0), expand=False)
+        yield Padding(_ranking(shown, names), (1, 0, 0, 0), expand=False)
         if (omitted := len(findings.findings) - limit) > 0:
             yield _text(f"... and {omitted:,} more; use --limit, --html or -o csv to see them.", "dim")
         yield Padding(_text(wording.COLUMN_HELP, "dim"), (1, 0, 0, 0))
@@ -78,21 +81,23 @@ def _section(title: str, rows: Sequence[tuple[str, str]]) -> Iterator[Renderable
         yield Padding(grid, (0, 0, 0, 2))
 
 
-def _ranking(shown: Sequence[Finding], names: Names, width: int) -> Table:
-    table = Table(box=None, pad_edge=False, collapse_padding=width < _MAX_WIDTH, header_style="bold")
+def _ranking(shown: Sequence[Finding], names: Names) -> Table:
+    table = Table(box=None, pad_edge=False, collapse_padding=True, header_style="bold")
+    has_tail = any(finding.slow_request_increase is not None for finding in shown)
     table.add_column("#", justify="right", no_wrap=True)
     for header in ("Victim", "Aggressor"):
         table.add_column(header, overflow="fold")
-    for header in ("Slowdown", "90 % interval", "Affected", "Time lost"):
+    for header in ("Slowdown", "90 % interval", "Latency", *(["Tail"] if has_tail else []), "Time lost"):
         table.add_column(header, justify="right", no_wrap=True)
     for finding in shown:
         table.add_row(
             str(finding.rank),
             _text(names[finding.victim]),
             _text(names[finding.aggressor]),
-            _text(format_change(finding.slowdown), "bold red" if (finding.slowdown or 0.0) >= 0.25 else "yellow"),
+            _text(wording.format_slowdown(finding), "bold red" if (finding.slowdown or 0.0) >= 0.25 else "yellow"),
             wording.format_interval(finding),
-            wording.format_share(finding.affected_share),
+            wording.format_latency_change(finding),
+            *([format_change(finding.slow_request_increase)] if has_tail else []),
             wording.format_cost(finding) if finding.signal == "latency" else "CPU pressure",
         )
     return table
@@ -116,20 +121,21 @@ def _format_ranks(ranks: Sequence[int]) -> str:
 
 
 def _other_causes(causes: Sequence[Finding], names: Names, limit: int) -> list[tuple[str, str]]:
-    """Return one row per cause, which lists the workloads and gives the advice once."""
+    """Return the first entries of each cause, followed by its advice."""
     by_cause: dict[str, list[Finding]] = {}
     for finding in causes:
         by_cause.setdefault(finding.cause, []).append(finding)
-    rows = []
+    rows: list[tuple[str, str]] = []
     for cause, group in by_cause.items():
+        label, shown = cause.replace("_", " ").replace("cpu", "CPU"), max(1, limit // 3)
         entries = [
-            names[finding.victim]
-            + (f" with {names[finding.related]}" if finding.related else "")
-            + ("" if finding.slowdown is None else f" ({wording.format_other_slowdown(finding)})")
-            for finding in group
+            (f"{wording.format_slowdown(finding)}: " if finding.slowdown else "")
+            + wording.describe_other_cause(finding, names)
+            + (f"; {wording.format_cost(finding)} lost" if finding.latency_cost_s_per_day else "")
+            for finding in group[:shown]
         ]
-        label = cause.replace("_", " ").replace("cpu", "CPU")
-        rows.append((label, f"{wording.join_names(entries, max(1, limit // 3))}. {group[0].advice}"))
+        omitted = f"... and {len(group) - shown:,} more. " if len(group) > shown else ""
+        rows += zip([label, *[""] * len(entries)], [*entries, omitted + group[0].advice], strict=True)
     return rows
 
 
@@ -142,7 +148,7 @@ def _neighbours(findings: Findings, names: Names) -> list[tuple[str, str]]:
         for name in group.workloads
     ]
     if suspects:
-        rows.append(("suspected", f"{wording.join_names(suspects, 2)}. More history is needed to be sure."))
+        rows.append(("suspected", f"{wording.join_names(suspects, 2)}. This could be a coincidence."))
     if cleared := findings.count_pairs("cleared"):
         doubtful = {finding.aggressor for finding in findings.findings}
         candidates: set[str] = set()
@@ -150,9 +156,8 @@ def _neighbours(findings: Findings, names: Names) -> list[tuple[str, str]]:
             (candidates if group.verdict == "cleared" else doubtful).update(group.workloads)
         harmless = sorted(candidates - doubtful)
         everywhere = f" Harmless to every assessed neighbour: {_join(harmless, names)}." if harmless else ""
-        rows.append(
-            ("cleared", f"{wording.count_noun(cleared, 'pair')} shared a node without a slowdown.{everywhere}")
-        )
+        ruled_out = "a rise of the mean latency above 5 % is ruled out"
+        rows.append(("cleared", f"{wording.count_noun(cleared, 'pair')}: {ruled_out}.{everywhere}"))
     counts: Counter[tuple[str, str]] = Counter()
     for group in findings.neighbours:
         if group.verdict in ("related", "unknown"):

@@ -1,22 +1,30 @@
 """Phrases and number formats that the terminal summary and the HTML report share."""
 
 from collections import defaultdict
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.findings.ranking import Finding, Findings, format_change
+from featurestore.finding_records import Breakdown
+from featurestore.findings.ranking import MIN_PROBABILITY, Finding, Findings, format_change
 from pipeline.timestamp_format import format_minute
 
 CAUSES: Final = {
+    "neighbours": "noisy neighbours",
+    "slow_node": "a slow node",
+    "overcommitted_node": "an overcommitted node",
+    "slow_replica": "a slow replica",
     "cpu_limit": "its own CPU limit",
     "own_load": "its own load",
     "shared_backend": "a shared backend",
-    "shared_cause": "a cause shared with",
+    "shared_cause": "a shared cause",
+    "unexplained": "unexplained",
 }
 
 COLUMN_HELP: Final = (
-    "Slowdown is the victim's extra latency next to one busy pod of the aggressor. Affected is the share of its"
-    " requests that ran next to the busy aggressor. Time lost adds up the extra latency of all its requests."
+    "Slowdown is the rise in the victim's mean latency next to one busy pod of the aggressor (≥ if the bursts are too"
+    " short to measure fully), and Tail the rise in its slow requests. Time lost adds up the extra latency of all its"
+    " requests."
 )
 
 
@@ -33,9 +41,54 @@ def format_duration(seconds: float) -> str:
     return f"{_two_digits(seconds / 86_400)} d"
 
 
-def format_other_slowdown(finding: Finding) -> str:
-    """Format a slowdown that no neighbour causes. A workload's own causes are measured in its worst periods."""
-    return format_change(finding.slowdown) if finding.related else f"up to {format_change(finding.slowdown)}"
+def format_slowdown(finding: Finding) -> str:
+    """Format a slowdown, with a qualifier if it is a bound. A workload's own causes refer to its worst periods."""
+    is_own = finding.cause in ("cpu_limit", "own_load", "shared_backend")
+    return ("up to " if is_own else "≥ " if finding.at_least else "") + format_change(finding.slowdown)
+
+
+def format_latency_change(finding: Finding) -> str:
+    """Format the mean latency without and with the aggressor: "40 → 60 ms"."""
+    if not finding.baseline_latency_s or finding.slowdown is None:
+        return "-"
+    before, after = (format_duration(finding.baseline_latency_s * factor) for factor in (1, 1 + finding.slowdown))
+    return f"{before.removesuffix(' ' + after.split()[1])} → {after}"
+
+
+def describe_other_cause(finding: Finding, names: Mapping[str, str]) -> str:
+    """Say where and when a cause other than a neighbour was seen."""
+    if not finding.node:
+        return names[finding.victim] + (f" with {names[finding.related]}" if finding.related else "")
+    detail = f"; {finding.detail}" if finding.detail else ""
+    if finding.victim:
+        return f"{names[finding.victim]} on {finding.node}{detail}"
+    total = format_duration(sum((end - start).total_seconds() for start, end in finding.periods))
+    longest = format_period(*max(finding.periods, key=lambda period: period[1] - period[0]))
+    when = longest if len(finding.periods) == 1 else f"{total} in {len(finding.periods)} periods, longest {longest}"
+    return f"{finding.node}, {when}{detail}"
+
+
+def describe_breakdown(breakdown: Breakdown, names: Mapping[str, str]) -> tuple[str, list[tuple[str, str]]]:
+    """Return a sentence on how slow a service was, and labelled lines on the causes and the suspects."""
+    reference = "in the fastest quarter of the time" if breakdown.since is None else "before"
+    since = "" if breakdown.since is None else f" from {format_minute(breakdown.since.astimezone(UTC))} UTC on"
+    summary = (
+        f"{names[breakdown.workload]} took {format_duration(breakdown.mean_latency_s)} per request{since}, against"
+        f" {format_duration(breakdown.usual_latency_s)} {reference}"
+        f" ({format_change(breakdown.mean_latency_s / breakdown.usual_latency_s - 1)})."
+    )
+    total = sum(breakdown.lost_s.values())
+    lines = [
+        (capitalize(CAUSES[cause]), f"{format_duration(lost_s)} lost ({format_share(lost_s / total)})")
+        for cause, lost_s in sorted(breakdown.lost_s.items(), key=lambda item: -item[1])
+        if lost_s > 0.01 * total
+    ]
+    for rank, suspect in enumerate(breakdown.suspects, 1):
+        is_proven = (suspect.probability or 0.0) >= MIN_PROBABILITY
+        evidence = "It is a noisy neighbour of this service." if is_proven else "One coincidence is not proof."
+        cost = f", which explains {format_duration(suspect.lost_s)}" if suspect.lost_s else ""
+        lines.append((f"Suspect {rank}", f"{names[suspect.workload]} was busier on {suspect.node}{cost}. {evidence}"))
+    return summary, lines
 
 
 def format_cost(finding: Finding) -> str:

@@ -23,7 +23,7 @@ from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 
 #: The columns of ``scan -o csv``.
-CSV_COLUMNS: Final = Finding.__struct_fields__
+CSV_COLUMNS: Final = tuple(name for name in Finding.__struct_fields__ if name not in ("victims", "periods"))
 
 #: Of a longer history, only the most recent windows are analysed. This bounds the memory.
 _MAX_WINDOWS: Final = 12_000_000
@@ -81,7 +81,14 @@ def _analyze(history: ScanHistory, namespaces: Sequence[str], progress: Progress
     analysis = analyze_windows(windows, calls, map_victims=map_victims, progress=progress)
 
     pairs, workloads = to_frame(analysis.pairs), to_frame(analysis.workload_assessments)
-    findings = build_findings(pairs, workloads, nodes=nodes, knows_calls=bool(calls), namespaces=namespaces)
+    findings = build_findings(
+        pairs,
+        workloads,
+        analysis.node_causes,
+        nodes=nodes,
+        knows_calls=bool(calls),
+        is_reported=lambda name: not namespaces or name.partition("/")[0] in namespaces,
+    )
     findings = msgspec.structs.replace(findings, since=period.since, until=period.until, notes=notes + findings.notes)
     plots = build_plots(store, cluster, period, findings.findings[:MAX_PLOTS])
     return ScanResult(findings, history.source, plots, selectors, nodes, windows)

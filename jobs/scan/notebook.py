@@ -6,7 +6,8 @@ import msgspec
 import pandas as pd
 
 from featurestore.arrow_conversion import to_frame
-from jobs.scan.analysis import CSV_COLUMNS, run_scan
+from featurestore.findings.ranking import Finding
+from jobs.scan.analysis import run_scan
 from jobs.scan.history import ScanOptions
 
 
@@ -14,7 +15,7 @@ class ScanTables(NamedTuple):
     """The result of `scan`.
 
     Attributes:
-        findings: One row per noisy neighbour or other cause, with the columns of ``colocate scan -o csv``.
+        findings: One row per noisy neighbour or other cause, with the fields of ``colocate scan -o json``.
         windows: One row per pod and window, with the columns of ``colocate import windows`` and `seconds`.
         notes: Missing data and limitations, in sentences.
     """
@@ -37,5 +38,5 @@ def scan(url: str | None = None, **options: Any) -> ScanTables:
     """
     result = run_scan(ScanOptions(url=url, **options))
     rows = [*result.findings.findings, *result.findings.other_causes]
-    findings = pd.DataFrame([msgspec.structs.astuple(row) for row in rows], columns=list(CSV_COLUMNS))
+    findings = pd.DataFrame([msgspec.structs.asdict(row) for row in rows], columns=list(Finding.__struct_fields__))
     return ScanTables(findings, to_frame(result.windows), result.findings.notes)

@@ -26,10 +26,10 @@ def test_report_shows_ranking_and_plots_in_every_medium(chromium: Browser, tmp_p
     url = write_report(tmp_path)
     with open_tab(chromium, url, color_scheme="light") as tab:
         page = tab.page
-        first = ["1", "shop/web", "batch/encode", "+30 %", "24 to 38 %", "34 %", "2.1 h/day", "Keep apart"]
+        first = ["1", "shop/web", "batch/encode", "+30 %", "24 to 38 %", "-", "2.1 h/day", "Keep apart"]
         assert tab.texts("tbody tr")[0] == first
         # The sample's latency is 26 ms in a burst and at most 21 ms elsewhere, on an axis that ends at 30 ms.
-        chart = page.locator("#finding-1 .chart").first
+        chart = page.locator("#finding-1 .chart").last
         assert chart.locator("text.value").all_text_contents() == ["0", "15 ms", "30 ms", "0", "2 cores"]
         tops = [
             chart.locator(f"path.{name}").evaluate("path => path.getBBox().y") for name in ("together", "elsewhere")

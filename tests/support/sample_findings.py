@@ -35,7 +35,7 @@ def build_snapshot(web: str = WEB, encode: str = ENCODE) -> Snapshot:
     """Build the model, optionally with other names for the first victim and its aggressor."""
     pairs = [
         pair(CART, BACKUP, 0.8, 0.99, latency_cost_s_per_day=90.0, affected_share=0.02, remote_slowdown=0.2),
-        pair(web, encode, 0.3, 0.95, latency_cost_s_per_day=7560.0, affected_share=0.34),
+        pair(web, encode, 0.3, 0.95, latency_cost_s_per_day=7560.0, affected_share=0.34, baseline_latency_s=0.02),
         pair(CACHE, LOGS, 0.9, 0.99, latency_cost_s_per_day=1e6, signal="cpu_pressure"),
         pair(web, LOGS, 0.0, 0.02),
         pair(web, BACKUP, 0.2, 0.89),

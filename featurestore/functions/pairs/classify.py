@@ -35,8 +35,9 @@ from featurestore.functions.types import (
     VictimFit,
     is_implausible_speedup,
 )
+from featurestore.schemas import PAIR_STATUSES
 
-OBSERVED, PREDICTED, UNKNOWN, SHARED_CAUSE, RELATED = "observed", "predicted", "unknown", "shared_cause", "related"
+OBSERVED, PREDICTED, UNKNOWN, SHARED_CAUSE, RELATED = PAIR_STATUSES
 
 #: Evidence and predictions improve each other, and have converged after this many rounds.
 PREDICTION_ROUNDS = 2

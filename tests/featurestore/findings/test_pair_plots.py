@@ -2,39 +2,37 @@
 
 import numpy as np
 
-from featurestore.findings.pair_plots import MAX_POINTS, Activations, build_activation_plot, build_plot
+from featurestore.findings.pair_plots import Activations, build_activation_plot, build_plot
 
 WEEK = np.arange(7 * 1440) * 60.0
 
 
 def test_one_minute_bursts_survive_in_a_week() -> None:
-    bursts = [1234, 5000, 9876]
     usage = np.full(len(WEEK), 0.1)
-    usage[bursts] = [2.0, 3.0, 2.5]
+    usage[[1234, 5000, 9876]] = [2.9, 3.0, 2.8]
     plot = build_plot("latency", "cpu", WEEK, 0.01 * (1 + usage), np.full(len(WEEK), 0.01), usage)
-    assert plot is not None and plot.close_up is not None
-    assert len(plot.overview.times) <= MAX_POINTS
-    peaks = {
-        time: value for time, value in zip(plot.overview.times, plot.overview.together, strict=True) if value != 0.011
-    }
-    assert peaks == dict(zip(WEEK[bursts], [0.03, 0.04, 0.035], strict=True))
-    assert set(np.diff(plot.close_up.times)) == {60.0}
-    assert plot.close_up.usage.index(3.0) in (59, 60)
+    assert plot is not None
+    assert [(level.usage, level.together[1], level.elsewhere[1]) for level in plot.levels] == [
+        (0.1, 0.011, 0.01),
+        (2.9, 0.039, 0.01),
+    ]
+    assert set(np.diff(plot.timeline.times)) == {60.0}
+    assert plot.timeline.usage.index(3.0) in (59, 60)
 
 
 def test_points_are_not_selected_by_latency() -> None:
     rng = np.random.default_rng(0)
     usage, first, second = rng.random((3, len(WEEK)))
     one, other = (build_plot("latency", "cpu", WEEK, latency, latency, usage) for latency in (first, second))
-    assert one and other and one.close_up and other.close_up
-    assert (one.overview.times, one.close_up.times) == (other.overview.times, other.close_up.times)
+    assert one and other
+    assert one.timeline.times == other.timeline.times
 
 
 def test_short_history_is_shown_in_full_with_its_gaps() -> None:
     values = np.array([1.0, np.nan, 3.0])
     plot = build_plot("latency", "cpu", WEEK[:3], values, values, values)
     assert plot is not None
-    assert (plot.overview.together, plot.close_up) == ([1.0, None, 3.0], None)
+    assert (plot.timeline.together, plot.levels) == ([1.0, None, 3.0], [])
     assert build_plot("latency", "cpu", WEEK[:1], values[:1], values[:1], values[:1]) is None
 
 
@@ -46,7 +44,7 @@ def test_activations_count_as_together_only_if_they_overlap_on_one_node() -> Non
     aggressor = Activations(np.array([12.0, 0.0]), np.array([24.0, 36.0]), np.array([0, 1]), np.array([12.0, 36.0]))
     plot = build_activation_plot(victim, aggressor)
     assert plot is not None
-    series = plot.overview
+    series = plot.timeline
     assert (series.together, series.elsewhere, series.usage) == ([None, 0.5, None], [0.25, None, 0.25], [0, 1, 0])
     alone = build_activation_plot(victim, victim, same=True)
-    assert alone is not None and alone.overview.usage == [0, 0, 0]
+    assert alone is not None and alone.timeline.usage == [0, 0, 0]

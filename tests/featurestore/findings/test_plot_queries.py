@@ -37,7 +37,7 @@ def test_series_of_a_worked_example(tmp_path: Path) -> None:
         Finding(aggressor="v", signal="cpu_pressure", **common),
     ]
     plots = build_plots(store, "c", Period(START, START + timedelta(hours=1)), findings)
-    series = plots["v", "a"].overview
+    series = plots["v", "a"].timeline
     assert (series.together, series.elsewhere, series.usage) == ([0.2, None], [0.1, 0.3], [7.0, None])
-    series = plots["v", "v"].overview
+    series = plots["v", "v"].timeline
     assert (series.together, series.elsewhere) == ([0.4, None], [0.1, 0.2])

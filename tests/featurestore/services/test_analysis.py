@@ -2,6 +2,7 @@
 
 import pickle
 from collections.abc import Callable, Iterable
+from datetime import UTC, datetime
 from typing import Any
 
 import numpy as np
@@ -10,17 +11,11 @@ import pyarrow as pa
 import pytest
 
 from featurestore.array_types import Floats
-from featurestore.functions.estimator import Estimator
 from featurestore.schemas import WINDOW_EXPLANATIONS
 from featurestore.services.analysis import analyze_windows
-from featurestore.services.design import build_design
-from featurestore.services.estimator import WindowModel
-from featurestore.services.exposure import Activity
+from featurestore.services.breakdown import Question
 from featurestore.services.noise import NoiseModel, Whitener, find_gaps
 from featurestore.services.panel import build_panel
-from featurestore.services.signals import choose_signal
-from featurestore.services.types import WindowDesign, WindowFit, WindowOptions
-from pipeline.schemas import WINDOWS
 
 WINDOW_COUNT, WINDOW_S = 240, 15
 
@@ -55,7 +50,7 @@ def neighbours() -> list[pd.DataFrame]:
 
 
 def to_table(*pods: pd.DataFrame) -> pa.Table:
-    return pa.Table.from_pandas(pd.concat(pods).reindex(columns=WINDOWS.names), WINDOWS, preserve_index=False)
+    return pa.Table.from_pandas(pd.concat(pods), preserve_index=False)
 
 
 def analyze(*pods: pd.DataFrame, **arguments: Any) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -99,15 +94,88 @@ def test_names_the_resource_that_explains_the_latency() -> None:
     assert (pairs["backup"]["resource"], round(pairs["backup"]["slowdown"], 1)) == ("disk", 0.3)
 
 
-def test_steady_and_idle_neighbours_are_unknown() -> None:
+def test_a_steady_neighbour_of_few_replicas_is_only_suspected() -> None:
     stray_io = pod("idle", "a", cpu_cores=0.001, disk_bytes_per_s=1e3 * HOG)
-    pairs, _ = analyze(
-        service("web", "a", 2.0), service("web", "b"), pod("steady", "a", cpu_cores=noise(5)), stray_io
-    )
-    assert {name: (pair["status"], pair["note"], pair["probability"]) for name, pair in pairs.items()} == {
-        "steady": ("unknown", "steady_usage", None),
-        "idle": ("unknown", "low_usage", None),
-    }
+    replicas = [service("web", node, 2.0 if node in "ab" else 1.0) for node in "abcdefgh"]
+    pairs, _ = analyze(*replicas, *(pod("steady", node, cpu_cores=noise(5, 0.08)) for node in "ab"), stray_io)
+    assert 0.5 <= pairs["steady"]["probability"] < 0.9
+    assert (pairs["idle"]["status"], pairs["idle"]["note"]) == ("unknown", "low_usage")
+
+
+@pytest.mark.parametrize("types_differ", [False, True])
+def test_many_replicas_confirm_a_steady_neighbour_unless_the_node_type_explains_it(types_differ: bool) -> None:
+    slow = [service("web", node, 1.5).assign(node_type="old" * types_differ) for node in "abcde"]
+    steady = [pod("steady", node, cpu_cores=noise(ord(node), 0.08)) for node in "abcde"]
+    pods = [*slow, *(each.assign(node_type="old" * types_differ) for each in steady)]
+    pairs, _ = analyze(*pods, *(service("web", node) for node in "fghijk"))
+    if types_differ:
+        assert pairs["steady"]["note"] == "steady_usage"
+    else:
+        assert pairs["steady"]["probability"] >= 0.9
+        assert pairs["steady"]["slowdown"] == pytest.approx(0.5, abs=0.08)
+
+
+def test_reports_a_slow_replica_with_what_is_different_about_its_node() -> None:
+    replicas = [service("web", "a", 1.6), *(service("web", node) for node in "bc")]
+    [cause] = analyze_windows(to_table(*replicas, pod("steady", "a", cpu_cores=1.0))).node_causes.to_pylist()
+    assert (cause["cause"], cause["node"], cause["victims"]) == ("slow_replica", "a", ["web"])
+    assert cause["slowdown"] == pytest.approx(0.6, abs=0.06)
+    assert "steady" in cause["detail"]
+
+
+def test_a_slow_node_is_reported_instead_of_the_pods_that_need_more_cpu_time_on_it() -> None:
+    """From minute 20 to 40, everything on node a takes 1.6 times as long."""
+    slow = np.where((np.arange(WINDOW_COUNT) // 80) == 1, 1.6, 1.0)
+    pods = [
+        each
+        for node, factor in (("a", slow), ("b", 1.0), ("c", 1.0))
+        for each in (
+            *(service(name, node, factor, cpu_cores=0.2 * factor) for name in ("web", "cart")),
+            pod("consumer", node, cpu_cores=factor * noise(ord(node))),
+        )
+    ]
+    result = analyze_windows(to_table(*pods))
+    [cause] = result.node_causes.to_pylist()
+    start = pd.Timestamp("2026-01-01", tz="UTC").timestamp()
+    assert (cause["cause"], cause["node"], cause["periods"]) == ("slow_node", "a", [[start + 1200, start + 2400]])
+    # Two services lose 12 ms on 100 requests in a third of the windows.
+    assert cause["latency_cost_s_per_day"] == pytest.approx(2 * 1.2 * 86_400 / WINDOW_S / 3, rel=0.1)
+    assert not any((value or 0) >= 0.5 for value in result.pairs["probability"].to_pylist())
+
+
+def test_an_overcommitted_node_is_reported_instead_of_its_small_pods() -> None:
+    usage = [0.5 + 0.3 * bursts(seed) + 0.3 * HOG for seed in range(10, 20)]
+    factor = 1 + 0.25 * np.maximum(sum(usage) - 7, 0)
+    small = [pod(f"small-{number}", "a", cpu_cores=cores) for number, cores in enumerate(usage)]
+    pods = [*small, service("web", "a", factor), service("web", "b"), service("web", "c")]
+    result = analyze_windows(to_table(*(each.assign(node_cpu_cores=10.0) for each in pods)))
+    assert result.node_causes.select(["cause", "node"]).to_pylist() == [{"cause": "overcommitted_node", "node": "a"}]
+    assert not any((value or 0) >= 0.5 for value in result.pairs["probability"].to_pylist())
+
+
+def test_a_pod_that_is_too_small_to_be_the_cause_is_not_blamed() -> None:
+    pairs, _ = analyze(service("web", "a", 1 + 0.5 * HOG), pod("shipper", "a", cpu_cores=0.01 + 0.03 * HOG))
+    assert (pairs["shipper"]["status"], pairs["shipper"]["note"]) == ("unknown", "usage_too_small")
+
+
+def test_finds_an_aggressor_that_only_adds_slow_requests() -> None:
+    slow = np.random.default_rng(0).poisson(20 * (1 + HOG)).astype(float)
+    pairs, _ = analyze(service("web", "a", requests=1000.0, slow_requests=slow), *neighbours())
+    assert (blamed(pairs), pairs["hog"]["slowdown"]) == ({"hog"}, pytest.approx(0, abs=0.02))
+    assert pairs["hog"]["slow_request_increase"] == pytest.approx(1.0, abs=0.3)
+
+
+def test_a_single_incident_with_noisy_usage_is_not_cleared_and_its_culprit_is_the_first_suspect() -> None:
+    """Only in the second half hour, 12,000 requests take 30 ms instead of 20 ms."""
+    incident = (np.arange(WINDOW_COUNT) >= 120).astype(float)
+    drift = np.exp(np.random.default_rng(3).normal(0, 0.01, WINDOW_COUNT).cumsum())
+    pods = [service("web", "a", (1 + 0.5 * incident) * drift), pod("job", "a", cpu_cores=incident * noise(8, 0.4))]
+    question = Question("web", datetime(2026, 1, 1, 0, 30, tzinfo=UTC))
+    result = analyze_windows(to_table(*pods, *neighbours()), question=question)
+    assert result.breakdown is not None
+    assert result.breakdown.suspects[0].workload == "job"
+    assert result.breakdown.suspects[0].probability >= 0.5
+    assert result.breakdown.lost_s["neighbours"] == pytest.approx(120, rel=0.35)
 
 
 def test_a_workload_that_is_rarely_busy_is_measured_within_its_bursts() -> None:
@@ -217,20 +285,6 @@ def test_victims_can_be_fitted_in_other_processes_in_any_order() -> None:
     assert analyze(*pods, map_victims=map_copies) == analyze(*pods)
 
 
-def test_partial_fit_adds_the_neighbours_of_a_later_period() -> None:
-    def design(node: str, factor: Floats) -> WindowDesign:
-        hogs = (pod("hog-1", "a", cpu_cores=HOG), pod("hog-2", "b", cpu_cores=INNOCENT))
-        panel = build_panel(to_table(service("web", node, factor), *hogs))
-        assert panel
-        signal, _ = choose_signal(panel, panel.workloads.index("web"), WindowOptions())
-        assert signal
-        return build_design(panel, Activity(panel), signal, WindowOptions())[0]
-
-    model: Estimator[WindowDesign, WindowFit] = WindowModel()
-    table = model.fit([design("b", 1 + 0.2 * INNOCENT)]).partial_fit([design("a", 1 + 0.6 * HOG)]).predict()
-    assert table.slowdown == pytest.approx([0.6, 0.2], abs=0.06)
-
-
 @pytest.mark.parametrize(("burst_windows", "window_s"), [(1, 15), (400, 300)])
 def test_windows_are_summed_only_if_that_keeps_the_bursts(burst_windows: int, window_s: int) -> None:
     busy = (np.random.default_rng(0).random(6_000 // burst_windows) < 0.5).repeat(burst_windows)
@@ -246,4 +300,8 @@ def test_whitening_inverts_the_covariance_of_drift_plus_noise() -> None:
     variance, model = np.array([1.0, 2.0, 0.5, 1.0, 3.0]), NoiseModel(persistence=0.8, drift_ratio=0.36)
     drift = 0.8 ** np.abs(window[:, None] - window) * (series[:, None] == series)
     whitening = Whitener(model, find_gaps(series, window), variance).apply(np.eye(5))
-    assert whitening @ (drift + np.diag(variance)) @ whitening.T == pytest.approx(np.eye(5), abs=1e-9)
+    covariance = drift + np.diag(variance)
+    assert whitening @ covariance @ whitening.T == pytest.approx(np.eye(5), abs=1e-9)
+    weights = np.arange(10.0).reshape(5, 2)
+    expected = np.diag(weights.T @ covariance @ weights)
+    assert Whitener(model, find_gaps(series, window), variance).measure_variance(weights) == pytest.approx(expected)

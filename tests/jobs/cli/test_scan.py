@@ -138,7 +138,8 @@ def test_names_the_aggressor_and_clears_the_innocent_neighbour(scan: Scan, tmp_p
         (HOG, INNOCENT, DATABASE), "no_latency_signal"
     )
     [row] = csv.DictReader(io.StringIO(scan("complete", "-o", "csv").out))
-    assert (list(row), float(row["slowdown"])) == (list(finding), pytest.approx(finding["slowdown"]))
+    columns = [name for name in finding if name not in ("victims", "periods")]
+    assert (list(row), float(row["slowdown"])) == (columns, pytest.approx(finding["slowdown"]))
     assert sorted(path.name for path in tmp_path.iterdir()) == ["cache", "colocate.toml"]
     assert [path for path in (tmp_path / "cache/colocate/scan").rglob("*") if path.stat().st_mode & 0o077] == []
 

@@ -6,9 +6,9 @@ from tests.support.sample_findings import UNTIL, assessment, build_snapshot, pai
 from tests.support.snapshots import snapshot
 
 
-def test_row_shows_slowdown_interval_share_and_cost() -> None:
+def test_row_shows_slowdown_interval_latency_and_cost() -> None:
     lines = [" ".join(line.split()) for line in render_summary(read_findings(build_snapshot(), "c1")).splitlines()]
-    assert "1 shop/web batch/encode +30 % 24 to 38 % 34 % 2.1 h/day" in lines
+    assert "1 shop/web batch/encode +30 % 24 to 38 % 20 → 26 ms 2.1 h/day" in lines
     assert "3 shop/cache ops/logs +90 % 72 to 112 % - CPU pressure" in lines
 
 

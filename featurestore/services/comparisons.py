@@ -1,0 +1,321 @@
+"""The comparisons that a victim's rows allow, each as a least squares problem.
+
+- *Between replicas*: each pod against the other replicas in the same window. Everything that the replicas have in
+  common cancels, such as a slow database or a new version.
+- *Over time*: the mean of the replicas in each window. What they have in common must be explained by the latency of
+  other services and by placebos, which measure each neighbour's activity anywhere in the cluster.
+- *Within pods*: each pod against its own mean, without a control group.
+- *Between pods*: the means of the pods against each other. Only this comparison shows a steady neighbour.
+
+Latency drifts, and a comparison can treat that in two ways. *Changes* removes the drift, so it looks at the moments
+at which usage changes. This is sensitive, and rarely fooled by a common cause. But errors in the usage and its
+timing weigh heavily, so it underestimates. *Levels* keeps the drift and widens the standard errors for it.
+
+In shapes, n is the number of the victim's rows, m that of a comparison, p that of the slowdowns, and k that of the
+covariates.
+
+References:
+    Mundlak, Econometrica 46 (1978) 69 (within and between estimators).
+    Griliches and Hausman, J. Econometrics 31 (1986) 93 (differencing amplifies errors in variables).
+    Huber, Ann. Math. Statist. 35 (1964) 73 (robust weights).
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+import numpy as np
+from scipy import linalg, optimize, sparse
+from scipy.sparse.linalg import splu
+
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.numeric.linalg import Cholesky
+from featurestore.services.noise import Whitener, find_gaps, fit_noise_model
+from featurestore.services.types import USAGE_ERROR, WindowDesign
+
+#: Residuals beyond this many standard deviations are down-weighted.
+_HUBER_CHANGES, _HUBER_LEVELS = 1.5, 4.0
+#: Prior standard deviation of a covariate's effect on the log latency, and of that of a node type or zone.
+_COVARIATE_SD, _HARDWARE_SD = 1.0, 0.3
+#: Prior standard deviation of a slowdown in the rough fit that estimates the noise.
+_SLOWDOWN_SD = 0.5
+#: The noise of a log latency is assumed to be at least this large.
+_MIN_NOISE_SD = 0.02
+#: The measured usage may be wrong by this share for many windows.
+_LASTING_USAGE_ERROR = 0.05
+#: Pods differ by about this much in log latency for unknown reasons. The guess has the weight of this many pods.
+_POD_SD, _POD_SD_WEIGHT = 0.12, 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class Estimate:
+    """The result of one comparison at given slowdowns.
+
+    Attributes:
+        precision: Information on the slowdowns with the covariates integrated out, shape (p, p).
+        score: Gradient of the log likelihood, shape (p,).
+        block_scores: The score of each block of rows, shape (n_blocks, p).
+        block_information: The diagonal of the precision for each block, shape (n_blocks, p).
+        effects: Effects of the covariates, shape (k,).
+        covariance: Their covariance if the slowdowns were known, shape (k, k).
+        projection: The change in the effects that makes up for a smaller slowdown, shape (k, p).
+        inflation: Factor by which the drift increases the variance of each score, shape (p,).
+    """
+
+    precision: Floats
+    score: Floats
+    block_scores: Floats
+    block_information: Floats
+    effects: Floats
+    covariance: Floats
+    projection: Floats
+    inflation: Floats | float = 1.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """A least squares problem on a linear transformation of the victim's rows.
+
+    The methods take the derivative of the log latency by the slowdowns, shape (n, p), the log latency without the
+    current effect of the neighbours, shape (n,), and the effective number of slowdowns that were fitted for it.
+
+    Attributes:
+        transform: Maps n rows to the m rows of this comparison.
+        spread: Maps the variances of n independent rows to those of the m rows.
+        covariates: Transformed covariates, shape (m, k).
+        prior_sd: Prior standard deviation of their effects, shape (k,).
+        non_negative: Which of the effects cannot be negative, shape (k,).
+        gap: See `Whitener`.
+        noise: See `Whitener`.
+        block: Errors may be correlated in any way among the rows with the same number, shape (m,).
+        degrees_of_freedom: Number of rows minus the number of fixed effects that the transformation removes.
+        prior_weight: Number of rows by which `_POD_SD` enters the variance of the noise.
+    """
+
+    transform: Callable[[Floats], Floats]
+    spread: Callable[[Floats], Floats]
+    covariates: Floats
+    prior_sd: Floats
+    non_negative: Mask
+    gap: Floats
+    noise: Floats
+    block: Ints
+    degrees_of_freedom: float
+    prior_weight: float = 0.0
+
+    def estimate_changes(self, jacobian: Floats, residual: Floats, fitted: float) -> Estimate:
+        """Compute the normal equations of the slowdowns by generalised least squares."""
+        y = self.transform(residual[:, None])
+        effects, _, _ = self._fit_covariates(self.covariates, y[:, 0], np.full(len(y), 1 / max(y.var(), 1e-6)))
+        model = fit_noise_model(y[:, 0] - self.covariates @ effects, self.gap, self.noise)
+        whitener = Whitener(model, self.gap, self.noise)
+        x, z, y = whitener.apply(self.transform(jacobian)), whitener.apply(self.covariates), whitener.apply(y)
+        return self._solve(x, z, y[:, 0], fitted, _HUBER_CHANGES)
+
+    def estimate_levels(self, jacobian: Floats, residual: Floats, fitted: float) -> Estimate:
+        """Compute the normal equations by weighted least squares."""
+        x, y = self.transform(jacobian), self.transform(residual[:, None])[:, 0]
+        x *= self._varies(x, self.spread(jacobian**2).sum(axis=0))
+        # An effect that has not been fitted yet is no drift, so the noise is what remains after a rough fit.
+        both, variance = np.hstack([self.covariates, x]), max(y.var(), _MIN_NOISE_SD**2)
+        ridge = variance / np.append(self.prior_sd, np.full(x.shape[1], _SLOWDOWN_SD)) ** 2
+        rough = Cholesky(both.T @ both, ridge)
+        coefficients, slowdowns = rough.solve(both.T @ y), slice(len(self.prior_sd), None)
+        error, explained = y - both @ coefficients, x @ coefficients[slowdowns]
+        fitted = max(fitted, float(np.sum((1 - ridge * rough.inverse_diagonal())[slowdowns])))
+        # Users see the mean latency, and slow windows raise it more than the mean of its logarithm.
+        skew = np.expm1(np.minimum(error, 1.0)) - np.minimum(error, 1.0)
+        y = y + skew - skew.mean()
+
+        whitener = Whitener(fit_noise_model(error, self.gap, self.noise), self.gap, self.noise)
+        scale = self.noise[:, None] ** -0.5
+        x *= scale
+        unit = np.sum(whitener.apply(error[:, None]) ** 2) / (np.sum(error**2 / self.noise) + 1e-12)
+        inflation = unit * whitener.measure_variance(x * scale) / (np.sum(x**2, axis=0) + 1e-12)
+        typical = max(float(np.median(inflation[inflation > 0])), 1.0) if inflation.any() else 1.0
+        z, y, explained = self.covariates * scale, y * scale[:, 0], explained * scale[:, 0]
+        estimate = self._solve(x, z, y, fitted, _HUBER_LEVELS, typical, explained)
+        return replace(estimate, inflation=inflation / typical)
+
+    def _varies(self, x: Floats, level: Floats) -> Mask:
+        """Flag the columns that vary more than errors of the usage explain, given their raw sums of squares."""
+        squares, lasting = np.sum(x**2, axis=0), np.isfinite(self.gap[1:]) @ (x[1:] * x[:-1])
+        reliable = np.maximum(lasting, squares - USAGE_ERROR**2 * level)
+        varies: Mask = (reliable > squares / 2) & (reliable > _LASTING_USAGE_ERROR**2 * level)
+        return varies
+
+    def _solve(
+        self,
+        x: Floats,
+        z: Floats,
+        y: Floats,
+        fitted: float,
+        huber: float,
+        inflation: float = 1.0,
+        explained: Floats | float = 0.0,
+    ) -> Estimate:
+        """Form the normal equations. `explained` is the part of y that counts neither as noise nor as an outlier."""
+        effects, covariance, n_effects = self._fit_covariates(z, y, np.full(len(y), 1 / max(y.var(), 1e-6)))
+        for _ in range(2):
+            weight = self._weigh(y - z @ effects - explained, fitted + n_effects, huber) / inflation
+            effects, covariance, n_effects = self._fit_covariates(z, y, weight)
+
+        # Integrate out the covariates: keep the part of each exposure that they do not explain.
+        projection = covariance @ ((z.T * weight) @ x)
+        x -= z @ projection
+        x *= np.sqrt(weight)[:, None]
+        prior_part = projection / self.prior_sd[:, None]
+        sum_blocks = _indicator(self.block).T
+        error = y - z @ effects
+        return Estimate(
+            precision=x.T @ x + prior_part.T @ prior_part,
+            score=(np.sqrt(weight) * error) @ x + prior_part.T @ (effects / self.prior_sd),
+            block_scores=sum_blocks.multiply(np.sqrt(weight) * (error - explained)) @ x,
+            block_information=sum_blocks @ x**2,
+            effects=effects,
+            covariance=covariance,
+            projection=projection,
+        )
+
+    def _weigh(self, error: Floats, fitted: float, threshold: float) -> Floats:
+        """Return Huber weights divided by the variance of the noise. `fitted` counts the fitted coefficients."""
+        scale = max(1.4826 * float(np.median(np.abs(error))), 0.5 * float(error.std()), _MIN_NOISE_SD)
+        huber = 1 / np.maximum(np.abs(error) / (threshold * scale), 1.0)
+        # Subtracting 2 gives the variance of Student's t distribution, which matters for short histories.
+        count = max(self.degrees_of_freedom - fitted + self.prior_weight - 2, 1.0)
+        variance = (np.sum(huber * error**2) + self.prior_weight * _POD_SD**2) / count
+        weight: Floats = huber / max(variance, _MIN_NOISE_SD**2)
+        return weight
+
+    def _fit_covariates(self, z: Floats, y: Floats, weight: Floats) -> tuple[Floats, Floats, float]:
+        """Return the covariates' effects, their covariance, and the effective number of fitted effects.
+
+        The sign constraint matters when clients send fewer requests to a slow pod. Without it, the request rate would
+        "explain" the slowness that a neighbour causes.
+        """
+        precision = (z.T * weight) @ z + np.diag(self.prior_sd**-2.0)
+        shift = z.T @ (weight * y)
+        # With the unconstrained effects first, the end of the Cholesky factor is a problem in the others alone.
+        order, first = np.argsort(self.non_negative, kind="stable"), int(np.sum(~self.non_negative))
+        lower = Cholesky(precision[np.ix_(order, order)]).lower
+        target = linalg.solve_triangular(lower, shift[order], lower=True)
+        is_free = ~self.non_negative
+        if first < len(order):
+            is_free[order[first:]] = optimize.nnls(lower[first:, first:].T, target[first:], maxiter=1_000)[0] > 0
+        free, covariance = np.ix_(is_free, is_free), np.zeros_like(precision)
+        covariance[free] = Cholesky(precision[free]).inverse()
+        return covariance @ shift, covariance, float(is_free.sum() - np.sum(covariance.diagonal() / self.prior_sd**2))
+
+
+def compare_replicas(design: WindowDesign, covariates: Floats) -> Comparison:
+    """Build the comparison between replicas, which removes pod and window effects."""
+    window = np.unique(design.window, return_inverse=True)[1]
+    pods, window_mean = _indicator(design.pod), averaging(window)
+    pod_shares = window_mean @ pods
+    # These are the normal equations of the pod effects after the window effects are eliminated. They determine only
+    # differences between pods, so a tiny ridge selects one solution.
+    normal = pods.T @ pods - (pods.T @ _indicator(window)) @ pod_shares + 1e-6 * sparse.eye_array(pods.shape[1])
+    solve = splu(sparse.csc_array(normal)).solve
+
+    def remove_effects(columns: Floats) -> Floats:
+        columns = columns - (window_mean @ columns)[window]
+        pod_effects = solve(pods.T @ columns)
+        columns -= pod_effects[design.pod]
+        columns += (pod_shares @ pod_effects)[window]
+        return columns
+
+    # A pod that is alone in its window has no replica to be compared with.
+    rows = np.flatnonzero(np.bincount(window)[window] > 1)
+    return Comparison(
+        transform=lambda columns: remove_effects(columns)[rows],
+        spread=lambda variances: variances[rows],
+        covariates=remove_effects(covariates)[rows],
+        prior_sd=np.full(covariates.shape[1], _COVARIATE_SD),
+        non_negative=np.ones(covariates.shape[1], bool),
+        gap=find_gaps(design.pod[rows], design.window[rows]),
+        noise=design.noise[rows],
+        block=design.window[rows] // design.windows_per_block,
+        degrees_of_freedom=len(rows) - len(np.unique(window[rows])) - len(np.unique(design.pod[rows])) + 1,
+    )
+
+
+def compare_over_time(design: WindowDesign, covariates: Floats) -> Comparison:
+    """Build the comparison over time, which removes pod effects. Its covariates end with the peers and placebos."""
+    windows, window = np.unique(design.window, return_inverse=True)
+    pod_mean, window_mean = averaging(design.pod), averaging(window)
+    pod_shares = window_mean @ _indicator(design.pod)
+
+    def transform(columns: Floats) -> Floats:
+        means: Floats = window_mean @ columns - pod_shares @ (pod_mean @ columns)
+        return means
+
+    common = np.hstack([design.peers, design.placebos])
+    common = common - pod_shares @ ((pod_mean @ _indicator(window)) @ common)
+    # A new series starts where all pods were replaced.
+    continues = np.bincount(window, np.isfinite(find_gaps(design.pod, design.window))) > 0
+    series = np.cumsum(~continues).astype(np.int64)
+    n_constrained = covariates.shape[1] + design.peers.shape[1]
+    return Comparison(
+        transform=transform,
+        spread=lambda variances: window_mean.power(2) @ variances,
+        covariates=np.hstack([transform(covariates), common]),
+        prior_sd=np.concatenate([np.full(n_constrained, _COVARIATE_SD), design.placebo_sd]),
+        non_negative=np.arange(covariates.shape[1] + common.shape[1]) < n_constrained,
+        gap=find_gaps(series, windows),
+        noise=window_mean.power(2) @ design.noise * len(window) / len(windows),
+        block=windows // design.windows_per_block,
+        degrees_of_freedom=len(windows) - series[-1],
+    )
+
+
+def compare_within_pods(design: WindowDesign, covariates: Floats) -> Comparison:
+    """Build the comparison within pods."""
+    pod_mean = averaging(design.pod)
+    return Comparison(
+        transform=lambda columns: columns - (pod_mean @ columns)[design.pod],
+        spread=lambda variances: variances,
+        covariates=covariates - (pod_mean @ covariates)[design.pod],
+        prior_sd=np.full(covariates.shape[1], _COVARIATE_SD),
+        non_negative=np.ones(covariates.shape[1], bool),
+        gap=find_gaps(design.pod, design.window),
+        noise=design.noise,
+        block=design.window // design.windows_per_block,
+        degrees_of_freedom=len(design.pod) - pod_mean.shape[0],
+    )
+
+
+def compare_pods(design: WindowDesign) -> Comparison:
+    """Build the comparison between pods, adjusted for node type and zone. Pods on one node are one block."""
+    window = np.unique(design.window, return_inverse=True)[1]
+    pod_mean, window_mean = averaging(design.pod), averaging(window)
+    # A pod is compared only with those that ran at the same time, because a new version changes the latency.
+    pod_shares = pod_mean @ _indicator(window) @ window_mean @ _indicator(design.pod)
+    has_peers = 1 - pod_shares.diagonal()
+    pods = np.flatnonzero(has_peers > 0.2)
+
+    def transform(columns: Floats) -> Floats:
+        differences: Floats = pod_mean @ (columns - (window_mean @ columns)[window])
+        return differences[pods]
+
+    hardware = np.hstack([_indicator(codes).toarray() for codes in design.node_classes])
+    return Comparison(
+        transform=transform,
+        spread=lambda variances: (pod_mean @ variances)[pods],
+        covariates=transform(hardware),
+        prior_sd=np.full(hardware.shape[1], _HARDWARE_SD),
+        non_negative=np.zeros(hardware.shape[1], bool),
+        gap=np.full(len(pods), np.inf),
+        noise=(1 + pod_mean.power(2) @ design.noise)[pods],
+        block=design.node[np.searchsorted(design.pod, pods)],
+        degrees_of_freedom=float(has_peers[pods].sum()),
+        prior_weight=_POD_SD_WEIGHT,
+    )
+
+
+def _indicator(group: Ints) -> sparse.csr_array:
+    """Return the matrix with a 1 in each row at the column of its group, shape (n, n_groups)."""
+    return sparse.csr_array((np.ones(len(group)), group, np.arange(len(group) + 1)))
+
+
+def averaging(group: Ints) -> sparse.csr_array:
+    """Return the matrix that computes the mean of each group's rows, shape (n_groups, n)."""
+    return sparse.csr_array((1 / np.bincount(group)[group], (group, np.arange(len(group)))))
