@@ -83,6 +83,8 @@ podSecurityContext:
   runAsUser: 10001
   runAsGroup: 10001
   fsGroup: 10001
+  # Otherwise, each start would make the private files on the volume accessible to the group.
+  fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 securityContext:
   allowPrivilegeEscalation: false
@@ -95,11 +97,17 @@ certificates: own
 
 # Require webhook clients to present a certificate from the CA in the ConfigMap NAME-client-ca.
 clientCertificates: false
+# The common names or DNS names of which that certificate must have one. An empty list accepts any name.
+clientNames: [kube-apiserver, "system:kube-scheduler"]
 
 # Scheduler of collection and training: builtIn (the writer) or cron (CronJobs on the writer's node).
 schedule: builtIn
 
 networkPolicies: true
+# If not empty, only these NetworkPolicy peers can reach the webhook and the API. List the API server and Prometheus.
+allowedClients: []
+#  - ipBlock: {cidr: 10.0.0.0/28}
+#  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
 
 # Create ServiceMonitors for the Prometheus operator.
 serviceMonitor: false

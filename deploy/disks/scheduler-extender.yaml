@@ -19,7 +19,7 @@ extenders:
     ignorable: false
     httpTimeout: 5s
     tlsConfig:
-      # The advisor's CA, and a client certificate from the CA in `serve.client_ca`.
+      # The advisor's CA, and a client certificate from the CA in `serve.client_ca` with a name in `clientNames`.
       caFile: /etc/kubernetes/colocation/ca.crt
       certFile: /etc/kubernetes/colocation/scheduler.crt
       keyFile: /etc/kubernetes/colocation/scheduler.key

@@ -4,9 +4,11 @@ An enrolment is confirmed once its pod has been listed or has a placement. Anyon
 an enrolment, so in a cluster with an API server only confirmed ones count. Pods with a scheduling gate never count.
 """
 
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Final
 
+import numpy as np
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
@@ -14,7 +16,14 @@ from featurestore.arrow_conversion import to_floats, to_mask
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from featurestore.trial.latency_queries import Coverage, read_coverage
-from featurestore.trial.scoring import ENROLLED_NAMES, NAME_PREFIX, NO_REFERENCE, PERIOD_NUMBER, update_scores
+from featurestore.trial.scoring import (
+    ENROLLED_NAMES,
+    NAME_PREFIX,
+    NO_REFERENCE,
+    PERIOD_NUMBER,
+    PeriodRescorer,
+    update_scores,
+)
 from featurestore.trial.verdict import Measurements, Samples, build_result
 from featurestore.trial_records import HARMFUL_VERDICTS, ArmSummary, Trial, TrialResult
 
@@ -78,7 +87,7 @@ FROM enrolled GROUP BY unit HAVING count({event}) = count(*) ORDER BY min("at"),
 """
 
 _SCORES = """
-SELECT arm = 'advised' AS advised, holdout_share, score, p95_score, epoch("at") AS measured_at,
+SELECT unit, arm = 'advised' AS advised, holdout_share, score, p95_score, epoch("at") AS measured_at,
     bool_or(score IS NOT NULL) OVER (PARTITION BY workload) AS has_signal
 FROM trial_scores LEFT JOIN (SELECT trial, enrolment AS unit, workload FROM trial_enrolments) USING (trial, unit)
 WHERE trial = ? AND unit IN (SELECT unit FROM enrolled) ORDER BY analyzed, "at", unit
@@ -128,12 +137,19 @@ def find_harmed_namespaces(
 
     def find(con: DuckDBPyConnection) -> dict[str, TrialResult] | None:
         def analyze(namespace: str, *, inside: bool) -> TrialResult:
-            return build_result(trial, _read_measurements(con, trial, coverage, now, namespace, inside=inside), now)
+            measurements = _read_measurements(con, trial, coverage, now, namespace, inside=inside)
+            if rescorer is not None:
+                units = query_arrow(con, _SCORES, [trial.id])["unit"].to_pylist()
+                scores = np.array([rescorer.score(unit, namespace, inside=inside) for unit in units], float)
+                measurements = replace(measurements, scores=replace(measurements.scores, values=scores))
+            return build_result(trial, measurements, now)
 
         coverage = read_coverage(con, trial, now)
         _collect_pods(con, trial, coverage, confirmed_only)
         largest_first = "SELECT namespace FROM counted GROUP BY 1 ORDER BY count(*) DESC, 1"
         namespaces = [namespace for (namespace,) in con.execute(largest_first).fetchall()]
+        # The stored score of a period mixes the latency of all namespaces.
+        rescorer = PeriodRescorer(con, trial) if trial.design == "switchback" and len(namespaces) > 1 else None
         if all(analyze(namespace, inside=False).verdict in HARMFUL_VERDICTS for namespace in namespaces):
             return None
         results = {namespace: analyze(namespace, inside=True) for namespace in namespaces if namespace}

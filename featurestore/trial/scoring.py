@@ -226,12 +226,40 @@ def _score_due_periods(
         yield pa.Table.from_pylist(rows)
 
 
-def _measure_period(con: DuckDBPyConnection, trial: Trial, span: Period) -> dict[str, object]:
-    log_latency, pods = latency_queries.read_workload_latency(con, trial, span)
+def _read_period(
+    con: DuckDBPyConnection, trial: Trial, span: Period
+) -> tuple[dict[str, float], dict[str, float], list[dict[str, float]]]:
+    """Read the arguments of `score_period`."""
     references = [
         latency_queries.read_workload_latency(con, trial, Period(span.since - lag, span.until - lag))[0]
         for lag in list_reference_lags(timedelta(seconds=trial.period_s))
     ]
+    return *latency_queries.read_workload_latency(con, trial, span), references
+
+
+class PeriodRescorer:
+    """Scores the measured periods of a switchback again, for the workloads inside or outside one namespace."""
+
+    def __init__(self, con: DuckDBPyConnection, trial: Trial) -> None:
+        half = timedelta(seconds=trial.period_s / 2)
+        ends = con.execute('SELECT unit, "at" FROM trial_scores WHERE trial = ?', [trial.id]).fetchall()
+        self._periods = {unit: _read_period(con, trial, Period(end - half, end)) for unit, end in ends}
+        enrolled = "SELECT workload, mode(namespace) FROM trial_enrolments WHERE trial = ? GROUP BY 1"
+        self._namespaces: dict[str, str] = dict(con.execute(enrolled, [trial.id]).fetchall())
+
+    def score(self, unit: str, namespace: str, *, inside: bool) -> float:
+        """Return the score of a period, or NaN if the selected workloads have no latency or no reference."""
+        log_latency, pods, references = self._periods[unit]
+        selected = {
+            workload: value
+            for workload, value in log_latency.items()
+            if (self._namespaces.get(workload, workload.partition("/")[0]) == namespace) == inside
+        }
+        return score_period(selected, pods, references)
+
+
+def _measure_period(con: DuckDBPyConnection, trial: Trial, span: Period) -> dict[str, object]:
+    log_latency, pods, references = _read_period(con, trial, span)
     score = score_period(log_latency, pods, references)
     return {
         "score": None if isnan(score) else round(score, 6),

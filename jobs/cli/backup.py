@@ -1,6 +1,5 @@
 """The ``store`` commands, which back up, restore and delete stored data."""
 
-import os
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -51,7 +50,6 @@ def backup(
     if target.exists() and not is_backup(target):
         raise BadInput(f"{target}: exists and is not a backup; choose another name")
     with atomic_write(target, sync=True) as file:
-        os.fchmod(file.fileno(), 0o600)
         write_backup(settings.store, file, now)
     typer.echo(f"Wrote {target} ({target.stat().st_size / 2**20:,.1f} MiB).")
 

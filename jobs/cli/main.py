@@ -125,6 +125,7 @@ def _with_logging(callback: Callable[..., object], verbose: bool) -> Callable[..
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code. Errors that the user can fix are printed as one line."""
     limit_thread_pools()
+    os.umask(0o077)  # Files hold secrets or the history of all tenants. Child processes inherit the mask.
     try:
         _reopen_closed_streams()
         command = add_examples(typer.main.get_command(app))

@@ -19,7 +19,7 @@ class ServeSettings(SettingsGroup):
     )
     host: str | None = Field(
         None,
-        description="address to listen on; default: all interfaces if a token or client CA is set, else loopback",
+        description="address to listen on; default: all interfaces if clients must authenticate, else loopback",
     )
     port: int | None = Field(None, ge=0, le=65535, description="port to listen on; default: 8443 with TLS, else 8080")
     tls_cert: File | None = Field(None, description="certificate file, reloaded when it changes")
@@ -27,12 +27,21 @@ class ServeSettings(SettingsGroup):
     client_ca: File | None = Field(
         None, description="CA whose clients may call /mutate and /extender without a token"
     )
-    token: Secret | None = Field(None, description="bearer token required by all endpoints except the health checks")
+    client_names: tuple[str, ...] = Field(
+        (), description="common names or DNS names of which a client certificate must have one; default: any"
+    )
+    kubernetes_auth: bool = Field(
+        False, description="accept Kubernetes tokens, and check their permissions with the cluster's API server"
+    )
+    token: Secret | None = Field(None, description="bearer token that grants access to all endpoints")
     token_file: File | None = Field(None, description="file that contains the bearer token")
     replica_token: Secret | None = Field(
         None, description="bearer token that grants access to the replication endpoints only"
     )
     replica_token_file: File | None = Field(None, description="file that contains the replica token")
+    admission_token_file: File | None = Field(
+        None, description="file with a token that lets the API server call the webhook at /mutate/TOKEN"
+    )
     open_admission: bool = Field(
         False,
         description="allow unauthenticated calls to /mutate, for API servers without a client certificate",

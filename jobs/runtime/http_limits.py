@@ -10,6 +10,7 @@ import socket
 import threading
 import time
 from http import HTTPStatus
+from itertools import chain
 from time import perf_counter
 from typing import Any, ClassVar, Final
 
@@ -240,17 +241,20 @@ class BoundedProtocol(HttpToolsProtocol):
 class ServerProtocol(BoundedProtocol):
     """An HTTP connection to the advisor's server, with limits on the size and duration of requests.
 
-    It sets two flags in the ASGI ``scope["state"]``: ``client_certificate`` if the client presented a verified TLS
-    certificate, and ``oversized_body`` if the request's Content-Length exceeds the limit.
+    It sets two entries in the ASGI ``scope["state"]``: ``client_names``, the common names and DNS names of the
+    client's verified TLS certificate if it has one, and ``oversized_body`` if the Content-Length exceeds the limit.
     """
 
     _inspected_headers: list[tuple[bytes, bytes]] | None = None
 
     def connection_made(self, transport: Any) -> None:
-        """Record whether the client presented a verified certificate."""
+        """Record the names in the client's certificate."""
         super().connection_made(transport)
         tls = transport.get_extra_info("ssl_object")
-        self.app_state = {**self.app_state, "client_certificate": bool(tls is not None and tls.getpeercert())}
+        if tls is not None and (certificate := tls.getpeercert()):
+            fields = chain(*certificate.get("subject", ()), certificate.get("subjectAltName", ()))
+            names = frozenset(value for kind, value in fields if kind in ("commonName", "DNS"))
+            self.app_state = {**self.app_state, "client_names": names}
 
     def _check_incomplete_request(self, size: int) -> None:
         super()._check_incomplete_request(size)

@@ -29,13 +29,14 @@ def check_listen_settings(settings: ServeSettings) -> None:
     if settings.host is not None and not requires_authentication(settings) and not _is_loopback(settings.host):
         raise BadInput(
             f"serve.host: {settings.host} is reachable from other hosts and no authentication is configured; "
-            "set serve.token_file or serve.client_ca, or listen on 127.0.0.1"
+            "set serve.token_file, serve.kubernetes_auth or serve.client_ca, or listen on 127.0.0.1"
         )
 
 
 def requires_authentication(settings: ServeSettings) -> bool:
     """Return whether clients must present a token or a certificate."""
-    return any(value is not None for value in (settings.token, settings.token_file, settings.client_ca))
+    credentials = (settings.token, settings.token_file, settings.client_ca)
+    return settings.kubernetes_auth or any(value is not None for value in credentials)
 
 
 def listen_port(settings: ServeSettings) -> int:

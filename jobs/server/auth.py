@@ -3,6 +3,7 @@
 import hmac
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
@@ -13,11 +14,20 @@ from jobs.config import ServeSettings
 from jobs.runtime.digest_headers import REPLICATION_PREFIX
 from jobs.runtime.http_errors import ASGIApp, Receive, Scope, Send, problem_response
 from jobs.runtime.periodic import file_signature
+from jobs.server.access_review import AccessReviewer, Right
+from pipeline.clients.kubernetes import KubernetesApi
 from pipeline.errors import BadInput
 
 WEBHOOK_PATH: Final = "/mutate"
 #: The API server and the scheduler call these paths with a client certificate and cannot send a token.
 _CERTIFICATE_PREFIXES: Final = (WEBHOOK_PATH, "/extender/")
+
+_REJECTIONS: Final = {
+    HTTPStatus.UNAUTHORIZED: "a bearer token or client certificate is required",
+    HTTPStatus.FORBIDDEN: "this account lacks the permission; ask for the advisor's ClusterRole {role}",
+    HTTPStatus.SERVICE_UNAVAILABLE: "cannot check the token with the Kubernetes API server; try again",
+}
+_ROLES: Final[dict[Right, str]] = {"metrics": "metrics-reader", "read": "viewer", "change": "editor"}
 
 _log = structlog.get_logger(__name__)
 
@@ -25,6 +35,15 @@ _log = structlog.get_logger(__name__)
 def is_public(path: str) -> bool:
     """Return whether a path needs no credentials. This holds for the probes and the web UI's static files."""
     return path in ("/healthz", "/readyz", "/") or path.startswith("/page/")
+
+
+def _required_right(scope: Scope) -> Right:
+    """Return the right that a request needs. Replication needs the highest, because it has the trials' secrets."""
+    path = scope["path"]
+    if path == "/metrics":
+        return "metrics"
+    reads = scope["method"] in ("GET", "HEAD") or path == "/v1/recommendations"
+    return "read" if reads and not path.startswith(REPLICATION_PREFIX) else "change"
 
 
 class Token:
@@ -67,38 +86,45 @@ class Token:
             return
         self._signature = signature
 
-    def matches(self, header: bytes) -> bool:
-        """Compare the token with an Authorization header in constant time."""
-        scheme, _, presented = header.partition(b" ")
-        if self._value is None or scheme.lower() != b"bearer":
-            return False
-        return hmac.compare_digest(presented.strip(), self._value)
+    def matches(self, presented: bytes) -> bool:
+        """Compare the token with a presented one in constant time."""
+        return self._value is not None and hmac.compare_digest(presented, self._value)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuthPolicy:
-    """Decides which requests are allowed. Without a token and a client CA, all of them are.
+    """Decides which requests are allowed. Without a token, a reviewer and a client CA, all of them are.
 
     Attributes:
-        token: If configured, it is required for all paths that are not public.
-        replica_token: If configured, the replication routes require either this token or `token`.
+        token: If configured, it grants access to all paths.
+        reviewer: If set, Kubernetes tokens grant access according to their permissions.
+        replica_token: If configured, the replication routes require a token, and this one is sufficient.
+        admission_token: If configured, the webhook is served without credentials at ``/mutate/TOKEN``. The API server
+            cannot send a header, but tenants cannot read the path in its webhook configuration.
         client_ca: Whether client certificates are verified. A certificate is sufficient for the webhook and the
-            scheduler extender. If there is no token, it is required and sufficient for all other paths too.
+            scheduler extender. If no token is accepted, it is required and sufficient for all other paths too.
+        client_names: If not empty, a certificate counts only if it has one of these names.
         open_admission: Whether the webhook is public.
     """
 
     token: Token = field(default_factory=Token)
     replica_token: Token = field(default_factory=Token)
+    admission_token: Token = field(default_factory=Token)
+    reviewer: AccessReviewer | None = None
     client_ca: bool = False
+    client_names: frozenset[str] = frozenset()
     open_admission: bool = False
 
     @classmethod
-    def from_settings(cls, settings: ServeSettings) -> "AuthPolicy":
-        """Create the policy, or raise `BadInput` if a token file is unusable."""
+    def from_settings(cls, settings: ServeSettings, connect: Callable[[], KubernetesApi]) -> "AuthPolicy":
+        """Create the policy, or raise `BadInput` if a token file or the API server's credentials are unusable."""
         return cls(
             token=Token(_reveal(settings.token), settings.token_file),
             replica_token=Token(_reveal(settings.replica_token), settings.replica_token_file, "serve.replica_token"),
+            admission_token=Token(None, settings.admission_token_file, "serve.admission_token"),
+            reviewer=AccessReviewer(connect()) if settings.kubernetes_auth else None,
             client_ca=settings.client_ca is not None,
+            client_names=frozenset(settings.client_names),
             open_admission=settings.open_admission,
         )
 
@@ -106,24 +132,41 @@ class AuthPolicy:
         """Reload the token files if they changed."""
         self.token.refresh()
         self.replica_token.refresh()
+        self.admission_token.refresh()
 
-    def allows(self, scope: Scope) -> bool:
-        """Return whether a request has the credentials that its path requires."""
+    @property
+    def accepts_tokens(self) -> bool:
+        """Whether clients of the API authenticate with bearer tokens."""
+        return self.token.is_configured or self.reviewer is not None
+
+    async def check(self, scope: Scope) -> HTTPStatus:
+        """Return 200 if a request has the credentials that it requires, and otherwise the status of the error."""
+        token = _bearer_token(scope)
+        if self._allows(scope, token):
+            return HTTPStatus.OK
+        if self.reviewer is None or not token:
+            return HTTPStatus.UNAUTHORIZED
+        return await self.reviewer.check(token, _required_right(scope))
+
+    def _allows(self, scope: Scope, token: bytes) -> bool:
         path = scope["path"]
         if self.replica_token.is_configured and path.startswith(REPLICATION_PREFIX):
-            return _has_token(scope, self.replica_token) or _has_token(scope, self.token)
-        if not (self.token.is_configured or self.client_ca):
+            return self.replica_token.matches(token) or self.token.matches(token)
+        if not (self.accepts_tokens or self.client_ca):
             return True
         if is_public(path) or (self.open_admission and path == WEBHOOK_PATH):
             return True
-        has_certificate = self.client_ca and scope.get("state", {}).get("client_certificate")
-        if has_certificate and (not self.token.is_configured or path.startswith(_CERTIFICATE_PREFIXES)):
+        names = scope.get("state", {}).get("client_names")
+        has_certificate = (
+            self.client_ca and names is not None and (not self.client_names or self.client_names & names)
+        )
+        if has_certificate and (not self.accepts_tokens or path.startswith(_CERTIFICATE_PREFIXES)):
             return True
-        return _has_token(scope, self.token)
+        return self.token.matches(token)
 
 
 class AuthMiddleware:
-    """ASGI middleware that responds with 401 to requests that the policy does not allow."""
+    """ASGI middleware that rejects the requests that the policy does not allow."""
 
     def __init__(self, app: ASGIApp, policy: AuthPolicy, on_unauthorized: Callable[[], None]) -> None:
         self._app = app
@@ -132,14 +175,16 @@ class AuthMiddleware:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request."""
-        if self._policy.allows(scope):
+        parent, _, last_segment = scope["path"].rpartition("/")
+        if parent == WEBHOOK_PATH and self._policy.admission_token.matches(last_segment.encode()):
+            await self._app({**scope, "path": WEBHOOK_PATH}, receive, send)
+        elif (status := await self._policy.check(scope)) is HTTPStatus.OK:
             await self._app(scope, receive, send)
-            return
-        self._on_unauthorized()
-        challenge = {"WWW-Authenticate": "Bearer"} if self._policy.token.is_configured else {}
-        await problem_response(401, "a bearer token or client certificate is required", challenge)(
-            scope, receive, send
-        )
+        else:
+            self._on_unauthorized()
+            detail = _REJECTIONS[status].format(role=_ROLES[_required_right(scope)])
+            challenge = {"WWW-Authenticate": "Bearer"} if self._policy.accepts_tokens else {}
+            await problem_response(status.value, detail, challenge)(scope, receive, send)
 
 
 def _read_token(file: Path) -> bytes:
@@ -153,5 +198,7 @@ def _reveal(secret: SecretStr | None) -> str | None:
     return None if secret is None else secret.get_secret_value()
 
 
-def _has_token(scope: Scope, token: Token) -> bool:
-    return any(name == b"authorization" and token.matches(value) for name, value in scope["headers"])
+def _bearer_token(scope: Scope) -> bytes:
+    header: bytes = next((value for name, value in scope["headers"] if name == b"authorization"), b"")
+    scheme, _, token = header.partition(b" ")
+    return token.strip() if scheme.lower() == b"bearer" else b""

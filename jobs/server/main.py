@@ -81,6 +81,8 @@ _GIL_SWITCH_INTERVAL_S: Final = 0.0002
 _HANDLER_THREADS: Final = 40
 #: A new replica reports "starting" until it has a snapshot or this time has passed.
 _FIRST_SNAPSHOT_TIMEOUT_S: Final = 20.0
+#: Timeout for checking a client's token with the API server.
+_REVIEW_TIMEOUT: Final = timedelta(seconds=5)
 
 _log = structlog.get_logger(__name__)
 
@@ -114,7 +116,8 @@ class Worker:
         self._served = served = client_factories.ServedCluster.from_settings(settings)
         policy = client_factories.build_policy(settings, served.name)
         counters = ServerCounters()
-        self._auth = AuthPolicy.from_settings(settings.serve)
+        connect = partial(client_factories.connect_cluster, settings, served.name)
+        self._auth = AuthPolicy.from_settings(settings.serve, partial(connect, _REVIEW_TIMEOUT))
         self._tls = create_tls_context(settings.serve)
 
         # Inputs that change between snapshots.
@@ -126,11 +129,7 @@ class Worker:
         self.disk_cache = _watch_disks(kubernetes, served.name) if settings.disks.live else None
         self._intents = IntentWatcher(settings.store.control, lambda: self.state.cluster)
         self.trials = TrialWatcher(settings.store.control)
-        self._host_jobs = HostJobs(
-            ControlStore(settings.store.control),
-            served.name,
-            partial(client_factories.connect_cluster, settings, served.name),
-        )
+        self._host_jobs = HostJobs(ControlStore(settings.store.control), served.name, connect)
 
         # The snapshot, and the view that combines it with those inputs.
         views = ViewUpdater(served, policy, self.assumed_pods, lambda: self.cluster_cache)

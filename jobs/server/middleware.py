@@ -31,7 +31,7 @@ class RequestIdMiddleware:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request."""
-        if scope["path"] == WEBHOOK_PATH:
+        if scope["path"].startswith(WEBHOOK_PATH):
             await self._app(scope, receive, send)
             return
         request_id = next((value for name, value in scope["headers"] if name == _REQUEST_ID_HEADER), b"")

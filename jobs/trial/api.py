@@ -54,10 +54,10 @@ def create_router(
 
     async def require_token(*_: object) -> None:
         """Reject a change if no token is configured. Otherwise, the server's middleware has verified the token."""
-        if settings.serve.token is None and settings.serve.token_file is None:
+        if not (settings.serve.token or settings.serve.token_file or settings.serve.kubernetes_auth):
             raise PermissionDeniedException(
                 "changing a trial over HTTP requires a token, and none is configured; "
-                "set serve.token or serve.token_file, or use the colocate trial commands"
+                "set serve.token_file or serve.kubernetes_auth, or use the colocate trial commands"
             )
 
     def resolve(scope: TrialScope) -> tuple[str, str]:

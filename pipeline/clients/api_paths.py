@@ -55,6 +55,8 @@ LEASES: Final = Resource("coordination.k8s.io/v1", "leases")
 REPLICA_SETS: Final = Resource("apps/v1", "replicasets")
 STATEFUL_SETS: Final = Resource("apps/v1", "statefulsets")
 STORAGE_CLASSES: Final = Resource("storage.k8s.io/v1", "storageclasses")
+SUBJECT_ACCESS_REVIEWS: Final = Resource("authorization.k8s.io/v1", "subjectaccessreviews")
+TOKEN_REVIEWS: Final = Resource("authentication.k8s.io/v1", "tokenreviews")
 WEBHOOKS: Final = Resource("admissionregistration.k8s.io/v1", "mutatingwebhookconfigurations")
 
 CAPACITIES: Final = Resource("csi-baremetal.dell.com/v1", "availablecapacities")

@@ -13,6 +13,7 @@ from tests.cluster.conftest import ControlPlane
 from tests.support import installed
 from tests.support.cluster import Cluster, wait_for
 from tests.support.installed import BOOTSTRAP, NAME, PATHS, WEBHOOK, Installation
+from tests.support.service import review
 from tests.support.serving import TIMEOUT_S, SupervisorProcess
 
 pytestmark = pytest.mark.cluster
@@ -53,6 +54,47 @@ def _decided_pods(client: httpx.Client, server: SupervisorProcess) -> list[str]:
     return [row["pod"] for row in response.json()["items"]]
 
 
+def _route_webhook_service(installation: Installation, replica: SupervisorProcess) -> None:
+    """Let the controller complete the chart's webhook, then replace its Service, which is not routed, by a URL."""
+
+    def change(operation: str, field: str, value: object) -> Any:
+        path = f"{PATHS['MutatingWebhookConfiguration']}/{NAME}"
+        patch = [{"op": operation, "path": f"/webhooks/0/{field}", "value": value}]
+        status, response = installation.cluster.call("PATCH", path, patch, "application/json-patch+json")
+        assert status == 200, response
+        return response["webhooks"][0]["clientConfig"]
+
+    [webhook] = installation.objects["MutatingWebhookConfiguration", NAME]["webhooks"]
+    change("replace", "clientConfig", webhook["clientConfig"])
+    assert installation.run_bootstrap() == 0
+    completed = change("test", "name", webhook["name"])
+    url = replica.url + completed["service"]["path"]
+    change("replace", "clientConfig", {"url": url, "caBundle": completed["caBundle"]})
+
+
+def _check_rights(installation: Installation, server: SupervisorProcess) -> None:
+    """Each role has only its own rights, and a stranger has none."""
+    requests = [("GET", "/metrics"), ("GET", "/v1/nodes"), ("GET", "/v1/replication/control"), ("POST", "/mutate")]
+
+    def statuses(client: httpx.Client) -> list[int]:
+        return [client.request(method, server.url + path, json=review()).status_code for method, path in requests]
+
+    for roles, kind, expected in (
+        (["metrics-reader"], "ClusterRoleBinding", [200, 403, 403, 403]),
+        (["viewer"], "ClusterRoleBinding", [403, 200, 403, 403]),
+        (["editor"], "ClusterRoleBinding", [403, 200, 200, 200]),
+        (["editor", "metrics-reader"], "RoleBinding", [403] * 4),
+    ):
+        with installation.client(roles, kind) as client:
+            wait_for(lambda client=client, expected=expected: statuses(client) == expected)
+            assert (client.post(f"{server.url}/v1/trials/reset").status_code == 403) == (expected[-1] == 403)
+    with installation.client([]) as client:
+        client.headers["Authorization"] = "Bearer invented"
+        assert statuses(client) == [401] * 4
+        del client.headers["Authorization"]
+        assert statuses(client) == [401] * 4
+
+
 def test_writer_and_replica_work_with_only_their_service_account_permissions(
     installation: Installation, control_plane: ControlPlane
 ) -> None:
@@ -87,11 +129,8 @@ def test_writer_and_replica_work_with_only_their_service_account_permissions(
             )
             assert node in {row["node"] for row in client.get(f"{replica.url}/v1/nodes").json()["items"]}
 
-            # The API server calls the replica using the injected CA bundle, and the decision reaches the writer.
-            path = f"{PATHS['MutatingWebhookConfiguration']}/{NAME}"
-            change = [{"op": "replace", "path": "/webhooks/0/clientConfig/url", "value": f"{replica.url}/mutate"}]
-            status, response = installation.cluster.call("PATCH", path, change, "application/json-patch+json")
-            assert status == 200 and response["webhooks"][0]["clientConfig"]["caBundle"], response
+            # The API server calls the replica with the injected CA and path, and the decision reaches the writer.
+            _route_webhook_service(installation, replica)
             pods = [
                 installation.cluster.pod(f"reviewed-{number}", labels={"deployed": installation.cluster.prefix})
                 for number in range(3)
@@ -102,6 +141,12 @@ def test_writer_and_replica_work_with_only_their_service_account_permissions(
             for server in (writer, replica):
                 watched = server.metric("colocation_watch_staleness_seconds", client=client, resource="services")
                 assert watched is not None
+                _check_rights(installation, server)
+    files = [
+        path for name in (NAME, WEBHOOK) for path in (installation.directory / name).glob("var/lib/colocate/**/*")
+    ]
+    assert {".duckdb", ".snapshot", ".sqlite"} <= {path.suffix for path in files}
+    assert [path for path in files if path.stat().st_mode & 0o077] == []
     assert installed.denied_requests(control_plane.audit, before) == []
     allowed = installed.allowed_requests(control_plane.audit)
     for account in (NAME, WEBHOOK):

@@ -77,7 +77,7 @@ def audited_writes(control_plane: ControlPlane, audit_offset: int) -> set[tuple[
     assert control_plane.audit is not None
     assert installed.denied_requests(control_plane.audit, audit_offset) == []
     requests = installed.allowed_requests(control_plane.audit, audit_offset)
-    reviews = ("selfsubjectaccessreviews", "tokenreviews")
+    reviews = ("selfsubjectaccessreviews", "subjectaccessreviews", "tokenreviews")
     return {
         request for request in requests if request[1] not in ("get", "list", "watch") and request[2] not in reviews
     }

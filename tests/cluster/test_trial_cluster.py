@@ -80,15 +80,16 @@ def test_only_pods_that_exist_and_are_not_gated_count_as_pending(
     now = datetime.now(UTC)
     trial = start_trial(settings, "c1", "default", TrialOptions(), now - timedelta(hours=2)).trial
     store_pending_advised_pods(Store(settings.store.path), trial, seen=None)  # None of the advised pods exists.
-    for number, spec in (
-        (1, {"nodeSelector": {"no": "node"}}),
-        (2, {"schedulingGates": [{"name": "example.org/wait"}]}),
-    ):
+
+    def analyze_with_pod(number: int, spec: dict[str, object]) -> tuple[str, int, int]:
         cluster.pod(f"p{number}", spec, labels={ENROLMENT: f"{trial.id}-shop-{number}"})
-    update_trials(settings, now)
-    [status] = list_statuses(ControlStore(settings.store.control))
-    assert status.result is not None
-    assert (status.trial.state, status.result.advised.enrolled, status.result.advised.pending) == ("running", 1, 1)
+        update_trials(settings, now)
+        [status] = list_statuses(ControlStore(settings.store.control))
+        assert status.result is not None
+        return status.trial.state, status.result.advised.enrolled, status.result.advised.pending
+
+    assert analyze_with_pod(1, {"schedulingGates": [{"name": "example.org/wait"}]}) == ("running", 0, 0)
+    assert analyze_with_pod(2, {"nodeSelector": {"no": "node"}})[1:] == (1, 1)
 
 
 def test_writer_may_create_the_event_about_a_halt(

@@ -105,7 +105,7 @@ def test_settings_are_merged_with_the_defaults() -> None:
     settings = Settings(**table)
     assert (settings.advice.mode, settings.serve.open_admission) == ("prefer", False)
     assert {"batch", "ops", "kube-system"} <= set(settings.advice.excluded_namespaces)
-    assert settings.serve.tls_cert and settings.serve.token_file and settings.serve.replica_token_file
+    assert settings.serve.tls_cert and settings.serve.kubernetes_auth and settings.serve.replica_token_file
     [cluster] = settings.clusters
     assert cluster.kubernetes is not None and cluster.prometheus is not None and cluster.openwhisk is None
     assert (cluster.prometheus.url, cluster.prometheus.match) == (prometheus["url"], 'cluster="a"')
@@ -191,3 +191,10 @@ def test_every_value_has_a_schema() -> None:
     values = yaml.safe_load((CHART / "values.yaml").read_text())
     assert set(schema["properties"]) == {*values, "global", "replicas", "storage"}
     assert set(schema["properties"]["features"]["properties"]) == set(values["features"])
+
+
+def test_allowed_clients_restrict_the_serving_port() -> None:
+    peer = {"ipBlock": {"cidr": "10.0.0.0/28"}}
+    policies = [item for item in render(allowedClients=[peer]) if item["kind"] == "NetworkPolicy"]
+    own_pods = {"podSelector": {"matchLabels": {"app.kubernetes.io/name": "colocation-advisor"}}}
+    assert [rule["from"] for item in policies for rule in item["spec"].get("ingress", ())] == 2 * [[own_pods, peer]]

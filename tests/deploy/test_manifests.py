@@ -93,6 +93,7 @@ def test_the_sample_pod_gets_the_constraints_of_its_workflow() -> None:
 
 
 READ = {"get", "list", "watch"}
+REVIEWS = {"tokenreviews": {"create"}, "subjectaccessreviews": {"create"}}
 
 
 def test_the_default_roles_write_nothing_but_events() -> None:
@@ -100,8 +101,9 @@ def test_the_default_roles_write_nothing_but_events() -> None:
     [events] = _objects("Role")  # for a halted trial
     assert (events["metadata"]["namespace"], _verbs_by_resource([events])) == ("default", {"events": {"create"}})
     resources = ("namespaces", "nodes", "pods", "services", "workflows")
-    assert _verbs_by_resource([roles["colocation-advisor-webhook"]]) == dict.fromkeys(resources, READ)
+    assert _verbs_by_resource([roles["colocation-advisor-webhook"]]) == dict.fromkeys(resources, READ) | REVIEWS
     writer = _verbs_by_resource([roles["colocation-advisor"]])
+    assert {resource: writer.pop(resource) for resource in REVIEWS} == REVIEWS
     assert set(writer) == {*resources, "daemonsets", "deployments", "replicasets", "statefulsets", "cronjobs", "jobs"}
     assert all(verbs <= READ for verbs in writer.values())
     for binding in _objects("ClusterRoleBinding"):
@@ -172,6 +174,7 @@ def test_only_cluster_scoped_resources_can_be_written_across_the_cluster() -> No
         if verbs - READ
     }
     assert written == {
+        *REVIEWS,
         "nodes",
         "availablecapacities",
         "availablecapacityreservations",
@@ -241,7 +244,7 @@ def test_the_default_settings_load_and_use_observe_mode() -> None:
     [config] = _objects("ConfigMap")
     settings = Settings(**tomllib.loads(config["data"]["colocate.toml"]))
     assert settings.advice.mode == "observe"
-    assert settings.serve.token_file is not None
+    assert settings.serve.kubernetes_auth and settings.serve.token_file is None
     assert settings.serve.replica_token_file is not None
     assert not (settings.disks.collect or settings.streams.collect or settings.streams.namespaces)
 

@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import time
 import urllib.request
+import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -250,7 +251,11 @@ def test_install_upgrade_and_reinstall(chart_options: list[str]) -> None:
 
 
 def check_port_forward() -> None:
-    token = kubectl("get", "secret", f"{RELEASE}-tokens", "-o", "go-template={{.data.token | base64decode}}")
+    account = f"viewer-{uuid.uuid4().hex[:8]}"
+    kubectl("create", "serviceaccount", account)
+    role, subject = f"--clusterrole={RELEASE}-viewer", f"--serviceaccount={SYSTEM}:{account}"
+    kubectl("create", "clusterrolebinding", account, role, subject)
+    token = kubectl("create", "token", account).strip()
     port, headers = ports.free_port(), {"Authorization": f"Bearer {token}"}
     command = [str(find_program("kubectl")), "-n", SYSTEM, "port-forward", WRITER, f"{port}:8443"]
     with terminating(process := subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)):

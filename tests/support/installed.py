@@ -10,6 +10,7 @@ import re
 import ssl
 import subprocess
 import sys
+import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -113,7 +114,7 @@ class Installation:
         """Return a container's environment, with paths relocated under `root`."""
         container = self.container(kind, name)
         variables = {
-            key: value
+            key: _relocate_paths(root, value)
             for source in container.get("envFrom", ())
             for key, value in self._config_map_data(source["configMapRef"]["name"]).items()
         }
@@ -161,7 +162,8 @@ class Installation:
         """Create the webhook configuration with a URL, since Services are not routed here."""
         document = self.objects["MutatingWebhookConfiguration", NAME]
         [original] = document["webhooks"]
-        webhook = {**original, "clientConfig": {"url": f"{url}/mutate"}}
+        token = self.secret("colocation-advisor-tokens")["admission"].decode()
+        webhook = {**original, "clientConfig": {"url": f"{url}/mutate/{token}"}}
         if labels:
             webhook["objectSelector"] = {**original["objectSelector"], "matchLabels": labels}
         self.cluster.create(PATHS["MutatingWebhookConfiguration"], {**document, "webhooks": [webhook]})
@@ -172,10 +174,21 @@ class Installation:
         served.url = f"https://localhost:{served.address()}"
         return served.url
 
-    def client(self) -> httpx.Client:
-        """Return a client that trusts the installation's CA and has its token."""
+    def client(
+        self, roles: Sequence[str] = ("editor", "metrics-reader"), kind: str = "ClusterRoleBinding"
+    ) -> httpx.Client:
+        """Return a client that trusts the installation's CA, with the token of a new account that has these roles."""
         ca = self.secret("colocation-advisor-tls")["ca.crt"].decode()
-        token = self.secret("colocation-advisor-tokens")["token"].decode()
+        account = f"client-{uuid.uuid4().hex[:8]}"
+        self.cluster.create(PATHS["ServiceAccount"], {"metadata": {"name": account}})
+        for role in roles:
+            binding = {
+                "metadata": {"name": f"{account}-{role}"},
+                "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": f"{NAME}-{role}"},
+                "subjects": [{"kind": "ServiceAccount", "name": account, "namespace": "colocation-system"}],
+            }
+            self.cluster.create(PATHS[kind], binding)
+        token = self.token(account)
         return httpx.Client(
             verify=ssl.create_default_context(cadata=ca),
             headers={"Authorization": f"Bearer {token}"},

@@ -151,6 +151,7 @@ class FakeBackend:
         replica_token: Token | None = None,
         client_ca: bool = False,
         open_admission: bool = False,
+        auth: AuthPolicy | None = None,
         writer: str | None = None,
         store: StoreSettings | None = None,
         configured: Sequence[str] = (),
@@ -182,7 +183,7 @@ class FakeBackend:
             disks_api.create_router(disk_planner, self.counters.record_feature_rejection),
             hpa_api.create_router(self.intents, get_snapshot, self.counters.record_feature_rejection),
         ]
-        auth = AuthPolicy(
+        auth = auth or AuthPolicy(
             token=token or Token(),
             replica_token=replica_token or Token(),
             client_ca=client_ca,

@@ -5,7 +5,7 @@ The checksum covers everything that pods read from ConfigMaps, so that a change 
 {{- define "advisor.podMetadata" -}}
 {{- $root := first . }}
 {{- $labels := dict "app.kubernetes.io/component" (last .) "colocation.internal/ignore" "true" }}
-{{- $switches := pick $root.Values "features" "streams" "schedule" "clientCertificates" "openwhisk" -}}
+{{- $switches := pick $root.Values "features" "streams" "schedule" "certificates" "clientCertificates" "clientNames" "openwhisk" -}}
 labels:
   {{- merge $labels (include "advisor.labels" $root | fromYaml) ($root.Values.podLabels | default dict) | toYaml | nindent 2 }}
 annotations:
@@ -51,7 +51,7 @@ securityContext:
 {{/* The settings of the optional features. A ConfigMap exists only if its feature is enabled. */}}
 {{- define "advisor.writerEnvFrom" -}}
 {{- $name := include "advisor.fullname" . }}
-{{- range list "disks" "disk-reservations" "streams" "host-pools" "cronjobs" "client-certificates" }}
+{{- range list "disks" "disk-reservations" "streams" "host-pools" "cronjobs" "admission-token" "client-certificates" }}
 - configMapRef: {name: {{ $name }}-{{ . }}, optional: true}
 {{- end }}
 {{- end }}

@@ -13,7 +13,7 @@ advice:
 serve:
   tls_cert: /etc/colocate/tls/tls.crt
   tls_key: /etc/colocate/tls/tls.key
-  token_file: /etc/colocate/tokens/token
+  kubernetes_auth: true
   replica_token_file: /etc/colocate/tokens/replica
   open_admission: true
 disks:

@@ -42,6 +42,15 @@ rules:
     resourceNames: [{{ $name }}]
 ---
 {{ include "advisor.clusterRoleBinding" (list $ $bootstrap $bootstrap) }}
+---
+# The controller puts a token into the webhook's path, so that only the API server can call it.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "advisor.metadata" (list $ (print $name "-admission-token")) | nindent 2 }}
+data:
+  COLOCATE_SERVE__ADMISSION_TOKEN_FILE: /etc/colocate/tokens/admission
+  COLOCATE_SERVE__OPEN_ADMISSION: "false"
 {{- end }}
 ---
 apiVersion: apps/v1

@@ -56,6 +56,7 @@ spec:
             {{- include "advisor.env" . | nindent 12 }}
           envFrom:
             - configMapRef: {name: {{ $name }}-disks, optional: true}
+            - configMapRef: {name: {{ $name }}-admission-token, optional: true}
             - configMapRef: {name: {{ $name }}-client-certificates, optional: true}
           resources:
             {{- toYaml .Values.webhook.resources | nindent 12 }}

@@ -1,7 +1,7 @@
 {{- $name := include "advisor.fullname" . }}
 {{- /*
-The serving port is open to all sources, because the API server has no portable address. Everything but the webhook
-requires a token. Egress is not restricted, because the data sources can be anywhere.
+Without `allowedClients`, the serving port is open to all sources, because the API server has no portable address.
+Egress is not restricted, because the data sources can be anywhere.
 */}}
 {{- if .Values.networkPolicies }}
 {{- range $component := list "writer" "webhook" "bootstrap" "jobs" }}
@@ -19,6 +19,13 @@ spec:
   ingress:
     - ports:
         - {port: 8443, protocol: TCP}
+      {{- with $.Values.allowedClients }}
+      from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: {{ include "advisor.name" $ }}
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
   {{- end }}
 {{- end }}
 {{- end }}

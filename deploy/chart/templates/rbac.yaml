@@ -18,6 +18,13 @@ rules:
   - apiGroups: [wp5.physics-faas.eu]
     resources: [workflows]
     verbs: [get, list, watch]
+  # Reviews check the tokens of clients, and store nothing.
+  - apiGroups: [authentication.k8s.io]
+    resources: [tokenreviews]
+    verbs: [create]
+  - apiGroups: [authorization.k8s.io]
+    resources: [subjectaccessreviews]
+    verbs: [create]
   {{- if eq $account $name }}
   # The writer reads the owners of pods, to name their workloads and find their selectors.
   - apiGroups: [apps]

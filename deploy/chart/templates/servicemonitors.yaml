@@ -1,5 +1,22 @@
 {{- $name := include "advisor.fullname" . }}
+{{- $reader := print $name "-metrics-reader" }}
 {{- if .Values.serviceMonitor }}
+# Prometheus scrapes with the token of an account that can only read metrics.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "advisor.metadata" (list $ $reader) | nindent 2 }}
+automountServiceAccountToken: false
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "advisor.metadata" (list $ $reader) | nindent 2 }}
+  annotations:
+    kubernetes.io/service-account.name: {{ $reader }}
+type: kubernetes.io/service-account-token
+---
+{{ include "advisor.clusterRoleBinding" (list $ $reader $reader) }}
 {{- range $component, $service := dict "writer" $name "webhook" (print $name "-webhook") }}
 ---
 apiVersion: monitoring.coreos.com/v1
@@ -21,7 +38,7 @@ spec:
       honorLabels: true
       authorization:
         type: Bearer
-        credentials: {name: {{ $name }}-tokens, key: token}
+        credentials: {name: {{ $reader }}, key: token}
       tlsConfig:
         serverName: {{ $service }}.{{ $.Release.Namespace }}.svc
         ca:

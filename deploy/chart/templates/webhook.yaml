@@ -20,7 +20,14 @@ webhooks:
     reinvocationPolicy: IfNeeded
     matchPolicy: Equivalent
     clientConfig:
-      service: {name: {{ $name }}-webhook, namespace: {{ .Release.Namespace | quote }}, path: /mutate, port: 443}
+      service:
+        name: {{ $name }}-webhook
+        namespace: {{ .Release.Namespace | quote }}
+        {{- /* Otherwise the certificate controller sets a secret path, which an upgrade must not overwrite. */}}
+        {{- if ne .Values.certificates "own" }}
+        path: /mutate
+        {{- end }}
+        port: 443
     rules:
       - operations: [CREATE]
         apiGroups: [""]

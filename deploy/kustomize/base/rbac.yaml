@@ -44,6 +44,18 @@ rules:
   - list
   - watch
 - apiGroups:
+  - authentication.k8s.io
+  resources:
+  - tokenreviews
+  verbs:
+  - create
+- apiGroups:
+  - authorization.k8s.io
+  resources:
+  - subjectaccessreviews
+  verbs:
+  - create
+- apiGroups:
   - apps
   resources:
   - daemonsets
@@ -95,6 +107,64 @@ rules:
   - get
   - list
   - watch
+- apiGroups:
+  - authentication.k8s.io
+  resources:
+  - tokenreviews
+  verbs:
+  - create
+- apiGroups:
+  - authorization.k8s.io
+  resources:
+  - subjectaccessreviews
+  verbs:
+  - create
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: colocation-advisor-editor
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+rules:
+- apiGroups:
+  - colocation.internal
+  resources:
+  - findings
+  verbs:
+  - get
+- apiGroups:
+  - colocation.internal
+  resources:
+  - controls
+  verbs:
+  - update
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: colocation-advisor-metrics-reader
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+rules:
+- nonResourceURLs:
+  - /metrics
+  verbs:
+  - get
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: colocation-advisor-viewer
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+rules:
+- apiGroups:
+  - colocation.internal
+  resources:
+  - findings
+  verbs:
+  - get
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

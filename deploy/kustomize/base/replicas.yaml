@@ -45,6 +45,7 @@ spec:
       enableServiceLinks: false
       securityContext:
         fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
         runAsGroup: 10001
         runAsNonRoot: true
         runAsUser: 10001
@@ -123,6 +124,9 @@ spec:
         envFrom:
         - configMapRef:
             name: colocation-advisor-disks
+            optional: true
+        - configMapRef:
+            name: colocation-advisor-admission-token
             optional: true
         - configMapRef:
             name: colocation-advisor-client-certificates

@@ -22,11 +22,11 @@ data:
       collect = false
 
     [serve]
+      kubernetes_auth = true
       open_admission = true
       replica_token_file = "/etc/colocate/tokens/replica"
       tls_cert = "/etc/colocate/tls/tls.crt"
       tls_key = "/etc/colocate/tls/tls.key"
-      token_file = "/etc/colocate/tokens/token"
 
     [store]
       path = "/var/lib/colocate/colocation.duckdb"

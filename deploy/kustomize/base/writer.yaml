@@ -41,6 +41,7 @@ spec:
       enableServiceLinks: false
       securityContext:
         fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
         runAsGroup: 10001
         runAsNonRoot: true
         runAsUser: 10001
@@ -103,6 +104,9 @@ spec:
             optional: true
         - configMapRef:
             name: colocation-advisor-cronjobs
+            optional: true
+        - configMapRef:
+            name: colocation-advisor-admission-token
             optional: true
         - configMapRef:
             name: colocation-advisor-client-certificates

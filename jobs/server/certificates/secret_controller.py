@@ -1,4 +1,4 @@
-"""Maintain the Secrets for tokens, CA and server certificate, and the webhook's CA bundle."""
+"""Maintain the Secrets for tokens, CA and server certificate, and the webhook's CA bundle and secret path."""
 
 import base64
 import secrets
@@ -18,7 +18,7 @@ from pipeline.errors import SourceError, TemporaryError
 
 _log = structlog.get_logger(__name__)
 _JSON_PATCH: Final = "application/json-patch+json"
-_TOKEN_KEYS: Final = ("token", "replica")
+_TOKEN_KEYS: Final = ("admission", "replica")
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ class CertificateController:
         Raises:
             SourceError: If a request to the API server fails.
         """
-        self._ensure_tokens()
+        tokens = self._ensure_tokens()
         if self._config.tokens_only:
             return True
         ca_name, tls_name = f"{self._config.prefix}-ca", f"{self._config.prefix}-tls"
@@ -86,20 +86,21 @@ class CertificateController:
                 "former.crt": rotated.previous,
             },
         )
-        trusted = self._update_ca_bundle(rotated.trust_bundle)
+        trusted = self._update_webhook(rotated.trust_bundle, tokens["admission"].decode().strip())
         # Workers keep their previous certificate until they reload this Secret.
         self._write_secret(
             tls_name, tls, {**_key_pair_to_data("tls", rotated.server), "ca.crt": rotated.trust_bundle}
         )
         return trusted
 
-    def _ensure_tokens(self) -> None:
+    def _ensure_tokens(self) -> dict[str, bytes]:
         name = f"{self._config.prefix}-tokens"
         existing = self._read_secret(name)
         tokens = {key: existing.get(key) or secrets.token_hex(32).encode() for key in _TOKEN_KEYS}
         self._write_secret(name, existing, {**existing, **tokens})
+        return tokens
 
-    def _update_ca_bundle(self, bundle: bytes) -> bool:
+    def _update_webhook(self, bundle: bytes, admission_token: str) -> bool:
         name = self._config.webhook
         if not name:
             return True
@@ -110,16 +111,19 @@ class CertificateController:
                 raise
             _log.warning("webhook configuration does not exist yet", name=name)
             return False
-        encoded = base64.b64encode(bundle).decode()
+        encoded, path = base64.b64encode(bundle).decode(), f"/mutate/{admission_token}"
         changes: list[dict[str, Any]] = []
         for number, webhook in enumerate(configuration.get("webhooks") or ()):
-            if webhook["clientConfig"].get("caBundle") != encoded:
-                pointer = f"/webhooks/{number}"
+            pointer, target = f"/webhooks/{number}", webhook["clientConfig"]
+            outdated = {} if target.get("caBundle") == encoded else {"caBundle": encoded}
+            if "service" in target and target["service"].get("path") != path:
+                outdated["service/path"] = path
+            for field, value in outdated.items():
                 changes.append({"op": "test", "path": f"{pointer}/name", "value": webhook["name"]})
-                changes.append({"op": "add", "path": f"{pointer}/clientConfig/caBundle", "value": encoded})
+                changes.append({"op": "add", "path": f"{pointer}/clientConfig/{field}", "value": value})
         if changes:
             self._client.send("PATCH", api_paths.WEBHOOKS.path(None, name), msgspec.json.encode(changes), _JSON_PATCH)
-            _log.info("updated the webhook's CA bundle", webhook=name)
+            _log.info("updated the webhook's CA bundle and path", webhook=name)
         return True
 
     def _read_secret(self, name: str) -> dict[str, bytes]:

@@ -1,6 +1,7 @@
 """`analyze_trial` on small stores, with scores that are computed by hand."""
 
 import json
+import random
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -16,7 +17,7 @@ import pytest
 from duckdb import DuckDBPyConnection
 
 from featurestore.store.database import Store
-from featurestore.trial.analysis import CUT_SHORT, FUTURE_DATA, WAITING, analyze_trial
+from featurestore.trial.analysis import CUT_SHORT, FUTURE_DATA, WAITING, analyze_trial, find_harmed_namespaces
 from featurestore.trial.scoring import NO_REFERENCE, NO_SIGNAL, NOT_STARTED
 from featurestore.trial_records import Trial, TrialResult
 from tests.support.stores import select
@@ -266,6 +267,26 @@ def test_switchback_scores_the_second_half_of_periods_in_its_namespace(history: 
     assert result.unscored == {NO_REFERENCE: 1, WAITING: 1}
     assert (result.samples, result.advised.nodes_used, result.held_out.nodes_used) == (2, (1 + 3) / 2, 2)
     assert "100% of the pods live longer than half a period" in result.reason
+
+
+@pytest.mark.parametrize(("slow", "expected"), [(["evil"], ["evil"]), (["evil", "shop"], None)])
+def test_switchback_attributes_harm_to_the_namespaces_that_are_slower(
+    history: History, slow: list[str], expected: list[str] | None
+) -> None:
+    trial = msgspec.structs.replace(HOLDOUT, design="switchback", period_s=600)
+    rng = random.Random(0)
+    for period in range(40):
+        arm = rng.choice(("advised", "held-out"))
+        for namespace in ("evil", "shop"):
+            workload = f"{namespace}/deployment/web"
+            enrolment = {"trial": "t", "enrolment": f"{namespace}{period}", "namespace": namespace, "arm": arm}
+            history.add("trial_enrolments", **enrolment, workload=workload, at=at(10 * period), holdout_share=0.5)
+            latency = rng.uniform(1, 1.02) * (2 if arm == "advised" and namespace in slow else 1)
+            history.measure(namespace, 10 * period + 5, [latency], workload=workload)
+
+    assert history.analyze(400, trial).verdict == "slower"
+    harmed = find_harmed_namespaces(history.store, trial, at(400), confirmed_only=False)
+    assert (harmed and list(harmed)) == expected
 
 
 def test_does_not_import_numba() -> None:

@@ -1,8 +1,10 @@
 """Tests for bearer tokens, client certificates and the listen address."""
 
+import json
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -10,8 +12,9 @@ import pytest
 from jobs.config import ServeSettings
 from jobs.runtime import listen_socket
 from jobs.runtime.tls import ReloadingContext
-from jobs.server.auth import Token
-from pipeline.errors import BadInput
+from jobs.server.access_review import CACHE_TTL_S, AccessReviewer
+from jobs.server.auth import AuthPolicy, Token
+from pipeline.errors import BadInput, TemporaryError
 from tests.support.certificate_authority import CertificateAuthority
 from tests.support.service import FakeBackend, encode_json, review, serve_app
 
@@ -44,15 +47,15 @@ def test_token_file_is_reloaded_unless_empty(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("first\n")
     token = Token(None, file)
-    assert token.matches(b"Bearer first")
+    assert token.matches(b"first")
     file.write_text("second-token\n")
     token.refresh()
-    assert token.matches(b"Bearer second-token")
-    assert not token.matches(b"Bearer first")
+    assert token.matches(b"second-token")
+    assert not token.matches(b"first")
     file.write_text("\n\n\n")
     token.refresh()
-    assert token.matches(b"Bearer second-token")
-    assert not token.matches(b"Bearer ")
+    assert token.matches(b"second-token")
+    assert not token.matches(b"")
 
 
 def test_empty_token_file_is_bad_input(tmp_path: Path) -> None:
@@ -174,3 +177,46 @@ def test_open_admission_opens_only_the_webhook() -> None:
         assert httpx.post(url + "/mutate", content=encode_json(review())).status_code == 200
         assert httpx.get(url + "/v1/nodes").status_code == 401
         assert httpx.post(url + "/extender/filter", content=b"{}").status_code == 401
+
+
+def test_admission_token_opens_only_its_path() -> None:
+    backend = FakeBackend()
+    with (
+        serve_app(backend.app(auth=AuthPolicy(token=Token("t0ken"), admission_token=Token("s3cret")))) as url,
+        httpx.Client(base_url=url) as client,
+    ):
+        for path in ("/mutate", "/mutate/", "/mutate/wrong", "/mutate/x/s3cret", "/v1/s3cret", "/mutate/%ff"):
+            assert client.post(path, json=review()).status_code == 401
+        assert client.get("/v1/nodes", headers={"Authorization": "Bearer s3cret"}).status_code == 401
+        assert not backend.recorded
+        assert client.post("/mutate/s3cret", json=review()).json()["response"]["patch"]
+
+
+@pytest.mark.slow
+def test_certificate_needs_a_listed_name(authority: CertificateAuthority) -> None:
+    tls = ReloadingContext.from_files(*authority.issue("server"), authority.certificate)
+    auth = AuthPolicy(client_ca=True, client_names=frozenset({"kube-apiserver"}))
+    with serve_app(FakeBackend().app(auth=auth), tls) as url:
+        for name, status in (("kube-apiserver", 200), ("tenant", 401)):
+            with _client(authority, authority.issue(name)) as client:
+                assert client.post(url + "/mutate", json=review()).status_code == status
+
+
+def test_access_is_cached_briefly_and_refused_while_the_api_server_is_down() -> None:
+    state = SimpleNamespace(now=0.0, is_down=False)
+
+    def send(method: str, path: str, body: bytes) -> bytes:
+        if state.is_down:
+            raise TemporaryError("kubernetes", "unreachable", "connection refused")
+        return json.dumps({"status": {"authenticated": True, "user": {"username": "u"}, "allowed": True}}).encode()
+
+    auth = AuthPolicy(reviewer=AccessReviewer(SimpleNamespace(send=send), lambda: state.now))
+    with (
+        serve_app(FakeBackend().app(auth=auth)) as url,
+        httpx.Client(base_url=url, headers={"Authorization": "Bearer t0ken"}) as client,
+    ):
+        assert client.get("/metrics").status_code == 200
+        state.is_down = True
+        assert [client.get(path).status_code for path in ("/metrics", "/v1/nodes", "/healthz")] == [200, 503, 200]
+        state.now = CACHE_TTL_S
+        assert client.get("/metrics").status_code == 503

@@ -111,11 +111,11 @@ def test_status_writes_a_report(colocate: Colocate, capsys: pytest.CaptureFixtur
 
 def test_replica_shows_the_writers_trials_and_rejects_changes(colocate: Colocate) -> None:
     started = colocate("trial start")
-    restore_control_store(ControlStore(Path("copy.sqlite")), dump_control_store(control_store()))
+    restore_control_store(ControlStore(Path("copy.control.sqlite")), dump_control_store(control_store()))
     Path("colocate.toml").write_text("[store]\npath = 'copy.duckdb'\n[replica]\nwriter = 'https://writer'\n")
     assert colocate("trial status") == [started]
     assert "https://writer" in colocate("trial stop")
-    assert list_trials(ControlStore(Path("copy.sqlite"))) == list_trials(control_store())
+    assert list_trials(ControlStore(Path("copy.control.sqlite"))) == list_trials(control_store())
 
 
 def test_new_share_of_a_switchback_applies_to_periods_that_begin_a_minute_later(colocate: Colocate) -> None:

@@ -8,6 +8,17 @@ metadata:
     app.kubernetes.io/name: colocation-advisor
 automountServiceAccountToken: false
 ---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: colocation-advisor-admission-token
+  namespace: colocation-system
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+data:
+  COLOCATE_SERVE__ADMISSION_TOKEN_FILE: /etc/colocate/tokens/admission
+  COLOCATE_SERVE__OPEN_ADMISSION: 'false'
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -110,6 +121,7 @@ spec:
       enableServiceLinks: false
       securityContext:
         fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
         runAsGroup: 10001
         runAsNonRoot: true
         runAsUser: 10001

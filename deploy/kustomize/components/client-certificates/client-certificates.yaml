@@ -8,4 +8,5 @@ metadata:
     app.kubernetes.io/name: colocation-advisor
 data:
   COLOCATE_SERVE__CLIENT_CA: /etc/colocate/client-ca/ca.crt
+  COLOCATE_SERVE__CLIENT_NAMES: '["kube-apiserver","system:kube-scheduler"]'
   COLOCATE_SERVE__OPEN_ADMISSION: 'false'

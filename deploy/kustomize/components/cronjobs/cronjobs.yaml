@@ -40,6 +40,7 @@ spec:
           enableServiceLinks: false
           securityContext:
             fsGroup: 10001
+            fsGroupChangePolicy: OnRootMismatch
             runAsGroup: 10001
             runAsNonRoot: true
             runAsUser: 10001
@@ -85,6 +86,9 @@ spec:
                 optional: true
             - configMapRef:
                 name: colocation-advisor-cronjobs
+                optional: true
+            - configMapRef:
+                name: colocation-advisor-admission-token
                 optional: true
             - configMapRef:
                 name: colocation-advisor-client-certificates
@@ -152,6 +156,7 @@ spec:
           enableServiceLinks: false
           securityContext:
             fsGroup: 10001
+            fsGroupChangePolicy: OnRootMismatch
             runAsGroup: 10001
             runAsNonRoot: true
             runAsUser: 10001
@@ -196,6 +201,9 @@ spec:
                 optional: true
             - configMapRef:
                 name: colocation-advisor-cronjobs
+                optional: true
+            - configMapRef:
+                name: colocation-advisor-admission-token
                 optional: true
             - configMapRef:
                 name: colocation-advisor-client-certificates
@@ -263,6 +271,7 @@ spec:
           enableServiceLinks: false
           securityContext:
             fsGroup: 10001
+            fsGroupChangePolicy: OnRootMismatch
             runAsGroup: 10001
             runAsNonRoot: true
             runAsUser: 10001
@@ -307,6 +316,9 @@ spec:
                 optional: true
             - configMapRef:
                 name: colocation-advisor-cronjobs
+                optional: true
+            - configMapRef:
+                name: colocation-advisor-admission-token
                 optional: true
             - configMapRef:
                 name: colocation-advisor-client-certificates

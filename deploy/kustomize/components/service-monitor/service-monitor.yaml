@@ -1,4 +1,39 @@
 # Rendered from deploy/chart by `make manifests`; do not edit.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: colocation-advisor-metrics-reader
+  namespace: colocation-system
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+automountServiceAccountToken: false
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: colocation-advisor-metrics-reader
+  namespace: colocation-system
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+  annotations:
+    kubernetes.io/service-account.name: colocation-advisor-metrics-reader
+type: kubernetes.io/service-account-token
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: colocation-advisor-metrics-reader
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: colocation-advisor-metrics-reader
+subjects:
+- kind: ServiceAccount
+  name: colocation-advisor-metrics-reader
+  namespace: colocation-system
+---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
@@ -24,7 +59,7 @@ spec:
     authorization:
       type: Bearer
       credentials:
-        name: colocation-advisor-tokens
+        name: colocation-advisor-metrics-reader
         key: token
     tlsConfig:
       serverName: colocation-advisor-webhook.colocation-system.svc
@@ -63,7 +98,7 @@ spec:
     authorization:
       type: Bearer
       credentials:
-        name: colocation-advisor-tokens
+        name: colocation-advisor-metrics-reader
         key: token
     tlsConfig:
       serverName: colocation-advisor.colocation-system.svc

@@ -60,7 +60,7 @@ async function readResponse(response, bearerToken) {
     if (!bearer) throw new ApiError("The service requires a client certificate.");
     throw new ApiError(bearerToken ? "The service rejected this token." : "", true);
   }
-  throw new ApiError(await problemMessage(response));
+  throw new ApiError(await problemMessage(response), response.status === 403 && Boolean(bearerToken));
 }
 
 async function problemMessage(response) {

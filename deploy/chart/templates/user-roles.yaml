@@ -1,0 +1,14 @@
+{{- $name := include "advisor.fullname" . }}
+{{- /* Roles for the clients of the API. The resources exist only in access reviews. */}}
+{{- $metrics := dict "nonResourceURLs" (list "/metrics") "verbs" (list "get") }}
+{{- $read := dict "apiGroups" (list "colocation.internal") "resources" (list "findings") "verbs" (list "get") }}
+{{- $change := dict "apiGroups" (list "colocation.internal") "resources" (list "controls") "verbs" (list "update") }}
+{{- range $role, $rules := dict "metrics-reader" (list $metrics) "viewer" (list $read) "editor" (list $read $change) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  {{- include "advisor.clusterMetadata" (list $ (print $name "-" $role)) | nindent 2 }}
+rules:
+  {{- toYaml $rules | nindent 2 }}
+{{- end }}
