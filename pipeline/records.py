@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -286,3 +286,19 @@ POD_TEMPLATE_PATHS: Final[Mapping[str, tuple[str, ...]]] = {
     "Job": ("spec", "template"),
     "CronJob": ("spec", "jobTemplate", "spec", "template"),
 }
+
+
+class LatencySource(NamedTuple):
+    """A workload's latency metric, and the label ``le`` of the bucket above which a request is slow, if any."""
+
+    metric: str
+    slow_bucket: str | None = None
+
+
+class NodeFacts(NamedTuple):
+    """A node's hardware type, cloud instance type, zone and CPU capacity. Each may be empty or NaN."""
+
+    node_type: str = ""
+    instance_type: str = ""
+    zone: str = ""
+    cpu_cores: float = float("nan")

@@ -110,7 +110,7 @@ WINDOW_MEASUREMENTS = tuple(WINDOWS.names[WINDOWS.names.index("requests") :])
 
 #: One row per workload, as seen at time `at`. `workload` is ``namespace/kind/name``, and `kind` is spelled as in the
 #: Kubernetes API. `selector` is a LabelSelector without revision hashes as JSON, or null if it could not be read.
-#: `latency_source` names the detected family of latency metrics, or is ''.
+#: `latency_source` names the latency metric, or is ''. Requests above its bucket `slow_bucket` (``le``) are slow.
 WORKLOADS = make_schema(
     workload=pa.string(),
     namespace=pa.string(),
@@ -119,6 +119,7 @@ WORKLOADS = make_schema(
     selector=pa.string(),
     latency_source=pa.string(),
     at=TIME,
+    slow_bucket=pa.string(),
 )
 
 #: One row per pair of workloads in which `caller` sent requests to `callee`, as seen at time `at`.

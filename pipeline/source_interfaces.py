@@ -31,6 +31,10 @@ class MetricsSource(RangeQuery, Protocol):
         """Evaluate a PromQL expression at one time. A range selector returns raw samples."""
         ...
 
+    def list_metric_names(self, since: datetime, until: datetime) -> list[str]:
+        """Return at least the names of the metrics that have samples in a period."""
+        ...
+
 
 class ActivationPages(Protocol):
     """Interface for downloading OpenWhisk activation records."""

@@ -82,8 +82,9 @@ CREATE TABLE workloads (             -- top owners of pods, named namespace/kind
     cluster VARCHAR NOT NULL, workload VARCHAR NOT NULL,
     namespace VARCHAR NOT NULL, kind VARCHAR NOT NULL, name VARCHAR NOT NULL,
     selector VARCHAR,                                                -- LabelSelector as JSON; NULL: not known
-    latency_source VARCHAR NOT NULL,                                 -- detected metric family, or ''
-    "at" TIMESTAMPTZ NOT NULL                                        -- last seen
+    latency_source VARCHAR NOT NULL,                                 -- name of the latency metric, or ''
+    "at" TIMESTAMPTZ NOT NULL,                                       -- last seen
+    slow_bucket VARCHAR                                              -- label `le` of the threshold for slow requests
 );
 
 CREATE TABLE workload_calls (        -- calls between workloads, from service mesh metrics

@@ -4,6 +4,8 @@ from datetime import UTC, datetime
 
 from duckdb import DuckDBPyConnection
 
+from pipeline.records import LatencySource, NodeFacts
+
 
 def read_pod_workloads(con: DuckDBPyConnection, cluster: str, since: datetime) -> dict[tuple[str, str], str]:
     """Return the function or workload of each pod that existed after `since`, by namespace and name."""
@@ -22,10 +24,10 @@ def read_pod_workloads(con: DuckDBPyConnection, cluster: str, since: datetime) -
     return {(namespace, pod): workload for namespace, pod, workload in rows}
 
 
-def read_latency_sources(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:
-    """Return the name of the latency metric of each workload that has one."""
-    query = "SELECT workload, latency_source FROM workloads WHERE cluster = ? AND latency_source <> ''"
-    return dict(con.execute(query, [cluster]).fetchall())
+def read_latency_sources(con: DuckDBPyConnection, cluster: str) -> dict[str, LatencySource]:
+    """Return the latency metric of each workload that has one."""
+    query = "SELECT workload, latency_source, slow_bucket FROM workloads WHERE cluster = ? AND latency_source <> ''"
+    return {workload: LatencySource(*source) for workload, *source in con.execute(query, [cluster]).fetchall()}
 
 
 def read_selectors(con: DuckDBPyConnection, cluster: str) -> dict[str, str | None]:
@@ -39,10 +41,18 @@ def count_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
     return int(con.execute(query, [cluster, since]).fetchall()[0][0])
 
 
-def read_node_types(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:
-    """Return the latest known hardware type of each node."""
-    query = "SELECT node, arg_max(node_type, valid_from) FROM node_specs WHERE cluster = ? GROUP BY node"
-    return dict(con.execute(query, [cluster]).fetchall())
+def read_nodes(con: DuckDBPyConnection, cluster: str) -> dict[str, NodeFacts]:
+    """Return the latest facts about each node."""
+    rows = con.execute(
+        """
+        SELECT DISTINCT ON (node) node, node_type, coalesce(labels ->> '$."node.kubernetes.io/instance-type"', ''),
+            coalesce(labels ->> '$."topology.kubernetes.io/zone"', ''),
+            coalesce(try_cast(capacity ->> 'cpu' AS DOUBLE), 'NaN')
+        FROM node_specs WHERE cluster = ? ORDER BY node, valid_from DESC
+        """,
+        [cluster],
+    ).fetchall()
+    return {node: NodeFacts(*facts) for node, *facts in rows}
 
 
 def read_first_window(con: DuckDBPyConnection, cluster: str) -> datetime | None:

@@ -372,6 +372,10 @@ def merge_workloads(con: DuckDBPyConnection, batch: StagedBatch) -> int:
                 AS new_selector,
             CASE WHEN newer AND l.latency_source <> '' THEN l.latency_source
                 ELSE coalesce(nullif(w.latency_source, ''), l.latency_source, '') END AS new_source,
+            coalesce(
+                CASE WHEN new_source = w.latency_source THEN w.slow_bucket END,
+                CASE WHEN new_source = l.latency_source THEN l.slow_bucket END
+            ) AS new_bucket,
             greatest(l."at", w."at") AS "at",
             (new_selector, new_source) IS DISTINCT FROM (w.selector, w.latency_source) AS changed
         FROM listed AS l LEFT JOIN (FROM workloads WHERE cluster = $cluster) AS w ON w.workload = l.workload
@@ -384,7 +388,7 @@ def merge_workloads(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     con.execute(
         """
         INSERT INTO workloads
-        SELECT $cluster, workload, namespace, kind, name, new_selector, new_source, "at" FROM merged
+        SELECT $cluster, workload, namespace, kind, name, new_selector, new_source, "at", new_bucket FROM merged
         """,
         values,
     )

@@ -67,6 +67,12 @@ def scan(
         list[str] | None,
         typer.Option("--latency-metric", metavar="NAME", help="your own histogram or summary; may be repeated"),
     ] = None,
+    monitoring_namespace: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--monitoring-namespace", metavar="NS", help="trust Prometheus and collectors there; may be repeated"
+        ),
+    ] = None,
     cache_dir: Annotated[
         Path | None, typer.Option("--cache-dir", metavar="DIR", help="default: ~/.cache/colocate/scan")
     ] = None,
@@ -99,6 +105,7 @@ def scan(
         namespaces=tuple(namespace or ()),
         match=match,
         latency_metrics=tuple(latency_metric or ()),
+        monitoring_namespaces=tuple(monitoring_namespace or ()),
         cache_directory=cache_dir,
     )
     output_files.check_destinations(html, patches)

@@ -87,6 +87,9 @@ class PrometheusSettings(SettingsGroup):
         "`$step`, `$match` and `$by` are substituted; an empty query disables the metric",
     )
     match: str = Field("", description='label matchers that select the series of this cluster, such as cluster="c1"')
+    monitoring_namespaces: tuple[str, ...] = Field(
+        (), description="further namespaces whose collectors are believed about the pods of other namespaces"
+    )
     windows: bool = Field(
         True, description="collect each pod's latency and usage; without them, function profiles are not measured"
     )

@@ -135,7 +135,8 @@ def prometheus_handler(responses: Mapping[RangeQuery, str]) -> JsonHandler:
     by_query = {(query, step): (start, body) for (query, start, _, step), body in responses.items()}
 
     def handle(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
-        if "query" in parameters and (range_query := parse_range_query(parameters)) in responses:
+        range_query = parse_range_query(parameters)
+        if range_query in responses and (range_query[0] or path == "/api/v1/label/__name__/values"):
             return 200, responses[range_query].encode()
         if path == "/api/v1/query_range":
             query, start, end, step = range_query
@@ -160,9 +161,12 @@ def _restrict_window(body: str, start: float, end: float) -> str:
 
 
 def parse_range_query(parameters: Mapping[str, str]) -> RangeQuery:
-    """Return the key of a query's recorded response. An instant query is a range of one point with step 0."""
+    """Return the key of a query's recorded response. An instant query is a range of one point with step 0.
+
+    The request for the names of the metrics has an empty query.
+    """
     if "step" not in parameters:
         at = float(parameters.get("time", 0))
-        return parameters["query"], at, at, 0.0
+        return parameters.get("query", ""), at, at, 0.0
     start, end, step = (float(parameters[name]) for name in ("start", "end", "step"))
     return parameters["query"], start, end, step

@@ -54,9 +54,10 @@ def check_signals(
     survey = survey_server(source, since, now.timestamp(), options)
     grid = Grid.within(since, now.timestamp(), choose_window_length(0, survey.resolution_s, 0))
     sources: dict[str, str] = {}
-    unmatched, tables = set[str](), [WINDOWS.empty_table()]
+    unmatched, notes, tables = set[str](), set[str](), [WINDOWS.empty_table()]
     for part in collect_windows(source, grid, survey, options, KnownCluster(), {}):
-        sources.update(part.latency_sources)
+        sources.update((workload, source.metric) for workload, source in part.latency_sources.items())
+        notes |= part.notes
         unmatched |= part.unmatched_families
         tables.append(part.windows)
     seen.tables["windows"] = windows = pa.concat_tables(tables)
@@ -81,6 +82,8 @@ def check_signals(
             "add the labels namespace and pod in the scrape configuration",
         )
         yield Finding(cluster, "prometheus", f"latency: {name}", "warning", message, fix)
+    for note in sorted(notes):
+        yield Finding(cluster, "prometheus", "series", "warning", note, "see docs/how-to/latency-metrics.md")
     found = {signal.family.name for signal in survey.latency}
     for family in options.families:
         if family.name not in found:

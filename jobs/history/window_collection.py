@@ -23,6 +23,7 @@ from jobs.config.client_factories import (
     expects_usage_of_all_pods,
 )
 from pipeline.collectors import missing_usage, workloads
+from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.windows.collector import collect_windows
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
@@ -30,7 +31,7 @@ from pipeline.collectors.windows.survey import WINDOW_LENGTHS_S, QueryOptions, c
 from pipeline.errors import ColocationError, PermanentError
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Gap, NodeAddress, Period, Rejection
-from pipeline.schemas import WINDOWS
+from pipeline.schemas import WINDOWS, WORKLOADS
 from pipeline.source_interfaces import MetricsSource
 
 _log = structlog.get_logger(__name__)
@@ -46,7 +47,14 @@ _EMPTY: Final = "no CPU usage of any pod"
 def build_query_options(settings: PrometheusSettings) -> QueryOptions:
     """Return what the settings say about the queries for windows."""
     families = tuple(entry.to_family() for entry in settings.latency)
-    return QueryOptions(settings.match, families, settings.node_label, settings.replica_labels, settings.queries)
+    return QueryOptions(
+        settings.match,
+        families,
+        settings.node_label,
+        settings.replica_labels,
+        settings.queries,
+        monitoring_namespaces=settings.monitoring_namespaces,
+    )
 
 
 def read_known_cluster(
@@ -60,7 +68,7 @@ def read_known_cluster(
         objects,
         collected_windows.read_pod_workloads(con, cluster, since - _LONGEST_WINDOW),
         node_addresses=addresses,
-        node_types=collected_windows.read_node_types(con, cluster),
+        nodes=collected_windows.read_nodes(con, cluster),
     )
 
 
@@ -135,7 +143,7 @@ class _ScheduledCollector:
             [since.timestamp() // seconds * seconds, *(end for length, end in ends.items() if length != seconds)]
         )
 
-        tables, unmatched = [WINDOWS.empty_table()], set[str]()
+        tables, unmatched, notes = [WINDOWS.empty_table()], set[str](), set[str]()
         known = replace(known, functions=self._functions)
         grid = Grid.within(start, until.timestamp(), seconds)
         for part in collect_windows(self._source, grid, survey, self._options, known, sources):
@@ -143,6 +151,14 @@ class _ScheduledCollector:
                 ingest.ingest(store, cluster, batch, collected=window.until, overlap=timedelta(0))
             tables.append(part.windows)
             unmatched |= part.unmatched_families
+            notes |= part.notes
+        for note in sorted(notes):
+            _log.info("limitation of the windows", cluster=cluster, note=note)
+        # Only the pods reveal the selectors of runs that are not Jobs.
+        selectors = [workloads.workload_row(*entry, window.until) for entry in self._objects.selectors.items()]
+        if selectors:
+            batch = Batch("workloads", rows_to_table(WORKLOADS, selectors), complete=False)
+            ingest.ingest(store, cluster, batch, collected=window.until, overlap=timedelta(0))
         rejected = tuple(
             Rejection(f"latency metric {name}", "its series have no labels that name a running pod")
             for name in sorted(unmatched)

@@ -4,12 +4,13 @@ The cache has one directory for each combination of server, tenant and query opt
 a store and a small state file, and neither contains credentials.
 """
 
+import difflib
 import fcntl
 import hashlib
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -22,6 +23,7 @@ from duckdb import DuckDBPyConnection
 from featurestore.store import collected_windows, damaged_files, ingest
 from featurestore.store.database import Store
 from jobs.history.window_collection import SCRAPE_DELAY, read_known_cluster
+from jobs.report.wording import join_names
 from jobs.scan.discovery import discover_prometheus
 from pipeline.clients.http_helpers import is_header_safe, parse_base_url
 from pipeline.clients.kubernetes import KubernetesClient
@@ -29,8 +31,9 @@ from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import nodes, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.windows import survey as surveys
-from pipeline.collectors.windows.collector import collect_windows
+from pipeline.collectors.windows.collector import collect_windows, locate_workloads
 from pipeline.collectors.windows.counters import Grid, to_datetime
+from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length, survey_server
 from pipeline.errors import BadInput, ColocationError, CorruptFileError, SourceError
 from pipeline.latency_families import define_family
@@ -44,9 +47,11 @@ CLUSTER: Final = "default"
 MAX_DAYS: Final = 366
 
 #: Raise this number when the meaning of cached rows changes.
-_CACHE_VERSION: Final = 2
+_CACHE_VERSION: Final = 3
 #: Samples may arrive this late, so the next scan reads the most recent windows again.
 _LATE_SAMPLES_S: Final = 300
+#: At most this many timers are considered as candidates for workloads without a latency metric.
+_MAX_TIMERS: Final = 1000
 _KUBERNETES_TIMEOUT: Final = timedelta(seconds=15)
 
 #: Called with the seconds of history that have been read, and the total.
@@ -69,6 +74,8 @@ class ScanOptions:
         namespaces: Namespaces of the victims. All namespaces are read, because a neighbour can be in any of them.
         match: Label matchers that select one cluster's series.
         latency_metrics: The user's own histograms or summaries, each a name with optional matchers.
+        monitoring_namespaces: Further namespaces whose Prometheus and collectors are trusted.
+        workload: ``namespace/name`` or ``namespace/kind/name``. Only the nodes on which it ran are read.
         cache_directory: Defaults to `default_cache_directory`.
     """
 
@@ -83,6 +90,8 @@ class ScanOptions:
     namespaces: Sequence[str] = ()
     match: str = ""
     latency_metrics: Sequence[str] = ()
+    monitoring_namespaces: Sequence[str] = ()
+    workload: str | None = None
     cache_directory: Path | None = None
 
 
@@ -99,6 +108,9 @@ class ScanHistory:
         window_s: Length of the windows in seconds.
         windows: Number of windows of all pods. If it is 0, the first note says why.
         notes: Sentences that say what is missing.
+        workload: The full name of `ScanOptions.workload`, if that is set.
+        latency_metrics: The latency metric of each workload that has one.
+        candidates: For workloads without one, the busiest timers that they expose.
     """
 
     store: Store
@@ -109,6 +121,9 @@ class ScanHistory:
     window_s: int
     windows: int
     notes: tuple[str, ...]
+    workload: str | None = None
+    latency_metrics: Mapping[str, str] = field(default_factory=dict)
+    candidates: Mapping[str, list[str]] = field(default_factory=dict)
 
 
 class _CacheState(msgspec.Struct):
@@ -122,7 +137,9 @@ class _CacheState(msgspec.Struct):
     guessed_pods: set[str] = set()
     found_families: set[str] = set()
     unmatched_families: set[str] = set()
-    clusters: set[str] = set()
+    notes: set[str] = set()
+    timers: dict[str, list[str]] = {}
+    nodes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,20 +185,45 @@ def open_history(options: ScanOptions, progress: Progress, *, now: datetime | No
             options.url, token_file=options.token_file, ca_file=options.ca_file, headers=headers
         )
         source = client.url
-    key = hashlib.sha256(repr((_CACHE_VERSION, client.url, options.tenant, queries)).encode()).hexdigest()[:16]
+    identity = (_CACHE_VERSION, client.url, options.tenant, queries, options.workload)
+    key = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
     with closing(client), _lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
-        cache = _Cache(directory, client, queries, now)
+        view, workload = _read_cluster(options, now), None
         try:
+            if options.workload is not None:
+                workload, queries = _locate(client, options.workload, (since, until), queries, view)
+            cache = _Cache(directory, client, queries, now)
             grids = cache.plan(since, until)
         except SourceError as error:
             if error.reason == "bad_query" and (queries.match or queries.families):
                 raise BadInput(f"--match or --latency-metric: {error}") from None
             raise
-        view = _read_cluster(options, now)
         if not cache.confirm_guesses(view.objects):
             grids = cache.restart(since, until)
         cache.fill(grids, view, progress)
-        yield cache.describe(source, since, until, view, options.namespaces)
+        yield replace(cache.describe(source, since, until, view, options.namespaces), workload=workload)
+
+
+def _locate(
+    source: MetricsSource, name: str, period: tuple[float, float], queries: QueryOptions, view: _ClusterView
+) -> tuple[str, QueryOptions]:
+    """Return a workload's full name and the options that select its nodes. Raises `BadInput` if it is unknown."""
+    survey, known = survey_server(source, *period, queries), KnownCluster(view.objects)
+    grid, wanted = Grid.within(*period, 60), name.lower()
+    located = locate_workloads(source, grid, survey, queries, known, wanted.partition("/")[0])
+    matches = [key for key in sorted(located) if wanted in (key, "/".join(key.split("/")[::2]))]
+    if len(matches) == 1:
+        return matches[0], located[matches[0]]
+    if matches:
+        raise BadInput(f"--workload: {name} is ambiguous; use one of {', '.join(matches)}")
+    recent = Grid.within(max(period[0], survey.until - 3600), period[1], 60)
+    keys = located or locate_workloads(source, recent, survey, queries, known, "")
+    spellings = {
+        spelling: key for key in keys for spelling in (key, "/".join(key.split("/")[::2]), key.split("/")[-1])
+    }
+    close = dict.fromkeys(spellings[spelling] for spelling in difflib.get_close_matches(wanted, spellings))
+    advice = f"did you mean {' or '.join(close)}?" if close else "use namespace/name or namespace/kind/name"
+    raise BadInput(f"--workload: no pod of {name} ran in this period; {advice}")
 
 
 def _validate(options: ScanOptions) -> QueryOptions:
@@ -199,7 +241,8 @@ def _validate(options: ScanOptions) -> QueryOptions:
     if options.url is not None and parse_base_url("--prometheus", options.url).username is not None:
         raise BadInput("--prometheus: the URL must not contain credentials; use --token-file")
     try:
-        return QueryOptions(options.match, tuple(define_family(metric) for metric in options.latency_metrics))
+        families = tuple(define_family(metric) for metric in options.latency_metrics)
+        return QueryOptions(options.match, families, monitoring_namespaces=tuple(options.monitoring_namespaces))
     except BadInput as error:
         raise BadInput(f"--latency-metric: {error}") from None
 
@@ -277,6 +320,7 @@ class _Cache:
         seconds = choose_window_length(survey.pod_seconds, survey.resolution_s, survey.samples_per_pod_second)
         grid = Grid.within(since, until, seconds)
         self._state = _CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
+        self._state.nodes = self._queries.nodes
         return [(grid, survey)]
 
     def confirm_guesses(self, objects: workloads.ClusterObjects) -> bool:
@@ -312,7 +356,7 @@ class _Cache:
         """Return the parts before and after the cached period, or None if the cached windows are of no use."""
         wanted = Grid.within(since, until, state.window_s)
         state.since, state.until = max(state.since, wanted.start), min(state.until, wanted.end)
-        if state.since >= state.until:
+        if state.since >= state.until or state.nodes != self._queries.nodes:
             return None
         kept = (CLUSTER, to_datetime(state.since), to_datetime(state.until))
         query = 'SELECT count(*) FROM windows WHERE cluster = ? AND "time" >= ? AND "time" < ?'
@@ -327,7 +371,7 @@ class _Cache:
             choose_window_length(pod_seconds * margin, state.resolution_s, state.samples_per_pod_second)
             for margin in (2 / 3, 3 / 2)
         )
-        if not shortest <= state.window_s <= longest:
+        if not (shortest <= state.window_s <= longest or state.nodes):
             return None
         self._state = state
         self._save_state()
@@ -348,13 +392,15 @@ class _Cache:
         )
         progress(done, total)
         for grid, survey in grids:
-            state.clusters |= survey.clusters
+            state.timers |= _find_timers(self._source, survey, self._queries.match)
             state.found_families.update(signal.family.name for signal in survey.latency)
             for part in collect_windows(self._source, grid, survey, self._queries, known, sources):
                 for batch in (*part.build_workload_batches(), Batch("windows", part.windows)):
                     self._ingest(batch)
                 state.guessed_pods.update("/".join(pod) for pod in part.guessed_pods)
                 state.unmatched_families |= part.unmatched_families
+                state.notes |= part.notes
+                sources |= part.latency_sources
                 state.until = max(state.until, int(min(part.grid.end, complete_until)))
                 self._save_state()
                 done += part.grid.end - part.grid.start
@@ -370,19 +416,29 @@ class _Cache:
         """Store the current selectors, and summarise the cached period."""
         summary = self._store.read(_summarise)
         # A kubeconfig that leads to another cluster must not supply the selectors.
-        if view.objects.pods and summary.pods and summary.pods.isdisjoint(map("/".join, view.objects.pods)):
+        if view.objects.pods and summary.pods and summary.pods.keys().isdisjoint(map("/".join, view.objects.pods)):
             current_nodes = {pod.node for pod in view.objects.pods.values()}
             if summary.nodes.isdisjoint(current_nodes):
                 view = _ClusterView(problem="the kubeconfig leads to a cluster with other pods and nodes")
+        scanned = set(summary.pods.values())
         rows = [
-            workloads.workload_row(workload, selector, "", self._now)
+            workloads.workload_row(workload, selector, self._now)
             for workload, selector in view.objects.selectors.items()
-            if workload.key in summary.workloads
+            if workload.key in scanned
         ]
         self._ingest(Batch("workloads", rows_to_table(WORKLOADS, rows), complete=False))
         first, last = summary.first or since, summary.last or until
-        notes = _list_notes(summary, self._state, view, (since, until), namespaces)
+        notes = list(_list_notes(summary, self._state, view, (since, until), namespaces))
         absent = [family.name for family in self._queries.families if family.name not in self._state.found_families]
+        sources = self._store.read(lambda con: collected_windows.read_latency_sources(con, CLUSTER))
+        metrics = {workload: source.metric for workload, source in sources.items() if workload in summary.serving}
+        if idle := sorted({source.metric for source in sources.values()} - set(metrics.values())):
+            notes.append(f"No successful request other than a health check was counted by {join_names(idle, 3)}.")
+        candidates = {
+            workload: timers
+            for pod, timers in sorted(self._state.timers.items())
+            if (workload := summary.pods.get(pod)) and workload not in metrics
+        }
         return ScanHistory(
             self._store,
             CLUSTER,
@@ -392,6 +448,8 @@ class _Cache:
             self._state.window_s,
             summary.windows,
             (*notes, *(f"Prometheus has no histogram or summary named {name} in this period." for name in absent)),
+            latency_metrics=metrics,
+            candidates=candidates,
         )
 
     def _ingest(self, batch: Batch) -> None:
@@ -403,38 +461,51 @@ class _Cache:
         temporary.replace(self._state_file)
 
 
+def _find_timers(source: MetricsSource, survey: Survey, match: str) -> dict[str, list[str]]:
+    """Return the three busiest timers of each pod, at the end of a survey's period."""
+    metrics = {timer.count_series: timer.metric for timer in survey.timers[:_MAX_TIMERS]}
+    at = max(survey.since, survey.until - 300)
+    counts = surveys.query_by_name(source, "sum", ("namespace", "pod"), list(metrics), match, at)
+    timers: dict[str, list[str]] = {}
+    for name, labels, count in sorted(counts, key=lambda row: (-row[2], row[0])):
+        if count > 0 and len(listed := timers.setdefault(f"{labels.get('namespace')}/{labels.get('pod')}", [])) < 3:
+            listed.append(metrics[name])
+    return timers
+
+
 @dataclass(frozen=True, slots=True)
 class _Summary:
-    """A summary of the stored windows. Times are in epoch seconds, and `periods` counts distinct start times."""
+    """A summary of the stored windows.
+
+    Times are in epoch seconds, and `periods` counts distinct start times. `pods` maps each pod to its workload, and
+    `serving` holds the workloads that have requests.
+    """
 
     windows: int
     periods: int
     first: float | None
     last: float | None
-    has_latency: bool
     has_pressure: bool
     has_disk: bool
-    pods: frozenset[str]
+    pods: Mapping[str, str]
     nodes: frozenset[str]
-    workloads: frozenset[str]
+    serving: frozenset[str]
 
 
 def _summarise(con: DuckDBPyConnection) -> _Summary:
-    [[*numbers, pods, node_names, workload_names]] = con.execute(
+    [[windows, periods, first, last, has_pressure, has_disk]] = con.execute(
         """
         SELECT count(*), count(DISTINCT "time"), epoch(min("time")), epoch(max("time")) + max(seconds),
-            coalesce(max(requests), 0) > 0, count(cpu_pressure) > 0, count(disk_bytes_per_s) > 0,
-            (SELECT list(pod) FROM (SELECT DISTINCT pod FROM windows)),
-            (SELECT list(node) FROM (SELECT DISTINCT node FROM windows)),
-            (SELECT list(workload) FROM (SELECT DISTINCT workload FROM windows))
+            count(cpu_pressure) > 0, count(disk_bytes_per_s) > 0
         FROM windows
         """
     ).fetchall()
-    windows, periods, first, last, has_latency, has_pressure, has_disk = numbers
-    pods, node_names, workload_names = (frozenset(names or ()) for names in (pods, node_names, workload_names))
-    return _Summary(
-        windows, periods, first, last, has_latency, has_pressure, has_disk, pods, node_names, workload_names
-    )
+    rows = con.execute(
+        "SELECT pod, workload, node, max(requests) > 0 FROM windows GROUP BY ALL ORDER BY ALL"
+    ).fetchall()
+    pods, node_names = {pod: workload for pod, workload, *_ in rows}, frozenset(node for _, _, node, _ in rows)
+    serving = frozenset(workload for _, workload, _, has_requests in rows if has_requests)
+    return _Summary(windows, periods, first, last, has_pressure, has_disk, pods, node_names, serving)
 
 
 def _list_notes(
@@ -443,17 +514,14 @@ def _list_notes(
     """Say what is missing from the history, and what follows from that."""
     if summary.first is None or summary.last is None:
         since, until = (f"{to_datetime(at):%Y-%m-%d %H:%M}" for at in period)
+        yield from sorted(state.notes)
         yield (
             f"Prometheus has no CPU usage of pods ({surveys.CPU}) from {since} to {until} UTC. Check the period, the"
             " tenant, and that Prometheus scrapes the kubelets' /metrics/cadvisor."
         )
         return
-    if len(state.clusters) > 1:
-        yield (
-            "Prometheus holds several clusters, whose pods and nodes are confused if they have equal names."
-            f" Select one with --match 'cluster=\"{min(state.clusters)}\"'."
-        )
-    if not summary.has_latency:
+    yield from sorted(state.notes)
+    if not summary.serving:
         consequence = (
             "The results rest on CPU pressure, which is weaker evidence and shows only competition for CPU time."
             if summary.has_pressure
@@ -470,12 +538,12 @@ def _list_notes(
         )
     if len(summary.nodes) == 1:
         yield "All pods ran on one node, so no replica elsewhere serves as a comparison, and no pod can be moved."
-    if unseen := sorted({pod.node for pod in view.objects.pods.values()} - summary.nodes):
+    if not state.nodes and (unseen := sorted({pod.node for pod in view.objects.pods.values()} - summary.nodes)):
         names = ", ".join(unseen[:5]) + (f" and {len(unseen) - 5:,} more" if len(unseen) > 5 else "")
         yield f"Prometheus has no usage of pods on the node {names} in this period, so these pods were not analysed."
     if not summary.has_disk:
         yield "Prometheus has no disk usage per pod, so a neighbour that only uses the disk may be missed."
-    if guessed := len(state.guessed_pods & summary.pods):
+    if guessed := len(state.guessed_pods & summary.pods.keys()):
         yield (
             f"The workloads of {guessed:,} of {len(summary.pods):,} pods were guessed from their names, because"
             " neither kube-state-metrics nor the Kubernetes API knows their owners."

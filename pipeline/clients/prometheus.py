@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import numpy as np
@@ -41,6 +41,8 @@ from pipeline.clients.http_helpers import (
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Rejection, Series
 from pipeline.retry import MAX_ATTEMPTS, retry_request
+
+T = TypeVar("T")
 
 SOURCE = "prometheus"
 
@@ -239,10 +241,23 @@ class PrometheusClient:
             self._retry(self._run_query, lambda: self._connect.custom_query(promql, params)), self._replica_labels
         )
 
+    def list_metric_names(self, since: datetime, until: datetime) -> list[str]:
+        """Return at least the names of the metrics that have samples in a period."""
+
+        def request() -> list[str]:
+            period = {"start": int(since.timestamp()), "end": math.ceil(until.timestamp())}
+            return msgspec.convert(self._connect.get_label_values("__name__", period) or [], list[str])
+
+        return self._retry(self._send, request)
+
     def server_time(self) -> datetime | None:
         """Return the server's clock time, or None if it returns no value."""
         series = self.instant("vector(time())")
-        return _EPOCH + timedelta(seconds=float(series[0].values[-1])) if series else None
+        return (
+            _EPOCH + timedelta(seconds=float(series[0].values[-1]))
+            if series and 0 <= series[0].values[-1] < 1e11
+            else None
+        )
 
     def pop_rejections(self) -> tuple[Rejection, ...]:
         """Return and clear the list of unsupported time series (native histograms) that queries have skipped."""
@@ -253,9 +268,15 @@ class PrometheusClient:
         """Close the connections."""
         self._connect.close()
 
-    def _run_query(self, query: Any) -> list[Series]:
+    def _run_query(self, query: Callable[[], Any]) -> list[Series]:
+        series, rejections = self._send(lambda: parse_series(query()))
+        self._rejections += rejections
+        return series
+
+    def _send(self, request: Callable[[], T]) -> T:
+        """Send a request and parse its response, and translate all errors into `SourceError`."""
         try:
-            series, rejections = parse_series(query())
+            return request()
         except SourceError:
             raise
         except requests.exceptions.SSLError as error:
@@ -279,12 +300,10 @@ class PrometheusClient:
             raise connection_error(SOURCE, self.url, error) from None
         except (requests.exceptions.RequestException, PrometheusApiClientException) as error:
             raise SourceError(SOURCE, "request", f"{self.url}: {type(error).__name__}") from None
-        except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
+        except (LookupError, TypeError, ValueError, AttributeError, RecursionError, msgspec.ValidationError):
             raise SourceError(
                 SOURCE, "not_prometheus", f"{self.url}: the response is not in the Prometheus API format"
             ) from None
-        self._rejections += rejections
-        return series
 
     def _check_response(self, response: requests.Response, *_: object, **__: object) -> None:
         """Raise for a failed or partial response. The library would hide the cause, and it drops warnings."""

@@ -16,7 +16,9 @@ from pipeline.errors import SourceError
 from pipeline.function_names import FunctionIndex
 from pipeline.objects import api_structs, parse_pod
 from pipeline.objects.workloads import (
+    LONG_RUNNING_KINDS,
     Workload,
+    derive_run_selector,
     identify_workload,
     read_template_labels,
     restrict_to_jobs,
@@ -89,7 +91,7 @@ _NETWORK_DECODER: Final = msgspec.json.Decoder(_PodNetwork)
 def collect(list_objects: ListObjects, at: datetime) -> Batch:
     """List the workloads and their selectors. Raises `SourceError` if the API server is unreachable."""
     objects = read_objects(list_objects, with_pods=False)
-    rows = [workload_row(workload, selector, "", at) for workload, selector in sorted(objects.selectors.items())]
+    rows = [workload_row(workload, selector, at) for workload, selector in sorted(objects.selectors.items())]
     return Batch(
         "workloads",
         rows_to_table(WORKLOADS, rows),
@@ -100,9 +102,11 @@ def collect(list_objects: ListObjects, at: datetime) -> Batch:
     )
 
 
-def workload_row(workload: Workload, selector: str | None, latency_source: str, at: datetime) -> tuple[object, ...]:
+def workload_row(
+    workload: Workload, selector: str | None, at: datetime, latency_source: str = "", slow_bucket: str | None = None
+) -> tuple[object, ...]:
     """Return a row of `pipeline.schemas.WORKLOADS`."""
-    return workload.key, workload.namespace, workload.kind, workload.name, selector, latency_source, at
+    return workload.key, workload.namespace, workload.kind, workload.name, selector, latency_source, at, slow_bucket
 
 
 def read_objects(
@@ -129,6 +133,13 @@ def read_objects(
     failures: list[SourceError] = []
     index = functions or FunctionIndex()
     template_labels = defaultdict[str, list[Labels]](list)
+    members = defaultdict[str, dict[Workload, list[Labels]]](dict)  # pods and templates by namespace and workload
+    groups: set[Workload] = set()
+
+    def add_member(workload: Workload, name: str, labels: Labels) -> None:
+        members[workload.namespace].setdefault(workload, []).append(labels)
+        if name != workload.name and workload.kind not in (*LONG_RUNNING_KINDS, "CronJob"):
+            groups.add(workload)
 
     def list_permitted(path: str, field_selector: str = "") -> tuple[msgspec.Raw, ...]:
         try:
@@ -152,6 +163,9 @@ def read_objects(
         workload = identify_workload(namespace, name, meta.labels or {}, kind, name, owners)
         # A ReplicaSet has its owner's selector plus a hash. A Job's selector says nothing about other runs.
         selector = stable_selector(workload, owner.spec or {}) if kind != "Job" or workload.kind == kind else None
+        if kind != "CronJob":
+            generated = {"job-name": name} if kind == "Job" else {}
+            add_member(workload, name, {**read_template_labels(owner.spec or {}), **generated})
         if kind in ("Deployment", "StatefulSet", "DaemonSet"):
             template_labels[namespace].append(read_template_labels(owner.spec or {}))
         elif kind == "CronJob" and selector:
@@ -163,10 +177,17 @@ def read_objects(
         network = api_structs.decode(_NETWORK_DECODER, "pod", item).spec or _Network()
         function, _ = placements.identify_function(pod, function_labels, index)
         current = CurrentPod(workload_of_pod(pod, owners), pod.node, bool(network.host_network), function)
+        if pod.owner_kind != "Job":  # its template is a member
+            add_member(current.workload, pod.name, pod.labels)
         return (pod.namespace, pod.name), current
 
     for kind, path in OWNER_PATHS.items():
         rejected += parse_items(path.rpartition("/")[2], list_permitted(path), partial(add_owner, kind))[1]
     items = list_permitted(placements.PATH, "spec.nodeName!=") if with_pods else ()
     pods, rejected_pods = parse_items("pods", items, parse_current_pod)
+    for group in sorted(groups):
+        in_namespace = members[group.namespace]
+        others = [labels for workload, each in in_namespace.items() if workload != group for labels in each]
+        selector = derive_run_selector(in_namespace[group], others)
+        selectors[group] = canonical_json(selector) if selector else None
     return ClusterObjects(selectors, owners, dict(pods), (*rejected, *rejected_pods), tuple(failures))

@@ -17,6 +17,7 @@ import pyarrow.compute as pc
 from pipeline.errors import BadInput
 from pipeline.hive_partitions import parse_partition
 from pipeline.importers.table_reader import Bools, RawTable, is_string_type, read_table
+from pipeline.objects.workloads import group_run_names
 from pipeline.schemas import ACTIVATIONS, IMPORTED_UID_PREFIX, PLACEMENTS, PROFILES, make_schema
 
 #: A validated table, and the names of the file's columns that were ignored.
@@ -100,7 +101,14 @@ def _convert_placements(raw: RawTable) -> pa.Table:
     columns = {field.name: convert_column(raw, field) for field in PLACEMENT_FILE}
     require_values(raw, columns, ("pod", "node", "workload", "start"))
     raw.reject_rows("end", _to_mask(pc.less(columns["end"], columns["start"]), False), "is before the start")
+    columns["workload"] = group_workloads(columns["workload"])
     return pa.table(columns).cast(PLACEMENT_FILE)
+
+
+def group_workloads(names: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Give all runs of a workload the same name, such as ``ci/job/build`` for ``ci/job/build-x7k2p``."""
+    distinct = pc.unique(names)
+    return pc.take(pa.array(map(group_run_names, distinct.to_pylist()), pa.string()), pc.index_in(names, distinct))
 
 
 def to_placement_rows(rows: pa.Table, at: datetime) -> pa.Table:

@@ -119,6 +119,7 @@ def _convert(raw: RawTable) -> pa.Table:
     table_conversion.require_values(raw, columns, ("time", "workload", "pod", "node"))
     seconds = np.asarray(columns["seconds"])
     raw.reject_rows("seconds", (seconds <= 0) | (seconds > _MAX_SECONDS), "must be positive and at most a day")
+    columns["workload"] = table_conversion.group_workloads(columns["workload"])
     for name in ("node_type", "zone"):
         columns[name] = pc.fill_null(columns[name], "")
     return pa.table(columns).cast(WINDOWS)

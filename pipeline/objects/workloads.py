@@ -3,10 +3,13 @@
 A workload is a pod's top owner, named ``namespace/kind/name`` with the kind in lower case. The search for the top
 owner stops at a Deployment, StatefulSet, DaemonSet or CronJob, even if an operator created it. Those objects hold the
 pod template and the selector, and the webhook, which sees only the pod, arrives at the same name as the collectors.
+
+Jobs, bare pods and custom resources such as Argo Workflows get a new name for each *run*. The generated parts of the
+name are left out, so that all runs form one workload: ``build-x7k2p`` and ``build-9dnjj`` are both ``build``.
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from pipeline.records import Labels, Pod
@@ -31,6 +34,10 @@ REVISION_LABELS: Final = frozenset(
 _RELEASE_LABELS: Final = frozenset({"app.kubernetes.io/version", "helm.sh/chart", "chart", "version"})
 
 _TOP_KINDS: Final = frozenset({"Deployment", "StatefulSet", "DaemonSet", "CronJob"})
+#: Objects of these kinds are not runs, and have a selector of their own.
+LONG_RUNNING_KINDS: Final = (
+    *("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "ReplicationController", "Service", "Rollout"),
+)
 _MAX_OWNER_DEPTH: Final = 8
 
 #: The kind that owns a ReplicaSet, by the label that holds the hash in the ReplicaSet's name.
@@ -46,6 +53,29 @@ _GENERATED_POD: Final = re.compile(rf"(.+)-{_GENERATED}{{5}}")
 #: Kubernetes shortens a long prefix to 58 characters, which cuts into the hash and removes the dash after it.
 _TRUNCATED_POD: Final = re.compile(rf"(?=.{{63}}$)(.+)-[4-9bcdf]{{1,10}}{_GENERATED}{{5}}")
 _ORDINAL_POD: Final = re.compile(r"(.+)-(?:0|[1-9][0-9]{0,2})")
+_SPARK_POD: Final = re.compile(r"(.+-[0-9a-f]{10,})-(?:driver|exec-[0-9]+)")
+#: Generated parts of a run's name, after the first part.
+_RUN_ID: Final = re.compile(
+    rf"""[-.](?:
+        [0-9a-f]{{8}}(?:-[0-9a-f]{{4}}){{3}}-[0-9a-f]{{12}}                 # UUID
+        | 20[0-9]{{2}}(?:-?[0-9]{{2}}){{2}}(?:[-t][0-9]{{2}}(?:-?[0-9]{{2}}){{1,2}}z?)?  # date and time
+        | [0-9]{{4,}}                                                       # timestamp or build number
+        | (?=[a-f]*[0-9])[0-9a-f]{{7,}}                                     # hash
+        | (?!https|pgsql|smtps|nfsv4){_GENERATED}{{5}}                      # metadata.generateName
+    )(?=[-.]|$)""",
+    re.VERBOSE,
+)
+#: Airflow and GitLab end a pod's name with eight random letters and digits.
+_RANDOM_SUFFIX: Final = re.compile(r"-(?=[a-z]*[0-9]+[a-z]|[a-z0-9]*[^aeiouy-]{5})[a-z0-9]{8}$")
+#: The kinds of runs, as they are spelled in the name of a workload.
+_RUN_KIND: Final = re.compile(r"pod|controller|workflow|build|(?!cronjob).*(job|run|runner|application)")
+#: Labels that differ between the runs or the pods of a workload, or that its framework gives to all workloads.
+_RUN_LABEL: Final = re.compile(
+    r".*(job-name|job-completion-index|managed-by|uid|UID|[-_]id|[-_]number|[-_]index|[-_]date|[-_]version|Run)"
+    r"|workflows.argoproj.io/(completed|workflow)|spark-(role|app-selector|exec-.*)|airflow-worker|kubernetes_.*"
+    r"|sparkoperator.k8s.io/(app-name|launched-by.*|mutated-by.*)|tekton.dev/memberOf"
+)
+_NAME: Final = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
 
 
 class Workload(NamedTuple):
@@ -63,6 +93,29 @@ class Workload(NamedTuple):
 
 #: The controller of each known object, or None for an object that is known to have no controller.
 Owners = Mapping[Workload, Workload | None]
+
+
+def is_valid_name(name: str) -> bool:
+    """Return whether Kubernetes would accept this name for a pod or node."""
+    return _NAME.fullmatch(name) is not None
+
+
+def group_runs(workload: Workload) -> Workload:
+    """Return the workload that comprises all runs like this one. Other workloads are returned unchanged."""
+    namespace, kind, name = workload
+    if kind in (*LONG_RUNNING_KINDS, "CronJob"):
+        return workload
+    if kind.lower() == "pod":
+        if spark := _SPARK_POD.fullmatch(name):
+            kind, name = "SparkApplication", spark[1]
+        name = _RANDOM_SUFFIX.sub("", _RUN_ID.sub("", name))
+    return Workload(namespace, kind, _RUN_ID.sub("", name))
+
+
+def group_run_names(workload: str) -> str:
+    """Apply `group_runs` to an imported name, if it has the form ``namespace/kind/name`` and the kind of a run."""
+    parts = workload.split("/")
+    return group_runs(Workload(*parts)).key if len(parts) == 3 and _RUN_KIND.fullmatch(parts[1]) else workload
 
 
 def identify_workload(
@@ -86,8 +139,12 @@ def identify_workload(
     """
     if service := labels.get(KNATIVE_SERVICE_LABEL):
         return Workload(namespace, "Service", service)
-    if not owner_kind or not owner_name or owner_kind == "Node":  # a static pod is owned by its node
+    if owner_kind == "Node":  # a static pod
         return Workload(namespace, "Pod", name)
+    if not owner_kind or not owner_name:
+        owner_kind, owner_name = "Pod", name.rstrip("-")
+    elif owner_kind == "Pod" and owner_name.endswith("-driver") and "-exec-" in name:
+        owner_kind, owner_name = "SparkApplication", owner_name.removesuffix("-driver")
     workload = Workload(namespace, owner_kind, owner_name)
     for _ in range(_MAX_OWNER_DEPTH):
         if workload.kind in _TOP_KINDS:
@@ -98,7 +155,7 @@ def identify_workload(
         workload = owner
     if not labels and workload.kind == "Deployment" and (revision := _KNATIVE_DEPLOYMENT.fullmatch(workload.name)):
         return Workload(namespace, "Service", revision[1])
-    return workload
+    return group_runs(workload)
 
 
 def workload_of_pod(pod: Pod, owners: Owners | None = None) -> Workload:
@@ -116,6 +173,8 @@ def guess_workload(namespace: str, pod: str, known: Mapping[tuple[str, str], Wor
         does not look generated.
     """
     known = known or {}
+    if _SPARK_POD.fullmatch(pod):
+        return identify_workload(namespace, pod, {})
     if generated := _GENERATED_POD.fullmatch(pod):
         prefix = generated[1]
         if (namespace, prefix) in known:
@@ -126,12 +185,13 @@ def guess_workload(namespace: str, pod: str, known: Mapping[tuple[str, str], Wor
                 if existing is not None and existing.kind == "Rollout":
                     return existing
                 return identify_workload(namespace, pod, {}, kind, owner[1])
-        return Workload(namespace, "Controller", prefix)
+        run = group_runs(Workload(namespace, "Controller", prefix))
+        return known.get((namespace, run.name), run)
     if truncated := _TRUNCATED_POD.fullmatch(pod):
         return identify_workload(namespace, pod, {}, "Deployment", truncated[1])
     if ordinal := _ORDINAL_POD.fullmatch(pod):
         return Workload(namespace, "StatefulSet", ordinal[1])
-    return Workload(namespace, "Pod", pod)
+    return identify_workload(namespace, pod, {})
 
 
 def _derive_owner(owned: Workload, labels: Labels) -> Workload | None:
@@ -177,6 +237,34 @@ def stable_selector(workload: Workload, spec: Mapping[str, Any]) -> dict[str, An
         ],
     }
     return {field: value for field, value in stable.items() if value} or None
+
+
+def derive_run_selector(runs: Sequence[Labels], others: Sequence[Labels]) -> dict[str, Any] | None:
+    """Return a ``LabelSelector`` for the future pods of a workload, from the labels that its runs have in common.
+
+    Args:
+        runs: The labels of the workload's pods or pod templates.
+        others: Those of all other workloads in the namespace.
+
+    Returns:
+        The selector, or None if no lasting labels tell the workload from the others.
+    """
+    common = {
+        key: value
+        for key, value in sorted(runs[0].items())
+        if all(labels.get(key) == value for labels in runs)
+        and key not in REVISION_LABELS | _RELEASE_LABELS
+        and (key in ("dag_id", "task_id") or not _RUN_LABEL.fullmatch(key))
+        and not (value.isdigit() or _RUN_ID.search(f"-{value.lower()}"))
+    }
+    rivals = [labels for labels in others if common.items() <= labels.items()]
+    if common and not rivals:
+        return {"matchLabels": common}
+    # The pods of Jobs and Workflows have a label that names the run.
+    for key in ("job-name", "workflows.argoproj.io/workflow", "spark-app-selector", "tekton.dev/taskRun"):
+        if common and all(key in labels for labels in runs) and not any(key in labels for labels in rivals):
+            return {"matchLabels": common, "matchExpressions": [{"key": key, "operator": "Exists"}]}
+    return None
 
 
 def read_template_labels(spec: Mapping[str, Any]) -> Labels:

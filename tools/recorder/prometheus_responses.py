@@ -27,14 +27,13 @@ def record_responses(recording: demo_recording.Recording, prometheus: str) -> di
     responses: dict[demo_recording.RangeQuery, str] = {}
 
     def forward(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
-        request = urllib.request.Request(f"{prometheus}{path}", data=urlencode(parameters).encode())
+        request = f"{prometheus}{path}?{urlencode(parameters)}"
         try:
             with urllib.request.urlopen(request, timeout=60) as response:
                 body: bytes = response.read()
         except urllib.error.HTTPError as error:
             return error.code, error.read()
-        if "query" in parameters:
-            responses[parse_range_query(parameters)] = body.decode()
+        responses[parse_range_query(parameters)] = body.decode()
         return 200, body
 
     with (

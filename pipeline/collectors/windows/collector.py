@@ -1,14 +1,17 @@
 """Reads the windows of all pods in a period, together with their workloads and the calls between them."""
 
+import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from typing import Final, Literal, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
 from pipeline.collectors.kubernetes_helpers import rows_to_table
+from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.usage_query_runner import VIRTUAL_BLOCK_DEVICES, VIRTUAL_INTERFACES
 from pipeline.collectors.windows import survey as metrics
 from pipeline.collectors.windows.counters import (
@@ -20,23 +23,20 @@ from pipeline.collectors.windows.counters import (
     add_observed,
     to_datetime,
 )
-from pipeline.collectors.windows.pod_history import IDENTITY_LABELS, PROCESS_LABELS, KnownCluster, PodHistory
-from pipeline.collectors.windows.survey import LatencySignal, QueryOptions, Survey
+from pipeline.collectors.windows.latency import Columns, LatencyReader
+from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory
+from pipeline.collectors.windows.provenance import ORIGIN_LABELS
+from pipeline.collectors.windows.survey import QueryOptions, Survey, skip_if_refused
 from pipeline.collectors.workloads import PodName, workload_row
 from pipeline.errors import SourceError
-from pipeline.promql import Counter, build_selector
-from pipeline.records import Batch
+from pipeline.objects.workloads import is_valid_name
+from pipeline.promql import Counter, build_selector, join_labels, match_any
+from pipeline.records import Batch, Labels, LatencySource, NodeFacts
 from pipeline.schemas import TIME, WINDOW_MEASUREMENTS, WINDOWS, WORKLOAD_CALLS, WORKLOADS
 from pipeline.source_interfaces import MetricsSource
 
-#: Values of each window by column of `WINDOWS`.
-_Columns = dict[str, Floats]
-
-#: Labels that tell apart several scrapes of the same pod.
-_TARGET_LABELS: Final = ("job", "instance", "service", "container", "prometheus")
-
-#: A workload's preferred latency metric is skipped if it counts less than this share of another one's requests.
-_MIN_REQUEST_SHARE: Final = 0.2
+#: The name or address of a node.
+_HOST: Final = re.compile(r"[\w.:\[\]-]{0,260}", re.ASCII)
 
 #: How often in a row a period is halved after a timeout before the server counts as unavailable.
 _MAX_TIMEOUTS: Final = 2
@@ -81,18 +81,20 @@ class CollectedWindows:
         windows: Rows of `WINDOWS`.
         workloads: Rows of `WORKLOADS`, without selectors.
         calls: Rows of `WORKLOAD_CALLS`.
-        latency_sources: Name of the latency metric of each workload that has one.
+        latency_sources: The latency metric of each workload that has one.
         guessed_pods: Pods whose workload was guessed from their name.
         unmatched_families: Latency metrics that have requests, none of which could be assigned to a pod on a node.
+        notes: What was ignored or could not be verified, in sentences.
     """
 
     grid: Grid
     windows: pa.Table
     workloads: pa.Table
     calls: pa.Table
-    latency_sources: Mapping[str, str]
+    latency_sources: Mapping[str, LatencySource]
     guessed_pods: frozenset[PodName]
     unmatched_families: frozenset[str]
+    notes: frozenset[str]
 
     def build_workload_batches(self) -> list[Batch]:
         """Return the workloads and their calls as batches for the store."""
@@ -106,7 +108,7 @@ def collect_windows(
     survey: Survey,
     options: QueryOptions,
     known: KnownCluster,
-    latency_sources: Mapping[str, str],
+    latency_sources: Mapping[str, LatencySource],
 ) -> Iterator[CollectedWindows]:
     """Read the windows of all pods in consecutive parts of limited size. The queries are sent one at a time.
 
@@ -116,8 +118,7 @@ def collect_windows(
         survey: What the server has.
         options: What to read.
         known: What other sources say about the cluster.
-        latency_sources: The latency metric that was used for each workload so far. It is kept while it has data,
-            because a change of the metric would look like a change in latency.
+        latency_sources: The latency metric that was used for each workload so far.
 
     Raises:
         SourceError: If a query fails.
@@ -128,7 +129,8 @@ def collect_windows(
     while pending:
         part = pending.pop()
         try:
-            collected = _collect_part(source, part, survey, options, known, sources)
+            with np.errstate(over="ignore", invalid="ignore"):  # a pod can expose any number
+                collected = _collect_part(source, part, survey, options, known, sources)
         except SourceError as error:
             # The client splits range queries itself, but it cannot split a request for raw samples.
             timeouts += error.reason in ("timeout", "status_504")
@@ -142,45 +144,53 @@ def collect_windows(
         yield collected
 
 
+def locate_workloads(
+    source: MetricsSource, grid: Grid, survey: Survey, options: QueryOptions, known: KnownCluster, namespace: str
+) -> dict[str, QueryOptions]:
+    """Find the workloads of a namespace, or of all if it is empty. Raises `SourceError` if a query fails.
+
+    Returns:
+        For each workload, `options` limited to the nodes on which it ran.
+    """
+    nodes, hosts = defaultdict[str, set[str]](set), defaultdict[str, set[tuple[str, str]]](set)
+    cpu = build_selector(metrics.CPU, options.match, 'pod!=""', namespace and match_any("namespace", [namespace]))
+    promql = f"count by ({join_labels((*ORIGIN_LABELS, *options.node_labels))}) ({cpu})"
+    for part in survey.split_for_queries(grid):
+        history = PodHistory(source, part, survey, options, known)
+        result = source(promql, to_datetime(part.start), to_datetime(part.end + 300), timedelta(seconds=300))
+        rows = [row for series in result if (row := _identify_usage(series.labels, options, history))]
+        names = history.name_nodes({(pod, host) for pod, label, host in rows if label == "instance" and host}, {})
+        for pod, label, host in rows:
+            workload = history.find_workload(pod)
+            node = history.find_node_by_address(pod, host, to_datetime(part.end)) if label == "instance" else host
+            nodes[workload] |= {node or names.get(host) or history.find_node(pod), *history.read_moves(pod)} - {""}
+            hosts[workload].add((label, host))
+    located = {}
+    for workload, pairs in hosts.items():
+        labels, values = map(set, zip(*pairs, strict=True))
+        match = match_any(labels.pop(), values) if len(labels) == 1 and len(values) <= 100 else ""
+        located[workload] = replace(options, nodes=tuple(sorted(nodes[workload])), node_match=match)
+    return located
+
+
 def _collect_part(
     source: MetricsSource,
     grid: Grid,
     survey: Survey,
     options: QueryOptions,
     known: KnownCluster,
-    latency_sources: Mapping[str, str],
+    latency_sources: Mapping[str, LatencySource],
 ) -> CollectedWindows:
     history = PodHistory(source, grid, survey, options, known)
-    usage = _read_usage(WindowReader(source, grid, survey.interval_s), survey, options, history)
-    namespaces = defaultdict[str, list[str]](list)
-    for namespace, name in usage:
-        namespaces[name].append(namespace)
-
-    candidates = defaultdict[str, dict[str, dict[PodName, _Columns]]](dict)
-    with_requests, matched = set[str](), set[str]()
-    for signal in survey.latency:
-        family = signal.family.name
-        reader = WindowReader(source, grid, signal.interval_s)
-        for pod, columns in _read_latency(reader, signal, options, history, namespaces):
-            if np.nansum(columns["requests"]) > 0:
-                with_requests.add(family)
-            if pod is None or not (pod in usage or history.find_node(pod)):
-                continue
-            matched.add(family)
-            # A second scrape of the pod only fills the gaps of the first.
-            first = candidates[history.find_workload(pod)].setdefault(family, {}).setdefault(pod, columns)
-            missing = np.isnan(first["requests"])
-            for column, values in columns.items():
-                first[column][missing] = values[missing]
-
-    custom = [family.name for family in options.families]
-    sources = {name: _choose_family(found, custom, latency_sources.get(name)) for name, found in candidates.items()}
-    latency = {pod: columns for name, family in sources.items() for pod, columns in candidates[name][family].items()}
-    windows = _build_table(grid, usage, latency, history, known.node_types)
+    usage, hosts = _read_usage(WindowReader(source, grid, survey.interval_s), survey, options, history)
+    reader = LatencyReader(source, grid, options, history, usage)
+    latency = reader.read(survey.latency, latency_sources)
+    steal = _read_steal(WindowReader(source, grid, survey.steal_interval_s), options, history, hosts)
+    windows = _build_table(grid, usage, latency, history, history.read_nodes(hosts), steal)
     at = to_datetime(grid.end)
     calls = [(caller, callee, at) for caller, callee in sorted(history.read_calls())]
     workloads = [
-        workload_row(workload, None, sources.get(name, ""), at)
+        workload_row(workload, None, at, *reader.sources.get(name, ()))
         for name, workload in sorted(history.workloads.items())
     ]
     return CollectedWindows(
@@ -188,37 +198,51 @@ def _collect_part(
         windows,
         rows_to_table(WORKLOADS, workloads),
         rows_to_table(WORKLOAD_CALLS, list(calls)),
-        sources,
+        reader.sources,
         frozenset(history.guessed),
-        frozenset(with_requests - matched),
+        frozenset(reader.unmatched),
+        survey.notes.union(reader.notes, history.notes, history.targets.list_notes()),
     )
+
+
+def _identify_usage(labels: Labels, options: QueryOptions, history: PodHistory) -> tuple[PodName, str, str] | None:
+    """Return the pod of a usage series, and the label and value that name its node. None if it is not genuine."""
+    pod = (labels.get("namespace", ""), labels.get("pod", ""))
+    label = next((label for label in options.node_labels if label in labels), "instance")
+    is_valid = all(map(is_valid_name, pod)) and _HOST.fullmatch(labels.get(label, ""))
+    return (pod, label, labels.get(label, "")) if history.targets.is_monitoring(labels, pod[0]) and is_valid else None
 
 
 def _read_usage(
     reader: WindowReader, survey: Survey, options: QueryOptions, history: PodHistory
-) -> dict[PodName, dict[str, _Columns]]:
-    """Read the usage of each pod on each node. A StatefulSet reuses a pod's name on another node."""
-    node_labels = tuple(dict.fromkeys((*options.node_labels, "instance")))
-    readings: list[tuple[str, PodName, str, str, Floats]] = []
+) -> tuple[dict[PodName, dict[str, Columns]], dict[str, str]]:
+    """Read the usage of each pod on each node. A StatefulSet reuses a pod's name on another node.
+
+    Returns:
+        The usage, and the node for each node name and for each address of a single node.
+    """
+    readings: list[tuple[str, PodName, str, str, str, Floats]] = []
     for column in _USAGE_COLUMNS:
-        for key, values in _read_usage_column(reader, column, survey, options, node_labels).items():
-            labels = dict(key)
-            pod = (labels.get("namespace", ""), labels.get("pod", ""))
-            unusable = (
+        found: WindowValues = {}
+        if column == "cpu_cores" or options.queries:
+            found = _read_usage_column(reader, column, survey, options)
+        else:
+            with skip_if_refused(_USAGE_COLUMNS[column].metrics[0], history.notes):
+                found = _read_usage_column(reader, column, survey, options)
+        for key, values in found.items():
+            if (subject := _identify_usage(labels := dict(key), options, history)) and not (
                 np.isnan(values).all()
-                or not all(pod)
-                or (column == "network_bytes_per_s" and pod in history.host_network)
+                or (column == "network_bytes_per_s" and subject[0] in history.host_network)
                 or (column == "cpu_pressure" and not np.nansum(values))  # the node's kernel does not measure it
-            )
-            label = next((label for label in node_labels if label in labels), "instance")
-            if not unusable:
-                readings.append((column, pod, label, labels.get(label, ""), values))
+            ):
+                readings.append((column, *subject, labels.get("instance", ""), values))
     names = history.name_nodes(
-        {(pod, host) for _, pod, label, host, _ in readings if label == "instance" and host},
-        {pod: host for _, pod, label, host, _ in readings if label != "instance"},
+        {(pod, host) for _, pod, label, host, *_ in readings if label == "instance" and host},
+        {pod: host for _, pod, label, host, *_ in readings if label != "instance"},
     )
-    usage: dict[PodName, dict[str, _Columns]] = {}
-    for column, pod, label, host, values in sorted(readings, key=lambda reading: not reading[3]):
+    usage: dict[PodName, dict[str, Columns]] = {}
+    hosts = defaultdict[str, set[str]](set)
+    for column, pod, label, host, instance, values in sorted(readings, key=lambda reading: not reading[3]):
         node = host
         if label == "instance" and host:
             middle = reader.grid.start + (np.median(np.flatnonzero(~np.isnan(values))) + 1) * reader.grid.seconds
@@ -226,34 +250,51 @@ def _read_usage(
         # A user's query may drop the node's label, which the other columns have.
         node = node or history.find_node(pod) or (next(iter(usage[pod])) if len(usage.get(pod, ())) == 1 else "")
         for name, present in ({node: np.ones(len(values), bool)} if node else history.read_moves(pod)).items():
-            columns = usage.setdefault(pod, {}).setdefault(name, {})
-            here = np.where(present, values, np.nan)
-            first = columns.get(column, here)
-            columns[column] = np.where(np.isnan(first), here, first)
-    return usage
+            hosts[strip_port(instance)].add(name)
+            hosts[name].add(name)
+            if name in options.nodes or not options.nodes:
+                columns = usage.setdefault(pod, {}).setdefault(name, {})
+                here = np.where(present, values, np.nan)
+                first = columns.get(column, here)
+                columns[column] = np.where(np.isnan(first), here, first)
+    return usage, {host: nodes.pop() for host, nodes in hosts.items() if len(nodes) == 1}
 
 
-def _read_usage_column(
-    reader: WindowReader, column: str, survey: Survey, options: QueryOptions, node_labels: tuple[str, ...]
-) -> WindowValues:
+def _read_steal(
+    reader: WindowReader, options: QueryOptions, history: PodHistory, hosts: Mapping[str, str]
+) -> dict[str, Floats]:
+    """Read the share of each node's CPU time that the hypervisor took."""
+    by, rates = (*options.node_labels, *ORIGIN_LABELS), WindowValues()
+    selector = build_selector(metrics.NODE_CPU, options.match, 'mode="steal"')
+    if reader.interval_s:
+        with skip_if_refused(metrics.NODE_CPU, history.notes):
+            rates = reader.read_rates([Counter(f"avg by ({join_labels(by)}) ({selector})")], [Aggregation("max", by)])
+    return {
+        history.name_node(dict(key), hosts): np.minimum(values, 1.0)
+        for key, values in rates.items()
+        if history.targets.is_monitoring(dict(key), "")
+    }
+
+
+def _read_usage_column(reader: WindowReader, column: str, survey: Survey, options: QueryOptions) -> WindowValues:
     """Read one column per pod and scrape target, from either the containers or the pod's own cgroup, never both."""
-    definition, match = _USAGE_COLUMNS[column], options.match
+    definition = _USAGE_COLUMNS[column]
     if options.queries.keys() & set(definition.queries):
         parts = (options.queries.get(name, "").strip() for name in definition.queries)
-        return _add_queries(reader, filter(None, parts), match)
+        return _add_queries(reader, filter(None, parts), options.match)
     if column == "memory_pressure":
         if not (options.memory_pressure and survey.has_pressure):
             return {}
         per_pod = metrics.PRESSURE in survey.per_pod
-        return _read_level(reader, column, list(definition.metrics), match, node_labels, per_pod=per_pod)
+        return _read_level(reader, column, list(definition.metrics), options, per_pod=per_pod)
     names = [name for name in definition.metrics if name in survey.series]
     incomplete = definition.combine == "divide" and len(names) < 2
     if not names or incomplete or (column == "cpu_pressure" and not survey.has_pressure):
         return {}
     per_pod = names[0] in survey.per_pod if definition.prefers_pod_series else names[0] not in survey.per_container
-    values = _read_level(reader, column, names, match, node_labels, per_pod=per_pod)
+    values = _read_level(reader, column, names, options, per_pod=per_pod)
     if not per_pod and survey.has_bare_pods and names[0] in survey.per_pod:
-        return _read_level(reader, column, names, match, node_labels, per_pod=True) | values
+        return _read_level(reader, column, names, options, per_pod=True) | values
     return values
 
 
@@ -267,15 +308,17 @@ def _add_queries(reader: WindowReader, queries: Iterable[str], match: str) -> Wi
 
 
 def _read_level(
-    reader: WindowReader, column: str, names: list[str], match: str, node_labels: tuple[str, ...], *, per_pod: bool
+    reader: WindowReader, column: str, names: list[str], options: QueryOptions, *, per_pod: bool
 ) -> WindowValues:
     """Read the metrics of one column from the series of containers, or from those of whole pods."""
     definition = _USAGE_COLUMNS[column]
     # The sandbox has an image. It holds the pod's network interfaces, but otherwise only its own idle usage.
     pod_level = 'container=~"|POD"' if definition.prefers_pod_series else 'container="",image=""'
     level = pod_level if per_pod else 'container!~"|POD"'
-    selectors = [build_selector(name, match, 'pod!=""', level, definition.matchers) for name in names]
-    pod = ("namespace", "pod", *node_labels, *(["cpu"] if column == "cpu_cores" else []))
+    # A series with ``exported_pod`` was scraped from a pod, not from a kubelet.
+    matchers = (options.match, options.node_match, 'pod!="",exported_pod=""', level, definition.matchers)
+    selectors = [build_selector(name, *matchers) for name in names]
+    pod = (*ORIGIN_LABELS, *options.node_labels, *(["cpu"] if column == "cpu_cores" else []))
     # The maximum counts a container once if it was restarted or is scraped twice, and ignores the idle sandbox.
     parts = ("interface", "device") if per_pod else ("container", "interface", "device")
     aggregations = [
@@ -306,66 +349,31 @@ def _combine_cpus(rates: WindowValues) -> WindowValues:
     return sums | totals
 
 
-def _read_latency(
-    reader: WindowReader,
-    signal: LatencySignal,
-    options: QueryOptions,
-    history: PodHistory,
-    running: Mapping[str, Sequence[str]],
-) -> list[tuple[PodName | None, _Columns]]:
-    """Return each pod's requests and latency per scrape target, starting with the one that has the most requests."""
-    target_labels = (*_TARGET_LABELS, *options.replica_labels)
-    by = [Aggregation("sum", tuple(dict.fromkeys((*IDENTITY_LABELS, *PROCESS_LABELS, *target_labels))))]
-    counts, totals = (reader.read_rates([counter], by) for counter in (signal.count, signal.total))
-    targets: dict[tuple[PodName | None, tuple[str, ...]], _Columns] = {}
-    for key in sorted(counts.keys() & totals.keys()):
-        requests = counts[key] * reader.grid.seconds
-        latency = totals[key] * reader.grid.seconds * signal.family.unit_s
-        missing = np.isnan(requests) | np.isnan(latency)
-        latency[requests == 0] = 0.0
-        requests[missing] = latency[missing] = np.nan
-        if missing.all():
-            continue
-        labels = dict(key)
-        # The detected metrics have no label ``job`` of their own, so a collector or gateway must have added it.
-        relayed = "exported_job" in labels and signal.family not in options.families
-        pod = history.find_reporting_pod(labels, running, relayed=relayed)
-        columns = targets.setdefault((pod, tuple(labels.get(name, "") for name in target_labels)), {})
-        for column, values in (("requests", requests), ("latency_sum_s", latency)):
-            columns[column] = add_observed(columns[column], values) if column in columns else values
-    return sorted(
-        ((pod, columns) for (pod, _), columns in targets.items()), key=lambda item: -np.nansum(item[1]["requests"])
-    )
-
-
-def _choose_family(found: Mapping[str, Mapping[PodName, _Columns]], custom: list[str], previous: str | None) -> str:
-    """Choose one latency metric for all pods of a workload. `found` is in order of preference."""
-    requests = {name: sum(np.nansum(pod["requests"]) for pod in pods.values()) for name, pods in found.items()}
-    enough = [name for name in found if requests[name] >= _MIN_REQUEST_SHARE * max(requests.values())]
-    return next(name for name in (*custom, *([previous] if previous in enough else []), *enough) if name in found)
-
-
 def _build_table(
     grid: Grid,
-    usage: Mapping[PodName, Mapping[str, _Columns]],
-    latency: Mapping[PodName, _Columns],
+    usage: Mapping[PodName, Mapping[str, Columns]],
+    latency: Mapping[PodName, Columns],
     history: PodHistory,
-    node_types: Mapping[str, str],
+    nodes: Mapping[str, NodeFacts],
+    steal: Mapping[str, Floats],
 ) -> pa.Table:
-    """Build one row for each pod and window in which anything was measured."""
-    missing = np.full(len(grid), np.nan)
+    """Build one row for each pod and window in which its usage or latency was measured."""
+    missing, limits = np.full(len(grid), np.nan), history.read_cpu_limits()
     subjects: list[tuple[str, ...]] = []
     positions, blocks = [], []
     for pod in sorted(usage.keys() | latency.keys()):
         by_node = usage.get(pod) or {history.find_node(pod): {}}
         node_index = _assign_nodes(list(by_node.values()), len(grid))
+        request, limit = limits.get(pod, (np.nan, np.nan))
         for index, (node, columns) in enumerate(by_node.items()):
-            merged = {**columns, **latency.get(pod, {})}
-            block = np.stack([merged.get(column, missing) for column in WINDOW_MEASUREMENTS])
-            rows = np.flatnonzero((node_index == index) & ~np.isnan(block).all(axis=0))
-            subjects.append((history.find_workload(pod), "/".join(pod), node, node_types.get(node, ""), ""))
+            measured, facts = {**columns, **latency.get(pod, {})}, nodes.get(node, NodeFacts())
+            rows = np.flatnonzero((node_index == index) & np.isfinite(list(measured.values())).any(axis=0))
+            constants = {"cpu_request_cores": request, "cpu_limit_cores": limit, "node_cpu_cores": facts.cpu_cores}
+            measured |= {column: np.full(len(grid), value) for column, value in constants.items()}
+            measured["node_steal_ratio"] = steal.get(node, missing)
+            subjects.append((history.find_workload(pod), "/".join(pod), node, facts.node_type, facts.zone))
             positions.append(rows)
-            blocks.append(block[:, rows])
+            blocks.append(np.stack([measured.get(column, missing)[rows] for column in WINDOW_MEASUREMENTS]))
     if not subjects:
         return WINDOWS.empty_table()
     position, values = np.concatenate(positions), np.concatenate(blocks, axis=1)
@@ -378,11 +386,11 @@ def _build_table(
     for column, strings in zip(names, zip(*subjects, strict=True), strict=True):
         arrays[column] = pa.array(strings, pa.string()).take(subject)
     for column, numbers in zip(WINDOW_MEASUREMENTS, values, strict=True):
-        arrays[column] = pa.array(numbers, mask=np.isnan(numbers))
+        arrays[column] = pa.array(numbers, mask=~np.isfinite(numbers))
     return pa.table(arrays).select(WINDOWS.names).cast(WINDOWS)
 
 
-def _assign_nodes(by_node: list[_Columns], windows: int) -> np.ndarray[tuple[int, ...], np.dtype[np.intp]]:
+def _assign_nodes(by_node: list[Columns], windows: int) -> np.ndarray[tuple[int, ...], np.dtype[np.intp]]:
     """Return the index of a pod's node in each window: the node that reports the most CPU usage, or else the last."""
     if len(by_node) == 1:
         return np.zeros(windows, np.intp)

@@ -18,7 +18,7 @@ from typing import Final, Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from pipeline.promql import Counter
+from pipeline.promql import Counter, join_labels
 from pipeline.records import Series
 from pipeline.source_interfaces import MetricsSource
 
@@ -241,7 +241,7 @@ def add_observed(first: Floats, second: Floats) -> Floats:
 
 def _aggregate_promql(promql: str, aggregations: Sequence[Aggregation]) -> str:
     for operator, labels in aggregations:
-        promql = f"{operator} by ({', '.join(labels)}) ({promql})"
+        promql = f"{operator} by ({join_labels(labels)}) ({promql})"
     return promql
 
 

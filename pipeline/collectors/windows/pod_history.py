@@ -1,6 +1,6 @@
-"""The workloads and nodes of the pods that appear in Prometheus, and the calls between workloads."""
+"""The workloads, nodes and CPU limits of the pods that appear in Prometheus, and the calls between workloads."""
 
-import re
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,21 +12,25 @@ import numpy.typing as npt
 
 from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows.counters import Floats, Grid, to_datetime
-from pipeline.collectors.windows.survey import ISTIO_CALLS, LINKERD_CALLS, NETWORK, OWNER_RULE, QueryOptions, Survey
+from pipeline.collectors.windows.provenance import ORIGIN_LABELS, ScrapeTargets
+from pipeline.collectors.windows.survey import (
+    IDENTITY_LABELS,
+    ISTIO_CALLS,
+    LINKERD_CALLS,
+    NAMESPACE_LABELS,
+    NETWORK,
+    OWNER_RULE,
+    POD_LABELS,
+    QueryOptions,
+    Survey,
+    skip_if_refused,
+)
 from pipeline.collectors.workloads import ClusterObjects, PodName
 from pipeline.function_names import FunctionIndex
-from pipeline.objects.workloads import Workload, guess_workload, identify_workload
-from pipeline.promql import build_selector
-from pipeline.records import Labels, NodeAddress
+from pipeline.objects.workloads import Workload, guess_workload, identify_workload, is_valid_name
+from pipeline.promql import build_selector, join_labels, match_any
+from pipeline.records import Labels, NodeAddress, NodeFacts
 from pipeline.source_interfaces import MetricsSource
-
-#: Labels that name a pod and its namespace. ``pod`` comes last, because it names the scraped pod, which may be an
-#: agent that reports on other pods.
-_POD_LABELS: Final = ("k8s_pod_name", "exported_pod", "pod_name", "kubernetes_pod_name", "pod")
-_NAMESPACE_LABELS: Final = (
-    *("k8s_namespace_name", "exported_namespace", "namespace_name", "kubernetes_namespace", "namespace"),
-)
-IDENTITY_LABELS: Final = (*_POD_LABELS, *_NAMESPACE_LABELS)
 
 #: Labels that identify a process that reports through OpenTelemetry. Prometheus adds the prefix ``exported_`` when it
 #: scrapes a collector without ``honor_labels``.
@@ -44,6 +48,10 @@ _KINDS: Final = {
 } | {"barepod": "", "staticpod": ""}
 
 
+#: The metadata of a short-lived pod may be scraped this many seconds before or after its usage.
+_MARGIN_S: Final = 300
+
+
 @dataclass(frozen=True, slots=True)
 class KnownCluster:
     """Information about a cluster from sources other than Prometheus.
@@ -53,21 +61,21 @@ class KnownCluster:
         pod_workloads: Workload names of pods that were seen earlier.
         functions: OpenWhisk functions, whose pods are recognised by name.
         node_addresses: The nodes that had each address, and when.
-        node_types: Hardware types by node name.
+        nodes: What the Kubernetes API said about each node.
     """
 
     objects: ClusterObjects = field(default_factory=ClusterObjects)
     pod_workloads: Mapping[PodName, str] = field(default_factory=dict)
     functions: FunctionIndex = field(default_factory=FunctionIndex)
     node_addresses: Mapping[str, Sequence[NodeAddress]] = field(default_factory=dict)
-    node_types: Mapping[str, str] = field(default_factory=dict)
+    nodes: Mapping[str, NodeFacts] = field(default_factory=dict)
 
 
 def pod_from_labels(labels: Labels) -> PodName | None:
     """Return the pod that a series describes, or None if it has no pod label. The namespace may be empty."""
-    for pod_label, namespace_label in zip(_POD_LABELS, _NAMESPACE_LABELS, strict=True):
+    for pod_label, namespace_label in zip(POD_LABELS, NAMESPACE_LABELS, strict=True):
         if name := labels.get(pod_label):
-            return next(filter(None, map(labels.get, (namespace_label, *_NAMESPACE_LABELS))), ""), name
+            return next(filter(None, map(labels.get, (namespace_label, *NAMESPACE_LABELS))), ""), name
     return None
 
 
@@ -78,6 +86,8 @@ class PodHistory:
         host_network: Pods whose network series show the traffic of the whole node.
         guessed: Pods whose workload had to be guessed from their name.
         workloads: The workloads that `find_workload` has returned, by name, except functions.
+        targets: Decides which series are believed.
+        notes: Limitations, in sentences.
 
     Raises:
         SourceError: If a query fails.
@@ -87,6 +97,11 @@ class PodHistory:
         self, source: MetricsSource, grid: Grid, survey: Survey, options: QueryOptions, known: KnownCluster
     ) -> None:
         self._source, self._grid, self._survey, self._options, self._known = source, grid, survey, options, known
+        self._span_s = grid.end - grid.start + 2 * _MARGIN_S
+        self.targets = ScrapeTargets(
+            source, options.match, grid.end + _MARGIN_S, self._span_s, options.monitoring_namespaces
+        )
+        self.notes: set[str] = set()
         self.guessed: set[PodName] = set()
         self.workloads: dict[str, Workload] = {}
         self.host_network = {name for name, pod in known.objects.pods.items() if pod.host_network}
@@ -98,7 +113,7 @@ class PodHistory:
         # Next to ``exported_node``, ``node`` is the node of kube-state-metrics, also for a pod that is still pending.
         self._node_label = "exported_node" if any("exported_node" in labels for _, labels in infos) else "node"
         for pod, labels in infos:
-            if node := labels.get(self._node_label):
+            if is_valid_name(node := labels.get(self._node_label, "")):
                 self._nodes[pod].add(node)
             if labels.get("host_network") == "true":
                 self.host_network.add(pod)
@@ -109,8 +124,10 @@ class PodHistory:
             for workload in sorted({*self._owned.values(), *known.objects.selectors})
         }
         self._processes = defaultdict[tuple[str, ...], set[PodName]](set)
-        for pod, labels in self._list_pods("target_info", PROCESS_LABELS, 'k8s_pod_name!=""'):
-            self._processes[_process_key(labels)].add(pod)
+        for dotted, _ in self._query(("target_info",), None):
+            labels = {label.replace(".", "_"): value for label, value in dotted.items()}
+            if "k8s_pod_name" in labels and (process := pod_from_labels(labels)):
+                self._processes[_process_key(labels)].add(process)
 
     def find_workload(self, pod: PodName) -> str:
         """Return the name of a pod's function or workload."""
@@ -211,29 +228,94 @@ class PodHistory:
         return pod
 
     def read_calls(self) -> set[tuple[str, str]]:
-        """Return the callers and callees that Istio or Linkerd reports among `workloads`."""
+        """Return the callers and callees among `workloads` that the Istio or Linkerd proxy of either reports."""
         by_name = {(workload.namespace, workload.name): key for key, workload in self.workloads.items()}
 
         def find(namespace: str, name: str) -> str | None:
             revision = identify_workload(namespace, "", {}, "Deployment", name)  # Knative has a Deployment for each
             return by_name.get((namespace, name)) or by_name.get((namespace, revision.name))
 
-        calls: set[tuple[str | None, str | None]] = set()
+        claims: list[tuple[str | None, str | None, Labels]] = []
         ends = ("source_workload", "destination_workload")
-        for labels in self._list(ISTIO_CALLS, (*ends, *(f"{end}_namespace" for end in ends))):
+        for labels, _ in self._query(ISTIO_CALLS, (*ends, *(f"{end}_namespace" for end in ends))):
             caller, callee = (find(labels.get(f"{end}_namespace", ""), labels.get(end, "")) for end in ends)
-            calls.add((caller, callee))
+            claims.append((caller, callee, labels))
         owners = ("deployment", "statefulset", "daemonset", "cronjob")
         by = (*IDENTITY_LABELS, "dst_namespace", *owners, *(f"dst_{kind}" for kind in owners))
-        for labels in self._list(LINKERD_CALLS, by, 'direction="outbound"'):
+        for labels, _ in self._query(LINKERD_CALLS, by, 'direction="outbound"'):
             source, target = (
                 next((labels[prefix + kind] for kind in owners if prefix + kind in labels), "")
                 for prefix in ("", "dst_")
             )
             pod = pod_from_labels(labels)
-            caller = self.find_workload(pod) if pod else find(labels.get("namespace", ""), source)
-            calls.add((caller, find(labels.get("dst_namespace", ""), target)))
-        return {(caller, callee) for caller, callee in calls if caller and callee and caller != callee}
+            if pod and all(map(is_valid_name, pod)):
+                caller = self.find_workload(pod)
+            else:
+                caller = find(labels.get("namespace", ""), source)
+            claims.append((caller, find(labels.get("dst_namespace", ""), target), labels))
+
+        unconfirmed: dict[tuple[str, str], set[str]] = {}
+        for caller, callee, labels in claims:
+            if caller and callee and caller != callee:
+                parties = {caller.partition("/")[0], callee.partition("/")[0]}
+                if witnesses := self.targets.find_witnesses(labels, parties):
+                    unconfirmed[caller, callee] = unconfirmed.get((caller, callee), parties) - witnesses
+        if any(unconfirmed.values()):
+            self.notes.add(
+                "Some calls between namespaces are reported by only one side, so they could not be verified. Pairs"
+                " that call each other are listed as related, and not as findings."
+            )
+        return set(unconfirmed)
+
+    def read_cpu_limits(self) -> dict[PodName, tuple[float, float]]:
+        """Return each pod's CPU request and limit in cores. A pod has no limit (NaN) if one container has none."""
+
+        def read(metric: str, matchers: str) -> dict[tuple[PodName, str], float]:
+            rows = self._query_cluster(metric, ("container", "exported_container"), matchers)
+            return {
+                (pod, labels.get("exported_container") or labels.get("container", "")): value
+                for labels, value in rows
+                if (pod := pod_from_labels(labels)) and value > 0
+            }
+
+        metric = "kube_pod_container_resource_{}".format
+        requests, limits = (read(metric(name), 'resource="cpu"') for name in ("requests", "limits"))
+        # kube-state-metrics has no series for a container without a request.
+        totals = dict.fromkeys(self._nodes if requests else (), (0.0, math.nan))
+        if not requests:
+            shares, quotas, periods = (
+                read(f"container_spec_cpu_{name}", 'container!~"|POD"') for name in ("shares", "quota", "period")
+            )
+            requests = {key: round(value / 1024, 3) if value > 2 else 0.0 for key, value in shares.items()}
+            limits = {key: quota / periods.get(key, 100_000) for key, quota in quotas.items()}
+        containers = defaultdict[PodName, list[tuple[float, float]]](list)
+        for key in sorted(requests.keys() | limits.keys()):
+            containers[key[0]].append((requests.get(key, math.nan), limits.get(key, math.nan)))
+        for pod, rows in containers.items():
+            totals[pod] = (sum(request for request, _ in rows), sum(limit for _, limit in rows))
+        return totals
+
+    def read_nodes(self, hosts: Mapping[str, str]) -> dict[str, NodeFacts]:
+        """Return the facts about each node from the API, or else from its series. See `name_node` for `hosts`."""
+        nodes = dict(self._known.nodes)
+        types = {facts.instance_type: facts.node_type for facts in nodes.values() if facts.instance_type}
+        instance_type, zone = "label_node_kubernetes_io_instance_type", "label_topology_kubernetes_io_zone"
+        by = ("exported_node", *self._options.node_labels)
+        for labels, _ in self._query_cluster("kube_node_labels", (*by, instance_type, zone)):
+            name = labels.get(instance_type, "")
+            nodes.setdefault(
+                self.name_node(labels, hosts), NodeFacts(types.get(name, name), name, labels.get(zone, ""))
+            )
+        for metric, matchers in (("kube_node_status_capacity", 'resource="cpu"'), ("machine_cpu_cores", "")):
+            for labels, cores in self._query_cluster(metric, by, matchers):
+                facts = nodes.get(node := self.name_node(labels, hosts), NodeFacts())
+                nodes[node] = facts._replace(cpu_cores=cores) if math.isnan(facts.cpu_cores) and cores > 0 else facts
+        return nodes
+
+    def name_node(self, labels: Labels, hosts: Mapping[str, str]) -> str:
+        """Return the node that a series describes, or "". `hosts` maps names and addresses to node names."""
+        names = (strip_port(labels.get(label, "")) for label in ("exported_node", *self._options.node_labels))
+        return next((hosts.get(name, "") for name in names if name), "")
 
     def _read_moves(self) -> dict[PodName, dict[str, npt.NDArray[np.bool_]]]:
         """Place each pod that moved on the node that kube-state-metrics reported last before the end of a window."""
@@ -242,15 +324,16 @@ class PodHistory:
         first, step = grid.start + grid.seconds, timedelta(seconds=grid.seconds)
         reported = defaultdict[PodName, dict[str, Floats]](dict)
         for start in range(0, len(names), _PODS_PER_QUERY):
-            pattern = "|".join(re.sub(r"[^\w-]", ".", name) for name in names[start : start + _PODS_PER_QUERY])
+            chunk = names[start : start + _PODS_PER_QUERY]
             selectors = (
-                build_selector("kube_pod_info", self._options.match, f'{label}=~"{pattern}"')
+                build_selector("kube_pod_info", self._options.match, match_any(label, chunk))
                 for label in ("pod", "exported_pod")
             )
             times = " or ".join(f"timestamp({selector})" for selector in selectors)
-            promql = f"max by ({', '.join(IDENTITY_LABELS)}, {self._node_label}) ({times})"
+            promql = f"max by ({join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, self._node_label))}) ({times})"
             for series in self._source(promql, to_datetime(first), to_datetime(grid.end), step):
-                if (pod := pod_from_labels(series.labels)) and (node := series.labels.get(self._node_label)):
+                pod, node = pod_from_labels(series.labels), series.labels.get(self._node_label, "")
+                if pod and node in self._nodes.get(pod, ()) and self.targets.is_monitoring(series.labels, pod[0]):
                     latest = reported[pod].setdefault(node, np.zeros(len(grid)))
                     index = np.rint((series.times - first) / grid.seconds).astype(np.intp).clip(0, len(grid) - 1)
                     latest[index] = np.fmax(latest[index], series.values)
@@ -266,7 +349,7 @@ class PodHistory:
                 pod: identify_workload(*pod, {}, _KINDS.get(kind, kind), labels.get("workload", ""))
                 for pod, labels in self._list_pods(OWNER_RULE, ("workload", "workload_type"))
                 for kind in [labels.get("workload_type", "")]
-                if labels.get("workload", "<none>") != "<none>"  # older rules call every ReplicaSet a Deployment
+                if is_valid_name(labels.get("workload", ""))  # older rules write <none> for a bare ReplicaSet
             }
         by, controller = ("owner_kind", "owner_name"), 'owner_is_controller!="false"'
         owners = dict(self._known.objects.owners)
@@ -274,7 +357,7 @@ class PodHistory:
             ("kube_replicaset_owner", "ReplicaSet", "replicaset"),
             ("kube_job_owner", "Job", "job_name"),
         ):
-            for labels in self._list((metric,), ("namespace", "exported_namespace", label, *by), controller):
+            for labels, _ in self._query_cluster(metric, (label, *by), controller):
                 namespace = labels.get("exported_namespace") or labels.get("namespace", "")
                 owner = Workload(namespace, *_owner(labels))
                 owners[Workload(namespace, kind, labels.get(label, ""))] = owner if owner.kind else None
@@ -284,20 +367,32 @@ class PodHistory:
         }
 
     def _list_pods(self, metric: str, by: Sequence[str], matchers: str = "") -> Iterator[tuple[PodName, Labels]]:
-        for labels in self._list((metric,), (*IDENTITY_LABELS, *by), matchers):
-            if pod := pod_from_labels(labels):
+        for labels, _ in self._query_cluster(metric, by, matchers):
+            if (pod := pod_from_labels(labels)) and all(map(is_valid_name, pod)):
                 yield pod, labels
 
-    def _list(self, metrics: Sequence[str], by: Sequence[str], matchers: str = "") -> list[Labels]:
-        """Return the distinct labels during the period of the first of `metrics` that exists."""
+    def _query_cluster(self, metric: str, by: Sequence[str], matchers: str = "") -> list[tuple[Labels, float]]:
+        """Query a metric of cAdvisor or kube-state-metrics, without the series that tenants expose under its name."""
+        return [
+            (labels, value)
+            for labels, value in self._query((metric,), (*IDENTITY_LABELS, *by), matchers)
+            if self.targets.is_monitoring(labels, next(filter(None, map(labels.get, NAMESPACE_LABELS)), ""))
+        ]
+
+    def _query(
+        self, metrics: Sequence[str], by: Sequence[str] | None, matchers: str = ""
+    ) -> list[tuple[Labels, float]]:
+        """Return the labels `by`, or all labels, and the last value of the first of `metrics` that exists."""
         metric = next((name for name in metrics if name in self._survey.series), None)
         if metric is None:
             return []
-        selector = build_selector(metric, self._options.match, matchers)
-        margin_s = 300  # the metadata of a short-lived pod may be scraped before or after its usage
-        span = self._grid.end - self._grid.start + 2 * margin_s
-        promql = f"count by ({', '.join(by)}) (last_over_time({selector}[{span}s]))"
-        return [series.labels for series in self._source.instant(promql, to_datetime(self._grid.end + margin_s))]
+        promql = f"last_over_time({build_selector(metric, self._options.match, matchers)}[{self._span_s}s])"
+        if by is not None:
+            promql = f"max by ({join_labels((*by, *ORIGIN_LABELS))}) ({promql})"
+        result = []
+        with skip_if_refused(metric, self.notes):
+            result = self._source.instant(promql, to_datetime(self._grid.end + _MARGIN_S))
+        return [(series.labels, float(series.values[-1])) for series in result if np.isfinite(series.values[-1])]
 
 
 def _process_key(labels: Labels) -> tuple[str, ...]:
@@ -315,5 +410,5 @@ def _pod_from_instance(labels: Labels, running: Mapping[str, Sequence[str]]) -> 
 
 def _owner(labels: Labels) -> tuple[str, str]:
     """Return the owner's kind and name. Older versions of kube-state-metrics write ``<none>`` for no owner."""
-    kind = labels.get("owner_kind", "")
-    return ("", "") if kind in ("", "<none>") else (kind, labels.get("owner_name", ""))
+    kind, name = labels.get("owner_kind", ""), labels.get("owner_name", "")
+    return (kind, name) if is_valid_name(kind.lower()) and is_valid_name(name) else ("", "")

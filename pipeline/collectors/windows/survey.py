@@ -2,22 +2,27 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Final
 
 import numpy as np
 
-from pipeline.collectors.windows.counters import (
-    MIN_SERVER_WINDOW_S,
-    Grid,
-    to_datetime,
-    uses_raw_samples,
-)
+from pipeline.collectors.windows.counters import MIN_SERVER_WINDOW_S, Grid, to_datetime, uses_raw_samples
+from pipeline.collectors.windows.provenance import check_single_cluster
 from pipeline.errors import SourceError
-from pipeline.latency_families import LATENCY_FAMILIES, LatencyFamily
-from pipeline.promql import Counter, build_selector
+from pipeline.latency_families import (
+    LATENCY_FAMILIES,
+    LatencyFamily,
+    Tier,
+    list_timers,
+    refine_by_labels,
+    select_by_name,
+)
+from pipeline.promql import Counter, build_selector, join_labels, match_any, quote_label, quote_string
+from pipeline.records import Labels
 from pipeline.source_interfaces import MetricsSource
 
 CPU: Final = "container_cpu_usage_seconds_total"
@@ -32,11 +37,31 @@ _CADVISOR: Final = (CPU, MEMORY, *NETWORK, *DISK, *THROTTLING, PRESSURE)
 OWNER_RULE: Final = "namespace_workload_pod:kube_pod_owner:relabel"
 ISTIO_CALLS: Final = ("istio_requests_total", "istio_request_duration_milliseconds_count")
 LINKERD_CALLS: Final = ("response_total", "response_latency_ms_count")
+NODE_CPU: Final = "node_cpu_seconds_total"
 _METADATA: Final = (
     *("kube_pod_info", "kube_pod_owner", "kube_replicaset_owner", "kube_job_owner", OWNER_RULE, "target_info"),
+    *("kube_pod_container_resource_requests", "kube_pod_container_resource_limits"),
+    *("container_spec_cpu_shares", "container_spec_cpu_quota", "container_spec_cpu_period"),
+    *("kube_node_labels", "kube_node_status_capacity", "machine_cpu_cores", NODE_CPU),
     *ISTIO_CALLS,
     *LINKERD_CALLS,
 )
+
+#: Labels that name a pod and its namespace. ``pod`` comes last, because it names the scraped pod, which may be an
+#: agent that reports on other pods.
+POD_LABELS: Final = ("k8s_pod_name", "exported_pod", "pod_name", "kubernetes_pod_name", "pod")
+NAMESPACE_LABELS: Final = (
+    *("k8s_namespace_name", "exported_namespace", "namespace_name", "kubernetes_namespace", "namespace"),
+)
+IDENTITY_LABELS: Final = (*POD_LABELS, *NAMESPACE_LABELS)
+
+#: The errors with which a server declines one request, although it answers others.
+_REFUSALS: Final = ("bad_query", "status_404", "status_405", "not_prometheus")
+_NAMES_PER_QUERY: Final = 60
+#: These limits keep one tenant from making a scan arbitrarily slow.
+_MAX_TIMERS_PER_NAMESPACE: Final = 40
+_MAX_SERIES_PER_POD: Final = 10_000
+_MAX_EXCLUDED_PODS: Final = 20
 
 #: How far a query looks back for a series' last sample, by default. Queries at this step miss no period with data.
 _LOOKBACK_S: Final = 300
@@ -68,6 +93,9 @@ class QueryOptions:
         replica_labels: Labels that differ between replicas of the server.
         queries: The user's replacements for usage queries, keyed like ``pod.cpu_cores``. An empty one is not sent.
         memory_pressure: Whether to read memory pressure, which only the model of functions uses.
+        monitoring_namespaces: Further namespaces whose pods may report on others. See `provenance`.
+        nodes: If not empty, only the pods on these nodes are read.
+        node_match: A matcher for cAdvisor's series of these nodes, if one is known.
     """
 
     match: str = ""
@@ -76,17 +104,30 @@ class QueryOptions:
     replica_labels: tuple[str, ...] = ("replica", "prometheus_replica", "__replica__")
     queries: Mapping[str, str] = field(default_factory=dict)
     memory_pressure: bool = False
+    monitoring_namespaces: tuple[str, ...] = ()
+    nodes: tuple[str, ...] = ()
+    node_match: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class LatencySignal:
-    """A latency metric that the server has, with its number of series and the seconds between two samples."""
+    """A latency metric that the server has.
+
+    Attributes:
+        family: The metric.
+        series: Its number of series.
+        interval_s: Typical time between two samples.
+        has_buckets: Whether it is a classic histogram.
+        pod_labels: Its labels that name a pod or namespace, other than `IDENTITY_LABELS`.
+        names_pod_directly: Whether the label ``pod`` always names the serving pod.
+    """
 
     family: LatencyFamily
-    count: Counter
-    total: Counter
     series: int
     interval_s: int
+    has_buckets: bool = False
+    pod_labels: tuple[str, ...] = ()
+    names_pod_directly: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +146,9 @@ class Survey:
         latency: The latency metrics, in order of preference.
         has_pressure: Whether any CPU pressure is above zero. On cgroup v1 the series exist and are always zero.
         has_bare_pods: Whether some pods have only the series of their own cgroup while others have containers.
-        clusters: The values of the label ``cluster``.
+        steal_interval_s: Time between two samples of the nodes' steal time, or 0 if none is above zero.
+        timers: All timers of the server, including those that do not measure requests.
+        notes: What could not be read, in sentences.
     """
 
     since: float
@@ -118,8 +161,10 @@ class Survey:
     per_pod: frozenset[str] = frozenset()
     latency: tuple[LatencySignal, ...] = ()
     has_pressure: bool = False
-    clusters: frozenset[str] = frozenset()
     has_bare_pods: bool = False
+    steal_interval_s: int = 0
+    timers: tuple[LatencyFamily, ...] = ()
+    notes: frozenset[str] = frozenset()
 
     @property
     def resolution_s(self) -> int:
@@ -178,7 +223,7 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
     """Find out when a server has data between two times in epoch seconds, and which metrics it has.
 
     Raises:
-        SourceError: If a query fails.
+        SourceError: If a query fails, or if the series come from several clusters.
     """
     cpu = build_selector(CPU, options.match, 'pod!=""')
     last_step = math.ceil(until / _LOOKBACK_S) * _LOOKBACK_S
@@ -188,36 +233,57 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
         to_datetime(last_step),
         timedelta(seconds=_LOOKBACK_S),
     )
-    if not counts:
+    is_count = np.isfinite(counts[0].times) & (counts[0].values > 0) & (counts[0].values < 1e9) if counts else None
+    if is_count is None or not is_count.any():
         return Survey(since, since)
-    times, pods = counts[0].times, counts[0].values
+    times, pods = counts[0].times[is_count], counts[0].values[is_count]
     # The last step can be up to five minutes after the last sample, when only cAdvisor's series are still visible.
     positions = np.linspace(0, len(times) - 1, min(len(times), _MAX_PROBES - 1)).round().astype(int)
     probes = sorted({min(float(at), until) for at in (*times[positions], *times[-2:-1])})
 
-    families = (*options.families, *LATENCY_FAMILIES)
-    histograms = [f"{family.metric}{suffix}" for family in families if family.metric for suffix in ("_count", "")]
-    names = "|".join(dict.fromkeys((*_CADVISOR, *_METADATA, *histograms)))
-    everything = build_selector("", f'__name__=~"{names}"', options.match)
+    check_single_cluster(source, CPU, options.match, probes, options.monitoring_namespaces)
+
+    notes: set[str] = set()
+    names = _list_names(source, since, until, options, notes)
+    families = select_by_name(names, options.families)
+    wanted = [*_CADVISOR, *_METADATA, *(family.count_series for family in families)]
+    wanted = [name for name in dict.fromkeys(wanted) if name in names]
     series: dict[str, int] = {}
     last_seen: dict[str, float] = {}
-    per_container, per_pod, clusters = set[str](), set[str](), set[str]()
+    per_container, per_pod, namespaces = set[str](), set[str](), defaultdict[str, set[str]](set)
     for at in probes:
         totals = defaultdict[str, int](int)
-        for entry in source.instant(f"count by (__name__, container, cluster) ({everything})", to_datetime(at)):
-            name = entry.labels.get("__name__", "")
-            totals[name] += int(entry.values[-1])
-            (per_pod if entry.labels.get("container", "") in ("", "POD") else per_container).add(name)
-            if name == CPU and "cluster" in entry.labels:
-                clusters.add(entry.labels["cluster"])
+        for name, labels, count in query_by_name(
+            source, "count", ("container", "namespace"), wanted, options.match, at
+        ):
+            totals[name] += int(count)
+            (per_pod if labels.get("container", "") in ("", "POD") else per_container).add(name)
+            namespaces[name].add(labels.get("namespace", ""))
         for name, total in totals.items():
             series[name], last_seen[name] = max(total, series.get(name, 0)), at
 
-    signals = [
-        signal
-        for family in families
-        for signal in _find_signals(source, family, options.match, series, last_seen, probes)
-    ]
+    signals, timers_in = [], defaultdict[str, int](int)
+    for family in families:
+        exposing = namespaces[family.count_series]
+        if family.tier > Tier.KNOWN and exposing and min(timers_in[n] for n in exposing) >= _MAX_TIMERS_PER_NAMESPACE:
+            notes.add(
+                f"Only the {_MAX_TIMERS_PER_NAMESPACE} most likely latency metrics of each namespace were read."
+            )
+            continue
+        for namespace in exposing:
+            timers_in[namespace] += 1
+        with skip_if_refused(family, notes, too_large=True):
+            for at in [last_seen[family.count_series]] if exposing else [] if family.metric else probes[::-1]:
+                if signal := _find_signal(source, family, options.match, at, names, notes):
+                    signals.append(signal)
+                    break
+    # Labels for the path or the status allow health checks and failures to be excluded.
+    signals.sort(
+        key=lambda signal: (signal.family.tier, signal.family.tier > Tier.KNOWN and not signal.family.matchers)
+    )
+
+    steal, idle = (build_selector(NODE_CPU, options.match, f'mode="{mode}"') for mode in ("steal", "idle"))
+    has_steal = NODE_CPU in series and _query_number(source, f"max({steal})", last_seen[NODE_CPU]) > 0
     pressure = build_selector(PRESSURE, options.match, 'pod!=""')
     return Survey(
         since=max(since, times[0] - _LOOKBACK_S),
@@ -230,9 +296,72 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
         per_pod=frozenset(per_pod),
         latency=tuple(signals),
         has_pressure=PRESSURE in series and _query_number(source, f"max({pressure})", last_seen[PRESSURE]) > 0,
-        clusters=frozenset(clusters),
+        steal_interval_s=_measure_interval(source, Counter(idle), last_seen[NODE_CPU]) if has_steal else 0,
+        timers=tuple(timer for timer in list_timers(names) if not timer.is_native),
+        notes=frozenset(notes),
         has_bare_pods=CPU in per_pod & per_container and _has_bare_pods(source, options.match, since, last_step),
     )
+
+
+@contextmanager
+def skip_if_refused(metric: LatencyFamily | str, notes: set[str], *, too_large: bool = False) -> Iterator[None]:
+    """Add a note instead of failing if the server rejects a query for a metric that the user did not name.
+
+    A query that is too large fails, so that its period can be split, unless `too_large` is set.
+    """
+    name = metric if isinstance(metric, str) else metric.name
+    try:
+        yield
+    except SourceError as error:
+        if error.reason not in _REFUSALS and not (too_large and error.reason == "too_large"):
+            raise
+        if isinstance(metric, LatencyFamily) and metric.tier is Tier.CUSTOM:
+            raise type(error)(error.source, error.reason, f"latency metric {name}: {error}") from None
+        problem = "as too large" if error.reason == "too_large" else "as unsupported"
+        notes.add(f"The metric {name} was not used, because the server rejected a query for it {problem}.")
+
+
+def query_by_name(
+    source: MetricsSource, operator: str, by: Sequence[str], names: Sequence[str], match: str, at: float
+) -> Iterator[tuple[str, Labels, float]]:
+    """Aggregate each of many metrics at one time, and yield the name, labels and value of each finite result.
+
+    The services of Google Cloud and Azure need an exact name in each selector. If the server rejects even that, the
+    metric gets one result with the value 0.
+    """
+
+    def query(selector: str, labels: Sequence[str]) -> list[tuple[Labels, float]] | None:
+        try:
+            return _query_values(source, f"{operator} by ({join_labels(labels)}) ({selector})", at)
+        except SourceError as error:
+            if error.reason not in (*_REFUSALS, "too_large"):
+                raise
+            return None
+
+    for start in range(0, len(names), _NAMES_PER_QUERY):
+        chunk = names[start : start + _NAMES_PER_QUERY]
+        if (rows := query(build_selector("", match_any("__name__", chunk), match), ("__name__", *by))) is not None:
+            yield from (
+                (labels["__name__"], labels, value) for labels, value in rows if labels.get("__name__") in chunk
+            )
+            continue
+        for name in chunk:
+            rows = query(build_selector(name, match), by)
+            yield from ((name, labels, value) for labels, value in ([({}, 0.0)] if rows is None else rows))
+
+
+def _list_names(
+    source: MetricsSource, since: float, until: float, options: QueryOptions, notes: set[str]
+) -> set[str]:
+    """Return the names of the server's series, or all names that are known if it does not list them."""
+    try:
+        return set(source.list_metric_names(to_datetime(since), to_datetime(until)))
+    except SourceError as error:
+        if error.reason not in (*_REFUSALS, "too_large", "status_403"):
+            raise
+    notes.add("The server does not list its metric names, so only well-known latency metrics were searched for.")
+    metrics = [family.metric for family in (*options.families, *LATENCY_FAMILIES) if family.metric]
+    return {*_CADVISOR, *_METADATA, *(name + part for name in metrics for part in ("", "_count", "_sum", "_bucket"))}
 
 
 def _has_bare_pods(source: MetricsSource, match: str, since: float, until: float) -> bool:
@@ -245,36 +374,57 @@ def _has_bare_pods(source: MetricsSource, match: str, since: float, until: float
     return bool(source(f"count({pods} unless {containers})", to_datetime(since), to_datetime(until), step))
 
 
-def _find_signals(
-    source: MetricsSource,
-    family: LatencyFamily,
-    match: str,
-    series: Mapping[str, int],
-    last_seen: Mapping[str, float],
-    probes: Sequence[float],
-) -> list[LatencySignal]:
-    """Return the classic and the native form of a family, as far as they exist."""
-    signals = []
-    try:
-        for name, native in ((f"{family.metric}_count", False), (family.metric, True)):
-            count, total = family.build_counters(match, native=native)
-            if family.metric and name not in series:
-                continue
-            # Summaries have series with the name of a native histogram, for which histogram_count returns nothing.
-            promql = f"count({count.function}({count.promql}))"
-            for at in [last_seen[name]] if family.metric else reversed(probes):
-                found = int(_query_number(source, promql, at, optional=native))
-                if found or (family.metric and not native):
-                    interval_s = _measure_interval(source, count, at)
-                    signals.append(LatencySignal(family, count, total, max(found, 1), interval_s))
-                    break
-            if not family.metric:
-                break
-    except SourceError as error:
-        if error.reason != "bad_query":
-            raise
-        raise type(error)(error.source, error.reason, f"latency metric {family.name}: {error}") from None
-    return signals
+def _find_signal(
+    source: MetricsSource, family: LatencyFamily, match: str, at: float, names: Collection[str], notes: set[str]
+) -> LatencySignal | None:
+    """Inspect a timer's series at one time. Return None if they do not describe the requests of pods."""
+    count, total = family.build_counters(match)
+    if family.is_native and not _query_number(source, f"count({count.function}({count.promql}))", at, optional=True):
+        return None  # a gauge, or the quantiles of a summary
+    pod_labels = family.pod_labels
+    if family.tier > Tier.KNOWN or "." in family.metric:
+        # The counter of requests may have labels that the counter of time lacks.
+        counter = total if family.count_metric and not family.is_native else count
+        sample = _query_values(source, f"topk by (job) (20, {counter.function}({counter.promql}))", at)
+        dotted = sorted({label for labels, _ in sample for label in labels if quote_label(label) != label})
+        if dotted and not _query_number(source, f"count by ({join_labels(dotted)}) (vector(1))", at, optional=True):
+            # The server stores such labels, but its query language cannot quote them.
+            sample, dotted = [({k: v for k, v in row.items() if k not in dotted}, value) for row, value in sample], []
+        pod_labels += tuple(label for label in dotted if label.replace(".", "_") in IDENTITY_LABELS)
+        if family.tier is not Tier.CUSTOM:
+            if (refined := refine_by_labels(family, sample)) is None:
+                return None
+            family, count = refined, refined.build_counters(match)[0]
+    by = (*pod_labels, *IDENTITY_LABELS, "exported_instance", "instance")
+    targets = _query_values(source, f"count by ({join_labels(by)}) ({count.function}({count.promql}))", at)
+    # Series that were pushed name their pod in target_info. Those of kubelets and the API server have a namespace.
+    if family.tier > Tier.KNOWN and not any(
+        labels.keys() & {*POD_LABELS, *pod_labels} or ("namespace" not in labels and "target_info" in names)
+        for labels, _ in targets
+    ):
+        return None
+    if not targets and not (family.metric and family.tier <= Tier.KNOWN):
+        return None
+    series, exclusions = 0.0, []
+    for labels, number in targets:
+        label = next((label for label in (*pod_labels[::-1], *POD_LABELS, *by[-2:]) if label in labels), None)
+        if number <= _MAX_SERIES_PER_POD or family.tier is Tier.CUSTOM:
+            series += number
+            continue
+        notes.add(
+            f"The metric {family.name} was not used where one pod has more than {_MAX_SERIES_PER_POD:,} series of it."
+            " Select some of them with --latency-metric 'NAME{MATCHERS}'."
+        )
+        if label is None or len(exclusions) == _MAX_EXCLUDED_PODS:
+            return None
+        exclusions.append(f"{quote_label(label)}!={quote_string(labels[label])}")
+    family = replace(family, matchers=",".join(filter(None, (family.matchers, *exclusions))))
+    is_direct = "target_info" not in names and all(
+        labels.keys() - {"namespace", "instance"} == {"pod"} for labels, _ in targets
+    )
+    interval_s = _measure_interval(source, family.build_counters(match)[0], at)
+    has_buckets = f"{family.metric}_bucket" in names and not family.count_metric
+    return LatencySignal(family, max(int(series), 1), interval_s, has_buckets, pod_labels, is_direct)
 
 
 def _measure_interval(source: MetricsSource, counter: Counter, at: float) -> int:
@@ -289,12 +439,18 @@ def _measure_interval(source: MetricsSource, counter: Counter, at: float) -> int
     return min(_USUAL_INTERVALS_S, key=lambda usual: abs(usual - measured))
 
 
+def _query_values(source: MetricsSource, promql: str, at: float) -> list[tuple[Labels, float]]:
+    """Return the labels and value of each finite result of an instant query."""
+    result = source.instant(promql, to_datetime(at))
+    return [(series.labels, float(series.values[-1])) for series in result if np.isfinite(series.values[-1])]
+
+
 def _query_number(source: MetricsSource, promql: str, at: float, *, optional: bool = False) -> float:
     """Return the single value of a query, or 0 if there is none. An `optional` query may be unknown to the server."""
     try:
-        result = source.instant(promql, to_datetime(at))
+        result = _query_values(source, promql, at)
     except SourceError as error:
         if optional and error.reason == "bad_query":
             return 0.0
         raise
-    return float(result[0].values[-1]) if result and np.isfinite(result[0].values[-1]) else 0.0
+    return result[0][1] if result else 0.0

@@ -73,7 +73,7 @@ class Cluster:
     def reply(self, request: ReceivedRequest) -> Reply:
         self.requests.append(request)
         path = request.path.removeprefix(PROXY)
-        if path.startswith("/api/v1/query"):
+        if path.startswith(("/api/v1/query", "/api/v1/label/")):
             with urllib.request.urlopen(f"{self.prometheus}{path}?{urlencode(request.query)}") as response:
                 return Reply(response.read())
         plural = path.rpartition("/")[2]
@@ -137,7 +137,10 @@ def test_finds_prometheus_and_reads_owners_through_the_api_server(cluster: Clust
     workloads = {
         row[0]: row[1:] for row in _rows(history.store, "SELECT workload, selector, latency_source FROM workloads")
     }
-    assert workloads["shop/deployment/web"] == ('{"matchLabels":{"app":"web"}}', "opentelemetry-http")
+    assert workloads["shop/deployment/web"] == (
+        '{"matchLabels":{"app":"web"}}',
+        "http_server_request_duration_seconds",
+    )
     assert workloads["shop/cluster/postgres"] == workloads["batch/scaledjob/encoder"] == (None, "")
 
 

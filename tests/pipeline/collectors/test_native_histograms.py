@@ -63,6 +63,6 @@ def test_reads_requests_and_latency_from_a_native_histogram() -> None:
         for seconds in (15, 60):
             grid = Grid(START + 60, START + 780, seconds)
             [part] = collect_windows(client, grid, survey, QueryOptions(), KnownCluster(), {})
-            assert part.latency_sources == {"shop/statefulset/web": "opentelemetry-http"}
+            assert part.latency_sources == {"shop/statefulset/web": ("http_server_request_duration_seconds", None)}
             np.testing.assert_allclose(part.windows["requests"], 4 * seconds, rtol=1e-3)
             np.testing.assert_allclose(part.windows["latency_sum_s"], 0.2 * seconds, rtol=1e-3)

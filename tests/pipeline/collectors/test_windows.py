@@ -149,12 +149,14 @@ class TestRealPrometheus:
 
     def test_detects_each_latency_family_without_probes_and_failures(self, parts: list[CollectedWindows]) -> None:
         frame = _frame(parts)
-        for name in FAMILY_EXAMPLES:
+        for name, (metric, *_) in FAMILY_EXAMPLES.items():
             pod = frame.loc[f"shop/{name}-0"]
-            assert parts[0].latency_sources[f"shop/statefulset/{name}"] == name
+            assert parts[0].latency_sources[f"shop/statefulset/{name}"].metric == (
+                name if name == "mailer" else metric
+            )
             assert pod["requests"].median() == pytest.approx(4 * parts[0].grid.seconds, rel=1e-3), name
             assert pod["latency_sum_s"].sum() / pod["requests"].sum() == pytest.approx(0.05, rel=1e-3), name
-        assert parts[0].unmatched_families == {"opentelemetry-http-legacy"}
+        assert parts[0].unmatched_families == {"http_server_duration_milliseconds"}
 
     def test_reads_owners_and_calls(self, parts: list[CollectedWindows]) -> None:
         assert set(_frame(parts).loc[HOG]["workload"]) == {"batch/scaledjob/encoder"}
@@ -182,6 +184,8 @@ class TestRealPrometheus:
         class Limited:
             def __call__(self, promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]:
                 return client(promql, since, until, step)
+
+            list_metric_names = staticmethod(client.list_metric_names)
 
             def instant(self, promql: str, at: datetime | None = None) -> list[Series]:
                 series = client.instant(promql, at)

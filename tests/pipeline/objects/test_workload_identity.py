@@ -16,7 +16,7 @@ from pipeline.objects.workloads import Workload, guess_workload, identify_worklo
         ({}, "ReplicaSet", "cart-5d8f7c9b6", "shop/deployment/cart"),
         ({}, "StatefulSet", "db", "shop/statefulset/db"),
         ({}, "Job", "backup-29971560", "shop/cronjob/backup"),
-        ({}, "Job", "migrate-20260131", "shop/job/migrate-20260131"),
+        ({}, "Job", "migrate-20260131", "shop/job/migrate"),
         ({"serving.knative.dev/service": "hi"}, "ReplicaSet", "hi-00002-deployment-5d8f7c9b6", "shop/service/hi"),
         ({}, "ReplicaSet", "hi-00002-deployment-5d8f7c9b6", "shop/service/hi"),
         ({}, "SparkApplication", "etl", "shop/sparkapplication/etl"),
@@ -32,7 +32,7 @@ def test_known_owners_take_precedence_over_names() -> None:
     manual, scheduled = Workload("shop", "Job", "once"), Workload("shop", "Job", "load-29971560")
     owners = {manual: Workload("shop", "CronJob", "backup"), scheduled: None}
     assert identify_workload("shop", "p", {}, "Job", manual.name, owners).key == "shop/cronjob/backup"
-    assert identify_workload("shop", "p", {}, "Job", scheduled.name, owners) == scheduled
+    assert identify_workload("shop", "p", {}, "Job", scheduled.name, owners).key == "shop/job/load"
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,262 @@
+"""Reads the latency of each pod, from one metric per workload."""
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import reduce
+from typing import Final
+
+import numpy as np
+
+from pipeline.collectors.windows.counters import (
+    Aggregation,
+    Floats,
+    Grid,
+    LabelKey,
+    WindowReader,
+    add_observed,
+    to_datetime,
+)
+from pipeline.collectors.windows.pod_history import PROCESS_LABELS, PodHistory
+from pipeline.collectors.windows.provenance import ORIGIN_LABELS
+from pipeline.collectors.windows.survey import IDENTITY_LABELS, LatencySignal, QueryOptions, skip_if_refused
+from pipeline.collectors.workloads import PodName
+from pipeline.latency_families import Tier, describe_unit_problem, times_own_requests
+from pipeline.promql import Counter, build_selector, join_labels, match_any
+from pipeline.records import LatencySource
+from pipeline.source_interfaces import MetricsSource
+
+#: Values of each window by column of `pipeline.schemas.WINDOWS`.
+Columns = dict[str, Floats]
+
+#: Labels that tell apart several scrapes of the same pod.
+_TARGET_LABELS: Final = ("job", "instance", "service", "container", "prometheus")
+
+#: A workload's preferred metric is skipped if it counts less than this share of another one's requests.
+_MIN_REQUEST_SHARE: Final = 0.2
+#: In that comparison, the events of a doubtful metric get this weight, because one request can cause many.
+_POSSIBLE_WEIGHT: Final = 0.1
+#: A histogram must have counted this many requests before the threshold for slow ones is chosen.
+_MIN_THRESHOLD_REQUESTS: Final = 100
+#: Limits the length of a matcher that lists pods or namespaces.
+_MAX_LISTED: Final = 50
+
+_RELAYED_NOTE: Final = (
+    "Some latency metrics were pushed or came through a collector, so it could not be verified which pod sent them."
+)
+
+
+@dataclass(slots=True)
+class _Scrape:
+    """One pod's requests according to one target. `keys` are the labels of the series that were added up."""
+
+    pod: PodName
+    signal: LatencySignal
+    is_own: bool
+    columns: Columns = field(default_factory=dict)
+    keys: list[LabelKey] = field(default_factory=list)
+
+    @property
+    def total_s(self) -> float:
+        return float(np.nansum(self.columns["latency_sum_s"]))
+
+
+class LatencyReader:
+    """Reads the latency of one period. `running` holds the pods that have usage.
+
+    Attributes:
+        sources: The source of each workload for which `read` found one.
+        unmatched: Metrics that have requests, none of which could be assigned to a pod on a node.
+        notes: Limitations, in sentences.
+    """
+
+    def __init__(
+        self,
+        source: MetricsSource,
+        grid: Grid,
+        options: QueryOptions,
+        history: PodHistory,
+        running: Collection[PodName],
+    ) -> None:
+        self._source, self._grid, self._options, self._history, self._running = (
+            source,
+            grid,
+            options,
+            history,
+            running,
+        )
+        self._namespaces = defaultdict[str, list[str]](list)
+        for namespace, name in running:
+            self._namespaces[name].append(namespace)
+        self.sources: dict[str, LatencySource] = {}
+        self.unmatched: set[str] = set()
+        self.notes: set[str] = set()
+
+    def read(self, signals: Sequence[LatencySignal], previous: Mapping[str, LatencySource]) -> dict[PodName, Columns]:
+        """Return each pod's requests, latency sum and slow requests. Raises `SourceError` if a query fails.
+
+        Args:
+            signals: The server's latency metrics, in order of preference.
+            previous: The source that each workload had so far. It is kept while it has data, because a change of the
+                metric or the bucket would look like a change in latency.
+        """
+        candidates = defaultdict[str, list[_Scrape]](list)
+        for signal in signals:
+            with skip_if_refused(signal.family, self.notes, too_large=len(self._grid) == 1):
+                for scrape in self._read_scrapes(signal):
+                    candidates[self._history.find_workload(scrape.pod)].append(scrape)
+        self.unmatched -= {scrape.signal.family.name for scrapes in candidates.values() for scrape in scrapes}
+        chosen = {name: _choose_scrapes(scrapes, previous.get(name)) for name, scrapes in candidates.items()}
+        for workload, scrapes in chosen.items():
+            family, before = scrapes[0].signal.family, previous.get(workload)
+            self.sources[workload] = before if before and before.metric == family.name else LatencySource(family.name)
+            self.notes.update(
+                filter(None, [describe_unit_problem(family), "" if scrapes[0].is_own else _RELAYED_NOTE])
+            )
+        for signal in filter(lambda signal: signal.has_buckets, signals):
+            users = {name: [each for each in scrapes if each.signal is signal] for name, scrapes in chosen.items()}
+            with skip_if_refused(f"{signal.family.metric}_bucket", self.notes):
+                self._add_slow_requests(signal, {name: scrapes for name, scrapes in users.items() if scrapes})
+
+        latency: dict[PodName, Columns] = {}
+        for scrapes in chosen.values():
+            # A second scrape of the pod, or an inner handler, only fills the gaps of the most complete one.
+            largest = defaultdict[PodName, float](float)
+            for scrape in scrapes:
+                largest[scrape.pod] = max(largest[scrape.pod], scrape.total_s)
+            for scrape in sorted(scrapes, key=lambda scrape: scrape.total_s < 0.95 * largest[scrape.pod]):
+                first = latency.setdefault(scrape.pod, scrape.columns)
+                missing = np.isnan(first["requests"])
+                for column in first.keys() & scrape.columns.keys():
+                    first[column][missing] = scrape.columns[column][missing]
+        return latency
+
+    def _list_target_labels(self, signal: LatencySignal) -> tuple[str, ...]:
+        return (*_TARGET_LABELS, *self._options.replica_labels, *filter(None, [signal.family.stage_label]))
+
+    def _list_group_labels(self, signal: LatencySignal) -> tuple[str, ...]:
+        labels = (*IDENTITY_LABELS, *signal.pod_labels, *PROCESS_LABELS, *ORIGIN_LABELS)
+        return tuple(dict.fromkeys((*labels, *self._list_target_labels(signal))))
+
+    def _read_totals(self, signal: LatencySignal, counter: Counter) -> dict[LabelKey, Floats]:
+        reader = WindowReader(self._source, self._grid, signal.interval_s)
+        rates = reader.read_rates([counter], [Aggregation("sum", self._list_group_labels(signal))])
+        return {key: values * self._grid.seconds for key, values in rates.items()}
+
+    def _read_scrapes(self, signal: LatencySignal) -> Iterator[_Scrape]:
+        family, match = signal.family, self._options.match
+        if self._options.nodes and signal.names_pod_directly and len(self._namespaces) <= 2 * _MAX_LISTED:
+            match = f"{match.strip(', ')},{match_any('pod', self._namespaces)}"
+        counts, totals = (self._read_totals(signal, counter) for counter in family.build_counters(match))
+        scrapes: dict[tuple[PodName, tuple[str, ...]], _Scrape] = {}
+        for key in sorted(counts.keys() & totals.keys()):
+            requests, latency = counts[key], totals[key] * family.unit_s
+            missing = ~(np.isfinite(requests) & np.isfinite(latency))
+            latency[requests == 0] = 0.0
+            requests[missing] = latency[missing] = np.nan
+            if missing.all():
+                continue
+            labels = {label.replace(".", "_"): value for label, value in key}
+            pod = self._find_pod(signal, labels)
+            if pod is None or not (pod in self._running or self._history.find_node(pod)):
+                if np.nansum(requests) > 0 and family.tier < Tier.POSSIBLE and not self._options.nodes:
+                    self.unmatched.add(family.name)
+                continue
+            trust = self._history.targets.judge(labels, pod)
+            is_elsewhere = self._options.nodes and pod not in self._running
+            if trust == "forged" or is_elsewhere or not times_own_requests(family, pod[1], labels):
+                continue
+            target = tuple(labels.get(name, "") for name in self._list_target_labels(signal))
+            scrape = scrapes.setdefault((pod, target), _Scrape(pod, signal, trust == "own"))
+            scrape.keys.append(key)
+            for column, values in (("requests", requests), ("latency_sum_s", latency)):
+                earlier = scrape.columns.get(column)
+                scrape.columns[column] = values if earlier is None else add_observed(earlier, values)
+        yield from scrapes.values()
+
+    def _find_pod(self, signal: LatencySignal, labels: Mapping[str, str]) -> PodName | None:
+        if signal.family.pod_labels:
+            namespace, name = (labels.get(label, "") for label in signal.family.pod_labels)
+            return namespace, name
+        # The known metrics have no label ``job`` of their own, so a collector or gateway must have added it.
+        relayed = "exported_job" in labels and (signal.family.tier is Tier.KNOWN or "exported_instance" in labels)
+        return self._history.find_reporting_pod(labels, self._namespaces, relayed=relayed)
+
+    def _add_slow_requests(self, signal: LatencySignal, users: Mapping[str, Sequence[_Scrape]]) -> None:
+        """Read one bucket for each of the workloads that use a histogram."""
+
+        def select(scrapes: Sequence[_Scrape], *matchers: str) -> str:
+            family = signal.family
+            return build_selector(
+                f"{family.metric}_bucket", self._options.match, family.matchers, _narrow(scrapes), *matchers
+            )
+
+        if new := {name: scrapes for name, scrapes in users.items() if self.sources[name].slow_bucket is None}:
+            selector = select([scrape for scrapes in new.values() for scrape in scrapes])
+            promql = f"sum by ({join_labels((*self._list_group_labels(signal), 'le'))}) ({selector})"
+            histograms = defaultdict[LabelKey, dict[str, float]](dict)
+            for series in self._source.instant(promql, to_datetime(self._grid.end)):
+                key = tuple(sorted(label for label in series.labels.items() if label[0] != "le"))
+                histograms[key][series.labels.get("le", "")] = float(series.values[-1])
+            for name, scrapes in new.items():
+                of_pods = (histograms[key] for scrape in scrapes for key in scrape.keys)
+                busiest = max(of_pods, key=lambda buckets: buckets.get("+Inf", 0.0))
+                self.sources[name] = LatencySource(signal.family.name, choose_slow_bucket(busiest))
+        by_bucket = defaultdict[str, list[_Scrape]](list)
+        for name, scrapes in users.items():
+            if bucket := self.sources[name].slow_bucket:
+                by_bucket[bucket] += scrapes
+        for bucket, scrapes in sorted(by_bucket.items()):
+            # Prometheus 3 stores the boundary 1 as 1.0.
+            fast = self._read_totals(signal, Counter(select(scrapes, match_any("le", (bucket, f"{bucket}.0")))))
+            for scrape in scrapes:
+                if all(key in fast for key in scrape.keys):
+                    slow = scrape.columns["requests"] - reduce(add_observed, (fast[key] for key in scrape.keys))
+                    scrape.columns["slow_requests"] = slow.clip(min=0).round(3)
+
+
+def choose_slow_bucket(buckets: Mapping[str, float]) -> str | None:
+    """Return the lowest boundary nearest to the 95th to 99th percentile, given cumulative counts by ``le``."""
+    total, distances = buckets.get("+Inf", 0.0), []
+    if not _MIN_THRESHOLD_REQUESTS <= total < math.inf:
+        return None
+    for boundary, count in buckets.items():
+        try:
+            limit = float(boundary)
+        except ValueError:
+            continue
+        if math.isfinite(limit) and 0 < count <= total:
+            distances.append((max(0.0, 0.95 - count / total, count / total - 0.99), limit, boundary))
+    return min(distances)[2].removesuffix(".0") if distances else None
+
+
+def _narrow(scrapes: Sequence[_Scrape]) -> str:
+    """Return a short matcher that selects these scrapes and few others, or an empty string."""
+    series = [dict(key) for scrape in scrapes for key in scrape.keys]
+    for label in (*IDENTITY_LABELS, "job"):
+        values = {labels.get(label, "") for labels in series}
+        if "" not in values and len(values) <= _MAX_LISTED:
+            return match_any(label, values)
+    return ""
+
+
+def _choose_scrapes(scrapes: Sequence[_Scrape], previous: LatencySource | None) -> list[_Scrape]:
+    """Keep the scrapes of one metric for all pods of a workload. `scrapes` is in order of preference."""
+    if custom := [scrape for scrape in scrapes if scrape.signal.family.tier is Tier.CUSTOM]:
+        scrapes = [scrape for scrape in custom if scrape.signal.family.name == custom[0].signal.family.name]
+    # Any tenant can send series to a collector, so what a workload exposes itself takes precedence.
+    if any(
+        scrape.is_own and scrape.signal.family.tier < Tier.POSSIBLE and np.nansum(scrape.columns["requests"])
+        for scrape in scrapes
+    ):
+        scrapes = [scrape for scrape in scrapes if scrape.is_own]
+    by_pod = defaultdict[str, dict[PodName, float]](dict)
+    for scrape in scrapes:
+        family = scrape.signal.family
+        count = np.nansum(scrape.columns["requests"]) * (_POSSIBLE_WEIGHT if family.tier is Tier.POSSIBLE else 1.0)
+        by_pod[family.name][scrape.pod] = max(count, by_pod[family.name].get(scrape.pod, 0.0))
+    requests = {name: sum(pods.values()) for name, pods in by_pod.items()}
+    enough = [name for name, count in requests.items() if count >= _MIN_REQUEST_SHARE * max(requests.values())]
+    metric = previous.metric if previous and previous.metric in enough else enough[0]
+    return [scrape for scrape in scrapes if scrape.signal.family.name == metric]

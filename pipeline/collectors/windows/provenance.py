@@ -1,0 +1,157 @@
+"""Decides whether a series can be believed, and whether a server mixes the series of several clusters.
+
+A pod can expose any series with any labels. Prometheus adds ``job`` and ``instance``, and its own series ``up`` says
+which pod that target is. A series is believed about the namespace that it was scraped from. Only targets in the
+*monitoring namespaces*, and targets that are not pods, may report on other namespaces and on nodes.
+"""
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final, Literal
+
+from pipeline.collectors.windows.counters import to_datetime
+from pipeline.collectors.workloads import PodName
+from pipeline.errors import PermanentError
+from pipeline.objects.workloads import is_valid_name
+from pipeline.promql import build_selector, join_labels, quote_label, quote_string
+from pipeline.records import Labels
+from pipeline.source_interfaces import MetricsSource
+
+#: Where monitoring stacks, collectors and meshes are usually installed. Prometheus is searched in this order.
+MONITORING_NAMESPACES: Final = (
+    *("monitoring", "openshift-monitoring", "cattle-monitoring-system", "kube-prometheus-stack", "prometheus"),
+    *("observability", "victoria-metrics", "thanos", "mimir", "grafana", "alloy", "beyla", "telemetry"),
+    *("opentelemetry", "opentelemetry-collector", "opentelemetry-operator-system", "otel", "otel-collector"),
+    *("kube-system", "kube-state-metrics", "prometheus-node-exporter", "gmp-system", "gmp-public", "gke-managed-cim"),
+    *("amazon-cloudwatch", "istio-system", "linkerd", "linkerd-viz", "knative-serving", "cilium", "default"),
+)
+
+#: The labels in which scrape configurations name the target's namespace and pod.
+_TARGET_PODS: Final = (("namespace", "pod"), ("kubernetes_namespace", "kubernetes_pod_name"))
+#: `ScrapeTargets` needs these labels of a series.
+ORIGIN_LABELS: Final = ("job", "instance", *_TARGET_PODS[0], *_TARGET_PODS[1])
+
+#: ``own``: scraped from the pod that it describes. ``relayed``: pushed, or passed on by a collector.
+Trust = Literal["own", "relayed", "forged"]
+
+_CONTAINER_LABELS: Final = "id, name, image, container, pod, namespace, cpu, uid"
+_CLUSTER_LABEL: Final = re.compile(r"(.*[._])?cluster([._]?(name|id|uid))?", re.IGNORECASE)
+_NODE_LABEL: Final = re.compile("node$|node_?name|host|instance$")
+#: Labels that differ between two scrapes of the same node.
+_SCRAPE_LABEL: Final = re.compile("replica|prometheus|shard|receive|^(job|service|endpoint|metrics_path)$")
+
+
+class ScrapeTargets:
+    """The pods that Prometheus scraped during the `span_s` seconds up to `until`, in epoch seconds.
+
+    Attributes:
+        distrusted: The namespaces from which a series was rejected.
+
+    Raises:
+        SourceError: If the query fails.
+    """
+
+    def __init__(
+        self, source: MetricsSource, match: str, until: float, span_s: int, trusted: Collection[str]
+    ) -> None:
+        self.distrusted: set[str] = set()
+        self._trusted = {"", *MONITORING_NAMESPACES, *trusted}
+        self._targets = defaultdict[tuple[str, str], set[PodName]](set)
+        up = build_selector("up", match, 'metrics_path!="/metrics/cadvisor"')
+        promql = f"count by ({join_labels(ORIGIN_LABELS)}) (last_over_time({up}[{span_s}s]))"
+        for series in source.instant(promql, to_datetime(until)):
+            labels = series.labels
+            pods = {
+                (labels[namespace], labels.get(pod, "")) for namespace, pod in _TARGET_PODS if namespace in labels
+            }
+            if len(pods) < 2:  # otherwise the target itself exposes a series named ``up``
+                self._targets[labels.get("job", ""), labels.get("instance", "")] |= pods or {("", "")}
+
+    def judge(self, labels: Labels, pod: PodName) -> Trust:
+        """Return how far a series about a pod can be believed."""
+        origins, is_scraped = self._find_origins(labels)
+        if (is_scraped or (len(origins) == 1 and not self._targets)) and origins & {pod, (pod[0], "")}:
+            return "own"
+        return "relayed" if self._accept(namespace for namespace, _ in origins if namespace != pod[0]) else "forged"
+
+    def is_monitoring(self, labels: Labels, namespace: str) -> bool:
+        """Return whether a series of cAdvisor, kube-state-metrics or node-exporter about a namespace is genuine."""
+        origins, is_scraped = self._find_origins(labels)
+        return self._accept(origin for origin, _ in origins if is_scraped or origin != namespace)
+
+    def find_witnesses(self, labels: Labels, parties: set[str]) -> set[str]:
+        """Return the namespaces among `parties` for which a series about all of them speaks."""
+        namespaces = {namespace for namespace, _ in self._find_origins(labels)[0]}
+        return (namespaces & parties or parties) if self._accept(namespaces - parties) else set()
+
+    def list_notes(self) -> Iterator[str]:
+        """Say which series were rejected."""
+        for namespace in filter(is_valid_name, sorted(self.distrusted)):
+            yield (
+                f"Pods in the namespace {namespace} expose series about other namespaces or the cluster, which were"
+                f" ignored. If it runs your collectors, list it with --monitoring-namespace {namespace}."
+            )
+
+    def _find_origins(self, labels: Labels) -> tuple[set[PodName], bool]:
+        """Return the pods from which a series may come, and whether ``up`` confirms them."""
+        named = {
+            (labels[namespace], labels[pod]) for namespace, pod in _TARGET_PODS if labels.keys() >= {namespace, pod}
+        }
+        scraped = self._targets.get((labels.get("job", ""), labels.get("instance", "")))
+        return (named & scraped or scraped, True) if scraped else (named, False)
+
+    def _accept(self, namespaces: Iterable[str]) -> bool:
+        distrusted = set(namespaces) - self._trusted
+        self.distrusted |= distrusted
+        return not distrusted
+
+
+def check_single_cluster(
+    source: MetricsSource, cpu_metric: str, match: str, probes: Sequence[float], trusted: Collection[str]
+) -> None:
+    """Raise `PermanentError` if the series come from several clusters at two or more of the times `probes`.
+
+    A label separates clusters if it is named like that, if one node name occurs with several of its values, or if
+    kube-state-metrics, of which a cluster has one, reports several of its values.
+    """
+    cpu = build_selector(cpu_metric, match, 'pod!=""', 'exported_pod=""')
+    votes, examples = Counter[str](), dict[str, list[str]]()
+    for at in probes:
+        rows = [
+            series.labels
+            for series in source.instant(f"count without ({_CONTAINER_LABELS}) ({cpu})", to_datetime(at))
+        ]
+        if not _group_nodes(rows):
+            continue
+        targets = ScrapeTargets(source, match, at, 300, trusted)
+        groups = _group_nodes([labels for labels in rows if targets.is_monitoring(labels, "")])
+        promql = f"count by ({join_labels((*groups, 'job', 'instance'))}) ({build_selector('kube_pod_info', match)})"
+        infos = [series.labels for series in source.instant(promql, to_datetime(at))]
+        for label, nodes in groups.items():
+            reported = {labels.get(label) for labels in infos if targets.is_monitoring(labels, "")}
+            shares_nodes = sum(map(len, nodes.values())) > len(set[str]().union(*nodes.values()))
+            is_split = not _SCRAPE_LABEL.search(label) if shares_nodes else len(reported & nodes.keys()) > 1
+            if is_split or _CLUSTER_LABEL.fullmatch(label):
+                votes[label] += 1
+                examples[label] = sorted(nodes)
+    if mixed := [label for label, count in votes.items() if count >= min(2, len(probes))]:
+        label = min(mixed, key=lambda label: (not _CLUSTER_LABEL.fullmatch(label), -len(examples[label]), label))
+        values = [quote_string(value[:100]) for value in examples[label][:5]]
+        raise PermanentError(
+            "prometheus",
+            "several_clusters",
+            f"Prometheus holds several clusters (label {label}: {', '.join(values)}); select one with"
+            f" --match '{quote_label(label)}={values[0]}', or with prometheus.match in the settings",
+        )
+
+
+def _group_nodes(rows: Iterable[Labels]) -> dict[str, dict[str, set[str]]]:
+    """Return the nodes that have each value of each label, for the labels that have several values."""
+    groups = defaultdict[str, dict[str, set[str]]](dict)
+    for labels in rows:
+        node = labels.get("node") or labels.get("kubernetes_io_hostname") or labels.get("instance")
+        for label, value in labels.items():
+            if not _NODE_LABEL.search(label):
+                groups[label].setdefault(value, set()).update([node] if node else [])
+    return {label: nodes for label, nodes in groups.items() if len(nodes) > 1}
