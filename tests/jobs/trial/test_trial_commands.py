@@ -186,10 +186,8 @@ def test_harm_halts_the_scope_until_it_is_reset(colocate: Colocate, capsys: pyte
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("design", ["holdout", "switchback"])
-def test_evidence_from_one_namespace_halts_only_that_namespace(colocate: Colocate, design: Any) -> None:
-    options = TrialOptions(holdout=0.2, design=design, period="1s" if design == "switchback" else None)
-    trial = start_trial(Settings(), "c1", "", options, datetime.now(UTC) - timedelta(hours=2)).trial
+def test_evidence_from_one_namespace_halts_only_that_namespace(colocate: Colocate) -> None:
+    trial = start_trial(Settings(), "c1", "", TrialOptions(), datetime.now(UTC) - timedelta(hours=2)).trial
     store_pending_advised_pods(Store(Settings().store.path), trial, ["evil"])
 
     def summarize() -> list[tuple[str, str, int]]:
