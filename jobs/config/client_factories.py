@@ -1,20 +1,14 @@
-"""Build clients, collectors and the rule policy from the settings, and resolve cluster names."""
+"""Build clients and the rule policy from the settings, and resolve cluster names."""
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
-from functools import partial
-from pathlib import Path
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
 
 from pydantic import SecretStr
 
 from featurestore.snapshot import Snapshot
-from featurestore.store import queries
-from featurestore.store.database import Store
 from jobs.config import (
-    ClusterSettings,
     KubernetesSettings,
     OpenWhiskNamespace,
     OpenWhiskSettings,
@@ -26,99 +20,9 @@ from jobs.config.sources import CLUSTER_NAME_PATTERN
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.openwhisk import OpenWhiskClient, read_key
 from pipeline.clients.prometheus import PrometheusClient
-from pipeline.collectors import (
-    activations,
-    disks,
-    invoker_logs,
-    node_usage,
-    nodes,
-    placements,
-    regions,
-    workflows,
-    workloads,
-)
 from pipeline.errors import BadInput
-from pipeline.function_names import FunctionIndex
-from pipeline.records import Batch, Period
 from pipeline.retry import MAX_ATTEMPTS
 from rules.view.policy_settings import Mode, Policy
-
-Collector = Callable[[Period, Path], Batch]
-
-
-@dataclass(frozen=True, slots=True)
-class Source:
-    """One kind of data to collect from one cluster.
-
-    Attributes:
-        name: Name of the source, one of `SOURCES`.
-        scope: Part of the source whose collection progress is tracked separately, such as an OpenWhisk namespace.
-        slice: Maximum time range per transaction, or None if the source reports only the current state.
-        open_collector: Returns a context manager that connects and yields the collector.
-        skip_reason: Why the source is not queried, or "" if it is.
-    """
-
-    name: str
-    scope: str
-    slice: timedelta | None
-    open_collector: Callable[[], AbstractContextManager[Collector]]
-    skip_reason: str = ""
-
-
-#: All sources of ``colocate collect``. They run concurrently, and some read what others stored earlier.
-SOURCES = (
-    "nodes",
-    "workflows",
-    "placements",
-    "workloads",
-    "disks",
-    "regions",
-    "usage",
-    "activations",
-    "invoker-logs",
-    "windows",
-)
-
-#: Maximum time range per transaction.
-_USAGE_SLICE = timedelta(hours=6)
-_ACTIVATIONS_SLICE = timedelta(hours=1)
-#: A log can only be read up to its end, so it is not divided into slices.
-_LOG_SLICE = timedelta(days=3650)
-
-
-def configured_sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[Source]:
-    """Yield a cluster's configured sources in the order of `SOURCES`, except ``windows``.
-
-    No server is contacted until a source's `open_collector` is entered.
-    """
-    if cluster.kubernetes is not None:
-        disabled = {"disks": not settings.disks.collect, "regions": not settings.streams.collect}
-        for name, collector in _KUBERNETES_COLLECTORS.items():
-            if disabled.get(name):
-                continue
-            client = partial(_kubernetes_source, cluster.kubernetes, collector, store, cluster.name)
-            yield Source(name, "", None, client)
-    if cluster.prometheus is not None:
-        drives = store.read(lambda con: queries.has_drives(con, cluster.name))
-        for scope, usage in _USAGE_COLLECTORS.items():
-            if scope == "drive" and not drives:  # drive usage is useless without drives
-                yield Source(
-                    "usage",
-                    scope,
-                    None,
-                    _empty_drive_source,
-                    "skipped: no drives have been collected for this cluster",
-                )
-                continue
-            opened = partial(_usage_source, cluster.prometheus, settings.schedule.step, usage, store, cluster.name)
-            yield Source("usage", scope, _USAGE_SLICE, opened)
-    if cluster.openwhisk is not None:
-        for namespace in cluster.openwhisk.namespaces:
-            pages = partial(_activations_source, cluster.openwhisk, namespace)
-            yield Source("activations", namespace.name, _ACTIVATIONS_SLICE, pages)
-    if cluster.kubernetes is not None and cluster.invoker_namespace:
-        logs = partial(_invoker_log_source, cluster.kubernetes, cluster.invoker_namespace, settings.schedule.overlap)
-        yield Source("invoker-logs", "", _LOG_SLICE, logs)
 
 
 def connect_kubernetes(settings: KubernetesSettings) -> KubernetesClient:
@@ -199,122 +103,10 @@ def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> 
     )
 
 
-_KubernetesCollector = Callable[[KubernetesClient, KubernetesSettings, datetime, Store, str], Batch]
-
-
-def _collect_nodes(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
-) -> Batch:
-    return nodes.collect(client.list, at, bandwidth_label=settings.bandwidth_label, disk_label=settings.disk_label)
-
-
-def _collect_placements(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
-) -> Batch:
-    functions = FunctionIndex(store.read(lambda con: queries.list_functions(con, cluster)))
-    return placements.collect(client.list, at, function_labels=settings.function_labels, functions=functions)
-
-
-def _collect_workflows(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
-) -> Batch:
-    return workflows.collect(client.list, at)
-
-
-def _collect_workloads(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
-) -> Batch:
-    return workloads.collect(client.list, at)
-
-
-def _collect_disks(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
-) -> Batch:
-    return disks.collect(client.list, at)
-
-
-def _collect_regions(
-    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
-) -> Batch:
-    return regions.collect(client.list, at)
-
-
-#: Collectors that list Kubernetes objects, by source name.
-_KUBERNETES_COLLECTORS: Mapping[str, _KubernetesCollector] = {
-    "nodes": _collect_nodes,
-    "workflows": _collect_workflows,
-    "placements": _collect_placements,
-    "workloads": _collect_workloads,
-    "disks": _collect_disks,
-    "regions": _collect_regions,
-}
-
-
-@contextmanager
-def _kubernetes_source(
-    settings: KubernetesSettings, collect: _KubernetesCollector, store: Store, cluster: str
-) -> Iterator[Collector]:
-    client = connect_kubernetes(settings)
-    yield lambda window, spool: collect(client, settings, window.until, store, cluster)
-
-
-@contextmanager
-def _invoker_log_source(settings: KubernetesSettings, namespace: str, overlap: timedelta) -> Iterator[Collector]:
-    client = connect_kubernetes(settings)
-    yield lambda window, spool: invoker_logs.collect(
-        client.list, client.get, window, namespace=namespace, overlap=overlap
-    )
-
-
 def expects_usage_of_all_pods(settings: PrometheusSettings) -> bool:
     """Return False if the settings disable the CPU usage of pods, or restrict it to some namespaces or pods."""
     restricted = re.search(r"\b(namespace|pod|container)\s*[=!]", settings.match)
     return not restricted and bool(settings.queries.get("pod.cpu_cores", "built-in").strip())
-
-
-#: Usage collectors by scope.
-_USAGE_COLLECTORS: Mapping[str, Callable[..., Batch]] = {
-    "node": node_usage.collect_node_usage,
-    "drive": node_usage.collect_drive_usage,
-}
-
-
-@contextmanager
-def _usage_source(
-    settings: PrometheusSettings, step: timedelta, collect: Callable[..., Batch], store: Store, cluster: str
-) -> Iterator[Collector]:
-    client = connect_prometheus(settings)
-    try:
-
-        def collector(window: Period, spool: Path) -> Batch:
-            # Each sample belongs to the node that had its name or address at the time.
-            history = store.read(lambda con: queries.read_address_history(con, cluster, window.since))
-            batch = collect(
-                node_usage.resolve_addresses(client, history, settings.node_label),
-                window,
-                step=step,
-                queries=settings.queries,
-                match=settings.match,
-                addresses={entry.node: entry.node for entry in history},
-                node_labels=settings.node_label,
-            )
-            return replace(batch, rejected=batch.rejected + client.pop_rejections())
-
-        yield collector
-    finally:
-        client.close()
-
-
-@contextmanager
-def _empty_drive_source() -> Iterator[Collector]:
-    """Yield a drive usage collector for clusters without drives. It marks the period as collected, with no rows."""
-    yield lambda window, spool: Batch("usage", watermark=window.until, scope="drive")
-
-
-@contextmanager
-def _activations_source(settings: OpenWhiskSettings, namespace: OpenWhiskNamespace) -> Iterator[Collector]:
-    with connect_openwhisk(settings, namespace) as client:
-        yield lambda window, spool: activations.collect(client, window, spool, scope=namespace.name)
 
 
 def _secret_value(secret: SecretStr | None) -> str | None:

@@ -22,7 +22,7 @@ from featurestore.store import decision_spool, gaps, ingest, queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import IngestResult
 from jobs.config import ClusterSettings, Settings
-from jobs.config.client_factories import SOURCES, Collector, Source, configured_sources
+from jobs.history.sources import SOURCES, Collector, Source, configured_sources
 from jobs.history.window_collection import configured_window_sources
 from pipeline.errors import BadInput, ColocationError, SourceError
 from pipeline.records import Batch, Gap, Period

@@ -15,13 +15,8 @@ from duckdb import DuckDBPyConnection
 from featurestore.store import collected_windows, gaps, ingest, queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, PrometheusSettings, Settings
-from jobs.config.client_factories import (
-    Collector,
-    Source,
-    connect_kubernetes,
-    connect_prometheus,
-    expects_usage_of_all_pods,
-)
+from jobs.config.client_factories import connect_kubernetes, connect_prometheus, expects_usage_of_all_pods
+from jobs.history.sources import Collector, Source
 from pipeline.collectors import missing_usage, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.windows.collector import collect_windows

@@ -1,15 +1,16 @@
 """Pure functions that compute the web UI's data from a snapshot: source health, node loads and the heat map."""
 
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 import msgspec
+import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.arrow_conversion import decode_dictionaries
+from featurestore.arrow_conversion import decode_dictionaries, to_frame, to_records
 from featurestore.snapshot import NEVER, Snapshot
 from jobs.report.tables import TABLE_SPECS
 from jobs.runtime.status_files import SourceHealth
@@ -74,7 +75,7 @@ class HeatMap(msgspec.Struct, frozen=True):
 
 
 #: Statuses of pairs that have a usable slowdown estimate.
-_ESTIMATED_STATUSES: Final = pa.array(["observed", "predicted", "shared_cause"])
+_ESTIMATED_STATUSES: Final = ("observed", "predicted", "shared_cause")
 
 
 def build_heat_map(snapshot: Snapshot, cluster: str | None, search: str, size: int) -> HeatMap:
@@ -86,28 +87,19 @@ def build_heat_map(snapshot: Snapshot, cluster: str | None, search: str, size: i
         BadInput: If `cluster` is None and the snapshot has several clusters.
     """
     cluster = resolve_cluster(snapshot, cluster)
-    table = snapshot["pairs"].select(list(TABLE_SPECS["interference"].columns))
-    table = decode_dictionaries(table.filter(pc.equal(table["cluster"].cast(pa.string()), cluster)))
-    table = table.filter(pc.equal(pc.fill_null(table["node_type"], ""), ""))
+    table = _filter_cluster(snapshot["pairs"], cluster).select(list(TABLE_SPECS["interference"].columns))
+    pairs = to_frame(table.select(["victim", "aggressor", "node_type", "status", "slowdown"]))
+    pairs = pairs[pairs["node_type"].fillna("").eq("")]
     if search:
-        matches = (pc.match_substring(table[role], search, ignore_case=True) for role in ("victim", "aggressor"))
-        table = table.filter(pc.or_(*matches))
-    estimated = pc.and_(
-        pc.is_in(table["status"], value_set=_ESTIMATED_STATUSES), pc.fill_null(pc.is_finite(table["slowdown"]), False)
+        pairs = pairs[_contains(pairs["victim"], search) | _contains(pairs["aggressor"], search)]
+    strength = pairs["slowdown"].where(pairs["status"].isin(_ESTIMATED_STATUSES) & np.isfinite(pairs["slowdown"]))
+    victims, aggressors = (
+        strength.groupby(pairs[role]).max().sort_values(ascending=False, kind="stable").index.tolist()
+        for role in ("victim", "aggressor")
     )
-    table = table.append_column("strength", pc.if_else(estimated, table["slowdown"], None))
-    victims, aggressors = _rank_functions(table, "victim"), _rank_functions(table, "aggressor")
-    rows, columns = victims.slice(0, size), aggressors.slice(0, size)
-    shown = pc.and_(pc.is_in(table["victim"], value_set=rows), pc.is_in(table["aggressor"], value_set=columns))
-    return HeatMap(
-        snapshot.version,
-        cluster,
-        rows.to_pylist(),
-        columns.to_pylist(),
-        len(victims),
-        len(aggressors),
-        json_rows(table.filter(shown).drop_columns(["strength"])),
-    )
+    shown = pairs.index[pairs["victim"].isin(victims[:size]) & pairs["aggressor"].isin(aggressors[:size])]
+    cells = json_rows(decode_dictionaries(table.take(shown.to_numpy())))
+    return HeatMap(snapshot.version, cluster, victims[:size], aggressors[:size], len(victims), len(aggressors), cells)
 
 
 def resolve_cluster(snapshot: Snapshot, cluster: str | None) -> str:
@@ -116,13 +108,6 @@ def resolve_cluster(snapshot: Snapshot, cluster: str | None) -> str:
     if cluster is None and len(clusters) > 1:
         raise BadInput(f"cluster: parameter is required; choose one of {', '.join(clusters)}")
     return cluster or (clusters[0] if clusters else "")
-
-
-def _rank_functions(table: pa.Table, role: str) -> pa.Array:
-    """Sort the victims or aggressors by their largest slowdown. Those without an estimate come last."""
-    best = table.group_by(role).aggregate([("strength", "max")])
-    order = [("strength_max", "descending"), (role, "ascending")]
-    return best.take(pc.sort_indices(best, order))[role].combine_chunks()
 
 
 _NODE_COLUMNS: Final = (
@@ -141,84 +126,48 @@ def list_node_loads(
     ``functions_total`` and ``functions``. Each function entry has a name, a pod count and ``running``, its mean
     number of concurrent activations. Functions with pods come first, then the most active ones.
     """
-    nodes, pods, busy = (_filter_cluster(snapshot[name], cluster) for name in ("nodes", "placements", "concurrency"))
-    nodes = nodes.select(list(_NODE_COLUMNS))
-    if search:
-        nodes = nodes.filter(
-            pc.or_(_contains(nodes["node"], search), _hosts_matching_function(nodes, pods, busy, search))
+    keys = ["cluster", "node"]
+    nodes, pods, busy = (
+        to_frame(_filter_cluster(snapshot[name], cluster).select(list(columns)))
+        for name, columns in (
+            ("nodes", _NODE_COLUMNS),
+            ("placements", (*keys, "function")),
+            ("concurrency", (*keys, "function", "running")),
         )
-    for name, used, capacity in (("cpu_ratio", "cpu_used_cores", "cpu_cores"),
-                           ("memory_ratio", "memory_used_bytes", "memory_bytes")):  # fmt: skip
-        ratio = pc.divide(nodes[used], pc.if_else(pc.greater(nodes[capacity], 0.0), nodes[capacity], None))
-        nodes = nodes.append_column(name, ratio)
-    nodes = nodes.append_column("load", pc.max_element_wise(nodes["cpu_ratio"], nodes["memory_ratio"]))
-    # Arrow sorts nulls last in both directions, so unmeasured nodes come last.
-    order = pc.sort_indices(nodes.select(["load", "node"]), [("load", "descending"), ("node", "ascending")])
-    page = nodes.take(order.slice(offset, limit)).drop_columns(["load"])
-    by_node = _functions_by_node(page, pods, busy)
-    rows = page.to_pylist()
+    )
+    functions = pd.concat([pods.assign(pods=1), busy.assign(pods=0)]).dropna(subset="function")
+    functions = functions[functions["function"].ne("")]
+    if search:
+        hosts = pd.MultiIndex.from_frame(functions.loc[_contains(functions["function"], search), keys])
+        nodes = nodes[_contains(nodes["node"], search) | pd.MultiIndex.from_frame(nodes[keys]).isin(hosts)]
+    ratios = {
+        "cpu_ratio": nodes["cpu_used_cores"] / nodes["cpu_cores"].where(nodes["cpu_cores"] > 0),
+        "memory_ratio": nodes["memory_used_bytes"] / nodes["memory_bytes"].where(nodes["memory_bytes"] > 0),
+    }
+    nodes = nodes.assign(**ratios, load=np.fmax(*ratios.values())).sort_values(
+        ["load", "node"], ascending=[False, True]
+    )
+    page = nodes.iloc[offset : offset + limit].drop(columns="load")
+
+    functions = functions.merge(page[keys]).groupby([*keys, "function"], as_index=False)[["pods", "running"]].sum()
+    functions = functions.assign(has_pods=functions["pods"] > 0).sort_values(
+        ["has_pods", "running", "pods", "function"], ascending=[False, False, False, True]
+    )
+    by_node = {key: group[["function", "pods", "running"]] for key, group in functions.groupby(keys)}
+    pod_counts, rows = pods.merge(page[keys]).groupby(keys).size().to_dict(), to_records(page)
     for row in rows:
-        pod_count, functions = by_node[row["cluster"], row["node"]]
-        functions.sort(key=lambda entry: (entry["pods"] == 0, -entry["running"], -entry["pods"], entry["function"]))
-        row |= {
-            "pods_now": pod_count,
-            "functions_total": len(functions),
-            "functions": functions[:MAX_FUNCTIONS_PER_NODE],
-        }
-    return nodes.num_rows, rows
+        entries = by_node.get(key := (row["cluster"], row["node"]), pd.DataFrame())
+        row["pods_now"], row["functions_total"] = pod_counts.get(key, 0), len(entries)
+        row["functions"] = entries.head(MAX_FUNCTIONS_PER_NODE).to_dict("records")
+    return len(nodes), rows
 
 
 def _filter_cluster(table: pa.Table, cluster: str | None) -> pa.Table:
     return table if cluster is None else table.filter(pc.equal(table["cluster"].cast(pa.string()), cluster))
 
 
-def _contains(column: pa.ChunkedArray, search: str) -> pa.ChunkedArray:
-    matches = pc.match_substring(column.cast(pa.string()), search, ignore_case=True)
-    return pc.fill_null(matches, False)
-
-
-def _hosts_matching_function(nodes: pa.Table, pods: pa.Table, busy: pa.Table, search: str) -> pa.ChunkedArray:
-    """Return for each node whether it runs an OpenWhisk function whose name contains the search text."""
-    matching = [
-        table.filter(_contains(table["function"], search)).select(["cluster", "node"]) for table in (pods, busy)
-    ]
-    keys = pa.chunked_array([_node_keys(table) for table in matching], pa.string())
-    return pc.is_in(_node_keys(nodes), value_set=pc.drop_null(keys.combine_chunks()))
-
-
-def _node_keys(table: pa.Table) -> pa.Array:
-    """Return the string ``cluster/node`` for each row, as a key that identifies a node across clusters."""
-    key = pc.binary_join_element_wise(table["cluster"].cast(pa.string()), table["node"].cast(pa.string()), "/")
-    return key.combine_chunks() if isinstance(key, pa.ChunkedArray) else key
-
-
-def _functions_by_node(
-    page: pa.Table, pods: pa.Table, busy: pa.Table
-) -> dict[tuple[str, str], tuple[int, list[Any]]]:
-    """Return the pod count and the running OpenWhisk functions of each node on one page of the UI's node list."""
-    wanted = _node_keys(page)
-    pod_counts: dict[tuple[str, str], int] = defaultdict(int)
-    entries: dict[tuple[str, str], dict[str, dict[str, Any]]] = defaultdict(dict)
-    keys = ["cluster", "node", "function"]
-
-    def entry(row: dict[str, Any]) -> dict[str, Any]:
-        functions = entries[row["cluster"], row["node"]]
-        return functions.setdefault(row["function"], {"function": row["function"], "pods": 0, "running": 0.0})
-
-    for row in _filter_nodes(pods, wanted).group_by(keys).aggregate([([], "count_all")]).to_pylist():
-        pod_counts[row["cluster"], row["node"]] += row["count_all"]
-        if row["function"]:
-            entry(row)["pods"] = row["count_all"]
-    for row in _filter_nodes(busy, wanted).group_by(keys).aggregate([("running", "sum")]).to_pylist():
-        if row["function"]:
-            entry(row)["running"] = row["running_sum"] or 0.0
-    return defaultdict(
-        lambda: (0, []), {key: (pod_counts[key], list(entries[key].values())) for key in {*pod_counts, *entries}}
-    )
-
-
-def _filter_nodes(table: pa.Table, wanted: pa.Array) -> pa.Table:
-    return table.filter(pc.fill_null(pc.is_in(_node_keys(table), value_set=wanted), False))
+def _contains(names: "pd.Series[str]", search: str) -> "pd.Series[bool]":
+    return names.str.contains(search, case=False, regex=False, na=False)
 
 
 def build_sources_report(

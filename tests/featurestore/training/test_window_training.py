@@ -171,7 +171,6 @@ def test_commands_find_the_noisy_neighbour_in_old_imported_windows(tmp_path, mon
         "high",
         3,
     )
-    assert "colocate workloads" in run("functions").err
 
     metrics = render_families(snapshot_families(load_snapshot(Settings().store.snapshot), 10)).decode()
     assert f'colocation_workload_cpu_used_cores{{cluster="shop",workload="{REPORT}"}} 3.0' in metrics

@@ -7,8 +7,9 @@ import pytest
 
 from featurestore.store import queries
 from featurestore.store.database import Store
-from jobs.config import Settings, client_factories
+from jobs.config import Settings
 from jobs.history import collect
+from jobs.history.sources import configured_sources
 from jobs.server.supervisor.scheduler import plan_jobs
 
 ALL = {"nodes", "workflows", "placements", "workloads", "disks", "regions"}
@@ -23,9 +24,7 @@ def test_disabled_source_is_not_collected_or_scheduled(
 ) -> None:
     settings = Settings.model_validate({"clusters": [{"name": "c1", "kubernetes": {}}], **off})
     store = Store(tmp_path / "s.duckdb", timedelta(seconds=1))
-    assert {
-        source.name for source in client_factories.configured_sources(settings, settings.clusters[0], store)
-    } == ALL - disabled
+    assert {source.name for source in configured_sources(settings, settings.clusters[0], store)} == ALL - disabled
     scheduled = {job.name for job in plan_jobs(settings, None)}
     assert scheduled == ALL - disabled - {"regions"} | {"learn"}  # the supervisor watches regions instead
 
