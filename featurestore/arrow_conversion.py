@@ -84,6 +84,17 @@ def to_frame(table: pa.Table) -> "pd.DataFrame":
     return frame
 
 
+def from_frame(frame: "pd.DataFrame", schema: pa.Schema) -> pa.Table:
+    """Convert a DataFrame to a table with the columns of `schema`. NaN and missing columns become null."""
+    columns = [
+        pa.array(frame[field.name], from_pandas=True).cast(field.type)
+        if field.name in frame and frame[field.name].notna().any()
+        else pa.nulls(len(frame), field.type)
+        for field in schema
+    ]
+    return pa.table(columns, schema=schema)
+
+
 def to_records(frame: "pd.DataFrame") -> list[dict[str, Any]]:
     """Convert a DataFrame to one dictionary of Python values per row, with None for missing values."""
     records: list[dict[str, Any]] = pa.Table.from_pandas(frame, preserve_index=False, nthreads=1).to_pylist()

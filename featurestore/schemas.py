@@ -53,6 +53,7 @@ WINDOW_PAIRS = make_schema(
     signal=_STRING,  # what was measured on the victim: latency or cpu_pressure
     resource=_STRING,  # the aggressor's usage that explains the slowdown: cpu, network, disk or ''
     shared_minutes=_NUMBER,
+    last_met=TIME,  # the end of the last window in which they shared a node
     affected_share=_NUMBER,  # share of the victim's requests that ran next to the busy aggressor
     latency_cost_s_per_day=_NUMBER,  # request seconds lost per day
     remote_slowdown=_NUMBER,  # the part that also hits replicas on other nodes, or null

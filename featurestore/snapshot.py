@@ -133,6 +133,7 @@ TABLES: Mapping[str, pa.Schema] = {
         baseline_latency_s=pa.float64(),
         slow_request_increase=pa.float64(),
         at_least=pa.bool_(),
+        last_met=TIME,
         note=_TEXT,
     ),
     "workload_assessments": make_schema(  # Likewise for `featurestore.schemas.WORKLOAD_ASSESSMENTS`.

@@ -91,6 +91,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         slow_request_increase: Like `slowdown`, for the share of slow requests. None without a histogram.
         affected_share: Share of the victim's requests that ran next to the busy aggressor.
         latency_cost_s_per_day: Extra latency, summed over the victim's requests of one day.
+        last_met: When the two last shared a node. A finding remains after they have been separated.
         signal: What was measured on the victim: ``latency``, or ``cpu_pressure``, which is weaker evidence.
         resource: The aggressor's usage that explains the slowdown: ``cpu``, ``network``, ``disk`` or "".
         remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
@@ -118,6 +119,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     slow_request_increase: float | None = None
     affected_share: float | None = None
     latency_cost_s_per_day: float | None = None
+    last_met: datetime | None = None
     signal: str = "latency"
     resource: str = ""
     remote_slowdown: float | None = None
@@ -360,6 +362,8 @@ def _describe_neighbour(rank: int, row: Mapping[str, Any], single_node: bool) ->
             f" Replicas on other nodes also slow down, by {format_change(remote)}. Moving pods will not remove that"
             " part: look for a disk, network link or backend that the nodes share."
         )
+    if row["signal"] == "latency" and row["last_met"] and row["latency_cost_s_per_day"] is None:
+        advice += f" They last shared a node on {row['last_met']:%Y-%m-%d}."
     if row["signal"] == "cpu_pressure":
         advice += " This is weaker evidence: the victim has no latency metric, so its CPU pressure was used."
     return Finding(
@@ -372,7 +376,7 @@ def _describe_neighbour(rank: int, row: Mapping[str, Any], single_node: bool) ->
         advice=advice,
         **{name: row[name] for name in ("victim", "aggressor", "slowdown", "low", "high", "probability")},
         at_least=bool(row["at_least"]),
-        **{name: row[name] for name in ("baseline_latency_s", "slow_request_increase")},
+        **{name: row[name] for name in ("baseline_latency_s", "slow_request_increase", "last_met")},
         **{name: row[name] for name in ("affected_share", "latency_cost_s_per_day")},
     )
 

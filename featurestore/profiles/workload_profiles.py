@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.array_types import Floats
+from featurestore.arrow_conversion import from_frame
 from featurestore.profiles import function_profiles
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES
 from featurestore.schemas import WORKLOAD_PROFILES
@@ -38,7 +39,7 @@ def build_workload_profiles(windows: pa.Table, specs: pa.Table) -> pa.Table:
     thresholds = function_profiles.fit_level_thresholds(share)
     busy[list(RESOURCES)] = [function_profiles.classify_levels(row, thresholds) for row in share] or ""
     busy["dominant"] = [function_profiles.find_dominant_resource(row) for row in share] or ""
-    return pa.Table.from_pandas(busy.reset_index(), WORKLOAD_PROFILES, preserve_index=False)
+    return from_frame(busy.reset_index(), WORKLOAD_PROFILES)
 
 
 def _typical_capacity(specs: pa.Table, node_peak: Floats) -> Floats:

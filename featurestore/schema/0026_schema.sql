@@ -239,7 +239,8 @@ CREATE TABLE comparisons (           -- naive estimate: typical duration with th
 CREATE TABLE window_pairs (          -- featurestore/schemas.py describes the columns
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, victim VARCHAR NOT NULL, aggressor VARCHAR NOT NULL,
     signal VARCHAR, resource VARCHAR, shared_minutes DOUBLE, affected_share DOUBLE, latency_cost_s_per_day DOUBLE,
-    remote_slowdown DOUBLE, baseline_latency_s DOUBLE, slow_request_increase DOUBLE, at_least BOOLEAN, note VARCHAR
+    remote_slowdown DOUBLE, baseline_latency_s DOUBLE, slow_request_increase DOUBLE, at_least BOOLEAN, note VARCHAR,
+    last_met TIMESTAMPTZ
 );
 
 CREATE TABLE node_causes (           -- featurestore/schemas.py describes the columns

@@ -12,6 +12,7 @@ import pandas as pd
 import pyarrow as pa
 
 from featurestore.array_types import Floats, Ints
+from featurestore.arrow_conversion import from_frame
 from featurestore.finding_records import Breakdown
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.schemas import (
@@ -97,9 +98,7 @@ def analyze_windows(
         cluster = ClusterFit(panel, options, map_victims, progress)
         pairs = _describe_pairs(cluster, calls)
     return WindowAnalysis(
-        pa.Table.from_pandas(pairs.reindex(columns=WINDOW_ESTIMATES.names), WINDOW_ESTIMATES)
-        if len(pairs)
-        else WINDOW_ESTIMATES.empty_table(),
+        from_frame(pairs, WINDOW_ESTIMATES),
         pa.Table.from_pylist(
             [_assess_workload(cluster, code) for code in range(len(panel.workloads))], WORKLOAD_ASSESSMENTS
         ),
@@ -173,6 +172,9 @@ def _describe_victim(cluster: ClusterFit, code: int, estimates: pd.DataFrame) ->
         effective_overlaps=overlaps.exposure,
         activations=overlaps.windows,
         shared_minutes=overlaps.minutes,
+        last_met=pd.to_datetime(
+            np.ceil(panel.window_start[overlaps.last_window] + panel.window_s), unit="s", utc=True
+        ),
         affected_share=overlaps.affected_share,
         # In the second fit, other services explain away the part of an effect that reaches all nodes.
         remote_slowdown=pd.Series(cluster.first_fits[code].remote_slowdowns, dtype=float).reindex(pairs.index),

@@ -58,6 +58,7 @@ class Overlaps:
         affected_share: Share of the victim's requests that ran next to the busy workload.
         burst_windows: Mean number of consecutive rows in which it was busy.
         nodes: Number of nodes that the two shared.
+        last_window: The last window in which they shared one.
     """
 
     workload: Ints
@@ -67,6 +68,7 @@ class Overlaps:
     affected_share: Floats
     burst_windows: Floats
     nodes: Ints
+    last_window: Ints
 
 
 def build_design(
@@ -173,6 +175,7 @@ def _summarize_overlaps(panel: Panel, activity: Activity, signal: Signal, nearby
         affected_share=work @ is_busy / work.sum(),
         burst_windows=np.maximum(is_busy.sum(axis=0), 1)
         / np.maximum(abs(is_busy[1:] - is_busy[:-1]).sum(axis=0) / 2, 1),
+        last_window=(nearby.pods > 0).multiply(panel.window[signal.rows, None]).max(axis=0).toarray().ravel(),
         nodes=(by_node @ nearby.pods > 0).sum(axis=0),
     )
 

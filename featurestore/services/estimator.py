@@ -17,7 +17,7 @@ from featurestore.array_types import Floats
 from featurestore.services.posterior import infer_slowdowns
 from featurestore.services.prior import default_prior, fit_prior, sizing_prior
 from featurestore.services.regression import fit_window_victim
-from featurestore.services.types import LIKELY, Likelihood, WindowDesign, WindowFit, WindowOptions
+from featurestore.services.types import CLEARED, FOUND, LIKELY, Likelihood, WindowDesign, WindowFit, WindowOptions
 
 #: Applies a picklable function to each design and returns the results in any order, like the built-in `map`.
 MapVictims: TypeAlias = Callable[[Callable[[WindowDesign], WindowFit], Iterable[WindowDesign]], Iterable[WindowFit]]
@@ -28,8 +28,6 @@ _PRIOR_ROUNDS = 2
 _MIN_RELATIVE_ERROR = 0.15
 #: A pair with a larger standard error is unknown, unless it is found or its slowdown exceeds that error.
 _MAX_ERROR = 0.2
-#: A pair is found from the first probability on, and cleared up to the second.
-_FOUND, _CLEARED = 0.9, 0.1
 #: The highest probability that the levels alone can give, unless many nodes confirm them with the second one.
 _SUSPECTED, _CONFIRMED = 0.85, 0.99
 #: A pair is cleared only if the levels would have shown a slowdown of this size.
@@ -115,7 +113,7 @@ def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) ->
     """Combine the evidence on each pair into the table of `WindowModel.predict`."""
     is_steady = traits["is_steady"]
     is_likely = (changes["probability"] >= LIKELY) & ~is_steady
-    is_refuted = ~is_steady & (changes["blocks"] >= _MIN_EPISODES) & (changes["probability"] <= _CLEARED)
+    is_refuted = ~is_steady & (changes["blocks"] >= _MIN_EPISODES) & (changes["probability"] <= CLEARED)
     is_suspected = ~is_likely & (levels["probability"] >= np.where(is_refuted, _CONFIRMED, LIKELY))
 
     pairs = changes.mask(is_steady | is_suspected, levels, axis=0)
@@ -126,15 +124,15 @@ def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) ->
     pairs.loc[agree, "probability"] = 2 * changes["probability"] / (1 + changes["probability"])
 
     ratio = levels["slowdown"] / changes["slowdown"]
-    is_attenuated = ratio[is_likely & (changes["probability"] >= _FOUND)].median() > _ATTENUATION
+    is_attenuated = ratio[is_likely & (changes["probability"] >= FOUND)].median() > _ATTENUATION
     is_larger = ratio > 1 if is_attenuated else levels["low"] > _ATTENUATION * changes["slowdown"]
     pairs[_SIZES] = pairs[_SIZES].mask(is_likely & is_larger, levels[_SIZES], axis=0)
     # About one window of each burst is blurred by the sampling of usage and latency.
     pairs["high"] *= 1 + 1 / traits["burst_windows"]
 
     is_visible = (levels["error"] < _VISIBLE_SLOWDOWN / 2) & (levels["probability"] < LIKELY)
-    is_harmless, is_harmful = pairs["probability"] <= _CLEARED, pairs["probability"] >= LIKELY
-    is_supported = (pairs["probability"] >= _FOUND) | (is_harmful & (pairs["slowdown"] > pairs["error"]))
+    is_harmless, is_harmful = pairs["probability"] <= CLEARED, pairs["probability"] >= LIKELY
+    is_supported = (pairs["probability"] >= FOUND) | (is_harmful & (pairs["slowdown"] > pairs["error"]))
     is_undecided = ((pairs["error"] > _MAX_ERROR) & ~is_supported) | (is_harmless & ~is_visible)
     reasons = {  # The first that holds is the note.
         "usage_too_small": is_harmful & (pairs["slowdown"] > traits["max_slowdown"]),

@@ -1,8 +1,10 @@
 """Train on latency and usage windows, and add the result to the model that was trained on activations.
 
 The window estimator has no incremental form. A training run either fits the whole period again, or copies the window
-results of the previous model. If both estimators have the same pair, the estimate from activations is used, because
-it is based on single executions and not on averages. The window estimate only replaces an unknown pair.
+results of the previous model. Findings outlast the period (`featurestore.services.memory`).
+
+If both estimators have the same pair, the estimate from activations is used, because it is based on single
+executions and not on averages. The window estimate only replaces an unknown pair.
 """
 
 import hashlib
@@ -16,11 +18,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
-from featurestore.arrow_conversion import TIME
+from featurestore.arrow_conversion import from_frame, to_frame
 from featurestore.profiles.workload_profiles import build_workload_profiles
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.schemas import DETAIL_TABLES, WINDOW_PAIRS
+from featurestore.services import memory
 from featurestore.services.analysis import analyze_windows
 from featurestore.store import queries, window_queries
 from featurestore.store.database import Store
@@ -40,6 +43,8 @@ _MAX_SMALL_HISTORY = 250_000
 _MIN_CHANGED_SHARE = 0.01
 #: Collections rewrite recent windows. A change that is older than this counts as late data.
 _MAX_REWRITE_AGE = timedelta(hours=1)
+#: The end of a longer period is also fitted by itself, to notice that an aggressor has become harmless.
+_RECENT = timedelta(days=2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,12 +56,14 @@ class WindowPlan:
         calls: The (caller, callee) pairs of workloads.
         metrics: A summary of the data and the settings. It is stored with the model, to detect changes later.
         reason: Why a new fit is needed, or "" if the previous results are still good.
+        previous: The model that holds them.
     """
 
     period: Period
     calls: list[tuple[str, str]]
     metrics: Mapping[str, Any]
     reason: str
+    previous: Model | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +121,7 @@ def plan_windows(
         reason = "the version, the settings or the calls between workloads changed"
     else:
         reason = _describe_changes(con, cluster, period, before, metrics, config)
-    return WindowPlan(period, calls, metrics, reason)
+    return WindowPlan(period, calls, metrics, reason, previous)
 
 
 def fit_windows(store: Store, cluster: str, plan: WindowPlan, engine: Engine, progress: Progress) -> WindowResult:
@@ -123,9 +130,24 @@ def fit_windows(store: Store, cluster: str, plan: WindowPlan, engine: Engine, pr
     specs = store.read(lambda con: queries.read_nodes(con, cluster, plan.period.since))
     profiles = build_workload_profiles(windows, specs)
     analysis = analyze_windows(windows, plan.calls, map_victims=engine.map_victims, progress=progress)
+    pairs = to_frame(analysis.pairs).assign(period_start=plan.period.since, period_end=plan.period.until)
+    if (earlier := store.read(lambda con: read_previous_result(con, plan.previous)).tables) and earlier["pairs"]:
+        details = to_frame(earlier["window_pairs"]).drop(columns="signal")
+        pairs = memory.remember_findings(pairs, to_frame(earlier["pairs"]).merge(details, on=["victim", "aggressor"]))
+    recent_since = plan.period.until - _RECENT
+    if (
+        recent_since > plan.period.since
+        and (memory.select_findings(pairs) & (pairs["last_met"] > recent_since)).any()
+    ):
+        recent = analyze_windows(
+            windows.filter(pc.field("time") >= recent_since), plan.calls, map_victims=engine.map_victims
+        )
+        pairs = memory.prefer_recent(
+            pairs, to_frame(recent.pairs).assign(period_start=recent_since, period_end=plan.period.until)
+        )
     tables = {
-        "pairs": _build_pair_rows(analysis.pairs, plan.period),
-        "window_pairs": analysis.pairs.select(WINDOW_PAIRS.names),
+        "pairs": from_frame(pairs.assign(node_type=""), table_schema("pairs")),
+        "window_pairs": from_frame(pairs, WINDOW_PAIRS),
         "workload_assessments": analysis.workload_assessments,
         "node_causes": analysis.node_causes,
         "workload_profiles": profiles,
@@ -191,19 +213,6 @@ def _describe_changes(
     if is_due or current["rows"] <= _MAX_SMALL_HISTORY or n_changed >= _MIN_CHANGED_SHARE * current["rows"]:
         return f"newer history: {n_written:,} more windows"
     return ""
-
-
-def _build_pair_rows(estimates: pa.Table, period: Period) -> pa.Table:
-    """Convert the window estimator's pairs to rows of the snapshot's pair table."""
-    n_rows = estimates.num_rows
-    columns = {
-        **{name: estimates[name] for name in estimates.column_names},
-        "node_type": pa.repeat("", n_rows),
-        "period_start": pa.repeat(pa.scalar(period.since, TIME), n_rows),
-        "period_end": pa.repeat(pa.scalar(period.until, TIME), n_rows),
-    }
-    schema = table_schema("pairs")
-    return pa.table({name: columns.get(name, pa.nulls(n_rows)) for name in schema.names}).cast(schema)
 
 
 def _estimated(pairs: pa.Table) -> pa.Table:

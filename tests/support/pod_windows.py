@@ -13,21 +13,23 @@ CART, REPORT, IDLE = "shop/deployment/cart", "batch/cronjob/report", "system/dae
 SLOWDOWN = 0.5
 
 
-def simulate_windows(hours: int, seed: int = 1) -> pa.Table:
-    """Return one-minute windows from `BEGIN` on, for seven pods on three nodes.
+def simulate_windows(
+    hours: int, seed: int = 1, *, day: float = 0, report_node: int = 0, slowdown: float = SLOWDOWN
+) -> pa.Table:
+    """Return one-minute windows from `day` days after `BEGIN` on, for seven pods on three nodes.
 
-    `CART` and the harmless `IDLE` have a pod on each node. `REPORT` has one on n0, and uses 3 cores in a third of
-    all five-minute periods.
+    `CART` and the harmless `IDLE` have a pod on each node. `REPORT` has one, and uses 3 cores in a third of all
+    five-minute periods.
     """
     rng, n = np.random.default_rng(seed), 60 * hours
     is_busy = np.repeat(rng.random(n // 5) < 1 / 3, 5)
-    pods = [(REPORT, 0, {"cpu_cores": 3.0 * is_busy})]
+    pods = [(REPORT, report_node, {"cpu_cores": 3.0 * is_busy})]
     for node in range(3):
         requests = rng.poisson(600, n).astype(float)
-        latency = 0.02 * rng.lognormal(0, 0.05, n) * (1 + SLOWDOWN * is_busy * (node == 0))
+        latency = 0.02 * rng.lognormal(0, 0.05, n) * (1 + slowdown * is_busy * (node == report_node))
         service = {"requests": requests, "latency_sum_s": requests * latency, "cpu_cores": requests / 2000}
         pods += [(CART, node, service), (IDLE, node, {"cpu_cores": rng.uniform(0.0, 0.1, n)})]
-    time = [BEGIN + dt.timedelta(minutes=minute) for minute in range(n)]
+    time = [BEGIN + dt.timedelta(days=day, minutes=minute) for minute in range(n)]
     tables = []
     for workload, node, measurements in pods:
         names = {"workload": workload, "pod": f"{workload}-{node}", "node": f"n{node}", "node_type": ""}

@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
+from featurestore.findings.ranking import read_findings
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.schemas import WINDOW_PAIRS
 from featurestore.store import window_queries
@@ -128,6 +129,28 @@ def test_increments_on_activations_and_fits_on_windows_keep_each_other(settings,
         key: row for key, row in both.items() if row["signal"]
     }
     assert select(store, "SELECT DISTINCT count(*) FROM workload_assessments GROUP BY model") == [(3,)]
+
+
+def add_day_and_train(settings, store, day, **options):
+    """Add six hours of windows on a later day, train, and return the pair of the noisy neighbour."""
+    at = BEGIN + dt.timedelta(days=day, hours=6)
+    ingest_rows(store, "windows", simulate_windows(hours=6, seed=day, day=day, **options), at)
+    train(settings, at)
+    return published_pairs(settings)[CART, REPORT]
+
+
+def test_a_pair_is_remembered_after_sixty_days_apart_until_it_proves_harmless(settings, store):
+    together = add_day_and_train(settings, store, 0)
+    assert together["probability"] > 0.9
+    assert add_day_and_train(settings, store, 60, report_node=9) == together
+    [finding] = read_findings(load_snapshot(settings.store.snapshot), "c1").findings
+    assert (finding.last_met, finding.latency_cost_s_per_day) == (BEGIN + 6 * HOUR, None)
+    assert add_day_and_train(settings, store, 61, slowdown=0.0)["probability"] < 0.1
+
+
+def test_an_aggressor_that_has_become_harmless_is_cleared_before_its_harm_leaves_the_period(settings, store):
+    ingest_rows(store, "windows", simulate_windows(hours=24), BEGIN + 24 * HOUR)
+    assert add_day_and_train(settings, store, 3, slowdown=0.0)["probability"] < 0.1
 
 
 @pytest.mark.slow
