@@ -114,13 +114,10 @@ def _describe_pairs(cluster: ClusterFit, calls: Iterable[tuple[str, str]]) -> pd
     estimates = cluster.mean.predict()
     if cluster.tail.fits_:
         estimates = _add_tail(estimates, cluster.tail.predict())
+    estimates.loc[estimates["note"].ne(""), ["slowdown", "low", "high", "probability"]] = np.nan
     pairs = pd.concat([_describe_victim(cluster, code, estimates) for code in cluster.fits], ignore_index=True)
     related = {call for caller, callee in calls if caller != callee for call in ((caller, callee), (callee, caller))}
-    is_related = (
-        pd.MultiIndex.from_frame(pairs[["victim", "aggressor"]]).isin(related)
-        if related
-        else np.zeros(len(pairs), bool)
-    )
+    is_related = np.array([pair in related for pair in zip(pairs["victim"], pairs["aggressor"], strict=True)], bool)
     is_shared = pairs["remote_slowdown"].notna() & ~pairs["reacts"].eq(True)
     pairs.loc[is_shared & (pairs["probability"] >= LIKELY), list(_ESTIMATES)] = np.nan
     # A workload that is busy next to all replicas at once may be an aggressor just as well as share a cause.
@@ -139,12 +136,12 @@ def _describe_pairs(cluster: ClusterFit, calls: Iterable[tuple[str, str]]) -> pd
 def _add_tail(mean: pd.DataFrame, tail: pd.DataFrame) -> pd.DataFrame:
     """Add the effect on slow requests. A pair is harmful if either effect is, and cleared only if neither may be."""
     # Differences between pods are magnified in the tail, so they say too little about a steady neighbour.
-    tail = tail[~tail["is_steady"]].reindex(mean.index)
-    only_tail = (tail["probability"] >= LIKELY) & ~(mean["probability"] >= tail["probability"])
+    tail = tail[~tail["is_steady"] & tail["note"].eq("")].reindex(mean.index)
+    is_stronger = (tail["probability"] > mean["probability"]) | mean["note"].ne("")
+    only_tail = (tail["probability"] >= LIKELY) & is_stronger & mean["note"].ne("usage_too_small")
     return mean.assign(
         slow_request_increase=TAIL_SCALE * tail["slowdown"],
-        probability=np.fmax(mean["probability"], tail["probability"].where(only_tail | mean["note"].eq(""))),
-        slowdown=mean["slowdown"].mask(only_tail & mean["slowdown"].isna(), 0.0),
+        probability=tail["probability"].where(only_tail, np.fmax(mean["probability"], tail["probability"])),
         resource=mean["resource"].mask(only_tail, tail["resource"]),
         note=mean["note"].mask(only_tail, ""),
         reacts=mean["reacts"] | only_tail,

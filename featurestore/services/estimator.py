@@ -64,7 +64,7 @@ class WindowModel:
     def predict(self) -> pd.DataFrame:
         """Return one row per victim and neighbour, indexed by their workload codes. There must be a fit.
 
-        The columns `slowdown`, `low`, `high` and `probability` are NaN if `note` gives a reason. `resource` is
+        The columns `slowdown`, `low`, `high` and `probability` are no verdict if `note` is set. `resource` is
         the index in `RESOURCES` of the usage that explains the slowdown best. `burst_windows` and `is_steady`
         describe that usage, and `reacts` says whether the victim follows its changes.
         """
@@ -141,7 +141,6 @@ def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) ->
         "too_little_evidence": is_undecided,
     }
     pairs["note"] = np.select(list(reasons.values()), list(reasons), "")
-    pairs.loc[pairs["note"].ne(""), [*_SIZES, "probability"]] = np.nan
     return (
         pairs[[*_SIZES, "probability", "resource", "note"]]
         .join(traits[["burst_windows", "is_steady"]])

@@ -30,8 +30,14 @@ def scan(
         typer.Option("--prometheus", metavar="URL", help="address of Prometheus; default: find it in the cluster"),
     ] = None,
     days: Annotated[float, typer.Option("--days", help="length of the period; fractions are allowed")] = 7.0,
+    since: Annotated[
+        str | None, typer.Option("--since", metavar="TIME", help="start of the period (RFC 3339), instead of --days")
+    ] = None,
     until: Annotated[
         str | None, typer.Option("--until", metavar="TIME", help="end of the period (RFC 3339); default: now")
+    ] = None,
+    workload: Annotated[
+        str | None, typer.Option("--workload", metavar="NS/NAME", help="explain why this service was slow")
     ] = None,
     namespace: Annotated[
         list[str] | None,
@@ -101,6 +107,8 @@ def scan(
         ca_file=ca_file,
         tenant=tenant,
         days=days,
+        workload=workload,
+        since=parse_time("--since", since),
         until=parse_time("--until", until),
         namespaces=tuple(namespace or ()),
         match=match,

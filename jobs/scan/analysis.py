@@ -1,8 +1,8 @@
 """Run a scan: read the history, estimate the slowdowns, and build the findings."""
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from datetime import timedelta
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
 
@@ -16,9 +16,11 @@ from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import Finding, Findings, build_findings
 from featurestore.numeric.parallel_map import map_ordered
 from featurestore.services.analysis import analyze_windows
+from featurestore.services.breakdown import Question
 from featurestore.store import collected_windows, queries, window_queries
-from jobs.scan.history import Progress, ScanHistory, ScanOptions, open_history
+from jobs.scan.history import MAX_DAYS, Progress, ScanHistory, ScanOptions, open_history
 from pipeline.cpu_limit import available_cpus
+from pipeline.errors import BadInput
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 
@@ -28,6 +30,8 @@ CSV_COLUMNS: Final = tuple(name for name in Finding.__struct_fields__ if name no
 #: Of a longer history, only the most recent windows are analysed. This bounds the memory.
 _MAX_WINDOWS: Final = 12_000_000
 _MAX_THREADS: Final = 4
+#: An incident is compared with the time before it: this multiple of its length, and at least this long.
+_REFERENCE_MULTIPLE, _MIN_REFERENCE = 3, timedelta(hours=6)
 
 #: Starts a task, given its name and the unit of its work, and returns its progress callback.
 StartTask = Callable[[str, str], Progress]
@@ -61,12 +65,19 @@ def run_scan(options: ScanOptions, start_task: StartTask = lambda name, unit: la
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
         SourceError: If a query fails.
     """
+    if options.since is not None:
+        length = (options.until or datetime.now(UTC)) - options.since
+        if not timedelta(0) < length <= timedelta(days=MAX_DAYS):
+            raise BadInput(f"--since: must be before the end of the period, by at most {MAX_DAYS} days")
+        if options.workload is not None:
+            length += max(_REFERENCE_MULTIPLE * length, _MIN_REFERENCE)
+        options = replace(options, days=min(length / timedelta(days=1), MAX_DAYS))
     reading = start_task("reading Prometheus", "minutes")
     with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60)) as history:
-        return _analyze(history, options.namespaces, start_task("analysing", "workloads"))
+        return _analyze(history, options, start_task("analysing", "workloads"))
 
 
-def _analyze(history: ScanHistory, namespaces: Sequence[str], progress: Progress) -> ScanResult:
+def _analyze(history: ScanHistory, options: ScanOptions, progress: Progress) -> ScanResult:
     store, cluster, notes = history.store, history.cluster, list(history.notes)
     length = history.until - history.since
     period = store.read(lambda con: window_queries.choose_period(con, cluster, history.until, length, _MAX_WINDOWS))
@@ -78,7 +89,14 @@ def _analyze(history: ScanHistory, namespaces: Sequence[str], progress: Progress
     calls, selectors, nodes = store.read(partial(_read_cluster, cluster=cluster, period=period))
 
     map_victims = partial(map_ordered, workers=min(available_cpus(), _MAX_THREADS))
-    analysis = analyze_windows(windows, calls, map_victims=map_victims, progress=progress)
+    question = Question(history.workload, options.since) if history.workload else None
+    analysis = analyze_windows(windows, calls, question=question, map_victims=map_victims, progress=progress)
+    if question and analysis.breakdown is None:
+        notes.append(f"{question.workload} has too little latency data in the period or before it to split its time.")
+
+    def is_reported(workload: str) -> bool:
+        namespace = workload.partition("/")[0]
+        return history.workload in (None, workload) and (not options.namespaces or namespace in options.namespaces)
 
     pairs, workloads = to_frame(analysis.pairs), to_frame(analysis.workload_assessments)
     findings = build_findings(
@@ -87,9 +105,11 @@ def _analyze(history: ScanHistory, namespaces: Sequence[str], progress: Progress
         analysis.node_causes,
         nodes=nodes,
         knows_calls=bool(calls),
-        is_reported=lambda name: not namespaces or name.partition("/")[0] in namespaces,
+        is_reported=is_reported,
     )
-    findings = msgspec.structs.replace(findings, since=period.since, until=period.until, notes=notes + findings.notes)
+    findings = msgspec.structs.replace(
+        findings, since=period.since, until=period.until, notes=notes + findings.notes, breakdown=analysis.breakdown
+    )
     plots = build_plots(store, cluster, period, findings.findings[:MAX_PLOTS])
     return ScanResult(findings, history.source, plots, selectors, nodes, windows)
 

@@ -70,6 +70,7 @@ class ScanOptions:
         ca_file: CA certificates for verifying Prometheus.
         tenant: Value of the ``X-Scope-OrgID`` header.
         days: Length of the period.
+        since: Start of the period, instead of `days`. With `workload`, some time before it is read for comparison.
         until: End of the period. Defaults to now.
         namespaces: Namespaces of the victims. All namespaces are read, because a neighbour can be in any of them.
         match: Label matchers that select one cluster's series.
@@ -86,6 +87,7 @@ class ScanOptions:
     ca_file: Path | None = None
     tenant: str | None = None
     days: float = 7.0
+    since: datetime | None = None
     until: datetime | None = None
     namespaces: Sequence[str] = ()
     match: str = ""

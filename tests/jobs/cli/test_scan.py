@@ -144,6 +144,16 @@ def test_names_the_aggressor_and_clears_the_innocent_neighbour(scan: Scan, tmp_p
     assert [path for path in (tmp_path / "cache/colocate/scan").rglob("*") if path.stat().st_mode & 0o077] == []
 
 
+def test_explains_why_one_service_was_slow(scan: Scan) -> None:
+    breakdown = scan_json(scan, "complete", "--workload", "shop/web")["breakdown"]
+    assert breakdown["usual_latency_s"] == pytest.approx(0.02, rel=0.05)
+    assert breakdown["suspects"][0]["workload"] == HOG
+    assert breakdown["lost_s"]["neighbours"] > 0.7 * sum(breakdown["lost_s"].values())
+    result = scan("complete", "--workload", "shop/web", "--since", (END - timedelta(minutes=10)).isoformat())
+    assert (result.code, "from 2026-03-02 11:45 UTC on" in result.out) == (0, True)
+    assert scan("complete", "--since", END.isoformat()).code == 2
+
+
 def test_writes_the_report_and_explains_missing_patches(scan: Scan, tmp_path: Path) -> None:
     result = scan("complete", "--html", "report.html", "--patches", "patches")
     assert result.code == 3
