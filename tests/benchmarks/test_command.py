@@ -41,12 +41,12 @@ def test_other_benchmarks_run_after_an_exception(capsys: pytest.CaptureFixture[s
 def test_other_benchmarks_run_after_a_missing_package(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(command, "BENCHMARKS", {"webhook_client": "serving.client", "meets": "meets"})
-    monkeypatch.delitem(sys.modules, "benchmarks.serving.client", raising=False)
+    monkeypatch.setattr(command, "BENCHMARKS", {"binding": "placement.binding", "meets": "meets"})
+    monkeypatch.delitem(sys.modules, "benchmarks.placement.binding", raising=False)
     monkeypatch.setitem(sys.modules, "jsonpatch", None)
     assert command.main(["--all"]) == 1
     printed = capsys.readouterr().out
-    assert "## webhook_client\nneeds jsonpatch, which `make test` installs\n" in printed
+    assert "## binding\nneeds jsonpatch, which `make test` installs\n" in printed
     assert "| speed | 2 /s |" in printed
 
 

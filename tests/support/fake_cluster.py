@@ -216,6 +216,10 @@ key = "{KEY}"
 
 def _usage_response(request: ReceivedRequest, nodes: Sequence[str], pods: Sequence[Mapping[str, Any]]) -> str:
     """Answer with the value or rate 1 at each step, for each node or pod."""
+    metrics = ("cpu_usage_seconds_total", "memory_working_set_bytes", "network_receive_bytes_total")
+    metrics += ("fs_reads_bytes_total", "cpu_cfs_periods_total", "cpu_cfs_throttled_periods_total")
+    if request.path.endswith("/label/__name__/values"):
+        return json.dumps({"status": "success", "data": [f"container_{name}" for name in metrics]})
     query, at = request.query["query"], float(request.query.get("time", 0))
     pod_labels = [
         {
@@ -226,8 +230,6 @@ def _usage_response(request: ReceivedRequest, nodes: Sequence[str], pods: Sequen
         for item in pods
     ]
     if "by (__name__" in query:
-        metrics = ("cpu_usage_seconds_total", "memory_working_set_bytes", "network_receive_bytes_total")
-        metrics += ("fs_reads_bytes_total", "cpu_cfs_periods_total", "cpu_cfs_throttled_periods_total")
         found = [
             {"metric": {"__name__": f"container_{name}", "container": "c"}, "value": [at, "6"]} for name in metrics
         ]

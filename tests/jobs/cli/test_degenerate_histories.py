@@ -201,8 +201,8 @@ def _write_csv(rows: Sequence[Row], file: Path) -> str:
     return str(file)
 
 
-def _read_csv(capsys: pytest.CaptureFixture[str], command: str) -> list[dict[str, str]]:
-    return list(csv.DictReader(io.StringIO(_run(capsys, command, "-o", "csv")[0])))
+def _read_csv(capsys: pytest.CaptureFixture[str], *command: str) -> list[dict[str, str]]:
+    return list(csv.DictReader(io.StringIO(_run(capsys, *command, "-o", "csv")[0])))
 
 
 @pytest.mark.slow

@@ -126,7 +126,7 @@ def test_staleness_is_reported_for_installed_kinds_only(tmp_path):
         try:
             until(lambda: live.synced)
             ages = live.staleness()
-            assert set(ages) == {"availablecapacities", "storageclasses", "pods"}
+            assert set(ages) == {"availablecapacities", "storageclasses", "nodes", "pods"}
             assert all(age is not None and age < 60 and live.list_counts[name] == 1 for name, age in ages.items())
         finally:
             live.close()
