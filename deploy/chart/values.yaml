@@ -1,5 +1,12 @@
 # How the webhook treats new pods: observe (change nothing), prefer or require.
+# With scan, the chart installs no webhook and no volume, only a CronJob that runs `colocate scan`.
 mode: observe
+
+# Only with `mode: scan`.
+scan:
+  schedule: "0 6 * * 1"
+  # Further options of `colocate scan`, such as [--days=1, --output=json].
+  args: []
 
 prometheus:
   # A server that scrapes cAdvisor and node-exporter.

@@ -19,6 +19,7 @@ from featurestore.finding_records import Breakdown
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT, describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
+from pipeline.objects.workloads import is_batch
 
 #: A pair is a finding if its probability of interfering is at least this.
 MIN_PROBABILITY: Final = 0.9
@@ -152,11 +153,31 @@ class Neighbours(msgspec.Struct, frozen=True):
 
 
 class NotAssessed(msgspec.Struct, frozen=True):
-    """A workload that could not be assessed as a victim. It can still be named as an aggressor."""
+    """A workload that could not be assessed as a victim. It can still be named as an aggressor.
+
+    `candidates` are timers that it exposes, but that were not recognised as the latency of its requests.
+    """
 
     workload: str
     reason: str
     explanation: str
+    candidates: list[str] = []
+
+
+class Coverage(msgspec.Struct, frozen=True):
+    """How much of a cluster was assessed.
+
+    Attributes:
+        services: Number of workloads that have a latency metric or keep running.
+        assessed_services: Number of those that were assessed by their latency.
+        request_share: Their share of the requests that any metric counted, or None if there were none.
+        next_step: What would raise the number of assessed services most, or "".
+    """
+
+    services: int
+    assessed_services: int
+    request_share: float | None
+    next_step: str
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
@@ -167,10 +188,12 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         until: End of that period.
         workloads: Number of workloads and functions.
         assessed: Number of those that were assessed as victims.
+        coverage: The same for services and requests. Only a scan has it.
         findings: The noisy neighbours, by descending latency cost. Those from CPU pressure come last.
         other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
         neighbours: The verdicts on all other pairs that shared a node.
-        not_assessed: The workloads that could not be assessed.
+        not_assessed: The workloads that could not be assessed, services first.
+        latency_metrics: The metric that a scan used for each workload.
         notes: Missing data and limitations, in sentences.
         breakdown: The answer to ``scan --workload``.
     """
@@ -179,10 +202,12 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     until: datetime | None = None
     workloads: int = 0
     assessed: int = 0
+    coverage: Coverage | None = None
     findings: list[Finding] = []
     other_causes: list[Finding] = []
     neighbours: list[Neighbours] = []
     not_assessed: list[NotAssessed] = []
+    latency_metrics: dict[str, str] = {}
     notes: list[str] = []
     breakdown: Breakdown | None = None
 
@@ -213,6 +238,7 @@ def build_findings(
     reported = [name for name in {*workloads["workload"], *pairs["victim"].unique()} if is_reported(name)]
     pairs, workloads = pairs[pairs["victim"].isin(reported)], workloads[workloads["workload"].isin(reported)]
     skipped = workloads.loc[~workloads["assessed"], ["workload", "reason"]].fillna("")
+    skipped = skipped.sort_values("workload", key=lambda names: names.map(is_batch), kind="stable")
     other_causes = [
         *_list_node_causes(node_causes, is_reported),
         *_list_own_causes(workloads),
@@ -294,7 +320,7 @@ def read_plots(snapshot: Snapshot, cluster: str) -> dict[tuple[str, str], PairPl
 
 def shorten_names(findings: Findings) -> dict[str, str]:
     """Apply `omit_kinds` to all workloads that the findings mention."""
-    names = {entry.workload for entry in findings.not_assessed}
+    names = {*(entry.workload for entry in findings.not_assessed), *findings.latency_metrics}
     for finding in (*findings.findings, *findings.other_causes):
         names |= {finding.victim, finding.aggressor, finding.related, *finding.victims}
     for group in findings.neighbours:
@@ -306,7 +332,7 @@ def shorten_names(findings: Findings) -> dict[str, str]:
 
 def omit_kinds(names: set[str]) -> dict[str, str]:
     """Map each workload name to ``namespace/name``, or to itself if it would be ambiguous without its kind."""
-    short = {name: "/".join(name.split("/")[::2]) if _kind(name) else name for name in names}
+    short = {name: "/".join(name.split("/")[::2]) if _kind(name) or is_batch(name) else name for name in names}
     counts = Counter(short.values())
     return {name: short[name] if counts[short[name]] == 1 else name for name in names}
 

@@ -120,7 +120,8 @@ class _StagingPool:
     def __init__(self) -> None:
         self._idle: list[tuple[Path | None, DuckDBPyConnection]] = []
         self._lock = threading.Lock()
-        os.register_at_fork(after_in_child=self._reset_after_fork)
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=self._reset_after_fork)
 
     def acquire(self, spill: Path | None) -> DuckDBPyConnection | None:
         """Take an idle in-memory database that uses this directory for temporary files, or return None."""
@@ -169,7 +170,7 @@ class FileHeaders:
     def __enter__(self) -> Self:
         try:
             self._file = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        except OSError:  # DuckDB will report a clearer error
+        except (OSError, AttributeError):  # DuckDB will report a clearer error; Windows lacks these flags
             self._file = -1
         self._before = self._read()
         return self
@@ -187,8 +188,8 @@ class FileHeaders:
 
     def _read(self) -> bytes:
         try:
-            return os.pread(self._file, _HEADER_BYTES, 0)
-        except OSError:  # the file is not open, or is a directory
+            return os.pread(self._file, _HEADER_BYTES, 0) if self._file >= 0 else b""
+        except OSError:  # it is a directory
             return b""
 
 

@@ -7,7 +7,6 @@ Files are replaced under a shared lock, which excludes writers. The lock belongs
 descriptor of the file releases it. The caller must therefore exclude the other threads.
 """
 
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -47,7 +46,10 @@ def exclude_writers(path: Path) -> Iterator[BinaryIO]:
     """
     with path.open("rb") as file:
         try:
-            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            with suppress(ImportError):  # on Windows, a file that a writer holds cannot be opened at all
+                import fcntl
+
+                fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             is_current = os.path.samestat(os.fstat(file.fileno()), path.stat())
         except (BlockingIOError, PermissionError):
             is_current = False

@@ -1,5 +1,6 @@
 """The ``scan`` command."""
 
+from enum import Enum
 from pathlib import Path
 from typing import Annotated
 
@@ -16,6 +17,12 @@ from jobs.cli.common import (
     warn,
 )
 from jobs.cli.output import Format, render_document, render_rows
+
+
+class _Cloud(Enum):
+    sigv4 = "sigv4"
+    google = "google"
+    azure = "azure"
 
 
 def register(app: typer.Typer) -> None:
@@ -60,6 +67,22 @@ def scan(
     token_file: Annotated[
         Path | None, typer.Option("--token-file", metavar="FILE", help="bearer token for Prometheus")
     ] = None,
+    username: Annotated[
+        str | None, typer.Option("--username", metavar="NAME", help="user for basic authentication")
+    ] = None,
+    password_file: Annotated[
+        Path | None, typer.Option("--password-file", metavar="FILE", help="password for basic authentication")
+    ] = None,
+    auth: Annotated[
+        _Cloud | None, typer.Option("--auth", help="use a cloud provider's credentials; default: by the host name")
+    ] = None,
+    header: Annotated[
+        list[str] | None,
+        typer.Option("--header", metavar="HEADER", help="'Name: value', or @FILE with such lines; may be repeated"),
+    ] = None,
+    cert_file: Annotated[Path | None, typer.Option("--cert-file", metavar="FILE", help="client certificate")] = None,
+    key_file: Annotated[Path | None, typer.Option("--key-file", metavar="FILE", help="its private key")] = None,
+    insecure: Annotated[bool, typer.Option("--insecure", help="do not verify the certificate of Prometheus")] = False,
     ca_file: Annotated[
         Path | None, typer.Option("--ca-file", metavar="FILE", help="CA certificates for verifying Prometheus")
     ] = None,
@@ -104,6 +127,13 @@ def scan(
         kubeconfig=kubeconfig,
         context=context,
         token_file=token_file,
+        username=username,
+        password_file=password_file,
+        auth=None if auth is None else auth.value,
+        headers=tuple(header or ()),
+        cert_file=cert_file,
+        key_file=key_file,
+        insecure=insecure,
         ca_file=ca_file,
         tenant=tenant,
         days=days,

@@ -56,6 +56,11 @@ def connect_prometheus(settings: PrometheusSettings) -> PrometheusClient:
         token_file=settings.token_file,
         username=settings.username,
         password=_secret_value(settings.password),
+        password_file=settings.password_file,
+        cloud=settings.auth,
+        client_certificate=(str(settings.cert_file), str(settings.key_file or settings.cert_file))
+        if settings.cert_file
+        else None,
         ca_file=settings.ca_file,
         insecure=settings.insecure,
         headers={name: value.get_secret_value() for name, value in settings.headers.items()},

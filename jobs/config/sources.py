@@ -61,11 +61,15 @@ class PrometheusSettings(SettingsGroup):
         description="base URL, without credentials"
     )
     token: BearerToken | None = Field(None, description="bearer token")
-    token_file: File | None = Field(
-        None, description="file that contains the bearer token; reread for each collection"
-    )
+    token_file: File | None = Field(None, description="file that contains the bearer token; reread for each request")
     username: str | None = Field(None, description="basic auth user")
     password: SecretStr | None = Field(None, description="basic auth password")
+    password_file: File | None = Field(None, description="file that contains the basic auth password")
+    auth: Literal["sigv4", "google", "azure"] | None = Field(
+        None, description="use a cloud provider's credentials; default: chosen by the host name"
+    )
+    cert_file: File | None = Field(None, description="client certificate")
+    key_file: File | None = Field(None, description="key of the client certificate, unless cert_file contains it")
     ca_file: File | None = Field(None, description="CA bundle for verifying the server")
     insecure: bool = Field(False, description="do not verify the server's certificate")
     headers: Headers = Field(default_factory=dict, description="extra headers, such as X-Scope-OrgID")
@@ -106,8 +110,14 @@ class PrometheusSettings(SettingsGroup):
             raise ValueError("set either a bearer token or a username, not both")
         if self.token is not None and self.token_file is not None:
             raise ValueError("set either token or token_file, not both")
-        if self.password is not None and self.username is None:
+        if (self.password is not None or self.password_file) and self.username is None:
             raise ValueError("password requires username")
+        if self.password is not None and self.password_file:
+            raise ValueError("set either password or password_file, not both")
+        if self.auth and (self.token or self.token_file or self.username):
+            raise ValueError("set either auth, or a token or username, not both")
+        if self.key_file and not self.cert_file:
+            raise ValueError("key_file requires cert_file")
         return self
 
 

@@ -79,6 +79,8 @@ def _findings(findings: Findings, plots: Plots, limit: int, level: int) -> Eleme
     for group in findings.neighbours:
         neighbours.setdefault(group.victim, []).append(group)
     parts = [element("p", "result", wording.describe_result(findings)), _scope(findings)]
+    if coverage := wording.describe_coverage(findings):
+        parts.append(element("p", "", coverage))
     if findings.breakdown:
         summary, lines = wording.describe_breakdown(findings.breakdown, names)
         parts += [element("p", "", summary), build_table("Why the service was slow", ("Cause", "Effect"), lines)]
@@ -100,6 +102,17 @@ def _findings(findings: Findings, plots: Plots, limit: int, level: int) -> Eleme
         parts += [element(heading, "part", "Other neighbours"), _neighbours(findings, neighbours, names)]
     if findings.not_assessed:
         parts += [element(heading, "part", "Not assessed"), *_not_assessed(findings, names)]
+    metrics = [
+        *((names[workload], metric) for workload, metric in findings.latency_metrics.items()),
+        *(
+            (names[entry.workload], f"None. Candidates for --latency-metric: {', '.join(entry.candidates)}")
+            for entry in findings.not_assessed
+            if entry.candidates
+        ),
+    ]
+    if metrics:
+        table = build_table("Latency metrics", ("Workload", "Metric"), metrics[:MAX_ROWS], len(metrics))
+        parts += [element(heading, "part", "Latency metrics"), table]
     if findings.notes:
         notes = element("ul", "notes", *(element("li", "", note) for note in findings.notes))
         parts += [element(heading, "part", "Missing data and limitations"), notes]

@@ -42,6 +42,8 @@ def _sections(findings: Findings, limit: int) -> Iterator[RenderableType]:
     if findings.since is not None and findings.until is not None and findings.workloads:
         assessed = f"{findings.assessed:,} of {wording.count_noun(findings.workloads, 'workload')}"
         yield _text(f"Assessed {assessed}, {wording.format_period(findings.since, findings.until)}.", "dim")
+    if coverage := wording.describe_coverage(findings):
+        yield _text(coverage)
     if findings.breakdown:
         summary, lines = wording.describe_breakdown(findings.breakdown, names)
         yield from _section(summary, lines or [("", "No time was lost.")])
@@ -58,6 +60,16 @@ def _sections(findings: Findings, limit: int) -> Iterator[RenderableType]:
         for why, group in wording.group_not_assessed(findings)
     ]
     yield from _section("Not assessed as victims", not_assessed)
+    candidates = [
+        (names[each.workload], ", ".join(each.candidates)) for each in findings.not_assessed if each.candidates
+    ]
+    yield from _section("Candidates for --latency-metric", candidates[:limit])
+    metrics = [
+        (f"{len(group):,}", f"{metric}: {_join(group, names)}")
+        for metric, group in wording.group_latency_metrics(findings)
+    ]
+    omitted_metrics = [("", "... and more; use --limit, --html or -o json to see them.")] * (len(metrics) > limit)
+    yield from _section("Latency metrics used", metrics[:limit] + omitted_metrics)
     yield from _section("Missing data and limitations", [("-", note) for note in findings.notes])
 
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from featurestore.finding_records import Breakdown
 from featurestore.findings.ranking import MIN_PROBABILITY, Finding, Findings, format_change
+from pipeline.objects.workloads import is_batch
 from pipeline.timestamp_format import format_minute
 
 CAUSES: Final = {
@@ -133,12 +134,30 @@ def describe_result(findings: Findings) -> str:
     return f"No victim of a noisy neighbour was found {assessed}{caveat}."
 
 
+def describe_coverage(findings: Findings) -> str:
+    """Say which share of the services and requests was assessed, and how to raise it. Empty if that is not known."""
+    if (coverage := findings.coverage) is None or not coverage.services:
+        return ""
+    services = f"{coverage.assessed_services:,} of {count_noun(coverage.services, 'service')}"
+    share = coverage.request_share
+    requests = "" if share is None else f", with {format_share(share)} of the measured requests"
+    return f"Latency was assessed for {services}{requests}. {coverage.next_step}".strip()
+
+
+def group_latency_metrics(findings: Findings) -> list[tuple[str, list[str]]]:
+    """Return each latency metric with the workloads for which it was used, the most frequent first."""
+    groups = defaultdict(list)
+    for workload, metric in findings.latency_metrics.items():
+        groups[metric].append(workload)
+    return sorted(groups.items(), key=lambda group: -len(group[1]))
+
+
 def group_not_assessed(findings: Findings) -> list[tuple[str, list[str]]]:
-    """Return each explanation of why workloads were not assessed with their names, the most frequent first."""
+    """Return each explanation of why workloads were not assessed with their names, those of services first."""
     groups = defaultdict(list)
     for entry in findings.not_assessed:
         groups[entry.explanation].append(entry.workload)
-    return sorted(groups.items(), key=lambda group: -len(group[1]))
+    return sorted(groups.items(), key=lambda group: (is_batch(group[1][0]), -len(group[1])))
 
 
 def join_names(names: list[str], limit: int) -> str:

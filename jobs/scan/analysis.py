@@ -18,6 +18,7 @@ from featurestore.numeric.parallel_map import map_ordered
 from featurestore.services.analysis import analyze_windows
 from featurestore.services.breakdown import Question
 from featurestore.store import collected_windows, queries, window_queries
+from jobs.scan.coverage import add_coverage
 from jobs.scan.history import MAX_DAYS, Progress, ScanHistory, ScanOptions, open_history
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput
@@ -107,6 +108,7 @@ def _analyze(history: ScanHistory, options: ScanOptions, progress: Progress) -> 
         knows_calls=bool(calls),
         is_reported=is_reported,
     )
+    findings = add_coverage(findings, history, workloads[[is_reported(name) for name in workloads["workload"]]])
     findings = msgspec.structs.replace(
         findings, since=period.since, until=period.until, notes=notes + findings.notes, breakdown=analysis.breakdown
     )

@@ -1,17 +1,23 @@
-"""Finds Prometheus among a cluster's Services, and connects to it through the API server's service proxy."""
+"""Finds Prometheus among a cluster's Services, and connects to it through the API server's service proxy.
+
+Any tenant can create a Service named ``prometheus``. One outside the monitoring namespaces is therefore used only if
+there is no other candidate.
+"""
 
 import re
-from collections.abc import Callable, Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
 
+from jobs.report.wording import join_names
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
+from pipeline.collectors.windows.provenance import MONITORING_NAMESPACES
 from pipeline.collectors.windows.survey import CPU
 from pipeline.errors import JSON_ERRORS, BadInput, SourceError
 from pipeline.objects.api_structs import Meta
@@ -30,6 +36,7 @@ _SERVERS: Final = (
 _OTHER_COMPONENTS: Final = re.compile("exporter|alertmanager|pushgateway|operator$|state-metrics|adapter|grafana")
 _PORT_NAMES: Final = ("http-web", "web", "http", "http-metrics", "https")
 _MAX_CANDIDATES: Final = 8
+_OPENSHIFT_QUERIER: Final = "openshift-monitoring/thanos-querier"
 #: Explanations of errors from the API server's service proxy, by `SourceError.reason`.
 _PROXY_PROBLEMS: Final = {
     "status_403": "permission to get services/proxy is missing",
@@ -45,6 +52,7 @@ class _Port(msgspec.Struct):
 
 class _Spec(msgspec.Struct):
     ports: list[_Port] | None = None
+    host: str = ""  # of an OpenShift Route
 
 
 class _Service(msgspec.Struct):
@@ -58,6 +66,11 @@ class Candidate(NamedTuple):
     rank: int
     name: str
     proxy_path: str
+
+    @property
+    def namespace(self) -> str:
+        """The namespace of the Service."""
+        return self.name.partition("/")[0]
 
 
 def list_candidates(list_objects: ListObjects) -> Iterator[Candidate]:
@@ -83,37 +96,48 @@ def list_candidates(list_objects: ListObjects) -> Iterator[Candidate]:
 
 
 def discover_prometheus(
-    kubernetes: KubernetesClient, headers: dict[str, str], at: datetime
-) -> tuple[PrometheusClient, str]:
+    kubernetes: KubernetesClient, headers: dict[str, str], at: datetime, trusted: Sequence[str], ca_file: Path | None
+) -> tuple[PrometheusClient, str, list[str]]:
     """Connect to the first Prometheus in the cluster that has cAdvisor's metrics, or else to the first that answers.
 
     Args:
         kubernetes: The cluster's API server.
         headers: Additional request headers.
         at: Time at which to look for the metrics.
+        trusted: Namespaces that are searched before `MONITORING_NAMESPACES`.
+        ca_file: CA certificates for OpenShift's router.
 
     Returns:
-        The client, and the Service as ``namespace/name``.
+        The client, the Service as ``namespace/name``, and a note on the choice if it was not obvious.
 
     Raises:
-        BadInput: If no Service is found or none answers.
+        BadInput: If no Service is found, none answers, or none can be preferred.
     """
     advice = "pass its address with --prometheus URL"
     try:
-        candidates = sorted(list_candidates(kubernetes.list))[:_MAX_CANDIDATES]
+        everywhere = sorted(list_candidates(kubernetes.list))
     except SourceError as error:
         raise BadInput(f"cannot search for Prometheus: {error}; {advice}") from None
-    if not candidates:
+    if not everywhere:
         raise BadInput(f"no Service at {kubernetes.host} looks like Prometheus; {advice}")
+    order = [*trusted, *MONITORING_NAMESPACES]
+    usual = [candidate for candidate in everywhere if candidate.namespace in order]
+    usual.sort(key=lambda candidate: (order.index(candidate.namespace), candidate.name != _OPENSHIFT_QUERIER))
+    if not usual and len({candidate.namespace for candidate in everywhere}) > 1:
+        raise BadInput(
+            f"several Services could be Prometheus ({join_names([each.name for each in everywhere], 5)}); name the"
+            f" right one's namespace with --monitoring-namespace, or {advice}"
+        )
     answering: list[Candidate] = []
     failures: list[str] = []
-    connect = _proxy_connector(kubernetes, headers)
-    for candidate in candidates:
+    connect = _proxy_connector(kubernetes, headers, ca_file)
+    for candidate in (usual or everywhere)[:_MAX_CANDIDATES]:
         try:
             with closing(connect(candidate, 1)) as client:
                 has_usage = bool(client.instant(f"count({CPU})", at))
         except SourceError as error:
-            failures.append(f"{candidate.name}: {_PROXY_PROBLEMS.get(error.reason, error)}")
+            is_proxied = candidate.name != _OPENSHIFT_QUERIER
+            failures.append(f"{candidate.name}: {_PROXY_PROBLEMS.get(error.reason, error) if is_proxied else error}")
             continue
         answering.insert(0 if has_usage else len(answering), candidate)
         if has_usage:
@@ -123,11 +147,26 @@ def discover_prometheus(
             f"cannot reach Prometheus through the API server ({failures[0]}); {advice}, for example after"
             " kubectl port-forward"
         )
-    return connect(answering[0], MAX_ATTEMPTS), answering[0].name
+    chosen = answering[0]
+    others = [candidate.name for candidate in everywhere if candidate.namespace != chosen.namespace]
+    doubt = f"not from {join_names(others, 3)}" if others else "which is not in a usual monitoring namespace"
+    note = f"The history was read from the Service {chosen.name}, {doubt}. Choose another with --prometheus URL."
+    return connect(chosen, MAX_ATTEMPTS), chosen.name, [note] if others or not usual else []
+
+
+def _find_route(list_objects: ListObjects, service: str) -> str:
+    """Return the host of the OpenShift Route that is named like a Service, or "" if there is none."""
+    namespace, _, name = service.partition("/")
+    for item in list_objects(api_paths.ROUTES.path(namespace)).items:
+        with suppress(*JSON_ERRORS):
+            route = msgspec.json.decode(item, type=_Service)
+            if route.metadata.name == name and route.spec:
+                return route.spec.host
+    return ""
 
 
 def _proxy_connector(
-    kubernetes: KubernetesClient, headers: dict[str, str]
+    kubernetes: KubernetesClient, headers: dict[str, str], ca_file: Path | None
 ) -> Callable[[Candidate, int], PrometheusClient]:
     """Return a function that connects to a Service with the credentials of the kubeconfig."""
     configuration = kubernetes.configuration
@@ -138,6 +177,11 @@ def _proxy_connector(
         return str(values[0]).strip().rpartition(" ")[2] if values else ""
 
     def connect(candidate: Candidate, attempts: int) -> PrometheusClient:
+        # OpenShift's querier needs the user's token, which the service proxy removes.
+        if candidate.name == _OPENSHIFT_QUERIER and (host := _find_route(kubernetes.list, candidate.name)):
+            return PrometheusClient(
+                f"https://{host}", token=read_token, ca_file=ca_file, headers=headers, attempts=attempts
+            )
         return PrometheusClient(
             configuration.host.rstrip("/") + candidate.proxy_path,
             token=read_token,

@@ -5,11 +5,12 @@ a store and a small state file, and neither contains credentials.
 """
 
 import difflib
-import fcntl
 import hashlib
 import os
 import re
 import shutil
+import sqlite3
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
@@ -28,6 +29,7 @@ from jobs.scan.discovery import discover_prometheus
 from pipeline.clients.http_helpers import is_header_safe, parse_base_url
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
+from pipeline.clients.prometheus_auth import CloudAuth
 from pipeline.collectors import nodes, workloads
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.windows import survey as surveys
@@ -52,6 +54,7 @@ _CACHE_VERSION: Final = 3
 _LATE_SAMPLES_S: Final = 300
 #: At most this many timers are considered as candidates for workloads without a latency metric.
 _MAX_TIMERS: Final = 1000
+_LOCK_FILE: Final = "lock"
 _KUBERNETES_TIMEOUT: Final = timedelta(seconds=15)
 
 #: Called with the seconds of history that have been read, and the total.
@@ -67,7 +70,14 @@ class ScanOptions:
         kubeconfig: Kubeconfig file. With a `url`, the Kubernetes API is optional and adds owners and selectors.
         context: Kubeconfig context.
         token_file: File with a bearer token for Prometheus.
+        username: User name for basic authentication.
+        password_file: File with that user's password.
+        auth: The cloud provider whose credentials are used. By default, the host name decides.
+        cert_file: Client certificate.
+        key_file: Its key, unless `cert_file` contains it.
         ca_file: CA certificates for verifying Prometheus.
+        insecure: Whether to skip that verification.
+        headers: Further request headers, each as ``Name: value``, or as ``@FILE`` for a file of such lines.
         tenant: Value of the ``X-Scope-OrgID`` header.
         days: Length of the period.
         since: Start of the period, instead of `days`. With `workload`, some time before it is read for comparison.
@@ -84,7 +94,14 @@ class ScanOptions:
     kubeconfig: Path | None = None
     context: str | None = None
     token_file: Path | None = None
+    username: str | None = None
+    password_file: Path | None = None
+    auth: CloudAuth | None = None
+    cert_file: Path | None = None
+    key_file: Path | None = None
     ca_file: Path | None = None
+    insecure: bool = False
+    headers: Sequence[str] = ()
     tenant: str | None = None
     days: float = 7.0
     since: datetime | None = None
@@ -139,6 +156,7 @@ class _CacheState(msgspec.Struct):
     guessed_pods: set[str] = set()
     found_families: set[str] = set()
     unmatched_families: set[str] = set()
+    nodes_without_usage: set[str] = set()
     notes: set[str] = set()
     timers: dict[str, list[str]] = {}
     nodes: tuple[str, ...] = ()
@@ -174,20 +192,33 @@ def open_history(options: ScanOptions, progress: Progress, *, now: datetime | No
     queries = _validate(options)
     end = min(options.until or now, now - SCRAPE_DELAY)
     since, until = min(options.until or now, now).timestamp() - round(options.days * 86_400), end.timestamp()
-    headers = {"X-Scope-OrgID": options.tenant} if options.tenant else {}
+    headers, notes = _parse_headers(options), list[str]()
     if options.url is None:
         try:
             kubernetes = _connect_kubernetes(options)
         except BadInput as error:
             problem = str(error).partition(" (set ")[0]
             raise BadInput(f"{problem}; pass --prometheus URL, or set KUBECONFIG to find Prometheus") from None
-        client, source = discover_prometheus(kubernetes, headers, end)
+        trusted = queries.monitoring_namespaces
+        client, source, notes = discover_prometheus(kubernetes, headers, end, trusted, options.ca_file)
+        # The namespace of the server can forge all series anyway.
+        queries = replace(queries, monitoring_namespaces=(*trusted, source.partition("/")[0]))
     else:
         client = PrometheusClient(
-            options.url, token_file=options.token_file, ca_file=options.ca_file, headers=headers
+            options.url,
+            token_file=options.token_file,
+            username=options.username,
+            password_file=options.password_file,
+            cloud=options.auth,
+            client_certificate=(str(options.cert_file), str(options.key_file or options.cert_file))
+            if options.cert_file
+            else None,
+            ca_file=options.ca_file,
+            insecure=options.insecure,
+            headers=headers,
         )
         source = client.url
-    identity = (_CACHE_VERSION, client.url, options.tenant, queries, options.workload)
+    identity = (_CACHE_VERSION, client.url, options.username, sorted(headers.items()), queries, options.workload)
     key = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
     with closing(client), _lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
         view, workload = _read_cluster(options, now), None
@@ -203,7 +234,8 @@ def open_history(options: ScanOptions, progress: Progress, *, now: datetime | No
         if not cache.confirm_guesses(view.objects):
             grids = cache.restart(since, until)
         cache.fill(grids, view, progress)
-        yield replace(cache.describe(source, since, until, view, options.namespaces), workload=workload)
+        history = cache.describe(source, since, until, view, options.namespaces)
+        yield replace(history, workload=workload, notes=(*history.notes, *notes))
 
 
 def _locate(
@@ -235,18 +267,48 @@ def _validate(options: ScanOptions) -> QueryOptions:
         raise BadInput("--until: must be after 1970")
     if options.tenant and not (is_header_safe(options.tenant) and options.tenant == options.tenant.strip()):
         raise BadInput("--tenant: must consist of printable ASCII characters")
-    for option, path in (("--token-file", options.token_file), ("--ca-file", options.ca_file)):
-        if path is not None and options.url is None:
+    files = {
+        "--token-file": options.token_file,
+        "--password-file": options.password_file,
+        "--cert-file": options.cert_file,
+        "--key-file": options.key_file,
+    }
+    logins = {"--token-file": options.token_file, "--username": options.username, "--auth": options.auth}
+    for option, value in {**files, **logins, "--insecure": options.insecure}.items():
+        if value and options.url is None:
             raise BadInput(f"{option}: needs --prometheus URL; the API server is reached with the kubeconfig")
+    for option, path in {**files, "--ca-file": options.ca_file}.items():
         if path is not None and not path.is_file():
             raise BadInput(f"{option}: {path}: no such file")
+    if len(used := [option for option, value in logins.items() if value]) > 1:
+        raise BadInput(f"{used[0]}: cannot be combined with {used[1]}")
+    if options.password_file and not options.username:
+        raise BadInput("--password-file: needs --username")
+    if options.key_file and not options.cert_file:
+        raise BadInput("--key-file: needs --cert-file")
     if options.url is not None and parse_base_url("--prometheus", options.url).username is not None:
-        raise BadInput("--prometheus: the URL must not contain credentials; use --token-file")
+        raise BadInput(
+            "--prometheus: the URL must not contain credentials; use --token-file, or --username and --password-file"
+        )
     try:
         families = tuple(define_family(metric) for metric in options.latency_metrics)
         return QueryOptions(options.match, families, monitoring_namespaces=tuple(options.monitoring_namespaces))
     except BadInput as error:
         raise BadInput(f"--latency-metric: {error}") from None
+
+
+def _parse_headers(options: ScanOptions) -> dict[str, str]:
+    headers = {"X-Scope-OrgID": options.tenant} if options.tenant else {}
+    for entry in options.headers:
+        try:
+            lines = Path(entry[1:]).read_text(encoding="utf-8").splitlines() if entry.startswith("@") else [entry]
+        except (OSError, UnicodeDecodeError):
+            raise BadInput(f"--header: {entry[1:]}: cannot be read") from None
+        for line in filter(str.strip, lines):
+            if not (parsed := re.fullmatch(r"([\w.-]+):[ \t]*([ -~]*?)\s*", line, re.ASCII)):
+                raise BadInput("--header: expected 'Name: value' in printable ASCII characters, or @FILE")
+            headers[parsed[1]] = parsed[2]
+    return headers
 
 
 def _connect_kubernetes(options: ScanOptions) -> KubernetesClient:
@@ -280,19 +342,38 @@ def _lock_cache(root: Path, key: str) -> Iterator[Path]:
     try:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory.mkdir(mode=0o700, exist_ok=True)
-        if directory.is_symlink() or directory.stat().st_uid != os.geteuid():
+        if directory.is_symlink() or (sys.platform != "win32" and directory.stat().st_uid != os.geteuid()):
             raise BadInput(f"cache directory {directory}: is a link or belongs to another user; delete it")
         directory.chmod(0o700)
-        handle = os.open(directory, os.O_RDONLY)
-        try:
-            fcntl.flock(handle, fcntl.LOCK_EX)
-            yield directory
-        finally:
-            os.close(handle)
-            for path in directory.iterdir():
-                path.chmod(0o700 if path.is_dir() else 0o600)
+        with _lock_file(directory / _LOCK_FILE):
+            for path in directory.iterdir():  # temporary files of a scan that was killed
+                if path.name.startswith(".") or path.suffix == ".tmp" or path.is_dir():
+                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+            try:
+                yield directory
+            finally:
+                for path in directory.iterdir():
+                    path.chmod(0o700 if path.is_dir() else 0o600)
     except OSError as error:
         raise BadInput(f"cache directory {root}: {error.strerror}; set XDG_CACHE_HOME to a writable one") from None
+
+
+@contextmanager
+def _lock_file(path: Path) -> Iterator[None]:
+    """Wait for an exclusive lock that ends with the process. SQLite offers one on every operating system."""
+    path.touch()
+    if path.stat().st_size:  # nothing is ever written, so this is damage
+        path.write_bytes(b"")
+    with closing(sqlite3.connect(path, timeout=0.5, isolation_level=None)) as con:
+        while True:
+            try:
+                con.execute("PRAGMA journal_mode = OFF")
+                con.execute("BEGIN EXCLUSIVE")
+                break
+            except sqlite3.OperationalError as error:
+                if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
+                    raise OSError(0, str(error)) from None
+        yield
 
 
 class _Cache:
@@ -318,7 +399,8 @@ class _Cache:
         """Empty the cache, choose the window length, and return the whole period as missing."""
         survey = survey_server(self._source, since, until, self._queries)
         for path in self._directory.iterdir():
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
+            if path.name != _LOCK_FILE:
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
         seconds = choose_window_length(survey.pod_seconds, survey.resolution_s, survey.samples_per_pod_second)
         grid = Grid.within(since, until, seconds)
         self._state = _CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
@@ -402,6 +484,7 @@ class _Cache:
                 state.guessed_pods.update("/".join(pod) for pod in part.guessed_pods)
                 state.unmatched_families |= part.unmatched_families
                 state.notes |= part.notes
+                state.nodes_without_usage |= part.nodes_without_usage
                 sources |= part.latency_sources
                 state.until = max(state.until, int(min(part.grid.end, complete_until)))
                 self._save_state()
@@ -540,9 +623,18 @@ def _list_notes(
         )
     if len(summary.nodes) == 1:
         yield "All pods ran on one node, so no replica elsewhere serves as a comparison, and no pod can be moved."
-    if not state.nodes and (unseen := sorted({pod.node for pod in view.objects.pods.values()} - summary.nodes)):
-        names = ", ".join(unseen[:5]) + (f" and {len(unseen) - 5:,} more" if len(unseen) > 5 else "")
-        yield f"Prometheus has no usage of pods on the node {names} in this period, so these pods were not analysed."
+    scheduled = {pod.node for pod in view.objects.pods.values()} | state.nodes_without_usage
+    if not state.nodes and (unseen := sorted(scheduled - summary.nodes)):
+        yield (
+            f"Prometheus has no usage of pods on the node {join_names(unseen, 5)} in this period, so these pods were"
+            " not analysed."
+        )
+    if state.resolution_s >= 60:
+        yield (
+            f"Prometheus has only one sample in {state.resolution_s} s, so a slowdown of 25 % can be missed if it"
+            f" lasts less than {_format_span(3 * state.resolution_s)} at a time. Scrape cAdvisor and the services"
+            " every 15 s."
+        )
     if not summary.has_disk:
         yield "Prometheus has no disk usage per pod, so a neighbour that only uses the disk may be missed."
     if guessed := len(state.guessed_pods & summary.pods.keys()):

@@ -34,10 +34,10 @@ from pipeline.clients.failures import (
 from pipeline.clients.http_helpers import (
     CertificateProblem,
     find_certificate_problem,
-    is_header_safe,
     parse_base_url,
     without_credentials,
 )
+from pipeline.clients.prometheus_auth import CloudAuth, Credentials
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Rejection, Series
 from pipeline.retry import MAX_ATTEMPTS, retry_request
@@ -67,44 +67,14 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class _Envelope(msgspec.Struct, rename="camel"):
-    """The fields of a response other than its data. `is_partial` is sent by VictoriaMetrics."""
+    """A response without its data. `is_partial` is sent by VictoriaMetrics, `message` by Amazon."""
 
     status: str = ""
     error: str = ""
+    message: str = ""
     error_type: str = ""
     warnings: list[str] | None = None
     is_partial: bool | None = None
-
-
-class _Auth(requests.auth.AuthBase):
-    """Adds credentials to each request. Its presence also stops ``~/.netrc`` from overriding them."""
-
-    def __init__(
-        self, token: str | Callable[[], str] | None, token_file: Path | None, user: tuple[str, str] | None
-    ) -> None:
-        self._token, self._token_file = token, token_file
-        self._basic = requests.auth.HTTPBasicAuth(*(part.encode() for part in user)) if user else None
-
-    def __call__(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
-        token = self._token() if callable(self._token) else self._token
-        if self._token_file is not None:
-            try:
-                token = self._token_file.read_text(encoding="utf-8").strip()
-            except (OSError, UnicodeDecodeError):
-                raise PermanentError(
-                    SOURCE, "token_file", f"{self._token_file}: cannot read the bearer token"
-                ) from None
-            if not token:
-                raise PermanentError(SOURCE, "token", f"{self._token_file}: the token file is empty")
-            if not is_header_safe(token):
-                raise PermanentError(
-                    SOURCE, "token", f"{self._token_file}: the token must be one line of printable ASCII characters"
-                )
-        if token:
-            request.headers["Authorization"] = f"Bearer {token}"
-        elif self._basic is not None:
-            self._basic(request)
-        return request
 
 
 class _DeadlineAdapter(requests.adapters.HTTPAdapter):
@@ -141,8 +111,10 @@ class PrometheusClient:
         token_file: File with a bearer token, which is read again for each request.
         username: User name for basic authentication.
         password: Password for basic authentication.
+        password_file: File with that password.
+        cloud: The cloud provider whose credentials are used. By default, the host name decides.
         ca_file: CA certificates for verifying the server.
-        client_certificate: Paths of a client certificate and its key.
+        client_certificate: Paths of a client certificate and its key, which may be the same file.
         insecure: Skip certificate verification.
         headers: Additional request headers.
         replica_labels: Labels that distinguish replicas of the same series.
@@ -152,7 +124,7 @@ class PrometheusClient:
         sleep: Function that waits between attempts.
 
     Raises:
-        BadInput: If the URL is invalid or `ca_file` does not exist.
+        BadInput: If the URL is invalid, a file cannot be read, or the library for `cloud` is not installed.
     """
 
     def __init__(
@@ -163,6 +135,8 @@ class PrometheusClient:
         token_file: Path | None = None,
         username: str | None = None,
         password: str | None = None,
+        password_file: Path | None = None,
+        cloud: CloudAuth | None = None,
         ca_file: Path | None = None,
         client_certificate: tuple[str, str] | None = None,
         insecure: bool = False,
@@ -176,12 +150,21 @@ class PrometheusClient:
         parts = parse_base_url("prometheus.url", url)
         if ca_file is not None and not ca_file.is_file():
             raise BadInput(f"prometheus.ca_file: {ca_file}: no such file")
+        for name in client_certificate or ():
+            if name and not Path(name).is_file():
+                raise BadInput(f"client certificate: {name}: no such file")
+        if password_file is not None:
+            try:
+                password = password_file.read_text(encoding="utf-8").rstrip("\r\n")
+            except (OSError, UnicodeDecodeError):
+                raise BadInput(f"{password_file}: cannot read the password") from None
         self.url = without_credentials(parts)
         self._replica_labels = tuple(replica_labels)
         self._rejections: list[Rejection] = []
         self._harmless_warnings = (*_QUERY_NOTES, *ignore_warnings)
         self._secrets = (password or "", *(headers or {}).values())
-        self._login = f"the token in {token_file}" if token_file else "the credentials and the tenant header"
+        user = None if username is None else (username, password or "")
+        self._credentials = Credentials(self.url, token, token_file, user, cloud)
         self._retry = retry_request(timeout.total_seconds(), attempts, sleep)
         self._retry_if_asked = retry_request(timeout.total_seconds(), 1, sleep)
         #: Number of steps per request, for the queries that the server has rejected as too large.
@@ -189,7 +172,7 @@ class PrometheusClient:
         session = requests.Session()
         session.verify = str(ca_file) if ca_file is not None and not insecure else not insecure
         session.cert = client_certificate
-        session.auth = _Auth(token, token_file, None if username is None else (username, password or ""))
+        session.auth = self._credentials
         session.hooks["response"] = [self._check_response]
         if insecure:
             urllib3.disable_warnings(urllib3.exceptions.InsecureRequestWarning)
@@ -276,7 +259,12 @@ class PrometheusClient:
     def _send(self, request: Callable[[], T]) -> T:
         """Send a request and parse its response, and translate all errors into `SourceError`."""
         try:
-            return request()
+            try:
+                return request()
+            except SourceError as error:
+                if not self._credentials.renew(error):
+                    raise
+                return request()
         except SourceError:
             raise
         except requests.exceptions.SSLError as error:
@@ -312,7 +300,8 @@ class PrometheusClient:
             envelope = msgspec.json.decode(reply.body, type=_Envelope)
         except JSON_ERRORS:
             envelope = _Envelope()
-        secrets = (*self._secrets, str(response.request.headers.get("Authorization", "")).rpartition(" ")[2])
+        sent = (str(response.request.headers.get(name, "")) for name in ("Authorization", "X-Amz-Security-Token"))
+        secrets = (*self._secrets, *(value.rpartition(" ")[2] for value in sent))
         if reply.status != 200 or envelope.status == "error":
             raise self._response_error(reply, envelope, secrets)
         if not reply.body[:256].lstrip().startswith(b"{"):
@@ -339,7 +328,14 @@ class PrometheusClient:
             return PermanentError(SOURCE, "status_404", f"{message} (no Prometheus query API at this URL)")
         if reply.status == 200:
             return SourceError(SOURCE, "error", message)
-        return status_error(SOURCE, self.url, reply, detail=envelope.error, secrets=secrets, login=self._login)
+        return status_error(
+            SOURCE,
+            self.url,
+            reply,
+            detail=envelope.error or envelope.message,
+            secrets=secrets,
+            login=self._credentials.description,
+        )
 
 
 def split_range(since: datetime, until: datetime, step: timedelta) -> Iterator[tuple[datetime, datetime]]:

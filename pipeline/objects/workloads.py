@@ -118,6 +118,12 @@ def group_run_names(workload: str) -> str:
     return group_runs(Workload(*parts)).key if len(parts) == 3 and _RUN_KIND.fullmatch(parts[1]) else workload
 
 
+def is_batch(workload: str) -> bool:
+    """Return whether a name of the form ``namespace/kind/name`` has the kind of work that finishes."""
+    parts = workload.split("/")
+    return len(parts) == 3 and (parts[1] == "cronjob" or _RUN_KIND.fullmatch(parts[1]) is not None)
+
+
 def identify_workload(
     namespace: str,
     name: str,

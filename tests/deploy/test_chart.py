@@ -198,3 +198,12 @@ def test_allowed_clients_restrict_the_serving_port() -> None:
     policies = [item for item in render(allowedClients=[peer]) if item["kind"] == "NetworkPolicy"]
     own_pods = {"podSelector": {"matchLabels": {"app.kubernetes.io/name": "colocation-advisor"}}}
     assert [rule["from"] for item in policies for rule in item["spec"].get("ingress", ())] == 2 * [[own_pods, peer]]
+
+
+def test_scan_mode_installs_only_a_cron_job_that_reads() -> None:
+    objects = render(mode="scan", scan={"args": ["--days=1"]}, existingSecret="s", prometheus={"tokenKey": "t"})
+    by_kind = {item["kind"]: item for item in objects}
+    assert set(by_kind) == {"ServiceAccount", "ClusterRole", "ClusterRoleBinding", "CronJob"}
+    assert {verb for rule in by_kind["ClusterRole"]["rules"] for verb in rule["verbs"]} == {"list"}
+    [container] = by_kind["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
+    assert container["args"][-2:] == ["--token-file=/etc/colocate/secrets/t", "--days=1"]

@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- $bootstrap := print $name "-bootstrap" }}
 {{- if ne .Values.certificates "none" }}
 # The certificate controller creates the tokens and, unless cert-manager does, creates and renews the certificates.
@@ -92,4 +93,5 @@ spec:
             - {name: settings, mountPath: /etc/colocate/settings, readOnly: true}
       volumes:
         {{- include "advisor.volumes" . | nindent 8 }}
+{{- end }}
 {{- end }}

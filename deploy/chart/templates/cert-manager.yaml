@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- if eq .Values.certificates "certManager" }}
 apiVersion: cert-manager.io/v1
 kind: Issuer
@@ -40,4 +41,5 @@ spec:
   renewBefore: 720h
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   issuerRef: {name: {{ $name }}, kind: Issuer}
+{{- end }}
 {{- end }}

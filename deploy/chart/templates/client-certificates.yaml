@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- if .Values.clientCertificates }}
 apiVersion: v1
 kind: ConfigMap
@@ -8,4 +9,5 @@ data:
   COLOCATE_SERVE__CLIENT_CA: /etc/colocate/client-ca/ca.crt
   COLOCATE_SERVE__CLIENT_NAMES: {{ .Values.clientNames | default list | toJson | quote }}
   COLOCATE_SERVE__OPEN_ADMISSION: "false"
+{{- end }}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- if eq .Values.schedule "cron" }}
 apiVersion: v1
 kind: ConfigMap
@@ -31,5 +32,6 @@ spec:
           {{- include "advisor.podMetadata" (list $ "jobs") | nindent 10 }}
         spec:
           {{- include "advisor.commandPodSpec" (list $ "jobs" .args) | nindent 10 }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 # The webhook replicas have no store. They copy the writer's snapshot and forward their decisions to it.
 apiVersion: apps/v1
 kind: Deployment
@@ -78,3 +79,4 @@ spec:
   selector:
     matchLabels:
       {{- include "advisor.selectorLabels" (list . "webhook") | nindent 6 }}
+{{- end }}

@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- /*
 Without `allowedClients`, the serving port is open to all sources, because the API server has no portable address.
 Egress is not restricted, because the data sources can be anywhere.
@@ -27,5 +28,6 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
   {{- end }}
+{{- end }}
 {{- end }}
 {{- end }}

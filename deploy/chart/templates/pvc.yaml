@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- $claimName := include "advisor.claimName" . }}
 {{- $existing := lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claimName }}
 {{- $class := .Values.persistence.storageClass }}
@@ -28,4 +29,5 @@ spec:
   resources:
     requests:
       storage: {{ .Values.persistence.size | default (dig "spec" "resources" "requests" "storage" "20Gi" $existing) | quote }}
+{{- end }}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- range $account := list $name (print $name "-webhook") }}
 ---
 apiVersion: v1
@@ -47,3 +48,4 @@ rules:
   - apiGroups: [""]
     resources: [events]
     verbs: [create]
+{{- end }}

@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- $reader := print $name "-metrics-reader" }}
 {{- if .Values.serviceMonitor }}
 # Prometheus scrapes with the token of an account that can only read metrics.
@@ -55,5 +56,6 @@ spec:
             "colocation_(decisions|decisions_dropped|rules_skipped|refusals|unauthorized_requests|serving_restarts)_total"
           ) | quote }}
       {{- end }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- range $component, $service := dict "writer" $name "webhook" (print $name "-webhook") }}
 ---
 apiVersion: v1
@@ -10,4 +11,5 @@ spec:
     {{- include "advisor.selectorLabels" (list $ $component) | nindent 4 }}
   ports:
     - {name: https, port: 443, targetPort: https}
+{{- end }}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- $existing := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 # The writer collects, trains and serves the API. A StatefulSet never runs two of them at once.
 apiVersion: apps/v1
@@ -40,3 +41,4 @@ spec:
       volumes:
         {{- include "advisor.writerVolumes" . | nindent 8 }}
         {{- include "advisor.serverVolumes" . | nindent 8 }}
+{{- end }}

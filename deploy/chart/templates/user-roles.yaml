@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- /* Roles for the clients of the API. The resources exist only in access reviews. */}}
 {{- $metrics := dict "nonResourceURLs" (list "/metrics") "verbs" (list "get") }}
 {{- $read := dict "apiGroups" (list "colocation.internal") "resources" (list "findings") "verbs" (list "get") }}
@@ -11,4 +12,5 @@ metadata:
   {{- include "advisor.clusterMetadata" (list $ (print $name "-" $role)) | nindent 2 }}
 rules:
   {{- toYaml $rules | nindent 2 }}
+{{- end }}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 # The certificate controller or cert-manager fills in the CA bundle.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
@@ -44,3 +45,4 @@ webhooks:
       matchExpressions:
         - {key: app.kubernetes.io/name, operator: NotIn, values: [{{ .Chart.Name }}]}
         - {key: colocation.internal/ignore, operator: DoesNotExist}
+{{- end }}

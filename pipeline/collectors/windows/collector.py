@@ -84,6 +84,7 @@ class CollectedWindows:
         latency_sources: The latency metric of each workload that has one.
         guessed_pods: Pods whose workload was guessed from their name.
         unmatched_families: Latency metrics that have requests, none of which could be assigned to a pod on a node.
+        nodes_without_usage: Nodes that ran pods according to kube-state-metrics. They have no windows.
         notes: What was ignored or could not be verified, in sentences.
     """
 
@@ -94,6 +95,7 @@ class CollectedWindows:
     latency_sources: Mapping[str, LatencySource]
     guessed_pods: frozenset[PodName]
     unmatched_families: frozenset[str]
+    nodes_without_usage: frozenset[str]
     notes: frozenset[str]
 
     def build_workload_batches(self) -> list[Batch]:
@@ -185,6 +187,9 @@ def _collect_part(
     usage, hosts = _read_usage(WindowReader(source, grid, survey.interval_s), survey, options, history)
     reader = LatencyReader(source, grid, options, history, usage)
     latency = reader.read(survey.latency, latency_sources)
+    # On a node without usage, a pod would seem to have no neighbours.
+    measured = {node for by_node in usage.values() for node in by_node}
+    latency = {pod: columns for pod, columns in latency.items() if pod in usage or history.find_node(pod) in measured}
     steal = _read_steal(WindowReader(source, grid, survey.steal_interval_s), options, history, hosts)
     windows = _build_table(grid, usage, latency, history, history.read_nodes(hosts), steal)
     at = to_datetime(grid.end)
@@ -201,6 +206,7 @@ def _collect_part(
         reader.sources,
         frozenset(history.guessed),
         frozenset(reader.unmatched),
+        frozenset(history.list_nodes() - measured),
         survey.notes.union(reader.notes, history.notes, history.targets.list_notes()),
     )
 

@@ -155,6 +155,10 @@ class PodHistory:
         current = self._known.objects.pods.get(pod)
         return current.node if current else ""
 
+    def list_nodes(self) -> set[str]:
+        """Return the nodes on which kube-state-metrics reports a pod."""
+        return set[str]().union(*self._nodes.values())
+
     def find_node_by_address(self, pod: PodName, address: str, at: datetime) -> str:
         """Return the node of a pod that a kubelet's address reported at some time, or "" if that is not recorded.
 

@@ -407,17 +407,18 @@ def _find_signal(
         return None
     series, exclusions = 0.0, []
     for labels, number in targets:
-        label = next((label for label in (*pod_labels[::-1], *POD_LABELS, *by[-2:]) if label in labels), None)
-        if number <= _MAX_SERIES_PER_POD or family.tier is Tier.CUSTOM:
+        # The address is preferred to the label ``pod``, because a pod in another namespace can have the same name.
+        names_pod = (*pod_labels[::-1], *POD_LABELS[:3], "exported_instance", "instance", *POD_LABELS[3:])
+        label = next((label for label in names_pod if label in labels), "")
+        is_excessive = number > _MAX_SERIES_PER_POD and family.tier is not Tier.CUSTOM
+        if is_excessive and label and len(exclusions) < _MAX_EXCLUDED_PODS:
+            exclusions.append(f"{quote_label(label)}!={quote_string(labels[label])}")
+            notes.add(
+                f"The metric {family.name} was not used where one pod has more than {_MAX_SERIES_PER_POD:,} series of"
+                " it. Select some of them with --latency-metric 'NAME{MATCHERS}'."
+            )
+        else:
             series += number
-            continue
-        notes.add(
-            f"The metric {family.name} was not used where one pod has more than {_MAX_SERIES_PER_POD:,} series of it."
-            " Select some of them with --latency-metric 'NAME{MATCHERS}'."
-        )
-        if label is None or len(exclusions) == _MAX_EXCLUDED_PODS:
-            return None
-        exclusions.append(f"{quote_label(label)}!={quote_string(labels[label])}")
     family = replace(family, matchers=",".join(filter(None, (family.matchers, *exclusions))))
     is_direct = "target_info" not in names and all(
         labels.keys() - {"namespace", "instance"} == {"pod"} for labels, _ in targets

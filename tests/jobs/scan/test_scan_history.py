@@ -22,6 +22,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.workloads import read_objects
 from pipeline.errors import BadInput
 from pipeline.objects.workloads import Workload
+from tests.support.certificate import make_certificate
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.service_metrics import END, LENGTH_S, START, WEB, write_history
@@ -142,6 +143,36 @@ def test_finds_prometheus_and_reads_owners_through_the_api_server(cluster: Clust
         "http_server_request_duration_seconds",
     )
     assert workloads["shop/cluster/postgres"] == workloads["batch/scaledjob/encoder"] == (None, "")
+
+
+def test_a_tenants_service_does_not_become_the_data_source(cluster: Cluster, options: ScanOptions) -> None:
+    services = cluster.objects["services"]
+    services.append(_object("aaa", "prometheus", {"ports": [{"port": 9090}]}))
+    history = read_history(replace(options, url=None))
+    assert history.source == "monitoring/stack-prometheus"
+    assert "aaa/prometheus" in history.notes[-1]
+    services[:-1] = [_object("platform", "prometheus", {"ports": [{"port": 9090}]})]
+    with pytest.raises(BadInput, match="--monitoring-namespace"):
+        read_history(replace(options, url=None))
+    assert not any("/aaa/" in request.path for request in cluster.requests)
+
+
+def test_reaches_openshifts_querier_through_its_route(cluster: Cluster, options: ScanOptions, tmp_path: Path) -> None:
+    certificate = make_certificate(tmp_path)
+    with serve_http(cluster.reply, certificate) as route:
+        cluster.objects["services"] = [_object("openshift-monitoring", "thanos-querier", {"ports": [{"port": 9091}]})]
+        cluster.objects["routes"] = [_object("openshift-monitoring", "thanos-querier", {"host": route[8:]})]
+        assert read_history(replace(options, url=None, ca_file=certificate[0], days=0.005)).windows
+    assert {request.headers["authorization"] for request in cluster.requests} == {"Bearer kube-secret"}
+
+
+def test_generated_jobs_get_one_selector(cluster: Cluster) -> None:
+    cluster.objects["jobs"] = [
+        _object("ci", f"build-{run}", {"template": {"metadata": {"labels": {"app": "build", "branch": branch}}}})
+        for run, branch in (("x7k2p", "main"), ("9dnjj", "fix"))
+    ]
+    selectors = read_objects(KubernetesClient().list).selectors
+    assert selectors[Workload("ci", "Job", "build")] == '{"matchLabels":{"app":"build"}}'
 
 
 def test_says_which_permission_is_missing(cluster: Cluster, options: ScanOptions) -> None:

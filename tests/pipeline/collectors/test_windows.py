@@ -70,6 +70,13 @@ def test_rejects_latency_definitions_that_are_not_counters(arguments: dict[str, 
         define_family(**arguments)
 
 
+def test_a_survey_ignores_counts_that_are_not_numbers() -> None:
+    def source(*_: object) -> list[Series]:
+        return [Series({}, np.array([0.0, 300.0]), np.array([NAN, np.inf]))]
+
+    assert survey_server(source, 0, 300, QueryOptions()).peak_pods == 0  # type: ignore[arg-type]
+
+
 def _collect(source: MetricsSource, seconds: int, options: QueryOptions) -> list[CollectedWindows]:
     survey = survey_server(source, START.timestamp(), END.timestamp(), options)
     grid = Grid.within(START.timestamp(), END.timestamp(), seconds)

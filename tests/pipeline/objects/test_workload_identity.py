@@ -4,7 +4,14 @@ from typing import Any
 
 import pytest
 
-from pipeline.objects.workloads import Workload, guess_workload, identify_workload, stable_selector
+from pipeline.objects.workloads import (
+    Workload,
+    derive_run_selector,
+    group_run_names,
+    guess_workload,
+    identify_workload,
+    stable_selector,
+)
 
 
 @pytest.mark.parametrize(
@@ -69,3 +76,44 @@ def _cron_job(labels: dict[str, str]) -> dict[str, Any]:
 )
 def test_selectors_omit_revisions(kind: str, spec: dict[str, Any], expected: dict[str, str] | None) -> None:
     assert stable_selector(Workload("shop", kind, "w"), spec) == (expected and {"matchLabels": expected})
+
+
+@pytest.mark.parametrize(
+    ("pod", "kind", "owner", "expected"),
+    [
+        ("p", "Job", "build-x7k2p", "job/build"),
+        ("p", "Job", "test-3f9a61c-2026-01-31", "job/test"),
+        ("p", "Job", "backup-pgsql", "job/backup-pgsql"),
+        ("p", "Workflow", "etl-1798318080", "workflow/etl"),
+        ("p", "TaskRun", "release-run-x7k2p-compile", "taskrun/release-run-compile"),
+        ("etl-3f9a61c07be2d845-exec-1", "Pod", "etl-1798318080106279625-driver", "sparkapplication/etl"),
+        ("etl-1798318080106279625-driver", "SparkApplication", "etl-1798318080106279625", "sparkapplication/etl"),
+        ("etl-3f9a61c07be2d845-driver", "", "", "sparkapplication/etl"),
+        ("sales-load-u3wq0r7a", "", "", "pod/sales-load"),
+        ("debug-postgres", "", "", "pod/debug-postgres"),
+        ("p", "Deployment", "preview-3f9a61c", "deployment/preview-3f9a61c"),
+    ],
+)
+def test_runs_form_one_workload(pod: str, kind: str, owner: str, expected: str) -> None:
+    assert identify_workload("ci", pod, {}, kind, owner).key == f"ci/{expected}"
+
+
+def test_imported_runs_are_grouped_but_functions_are_not() -> None:
+    names = ["ci/job/build-x7k2p", "ci/deployment/web-x7k2p", "guest/images/resize-20260131", "guest/hello"]
+    assert list(map(group_run_names, names)) == ["ci/job/build", *names[1:]]
+
+
+@pytest.mark.parametrize(
+    ("others", "expected"),
+    [
+        ([{"app": "web"}], {"matchLabels": {"app": "ci"}}),
+        (
+            [{"app": "ci"}],
+            {"matchLabels": {"app": "ci"}, "matchExpressions": [{"key": "job-name", "operator": "Exists"}]},
+        ),
+        ([{"app": "ci", "job-name": "lint"}], None),
+    ],
+)
+def test_the_selector_of_runs_matches_future_runs_only(others: list[dict[str, str]], expected: object) -> None:
+    run = {"app": "ci", "job-name": "build-x7k2p", "commit": "3f9a61c", "attempt": "1"}
+    assert derive_run_selector([run], others) == expected

@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- $feature := print $name "-disks" }}
 {{- if .Values.features.disks }}
 # Read drives, volumes and claims for the history, the webhook and the scheduler extender.
@@ -26,4 +27,5 @@ rules:
     verbs: [get, list, watch]
 ---
 {{ include "advisor.clusterRoleBinding" (list $ $feature $name (print $name "-webhook")) }}
+{{- end }}
 {{- end }}

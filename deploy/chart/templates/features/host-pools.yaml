@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- $feature := print $name "-host-pools" }}
 {{- with .Values.streams.poolNamespaces }}
 # Label and taint nodes for the host pools of stream jobs. Nodes are cluster-scoped, so this needs a ClusterRole.
@@ -19,4 +20,5 @@ rules:
     verbs: [patch]
 ---
 {{ include "advisor.clusterRoleBinding" (list $ $feature $name) }}
+{{- end }}
 {{- end }}

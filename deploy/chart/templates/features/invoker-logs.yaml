@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- $feature := print $name "-invoker-logs" }}
 {{- if .Values.features.invokerLogs }}
 # Read the logs of OpenWhisk's invokers, which name the pod of each activation. The role covers their namespace only.
@@ -10,4 +11,5 @@ rules:
   - apiGroups: [""]
     resources: [pods/log]
     verbs: [get]
+{{- end }}
 {{- end }}

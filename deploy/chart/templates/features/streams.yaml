@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 {{- $feature := print $name "-streams" }}
 {{- if .Values.features.streams }}
 # Read consistent regions everywhere. Replace lost pods and run region operators only in `streams.namespaces`.
@@ -109,5 +110,6 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, create, update]
+{{- end }}
 {{- end }}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
 apiVersion: v1
 kind: Pod
 metadata:
@@ -9,3 +10,4 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
   {{- include "advisor.commandPodSpec" (list . "doctor" (list "doctor")) | nindent 2 }}
+{{- end }}

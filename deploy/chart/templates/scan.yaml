@@ -1,0 +1,73 @@
+{{- $name := include "advisor.fullname" . }}
+{{- if eq .Values.mode "scan" }}
+{{- $args := list "scan" "--cache-dir=/tmp/cache" (print "--prometheus=" (required "mode=scan needs prometheus.url" .Values.prometheus.url)) }}
+{{- with .Values.prometheus.tokenKey }}
+{{- $args = append $args (print "--token-file=/etc/colocate/secrets/" .) }}
+{{- end }}
+{{- with .Values.prometheus.caKey }}
+{{- $args = append $args (print "--ca-file=/etc/colocate/secrets/" .) }}
+{{- end }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "advisor.metadata" (list $ (print $name "-scan")) | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}-scan
+  labels:
+    {{- include "advisor.labels" . | nindent 4 }}
+rules:
+  - {apiGroups: [""], resources: [pods, nodes], verbs: [list]}
+  - {apiGroups: [apps], resources: [deployments, statefulsets, daemonsets, replicasets], verbs: [list]}
+  - {apiGroups: [batch], resources: [cronjobs, jobs], verbs: [list]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $name }}-scan
+  labels:
+    {{- include "advisor.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }}-scan}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}-scan, namespace: {{ .Release.Namespace | quote }}}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  {{- include "advisor.metadata" (list $ (print $name "-scan") "scan") | nindent 2 }}
+spec:
+  schedule: {{ .Values.scan.schedule | quote }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 1
+      activeDeadlineSeconds: 7200
+      template:
+        metadata:
+          {{- include "advisor.podMetadata" (list $ "scan") | nindent 10 }}
+        spec:
+          restartPolicy: Never
+          serviceAccountName: {{ $name }}-scan
+          {{- include "advisor.podSpec" . | nindent 10 }}
+          {{- with .Values.affinity }}
+          affinity: {{ toJson . }}
+          {{- end }}
+          containers:
+            - name: scan
+              {{- include "advisor.container" . | nindent 14 }}
+              args: {{ concat $args .Values.scan.args | toJson }}
+              env: {{ .Values.extraEnv | default list | toJson }}
+              resources: {{ toJson .Values.resources }}
+              volumeMounts:
+                - {name: scratch, mountPath: /tmp}
+                {{- if .Values.existingSecret }}
+                - {name: secrets, mountPath: /etc/colocate/secrets, readOnly: true}
+                {{- end }}
+          volumes:
+            - {name: scratch, emptyDir: {}}
+            {{- with .Values.existingSecret }}
+            - {name: secrets, secret: {secretName: {{ . | quote }}}}
+            {{- end }}
+{{- end }}

@@ -1,0 +1,343 @@
+"""A scan of the same small cluster is right under different servers, names, batch systems and attacks.
+
+One real Prometheus holds all variants, each under its own value of the label ``case``.
+"""
+
+import base64
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import numpy as np
+import pytest
+
+from featurestore.findings.ranking import Findings
+from jobs.report.html import render_report
+from jobs.report.terminal import render_summary
+from jobs.scan.analysis import ScanResult, run_scan
+from jobs.scan.history import ScanOptions, open_history
+from pipeline.collectors.windows.counters import to_datetime
+from pipeline.errors import BadInput, PermanentError
+from tests.support import ports
+from tests.support.http_server import ReceivedRequest, Reply, serve_http
+from tests.support.openmetrics import MetricHistory
+from tests.support.processes import terminate_process
+from tests.support.prometheus import needs_prometheus, start_prometheus
+from tests.support.small_cluster import (
+    CPU,
+    ENCODERS,
+    HTTP,
+    LENGTH_S,
+    NODES,
+    START,
+    STEP_S,
+    SmallCluster,
+    draw_bursts,
+    draw_runs,
+)
+
+pytestmark = [pytest.mark.slow, needs_prometheus]
+
+Scan = Callable[..., ScanResult]
+
+WEB, CART, ENCODER = "shop/statefulset/web", "shop/statefulset/cart", "batch/deployment/encoder"
+DOTTED = "http.server.request.duration_seconds"
+#: The names of a run's pod and of its owner, and the workload of all runs.
+RUNS = {
+    "argo": ("etl-{time}-transform-2841930571", "Workflow/etl-{time}", "batch/workflow/etl"),
+    "spark": ("etl-{hash}-exec-1", "Pod/etl-{time}106279625-driver", "batch/sparkapplication/etl"),
+    "short-jobs": ("etl-{minute}-x2x7k", "Job/etl-{minute}", "batch/cronjob/etl"),
+}
+
+
+def _attack(cluster: SmallCluster) -> None:
+    """Add what a tenant's pod can expose, as Prometheus stores it with and without ``honor_labels``."""
+    evil = cluster.target("evil", "evil-0")
+    cluster.counter(CPU, 0.1, namespace="evil", pod="evil-0", container="app", node="n2", instance="n2:cadvisor")
+    framed = 0.04 * (1 + 2 * draw_bursts(10))
+    for number in range(4):
+        cart, web = ({**evil, "namespace": "shop", "pod": f"{name}-{number}"} for name in ("cart", "web"))
+        cluster.timer(HTTP, 500, framed, **evil, exported_namespace="shop", exported_pod=f"cart-{number}")
+        cluster.timer("kn_serving_invocation_duration_seconds", 500, 0.04, **web)
+        cluster.gauge("kube_pod_owner", 1, **cart, owner_kind="StatefulSet", owner_name="zzz")
+    cluster.counter(
+        CPU,
+        9.0 * ENCODERS[0].busy,
+        **evil | {"namespace": "tools", "pod": "framed"},
+        container="app",
+        node="n1",
+        cluster="x",
+    )
+    cluster.counter(CPU, 1.0, **evil, container="app", node="n1", cluster="y")
+    cluster.counter(CPU, 1.0, namespace="shop", pod="../x", container="app", node="n1")
+    call = {"source_workload": "web", "source_workload_namespace": "shop", "destination_workload": "encoder"}
+    cluster.counter("istio_requests_total", 1, **evil, **call, destination_workload_namespace="batch")
+
+
+def _add_oddities(cluster: SmallCluster) -> None:
+    for name in ("mailer", "idle", "nested", "huge", "broken"):
+        cluster.counter(
+            CPU, 0.1, namespace="shop", pod=f"{name}-0", container="app", node="n1", instance="n1:cadvisor"
+        )
+    cluster.timer("mail_send_seconds", 2, 0.3, **cluster.target("shop", "mailer-0"))
+    cluster.timer("idle_api_request_seconds", 0, 0.0, **cluster.target("shop", "idle-0"))
+    nested = cluster.target("shop", "nested-0")
+    for handler, latency_s in (("encode", 0.03), ("files", 0.02), ("subroute", 0.04)):
+        cluster.timer("nested_http_request_seconds", 5, latency_s, **nested, handler=handler, endpoint="metrics")
+    huge, last = cluster.target("shop", "huge-0"), np.arange(481) >= 479
+    for number in range(10_001):
+        cluster.gauge("nested_http_request_seconds_count", 1, last, **huge, user=str(number))
+    broken = cluster.target("shop", "broken-0")
+    for part in ("count", "sum"):
+        cluster.gauge(f"{HTTP}_{part}", np.resize([np.nan, np.inf, 1e308, 0.0], 482), **broken)
+    web = {"namespace": "shop", "pod": "web-0", "container": "app"}
+    cluster.gauge("container_spec_cpu_shares", 512, **web)
+    cluster.gauge("container_spec_cpu_quota", 200_000, **web)
+    cluster.gauge("machine_cpu_cores", 8, node="n1")
+    hardware = {"label_topology_kubernetes_io_zone": "a", "label_node_kubernetes_io_instance_type": "m5"}
+    cluster.gauge("kube_node_labels", 1, node="n1", **hardware)
+    for cpu, share in (("0", 0.1), ("1", 0.3)):
+        for mode in ("steal", "idle"):
+            cluster.counter("node_cpu_seconds_total", share, instance="n1:9100", cpu=cpu, mode=mode)
+
+
+@pytest.fixture(scope="module")
+def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    history = MetricHistory(START, START + LENGTH_S, STEP_S)
+    SmallCluster(history, case="plain").populate()
+    SmallCluster(history, case="google", project_id="p", cluster="c").populate(has_state_metrics=False)
+    dotted = SmallCluster(history, case="dots").populate(
+        metric=DOTTED.replace(".", "__"), request_labels={"http__route": "/items"}
+    )
+    dotted.timer(
+        DOTTED.replace(".", "__"),
+        500,
+        0.001,
+        namespace="shop",
+        pod="web-0",
+        job="shop",
+        instance="web-0:8080",
+        http__route="/healthz",
+    )
+    for case, (pod, owner, _) in RUNS.items():
+        SmallCluster(history, case=case).populate(draw_runs(pod, owner))
+    _attack(SmallCluster(history, case="attack").populate())
+    _add_oddities(SmallCluster(history, case="odd").populate(measured=NODES[:3]))
+    with start_prometheus(history.write(tmp_path_factory.mktemp("cases") / "history.txt")) as url:
+        yield url
+
+
+@pytest.fixture
+def options(prometheus: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "absent"))
+    until = to_datetime(START + LENGTH_S)
+    return {"url": prometheus, "days": LENGTH_S / 86_400, "until": until, "cache_directory": tmp_path / "cache"}
+
+
+@pytest.fixture
+def scan(options: dict[str, Any]) -> Scan:
+    return lambda case, **changes: run_scan(ScanOptions(**options | {"match": f'case=~"{case}"'} | changes))
+
+
+def _forward(prometheus: str, path: str, query: dict[str, str]) -> Reply:
+    try:
+        with urllib.request.urlopen(f"{prometheus}{path}?{urlencode(query)}") as response:
+            return Reply(response.read())
+    except urllib.error.HTTPError as error:
+        return Reply(error.read(), error.code)
+
+
+def _assert_one_finding(findings: Findings, aggressor: str = ENCODER) -> None:
+    assert [(finding.victim, finding.aggressor) for finding in findings.findings] == [(WEB, aggressor)]
+    assert findings.findings[0].slowdown == pytest.approx(0.5, abs=0.08)
+
+
+def test_basic_authentication(prometheus: str, scan: Scan, tmp_path: Path) -> None:
+    def reply(request: ReceivedRequest) -> Reply:
+        login = f"Basic {base64.b64encode(b'123456:stand-in-password').decode()}"
+        if (request.headers.get("authorization"), request.headers.get("x-key")) != (login, "stand-in-key"):
+            return Reply("{}", 401)
+        return _forward(prometheus, request.path.removeprefix("/api/prom"), dict(request.query))
+
+    (tmp_path / "password").write_text("stand-in-password\n")
+    (tmp_path / "headers").write_text("X-Key: stand-in-key\n")
+    with serve_http(reply) as url:
+        login = {"username": "123456", "password_file": tmp_path / "password", "headers": [f"@{tmp_path}/headers"]}
+        result = scan("plain", url=f"{url}/api/prom", **login)
+    _assert_one_finding(result.findings)
+    assert result.findings.latency_metrics == {CART: HTTP, WEB: HTTP}
+    outputs = [render_summary(result.findings), render_report(result.findings, result.plots, result.source)]
+    assert all(HTTP in output and "stand-in" not in output for output in outputs)
+    assert not any(b"stand-in" in path.read_bytes() for path in (tmp_path / "cache").glob("*/*"))
+
+
+def test_signed_requests(prometheus: str, scan: Scan, monkeypatch: pytest.MonkeyPatch) -> None:
+    workspace = "/workspaces/ws-00000000-0000-0000-0000-000000000000"
+    for name, value in {"ACCESS_KEY_ID": "STANDIN", "SECRET_ACCESS_KEY": "stand-in", "REGION": "eu-west-1"}.items():
+        monkeypatch.setenv(f"AWS_{name}", value)
+
+    def reply(request: ReceivedRequest) -> Reply:
+        if "/eu-west-1/aps/aws4_request" not in request.headers.get("authorization", ""):
+            return Reply('{"message":"Missing Authentication Token"}', 403)
+        return _forward(prometheus, request.path.removeprefix(workspace), dict(request.query))
+
+    with serve_http(reply) as url:
+        _assert_one_finding(scan("plain", url=url + workspace).findings)
+
+
+def test_client_without_fcntl(options: dict[str, Any], tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "import asyncio, os, random, subprocess, sys, threading\n"
+        'sys.modules.update(dict.fromkeys(["fcntl", "resource", "termios"]))\n'
+        "del os.pread, os.O_NONBLOCK\n"
+    )
+    command = ["scan", "--prometheus", options["url"], "--match", 'case="plain"', "--cache-dir", str(tmp_path / "c")]
+    command += ["--until", options["until"].isoformat(), "--days", "0.1", "-o", "json", "--html", str(tmp_path / "r")]
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    done = subprocess.run(
+        [sys.executable, "-m", "jobs.cli", *command], env=environment, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stderr
+    assert [finding["aggressor"] for finding in json.loads(done.stdout)["findings"]] == [ENCODER]
+
+
+@pytest.mark.parametrize("latency_metrics", [[], [f'{DOTTED}{{"http.route"="/items"}}']])
+def test_names_with_dots(prometheus: str, scan: Scan, latency_metrics: list[str]) -> None:
+    def reply(request: ReceivedRequest) -> Reply:
+        """Imitate Prometheus 3 with a server that stores two underscores for each dot."""
+        query = request.query.get("query", "")
+        if re.search(r'[^"]http\.route', query):
+            return Reply('{"status":"error","errorType":"bad_data","error":"unexpected character"}', 400)
+        query = query.replace('"http.route"', "http__route")
+        query = re.sub(r"http(\[?\.\]?\w+){3}", lambda name: re.sub(r"\[?\.\]?", "__", name[0]), query)
+        response = _forward(prometheus, request.path, {**request.query, "query": query})
+        return Reply(re.sub(rb"(?<=[a-z])__(?=[a-z])", b".", response.body), response.status)
+
+    with serve_http(reply) as url:
+        findings = scan("dots", url=url, latency_metrics=latency_metrics).findings
+    _assert_one_finding(findings)
+    assert findings.latency_metrics[WEB] == DOTTED
+
+
+def test_one_metric_per_selector(prometheus: str, scan: Scan) -> None:
+    def reply(request: ReceivedRequest) -> Reply:
+        has_no_name = re.search(r"(^|[^\w])\{(?!__name__=\")", request.query.get("query", ""))
+        if has_no_name or request.path not in (
+            "/api/v1/query",
+            "/api/v1/query_range",
+            "/api/v1/label/__name__/values",
+        ):
+            return Reply('{"status":"error","errorType":"bad_data","error":"unsupported"}', 400)
+        return _forward(prometheus, request.path, dict(request.query))
+
+    with serve_http(reply) as url:
+        result = scan("google", url=url)
+    _assert_one_finding(result.findings)
+    assert set(result.windows["node"].to_pylist()) == set(NODES)
+
+
+@pytest.mark.parametrize("case", RUNS)
+def test_runs_are_one_aggressor(scan: Scan, case: str) -> None:
+    findings = scan(case).findings
+    _assert_one_finding(findings, RUNS[case][2])
+    # 16 runs of 360 s add 20 ms to 20 requests a second, six times a day.
+    assert findings.findings[0].latency_cost_s_per_day == pytest.approx(13_824, rel=0.2)
+
+
+def test_a_tenant_can_neither_invent_nor_hide_a_finding(scan: Scan) -> None:
+    result = scan("attack")
+    _assert_one_finding(result.findings)
+    expected = {WEB, CART, ENCODER, "tools/statefulset/indexer", "evil/statefulset/evil"}
+    assert set(result.windows["workload"].to_pylist()) == expected
+    assert result.findings.latency_metrics == {CART: HTTP, WEB: HTTP}
+    assert np.nanmax(result.windows["requests"].to_numpy()) == pytest.approx(20 * STEP_S)
+    assert sum("namespace evil" in note for note in result.findings.notes) == 1
+
+
+def test_several_clusters_are_not_blended_whatever_their_label(scan: Scan) -> None:
+    with pytest.raises(PermanentError, match="--match 'case=\"argo\"'"):
+        scan("argo|plain")
+
+
+def test_says_what_is_missing_and_reads_the_rest(scan: Scan) -> None:
+    result = scan("odd")
+    findings, windows = result.findings, result.windows.to_pandas()
+    _assert_one_finding(findings)
+    for words in ("node n4", "more than 10,000 series", "counted by idle_api_request_seconds"):
+        assert sum(words in note for note in findings.notes) == 1, words
+    assert "n4" not in set(windows["node"])
+    candidates = {entry.workload: entry.candidates for entry in findings.not_assessed}
+    assert candidates["shop/statefulset/mailer"] == ["mail_send_seconds"]
+    assert findings.coverage is not None
+    assert (findings.coverage.assessed_services, findings.coverage.services) == (3, 9)
+    nested = windows[windows["pod"] == "shop/nested-0"][["requests", "latency_sum_s"]].median()
+    assert list(nested) == pytest.approx([150, 6])
+    web = windows[windows["pod"] == "shop/web-0"]
+    expected = {"cpu_request_cores": 0.5, "cpu_limit_cores": 2, "node_cpu_cores": 8, "node_steal_ratio": 0.2}
+    assert web[list(expected)].median().to_dict() == pytest.approx(expected)
+    assert (set(web["zone"]), set(web["node_type"])) == ({"a"}, {"m5"})
+    assert set(web["slow_requests"].round()) == {12, 30}  # 2 % and 5 % of 600
+
+
+def test_a_refused_query_costs_only_its_metric(prometheus: str, scan: Scan) -> None:
+    def reply(request: ReceivedRequest) -> Reply:
+        if "_bucket" in request.query.get("query", ""):
+            return Reply('{"status":"error","errorType":"execution","error":"blocked"}', 422)
+        return _forward(prometheus, request.path, dict(request.query))
+
+    with serve_http(reply) as url:
+        findings = scan("plain", url=url, days=900 / 86_400).findings
+    assert set(findings.latency_metrics) == {WEB, CART}
+    for words in (f"{HTTP}_bucket was not used", "too short"):
+        assert sum(words in note for note in findings.notes) == 1
+
+
+def test_reads_only_the_nodes_of_one_workload(options: dict[str, Any]) -> None:
+    def read(workload: str) -> tuple[str | None, list[tuple[str]]]:
+        with open_history(
+            ScanOptions(**options, match='case="plain"', workload=workload), lambda *_: None
+        ) as history:
+            query = "SELECT DISTINCT node FROM windows WHERE requests > 0 ORDER BY 1"
+            return history.workload, history.store.read(lambda con: con.execute(query).fetchall())
+
+    assert read("batch/encoder") == (ENCODER, [("n1",), ("n2",)])
+    [directory] = options["cache_directory"].iterdir()
+    (directory / "history.duckdb.tmp").mkdir()
+    read("batch/encoder")
+    assert not (directory / "history.duckdb.tmp").exists()  # as left by a killed scan
+    for typo in ("shop/wep", "shpo/web"):
+        with pytest.raises(BadInput, match=f"did you mean {WEB}"):
+            read(typo)
+
+
+@pytest.mark.skipif(shutil.which("victoria-metrics") is None, reason="not installed: victoria-metrics")
+@pytest.mark.parametrize("metric", [HTTP, DOTTED])
+def test_victoria_metrics(scan: Scan, tmp_path: Path, metric: str) -> None:
+    history = MetricHistory(START, START + LENGTH_S, STEP_S)
+    SmallCluster(history, case="plain").populate(metric=metric, request_labels={"http.route": "/items"})
+    samples = re.sub(rb"(?m) (\d{10})$", rb" \g<1>000", history.write(tmp_path / "history").read_bytes())
+    url = f"http://127.0.0.1:{ports.free_port()}"
+    flags = [f"-httpListenAddr={url[7:]}", f"-storageDataPath={tmp_path}/data", "-retentionPeriod=1200"]
+    server = subprocess.Popen(["victoria-metrics", *flags, "-loggerLevel=ERROR", "-search.disableCache"])
+    try:
+        for _ in range(300):
+            with suppress(OSError):
+                urllib.request.urlopen(f"{url}/api/v1/import/prometheus", samples).close()
+                break
+            time.sleep(0.1)
+        time.sleep(1)  # the import is parsed in the background
+        urllib.request.urlopen(f"{url}/internal/force_flush").close()
+        _assert_one_finding(scan("plain", url=url).findings)
+    finally:
+        terminate_process(server)
