@@ -405,7 +405,7 @@ def _find_signal(
         return None
     if not targets and not (family.metric and family.tier <= Tier.KNOWN):
         return None
-    series, exclusions = 0.0, []
+    series, exclusions = 0.0, list[str]()
     for labels, number in targets:
         # The address is preferred to the label ``pod``, because a pod in another namespace can have the same name.
         names_pod = (*pod_labels[::-1], *POD_LABELS[:3], "exported_instance", "instance", *POD_LABELS[3:])
