@@ -144,7 +144,7 @@ def list_node_loads(
         "cpu_ratio": nodes["cpu_used_cores"] / nodes["cpu_cores"].where(nodes["cpu_cores"] > 0),
         "memory_ratio": nodes["memory_used_bytes"] / nodes["memory_bytes"].where(nodes["memory_bytes"] > 0),
     }
-    nodes = nodes.assign(**ratios, load=np.fmax(*ratios.values())).sort_values(
+    nodes = nodes.assign(**ratios, load=pd.DataFrame(ratios).max(axis=1)).sort_values(
         ["load", "node"], ascending=[False, True]
     )
     page = nodes.iloc[offset : offset + limit].drop(columns="load")
