@@ -133,13 +133,6 @@ def interference() -> Dashboard:
             Query(_calibration("found"), "found"),
             units={"stated": "percentunit", "found": "percentunit"},
         ),
-        time_series_panel(
-            "Incremental against full fit",
-            "Difference between the estimates, in standard errors of the full fit.",
-            Query(
-                merge_replicas(f"colocation_learning_distance{{{_CLUSTER}}}", "cluster", "of"), "{{cluster}} {{of}}"
-            ),
-        ),
     )
     victims = ("colocation_pair_slowdown_ratio", "victim")
     return build_dashboard(

@@ -14,8 +14,6 @@ Counts: TypeAlias = npt.NDArray[np.uint16]
 Hashes: TypeAlias = npt.NDArray[np.uint64]
 Mask: TypeAlias = npt.NDArray[np.bool_]
 
-#: Serialised data. Spark results arrive as memory views, because copying them would take seconds.
-Blob: TypeAlias = bytes | memoryview
 
 #: Placeholder for the end time of an activation or pod that has not ended.
 OPEN_END: Final = int(np.iinfo(np.int64).max)

@@ -242,7 +242,7 @@ class Snapshot:
         models: The active model of each cluster.
         attribution: By cluster, the last training run's activation counts per attribution method, and its clock skew.
         tables: The tables of `TABLES`.
-        learning: Model metrics by cluster: ``drift`` by function, the ``distance`` between incremental and full fits,
+        learning: Model metrics by cluster: ``drift`` by function,
             ``calibration_error`` by status, and the ``stated`` and ``found`` probabilities by ``status/bin``.
             ``full_nodes`` holds the expected slowdown on each node that is often full.
     """

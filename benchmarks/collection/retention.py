@@ -15,7 +15,6 @@ import pyarrow.compute as pc
 
 from benchmarks.reporting import Figure
 from benchmarks.simulation import histories
-from featurestore.registry.training_states import state_directory
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import Settings, StoreSettings
@@ -59,7 +58,7 @@ soak = run
 
 
 def _measure_daily_sizes(scale: float) -> list[int]:
-    """Return the size of the database and its training state files in bytes at the end of each day."""
+    """Return the size of the database and its fitted slices in bytes at the end of each day."""
     count, pods = max(FUNCTIONS * 40, int(ACTIVATIONS * scale)), max(2, int(PODS * scale))
     sizes = []
     with tempfile.TemporaryDirectory(prefix="retention-") as directory:
@@ -80,7 +79,7 @@ def _measure_daily_sizes(scale: float) -> list[int]:
             if number % TRAINING_INTERVAL_DAYS == 0:
                 learn.run_training(settings, "bench", now=lambda at=now: at, store=store)  # type: ignore[misc]
             learn.apply_retention(settings, store, now)
-            files = [store.path, *state_directory(store).glob("*.arrow")]
+            files = [store.path, *store.slice_directory.glob("*.slice")]
             sizes.append(sum(file.stat().st_size for file in files))
             print(f"day {number + 1}: {sizes[-1] / 2**20:.2f} MiB", flush=True)
     return sizes

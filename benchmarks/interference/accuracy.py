@@ -34,7 +34,7 @@ from benchmarks.interference.upper_bounds import explain_missed_aims
 from benchmarks.placement import feedback
 from benchmarks.reporting import Figure, format_table
 from benchmarks.simulation import cluster
-from benchmarks.training import incremental
+from benchmarks.training import refit
 from featurestore.functions.types import VictimFit
 
 #: Seeds of the reported scenarios, chosen in advance. Tuning used seeds below 1,000 and 70,001 to 70,030. Earlier
@@ -154,7 +154,7 @@ def summarize_measure(measure: Measure, results: Sequence[Mapping[str, ScoredPai
 def main(arguments: Sequence[str]) -> int:
     """Print each section as it finishes, and return 1 if any figure missed its goal.
 
-    The sections cover simulated clusters, incremental training, and the slowdowns learned from the demo's recording.
+    The sections cover simulated clusters, training time, and the slowdowns learned from the demo's recording.
     """
     scale = float(arguments[0]) if arguments else 1.0
     machine = f"{platform.machine()}, {os.cpu_count()} CPUs, Python {platform.python_version()}"
@@ -172,7 +172,7 @@ def main(arguments: Sequence[str]) -> int:
 #: The sections of the output, in order.
 PARTS: Mapping[str, Callable[[float], list[Figure]]] = {
     "simulated clusters": run,
-    "learning through the store": incremental.run,
+    "learning through the store": refit.run,
     "the demo's recorded contention": demo_slowdowns.run,
 }
 

@@ -35,20 +35,18 @@ from threadpoolctl import threadpool_limits
 from benchmarks.interference.metrics import Bools, Floats, ScoredPairs
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import build_designs, fit_victims, naive_ratio
-from benchmarks.training.incremental import END, to_activation_table
+from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense, to_evidence, to_predictions
+from benchmarks.training.refit import END, fit_period, to_activation_table
 from featurestore.arrow_conversion import to_codes, to_floats
-from featurestore.functions.pairs.classify import PairTable, estimate_pairs
+from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.pairs.posterior import fit_posterior
 from featurestore.functions.pairs.systematic_error import SYSTEMATIC_ERROR
 from featurestore.functions.pairs.unseen_pair_prediction import predict_pairs
-from featurestore.functions.types import EstimatorOptions, PairEvidence, PairPredictions, VictimFit
+from featurestore.functions.types import EstimatorOptions, VictimFit
 from featurestore.profiles.function_profiles import AMOUNTS
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.store.training_data import read_period
-from featurestore.training.config import to_micros
-from featurestore.training.engines.base import TrainingData, TrainingOptions
-from featurestore.training.engines.local import fit_full
+from featurestore.training.engines.base import TrainingOptions
 from pipeline.records import Batch, Period
 from pipeline.schemas import PROFILES
 
@@ -127,9 +125,7 @@ def train_pair_table(scenario: cluster.Scenario, records: cluster.Records) -> Tr
         for name, rows in (("activations", activations), ("profiles", pa.table(declared, PROFILES))):
             ingest(store, "bench", Batch(name, rows), collected=END, overlap=timedelta(0))
         period = Period(END - timedelta(seconds=seconds + 1), END + timedelta(seconds=1))
-        tables = read_period(store, "bench", period)
-    data = TrainingData(**tables, since=to_micros(period.since), until=to_micros(period.until))
-    pairs = fit_full(data, TrainingOptions()).tables["pairs"]
+        pairs = fit_period(store, "bench", period, TrainingOptions())[1].tables["pairs"]
     position = to_codes(pairs["victim"], pa.array(names)) * functions + to_codes(pairs["aggressor"], pa.array(names))
     probability, overlaps = np.full(functions**2, np.nan), np.zeros(functions**2)
     probability[position], overlaps[position] = (
@@ -143,7 +139,7 @@ def train_pair_table(scenario: cluster.Scenario, records: cluster.Records) -> Tr
 def estimate_pair_table(fitted: Sequence[VictimFit], profile: Floats) -> PairTable:
     """Combine the fits of all victims into a pair table. The oracle needs this, because it alters the fits."""
     with threadpool_limits(1):
-        return estimate_pairs(fitted, profile).to_dense(len(fitted))
+        return to_dense(estimate_pairs(fitted, profile), len(fitted))
 
 
 def predict_naive(records: cluster.Records, node_type: Ints, functions: int) -> Floats:
@@ -188,7 +184,7 @@ def _predict_informed(scenario: cluster.Scenario, fitted: Sequence[VictimFit]) -
     """
     prior = _predict_latent(scenario)
     with threadpool_limits(1):
-        posterior = fit_posterior(fitted, EstimatorOptions(), PairPredictions.from_matrix(prior))
+        posterior = fit_posterior(fitted, EstimatorOptions(), to_predictions(prior))
     estimated = np.isfinite(posterior.estimate) & np.isfinite(posterior.error)
     probability = prior.ravel().copy()
     score, noise, threshold = _latent_scores(scenario)
@@ -225,7 +221,7 @@ def _predict_from_true_labels(scenario: cluster.Scenario, ours: TrainedPairs) ->
     seen = (ours.effective_overlaps > 0).reshape(functions, functions)
     odds = np.where(seen, np.where(scenario.interferes, 6.0, -6.0), np.nan)
     predictions = predict_pairs(
-        PairEvidence.from_matrices(odds, seen.astype(np.float64)), scenario.profile, scenario.setting.interfering
+        to_evidence(odds, seen.astype(np.float64)), scenario.profile, scenario.setting.interfering
     )
     return (
         np.full(len(ours.victim), np.nan) if predictions is None else predictions.lookup(ours.victim, ours.aggressor)

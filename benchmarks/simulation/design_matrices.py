@@ -7,9 +7,10 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from benchmarks.simulation.cluster import Records
+from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense
 from featurestore.functions.features.concurrency import ConcurrencyQuery, build_events, sweep_concurrency
 from featurestore.functions.features.exposure import sweep_exposure
-from featurestore.functions.pairs.classify import PairTable, estimate_pairs
+from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.regression.victim_fit import fit_victim
 from featurestore.functions.types import ClusterConcurrency, EstimatorOptions, VictimDesign, VictimFit
 
@@ -120,7 +121,7 @@ def learn_pair_table(
     """Return the pair table that training would produce from the records."""
     fits = fit_victims(records, node_type, functions, options, execution)
     with threadpool_limits(1):
-        return estimate_pairs(fits, profiles, options).to_dense(functions)
+        return to_dense(estimate_pairs(fits, profiles, options), functions)
 
 
 def naive_ratio(design: VictimDesign) -> Floats:

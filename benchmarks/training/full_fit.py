@@ -95,9 +95,9 @@ def create_store(directory: Path, activations: int, functions: int, nodes: int) 
 
 
 def build_settings(directory: Path) -> Settings:
-    """Return settings under which the whole history is trained in a single fit."""
+    """Return settings under which only time limits the slices, so that there are four."""
     store = StoreSettings(path=directory / "history.duckdb")
-    return Settings(store=store, learn=LearnSettings(activations=10 * ACTIVATIONS))
+    return Settings(store=store, learn=LearnSettings(activations=ACTIVATIONS))
 
 
 def train_locally(directory: Path) -> TrainingCost:

@@ -22,8 +22,6 @@ ACTIVATIONS_PER_DAY = 1_000_000
 LENGTHS, SOAK_DAYS = (1, 2, 4), 100
 MAX_MEMORY_MIB = 2048
 
-#: The value of ``learn.activations``. It is below the default, which keeps the process under the memory goal.
-_CHUNK_ACTIVATIONS = 300_000
 _START = datetime(2024, 3, 1, tzinfo=UTC)
 _DAY = timedelta(days=1)
 
@@ -66,10 +64,8 @@ def _measure(days: int, scale: float, functions: int, *, daily: bool) -> Figure:
 
 
 def _settings(directory: Path, scale: float) -> Settings:
-    """Return settings without periodic full fits, so that new days are added incrementally."""
-    learning = LearnSettings(activations=max(1000, round(_CHUNK_ACTIVATIONS * scale))).model_copy(
-        update={"full_every": 2 * SOAK_DAYS * _DAY}
-    )
+    """Return the default settings, with slices that shrink with the scale."""
+    learning = LearnSettings(activations=max(1000, round(LearnSettings().activations * scale)))
     return Settings(store=StoreSettings(path=directory / "history.duckdb"), learn=learning)
 
 

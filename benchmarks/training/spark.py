@@ -43,7 +43,6 @@ _JVM_OPTIONS = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
 SPARK_SETTINGS = {
     "spark.executor.memory": "3g",
     "spark.driver.memory": "2g",
-    "spark.shuffle.compress": "false",  # Compression does not pay on a single machine.
     "spark.driver.host": "127.0.0.1",
     "spark.driver.extraJavaOptions": _JVM_OPTIONS,
     # A small initial heap causes a full garbage collection each time it grows.
@@ -59,7 +58,6 @@ class _SparkRun(NamedTuple):
     seconds: float
     startup_seconds: float
     driver_peak_mib: float
-    driver_pid: int
 
 
 def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
@@ -84,16 +82,10 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
         store = Store(build_settings(measured).store.path)
         spark_model, local_model = store.read(lambda con: models.list_models(con, "bench"))[:2]  # Newest first.
         difference = _compare_pair_tables(store, local_model, spark_model)
-    steps = spark_model.metrics["engine"]["steps"].values()
-    workers = {process for step in steps for process in step["processes"]}
-    on_driver = sum(process.endswith(f":{spark_runs[-1].driver_pid}") for process in workers)
     local, spark = (summarize([result.seconds for result in runs]) for runs in (local_runs, spark_runs))
     ratio = spark.median / local.median
     local_peak = max(result.peak_mib for result in local_runs)
-    peaks = {
-        "driver": max(result.driver_peak_mib for result in spark_runs),
-        "largest worker": max(step["peak_mb"] for step in steps),
-    }
+    driver_peak = max(result.driver_peak_mib for result in spark_runs)
     return [
         Figure("Spark start-up", summarize([result.startup_seconds for result in spark_runs]).median, "s"),
         Figure(
@@ -107,8 +99,6 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
             met=ratio <= MAX_RATIO if scale >= 1 else None,
             note=f"{count:,} activations of {functions:,} functions; baseline: the local engine; rounds: {rounds}",
         ),
-        Figure("Python processes that ran tasks", len(workers), "", goal=">= 2", met=len(workers) >= 2),
-        Figure("driver processes among them", on_driver, "", goal="0", met=not on_driver),
         Figure(
             "largest difference between the pair tables",
             difference,
@@ -117,10 +107,7 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
             met=difference <= TOLERANCE,
         ),
         Figure("peak memory of the local engine", local_peak, "MiB"),
-        *(
-            Figure(f"peak memory of Spark's {process}, in Python", peak, "MiB", local_peak, peak / local_peak)
-            for process, peak in peaks.items()
-        ),
+        Figure("peak memory of Spark's driver, in Python", driver_peak, "MiB", local_peak, driver_peak / local_peak),
     ]
 
 
@@ -164,9 +151,10 @@ def _train_on_spark(warm_up: Path, measured: Path) -> _SparkRun:
                 "bench",
                 engine=SparkEngine(session, str(directory / "tables")),
                 now=lambda: END + timedelta(seconds=1),  # Model versions are derived from the time.
+                full=True,
                 store=Store(settings.store.path),
             )
-        return _SparkRun(time.perf_counter() - started, startup_seconds, peak_memory_mib(), os.getpid())
+        return _SparkRun(time.perf_counter() - started, startup_seconds, peak_memory_mib())
 
 
 def _compare_pair_tables(store: Store, first: models.Model, second: models.Model) -> float:

@@ -2,7 +2,7 @@
 
 The simulated cluster runs 2,000 activations per second of 10,000 functions on 5,000 nodes. Simulating 15 minutes
 takes over a minute, so the same 15 minutes are repeated. Real load would make more pairs overlap. Each training runs
-in a new process. Runs at full hours read the most data, because a partition is committed an hour after it ends.
+in a new process. A slice is one hour long, and its fit also reads the hour before it.
 """
 
 import tempfile
@@ -14,7 +14,6 @@ from pathlib import Path
 from benchmarks.processes import peak_memory_mib, run_in_subprocess
 from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster, histories
-from featurestore.registry import training_states
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from featurestore.training.report import TrainingReport
@@ -61,14 +60,12 @@ def _measure(size: float, quarters: Sequence[int]) -> Iterator[Figure]:
             ingest(store, "bench", batch, collected=end, overlap=schedule.overlap, started=end)
             if number in quarters:
                 report, seconds, cpu_seconds, peak = run_in_subprocess(_train, settings, end)
-                manifest = store.read(lambda con: training_states.read_manifest(con, "bench"))
-                carried_over = manifest.header.carried_over_rows if manifest else 0
-                used = (report.training_rows + carried_over) / (number * rows.num_rows)
+                used = report.training_rows / (number * rows.num_rows)
                 yield Figure(
                     f"training after {end:%H:%M} h, {number * rows.num_rows:,} activations in the store",
                     seconds,
                     "s",
-                    note=f"{report.activations:,} read, CPU {cpu_seconds:,.0f} s; schedule.job_limit is {limit:g} s",
+                    note=f"CPU {cpu_seconds:,.0f} s; schedule.job_limit is {limit:g} s",
                 )
                 yield Figure(f"peak memory after {end:%H:%M} h", peak, "MiB")
                 yield Figure(

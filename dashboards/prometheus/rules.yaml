@@ -117,7 +117,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.cluster }}: {{ $labels.function }} deviates from its model"
-      description: "Recent durations are {{ $value | humanize }} standard deviations off. If this lasts, the next full fit adapts the model."
+      description: "Recent durations are {{ $value | humanize }} standard deviations off. If this lasts, the next slice of time adapts the model."
   - alert: ColocationFewUsableActivations
     expr: max by (cluster) (colocation_usable_activations_ratio) < 0.8
     for: 3h

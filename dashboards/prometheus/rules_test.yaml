@@ -158,7 +158,7 @@ tests:
     - exp_labels: {severity: warning, cluster: c1, function: guest/a}
       exp_annotations:
         summary: "c1: guest/a deviates from its model"
-        description: "Recent durations are 4.5 standard deviations off. If this lasts, the next full fit adapts the model."
+        description: "Recent durations are 4.5 standard deviations off. If this lasts, the next slice of time adapts the model."
   - {alertname: ColocationModelHeldBack, eval_time: 5h, exp_alerts: []}
   - alertname: ColocationModelHeldBack
     eval_time: 6h10m

@@ -19,7 +19,7 @@ _Read = Callable[[str, Mapping[str, object]], pa.Table]
 
 #: Number of findings, from the top, that get a plot.
 MAX_PLOTS: Final = 100
-#: Fewer pairs of functions are plotted, and only from the latest activations, to keep incremental training fast.
+#: Fewer pairs of functions are plotted, and only from the latest activations, to keep training fast.
 MAX_FUNCTION_PLOTS, _MAX_ACTIVATIONS = 40, 50_000
 
 _WINDOW_SERIES = """

@@ -9,31 +9,24 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
-from featurestore.arrow_conversion import from_codes, from_floats
+from featurestore.array_types import Floats
+from featurestore.arrow_conversion import from_codes, from_floats, to_floats
 from featurestore.functions.naive_estimate import NaiveComparison
 from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.regression.reverse_causation import correct_reverse_causation
 from featurestore.functions.types import SparseFit
 from featurestore.schemas import DETAIL_TABLES
 
-#: The tables that only a full fit produces. Incremental updates keep those of the last full fit.
-FULL_FIT_TABLES = ("covariates", "comparisons")
-
-
-def empty_detail_tables() -> dict[str, pa.Table]:
-    """Return an empty Arrow table for each of a model's diagnostic tables (`DETAIL_TABLES`)."""
-    return {name: schema.empty_table() for name, schema in DETAIL_TABLES.items()}
+#: The diagnostic tables of the model of functions.
+FIT_TABLES = ("pair_evidence", "fits", "baselines", "covariates", "comparisons")
 
 
 def build_fit_tables(
-    functions: pa.Array, node_types: pa.Array, fits: Sequence[SparseFit], pairs: PairTable
+    functions: pa.Array, node_types: pa.Array, fits: Sequence[SparseFit], pairs: PairTable, comparisons: pa.Table
 ) -> dict[str, pa.Table]:
-    """Build the diagnostic tables that describe the regressions: raw estimates, fit quality and baselines.
-
-    They are named pair_evidence, fits and baselines. `fits` must hold one result per function.
-    """
+    """Build the `FIT_TABLES` from one fit per function, and from the pooled results of `build_comparison_table`."""
     if not fits:
-        return {name: DETAIL_TABLES[name].empty_table() for name in ("pair_evidence", "fits", "baselines")}
+        return {name: DETAIL_TABLES[name].empty_table() for name in FIT_TABLES}
     fits = correct_reverse_causation(fits)
     # The pairs that overlapped are in the same order in the pair table and in the concatenated fits.
     rows = np.flatnonzero(pairs.effective_overlaps > 0)
@@ -43,6 +36,8 @@ def build_fit_tables(
         return from_floats(np.concatenate([getattr(fit, name) for fit in fits])[overlapped])
 
     baselines = [(fit.victim, node_type, seconds) for fit in fits for node_type, seconds in fit.baselines.items()]
+    effects = [(fit.victim, name, float(effect)) for fit in fits for name, effect in fit.covariate_effects.items()]
+    naive = np.expm1(to_floats(comparisons["log_naive"]))
     type_names = [*node_types.to_pylist(), ""]  # The last element is for type -1.
     return {
         "pair_evidence": _build_table(
@@ -70,25 +65,6 @@ def build_fit_tables(
             node_type=pa.array([type_names[node_type] for _, node_type, _ in baselines], pa.string()),
             baseline_ms=pa.array([1000 * seconds for _, _, seconds in baselines], pa.float64()),
         ),
-    }
-
-
-def build_comparison_tables(
-    functions: pa.Array, fits: Sequence[SparseFit], comparisons: Sequence[NaiveComparison]
-) -> dict[str, pa.Table]:
-    """Build the diagnostic tables of covariate effects and naive slowdown estimates (comparisons).
-
-    `comparisons` holds one entry for each of `fits`.
-    """
-    if not fits:
-        return {name: DETAIL_TABLES[name].empty_table() for name in FULL_FIT_TABLES}
-    n_aggressors = [len(comparison.aggressor) for comparison in comparisons]
-
-    def pair_column(name: str) -> pa.Array:
-        return from_floats(np.concatenate([getattr(comparison, name) for comparison in comparisons]))
-
-    effects = [(fit.victim, name, float(effect)) for fit in fits for name, effect in fit.covariate_effects.items()]
-    return {
         "covariates": _build_table(
             "covariates",
             function=from_codes(np.array([victim for victim, _, _ in effects], np.int64), functions),
@@ -97,13 +73,32 @@ def build_comparison_tables(
         ),
         "comparisons": _build_table(
             "comparisons",
-            victim=from_codes(np.repeat([fit.victim for fit in fits], n_aggressors), functions),
-            aggressor=from_codes(np.concatenate([comparison.aggressor for comparison in comparisons]), functions),
-            alone=pa.array(np.repeat([comparison.alone for comparison in comparisons], n_aggressors)),
-            **{name: pair_column(name) for name in ("naive", "cold_beside", "cold_without")},
-            **{f"{part}_part": pair_column(part) for part in ("own", "others", "node_types", "rest")},
+            naive=pa.array(naive),
+            **dict(zip(comparisons.column_names, comparisons.columns, strict=True)),
         ),
     }
+
+
+def build_comparison_table(
+    functions: pa.Array, fits: Sequence[SparseFit], comparisons: Sequence[NaiveComparison]
+) -> pa.Table:
+    """Build a slice's naive estimates, with one comparison for each of `fits`, in a form that can be averaged."""
+    n_aggressors = [len(comparison.aggressor) for comparison in comparisons]
+
+    def concatenate(name: str) -> Floats:
+        return np.concatenate([np.zeros(0), *(getattr(comparison, name) for comparison in comparisons)])
+
+    return pa.table(
+        {
+            "victim": from_codes(np.repeat([fit.victim for fit in fits], n_aggressors), functions),
+            "aggressor": from_codes(concatenate("aggressor").astype(np.int64), functions),
+            "activations": concatenate("activations"),
+            "alone": np.repeat([comparison.alone for comparison in comparisons], n_aggressors).astype(np.int64),
+            "log_naive": np.log1p(concatenate("naive")),
+            **{name: from_floats(concatenate(name)) for name in ("cold_beside", "cold_without")},
+            **{f"{part}_part": from_floats(concatenate(part)) for part in ("own", "others", "node_types", "rest")},
+        }
+    )
 
 
 def _build_table(name: str, **columns: pa.Array) -> pa.Table:

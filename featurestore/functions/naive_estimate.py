@@ -27,6 +27,7 @@ class NaiveComparison:
 
     Attributes:
         aggressor: Function codes, ascending.
+        activations: Number of the victim's activations with each aggressor.
         naive: The naive slowdown, as a fraction.
         own: The part that the aggressor causes.
         others: The part that other co-runners cause.
@@ -38,6 +39,7 @@ class NaiveComparison:
     """
 
     aggressor: Ints
+    activations: Ints
     naive: Floats
     own: Floats
     others: Floats
@@ -92,6 +94,7 @@ def decompose_naive_estimate(
     cold_beside, cold_without = means(design.cold.astype(np.float64))
     return NaiveComparison(
         aggressor=compared,
+        activations=n_with[compared],
         naive=np.expm1(total),
         own=own,
         others=co_runners - own,

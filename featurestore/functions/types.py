@@ -5,7 +5,7 @@ Functions, nodes and node types are identified by integer codes. Times are in se
 """
 
 from collections.abc import Mapping, Set
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 import numpy as np
@@ -27,8 +27,6 @@ _MAX_SPEEDUP, _MAX_SPEEDUP_SE = 0.1, 5.0
 class EstimatorOptions:
     """Hyperparameters of the regression and of the pair classification. The defaults suit any cluster.
 
-    The field names are stored in training states, so renaming one forces a full fit.
-
     Attributes:
         min_rows: A victim with fewer successful activations is not fitted.
         max_rows: A victim with more activations is subsampled evenly, which bounds time and memory.
@@ -47,6 +45,7 @@ class EstimatorOptions:
         common_sd: Standard deviation of an error that all slowdowns of one victim share.
         blocks: Number of time blocks for cluster-robust errors.
         iterations: Maximum number of IRLS iterations.
+        pooled: Whether the fit will be pooled with those of other slices of time. See `coefficient_estimation`.
         tolerance: The iterations stop when every step is below this fraction of its standard error.
     """
 
@@ -66,7 +65,12 @@ class EstimatorOptions:
     common_sd: float = 0.015
     blocks: int = 24
     iterations: int = 25
+    pooled: bool = False
     tolerance: float = 0.02
+
+    def for_pooling(self) -> "EstimatorOptions":
+        """Return the options for one of several slices. They admit less data, because it adds up over the slices."""
+        return replace(self, pooled=True, min_rows=self.min_rows // 2, column_overlaps=self.column_overlaps / 3)
 
 
 def slowdown_prior_precision(slowdown: Floats, prior_sd: float) -> Floats:
@@ -187,10 +191,14 @@ class TailEffects:
         values: Shape (m, 4). The first column is the log likelihood ratio of such an effect. The others assume that
             it exists: the mean and standard deviation of the log of the mean slowdown that it adds, and the increase
             of the log of the 95th percentile of the duration.
+        log_likelihood: The log likelihood ratio on the grid of `tail_effects`, shape (m, n_slowdowns, n_shares).
+        p95_shifts: The increase of the log of the 95th percentile at each point of that grid.
     """
 
     aggressors: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
     values: Floats = field(default_factory=lambda: np.zeros((0, 4)))
+    log_likelihood: Floats = field(default_factory=lambda: np.zeros(0))
+    p95_shifts: Floats = field(default_factory=lambda: np.zeros(0))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -215,11 +223,11 @@ class _Fit:
         log_slowdown: Their log(1 + slowdown), including uninformative estimates, shape (m,). The likelihood is
             closest to normal on this scale.
         precision: Inverse covariance of these values with the covariates marginalised, shape (m, m).
+        prior_precision: The part of its diagonal that comes from the weak prior on the slowdowns, shape (m,).
         baselines: Duration without interference, by node type code.
         noise: Standard deviation of the log duration.
         drift: Mean residual of the newest time block, divided by its standard error.
         covariate_effects: Standard deviation of each covariate group's contribution to the log duration.
-        cluster_load_effect: Effect of the cluster load; see `regression.covariates.cluster_load_effect`.
         halves: Log slowdowns and precision from the even and from the odd time blocks, for calibration. May be empty.
         end_corrected: Whether the end-of-run correction was applied.
         modes: The modes of the duration. All other fields describe durations that are scaled to the main mode.
@@ -240,11 +248,11 @@ class _Fit:
     columns: Ints
     log_slowdown: Floats
     precision: Floats
+    prior_precision: Floats = field(default_factory=lambda: np.zeros(0))
     baselines: Mapping[int, float] = field(default_factory=dict)
     noise: float = float("nan")
     drift: float = float("nan")
     covariate_effects: Mapping[str, float] = field(default_factory=dict)
-    cluster_load_effect: Floats = field(default_factory=lambda: np.zeros(3))
     halves: tuple[tuple[Floats, Floats], ...] = ()
     end_corrected: bool = False
     modes: DurationModes = field(default_factory=DurationModes)
@@ -273,15 +281,6 @@ class SparseFit(_Fit):
 
     functions: int
     co_runners: Ints
-
-    def to_dense(self) -> VictimFit:
-        """Convert to a `VictimFit`, whose arrays have an element for every function in the cluster."""
-        values: dict[str, Any] = {name: getattr(self, name) for name in _PER_VICTIM_FIELDS}
-        for name, default in PER_AGGRESSOR_DEFAULTS.items():
-            sparse = getattr(self, name)
-            values[name] = np.full(self.functions, default, sparse.dtype)
-            values[name][self.co_runners] = sparse
-        return VictimFit(**values)
 
 
 #: The per-aggressor fields of a fit, with their values for a function that never overlapped with the victim.
@@ -346,15 +345,6 @@ class PairEvidence:
     weight: Floats
     class_likelihoods: Floats | None = None
 
-    @classmethod
-    def from_matrices(cls, log_odds: Floats, weight: Floats) -> "PairEvidence":
-        """Build a `PairEvidence` from victim-by-aggressor matrices of log likelihood ratios and weights.
-
-        Both have shape (F, F). A NaN ratio marks a pair that never ran together.
-        """
-        victim, aggressor = np.nonzero(np.isfinite(log_odds))
-        return cls(len(log_odds), victim, aggressor, log_odds[victim, aggressor], weight[victim, aggressor])
-
 
 @dataclass(frozen=True, slots=True)
 class PairPredictions:
@@ -367,11 +357,6 @@ class PairPredictions:
 
     functions: Ints
     probability: Floats
-
-    @classmethod
-    def from_matrix(cls, probability: Floats) -> "PairPredictions":
-        """Wrap a victim-by-aggressor matrix of probabilities that covers all F functions, shape (F, F)."""
-        return cls(np.arange(len(probability)), probability)
 
     def lookup(self, victim: Ints, aggressor: Ints) -> Floats:
         """Return the predicted probability that each aggressor slows down its victim, or NaN if there is none."""

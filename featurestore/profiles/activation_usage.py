@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import OPEN_END, Floats, Ints, Mask
-from featurestore.arrow_conversion import TIME, from_floats, to_codes, to_floats, to_mask, to_micros, unique_strings
+from featurestore.arrow_conversion import from_floats, to_codes, to_floats, to_mask, to_micros, unique_strings
 from featurestore.functions.attribution.pod_usage_samples import PodSamples, build_pod_samples
 from featurestore.numeric.grouping import expand_ranges, join_as_of, search_in_groups
 from featurestore.profiles.function_profiles import AMOUNT_METRICS
@@ -62,7 +62,6 @@ def measure_usage(
     usage: pa.Table,
     *,
     step_us: int,
-    since_us: int | None = None,
 ) -> pa.Table:
     """Compute the resource usage and limits of activations.
 
@@ -72,7 +71,6 @@ def measure_usage(
         placements: Rows of the store's placements table.
         usage: Pod samples with the columns namespace, name, metric, at and value.
         step_us: Interval between samples.
-        since_us: If set, only activations that ended at this time or later are returned.
 
     Returns:
         A `RESOURCE_USAGE` table in the order of the input, without composites and triggers. The latency excludes
@@ -81,16 +79,10 @@ def measure_usage(
     start, end = to_micros(activations["start"]), to_micros(activations["end"])
     last_seen = np.maximum(start, end)
     np.copyto(last_seen, start, where=end == OPEN_END)
-    needed = returned = ~to_mask(activations["composite"])
-    if since_us is not None:
-        returned = needed & (last_seen >= since_us)
-        # Earlier activations matter only if they share a step with one that is returned.
-        cutoff = int(start[returned].min(initial=OPEN_END)) - step_us
-        needed = needed & (last_seen >= cutoff)
-        usage = usage.filter(pc.greater(usage["at"], pa.scalar(cutoff, pa.int64()).cast(TIME)))
+    needed = ~to_mask(activations["composite"])
     if not needed.all():
         activations, attributed = activations.filter(pa.array(needed)), attributed.filter(pa.array(needed))
-        start, end, last_seen, returned = start[needed], end[needed], last_seen[needed], returned[needed]
+        start, end, last_seen = start[needed], end[needed], last_seen[needed]
 
     pods = placements.filter(pc.is_valid(placements["function"]))
     amounts: dict[str, Floats | None] = {}
@@ -104,8 +96,7 @@ def measure_usage(
     columns |= {name: activations[name] for name in ("activation_id", "start", "end", "function")}
     columns |= {name: attributed[name] for name in ("node", "pod", "method")}
     columns |= {name: from_floats(values) for name, values in amounts.items() if values is not None}
-    table = pa.table(columns)
-    return (table if returned.all() else table.filter(pa.array(returned))).cast(RESOURCE_USAGE)
+    return pa.table(columns).cast(RESOURCE_USAGE)
 
 
 def _locate(

@@ -72,23 +72,12 @@ def empty_profiles() -> Profiles:
     return Profiles(codes, codes, amounts, amounts, amounts, amounts)
 
 
-def measure_profiles(
-    activations: Activations, placements: pa.Table, usage: pa.Table, specs: pa.Table, step_us: int
-) -> Profiles:
-    """Measure the typical CPU, memory, network and disk usage of every function that has usage samples.
-
-    The rows that cover all node types together come first.
-    """
-    profiles, peak_usage = measure_amounts(activations, placements, usage, step_us)
-    return add_node_shares(profiles, peak_usage, specs, activations.node_types)
-
-
 def measure_amounts(
     activations: Activations, placements: pa.Table, usage: pa.Table, step_us: int
 ) -> tuple[Profiles, Floats]:
     """Measure each function's resource usage in absolute units, leaving `Profiles.share` as NaN.
 
-    A function's rows depend only on its own activations and pods.
+    The rows that cover all node types together come first.
 
     Returns:
         The profiles, and for each amount the highest usage of one function on one node.

@@ -1,1 +1,1 @@
-"""Storage for trained models, training states and the published snapshot."""
+"""Storage for trained models, fitted slices and the published snapshot."""

@@ -5,7 +5,7 @@ Each cluster has one active model and keeps a few recent ones. Every function ta
 """
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
@@ -195,24 +195,6 @@ def select_model(con: DuckDBPyConnection, cluster: str, model: str, *, pinned: b
         """,
         {"model": name, "pinned": pinned, "cluster": cluster},
     )
-
-
-def copy_from_previous(con: DuckDBPyConnection, cluster: str, model: str, names: Sequence[str]) -> None:
-    """Copy the rows of the named diagnostic tables from the cluster's previous trained model to `model`.
-
-    Training uses this for the diagnostics that it did not recompute.
-    """
-    for name in names:
-        columns = ", ".join(f'"{column}"' for column in DETAIL_TABLES[name].names)
-        con.execute(
-            f"""
-            INSERT INTO {name} (model, cluster, {columns})
-            SELECT $model, cluster, {columns} FROM {name} WHERE cluster = $cluster AND model = (
-                SELECT arg_max(model, number) FROM models WHERE cluster = $cluster AND model <> $model
-            )
-            """,
-            {"model": model, "cluster": cluster},
-        )
 
 
 def read_table(

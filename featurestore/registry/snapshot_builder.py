@@ -174,13 +174,13 @@ def _read_model_table(
 def _training_metrics(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]:
     """Flatten a trained model's nested quality metrics into ``{metric: {key: number}}`` for the snapshot file.
 
-    ``drift`` measures how far recent durations deviate from the model, and ``distance`` how far incremental training
-    deviates from a fit on all data. ``calibration_error`` is keyed by the status of the function pairs (observed or
+    ``drift`` measures how far recent durations deviate from the model.
+    ``calibration_error`` is keyed by the status of the function pairs (observed or
     predicted). The bins of the calibration curve are keyed ``status/number``: ``stated`` is a bin's predicted
     probability, and ``found`` its observed frequency. ``full_nodes`` holds, by node, the slowdown that a new
     activation can expect because the node is full.
     """
-    flat = {name: dict(metrics[name]) for name in ("drift", "distance", "full_nodes") if metrics.get(name)}
+    flat = {name: dict(metrics[name]) for name in ("drift", "full_nodes") if metrics.get(name)}
     if calls := metrics.get("windows", {}).get("calls"):  # the number of known calls between workloads
         flat["windows"] = {"calls": calls}
     for status, status_metrics in metrics.get("calibration", {}).items():

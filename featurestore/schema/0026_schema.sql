@@ -260,8 +260,10 @@ CREATE TABLE pair_plots (            -- plot data of the top findings, as the JS
     document VARCHAR NOT NULL
 );
 
-CREATE TABLE training_states (           -- the JSON manifest names Arrow files in a directory next to the database
-    cluster VARCHAR NOT NULL, format_version INTEGER NOT NULL, manifest VARCHAR NOT NULL
+CREATE TABLE slices (                -- featurestore/registry/slices.py describes the columns and the files
+    cluster VARCHAR NOT NULL, since BIGINT NOT NULL, until BIGINT NOT NULL,
+    read_since BIGINT NOT NULL, read_until BIGINT NOT NULL, rows BIGINT NOT NULL,
+    fingerprint VARCHAR NOT NULL, merged BOOLEAN NOT NULL
 );
 
 -- Decisions and trials

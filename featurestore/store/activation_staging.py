@@ -18,7 +18,7 @@ import json
 import re
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 
 import duckdb
@@ -313,14 +313,6 @@ def _delete_changed_usage(con: DuckDBPyConnection, cluster: str, span: Mapping[s
             "DELETE FROM activation_usage USING stored WHERE NOT same AND activation_usage.rowid = stored.place"
         )
     return bool(same)
-
-
-def earliest_end_collected_since(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime | None:
-    """Return the earliest end of the activations collected at or after `since`, or None."""
-    row = con.execute(
-        'SELECT min(coalesce("end", "start")) FROM activations WHERE cluster = ? AND collected >= ?', [cluster, since]
-    ).fetchone()
-    return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
 
 
 def read_function_intervals(

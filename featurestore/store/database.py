@@ -215,10 +215,10 @@ class Store:
         return self.path.with_name(f"{self.path.name}.tmp")
 
     @property
-    def state_directory(self) -> Path:
-        """The directory, next to the database file, that holds the training states of all clusters."""
+    def slice_directory(self) -> Path:
+        """The directory, next to the database file, that holds the fitted slices of all clusters."""
         path = self.path.resolve()  # every symbolic link to the store must lead to the same directory
-        return path.with_name(f"{path.name}.training")
+        return path.with_name(f"{path.name}.slices")
 
     def write(self, work: Callable[[DuckDBPyConnection], T], prepared: DuckDBPyConnection | None = None) -> T:
         """Run a function in one transaction and return its result. Any exception rolls the transaction back.

@@ -98,15 +98,3 @@ def read_usage_step(con: DuckDBPyConnection, cluster: str) -> timedelta | None:
     """Return the step of the samples in `POD_USAGE`, or None if no function pod has windows."""
     [[step]] = con.execute(_STEP, {"cluster": cluster}).fetchall()
     return None if step is None else timedelta(seconds=step)
-
-
-def has_changed_since(con: DuckDBPyConnection, cluster: str, since: datetime) -> bool:
-    """Return whether placements, or windows of the pods in them, were imported after a given time."""
-    query = f"""
-    SELECT EXISTS (FROM placements WHERE {_IMPORTED} AND last_seen > $since) OR EXISTS (
-        FROM windows WHERE cluster = $cluster AND collected > $since
-            AND pod IN (SELECT pod FROM placements WHERE {_IMPORTED})
-    )
-    """
-    [[changed]] = con.execute(query, {"cluster": cluster, "since": since}).fetchall()
-    return bool(changed)

@@ -1,7 +1,5 @@
 """Queries for the activations' context: their lineage, their logged pods, and the pods that are not functions."""
 
-from datetime import datetime
-
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
@@ -98,13 +96,6 @@ def count_cold_starts_and_pods(con: DuckDBPyConnection, cluster: str, span: Peri
         query, {"cluster": cluster, "since": span.since, "until": span.until}
     ).fetchall()
     return int(cold_starts), int(pods)
-
-
-def count_late_logs(con: DuckDBPyConnection, cluster: str, before: datetime, collected_after: datetime) -> int:
-    """Count the activations that were logged before `before`, but whose logs arrived after `collected_after`."""
-    query = 'SELECT count(*) FROM logged_pods WHERE cluster = ? AND "at" < ? AND collected > ?'
-    [[count]] = con.execute(query, [cluster, before, collected_after]).fetchall()
-    return int(count)
 
 
 def merge_logged_pods(con: DuckDBPyConnection, batch: StagedBatch) -> int:

@@ -72,24 +72,6 @@ def read_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> pa.Tab
     )
 
 
-def count_newly_typed_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
-    """Count the nodes whose hardware type became known only after `since`, although they ran activations before.
-
-    Those activations now inherit the node's type, so anything learned from them is out of date.
-    """
-    new_nodes = con.execute(
-        "SELECT node FROM node_specs WHERE cluster = ? GROUP BY node HAVING min(valid_from) > ?", [cluster, since]
-    ).fetchall()
-    if not new_nodes:  # avoid scanning the activations
-        return 0
-    [[count]] = con.execute(
-        'SELECT count(DISTINCT node) FROM activations WHERE cluster = ? AND node_type IS NULL AND "start" < ?'
-        " AND node IN ?",
-        [cluster, since, [node for (node,) in new_nodes]],
-    ).fetchall()
-    return int(count)
-
-
 def read_workflows(con: DuckDBPyConnection, cluster: str) -> pa.Table:
     """Return the workflow definitions that were collected from a cluster, one row per workflow.
 

@@ -1,9 +1,9 @@
 """Choose the time period to train on, and read its data from the database.
 
-Large tables are read in slices, one transaction each, so that other processes never wait long for the file.
+Large tables are read in parts, one transaction each, so that other processes never wait long for the file.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -16,8 +16,8 @@ import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.array_types import Ints
-from featurestore.arrow_conversion import encode_strings
-from featurestore.schemas import OTHER_PODS, OTHER_PODS_MARGIN
+from featurestore.arrow_conversion import encode_strings, to_ints
+from featurestore.schemas import OTHER_PODS_MARGIN
 from featurestore.store import imported_pods, lineage_and_pods, queries, regions
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
@@ -25,8 +25,9 @@ from pipeline.records import Period
 
 #: Approximate number of rows per read transaction.
 ROWS_PER_READ = 250_000
+#: Width of the buckets of a `Histogram`, in microseconds.
+BUCKET_US = 300_000_000
 
-_Reader = Callable[[DuckDBPyConnection, str, Period], pa.Table]
 
 #: Older activations are ignored, so that subtracting a period of up to a century cannot overflow `datetime`.
 EARLIEST_TIME = datetime(200, 1, 1, tzinfo=UTC)
@@ -52,118 +53,113 @@ def newest_activation_start(con: DuckDBPyConnection, cluster: str, now: datetime
     return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
 
 
-def choose_period(
-    con: DuckDBPyConnection, cluster: str, now: datetime, span: timedelta, max_activations: int | None = None
-) -> Period:
-    """Choose the training period of a cluster.
+def choose_period(con: DuckDBPyConnection, cluster: str, now: datetime, span: timedelta) -> Period:
+    """Choose the training period of a cluster, which has the length `span`.
 
-    The period normally covers the last `span` before `now`. If all activations are older than that, it ends at the
-    newest activation. If the history was only imported, it starts `span` before the newest activation.
-
-    Args:
-        con: Store connection.
-        cluster: Cluster name.
-        now: Current time.
-        span: Length of the period.
-        max_activations: If the period has more activations, it is shortened by whole hours from the start.
-            The last hour is always included.
+    The period normally ends at `now`. If all activations are older than the period, it ends at the newest one. If the
+    history was only imported, it starts `span` before the newest activation.
     """
     last = newest_activation_start(con, cluster, now)
     ended = now if last is None else last + timedelta(seconds=1)
     until = now if last is None or last >= now - span else ended
-    since = until - span
-    if ended < until and queries.oldest_watermark(con, cluster, "activations") is None:
-        since = ended - span
-    if max_activations is not None:
-        hours, counts = count_by_hour(con, cluster, "start", Period(since, until))
-        beyond = np.flatnonzero(np.cumsum(counts[::-1])[::-1] > max_activations)
-        if len(beyond):
-            first = min(int(beyond[-1]) + 1, len(hours) - 1)
-            since = max(since, _EPOCH + timedelta(hours=int(hours[first])))
-    return Period(since, until)
-
-
-def count_by_hour(con: DuckDBPyConnection, cluster: str, time: str, span: Period) -> tuple[Ints, Ints]:
-    """Count the activations in each hour of a time range, by their start or end time.
-
-    OpenWhisk sequences, conductors and triggers are not counted, because they only invoke other functions.
-
-    Returns:
-        The hours since the epoch that have activations, in ascending order, and the count for each.
-    """
-    rows = con.execute(
-        f"""
-        SELECT epoch_us("{time}") // 3600000000 AS hour, count(*) AS runs FROM activations
-        WHERE cluster = ? AND "{time}" >= ? AND "{time}" < ? AND NOT composite GROUP BY 1 ORDER BY 1
-        """,
-        [cluster, span.since, span.until],
-    ).fetchall()
-    hours, counts = np.array(rows, np.int64).reshape(-1, 2).T
-    return hours, counts
+    is_imported = ended < until and queries.oldest_watermark(con, cluster, "activations") is None
+    return Period((ended if is_imported else until) - span, until)
 
 
 @dataclass(frozen=True, slots=True)
-class PartialRead:
-    """A half-finished read of training data: the tables read so far, and the time slices of the large tables."""
+class Histogram:
+    """A cluster's activations by the bucket of time in which they started. Empty buckets are omitted.
 
-    span: Period
-    tables: Mapping[str, pa.Table]
-    slices: Mapping[str, Sequence[Period]]
+    Attributes:
+        start: Start of each bucket in epoch microseconds, ascending.
+        rows: Number of activations.
+        last_end: Their latest end. An activation without an end is assumed to last until its timeout.
+    """
+
+    start: Ints
+    rows: Ints
+    last_end: Ints
+
+    def count(self, since: int, until: int) -> int:
+        """Return the number of activations between the starts of two buckets."""
+        return int(self.rows[slice(*np.searchsorted(self.start, [since, until]))].sum())
+
+
+def read_histogram(con: DuckDBPyConnection, cluster: str) -> Histogram:
+    """Summarise when a cluster's activations ran, including the checkpoints of stream jobs."""
+    query = """
+    SELECT floor(epoch_us("start") / $bucket)::BIGINT * $bucket, count(*), max(last_end) FROM (
+        SELECT "start", if(composite, epoch_us("start"),
+            coalesce(epoch_us("end"), epoch_us("start") + 1000 * least(coalesce(timeout_ms, 0), 86400000))
+        ) AS last_end
+        FROM activations WHERE cluster = $cluster
+        UNION ALL SELECT started, epoch_us(ended) FROM region_spans WHERE cluster = $cluster AND kind = 'drain'
+    ) WHERE "start" >= $earliest GROUP BY 1 ORDER BY 1
+    """
+    table = query_arrow(con, query, {"cluster": cluster, "bucket": BUCKET_US, "earliest": EARLIEST_TIME})
+    return Histogram(*(to_ints(column, 0) for column in table.columns))
+
+
+def count_activations(con: DuckDBPyConnection, cluster: str, span: Period) -> int:
+    """Count the activations that started in a time range, without the checkpoints of stream jobs."""
+    query = 'SELECT count(*) FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ?'
+    [[count]] = con.execute(query, [cluster, span.since, span.until]).fetchall()
+    return int(count)
+
+
+# A later change to a pod or a node must not affect the digest of an earlier period. Activations may precede the first
+# specification of their node, so its type counts whenever it was recorded.
+_DIGEST = """
+WITH runs AS NOT MATERIALIZED (
+    FROM activations WHERE cluster = $cluster AND "start" >= $since AND "start" < $until
+), pods AS (
+    FROM placements WHERE cluster = $cluster AND started < $until AND coalesce(ended, $until) > $since
+), specs AS (
+    FROM node_specs WHERE cluster = $cluster AND coalesce(valid_to, $until) > $since
+)
+SELECT
+    (SELECT sum(hash("start", collected, node, node_type)) FROM runs),
+    (SELECT sum(hash(uid, node, function, function_from, started, least(ended, $until), cpu_limit_cores)) FROM pods),
+    (SELECT sum(DISTINCT hash(node, node_type)) FROM specs
+        WHERE node IN (SELECT node FROM runs UNION SELECT node FROM pods)),
+    (SELECT sum(DISTINCT hash(kernel)) FROM specs WHERE valid_from < $until),
+    (SELECT sum(hash("time", collected)) FROM windows WHERE cluster = $cluster
+        AND "time" >= $since - $margin AND "time" < $until + $margin),
+    (SELECT count(*) FROM logged_pods WHERE cluster = $cluster
+        AND "at" >= $since - $margin AND "at" < $until + $margin)
+"""
+
+
+def digest_period(con: DuckDBPyConnection, cluster: str, span: Period) -> tuple[int | None, ...]:
+    """Return numbers that change when the data that `read_period` returns for a time range changes."""
+    values = {"cluster": cluster, "since": span.since, "until": span.until, "margin": OTHER_PODS_MARGIN}
+    return con.execute(_DIGEST, values).fetchall()[0]
 
 
 def read_period(store: Store, cluster: str, span: Period, part: int = ROWS_PER_READ) -> Mapping[str, pa.Table]:
-    """Read from the database all tables that are needed to train a cluster's model on one time range.
+    """Read the tables that are needed to fit the activations of one time range.
 
-    Activations and usage are read in slices of about `part` rows. Rows that are added to a slice after it has been
-    read are not included.
+    Large tables are read in parts of about `part` rows. Rows that are added to a part after it has been read are not
+    included.
 
     Returns:
         The tables ``activations`` (sorted by start, including the checkpoints of stream jobs), ``placements`` (which
-        pod ran on which node), ``nodes``, ``usage`` (measured per pod), ``declared`` (the resource usage that users
-        specified), ``workflows``, ``lineage`` and ``other_pods`` (usage windows of the pods that are not functions).
+        pod ran on which node), ``nodes``, ``usage`` (measured per pod) and ``other_pods`` (usage windows of the pods
+        that are not functions).
     """
-    return finish_period_read(store, cluster, store.read(lambda con: begin_period_read(con, cluster, span, part)))
 
+    def read_large(read: Callable[..., pa.Table], table: str, period: Period) -> pa.Table:
+        cuts = store.read(lambda con: split_period(con, table, cluster, period, part))
+        parts = read_and_compact(store, (partial(read, cluster=cluster, span=cut) for cut in cuts))
+        return pa.concat_tables(parts).unify_dictionaries()
 
-def begin_period_read(con: DuckDBPyConnection, cluster: str, span: Period, part: int = ROWS_PER_READ) -> PartialRead:
-    """Read the small training tables of a time period, and plan the time slices in which to read the large ones.
-
-    This is the first transaction of `read_period`, for callers that need other reads in the same transaction.
-    """
-    cuts = {name: split_period(con, name, cluster, span, part) for name in LARGE_TABLES}
-    tables = {
-        "placements": queries.read_placements(con, cluster, span.since, span.until),
-        "nodes": queries.read_nodes(con, cluster, span.since),  # includes each node's first specification
-        "declared": queries.read_declared_profiles(con, cluster),
-        "workflows": queries.read_workflows(con, cluster),
-        "lineage": lineage_and_pods.read_lineage(con, cluster),
-    }
-    if all(len(table_slices) == 1 for table_slices in cuts.values()):
-        tables |= {name: read(con, cluster, span) for name, read in LARGE_TABLES.items()}
     around = Period(span.since - OTHER_PODS_MARGIN, span.until + OTHER_PODS_MARGIN)
-    exists = "SELECT 1 FROM {} WHERE cluster = ? AND {} >= ? LIMIT 1"
-    has_both = all(
-        con.execute(exists.format(name, _TIME_COLUMNS[name]), [cluster, around.since]).fetchall()
-        for name in ("windows", "activations")
-    )
-    cuts["other_pods"] = split_period(con, "windows", cluster, around, part) if has_both else []
-    return PartialRead(span, tables, cuts)
-
-
-def finish_period_read(store: Store, cluster: str, partial_read: PartialRead) -> Mapping[str, pa.Table]:
-    """Read the activations and usage samples that `begin_period_read` left, and return all training tables."""
-    tables = dict(partial_read.tables)
-    for name, read in LARGE_TABLES.items():
-        if name in tables:
-            tables[name] = _compact(tables[name])
-        else:
-            reads = (partial(_read_slice, read, cluster, time_slice) for time_slice in partial_read.slices[name])
-            tables[name] = pa.concat_tables(read_and_compact(store, reads)).unify_dictionaries()
-    other_pods = (
-        store.read(partial(_read_slice, lineage_and_pods.read_other_pods, cluster, time_slice))
-        for time_slice in partial_read.slices["other_pods"]
-    )
-    return {**tables, "other_pods": pa.concat_tables([OTHER_PODS.empty_table(), *other_pods])}
+    return {
+        "placements": store.read(lambda con: queries.read_placements(con, cluster, span.since, span.until)),
+        "nodes": store.read(lambda con: queries.read_nodes(con, cluster, span.since)),
+        **{name: read_large(read, name, span) for name, read in LARGE_TABLES.items()},
+        "other_pods": read_large(lineage_and_pods.read_other_pods, "windows", around),
+    }
 
 
 def read_and_compact(store: Store, reads: Iterable[Callable[[DuckDBPyConnection], pa.Table]]) -> list[pa.Table]:
@@ -178,10 +174,6 @@ def read_and_compact(store: Store, reads: Iterable[Callable[[DuckDBPyConnection]
             if len(futures) > 2:
                 futures[-3].result()
         return [future.result() for future in futures]
-
-
-def _read_slice(read: _Reader, cluster: str, span: Period, con: DuckDBPyConnection) -> pa.Table:
-    return read(con, cluster, span)
 
 
 def read_activations(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.Table:
@@ -219,7 +211,7 @@ def _read_pod_usage(con: DuckDBPyConnection, cluster: str, span: Period) -> pa.T
 
 
 #: Readers of the tables that may be too large for one transaction.
-LARGE_TABLES: Mapping[str, _Reader] = {
+LARGE_TABLES: Mapping[str, Callable[[DuckDBPyConnection, str, Period], pa.Table]] = {
     "activations": read_activations,
     "usage": _read_pod_usage,
 }
@@ -266,8 +258,8 @@ def _compact(table: pa.Table) -> pa.Table:
 
 
 def has_function_data(con: DuckDBPyConnection, cluster: str) -> bool:
-    """Return whether a cluster has any input for the activation model: activations, drains or declared profiles."""
-    tables = ("activations", "region_spans", "declared_profiles")
+    """Return whether a cluster has any input for the activation model: activations, drains, slices or profiles."""
+    tables = ("activations", "region_spans", "slices", "declared_profiles")
     [[exists]] = con.execute(
         "SELECT " + " OR ".join(f"EXISTS (FROM {table} WHERE cluster = $cluster)" for table in tables),
         {"cluster": cluster},
@@ -277,6 +269,6 @@ def has_function_data(con: DuckDBPyConnection, cluster: str) -> bool:
 
 def list_clusters(con: DuckDBPyConnection) -> list[str]:
     """Return the sorted names of the clusters that have activations, windows, placements, profiles or nodes."""
-    tables = ("activations", "placements", "declared_profiles", "node_specs", "windows")
+    tables = ("activations", "placements", "declared_profiles", "node_specs", "windows", "slices")
     result = con.execute(" UNION ".join(f"SELECT cluster FROM {table}" for table in tables) + " ORDER BY 1")
     return [cluster for (cluster,) in result.fetchall()]

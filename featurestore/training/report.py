@@ -10,7 +10,6 @@ from featurestore.registry.models import Model
 from featurestore.schemas import describe_usable_share
 from featurestore.training.acceptance import HeldBack
 from featurestore.training.engines.base import TrainingResult
-from featurestore.training.plan import FullFitPlan, Plan
 from featurestore.training.window_training import WINDOWS_METRIC
 from pipeline.timestamp_format import format_minute
 
@@ -28,7 +27,7 @@ class TrainingReport:
         snapshot: Version of the published snapshot.
         period_start: Start of the model's training period.
         period_end: End of the model's training period.
-        activations: Number of activations read.
+        activations: Number of activations in the slices of the training period.
         training_rows: Number of training rows.
         functions: Number of functions.
         pairs: Number of (victim, aggressor) pairs by status, such as observed or unknown.
@@ -73,41 +72,32 @@ class TrainingReport:
         )
         return replace(self, message=_join(self.message, note)) if cold_starts > 1.05 * pods + 2 else self
 
-    def after_backfill(self, n_chunks: int) -> "TrainingReport":
-        """Return the report with a note that the history was too long for one fit and was trained in chunks."""
-        note = (
-            f"trained in {n_chunks + 1} chunks (see learn.activations); counts and time may cover only the last one"
-        )
-        return replace(self, message=_join(self.message, note))
-
 
 def build_report(
-    plan: Plan, result: TrainingResult, model: Model, held_back: HeldBack, snapshot_version: str, duration: timedelta
+    result: TrainingResult, model: Model, held_back: HeldBack, snapshot_version: str, duration: timedelta
 ) -> TrainingReport:
     """Summarize a training run for the user. `model` is the new model, or the previous one if nothing changed."""
-    unchanged = refitted = ""
+    unchanged = ""
     if not result.changed:
         unchanged = (
             f"nothing new since model {model.number} was learned, {format_minute(model.created.astimezone(UTC))} UTC"
         )
-    if isinstance(plan, FullFitPlan) and plan.unexpected_cause:
-        refitted = f"ran a full fit because {plan.unexpected_cause}"
     windows = result.metrics.get(WINDOWS_METRIC, {})
     problems = [_describe_data_problem(result)] if result.metrics["activations"] or not windows else []
-    problems.append(": ".join(filter(None, describe_usable_share(result.attribution, _REPORTED_BELOW))))
+    problems.append(": ".join(filter(None, describe_usable_share(result.metrics["attribution"], _REPORTED_BELOW))))
     problems += _describe_window_problems(windows, result.metrics["pairs"])
     return TrainingReport(
-        cluster=plan.context.cluster,
+        cluster=model.cluster,
         model=model.model,
         snapshot=snapshot_version,
-        period_start=model.period_start or plan.context.period.since,
-        period_end=model.period_end or plan.context.period.until,
+        period_start=model.period_start or model.created,
+        period_end=model.period_end or model.created,
         activations=result.metrics["activations"],
         training_rows=result.metrics["training_rows"],
         functions=result.metrics["functions"],
         pairs=result.metrics["pairs"],
-        attribution=result.attribution,
-        message=_join(unchanged, refitted, *problems, held_back.message),
+        attribution=result.metrics["attribution"],
+        message=_join(unchanged, *result.metrics.get("damage", ()), *problems, held_back.message),
         seconds=duration.total_seconds(),
         held_back=held_back.reason,
         changed=result.changed,
@@ -142,7 +132,7 @@ def _describe_data_problem(result: TrainingResult) -> str:
     if not metrics["activations"]:
         return "no activations or windows to learn from; collect or import some first"
     if not metrics["training_rows"]:
-        if describe_usable_share(result.attribution)[0]:
+        if describe_usable_share(result.metrics["attribution"])[0]:
             return ""  # The usable share is reported separately.
         return "no successful activation could be placed on a node, so interference cannot be estimated"
     if metrics["functions"] < 2:

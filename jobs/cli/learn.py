@@ -9,7 +9,6 @@ from urllib.parse import urlsplit
 import typer
 
 from jobs.cli.common import (
-    EXIT_NEGATIVE,
     EXIT_OK,
     EXIT_PARTIAL,
     Clusters,
@@ -31,10 +30,6 @@ if TYPE_CHECKING:
     from featurestore.store.database import Store
     from featurestore.training.report import TrainingReport
     from jobs.config import Settings
-
-
-#: Output columns of ``learn --verify``.
-VERIFY_COLUMNS = ("difference", "agrees", "cluster")
 
 
 #: The output columns of ``learn`` that describe only one kind of training data.
@@ -65,7 +60,9 @@ def register(app: typer.Typer) -> None:
 def learn(
     context: typer.Context,
     cluster: Clusters = None,
-    full: Annotated[bool, typer.Option("--full", help="refit from the whole period")] = False,
+    full: Annotated[
+        bool, typer.Option("--full", help="fit all stored data again, even if it has not changed")
+    ] = False,
     list_models: Annotated[
         bool, typer.Option("--list", help="list the saved models instead of training; -o json shows all columns")
     ] = False,
@@ -75,9 +72,6 @@ def learn(
             "--use", metavar="N", help="activate a saved model by number or name, or the newest one with 'newest'"
         ),
     ] = None,
-    verify: Annotated[
-        bool, typer.Option("--verify", help="verify the incremental training state instead of training")
-    ] = False,
     engine: Annotated[Engine, typer.Option("--engine", help="compute engine")] = Engine.local,
     master: Annotated[
         str | None, typer.Option("--master", metavar="URL", help=f"Spark master; default: {_DEFAULT_MASTER}")
@@ -93,15 +87,14 @@ def learn(
     profiles and the interference estimates that recommendations use.
 
     If the new model has no pairs although the active one has some, it is saved but not selected, and the exit code
-    is 3. A model selected with --use stays active until you run --use newest. With --verify, the exit code is 1 if
-    the state does not match the stored statistics. With --engine spark, the whole period is fitted on Spark from
-    the output of `colocate export parquet`, and the model and the snapshot are saved locally.
+    is 3. A model selected with --use stays active until you run --use newest. With --engine spark, all activations
+    are fitted on Spark from the output of `colocate export parquet`, and the results are saved locally.
     """
     from featurestore.store.database import Store
     from jobs.config import client_factories
     from jobs.history import learn as learn_job
 
-    modes = (("--full", full), ("--list", list_models), ("--use", use is not None), ("--verify", verify))
+    modes = (("--full", full), ("--list", list_models), ("--use", use is not None))
     if conflicts := [name for name, enabled in modes if enabled][1:]:
         raise BadInput(f"{conflicts[0]}: use only one of {', '.join(name for name, _ in modes)}")
     if engine is Engine.spark:
@@ -126,13 +119,11 @@ def learn(
     if use is not None:
         _select_model(settings, store, cluster or available, use, output)
         return
-    if verify:
-        raise typer.Exit(EXIT_OK if _verify_states(settings, store, cluster or available, output) else EXIT_NEGATIVE)
     outcomes = []
     with progress_bar() as bar:
         for name in cluster or available:
             if tables is not None:
-                steps = track_progress(bar, f"learning {name}", "steps")
+                steps = track_progress(bar, f"learning {name}", "tasks")
                 outcomes.append(_train_on_spark(settings, store, name, master or _DEFAULT_MASTER, tables, steps))
                 continue
             progress = track_progress(bar, f"learning {name}", "workloads")
@@ -172,28 +163,6 @@ def _select_model(settings: "Settings", store: "Store", clusters: Sequence[str],
         typer.echo(render_rows(columns, [{name: getattr(selection, name) for name in columns}], output), nl=False)
     else:
         typer.echo(selection.words)
-
-
-def _verify_states(settings: "Settings", store: "Store", clusters: Sequence[str], output: Format) -> bool:
-    """Recompute each cluster's training state from its stored statistics and print the difference.
-
-    Returns:
-        Whether every difference is within the tolerance.
-    """
-    from featurestore.training import state_verification
-    from jobs.history.learn import training_config
-
-    differences = {name: state_verification.verify_state(store, name, training_config(settings)) for name in clusters}
-    rows = [
-        {
-            "difference": f"{difference:.1e}",
-            "agrees": "yes" if difference <= state_verification.TOLERANCE else "no",
-            "cluster": name,
-        }
-        for name, difference in differences.items()
-    ]
-    typer.echo(render_rows(VERIFY_COLUMNS, rows, output, title="training_states"), nl=False)
-    return all(difference <= state_verification.TOLERANCE for difference in differences.values())
 
 
 def _train_on_spark(

@@ -80,14 +80,16 @@ class LearnSettings(SettingsGroup):
 
     #: Tolerated clock skew between machines.
     skew: ClassVar[timedelta] = timedelta(seconds=1)
-    #: Interval between full fits. Updates in between are incremental.
+    #: Longest time between two fits on windows, if any have changed.
     full_every: ClassVar[timedelta] = timedelta(days=1)
 
-    period: Duration = Field(timedelta(days=14), description="length of the history used by a full fit")
+    period: Duration = Field(
+        timedelta(days=14), description="length of the history that windows, profiles and latencies are taken from"
+    )
     activations: int = Field(
         DEFAULT_MAX_ACTIVATIONS,
         ge=1,
-        description="maximum activations fitted in memory at once (at least two hours); older ones are summarized",
+        description="maximum activations in one slice of time (at least one hour), which is fitted in memory",
     )
     windows: int = Field(
         12_000_000,

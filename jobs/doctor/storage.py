@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from featurestore.registry import snapshot_file, training_states
+from featurestore.registry import slices, snapshot_file
 from featurestore.schemas import compute_usable_share, describe_usable_share
 from featurestore.store import gaps, queries, training_data
 from featurestore.store.control_store import ControlStore
@@ -21,7 +21,7 @@ from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
 from pipeline.timestamp_format import format_minute
 
-#: Daily statistics of 1,000 functions take a third of the first; DuckDB's log alone can take the second.
+#: A slice of 1,000 functions can take a part of the first; DuckDB's log alone can take the second.
 _LOW_DISK_BYTES, _CRITICAL_DISK_BYTES = 256 * 1024**2, 16 * 1024**2
 
 
@@ -109,8 +109,8 @@ def _check_history(settings: Settings, now: datetime) -> Iterator[Finding]:
         yield Finding("", "store", "history", "warning", f"{store.path}: does not exist yet", empty_fix)
         return
     store.verify()
-    for error in training_states.find_damaged_files(store)[:1]:
-        yield Finding("", "store", "training_state", "warning", str(error), "run colocate learn --full")
+    for error in slices.find_damaged_files(store)[:1]:
+        yield Finding("", "store", "slice", "warning", str(error), "run colocate learn --full")
     collected = {cluster.name for cluster in settings.clusters}
     sources = store.read(queries.read_source_health).to_pylist()
     if not sources and not store.read(training_data.list_clusters):

@@ -1,6 +1,6 @@
 """Back up and restore an installation's data while other processes use it.
 
-A backup is one tar archive with the database, its state files, the control store, the decisions that are not in
+A backup is one tar archive with the database, its fitted slices, the control store, the decisions that are not in
 the database yet, and a manifest with the SHA-256 digest of each. The snapshot is rebuilt after a restore.
 """
 
@@ -17,7 +17,7 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from featurestore.registry import training_states
+from featurestore.registry import slices
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import control_store, damaged_files, decision_spool, recovery
 from featurestore.store.control_store import ControlStore
@@ -31,7 +31,7 @@ _FORMAT: Final = 2
 _MANIFEST, _DATABASE, _CONTROL = "manifest.json", "store.duckdb", "control.json"
 #: All files that an archive may contain. Nothing else is extracted.
 _MEMBER: Final = re.compile(
-    r"manifest\.json|control\.json|store\.duckdb|store\.duckdb\.training/[\w-]+\.arrow|spool/[\w.-]+\.jsonl"
+    r"manifest\.json|control\.json|store\.duckdb|store\.duckdb\.slices/\w+\.slice|spool/[\w.-]+\.jsonl"
 )
 #: The errors that tarfile raises for a damaged archive. A truncated gzip header causes a TypeError.
 _ARCHIVE_ERRORS: Final = (tarfile.TarError, EOFError, TypeError, ValueError)
@@ -86,8 +86,8 @@ def is_backup(path: Path) -> bool:
 
 
 def _copy_store(store: Store, copy: Store) -> None:
-    """Copy the database and its training state files, and verify the copy."""
-    with training_states.lock_directory(store):
+    """Copy the database and its fitted slices, and verify the copy."""
+    with slices.lock_directory(store):
         with store.exclude_writers() as source, copy.path.open("wb") as target:
             shutil.copyfileobj(source, target, 1 << 20)
             with suppress(FileNotFoundError):
@@ -97,10 +97,10 @@ def _copy_store(store: Store, copy: Store) -> None:
             copy.verify()
         except CorruptFileError:
             raise CorruptFileError(f"{store.path}: is damaged and was not backed up; run colocate doctor") from None
-        copy.state_directory.mkdir()
-        for name in copy.read(training_states.list_referenced_files):
+        copy.slice_directory.mkdir()
+        for name in copy.read(slices.list_referenced_files):
             with suppress(FileNotFoundError):  # training recovers from a missing file
-                shutil.copyfile(store.state_directory / name, copy.state_directory / name)
+                shutil.copyfile(store.slice_directory / name, copy.slice_directory / name)
 
 
 def restore_backup(
@@ -137,8 +137,8 @@ def restore_backup(
             raise BadInput(f"{name}: {str(error).removeprefix(f'{restored.path}: ')}") from None
         with restored.path.open("rb") as file:
             os.fsync(file.fileno())
-        with training_states.lock_directory(store):
-            training_states.adopt_files(store, list(restored.state_directory.glob("*.arrow")))
+        with slices.lock_directory(store):
+            slices.adopt_files(store, list(restored.slice_directory.glob(f"*{slices.SUFFIX}")))
             replaced = _replace_database(store, restored.path)
         with suppress(CorruptFileError):
             trial_store.copy_halted_trials(control, restored_control, now)

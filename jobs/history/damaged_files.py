@@ -16,7 +16,7 @@ def find_kept_files(settings: StoreSettings) -> dict[str, list[DamagedFile]]:
         "control": settings.control,
         "snapshot": settings.snapshot,
     }
-    directories = {"training_state": Store(database).state_directory, "spool": settings.spool}
+    directories = {"slice": Store(database).slice_directory, "spool": settings.spool}
     return {
         **{kind: list(list_kept(path.parent, escape(path.name))) for kind, path in files.items()},
         **{kind: list(list_kept(directory, "*")) for kind, directory in directories.items()},

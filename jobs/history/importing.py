@@ -18,8 +18,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
+from featurestore.registry import slices
 from featurestore.registry.snapshot_builder import publish_snapshot
-from featurestore.registry.training_states import delete_orphan_files
 from featurestore.store import activation_staging, imported_pods, queries
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store, staging_connection
@@ -375,7 +375,7 @@ def purge_cluster(
         raise BadInput(f"cluster {cluster!r}: not found in the store; stored clusters: {', '.join(stored) or 'none'}")
     delete_cluster_trials(ControlStore(settings.store.control, settings.store.deadline), cluster)
     with store.session() as session:
-        deleted = queries.purge_cluster(session, cluster, progress)
-        delete_orphan_files(session)
+        with slices.write_lock(session):
+            deleted = queries.purge_cluster(session, cluster, progress)
         publish_snapshot(session, settings.store.snapshot, now())
     return [PurgedTable(table, rows, cluster) for table, rows in deleted.items()]

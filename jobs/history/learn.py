@@ -9,7 +9,6 @@ from datetime import datetime
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 
-from featurestore.registry.training_states import delete_orphan_files
 from featurestore.store import decisions, imported_pods, queries, training_data
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
@@ -17,7 +16,6 @@ from featurestore.store.lineage_and_pods import count_cold_starts_and_pods, coun
 from featurestore.training.config import TrainingConfig
 from featurestore.training.engines.base import Engine, Progress, no_progress
 from featurestore.training.engines.local import LocalEngine
-from featurestore.training.malloc_tuning import configure_allocator
 from featurestore.training.report import TrainingReport
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
@@ -42,23 +40,20 @@ def run_training(
         settings: The product's settings.
         cluster: The cluster to train.
         now: Returns the current time.
-        full: Fit the whole period even if an increment would do.
+        full: Fit all stored data again, even if it has not changed.
         store: The store to use. Defaults to the configured one.
-        progress: Called with the completed and total work of a full fit.
-        engine: Computes full fits. Defaults to the local engine.
+        progress: Called with the completed and total work of the fits.
+        engine: Computes the fits. Defaults to the local engine.
 
     Raises:
-        BadInput: If the store, the training state directory or the snapshot cannot be written.
+        BadInput: If the store, the directory of the slices or the snapshot cannot be written.
     """
-    if engine is None:
-        configure_allocator(settings.learn.activations)
-        engine = LocalEngine()
     store = store or Store(settings.store.path, settings.store.deadline)
     with store.session() as session:
         config = training_config(settings)
         if step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
             config = replace(config, usage_step=step)
-        report = Trainer(session, config, cluster, now, engine, progress).train(full=full)
+        report = Trainer(session, config, cluster, now, engine or LocalEngine(), progress).train(full=full)
         period = Period(report.period_start, report.period_end)
         report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, period)))
         if report.attribution.get("ambiguous"):
@@ -77,10 +72,9 @@ def run_spark_training(
     store: Store | None = None,
     progress: Progress = no_progress,
 ) -> TrainingReport:
-    """Run a full fit on the Spark cluster `master` from the Parquet export `tables`, a path or URL.
+    """Fit all slices on the Spark cluster `master` from the Parquet export `tables`, a path or URL.
 
-    The model is saved like any other, and later local runs continue from its state. They also compute the
-    resource usage of single activations, which Spark skips.
+    The slices and the model are saved as in a local run, which can continue from them.
 
     Raises:
         BadInput: If pyspark or Java is missing, or the export has no data for the cluster.
@@ -105,7 +99,6 @@ def training_config(settings: Settings) -> TrainingConfig:
         full_fit_interval=settings.learn.full_every,
         clock_skew=settings.learn.skew,
         usage_step=settings.schedule.step,
-        collection_overlap=settings.schedule.overlap,
         min_overlaps=settings.learn.min_overlaps,
         min_effect=settings.learn.min_effect,
     )
@@ -136,13 +129,11 @@ def join_decision_outcomes(store: Store, at: datetime) -> int:
 
 
 def apply_retention(settings: Settings, store: Store, at: datetime) -> Mapping[str, int]:
-    """Delete expired rows and orphaned training state files. Return the number of deleted rows by table."""
+    """Delete expired rows. Return the number of deleted rows by table."""
     limits = settings.store
     retention = queries.Retention(limits.retention, limits.retention, 3 * limits.retention, 3 * limits.retention)
     try:
         trials = [stored.trial.id for stored in list_trials(ControlStore(limits.control, limits.deadline))]
     except ColocationError:  # Training does not need the control store, and colocate doctor reports its damage.
         trials = None
-    deleted = store.write(lambda con: queries.apply_retention(con, at, retention, trials))
-    delete_orphan_files(store)
-    return deleted
+    return store.write(lambda con: queries.apply_retention(con, at, retention, trials))

@@ -20,7 +20,7 @@ NEWEST = "newest"
 
 _PAIR_STATUSES = ("observed", "predicted", "unknown", "shared_cause", "related")
 
-#: Columns of the model list. The distances between the incremental solution and the full fit are in standard errors.
+#: Columns of the model list.
 COLUMNS = (
     *("number", "model", "active", "created", "period_start", "period_end", "code_version", "reason"),
     *(
@@ -31,8 +31,6 @@ COLUMNS = (
         "predicted",
         "unknown",
         "shared_cause",
-        "distance_typical",
-        "distance_largest",
         "related",
         "windows",
         "workloads",
@@ -74,7 +72,6 @@ def list_model_rows(store: Store, clusters: Sequence[str]) -> list[dict[str, Any
 
 def _model_row(model: Model) -> dict[str, Any]:
     pairs: Mapping[str, int] = model.metrics.get("pairs", {})
-    distance: Mapping[str, float] = model.metrics.get("distance", {})
     windows: Mapping[str, int] = model.metrics.get("windows", {})
     metadata = {name: getattr(model, name) for name in COLUMNS if name in Model.__dataclass_fields__}
     return {
@@ -84,7 +81,6 @@ def _model_row(model: Model) -> dict[str, Any]:
         **{name: pairs.get(name, 0) for name in _PAIR_STATUSES},
         "windows": windows.get("rows"),
         "workloads": windows.get("workloads"),
-        **{f"distance_{name}": distance.get(name) for name in ("typical", "largest")},
     }
 
 

@@ -2,19 +2,12 @@
 
 import json
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 
 import numpy as np
 import pytest
 
 from benchmarks.interference.real_functions import METRICS, Outcome, import_history, learn_pairs, run_command
-from benchmarks.simulation import openwhisk
 from benchmarks.simulation.openwhisk import Conditions, simulate
-from featurestore.registry.training_states import read_manifest
-from featurestore.store.database import Store
-from featurestore.training.state_verification import TOLERANCE, verify_state
-from jobs.config import Settings, StoreSettings
-from jobs.history.learn import run_training, training_config
 
 pytestmark = pytest.mark.slow
 
@@ -84,18 +77,3 @@ def test_warns_if_placements_are_incomplete(tmp_path):
     import_history(replace(history, placements=history.placements.take(np.arange(0, n_pods, 2))), tmp_path)
     [report] = json.loads(run_command(tmp_path, "learn", "-o", "json"))
     assert f"{n_pods} cold starts but only {(n_pods + 1) // 2} recorded pods" in report["message"]
-
-
-def test_state_can_be_recomputed_from_single_partitions(tmp_path, monkeypatch):
-    """The history crosses midnight, so the second partition needs the end of the first one to assign its pods."""
-    monkeypatch.setattr(openwhisk, "EPOCH_S", openwhisk.EPOCH_S - 5_000)
-    difficult = {"node_given": False, "other_pods": True, "bimodal": True, "saturation": True, "busy": 1.5}
-    history = simulate(1, replace(SMALL, **difficult))
-    import_history(history, tmp_path)
-    settings = Settings(store=StoreSettings(path=tmp_path / "store.duckdb"))
-    later = datetime.fromtimestamp(openwhisk.EPOCH_S, UTC) + timedelta(days=2)
-    run_training(settings, "simulated", now=lambda: later)
-    store = Store(settings.store.path)
-    manifest = store.read(lambda con: read_manifest(con, "simulated"))
-    assert manifest.header.traits.busy_usage and len(manifest.partitions) >= 2
-    assert verify_state(store, "simulated", training_config(settings)) <= TOLERANCE

@@ -30,7 +30,6 @@ JVM_OPTIONS = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
 SETTINGS = {
     "spark.driver.extraJavaOptions": JVM_OPTIONS,
     "spark.executor.extraJavaOptions": JVM_OPTIONS,
-    "spark.sql.codegen.wholeStage": "false",
     "spark.driver.host": "127.0.0.1",
     "spark.driver.bindAddress": "127.0.0.1",
     "spark.executor.memory": "1g",
@@ -122,9 +121,9 @@ def spark_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield spark_directory
 
 
-@pytest.fixture
+@pytest.fixture(scope="session")
 def cluster(spark_directory: Path) -> Iterator[Cluster]:
-    """Start a master and two workers. Each test gets its own, because one of them kills a worker."""
+    """Start a master and two workers."""
     port, ui_port = ports.free_port(), ports.free_port()
     started: list[subprocess.Popen[bytes]] = []
 

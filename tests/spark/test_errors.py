@@ -1,19 +1,14 @@
 """Spark failures are reported in one line that names the cause, without stack traces."""
 
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 
-import pyarrow as pa
 import pytest
 
 from featurestore.store.database import Store
-from featurestore.training.spark import training_period
-from featurestore.training.spark.session import open_session
 from jobs.cli import main
-from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK
+from jobs.cli.common import EXIT_BAD_INPUT
 from jobs.history.parquet_export import export_parquet
-from pipeline.errors import PermanentError
 from tests.support.history import ingest_history, simulate_history
 
 
@@ -61,15 +56,6 @@ def test_java_home_takes_precedence_over_path(
     assert f"Java was not found in JAVA_HOME ({home})" in line
 
 
-def test_too_many_activations(
-    home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(training_period, "MAX_ACTIVATIONS", 3)
-    assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_BAD_INPUT
-    assert capsys.readouterr().err.splitlines()[-1].endswith("exceed the limit of 3 per fit; shorten learn.period")
-    assert not (home / "history.snapshot").exists()
-
-
 def test_invalid_master_url(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert learn_on_spark(home, "sparkk://x", home / "tables") == EXIT_BAD_INPUT
     assert "--master sparkk://x: " in (message := capsys.readouterr().err.splitlines()[-1])
@@ -82,18 +68,9 @@ def test_missing_export(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert not (home / "history.snapshot").exists()
 
 
-def test_future_activation_does_not_hide_the_history(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (home / "ahead.csv").write_text("activation_id,function,start,end\nz,f,4070908800000,4070908801000\n")
-    command = ["import", "activations", str(home / "ahead.csv"), "--cluster", "c1"]
-    assert main(["--config", str(home / "colocate.toml"), *command]) == EXIT_OK
-    export_parquet(Store(home / "history.duckdb"), home / "tables")
-    assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_OK
-    assert (home / "history.snapshot").exists()
-
-
-def test_missing_object_store_connector(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unsupported_url(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert learn_on_spark(home, "local[1]", "s3a://history/tables") == EXIT_BAD_INPUT
-    assert "S3AFileSystem not found" in capsys.readouterr().err.splitlines()[-1]
+    assert "s3a://history/tables/activations: Unrecognized filesystem" in capsys.readouterr().err.splitlines()[-1]
 
 
 def test_invalid_parquet_file(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -101,15 +78,3 @@ def test_invalid_parquet_file(home: Path, capsys: pytest.CaptureFixture[str]) ->
     path.write_bytes(b"no table at all")
     assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_BAD_INPUT
     assert path.name in capsys.readouterr().err.splitlines()[-1]
-
-
-def test_exception_in_a_worker() -> None:
-    def broken(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        yield from batches
-        raise ValueError("the step broke")
-
-    with (
-        pytest.raises(PermanentError, match=r"^--master local\[1\]: ValueError: the step broke$"),
-        open_session("local[1]") as spark,
-    ):
-        spark.range(3).mapInArrow(broken, "id long").toArrow()

@@ -10,7 +10,7 @@ import typer
 from featurestore.findings.ranking import Findings
 from featurestore.training.report import TrainingReport
 from featurestore.trial_records import Trial, TrialResult, TrialStatus
-from jobs.cli import export, learn, trial
+from jobs.cli import export, trial
 from jobs.cli.help_examples import EXAMPLES, walk_commands
 from jobs.cli.main import app
 from jobs.cli.regions import REQUEST_COLUMNS
@@ -77,7 +77,6 @@ OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
         "": _field_names(TrainingReport),
         "--list": model_selection.COLUMNS,
         "--use": _field_names(model_selection.ModelSelection),
-        "--verify": learn.VERIFY_COLUMNS,
     },
     "import": {"": _field_names(importing.ImportResult)},
     "store purge": {"": _field_names(importing.PurgedTable)},

@@ -9,12 +9,9 @@ from benchmarks.placement.replay.policy_registry import POLICIES
 from benchmarks.placement.replay.scenario import Scenario
 from benchmarks.placement.replay.scenario_builder import FittedPeriod, build_scenario
 from benchmarks.placement.replay.scheduling import ReplayResult, replay_scenario
+from benchmarks.training.refit import fit_period
 from featurestore.array_types import Floats
-from featurestore.store import training_data
 from featurestore.store.database import Store
-from featurestore.training.config import to_micros
-from featurestore.training.engines.base import TrainingData
-from featurestore.training.engines.local import fit_full
 from jobs.config import Settings, client_factories
 from jobs.history.learn import training_config
 from pipeline.records import Period
@@ -109,6 +106,4 @@ def replay_history(
 
 
 def _load_period(settings: Settings, store: Store, cluster: str, window: Period) -> FittedPeriod:
-    tables = training_data.read_period(store, cluster, window)
-    inputs = TrainingData(**tables, since=to_micros(window.since), until=to_micros(window.until))
-    return FittedPeriod(window, tables, fit_full(inputs, training_config(settings).engine_options()))
+    return FittedPeriod(window, *fit_period(store, cluster, window, training_config(settings).engine_options()))

@@ -188,6 +188,7 @@ class FittedPeriod:
     window: Period
     tables: Mapping[str, pa.Table]
     model: TrainingResult
+    resource_usage: pa.Table
 
 
 def build_scenario(
@@ -207,17 +208,13 @@ def build_scenario(
     """
     nodes = _node_table(later)
     node_names = pa.array(nodes["node"].to_pylist(), pa.string())
-    functions = unique_strings(*(period.model.resource_usage["function"] for period in (earlier, later)),
+    functions = unique_strings(*(period.resource_usage["function"] for period in (earlier, later)),
                          *(period.tables["placements"]["function"] for period in (earlier, later)))  # fmt: skip
     names = collect_pod_names(
-        *(
-            table
-            for period in (earlier, later)
-            for table in (period.model.resource_usage, period.tables["placements"])
-        )
+        *(table for period in (earlier, later) for table in (period.resource_usage, period.tables["placements"]))
     )
     replayed, preceding = (
-        read_activations(period.model.resource_usage, functions, node_names, names) for period in (later, earlier)
+        read_activations(period.resource_usage, functions, node_names, names) for period in (later, earlier)
     )
     if not len(replayed.start):
         since = f"{format_minute(later.window.since)} UTC"
@@ -283,7 +280,7 @@ def _node_table(period: FittedPeriod) -> pa.Table:
     specs = period.tables["nodes"]
     latest = {row["node"]: row for row in specs.sort_by("valid_from").to_pylist()}
     names = unique_strings(
-        specs["node"], period.tables["placements"]["node"], period.model.resource_usage["node"]
+        specs["node"], period.tables["placements"]["node"], period.resource_usage["node"]
     ).to_pylist()
     imported_types = {row["node"]: row["node_type"] for row in _imported_types(period.tables["activations"])}
     defaults = {"ready": not latest, "schedulable": True, "labels": "{}", "taints": "[]", "allocatable": "{}"}

@@ -1,7 +1,7 @@
 """The activations of a training period as NumPy arrays, joined with their nodes, node types and resource limits."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, fields, replace
 
 import numpy as np
 import numpy.typing as npt
@@ -19,42 +19,6 @@ from featurestore.numeric.grouping import join_as_of
 _MAX_DURATION_US = 86_400_000_000
 #: Limits (megabytes or millicores) are capped below this value, so that they fit into one version key.
 _LIMIT_RANGE = 1 << 20
-
-
-def _empty_ints() -> Ints:
-    return np.zeros(0, np.int64)
-
-
-@dataclass(frozen=True, slots=True)
-class OsKernels:
-    """The operating system kernel release that each node ran over time, with one row per node specification.
-
-    Attributes:
-        node: Node code of each row.
-        since: Start of the row's validity in microseconds.
-        until: End of the row's validity, exclusive.
-        kernel: Index into `names`, or -1 if the node did not report its release.
-    """
-
-    names: Sequence[str] = ()
-    node: Ints = field(default_factory=_empty_ints)
-    since: Ints = field(default_factory=_empty_ints)
-    until: Ints = field(default_factory=_empty_ints)
-    kernel: Ints = field(default_factory=_empty_ints)
-
-    def at(self, node: Ids, time: Ints) -> Ints:
-        """Return the kernel release (an index into `names`) that each node ran at each time, or -1 if unknown."""
-        if not self.names:
-            return np.full(len(node), -1, np.int64)
-        row = join_as_of(self.node, self.since, node, time)
-        return np.where((row >= 0) & (self.since[row] <= time) & (time < self.until[row]), self.kernel[row], -1)
-
-    def during(self, since: int, until: int) -> tuple[str, ...]:
-        """Return the kernel releases that any node ran in a period, or () if a node did not report its release."""
-        running = self.kernel[(self.since < until) & (self.until > since)]
-        if not self.names or not len(running) or np.any(running < 0):
-            return ()
-        return tuple(sorted(self.names[code] for code in np.unique(running)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +46,6 @@ class Activations:
         pressure: Memory pressure, in the same form as `throttled`.
         node_draws: Equally likely nodes of each activation, shape (n, n_draws). None if no node is uncertain.
         node_type_draws: The types of these nodes.
-        os_kernels: The kernel releases of `nodes`.
         other_pods: The usage of the workloads that are not functions, if any may be aggressors.
         capacity: How much of a node each activation demands. None if nodes are never full.
     """
@@ -106,7 +69,6 @@ class Activations:
     pressure: Floats | None = None
     node_draws: Ids | None = None
     node_type_draws: Ids | None = None
-    os_kernels: OsKernels = field(default_factory=OsKernels)
     other_pods: OtherPods | None = None
     capacity: NodeCapacity | None = None
 
@@ -131,9 +93,6 @@ def build_activations(
     specs: pa.Table,
     placements: pa.Table,
     horizon: int,
-    functions: Sequence[str] = (),
-    node_types: Sequence[str] = (),
-    nodes: Sequence[str] = (),
 ) -> Activations:
     """Convert a table of activation records to NumPy columns, adding each one's node, node type and version.
 
@@ -143,16 +102,13 @@ def build_activations(
         specs: Node specifications. An activation uses the one that was valid at its start.
         placements: Pod placements. An activation gets the CPU limit of its function's most recently started pod.
         horizon: End of the window in microseconds. An open activation ends here or at its timeout.
-        functions: Function names that keep their codes. New names follow in sorted order.
-        node_types: Node type names that keep their codes.
-        nodes: Node names that keep their codes.
     """
     has_pod = ~to_mask(activations["composite"])
     if not has_pod.all():
         activations, attributed = activations.filter(pa.array(has_pod)), attributed.filter(pa.array(has_pod))
-    function_names = extend_names(functions, unique_strings(activations["function"]))
-    node_names = extend_names(nodes, unique_strings(list_nodes(attributed), specs["node"]))
-    type_names = extend_names(node_types, unique_strings(specs["node_type"], activations["node_type"]))
+    function_names = unique_strings(activations["function"])
+    node_names = unique_strings(list_nodes(attributed), specs["node"])
+    type_names = unique_strings(specs["node_type"], activations["node_type"])
     pod_names = unique_strings(attributed["pod"])
 
     start, end = to_micros(activations["start"]), to_micros(activations["end"])
@@ -192,18 +148,7 @@ def build_activations(
         is_training_row=is_training_row,
         node_draws=node_draws,
         node_type_draws=type_draws,
-        os_kernels=build_os_kernels(specs, node_names),
     )
-
-
-def build_os_kernels(specs: pa.Table, nodes: pa.Array) -> OsKernels:
-    """Read each node's kernel release over time from the node specifications. Node codes index `nodes`."""
-    if "kernel" not in specs.column_names or not len(names := unique_strings(specs["kernel"])):
-        return OsKernels()
-    node, since = to_codes(specs["node"], nodes).astype(np.int64), to_micros(specs["valid_from"])
-    until, kernel = to_micros(specs["valid_to"]), to_codes(specs["kernel"], names).astype(np.int64)
-    order = np.lexsort((since, node))
-    return OsKernels(tuple(names.to_pylist()), node[order], since[order], until[order], kernel[order])
 
 
 def sort_by_start(activations: pa.Table) -> pa.Table:

@@ -5,14 +5,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from scipy import sparse
 
-from featurestore.array_types import Floats, Ids, Ints, Mask
+from featurestore.array_types import Floats, Ids, Ints
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros
 from featurestore.functions.features.activation_arrays import Activations
 from featurestore.functions.features.concurrency import (
@@ -29,13 +29,6 @@ from featurestore.numeric.grouping import group_by_code, search_in_groups
 #: Victims are batched, because computing their concurrency takes one pass over all events. A batch holds up to this
 #: many values (4 bytes each), or this many values per activation if that is more.
 _BATCH_VALUES, _BATCH_VALUES_PER_ACTIVATION = 8_000_000, 6
-#: A worker that has only part of a cluster sizes its batches for at most this multiple of its own activations.
-_MAX_CLUSTER_FACTOR = 20
-
-_ROW_FIELDS = (
-    *("execution", "start", "end", "cold", "node", "node_type"),
-    *("throttled", "pressure", "version", "saturation", "node_draws"),
-)
 
 
 class _PendingDesign(NamedTuple):
@@ -46,21 +39,18 @@ class _PendingDesign(NamedTuple):
     columns: Ints
 
 
-def compute_exposure(activations: Activations, threads: int = 1, on_nodes: Mask | None = None) -> Exposure:
+def compute_exposure(activations: Activations, threads: int = 1) -> Exposure:
     """Compute each activation's exposure to each function and other workload on its node.
 
     If nodes are uncertain, the result is the expectation under their draws. Activations without any node are omitted.
     `Exposure.rows` indexes `activations`.
 
-    With `on_nodes`, draws on other nodes count as zero, so that results for separate sets of nodes add up. `threads`
-    nodes are processed concurrently.
+    `threads` nodes are processed concurrently.
     """
     placed = np.flatnonzero(activations.node >= 0).astype(np.int32)
     draws = [(activations.node, activations.node_type)]
     if activations.node_draws is not None and activations.node_type_draws is not None:
         draws = list(zip(activations.node_draws.T, activations.node_type_draws.T, strict=True))
-        if on_nodes is not None:
-            draws = [(np.where(on_nodes[node], node, -1), node_type) for node, node_type in draws]
 
     saturation = None
     if (capacity := activations.capacity) is not None:
@@ -135,13 +125,7 @@ def add_pressure_covariates(activations: Activations, usage: pa.Table, step: int
     )
 
 
-def iter_designs(
-    activations: Activations,
-    exposure: Exposure,
-    min_overlaps: float,
-    include_empty: bool = True,
-    cluster: tuple[ClusterEvents, Ints] | None = None,
-) -> Iterator[tuple[VictimDesign, Ints]]:
+def iter_designs(activations: Activations, exposure: Exposure, min_overlaps: float) -> Iterator[VictimDesign]:
     """Yield the design matrix of each function, in order of function code.
 
     A background thread prepares the next batch of victims while the caller works on the current one.
@@ -150,24 +134,13 @@ def iter_designs(
         activations: The activations. Only those with `is_training_row` set become rows.
         exposure: The result of `compute_exposure`.
         min_overlaps: Effective overlaps from which a co-runner gets a cluster-wide concurrency column.
-        include_empty: Whether to yield functions that have no rows.
-        cluster: If `activations` is only part of a cluster: the events of the whole cluster, and the index that each
-            activation has in them.
-
-    Yields:
-        A design, and the positions of its rows in `activations`.
     """
-    if cluster is None:
-        events = build_events(activations.function, activations.start, activations.end, len(activations.functions))
-        cluster_index = None
-    else:
-        events, cluster_index = cluster
-    n_activations = min(len(events.function), _MAX_CLUSTER_FACTOR * len(activations))
-    max_values = max(_BATCH_VALUES, _BATCH_VALUES_PER_ACTIVATION * n_activations)
-    batches = _batch(_iter_local_designs(activations, exposure, include_empty), min_overlaps, max_values)
+    events = build_events(activations.function, activations.start, activations.end, len(activations.functions))
+    max_values = max(_BATCH_VALUES, _BATCH_VALUES_PER_ACTIVATION * len(activations))
+    batches = _batch(_iter_local_designs(activations, exposure), min_overlaps, max_values)
 
-    def prepare_batch() -> deque[tuple[VictimDesign, Ints]]:
-        return deque(_add_concurrency(activations, events, next(batches, []), cluster_index))
+    def prepare_batch() -> deque[VictimDesign]:
+        return deque(_add_concurrency(activations, events, next(batches, [])))
 
     with ThreadPoolExecutor(1) as background:
         next_batch = background.submit(prepare_batch)
@@ -202,32 +175,7 @@ def build_design(victim: int, activations: Activations, exposure: Exposure, rows
     )
 
 
-def select_rows(design: VictimDesign, rows: Ints) -> VictimDesign:
-    """Return a design matrix with only the given rows, which must ascend. A contiguous range is not copied."""
-    first, last = (int(rows[0]), int(rows[-1]) + 1) if len(rows) else (0, 0)
-    selected: slice | Ints
-    entries: slice | Ints
-    if last - first == len(rows):
-        selected, entries = slice(first, last), slice(design.indptr[first], design.indptr[last])
-        indptr = design.indptr[first : last + 1] - design.indptr[first]
-    else:
-        selected = rows
-        indptr, entries = take_csr_rows(rows, design.indptr)
-    changes: dict[str, Any] = {
-        name: column[selected] for name in _ROW_FIELDS if (column := getattr(design, name)) is not None
-    }
-    if (cluster := design.concurrency) is not None:
-        changes["concurrency"] = replace(
-            cluster, total=cluster.total[selected], per_function=cluster.per_function[selected]
-        )
-    if design.end_counts is not None:
-        changes["end_counts"] = design.end_counts[entries]
-    return replace(design, indptr=indptr, indices=design.indices[entries], values=design.values[entries], **changes)
-
-
-def _iter_local_designs(
-    activations: Activations, exposure: Exposure, include_empty: bool
-) -> Iterator[tuple[VictimDesign, Ints]]:
+def _iter_local_designs(activations: Activations, exposure: Exposure) -> Iterator[tuple[VictimDesign, Ints]]:
     """Yield each design matrix without the cluster-wide concurrency, and its rows' positions in `activations`."""
     exposure_row = np.full(len(activations), -1, np.int32)
     exposure_row[exposure.rows] = np.arange(len(exposure.rows), dtype=np.int32)
@@ -238,8 +186,7 @@ def _iter_local_designs(
     )
     for victim in range(n_functions):
         rows = order[offsets[victim] : offsets[victim + 1]] if victim + 1 < len(offsets) else order[:0]
-        if include_empty or len(rows):
-            yield build_design(victim, activations, exposure, exposure_row[rows]), rows.astype(np.int64)
+        yield build_design(victim, activations, exposure, exposure_row[rows]), rows.astype(np.int64)
 
 
 def _batch(
@@ -260,13 +207,12 @@ def _batch(
 
 
 def _add_concurrency(
-    activations: Activations, events: ClusterEvents, batch: Sequence[_PendingDesign], cluster_index: Ints | None
-) -> Iterator[tuple[VictimDesign, Ints]]:
+    activations: Activations, events: ClusterEvents, batch: Sequence[_PendingDesign]
+) -> Iterator[VictimDesign]:
     if not batch:
         return
-    all_rows = np.concatenate([pending.rows for pending in batch])
     query = ConcurrencyQuery(
-        activation=all_rows if cluster_index is None else cluster_index[all_rows],
+        activation=np.concatenate([pending.rows for pending in batch]),
         victim=np.repeat(np.arange(len(batch)), [len(pending.rows) for pending in batch]),
         offsets=np.cumsum([0, *(len(pending.columns) for pending in batch)]),
         columns=np.concatenate([pending.columns for pending in batch]),
@@ -281,7 +227,7 @@ def _add_concurrency(
             concurrency.per_function[:, index] = levels[columns[index]].mean(
                 activations.start[rows], activations.end[rows]
             )
-        yield replace(design, concurrency=concurrency), rows
+        yield replace(design, concurrency=concurrency)
 
 
 def _sample_after_start(activations: Activations, usage: pa.Table, metric: str, step: int) -> Floats | None:

@@ -103,35 +103,6 @@ class PairTable:
     placebo_se: Floats
     slowdown_p95: Floats | None = None
 
-    def to_dense(self, functions: int) -> "PairTable":
-        """Return a table with a row for every pair of functions, ordered by victim and then aggressor."""
-        victim, aggressor = np.divmod(np.arange(functions * functions), max(functions, 1))
-        rows = self.victim * functions + self.aggressor
-        defaults = {"effective_overlaps": 0.0, "activations": 0, "discovered": False}
-        columns: dict[str, Any] = {}
-        for name in (field.name for field in fields(self) if field.name not in ("victim", "aggressor", "status")):
-            if (values := getattr(self, name)) is None:
-                continue
-            columns[name] = np.full(len(victim), defaults.get(name, np.nan), values.dtype)
-            columns[name][rows] = values
-        status = np.full(len(victim), UNKNOWN, object)
-        status[rows] = self.status
-        return PairTable(victim, aggressor, status.tolist(), **columns)
-
-
-def estimate_pairs(
-    fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None
-) -> PairTable:
-    """Estimate the slowdown and the probability of all pairs from one fit per function, in order of function code.
-
-    This runs `fit_pair_prior`, calibrates the probabilities, and calls `classify_pairs`. `profiles` holds resource
-    profiles in any non-negative units, shape (n_functions, n_resources), NaN if unknown.
-    """
-    options = options or EstimatorOptions()
-    prior = fit_pair_prior(fits, profiles, options)
-    posterior = fit_posterior(fits, options, prior)
-    return classify_pairs(fits, options, prior, calibrate_split_half(fits, options, prior, posterior), posterior)
-
 
 def fit_pair_prior(
     fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None

@@ -2,6 +2,11 @@
 
 This covers model-based variances, cluster-robust variances, and separate estimates from two halves of the data.
 
+The model is not linear, so the precision of an estimate depends on its value: one that is too low by chance seems
+more precise. An average of several slices, weighted by precision, would be too low. A fit that will be pooled is
+therefore linearised at a point that depends less on noise, where negative and uncertain slowdowns are zero, and
+reports one Newton step from there.
+
 References:
     Liang and Zeger, Biometrika 73 (1986) 13, for cluster-robust errors. Bickel, J. Am. Statist. Assoc. 70 (1975) 428,
     for the one-step estimate of each half. Hausman, Econometrica 46 (1978) 1251, for the specification test.
@@ -20,6 +25,7 @@ from featurestore.functions.regression.irls import (
     shrunk_scale,
 )
 from featurestore.functions.regression.normal_equations import compute_gram, compute_group_scores, indicator_matrix
+from featurestore.functions.regression.slowdown_model import evaluate_slowdowns
 from featurestore.functions.types import EstimatorOptions
 from featurestore.numeric.linalg import Cholesky
 
@@ -27,6 +33,8 @@ from featurestore.numeric.linalg import Cholesky
 _DIVERGENCE_FACTOR = 1.5
 #: The end-of-run correction is rejected if a slowdown is larger by this many standard errors without it.
 _REJECTION_SE = 3.0
+#: At the point of linearisation, a slowdown is zero unless it exceeds this many standard errors.
+_LINEARIZATION_SE = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,8 +44,10 @@ class RegressionEstimate:
     Attributes:
         beta: Covariate coefficients, shape (q,).
         slowdown: Slowdowns, shape (m,).
+        point: The slowdowns at which the model was linearised for all following values, shape (m,).
         variance: Model-based variances of both, shape (q + m,).
         precision: Inverse covariance of the slowdowns with the covariates marginalised, shape (m, m).
+        prior_precision: The part of its diagonal that comes from the prior on the slowdowns, shape (m,).
         inflation: Factor of at least 1 by which clustered errors increase each slowdown's variance, shape (m,).
         noise: Standard deviation of the log duration.
         residual: Residuals of the log duration, shape (n,).
@@ -48,8 +58,10 @@ class RegressionEstimate:
 
     beta: Floats
     slowdown: Floats
+    point: Floats
     variance: Floats
     precision: Floats
+    prior_precision: Floats
     inflation: Floats
     noise: float
     residual: Floats
@@ -75,13 +87,27 @@ def fit_regression(
     )
     if problem.end_correction is None or not diverged:
         estimate = _estimate_uncertainty(problem, result, error_cluster, half, options)
+        if estimate is not None and options.pooled and not diverged:
+            point = _shrink(estimate.slowdown, np.sqrt(estimate.variance[len(estimate.beta) :]))
+            estimate = _estimate_uncertainty(problem, result, error_cluster, half, options, point)
         if estimate is not None:
             return estimate
     return fit_regression(replace(problem, end_correction=None), error_cluster, half, options)
 
 
+def _shrink(slowdown: Floats, se: Floats) -> Floats:
+    """Shrink slowdowns towards zero on the log scale, by the non-negative garrote."""
+    log_slowdown, threshold = np.log1p(np.maximum(slowdown, 1e-9)), _LINEARIZATION_SE * se / (1.0 + slowdown)
+    return np.expm1(np.maximum(log_slowdown - threshold**2 / log_slowdown, 0.0))
+
+
 def _estimate_uncertainty(
-    problem: RegressionProblem, result: SolverResult, error_cluster: Ints, half: Ints, options: EstimatorOptions
+    problem: RegressionProblem,
+    result: SolverResult,
+    error_cluster: Ints,
+    half: Ints,
+    options: EstimatorOptions,
+    point: Floats | None = None,
 ) -> RegressionEstimate | None:
     """Compute the variances and the split-half estimates, or return None if the data rejects `end_correction`."""
     q = problem.covariates.n_columns
@@ -91,37 +117,46 @@ def _estimate_uncertainty(
     noise = shrunk_scale(float(psi @ psi), result.null_scale, result.degrees_of_freedom)
     dispersion = noise**2 / max(float(inlier.mean()), 0.1)
     penalty = result.scale**2 * result.prior_precision
-    prior_score = -penalty * result.coefficients
+    terms, coefficients = result.terms, result.coefficients
+    if point is not None:
+        terms = evaluate_slowdowns(problem.exposures, point, correct_exposure=options.stretch)
+        coefficients = np.append(coefficients[:q], point)
+        psi = psi + inlier * np.log(result.terms.factor / terms.factor) / result.relative_noise
+    prior_score = -penalty * coefficients
 
     # The derivative of psi is zero for outliers, so only inliers enter the Gram matrices.
-    jacobian = result.terms.jacobian
+    jacobian = terms.jacobian
     half_masks = [(inlier & (half == index)).astype(np.float64) for index in (0, 1)]
     grams = [compute_gram(problem.covariates, jacobian, mask / result.relative_noise**2) for mask in half_masks]
     groups = indicator_matrix(2 * error_cluster + half, 2 * (int(error_cluster.max()) + 1))
     scores = compute_group_scores(problem.covariates, jacobian, psi / result.relative_noise, groups)
 
     if problem.end_correction is not None and result.correction_weight > 0.0:
-        uncorrected = Cholesky(grams[0] + grams[1], penalty)
-        if _rejects_end_correction(uncorrected, scores.sum(axis=0) + prior_score, dispersion, q):
-            return None
-        scores += result.correction_weight * problem.end_correction.group_scores(result.terms, groups)
+        if point is None:
+            uncorrected = Cholesky(grams[0] + grams[1], penalty)
+            if _rejects_end_correction(uncorrected, scores.sum(axis=0) + prior_score, dispersion, q):
+                return None
+        scores += result.correction_weight * problem.end_correction.group_scores(terms, groups)
         for gram, mask in zip(grams, half_masks, strict=True):
-            gram[q:, q:] += result.correction_weight * problem.end_correction.gram(result.terms, mask)
+            gram[q:, q:] += result.correction_weight * problem.end_correction.gram(terms, mask)
 
     halves = []
     for index, gram in enumerate(grams):
         half_cholesky = Cholesky(gram, penalty)
         step = half_cholesky.solve(scores[index::2].sum(axis=0) + prior_score)
-        halves.append(((result.coefficients + step)[q:], half_cholesky.marginal_precision(q) / dispersion))
+        halves.append(((coefficients + step)[q:], half_cholesky.marginal_precision(q) / dispersion))
 
     cholesky = Cholesky(grams[0] + grams[1], penalty)
     variance = cholesky.inverse_diagonal() * dispersion
+    step = np.zeros(len(penalty)) if point is None else cholesky.solve(scores.sum(axis=0) + prior_score)
     cluster_influence = (scores[::2] + scores[1::2]) @ cholesky.solve(np.eye(len(penalty))[:, q:])
     return RegressionEstimate(
         beta=result.coefficients[:q],
-        slowdown=result.coefficients[q:],
+        slowdown=(coefficients + step)[q:],
+        point=coefficients[q:],
         variance=variance,
         precision=cholesky.marginal_precision(q) / dispersion,
+        prior_precision=penalty[q:] / dispersion,
         inflation=_variance_inflation(cluster_influence, variance[q:]),
         noise=noise,
         residual=result.residual * result.relative_noise,

@@ -201,25 +201,6 @@ def cluster_load_scales(cluster_load: Floats) -> Floats:
     return np.array([1.0 / spread, 2 * np.sqrt(cluster_load.mean()) / spread])
 
 
-def cluster_load_effect(covariates: Covariates, coefficients: Floats) -> Floats:
-    """Express the fitted effect of the cluster load in units that also apply to other periods.
-
-    Returns:
-        ``[a, b, c]`` such that the effect on the log duration is ``a * load + b * sqrt(load) - c``.
-    """
-    load = covariates.cluster_load
-    if load is None or CLUSTER_LOAD not in covariates.groups:
-        return np.zeros(3)
-    linear, root = coefficients[covariates.groups[CLUSTER_LOAD]] * cluster_load_scales(load)
-    return np.array([linear, root, linear * load.mean() + root * np.sqrt(load).mean()])
-
-
-def apply_cluster_load_effect(effect: Floats, cluster_load: Floats) -> Floats:
-    """Return the change in log duration that a `cluster_load_effect` predicts for each load."""
-    change: Floats = effect[0] * cluster_load + effect[1] * np.sqrt(cluster_load) - effect[2]
-    return change
-
-
 def rank_codes(codes: Ints) -> tuple[Ints, Ints]:
     """Return the distinct codes and each code's index among them, like `numpy.unique` but in linear time."""
     lowest = codes.min()

@@ -41,6 +41,8 @@ _MAX_SELECTED = 8
 _MIN_DENSITY = 2e-3
 #: At most this many activations are examined.
 _MAX_ROWS = 8_000
+#: When a pair is examined again, the log likelihood ratios of older slices are limited to this range.
+_MIN_OLD_LOG_RATIO, _MAX_OLD_LOG_RATIO = -30.0, 15.0
 
 
 def find_tail_effects(residual: Floats, exposures: Exposures, factor: Floats, aggressors: Ints) -> TailEffects:
@@ -64,7 +66,7 @@ def find_tail_effects(residual: Floats, exposures: Exposures, factor: Floats, ag
 
     selected: dict[int, int] = {}
     for _ in range(_MAX_SELECTED):
-        log_joint = search.log_joint(selected, range(len(aggressors)))
+        log_likelihood, log_joint = search.evaluate(selected, range(len(aggressors)))
         log_ratio = special.logsumexp(log_joint, axis=(1, 2))
         log_ratio[list(selected)] = -np.inf
         if log_ratio[best := int(log_ratio.argmax())] < _SELECTION_LOG_RATIO:
@@ -72,8 +74,23 @@ def find_tail_effects(residual: Floats, exposures: Exposures, factor: Floats, ag
         selected[best] = int(special.logsumexp(log_joint[best], axis=1).argmax())
     for column in selected:
         others = {other: size for other, size in selected.items() if other != column}
-        log_joint[column] = search.log_joint(others, range(column, column + 1), density_from=selected)[0]
-    return TailEffects(aggressors, _summarize(log_joint, search.residual))
+        [log_likelihood[column]], [log_joint[column]] = search.evaluate(others, range(column, column + 1), selected)
+    shifts = _p95_shifts(search.residual)
+    return TailEffects(aggressors, _summarize(log_joint, shifts), log_likelihood, shifts)
+
+
+def pool_tail_effects(old: TailEffects, new: TailEffects) -> TailEffects:
+    """Pool the results of two slices of time by adding their log likelihoods."""
+    aggressors = np.union1d(old.aggressors, new.aggressors)
+    if not len(aggressors):
+        return old
+    total = np.zeros((len(aggressors), *_LOG_PRIOR.shape))
+    total[np.searchsorted(aggressors, old.aggressors)] = old.log_likelihood.reshape(-1, *_LOG_PRIOR.shape)
+    at = np.searchsorted(aggressors, new.aggressors)
+    excess = np.maximum(total[at].max(axis=(1, 2), keepdims=True) - _MAX_OLD_LOG_RATIO, 0.0)
+    total[at] = np.maximum(total[at] - excess, _MIN_OLD_LOG_RATIO) + new.log_likelihood.reshape(-1, *_LOG_PRIOR.shape)
+    shifts = np.mean([effects.p95_shifts for effects in (old, new) if len(effects.aggressors)], axis=0)
+    return TailEffects(aggressors, _summarize(total + _LOG_PRIOR, shifts), total, shifts)
 
 
 def _estimate_coverage(entries: csc_array, exposure: Floats, end_counts: Floats) -> Floats:
@@ -103,12 +120,12 @@ class _Search:
     added: Floats
     added_at_end: Floats
 
-    def log_joint(
+    def evaluate(
         self, selected: dict[int, int], columns: range, density_from: dict[int, int] | None = None
-    ) -> Floats:
-        """Return the log of the prior times the likelihood ratio of one more tail effect for each of `columns`.
+    ) -> tuple[Floats, Floats]:
+        """Return the log likelihood ratio of one more tail effect for each of `columns`, without and with the prior.
 
-        The shape is (len(columns), n_slowdowns, n_shares). `selected` maps the aggressors that are already in the
+        Both have shape (len(columns), n_slowdowns, n_shares). `selected` maps the aggressors that are already in the
         model to their slowdown's index. The outliers that `density_from` explains are excluded from f.
         """
         density = estimate_density(self.residual)
@@ -138,8 +155,8 @@ class _Search:
             log_likelihood = np.logaddexp(log_likelihood, np.dstack(independent)) - np.log(2.0)
         without = np.log(1.0 - _SHARES + _SHARES * by_selected)
         log_prior = _LOG_PRIOR + special.log_softmax(without.sum(axis=0)) + np.log(len(_SHARES))
-        log_joint: Floats = log_prior + log_likelihood - (by_column @ without[rows])[:, None]
-        return log_joint
+        baseline = (by_column @ without[rows])[:, None]
+        return log_likelihood - baseline, log_prior + log_likelihood - baseline
 
     def _sum_terms(self, selected: dict[int, int]) -> tuple[Floats, Floats]:
         """Return 1 + G and 1 + N of every activation."""
@@ -151,13 +168,11 @@ class _Search:
         return total, at_end
 
 
-def _summarize(log_joint: Floats, residual: Floats) -> Floats:
+def _summarize(log_joint: Floats, p95_shifts: Floats) -> Floats:
     """Reduce each aggressor's posterior on the grid to the columns of `TailEffects.values`."""
     log_ratio = special.logsumexp(log_joint, axis=(1, 2))
     posterior = np.exp(log_joint - log_ratio[:, None, None])
-    mean, square, p95 = (
-        np.tensordot(posterior, values) for values in (_LOG_MEAN, _LOG_MEAN**2, _p95_shifts(residual))
-    )
+    mean, square, p95 = (np.tensordot(posterior, values) for values in (_LOG_MEAN, _LOG_MEAN**2, p95_shifts))
     return np.column_stack([log_ratio, mean, np.sqrt(square - mean**2 + _MIN_LOG_SD**2), p95])
 
 

@@ -27,7 +27,6 @@ from featurestore.functions.regression.covariates import (
     Covariates,
     baseline_durations,
     build_covariates,
-    cluster_load_effect,
     covariate_effects,
     log_durations,
     rank_codes,
@@ -129,8 +128,14 @@ def _with_estimates(
 ) -> VictimFit:
     """Return a copy of `fit` with the regression's results, except the pooled coefficient of rare co-runners."""
     m, q = len(aggressors), len(estimate.beta)
-    slowdown, inflation = estimate.slowdown[:m], estimate.inflation[:m]
-    se = np.sqrt(estimate.variance[q : q + m] * inflation)
+    point, inflation = estimate.point[:m], estimate.inflation[:m]
+
+    def to_log(slowdown: Floats) -> Floats:
+        return np.log1p(point) + (slowdown[:m] - point) / (1.0 + point)
+
+    log_slowdown = to_log(estimate.slowdown)
+    slowdown = np.expm1(log_slowdown) if options.pooled else point
+    se = np.sqrt(estimate.variance[q : q + m] * inflation) * ((1.0 + slowdown) / (1.0 + point))
     reported = is_informative(slowdown, se, options) & (estimate.precision.diagonal()[:m] > 0)
 
     def by_function(values: Floats, default: float = np.nan) -> Floats:
@@ -143,9 +148,8 @@ def _with_estimates(
         fit = replace(fit, placebo=by_function(estimate.beta[placebos]), placebo_se=by_function(placebo_se))
 
     # The delta method converts precisions to the scale of log(1 + slowdown).
-    derivative = (1.0 + slowdown) / np.sqrt(inflation)
+    derivative = (1.0 + point) / np.sqrt(inflation)
     to_log_scale = np.outer(derivative, derivative)
-    log_slowdown = np.log1p(slowdown)
     return replace(
         fit,
         slowdown=by_function(np.where(reported, slowdown, np.nan)),
@@ -154,15 +158,12 @@ def _with_estimates(
         columns=aggressors,
         log_slowdown=log_slowdown,
         precision=estimate.precision[:m, :m] * to_log_scale,
+        prior_precision=estimate.prior_precision[:m] * derivative**2,
         baselines=baseline_durations(covariates, estimate.beta),
         noise=estimate.noise,
         drift=_drift(estimate.residual, covariates.time_block),
         covariate_effects=covariate_effects(covariates, estimate.beta),
-        cluster_load_effect=cluster_load_effect(covariates, estimate.beta),
-        halves=tuple(
-            (log_slowdown + (half[:m] - slowdown) / (1.0 + slowdown), precision[:m, :m] * to_log_scale)
-            for half, precision in estimate.halves
-        ),
+        halves=tuple((to_log(half), precision[:m, :m] * to_log_scale) for half, precision in estimate.halves),
         end_corrected=estimate.end_corrected,
     )
 

@@ -1,24 +1,18 @@
-"""The `Engine` protocol, through which the trainer runs a fit locally or on Spark, and its inputs and results.
+"""The `Engine` protocol, through which the trainer runs fits locally or on Spark, and its inputs and results."""
 
-The trainer passes a `FitRequest` to `Engine.fit` and receives a `TrainingResult`. An engine gets its input in one of
-two ways. The local engine loads `TrainingData` from the store. The Spark engine reads a Parquet export, and only asks
-the trainer for a `PeriodSpec` that says which part. Both start with `preparation` and end with `result_assembly`.
-
-Latency and usage windows take a shorter path: the trainer reads them, and an engine only runs the per-victim fits
-(`Engine.map_victims`).
-"""
-
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 import pyarrow as pa
 
 from featurestore.functions.attribution.matching import DEFAULT_STEP_US
-from featurestore.functions.incremental.training_state import TrainingState
-from featurestore.functions.incremental.update import DEFAULT_MEMORY
+from featurestore.functions.pooling import Evidence
 from featurestore.functions.types import EstimatorOptions
-from featurestore.schemas import LINEAGE, OTHER_PODS
+from featurestore.registry.slices import Slice
+from featurestore.schemas import OTHER_PODS
+from featurestore.store.database import Store
+from featurestore.training.engines.cluster_traits import ClusterTraits
 from pipeline.cpu_limit import available_cpus
 
 Design = TypeVar("Design")
@@ -34,19 +28,15 @@ def no_progress(done: int, total: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class TrainingData:
-    """One cluster's history, as copies of the store's tables. Times are epoch microseconds.
+    """The history of one slice, as copies of the store's tables.
 
     Attributes:
-        activations: Activations in the period, and the earlier ones that overlap them.
+        activations: The slice's activations, and some before and after it, which only serve as context.
         placements: Pods and the nodes they ran on.
         nodes: Node specifications with their validity periods.
         usage: Pod usage samples (namespace, name, metric, at, value).
-        declared: Resource profiles declared in imported files.
-        workflows: Workflow documents.
-        since: Activations that ended at or after this time are training rows. Earlier ones are only co-runners.
-        until: End of the period.
-        complete_until: No late data is expected for activations that ended before this time.
-        lineage: Pairs of functions that the recorded lineage relates.
+        since: The slice consists of the activations that started at or after this time, in epoch microseconds.
+        until: End of the slice, exclusive.
         other_pods: Usage windows of the pods that are not functions.
     """
 
@@ -54,12 +44,8 @@ class TrainingData:
     placements: pa.Table
     nodes: pa.Table
     usage: pa.Table
-    declared: pa.Table
-    workflows: pa.Table
     since: int
     until: int
-    complete_until: int = 0
-    lineage: pa.Table = field(default_factory=LINEAGE.empty_table)
     other_pods: pa.Table = field(default_factory=OTHER_PODS.empty_table)
 
 
@@ -68,27 +54,45 @@ class TrainingOptions:
     """Options of one training run. Times are microseconds.
 
     Attributes:
-        model: Name of the new model, recorded in the training state.
-        code_version: Product version, recorded in the training state.
         skew_us: Tolerated difference between the clocks of different machines.
         step_us: Interval that one usage sample covers.
-        usage_since_us: Resource usage is computed for activations that ended at or after this time. None means all.
-        threads: Number of victims fitted in parallel.
-        memory: How long incremental updates remember old data (not RAM). A larger value forgets more slowly; see
-            `update_stats`. The name is stored in training states.
-        max_partition_rows: Row count at which a full fit or a backfill starts a new partition.
+        threads: Number of victims fitted in parallel. It does not affect the result.
         estimation: Hyperparameters of the estimator.
     """
 
-    model: str = ""
-    code_version: str = ""
     skew_us: int = 1_000_000
     step_us: int = DEFAULT_STEP_US
-    usage_since_us: int | None = None
-    threads: int = min(4, available_cpus())
-    memory: float = DEFAULT_MEMORY
-    max_partition_rows: int = 2_000_000
+    threads: int = field(default=min(4, available_cpus()), repr=False)
     estimation: EstimatorOptions = field(default_factory=EstimatorOptions)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SliceSummary:
+    """Everything that is stored about one slice of activations, or about several pooled slices.
+
+    Attributes:
+        evidence: The regressions.
+        traits: The cluster's traits.
+        first_start: Start of the first training row in epoch microseconds, or None without training rows.
+        last_end: End of the last training row, likewise.
+        counts: Numbers of activations, composites, placed activations, training rows and exposures.
+        attribution: The result of `summarize_attribution`.
+        peak_usage: The highest usage of each resource by one function on one node.
+        tables: The descriptive tables of `slice_pooling.TABLE_KEYS`, and the table ``concurrency``.
+    """
+
+    evidence: Evidence = field(default_factory=Evidence)
+    traits: ClusterTraits = field(default_factory=ClusterTraits)
+    first_start: int | None = None
+    last_end: int | None = None
+    counts: Mapping[str, int] = field(default_factory=dict)
+    attribution: Mapping[str, float] = field(default_factory=dict)
+    peak_usage: tuple[float, ...] = (0.0, 0.0, 0.0, 0.0)
+    tables: Mapping[str, pa.Table] = field(default_factory=dict)
+
+
+#: A slice's summary, and the resources used by each of its activations, with the `RESOURCE_USAGE` schema.
+SliceFit = tuple[SliceSummary, pa.Table]
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,90 +101,27 @@ class TrainingResult:
 
     Attributes:
         tables: Snapshot tables by name, without the cluster column.
-        resource_usage: Resources used by each activation, with the `RESOURCE_USAGE` schema.
-        attribution: Number of activations by attribution method.
         metrics: JSON values to store with the model.
-        training_state: The new training state, or None if the stored one is still current.
         changed: Whether the model differs from the previous one.
-        details: The diagnostic tables (`DETAIL_TABLES`) that this run recomputed.
-        period: Start and end of the training period in epoch microseconds, if the engine chose it.
+        details: The diagnostic tables (`DETAIL_TABLES`).
     """
 
     tables: Mapping[str, pa.Table]
-    resource_usage: pa.Table
-    attribution: Mapping[str, float]
     metrics: Mapping[str, Any]
-    training_state: TrainingState | None = None
     changed: bool = True
     details: Mapping[str, pa.Table] = field(default_factory=dict)
-    period: tuple[int, int] | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PeriodSpec:
-    """The parameters from which an engine chooses the time range to train on in a Parquet export.
-
-    Times are microseconds.
-
-    Attributes:
-        cluster: The cluster to train.
-        length: Length of the period.
-        now: The current time. The period ends here unless the whole history is older than the period.
-        lag: Partitions that end this long before the end of the data are complete.
-        min_start: Activations that started earlier come from a wrong clock and are ignored.
-        collected: Whether a collector delivers the activations. If not, the period counts back from the newest one.
-        count_stored: Counts the store's activations that started in an interval, to detect an outdated export.
-    """
-
-    cluster: str
-    length: int
-    now: int
-    lag: int
-    min_start: int
-    collected: bool
-    count_stored: Callable[[int, int], int]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FitRequest:
-    """The input for training a model from scratch (a full fit), passed from the trainer to an engine.
-
-    Attributes:
-        options: Training options.
-        previous: The training state from which older data is carried over, if any.
-        load_data: Copies the training period from the store.
-        describe_period: Describes the period, for an engine that reads an export instead.
-        progress: Receives progress reports.
-        save_resource_usage: Starts writing the resource usage of the activations to the store, and returns at once.
-            An engine that calls it leaves these rows out of its result.
-    """
-
-    options: TrainingOptions
-    previous: TrainingState | None
-    load_data: Callable[[], TrainingData]
-    describe_period: Callable[[], PeriodSpec]
-    progress: Progress
-    save_resource_usage: Callable[[pa.Table], None]
 
 
 class Engine(Protocol):
-    """A backend that trains a model on a whole time period, in this process or on Spark.
+    """A backend that runs independent fits, in this process or on Spark. It writes nothing."""
 
-    An engine writes nothing; the trainer validates, saves and publishes the result.
-    """
-
-    @property
-    def export(self) -> str | None:
-        """Location of the Parquet export that the engine reads, or None if it reads the store.
-
-        A fit from an export covers the whole period at once and does not build on the stored training state.
-        """
-
-    def fit(self, request: FitRequest) -> TrainingResult:
-        """Train a model on the whole period, and return it with a training state for incremental training."""
+    def fit_slices(
+        self, store: Store, cluster: str, slices: Sequence[Slice], options: TrainingOptions, progress: Progress
+    ) -> Iterator[SliceFit]:
+        """Read each slice of a cluster's activations, apply `fit_slice` to it, and yield the results in order."""
 
     def map_victims(self, fit: Callable[[Design], Fit], designs: Iterable[Design]) -> Iterator[Fit]:
         """Apply a function to the regression inputs of each victim in parallel, and yield the results in order.
 
-        The period estimator uses this. The function must be pure, and it and its arguments must be picklable.
+        The window estimator uses this. The function must be pure, and it and its arguments must be picklable.
         """

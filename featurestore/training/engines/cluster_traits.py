@@ -1,11 +1,10 @@
 """Find what holds for a cluster as a whole, and attach it to the activations before their exposure is computed.
 
-A full fit finds the traits once, in the same way on every engine, and stores them in the state. Increments reuse
-them, so that their statistics can be added to those of the full fit.
+Each slice of time has its own traits.
 """
 
-from collections.abc import Iterable
-from dataclasses import replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import pyarrow as pa
@@ -15,58 +14,67 @@ from featurestore.functions.features.activation_arrays import Activations, exten
 from featurestore.functions.features.other_pods import build_other_pods, measure_busy_usage
 from featurestore.functions.features.related_pairs import find_related_by_declaration, find_related_by_timing
 from featurestore.functions.features.saturation import Executions, NodeCapacity, fit_capacity
-from featurestore.functions.incremental.training_state import ClusterTraits
 from featurestore.functions.types import RelatedPairs
-from featurestore.training.engines.base import TrainingData
 
 #: A node is reported as full if it would slow down one more activation by at least this fraction.
 _MIN_REPORTED_SLOWDOWN = 0.005
 
 
-def select_executions(activations: Activations) -> Executions:
-    """Return the columns from which the traits are found."""
-    return Executions(*(getattr(activations, name) for name in Executions.__dataclass_fields__))
+@dataclass(frozen=True, slots=True)
+class ClusterTraits:
+    """Cluster-wide properties that the regressions depend on.
 
-
-def find_traits(
-    executions: Executions, functions: pa.Array, node_types: pa.Array, data: TrainingData
-) -> ClusterTraits:
-    """Find the related functions, the capacity of the nodes, and the other workloads that may be aggressors.
-
-    Args:
-        executions: All activations of the training period.
-        functions: The names that their function codes refer to.
-        node_types: The names that their node type codes refer to.
-        data: Only its recorded lineage, its workflows and the usage of other pods are read.
+    Attributes:
+        related: Pairs of functions that belong to one workflow, in both orders.
+        calls: The (caller, callee) pairs among them.
+        busy_usage: Busy CPU, network and disk usage of the workloads that are not functions but may be aggressors.
+        demand: How much of a node an activation demands, relative to a typical one, by function. The default is 1.
+        capacity: Capacity of each node type in the same unit, and under "" that of any other. Empty if never full.
+        full_node_response: The share of the predicted log slowdown on a full node that actually occurs.
     """
-    names = functions.to_pylist()
-    active = {names[code] for code in np.flatnonzero(np.bincount(executions.function)).tolist()}
-    traits = ClusterTraits(busy_usage=measure_busy_usage(data.other_pods, active))
-    if (fit := fit_capacity(executions, len(functions), len(node_types))) is not None:
-        traits = replace(
-            traits,
-            demand={name: demand for name, demand in zip(names, fit.demand.tolist(), strict=True) if demand != 1.0},
-            capacity=dict(zip([*node_types.to_pylist(), ""], fit.capacity.tolist(), strict=True)),
-            full_node_response=float(fit.response),
-        )
-    return add_related(traits, executions, functions, data)
+
+    related: frozenset[tuple[str, str]] = frozenset()
+    calls: frozenset[tuple[str, str]] = frozenset()
+    busy_usage: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
+    demand: Mapping[str, float] = field(default_factory=dict)
+    capacity: Mapping[str, float] = field(default_factory=dict)
+    full_node_response: float = 0.0
 
 
-def add_related(
-    traits: ClusterTraits, executions: Executions, functions: pa.Array, data: TrainingData
+def find_traits(activations: Activations, other_pods: pa.Table) -> ClusterTraits:
+    """Find the functions that timing relates, the nodes' capacity, and the other workloads that may be aggressors."""
+    names, node_types = activations.functions.to_pylist(), activations.node_types.to_pylist()
+    by_timing = find_related_by_timing(activations.function, activations.start, activations.end)
+    related, calls = (
+        frozenset((names[a], names[b]) for a, b in codes) for codes in (by_timing.pairs, by_timing.calls)
+    )
+    traits = ClusterTraits(related, calls, measure_busy_usage(other_pods, set(names)))
+    executions = Executions(*(getattr(activations, name) for name in Executions.__dataclass_fields__))
+    if (fit := fit_capacity(executions, len(names), len(node_types))) is None:
+        return traits
+    return replace(
+        traits,
+        demand={name: demand for name, demand in zip(names, fit.demand.tolist(), strict=True) if demand != 1.0},
+        capacity=dict(zip([*node_types, ""], fit.capacity.tolist(), strict=True)),
+        full_node_response=float(fit.response),
+    )
+
+
+def pool_traits(old: ClusterTraits, new: ClusterTraits) -> ClusterTraits:
+    """Return the newer traits, with the related pairs of both, because the older evidence is kept too."""
+    return replace(new, related=old.related | new.related, calls=old.calls | new.calls)
+
+
+def add_declared(
+    traits: ClusterTraits, functions: Sequence[str], workflows: pa.Table, lineage: pa.Table
 ) -> ClusterTraits:
-    """Return the traits with the pairs that timing, recorded lineage or Workflow resources relate."""
-    names = functions.to_pylist()
-    by_timing = find_related_by_timing(executions.function, executions.start, executions.end)
-    pairs, calls = ({(names[a], names[b]) for a, b in codes} for codes in (by_timing.pairs, by_timing.calls))
-    pairs |= find_related_by_declaration(data.workflows, names)
-    for link in data.lineage.to_pylist():
+    """Return the traits with the pairs that Workflow resources or the recorded lineage relate."""
+    pairs, calls = find_related_by_declaration(workflows, functions), set()
+    for link in lineage.to_pylist():
         pairs |= {(link["first"], link["second"]), (link["second"], link["first"])}
         if link["is_call"]:
             calls.add((link["first"], link["second"]))
-    return replace(
-        traits, related=tuple(sorted(pairs.union(traits.related))), calls=tuple(sorted(calls.union(traits.calls)))
-    )
+    return replace(traits, related=traits.related | pairs, calls=traits.calls | calls)
 
 
 def apply_traits(activations: Activations, traits: ClusterTraits, other_pods: pa.Table) -> Activations:

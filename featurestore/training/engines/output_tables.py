@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.array_types import Counts, Floats, Hashes, Ids, Ints
+from featurestore.array_types import Counts, Floats, Hashes, Ids, Ints, Mask
 from featurestore.arrow_conversion import (
     CHUNK_ROWS,
     TEXT,
@@ -18,13 +18,17 @@ from featurestore.arrow_conversion import (
     factorize,
     factorize_rows,
     from_codes,
+    from_floats,
     to_codes,
+    to_floats,
     to_micros,
 )
 from featurestore.co_runner_hashes import MIN_CONCURRENCY, hash_functions
+from featurestore.functions.diagnostic_tables import build_comparison_table
 from featurestore.functions.features.activation_arrays import Activations
 from featurestore.functions.features.exposure import Exposure
 from featurestore.functions.pairs.classify import UNKNOWN, PairTable
+from featurestore.functions.pooling import Evidence
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.profiles import function_profiles
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES, Profiles
@@ -43,6 +47,14 @@ _MAX_CO_RUNNER_SETS = 200_000
 #: Resource usage per activation, and the 95th percentile of the working set.
 _PER_RUN_COLUMNS = ("cpu_seconds_per_run", "memory_bytes_p95", "network_bytes_per_run", "disk_bytes_per_run")
 
+#: The tables of a slice from which the table of functions is built. An empty node type means all types.
+_KEYS = (("function", pa.string()), ("node_type", pa.string()), ("activations", pa.int64()))
+_FUNCTION_STATS = pa.schema([*_KEYS, ("p50_ms", pa.float64()), ("p95_ms", pa.float64())])
+_PROFILE_FIELDS = ("p50", "p95", "invocation")
+_PROFILES = pa.schema(
+    [*_KEYS, *((f"{name} {amount}", pa.float64()) for name in _PROFILE_FIELDS for amount in AMOUNTS)]
+)
+
 
 def table_schema(table: str) -> pa.Schema:
     """Return the schema of a snapshot table without the cluster column."""
@@ -55,6 +67,14 @@ def empty_tables() -> dict[str, pa.Table]:
         name: table_schema(name).empty_table()
         for name in ("pairs", "functions", "latencies", "concurrency", "co_runner_sets")
     }
+
+
+def empty_slice_tables() -> dict[str, pa.Table]:
+    """Return the descriptive tables of a cluster without recent slices."""
+    features = pa.schema([("function", pa.string()), ("activations", pa.int64())])
+    schemas = {"function_stats": _FUNCTION_STATS, "profiles": _PROFILES, "features": features}
+    comparisons = build_comparison_table(pa.array([], pa.string()), [], [])
+    return {**empty_tables(), "comparisons": comparisons, **{name: schemas[name].empty_table() for name in schemas}}
 
 
 def build_latency_table(activations: Activations) -> pa.Table:
@@ -207,13 +227,19 @@ def _mean_pod_counts(
     return pa.array(pods, mask=pods <= 0)
 
 
-def build_pair_table(names: pa.Array, table: PairTable, first: int | None, last: int | None) -> pa.Table:
-    """Build the Arrow table of slowdown estimates for the function pairs that ran together or were predicted.
+def build_pair_table(table: PairTable, evidence: Evidence, first: int | None, last: int | None) -> pa.Table:
+    """Build the Arrow table of the pairs that ran together or were predicted. Unknown values are null.
 
-    Unknown values are null.
-
-    `names` holds the function names. `first` and `last` bound the training data, in epoch microseconds.
+    A pair's period covers the slices in which it met. If it never met, the period is that of all training rows:
+    from `first` to `last`, in epoch microseconds.
     """
+    names, period = (
+        pa.array(evidence.functions, pa.string()),
+        np.tile([first or 0, last or 0], (len(table.status), 1)),
+    )
+    if evidence.fits:  # The pairs that overlapped are in the same order in the pair table and in the fits.
+        overlapped = np.concatenate([fit.effective_overlaps > 0 for fit in evidence.fits])
+        period[table.effective_overlaps > 0] = np.concatenate(evidence.periods)[overlapped]
     status = np.array(table.status, dtype=object)
     selected = np.flatnonzero((status != UNKNOWN) | (table.effective_overlaps > 0))
     p95 = np.full(len(status), np.nan) if table.slowdown_p95 is None else table.slowdown_p95
@@ -222,12 +248,12 @@ def build_pair_table(names: pa.Array, table: PairTable, first: int | None, last:
         "aggressor": from_codes(table.aggressor[selected], names),
         "node_type": pa.array([""] * len(selected), TEXT),
         "status": pa.array(status[selected].tolist(), TEXT),
-        **{name: _nullable(getattr(table, name)[selected]) for name in ("slowdown", "low", "high", "probability")},
+        **{name: from_floats(getattr(table, name)[selected]) for name in ("slowdown", "low", "high", "probability")},
         "effective_overlaps": table.effective_overlaps[selected],
         "activations": table.activations[selected],
-        "period_start": pa.array([first] * len(selected), TIME),
-        "period_end": pa.array([last] * len(selected), TIME),
-        "slowdown_p95": _nullable(p95[selected]),
+        "period_start": pa.array(period[selected, 0], TIME),
+        "period_end": pa.array(period[selected, 1], TIME),
+        "slowdown_p95": from_floats(p95[selected]),
         "signal": pa.nulls(len(selected), TEXT),
     }
     return pa.table(columns).cast(table_schema("pairs"))
@@ -245,7 +271,7 @@ def build_function_table(
     declared: pa.Table,
     levels: Mapping[str, Mapping[str, str]],
     predicted: Mapping[str, Sequence[str]] | None = None,
-) -> tuple[pa.Table, Floats]:
+) -> pa.Table:
     """Build the table of each function's resource usage, usage levels (low, medium or high) and latency.
 
     It has one row per function and node type.
@@ -256,14 +282,11 @@ def build_function_table(
     Args:
         names: Function names in code order.
         node_types: Node type names in code order.
-        function_stats: Result of `compute_function_stats`.
+        function_stats: The rows of `build_function_stats`.
         measured: Measured resource profiles.
         declared: Resource amounts from imported files.
         levels: Usage levels declared in workflows, by function and resource.
         predicted: Predicted usage levels in code order, keyed by resource or "dominant".
-
-    Returns:
-        The table, and the thresholds between the usage levels as shares of a node, shape (4, 2).
     """
     all_types = measured.node_type < 0
     limits = function_profiles.fit_level_thresholds(measured.share[all_types])
@@ -303,15 +326,15 @@ def build_function_table(
         if entry["source"] == "" and any(names[code] for names in predictions.values()):
             entry |= {name: names[code] for name, names in predictions.items()} | {"source": "predicted"}
     ordered = [rows[key] for key in sorted(rows)]
-    return pa.Table.from_pylist(ordered, schema=table_schema("functions")), limits
+    return pa.Table.from_pylist(ordered, schema=table_schema("functions"))
 
 
-def compute_function_stats(activations: Activations) -> dict[tuple[str, str], tuple[int, float | None, float | None]]:
-    """Return activation counts and latency quantiles by function and node type."""
-    totals = np.bincount(activations.function, minlength=len(activations.functions))
-    names = activations.functions.to_pylist()
-    stats: dict[tuple[str, str], tuple[int, float | None, float | None]] = {
-        (names[code], ""): (int(totals[code]), None, None) for code in np.flatnonzero(totals).tolist()
+def build_function_stats(activations: Activations, in_slice: Mask) -> pa.Table:
+    """Return the counts and latency quantiles of a slice's activations, by function and node type."""
+    totals = np.bincount(activations.function[in_slice], minlength=len(activations.functions))
+    names, type_names = activations.functions.to_pylist(), ["", *activations.node_types.to_pylist()]
+    stats: dict[tuple[int, int], Sequence[float | None]] = {
+        (code, 0): (totals[code], None, None) for code in np.flatnonzero(totals).tolist()
     }
     success = activations.is_training_row & np.isfinite(activations.execution)
     function, milliseconds = activations.function[success], activations.execution[success] * 1000
@@ -320,11 +343,30 @@ def compute_function_stats(activations: Activations) -> dict[tuple[str, str], tu
         levels = grouped_quantiles(group, milliseconds, len(present), _QUANTILES)
         count = np.bincount(group, minlength=len(present))
         for row, (code, type_code) in enumerate(present.tolist()):
-            name = names[code]
-            type_name = activations.node_types[type_code - 1].as_py() if type_code else ""
-            total = int(count[row]) if type_code else int(totals[code])
-            stats[name, type_name] = (total, float(levels[row, 0]), float(levels[row, 1]))
-    return stats
+            stats[code, type_code] = (count[row] if type_code else totals[code], *levels[row])
+    rows = [(names[code], type_names[type_code], *values) for (code, type_code), values in stats.items()]
+    return pa.Table.from_pylist([dict(zip(_FUNCTION_STATS.names, row, strict=True)) for row in rows], _FUNCTION_STATS)
+
+
+def build_profile_table(activations: Activations, profiles: Profiles, counts: Ints) -> pa.Table:
+    """Convert a slice's measured profiles to a table. `counts` holds the number of activations by function code."""
+    columns = [
+        from_codes(profiles.function, activations.functions).cast(pa.string()),
+        _names_or_empty(profiles.node_type, activations.node_types),
+        counts[profiles.function],
+        *(from_floats(values) for name in _PROFILE_FIELDS for values in getattr(profiles, name).T),
+    ]
+    return pa.table(columns, schema=_PROFILES)
+
+
+def read_profile_table(table: pa.Table, functions: pa.Array, node_types: pa.Array) -> Profiles:
+    """Convert the result of `build_profile_table` back, leaving `Profiles.share` as NaN."""
+    node_type = np.where(pc.equal(table["node_type"], ""), -1, to_codes(table["node_type"], node_types))
+    p50, p95, invocation = (
+        np.column_stack([to_floats(table[f"{name} {amount}"]) for amount in AMOUNTS]) for name in _PROFILE_FIELDS
+    )
+    function = to_codes(table["function"], functions).astype(np.int64)
+    return Profiles(function, node_type.astype(np.int64), p50, p95, invocation, np.full_like(p50, np.nan))
 
 
 def _function_row(
@@ -346,10 +388,6 @@ def _function_row(
 
 def _finite_or_none(value: float) -> float | None:
     return float(value) if np.isfinite(value) else None
-
-
-def _nullable(values: Floats) -> pa.Array:
-    return pa.array(values, mask=~np.isfinite(values))
 
 
 def _names_or_empty(code: Ints, names: pa.Array) -> pa.Array:

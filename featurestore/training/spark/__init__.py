@@ -1,4 +1,1 @@
-"""The Spark engine, which runs a full fit on a Parquet export. Start with `driver`.
-
-It calls the same functions as the local engine. pyspark is optional, so it is only imported inside functions.
-"""
+"""The Spark engine, which fits each slice of a Parquet export in its own task. Start with `driver`."""

@@ -52,27 +52,19 @@ def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:
 def training_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     """Yield gauges for the quality of the model.
 
-    They show how far recent durations drift from the predictions, how far incremental training is from a full fit,
-    and how well the probabilities of interference are calibrated.
+    They show how far recent durations drift from the predictions, and how well the
+    probabilities of interference are calibrated.
     """
     drift = GaugeMetricFamily(
         "colocation_function_drift",
         "Mean residual of recent activations, in standard deviations of the daily mean (largest values only)",
         labels=("cluster", "function"),
     )
-    distance = GaugeMetricFamily(
-        "colocation_learning_distance",
-        "Difference between incrementally trained slowdowns and the last full fit, in standard errors",
-        labels=("cluster", "of"),
-    )
     for cluster, report in snapshot.learning.items():
         drifting = sorted(report.get("drift", {}).items(), key=lambda item: (-abs(item[1]), item[0]))
         for function, value in drifting[:limit]:
             drift.add_metric((cluster, function), value)
-        for statistic, value in report.get("distance", {}).items():
-            distance.add_metric((cluster, statistic), value)
     yield drift
-    yield distance
     yield from _calibration_metrics(snapshot)
 
 

@@ -74,13 +74,10 @@ def make_samples(*rows):
     )
 
 
-def measure(activations, placements, usage, since=None, skew=SECOND):
+def measure(activations, placements, usage, skew=SECOND):
     cpu = usage.filter(pa.compute.equal(usage["metric"], "cpu_cores"))
     attributed = attribute_activations(activations, placements, cpu, skew_us=skew, step_us=STEP * SECOND)
-    table = measure_usage(
-        activations, attributed, placements, usage, step_us=STEP * SECOND,
-        since_us=None if since is None else int(timestamp(since).timestamp()) * SECOND,
-    )  # fmt: skip
+    table = measure_usage(activations, attributed, placements, usage, step_us=STEP * SECOND)
     assert table.schema.equals(RESOURCE_USAGE)
     return table.to_pylist()
 
@@ -278,10 +275,3 @@ def test_matches_the_reference(lifetimes, intervals, data):
             assert row["cpu_seconds"] is None
         else:
             assert row["cpu_seconds"] == pytest.approx(expected[row["i"]], abs=1e-9)
-    # A lower time limit does not change the usage of the remaining activations.
-    since = data.draw(st.integers(0, 100))
-    later = [{name: row[name] for name in RESOURCE_USAGE.names} for row in rows if row["e"] >= since]
-    again = measure(activations, placements, make_samples(*usage), since=since, skew=0)
-    assert [row["activation_id"] for row in again] == [row["activation_id"] for row in later]
-    for row, before in zip(again, later, strict=True):
-        assert row["cpu_seconds"] == (None if before["cpu_seconds"] is None else pytest.approx(before["cpu_seconds"]))

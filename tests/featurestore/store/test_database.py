@@ -257,7 +257,7 @@ def test_full_disk_preserves_committed_data(tmp_path: Path, rows: int) -> None:
 
 
 def test_failed_state_reports_cause(tmp_path: Path) -> None:
-    """The transaction commits to the write-ahead log, and the training state fails when the file is closed."""
+    """The transaction commits to the write-ahead log, and the checkpoint fails when the file is closed."""
     store = Store(tmp_path / "s.duckdb")
     store.write(insert_marker("first"))
     with pytest.raises(PermanentError, match=r"during DETACH failed.*File too large"), limit_file_size(1 << 20):
@@ -374,14 +374,14 @@ def test_write_each_pauses_between_transactions(tmp_path: Path, monkeypatch: pyt
     committed_at_pause: list[tuple[float, int]] = []
 
     def sleep(seconds: float) -> None:
-        committed_at_pause.append((seconds, len(select(store, "FROM training_states"))))
+        committed_at_pause.append((seconds, len(select(store, "FROM watermarks"))))
 
     monkeypatch.setattr(database, "time", SimpleNamespace(sleep=sleep, monotonic=time.monotonic))
     store.write_each(
-        lambda con, number=number: con.execute("INSERT INTO training_states VALUES ('c', ?, '')", [number])
+        lambda con, number=number: con.execute("INSERT INTO watermarks VALUES ('c', '', ?, now())", [str(number)])
         for number in range(3)
     )
-    assert select(store, "SELECT format_version FROM training_states ORDER BY 1") == [(0,), (1,), (2,)]
+    assert select(store, "SELECT scope FROM watermarks ORDER BY 1") == [("0",), ("1",), ("2",)]
     assert committed_at_pause == [(database.YIELD_DELAY_S, count) for count in (1, 2, 3)]
 
 

@@ -75,7 +75,7 @@ def test_an_estimate_from_activations_wins_unless_it_is_unknown():
     from_windows = pairs("latency", a="observed", b="observed", c="unknown", e="related")
     details = pa.Table.from_pylist([{"victim": "v", "aggressor": name} for name in "abce"], WINDOW_PAIRS)
     result = combine_results(
-        TrainingResult({"pairs": from_activations}, pa.table({}), {}, {}),
+        TrainingResult({"pairs": from_activations}, {}),
         WindowResult({"pairs": from_windows, "window_pairs": details}, {}),
     )
     signals = sorted((row["aggressor"], row["signal"] or "") for row in result.tables["pairs"].to_pylist())

@@ -53,8 +53,6 @@ def save_model(store, number, *, cluster="c1", slowdown=0.5):
     }  # fmt: skip
     created = NOW + dt.timedelta(hours=number)
     metrics = {"activations": 100 * number, "training_rows": 90 * number, "functions": 2, "pairs": {"observed": 1}}
-    if number > 1:  # The first model has no predecessor to compare with.
-        metrics["distance"] = {"typical": 0.3, "largest": 1.25, "before": 2.0}
     model = Model(f"m{number}", cluster, created, NOW, created, "1.2", "newer history", True, metrics)
     tables = {"pairs": pa.Table.from_pylist([pair], schema=table_schema("pairs"))}
     store.write(lambda con: models.save_model(con, model, tables))
@@ -81,8 +79,6 @@ def test_list_shows_models_newest_first(home, store, capsys):
     assert (newest["reason"], newest["training_rows"], newest["observed"], newest["unknown"]) == (
         "newer history", "180", "1", "0",
     )  # fmt: skip
-    assert (newest["distance_typical"], newest["distance_largest"]) == ("0.3", "1.25")
-    assert (older["distance_typical"], older["distance_largest"]) == ("", "")
     assert list(newest)[-1] == "cluster"
     assert run(home, "--list") == 0
     table = capsys.readouterr().out

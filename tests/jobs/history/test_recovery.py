@@ -18,7 +18,7 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from featurestore.registry import training_states
+from featurestore.registry import slices
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store import control_store, decision_spool, queries, recovery
 from featurestore.store.control_store import ControlStore
@@ -77,7 +77,7 @@ def kept_kinds(directory: Path) -> set[str]:
 
 @pytest.fixture(scope="module")
 def intact(tmp_path_factory) -> Path:
-    """An installation with a model, a training state, stream jobs and spooled decisions."""
+    """An installation with a model, a fitted slice, stream jobs and spooled decisions."""
     directory = tmp_path_factory.mktemp("intact")
     store = Store(directory / DATABASE)
     ingest_history(store, simulate_history(an_hour=100), "c1")
@@ -182,31 +182,32 @@ def test_damaged_snapshot_is_kept_and_rebuilt(intact, damaged_copies):
         load_snapshot(directory / SNAPSHOT)
 
 
-def test_damaged_state_is_kept_reported_and_replaced(intact, damaged_copies):
-    for number, directory in enumerate(damaged_copies(intact, "*.training/*.arrow")):
+def test_damaged_slice_is_reported_kept_and_replaced(intact, damaged_copies):
+    for number, directory in enumerate(damaged_copies(intact, "*.slices/*.slice")):
         store = Store(directory / DATABASE)
-        assert len(training_states.find_damaged_files(store)) == 1 and kept_kinds(directory) == {"training_state"}
-        if number % 10 == 0:
-            learn.run_training(settings_in(directory), "c1", now=lambda: NOW, full=True)
-            assert not training_states.find_damaged_files(store)
-            assert "damaged training state" in [f.check for f in storage.check_files(settings_in(directory), NOW)]
+        assert len(slices.find_damaged_files(store)) == 1
+        if number % 20 == 0:
+            report = learn.run_training(settings_in(directory), "c1", now=lambda: NOW + dt.timedelta(days=1))
+            assert "is missing or damaged" in report.message and report.pairs["observed"]
+            assert not slices.find_damaged_files(store) and kept_kinds(directory) == {"slice"}
+            assert "damaged slice" in [f.check for f in storage.check_files(settings_in(directory), NOW)]
 
 
 @pytest.mark.usefixtures("real_store_creation")
-def test_new_database_does_not_delete_the_state_of_the_old_one(copy):
+def test_new_database_does_not_delete_the_slices_of_the_old_one(copy):
     store = Store(copy / DATABASE)
     old = store.path.replace(copy / "old")
-    for _ in range(2):
-        training_states.delete_orphan_files(store)
+    with slices.write_lock(store):
+        pass
     old.replace(store.path)
-    assert store.read(training_states.list_referenced_files) and not training_states.find_damaged_files(store)
+    assert store.read(slices.list_referenced_files) and not slices.find_damaged_files(store)
 
 
 def test_restore_replaces_damaged_files_and_keeps_them(intact, copy, monkeypatch):
     monkeypatch.chdir(copy)
     assert main(["store", "backup"]) == 0
     expected = read_content(intact)
-    shutil.rmtree(Store(copy / DATABASE).state_directory)
+    shutil.rmtree(Store(copy / DATABASE).slice_directory)
     for name in (DATABASE, CONTROL, SNAPSHOT):
         os.truncate(name, 100)
     assert main(["store", "restore", "."]) == 0
@@ -214,7 +215,7 @@ def test_restore_replaces_damaged_files_and_keeps_them(intact, copy, monkeypatch
     assert len(content.pop("decisions")) == 9
     assert content == {table: rows for table, rows in expected.items() if table != "decisions"}
     assert read_documents(copy) == DOCUMENTS
-    assert not training_states.find_damaged_files(Store(copy / DATABASE))
+    assert not slices.find_damaged_files(Store(copy / DATABASE))
     assert load_snapshot(copy / SNAPSHOT)["pairs"].equals(load_snapshot(intact / SNAPSHOT)["pairs"])
     assert [path.stat().st_size for path in copy.glob(f"{DATABASE}.replaced-*")] == [100]
 

@@ -10,7 +10,7 @@ from featurestore.functions.features.concurrency import build_integrals
 from featurestore.functions.features.exposure import to_matrix
 from featurestore.functions.regression.victim_fit import fit_victim
 from featurestore.training.engines.base import TrainingData, TrainingOptions
-from featurestore.training.engines.preparation import prepare_data
+from featurestore.training.engines.slice_fit import prepare_data
 from tests.support.concurrency import add_cluster_concurrency, mean_concurrency
 from tests.support.history import BEGIN_US, simulate_history
 
@@ -25,8 +25,6 @@ def runs():
         history.placements,
         history.nodes,
         history.usage,
-        history.declared,
-        history.workflows,
     )
     return prepare_data(
         TrainingData(*tables, BEGIN_US, BEGIN_US + history.hours * 3_600_000_000), TrainingOptions()
@@ -39,7 +37,7 @@ def test_concurrency_matches_the_reference(runs, monkeypatch, values):
     monkeypatch.setattr(design_matrix, "_BATCH_VALUES_PER_ACTIVATION", 0)
     integrals = build_integrals(runs.function.astype(np.int64), runs.start / 1e6, runs.end / 1e6, len(runs.functions))
     n_fitted = 0
-    for design, _ in design_matrix.iter_designs(runs, design_matrix.compute_exposure(runs), MIN_OVERLAPS):
+    for design in design_matrix.iter_designs(runs, design_matrix.compute_exposure(runs), MIN_OVERLAPS):
         concurrency = design.concurrency
         total = mean_concurrency(integrals, np.array([integrals.functions]), design.start, design.end)[:, 0]
         np.testing.assert_allclose(concurrency.total, total, atol=1e-6)

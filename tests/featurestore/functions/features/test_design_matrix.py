@@ -1,7 +1,5 @@
 """Test design matrices against pairwise overlaps."""
 
-from dataclasses import fields
-
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -39,12 +37,10 @@ def activations():
 
 def test_rows_match_pairwise_overlaps(activations):
     all_rows = []
-    for design, rows in iter_designs(activations, compute_exposure(activations), 0.0, include_empty=False):
+    for design in iter_designs(activations, compute_exposure(activations), 0.0):
+        rows = np.flatnonzero(activations.is_training_row & (activations.function == design.victim))
         all_rows += rows.tolist()
-        assert (
-            rows.tolist()
-            == np.flatnonzero(activations.is_training_row & (activations.function == design.victim)).tolist()
-        )
+        np.testing.assert_array_equal(design.execution, activations.execution[rows])
         for place, row in enumerate(rows):
             overlap = np.minimum(activations.end, activations.end[row]) - np.maximum(
                 activations.start, activations.start[row]
@@ -58,26 +54,3 @@ def test_rows_match_pairwise_overlaps(activations):
             assert design.indices[entries].tolist() == np.flatnonzero(expected).tolist()
             np.testing.assert_allclose(design.values[entries], expected[expected > 0], rtol=1e-12)
     assert sorted(all_rows) == np.flatnonzero(activations.is_training_row).tolist()
-
-
-def test_design_is_bit_identical_when_distant_activations_are_omitted(activations):
-    low, high = 500 * MS, 700 * MS
-    selected = activations.is_training_row & (activations.end >= low) & (activations.end < high)
-    near = np.flatnonzero((activations.end >= activations.start[selected].min()) & (activations.start < high + MS))
-    assert len(near) < N / 2
-    subset = activations.take(near)
-    subset.is_training_row[:] = selected[near]
-    full = activations.take(np.arange(N))
-    full.is_training_row[:] = selected
-    actual = list(iter_designs(subset, compute_exposure(subset), 0.0, include_empty=False))
-    expected = list(iter_designs(full, compute_exposure(full), 0.0, include_empty=False))
-    assert len(actual) == len(expected) > 3
-    for (design, rows), (reference, places) in zip(actual, expected, strict=True):
-        assert near[rows].tolist() == places.tolist()
-        for field in fields(design):
-            if field.name != "concurrency":
-                np.testing.assert_array_equal(getattr(design, field.name), getattr(reference, field.name))
-        for field in fields(design.concurrency):
-            np.testing.assert_array_equal(
-                getattr(design.concurrency, field.name), getattr(reference.concurrency, field.name)
-            )

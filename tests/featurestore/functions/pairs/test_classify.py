@@ -1,10 +1,11 @@
 """Test how pairs are classified as observed, predicted, unknown or shared cause."""
 
-from dataclasses import fields, replace
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
+from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense, to_predictions
 from featurestore.functions.pairs import classify
 from featurestore.functions.pairs.classify import OBSERVED, PREDICTED, SHARED_CAUSE, UNKNOWN
 from featurestore.functions.pairs.posterior import fit_posterior
@@ -41,11 +42,11 @@ def make_fit(victim, slowdown, se, overlaps, placebo=None, placebo_se=None):
 
 def classify_dense(fits, *args, **kwargs):
     """Classify the pairs, and return a row for every pair of functions."""
-    return classify.classify_pairs(fits, *args, **kwargs).to_dense(len(fits[0].slowdown))
+    return to_dense(classify.classify_pairs(fits, *args, **kwargs), len(fits[0].slowdown))
 
 
 def estimate_dense(fits, *args):
-    return classify.estimate_pairs(fits, *args).to_dense(len(fits[0].slowdown) if fits else 0)
+    return to_dense(estimate_pairs(fits, *args), len(fits[0].slowdown) if fits else 0)
 
 
 def row(table, victim, aggressor):
@@ -61,7 +62,7 @@ def test_inseparable_aggressors_are_unknown_despite_a_prediction():
         make_fit(1, [0.0, 0.02, NAN], [0.03, 0.03, NAN], [150, 150, 0]),
         replace(make_fit(2, nothing, nothing, [200, 0, 0]), reason="constant duration"),
     ]
-    table = classify_dense(fits, prior=PairPredictions.from_matrix(np.full((3, 3), 0.95)))
+    table = classify_dense(fits, prior=to_predictions(np.full((3, 3), 0.95)))
     inseparable = row(table, 0, 1)
     assert table.status[inseparable] == UNKNOWN
     assert np.isnan(
@@ -106,7 +107,7 @@ def test_slowdown_below_the_minimum_effect_is_not_interference():
 
 def test_prediction_applies_until_there_is_enough_data():
     fits = [make_fit(0, [0.0, NAN], [0.02, NAN], [300, 0]), make_fit(1, [NAN, NAN], [NAN, NAN], [0, 0])]
-    prior = PairPredictions.from_matrix(np.array([[0.9, 0.9], [0.05, NAN]]))
+    prior = to_predictions(np.array([[0.9, 0.9], [0.05, NAN]]))
     table = classify_dense(fits, prior=prior)
     assert table.status[row(table, 0, 1)] == PREDICTED
     assert table.probability[row(table, 0, 1)] > 0.5
@@ -121,7 +122,7 @@ def test_unseen_pairs_get_slightly_higher_odds():
     """The odds are those of the prior, rescaled to the fitted share and multiplied by exp(0.2)."""
     seen = [make_fit(0, [NAN, 0.8, 0.0, 0.0], [NAN, 0.05, 0.02, 0.02], [0, 300, 300, 300])]
     fits = seen + [make_fit(victim, [NAN] * 4, [NAN] * 4, [0] * 4) for victim in (1, 2, 3)]
-    prior = PairPredictions.from_matrix(np.full((4, 4), 0.3))
+    prior = to_predictions(np.full((4, 4), 0.3))
     posterior = fit_posterior(fits, EstimatorOptions(), prior)
     table = classify_dense(fits, EstimatorOptions(), prior, cached=posterior)
     rescaled = posterior.mixture.rescale_prior(np.array([0.3]))[0]
@@ -258,7 +259,7 @@ def test_predicted_pairs_are_merged_in_order():
     table = classify.classify_pairs(fits, prior=prior)
     dense = np.full((12, 12), NAN)
     dense[np.ix_(functions, functions)] = probability
-    dense_table = classify.classify_pairs(fits, prior=PairPredictions.from_matrix(dense))
+    dense_table = classify.classify_pairs(fits, prior=to_predictions(dense))
     overlapped = {(fit.victim, int(b)) for fit in fits for b in np.flatnonzero(fit.effective_overlaps)}
     predicted = {(int(a), int(b)) for a in functions for b in functions if (a, b) != (5, 7)}
     assert list(zip(table.victim.tolist(), table.aggressor.tolist(), strict=True)) == sorted(overlapped | predicted)
@@ -281,13 +282,8 @@ def test_predictions_can_be_restricted_to_some_functions():
     }
 
 
-def test_sparse_fit_round_trip():
-    [fit] = sparse_fits(1, 1)
+def test_sparse_fit_keeps_only_the_co_runners():
     wide = replace(make_fit(3, [NAN, 0.2, NAN, 0.1], [NAN, 0.05, NAN, 0.05], [0, 40, 3, 50], [NAN, 0.1, NAN, NAN],
                           [NAN, 0.1, NAN, NAN]), drift=0.7, baselines={0: 1.5})  # fmt: skip
-    for original in (fit, wide):
-        sparse_fit = to_sparse_fit(original)
-        again = sparse_fit.to_dense()
-        for name in (field.name for field in fields(VictimFit)):
-            np.testing.assert_array_equal(getattr(again, name), getattr(original, name))
+    np.testing.assert_array_equal(to_sparse_fit(wide).slowdown, [0.2, NAN, 0.1])
     assert to_sparse_fit(wide).co_runners.tolist() == [1, 2, 3]

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 from sklearn.ensemble import ExtraTreesRegressor
 
+from benchmarks.simulation.pair_matrices import to_evidence
 from featurestore.functions.pairs import unseen_pair_prediction
 from featurestore.functions.pairs.unseen_pair_prediction import standardize_profiles
-from featurestore.functions.types import PairEvidence
 
 
 def simulate_cluster(seed, functions=30, seen=0.5):
@@ -23,7 +23,7 @@ def simulate_cluster(seed, functions=30, seen=0.5):
 
 def predict(odds, weight, profile, share):
     """Return a victim-by-aggressor matrix of predictions (NaN if missing), or None if there are none."""
-    predictions = unseen_pair_prediction.predict_pairs(PairEvidence.from_matrices(odds, weight), profile, share)
+    predictions = unseen_pair_prediction.predict_pairs(to_evidence(odds, weight), profile, share)
     if predictions is None:
         return None
     victim, aggressor = np.indices(odds.shape).reshape(2, -1)

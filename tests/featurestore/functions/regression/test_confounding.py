@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from featurestore.functions.pairs.classify import estimate_pairs
+from benchmarks.simulation.pair_matrices import estimate_pairs
 from featurestore.functions.regression.victim_fit import fit_victim
 from tests.support.exact_histories import NODES, SPAN_S, build_designs, sequential_activations, slowed_durations
 

@@ -12,10 +12,8 @@ from featurestore.functions.regression.covariates import (
     NODE_TYPE,
     PLACEBO,
     TIME_OF_DAY,
-    apply_cluster_load_effect,
     baseline_durations,
     build_covariates,
-    cluster_load_effect,
     covariate_effects,
 )
 from featurestore.functions.types import ClusterConcurrency
@@ -86,21 +84,12 @@ def test_baseline_is_the_mean_prediction_for_a_warm_start_of_the_current_version
     assert baselines == pytest.approx({0: np.exp(beta[0] + mean_effect), 2: np.exp(beta[1] + mean_effect)})
 
 
-def test_cluster_load_effect_reproduces_the_fitted_contribution(design):
+def test_cluster_load_columns_are_standardised(design):
     covariates, matrix = build(design)
-    beta = np.random.default_rng(7).normal(size=matrix.shape[1])
     load, columns = design.concurrency.total, covariates.groups[CLUSTER_LOAD]
-
-    contribution = apply_cluster_load_effect(cluster_load_effect(covariates, beta), load)
 
     expected = centered(np.column_stack([load, 2 * np.sqrt(load.mean() * load)]) / np.std(load))
     np.testing.assert_allclose(matrix[:, columns], expected, atol=1e-12)
-    np.testing.assert_allclose(contribution, expected @ beta[columns], atol=1e-12)
-
-
-def test_cluster_load_effect_is_zero_without_cluster_concurrency(design):
-    covariates, matrix = build(replace(design, concurrency=None))
-    assert not cluster_load_effect(covariates, np.ones(matrix.shape[1])).any()
 
 
 def test_node_load_comes_from_the_previous_and_next_activation_on_the_node():

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from featurestore.functions.pairs.classify import estimate_pairs
+from benchmarks.simulation.pair_matrices import estimate_pairs
 from featurestore.functions.pairs.posterior import fit_posterior
 from featurestore.functions.regression.reverse_causation import correct_reverse_causation
 from featurestore.functions.regression.victim_fit import fit_victim

@@ -117,15 +117,14 @@ def test_attribution_is_counted_by_method() -> None:
     assert sum(value for name, value in values.items() if "attributed_activations" in str(name)) == 100
 
 
-def test_drift_and_checkpoint_distance() -> None:
+def test_only_the_largest_drifts_are_exported() -> None:
     drift = {"guest/a": 0.5, "guest/b": -4.5, "guest/c": 1.5}
     metrics = MetricsExporter(ServerCounters(), None, 2)
-    metrics.update_snapshot(replace(SNAPSHOT, learning={"c1": {"drift": drift, "distance": {"largest": 1.25}}}))
+    metrics.update_snapshot(replace(SNAPSHOT, learning={"c1": {"drift": drift}}))
     values = _samples(metrics.render())
     assert values[key("function_drift", cluster="c1", function="guest/b")] == -4.5
     assert values[key("function_drift", cluster="c1", function="guest/c")] == 1.5
     assert key("function_drift", cluster="c1", function="guest/a") not in values
-    assert values[key("learning_distance", cluster="c1", of="largest")] == 1.25
 
 
 def test_snapshot_version_age_and_failures() -> None:

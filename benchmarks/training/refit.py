@@ -1,6 +1,6 @@
-"""Time of full fits and incremental updates, and the difference between their estimates.
+"""Time of a full fit, and of a run that only fits the open slice again.
 
-The records of a simulated cluster are stretched over two days and ingested. The timings cover all of ``colocate
+The records of a simulated cluster are stretched over two weeks and ingested. The timings cover all of ``colocate
 learn``, from the store to the published snapshot.
 """
 
@@ -13,14 +13,18 @@ import pyarrow as pa
 
 from benchmarks.reporting import ROUNDS, Figure, summarize
 from benchmarks.simulation import cluster
-from featurestore.registry import models
+from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import state_verification
+from featurestore.store.training_data import read_period
+from featurestore.training.config import to_micros
+from featurestore.training.engines.base import TrainingData, TrainingOptions, TrainingResult
+from featurestore.training.engines.slice_fit import fit_slice
+from featurestore.training.engines.slice_pooling import build_model
+from featurestore.training.function_training import read_declarations
 from jobs.config import Settings, StoreSettings
 from jobs.history import learn
-from jobs.history.learn import training_config
-from pipeline.records import Batch
+from pipeline.records import Batch, Period
 from pipeline.schemas import TABLES
 
 #: The end of the simulated history.
@@ -31,8 +35,8 @@ ACTIVATIONS = 60_000
 
 
 def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
-    """Measure training on ``60,000 * scale`` activations of 40 functions over two days."""
-    rows = simulate_activations(round(ACTIVATIONS * scale))
+    """Measure training on ``60,000 * scale`` activations of 40 functions over two weeks."""
+    rows = simulate_activations(round(ACTIVATIONS * scale), days=14.0)
     with tempfile.TemporaryDirectory(prefix="learning-") as directory:
         settings = _settings(Path(directory))
         store = Store(settings.store.path)
@@ -47,38 +51,13 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
             _ingest_period(store, rows, now, now + STEP)
             now += STEP
             update_seconds.append(_time_training(settings, store, now))
-        accuracy = _compare_with_full_fit(settings, store)
     full, update = summarize(full_seconds), summarize(update_seconds[1:])
-    note = f"{rows.num_rows:,} activations of 40 functions over 2 days, store to snapshot"
+    note = f"{rows.num_rows:,} activations of 40 functions over 14 days, store to snapshot"
     ratio = update.median / full.median
     return [
         Figure("full fit", full.median, "s", spread=full.spread, note=note),
-        Figure("incremental update of 5 minutes", update.median, "s", full.median, ratio, update.spread, note=note),
-        *accuracy,
+        Figure("update after 5 minutes", update.median, "s", full.median, ratio, update.spread, note=note),
     ]
-
-
-def _compare_with_full_fit(settings: Settings, store: Store) -> list[Figure]:
-    """Compare incremental estimates with a full fit, in standard errors, and verify the training state."""
-    replay_error = state_verification.verify_state(store, "bench", training_config(settings))
-    distance = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]
-    _time_training(settings, store, END + timedelta(seconds=1), full=True)
-    drift = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]["before"]
-    return [
-        _at_most("typical distance between incremental and full fit", distance["typical"], "se", 0.5),
-        _at_most("largest distance between incremental and full fit", distance["largest"], "se", 2.0),
-        Figure("largest distance between the committed partitions and the next full fit", drift, "se"),
-        _at_most(
-            "difference between the replayed partitions and the training state",
-            replay_error,
-            "",
-            state_verification.TOLERANCE,
-        ),
-    ]
-
-
-def _at_most(name: str, value: float, unit: str, limit: float) -> Figure:
-    return Figure(name, value, unit, goal=f"<= {limit:g}", met=value <= limit)
 
 
 def _settings(directory: Path) -> Settings:
@@ -98,6 +77,19 @@ def _ingest_period(store: Store, rows: pa.Table, since: datetime | None, until: 
     part = rows.filter(pa.array((end >= low) & (end < until.timestamp() * 1e6)))
     batch = Batch("activations", rows=part, watermark=until)
     ingest(store, "bench", batch, collected=until, overlap=timedelta(minutes=10))
+
+
+def fit_period(
+    store: Store, cluster: str, period: Period, options: TrainingOptions
+) -> tuple[dict[str, pa.Table], TrainingResult, pa.Table]:
+    """Fit a period as one slice and save nothing. Return its tables, the model, and each activation's usage."""
+    tables = dict(read_period(store, cluster, period))
+    data = TrainingData(**tables, since=to_micros(period.since), until=to_micros(period.until))
+    summary, resource_usage = fit_slice(data, options)
+    declarations = store.read(lambda con: read_declarations(con, cluster, period))
+    with single_threaded_blas():
+        model = build_model(summary, declarations, options.estimation)
+    return {**tables, "workflows": declarations.workflows}, model, resource_usage
 
 
 def simulate_activations(count: int, days: float = 2.0, seed: int = SEED, **setting: float) -> pa.Table:

@@ -1,4 +1,4 @@
-"""Full fits of a small simulated history with known slowdowns, and of histories without usable data."""
+"""Fits of one slice of a small simulated history with known slowdowns, and of histories without usable data."""
 
 from dataclasses import replace
 
@@ -8,11 +8,11 @@ import pyarrow.compute as pc
 import pytest
 
 from featurestore.co_runner_hashes import hash_function
-from featurestore.training.engines import victim_fitting
+from featurestore.training.engines import slice_fit
 from featurestore.training.engines.base import TrainingData, TrainingOptions
-from featurestore.training.engines.local import fit_full
 from featurestore.training.engines.output_tables import build_concurrency_table, table_schema
-from featurestore.training.engines.preparation import prepare_data
+from featurestore.training.engines.slice_fit import fit_slice, prepare_data
+from featurestore.training.engines.slice_pooling import Declarations, build_model
 from tests.support.history import BEGIN_US, simulate_history
 
 OPTIONS = TrainingOptions()
@@ -24,12 +24,16 @@ def training_data(simulated, **changes):
         simulated.placements,
         simulated.nodes,
         simulated.usage,
-        simulated.declared,
-        simulated.workflows,
         BEGIN_US,
         BEGIN_US + simulated.hours * 3_600_000_000,
     )
     return replace(result, **changes)
+
+
+def train(data, options, **declarations):
+    return build_model(
+        fit_slice(data, options)[0], Declarations(nodes=data.nodes, **declarations), options.estimation
+    )
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +43,7 @@ def simulated():
 
 @pytest.fixture(scope="module")
 def trained(simulated):
-    return fit_full(training_data(simulated), OPTIONS)
+    return train(training_data(simulated), OPTIONS)
 
 
 def matching_rows(table, **expected):
@@ -66,8 +70,8 @@ def test_reports_no_false_positives(trained):
 
 
 def test_attributes_every_activation_to_its_only_pod(simulated, trained):
-    assert trained.attribution["exact"] == simulated.activations.num_rows
-    assert trained.attribution["skew_max_ms"] == 0
+    assert trained.metrics["attribution"]["exact"] == simulated.activations.num_rows
+    assert trained.metrics["attribution"]["skew_max_ms"] == 0
 
 
 def test_tables_match_the_snapshot_schema(trained):
@@ -152,8 +156,8 @@ def test_profiles_report_usage_per_activation(simulated, trained):
 
 
 def test_concurrency_is_the_mean_of_the_last_hour(simulated, trained):
-    last = BEGIN_US + simulated.hours * 3_600_000_000
     start = simulated.activations["start"].cast(pa.int64()).to_numpy()
+    last = start.max() + 1_000_000
     end = simulated.activations["end"].cast(pa.int64()).to_numpy()
     overlap = np.clip(np.minimum(end, last) - np.maximum(start, last - 3_600_000_000), 0, None)
     name = np.array(simulated.activations["function"].to_pylist())
@@ -189,7 +193,7 @@ def test_failed_activations_are_co_runners_but_not_training_rows(simulated):
     failed = pc.equal(simulated.activations["function"], "guest/f1")
     status = pc.if_else(failed, pa.scalar(1, pa.int32()), pa.scalar(0, pa.int32()))
     position = simulated.activations.schema.get_field_index("status_code")
-    result = fit_full(
+    result = train(
         training_data(simulated, activations=simulated.activations.set_column(position, "status_code", status)),
         OPTIONS,
     )
@@ -207,7 +211,7 @@ def test_composite_activations_are_ignored(simulated, trained):
     whole = whole.set_column(whole.schema.get_field_index("composite"), "composite", pa.array([True]))
     end = whole.schema.get_field_index("end")
     whole = whole.set_column(end, "end", simulated.activations["end"].slice(simulated.activations.num_rows - 1))
-    result = fit_full(training_data(simulated, activations=pa.concat_tables([simulated.activations, whole])), OPTIONS)
+    result = train(training_data(simulated, activations=pa.concat_tables([simulated.activations, whole])), OPTIONS)
     assert result.tables["pairs"].equals(trained.tables["pairs"])
     assert matching_rows(result.tables["functions"], function="guest/all") == []
     assert result.metrics["composites"] == 1
@@ -218,21 +222,21 @@ def test_result_does_not_depend_on_row_order(simulated, trained):
     shuffled = simulated.activations.take(
         pa.array(np.random.default_rng(3).permutation(simulated.activations.num_rows))
     )
-    result = fit_full(training_data(simulated, activations=shuffled), OPTIONS)
+    result = train(training_data(simulated, activations=shuffled), OPTIONS)
     assert result.tables["pairs"].equals(trained.tables["pairs"])
     assert result.tables["latencies"].equals(trained.tables["latencies"])
 
 
 @pytest.mark.slow
 def test_worker_processes_give_the_same_result_as_threads(simulated, trained, monkeypatch):
-    monkeypatch.setattr(victim_fitting, "_MIN_ACTIVATIONS_FOR_PROCESSES", 0)
-    result = fit_full(training_data(simulated), replace(OPTIONS, threads=2))
+    monkeypatch.setattr(slice_fit, "_MIN_ACTIVATIONS_FOR_PROCESSES", 0)
+    result = train(training_data(simulated), replace(OPTIONS, threads=2))
     assert result.tables["pairs"].num_rows > 0
     assert result.tables["pairs"].equals(trained.tables["pairs"])
 
 
 def test_empty_window_gives_empty_tables(simulated):
-    result = fit_full(
+    result = train(
         training_data(
             simulated,
             activations=simulated.activations[:0],
@@ -252,14 +256,14 @@ def test_empty_window_gives_empty_tables(simulated):
 
 def test_single_function_has_latency_and_only_self_interference(simulated):
     alone = simulated.activations.filter(pc.equal(simulated.activations["function"], "guest/f3"))
-    result = fit_full(training_data(simulated, activations=alone), OPTIONS)
+    result = train(training_data(simulated, activations=alone), OPTIONS)
     assert {row["aggressor"] for row in result.tables["pairs"].to_pylist()} <= {"guest/f3"}
     assert len(matching_rows(result.tables["latencies"], function="guest/f3", node="")) == 1
 
 
 def test_no_training_rows_without_placements(simulated):
-    result = fit_full(training_data(simulated, placements=simulated.placements[:0]), OPTIONS)
-    assert result.attribution["none"] == simulated.activations.num_rows
+    result = train(training_data(simulated, placements=simulated.placements[:0]), OPTIONS)
+    assert result.metrics["attribution"]["none"] == simulated.activations.num_rows
     assert result.tables["pairs"].num_rows == 0
     assert result.metrics["training_rows"] == 0
 
@@ -277,7 +281,7 @@ def test_degenerate_histories_give_unknown_pairs(simulated, defect):
     for name, column in changes[defect].items():
         table = table.set_column(table.schema.get_field_index(name), name, column)
     with np.errstate(all="raise", under="ignore"):
-        result = fit_full(training_data(simulated, activations=table), OPTIONS)
+        result = train(training_data(simulated, activations=table), OPTIONS)
     if defect != "cold":
         assert [row for row in result.tables["pairs"].to_pylist() if row["status"] == "observed"] == []
 
@@ -285,7 +289,7 @@ def test_degenerate_histories_give_unknown_pairs(simulated, defect):
 def test_progress_counts_the_victims(simulated):
     calls = []
     few = simulated.activations[:500]
-    fit_full(training_data(simulated, activations=few), OPTIONS, lambda done, of: calls.append((done, of)))
+    fit_slice(training_data(simulated, activations=few), OPTIONS, lambda done, of: calls.append((done, of)))
     functions = len(set(few["function"].to_pylist()))
     assert calls == [(k + 1, functions) for k in range(functions)]
 
@@ -310,9 +314,9 @@ def test_declarations_apply_until_a_profile_is_measured(simulated):
     )
     workflows = pa.table({"namespace": ["wf"], "document": [document]})
     only_f3 = simulated.usage.filter(pc.match_substring_regex(simulated.usage["name"], r"-3$"))
-    result = fit_full(
-        training_data(simulated, declared=declared, workflows=workflows, usage=only_f3), OPTIONS
-    ).tables["functions"]
+    result = train(training_data(simulated, usage=only_f3), OPTIONS, declared=declared, workflows=workflows).tables[
+        "functions"
+    ]
     [measured] = matching_rows(result, function="guest/f3", node_type="")
     assert (measured["source"], measured["cpu_cores"]) == ("measured", pytest.approx(0.1, rel=0.02))
     [new] = matching_rows(result, function="guest/new", node_type="")

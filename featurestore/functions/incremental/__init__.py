@@ -1,1 +1,0 @@
-"""Incremental training: reduce each period's activations to normal equations, add them up, and solve them."""

@@ -1,0 +1,180 @@
+"""Fit one slice of activations: attribution, exposure per node, and one regression per victim.
+
+Both engines call `fit_slice`. Its result is deterministic and independent of the order of the input rows.
+"""
+
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from featurestore.array_types import Ints, Mask
+from featurestore.arrow_conversion import factorize_rows, to_mask, to_micros
+from featurestore.functions import diagnostic_tables
+from featurestore.functions.attribution.matching import attribute_activations, summarize_attribution
+from featurestore.functions.features.activation_arrays import Activations, build_activations, sort_by_start
+from featurestore.functions.features.design_matrix import add_pressure_covariates, compute_exposure, iter_designs
+from featurestore.functions.features.exposure import Exposure
+from featurestore.functions.naive_estimate import NaiveComparison, decompose_naive_estimate
+from featurestore.functions.pooling import Evidence
+from featurestore.functions.regression.victim_fit import fit_victim
+from featurestore.functions.types import EstimatorOptions, SparseFit, VictimDesign, to_sparse_fit
+from featurestore.numeric.linalg import single_threaded_blas
+from featurestore.numeric.parallel_map import map_ordered
+from featurestore.profiles import activation_usage, classifier, function_profiles
+from featurestore.training.engines import output_tables
+from featurestore.training.engines.base import (
+    Progress,
+    SliceFit,
+    SliceSummary,
+    TrainingData,
+    TrainingOptions,
+    no_progress,
+)
+from featurestore.training.engines.cluster_traits import apply_traits, find_traits
+
+#: Victims prepared ahead of the workers. The largest victims take about 50 times as long as typical ones.
+_PREFETCH_VICTIMS = 16
+#: Fits of this size use processes, because threads spend much of their time waiting for the GIL. Smaller fits use
+#: threads, which start at once and need less memory.
+_MIN_ACTIVATIONS_FOR_PROCESSES = 2_000_000
+
+
+class PreparedData(NamedTuple):
+    """A slice's activations with their nodes, and what else is measured from the records."""
+
+    activations: Activations
+    usage: pa.Table
+    resource_usage: pa.Table
+    attribution: dict[str, float]
+    n_records: int
+
+
+def fit_slice(data: TrainingData, options: TrainingOptions, progress: Progress = no_progress) -> SliceFit:
+    """Fit and describe one slice. Insufficient data gives empty tables or unfitted victims, not an error.
+
+    Args:
+        data: The history. If the caller keeps no reference to it, the activation table is freed before the victims
+            are fitted, which lowers peak memory by about a fifth.
+        options: Training options.
+        progress: Called after each victim with the number of fitted victims and their total.
+    """
+    activations, usage, resource_usage, attribution, n_records = prepare_data(data, options)
+    with single_threaded_blas(), ThreadPoolExecutor(1) as pool:  # The descriptive tables do not need the fits.
+        traits = find_traits(activations, data.other_pods)
+        activations = apply_traits(activations, traits, data.other_pods)
+        features = classifier.build_function_features(activations, data.activations)
+        data = replace(data, activations=data.activations.schema.empty_table())
+        profiles, peak_usage = function_profiles.measure_amounts(activations, data.placements, usage, options.step_us)
+
+        in_slice = _started_in(activations.start, data)
+        activations = replace(activations, is_training_row=activations.is_training_row & in_slice)
+        last_start = int(activations.start.max(where=in_slice, initial=data.since))
+        exposure = compute_exposure(activations, options.threads)
+        pending = {
+            "function_stats": pool.submit(output_tables.build_function_stats, activations, in_slice),
+            "latencies": pool.submit(output_tables.build_latency_table, activations),
+            "co_runner_sets": pool.submit(output_tables.build_co_runner_table, activations, exposure),
+            "concurrency": pool.submit(
+                output_tables.build_concurrency_table, activations, last_start + 1_000_000, data.placements
+            ),
+        }
+        fits, comparisons = _fit_victims(activations, exposure, options, progress)
+        tables = {name: table.result() for name, table in pending.items()}
+
+    weight = np.bincount(activations.function, minlength=len(activations.functions))
+    tables["profiles"] = output_tables.build_profile_table(activations, profiles, weight)
+    tables["features"] = pa.table(
+        {"function": activations.functions, "activations": weight, **{str(i): v for i, v in enumerate(features.T)}}
+    )
+    tables["comparisons"] = diagnostic_tables.build_comparison_table(activations.functions, fits, comparisons)
+    rows = activations.is_training_row
+    span = [int(activations.start[rows].min()), int(activations.end[rows].max())] if rows.any() else None
+    summary = SliceSummary(
+        evidence=_collect_evidence(activations, fits, span or [data.since, data.until], data),
+        traits=traits,
+        first_start=span[0] if span else None,
+        last_end=span[1] if span else None,
+        counts={
+            "activations": n_records,
+            "composites": n_records - int(in_slice.sum()),
+            "placed": int((activations.node[in_slice] >= 0).sum()),
+            "training_rows": int(rows.sum()),
+        },
+        attribution=attribution,
+        peak_usage=tuple(peak_usage.tolist()),
+        tables=tables,
+    )
+    return summary, resource_usage
+
+
+def prepare_data(data: TrainingData, options: TrainingOptions) -> PreparedData:
+    """Find the node of each activation, measure its resource usage, and convert the records to NumPy arrays."""
+    records = sort_by_start(data.activations)
+    usage = data.usage.filter(pc.is_finite(data.usage["value"]))
+    cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
+    attributed = attribute_activations(
+        records, data.placements, cpu, skew_us=options.skew_us, step_us=options.step_us, threads=options.threads
+    )
+    activations = build_activations(records, attributed, data.nodes, data.placements, data.until)
+    resource_usage = activation_usage.measure_usage(
+        records, attributed, data.placements, usage, step_us=options.step_us
+    )
+    in_slice = _started_in(to_micros(records["start"]), data)
+    return PreparedData(
+        add_pressure_covariates(activations, usage, options.step_us),
+        usage,
+        resource_usage.filter(in_slice[~to_mask(records["composite"])]),
+        dict(summarize_attribution(attributed.filter(in_slice))),
+        int(in_slice.sum()),
+    )
+
+
+def _started_in(start: Ints, data: TrainingData) -> Mask:
+    return (start >= data.since) & (start < data.until)
+
+
+def _fit_victims(
+    activations: Activations, exposure: Exposure, options: TrainingOptions, progress: Progress
+) -> tuple[list[SparseFit], list[NaiveComparison]]:
+    results = map_ordered(
+        partial(_fit_and_compare, options=options.estimation),
+        iter_designs(activations, exposure, options.estimation.column_overlaps),
+        options.threads,
+        _PREFETCH_VICTIMS,
+        processes=len(activations) >= _MIN_ACTIVATIONS_FOR_PROCESSES,
+    )
+    fits, comparisons = [], []
+    for fit, comparison in results:
+        fits.append(fit)
+        comparisons.append(comparison)
+        progress(len(fits), len(activations.functions))
+    return fits, comparisons
+
+
+def _fit_and_compare(design: VictimDesign, options: EstimatorOptions) -> tuple[SparseFit, NaiveComparison]:
+    fit = to_sparse_fit(fit_victim(design, options))
+    return fit, decompose_naive_estimate(design, fit.co_runners, fit.slowdown, fit.baselines)
+
+
+def _collect_evidence(
+    activations: Activations, fits: Sequence[SparseFit], span: Sequence[int], data: TrainingData
+) -> Evidence:
+    names, rows = activations.functions.to_pylist(), activations.is_training_row
+    versions: dict[str, list[str]] = {}
+    for function, version in factorize_rows(activations.function[rows], activations.version[rows])[0].tolist():
+        versions.setdefault(names[function], []).append(activations.versions[version])
+    is_valid = (to_micros(data.nodes["valid_from"]) < data.until) & (to_micros(data.nodes["valid_to"]) > data.since)
+    return Evidence(
+        functions=tuple(names),
+        node_types=tuple(activations.node_types.to_pylist()),
+        fits=fits,
+        periods=[np.tile(span, (len(fit.co_runners), 1)) for fit in fits],
+        versions={name: ", ".join(labels) for name, labels in versions.items()},
+        os_kernels=frozenset(data.nodes["kernel"].filter(is_valid).drop_null().to_pylist()),
+    )

@@ -1,0 +1,182 @@
+"""Pool the summaries of slices, and turn the result into a model's tables.
+
+Evidence is pooled over all slices (see `featurestore.functions.pooling`). The descriptive tables, such as profiles
+and latencies, cover only recent slices. Their quantiles are means of the slices' quantiles, weighted by activations.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from featurestore.array_types import Floats
+from featurestore.arrow_conversion import decode_dictionaries, from_floats, to_codes, to_floats
+from featurestore.functions import diagnostic_tables
+from featurestore.functions.estimator import InterferenceModel
+from featurestore.functions.pooling import pool_evidence
+from featurestore.functions.types import EstimatorOptions, SparseFit
+from featurestore.profiles import classifier, function_profiles
+from featurestore.schemas import EXPORT_TABLES, LINEAGE
+from featurestore.training.engines import output_tables
+from featurestore.training.engines.base import SliceSummary, TrainingResult
+from featurestore.training.engines.cluster_traits import add_declared, estimate_full_nodes, pool_traits, related_codes
+
+#: The key columns of the descriptive tables. Each table also has the column ``activations``.
+TABLE_KEYS: Mapping[str, tuple[str, ...]] = {
+    "function_stats": ("function", "node_type"),
+    "profiles": ("function", "node_type"),
+    "features": ("function",),
+    "latencies": ("function", "node_type", "node"),
+    "co_runner_sets": ("function", "node_type", "node", "co_runner_set"),
+    "comparisons": ("victim", "aggressor"),
+}
+#: The columns and entries that are added up, and those of which the largest value counts. All others are averaged.
+_SUMS, _MAXIMA = ("activations", "alone"), ("skew_max_ms", "skew_median_ms")
+
+
+@dataclass(frozen=True, slots=True)
+class Declarations:
+    """The inputs of a model that belong to no slice.
+
+    Attributes:
+        declared: Resource profiles declared in imported files.
+        workflows: Workflow documents.
+        nodes: Node specifications, for their capacity.
+        lineage: Pairs of functions that the recorded lineage relates.
+    """
+
+    declared: pa.Table = field(default_factory=EXPORT_TABLES["declared"].empty_table)
+    workflows: pa.Table = field(default_factory=EXPORT_TABLES["workflows"].empty_table)
+    nodes: pa.Table = field(default_factory=EXPORT_TABLES["nodes"].empty_table)
+    lineage: pa.Table = field(default_factory=LINEAGE.empty_table)
+
+
+def keep_evidence(summary: SliceSummary) -> SliceSummary:
+    """Return a summary without the descriptive tables and counts, which only recent slices contribute."""
+    return replace(summary, counts={}, attribution={}, peak_usage=SliceSummary().peak_usage, tables={})
+
+
+def pool_slices(old: SliceSummary, new: SliceSummary, options: EstimatorOptions) -> SliceSummary:
+    """Add a newer slice to the summary so far."""
+    tables = {**old.tables, **new.tables}
+    for name in TABLE_KEYS.keys() & old.tables.keys() & new.tables.keys():
+        tables[name] = _average_tables(old.tables[name], new.tables[name], TABLE_KEYS[name])
+    if "co_runner_sets" in tables:
+        tables["co_runner_sets"] = output_tables.keep_most_frequent(tables["co_runner_sets"])
+    attribution = dict(old.attribution)
+    for name, value in new.attribution.items():
+        attribution[name] = (max if name in _MAXIMA else sum)([attribution.get(name, 0.0), value])
+    return SliceSummary(
+        evidence=pool_evidence(old.evidence, new.evidence, options),
+        traits=pool_traits(old.traits, new.traits),
+        first_start=old.first_start or new.first_start,
+        last_end=new.last_end or old.last_end,
+        counts=Counter(old.counts) + Counter(new.counts),
+        attribution=attribution,
+        peak_usage=tuple(map(max, old.peak_usage, new.peak_usage)),
+        tables=tables,
+    )
+
+
+def _average_tables(old: pa.Table, new: pa.Table, keys: Sequence[str]) -> pa.Table:
+    """Merge the rows with equal keys. Means are weighted by ``activations`` and ignore missing values."""
+    rows = decode_dictionaries(pa.concat_tables([old, new]))
+    weight, terms = to_floats(rows["activations"]), {}
+    means = [name for name in rows.column_names if name not in (*keys, *_SUMS)]
+    for name in means:
+        values = to_floats(rows[name])
+        terms[name], terms[f"{name} weight"] = np.nan_to_num(values) * weight, np.isfinite(values) * weight
+    terms |= {name: rows[name] for name in _SUMS if name in rows.column_names}
+    groups = pa.table({**{name: rows[name] for name in keys}, **terms}).group_by(keys, use_threads=False)
+    sums = groups.aggregate([(name, "sum") for name in terms])
+    columns = {name.removesuffix("_sum"): sums[name] for name in sums.column_names}
+    for name in means:
+        total = to_floats(columns[f"{name} weight"])
+        columns[name] = from_floats(to_floats(columns[name]) / np.where(total > 0, total, np.nan))
+    return pa.table({name: columns[name] for name in old.column_names}).cast(old.schema)
+
+
+def build_model(summary: SliceSummary, declarations: Declarations, options: EstimatorOptions) -> TrainingResult:
+    """Decide which pairs interfere, predict those that never met, and rate each function's resource usage."""
+    evidence, tables = summary.evidence, {**output_tables.empty_slice_tables(), **summary.tables}
+    names, fits = evidence.functions, evidence.fits
+    functions, node_types = pa.array(names, pa.string()), pa.array(evidence.node_types, pa.string())
+    traits = add_declared(summary.traits, names, declarations.workflows, declarations.lineage)
+    stats = {
+        (row["function"], row["node_type"]): (row["activations"], row["p50_ms"], row["p95_ms"])
+        for row in tables["function_stats"].to_pylist()
+    }
+    measured = output_tables.read_profile_table(tables["profiles"], functions, node_types)
+    measured = function_profiles.add_node_shares(
+        measured, np.array(summary.peak_usage), declarations.nodes, node_types
+    )
+
+    profile = _profile_matrix(functions, measured, declarations.declared)
+    n_activations = np.array([max(stats.get((names[fit.victim], ""), [0])[0], fit.rows) for fit in fits], np.int64)
+    predictable = np.isfinite(profile).any(axis=1) | (n_activations >= options.min_rows)
+    model = InterferenceModel(options, related_codes(traits, functions)).combine(fits, profile, predictable)
+    pair_table = model.predict()
+    pairs = output_tables.build_pair_table(pair_table, evidence, summary.first_start, summary.last_end)
+
+    limits = function_profiles.fit_level_thresholds(measured.share[measured.node_type < 0])
+    features = _feature_matrix(tables["features"], functions)
+    classification = classifier.classify_unmeasured(features, measured, limits, fits)
+    levels = function_profiles.read_declared_levels(declarations.workflows, names)
+    function_table = output_tables.build_function_table(
+        names, evidence.node_types, stats, measured, declarations.declared, levels, classification.predicted
+    )
+    metrics = {
+        **{name: summary.counts.get(name, 0) for name in ("activations", "composites", "placed", "training_rows")},
+        **_fit_metrics(names, [fit for fit in fits if (names[fit.victim], "") in stats]),
+        "attribution": dict(summary.attribution),
+        "pairs": count_statuses(pairs),
+        "calibration": dict(model.calibration_),
+        "class_limits": dict(zip(function_profiles.RESOURCES, limits.tolist(), strict=True)),
+        "classes": {name: dict(score) for name, score in classification.scores.items()},
+        "disagreements": function_profiles.find_declared_mismatches(functions, measured, limits, levels),
+        "full_nodes": estimate_full_nodes(traits, tables["concurrency"], tables["latencies"]),
+    }
+    published = {name: tables[name] for name in ("latencies", "concurrency", "co_runner_sets")}
+    details = diagnostic_tables.build_fit_tables(functions, node_types, fits, pair_table, tables["comparisons"])
+    return TrainingResult({"pairs": pairs, "functions": function_table, **published}, metrics, details=details)
+
+
+def count_statuses(pairs: pa.Table) -> dict[str, int]:
+    """Return the number of pairs with each status."""
+    return dict(Counter(pairs["status"].cast(pa.string()).to_pylist()))
+
+
+def _fit_metrics(names: Sequence[str], fits: Sequence[SparseFit]) -> dict[str, Any]:
+    """Count the functions and those that could not be fitted, by reason, and list the drift of the others."""
+    return {
+        "functions": len(fits),
+        "unfitted": dict(Counter(fit.reason for fit in fits if fit.reason)),
+        "drift": {names[fit.victim]: round(fit.drift, 3) for fit in fits if np.isfinite(fit.drift)},
+    }
+
+
+def _feature_matrix(table: pa.Table, functions: pa.Array) -> Floats:
+    """Return the classifier's features by function code, NaN for a function without recent activations."""
+    columns = table.drop_columns(["function", "activations"]).columns
+    matrix = np.full((len(functions), len(columns)), np.nan)
+    for index, column in enumerate(columns):
+        matrix[to_codes(table["function"], functions), index] = to_floats(column)
+    return matrix
+
+
+def _profile_matrix(functions: pa.Array, measured: function_profiles.Profiles, declared: pa.Table) -> Floats:
+    """Return each function's CPU, memory, network and disk usage, shape (n_functions, 4).
+
+    A value is measured if possible, otherwise user-declared, and otherwise NaN.
+    """
+    matrix = np.full((len(functions), len(function_profiles.AMOUNTS)), np.nan)
+    code = to_codes(declared["function"], functions)
+    for column, name in enumerate(function_profiles.AMOUNTS):
+        matrix[code[code >= 0], column] = to_floats(declared[name])[code >= 0]
+    all_types = measured.node_type < 0
+    medians, rows = measured.p50[all_types], measured.function[all_types]
+    matrix[rows] = np.where(np.isfinite(medians), medians, matrix[rows])
+    return matrix

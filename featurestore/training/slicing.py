@@ -1,0 +1,115 @@
+"""Cut a cluster's activations into slices of time, each of which is fitted by itself.
+
+The cuts and the fingerprints depend only on the stored data and the settings, not on when training ran before. Late
+data, an interrupted run and a clock that jumps therefore give the same slices as a fresh fit.
+
+A stored slice is final if retention has deleted some of its activations, or if it was merged with others. It is never
+fitted again, and activations that arrive for its period are not used.
+"""
+
+import hashlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import partial
+
+import numpy as np
+
+from featurestore.registry.slices import Slice, list_slices
+from featurestore.store import training_data
+from featurestore.store.database import Store
+from featurestore.store.training_data import BUCKET_US, Histogram
+from featurestore.training.config import TrainingConfig, from_micros, to_micros
+from featurestore.training.engines.base import TrainingOptions
+from pipeline.records import Period
+
+_HOUR = 3_600_000_000
+_DAY = 24 * _HOUR
+#: A slice ends after this time. Longer slices serve rare functions better, but reveal a change later.
+_LENGTH = 3 * _DAY
+#: A slice with fewer activations continues, up to the second value.
+_MIN_ROWS, _MAX_LENGTH = 2_000, 14 * _DAY
+#: A fit reads at least the hour before its slice, for attribution and concurrency. It reads up to `_LENGTH` to have
+#: this many activations, because a slice that has just begun is too small to reveal workflows and full nodes.
+_MIN_READ_ROWS = 30_000
+
+
+@dataclass(frozen=True, slots=True)
+class SlicePlan:
+    """The difference between a cluster's stored slices and those that its history calls for.
+
+    Attributes:
+        to_fit: The slices that are not stored in their current form.
+        obsolete: The stored slices that they replace.
+        final: The stored slices that cannot be fitted again.
+        options: The options of the fits.
+    """
+
+    to_fit: list[Slice]
+    obsolete: list[Slice]
+    final: list[Slice]
+    options: TrainingOptions
+
+
+def plan_slices(store: Store, cluster: str, now: datetime, config: TrainingConfig, *, full: bool) -> SlicePlan:
+    """Decide which slices to fit: those whose inputs changed, or with `full` all that are not final."""
+    stored, histogram = store.read(
+        lambda con: (list_slices(con, cluster), training_data.read_histogram(con, cluster))
+    )
+    final = [part for part in stored if part.merged or histogram.count(part.read_since, part.read_until) < part.rows]
+    cuts, wanted = list(cut_slices(histogram, final, to_micros(now), config.max_activations)), []
+    options = config.engine_options()
+    if len(cuts) + len(final) > 1:
+        options = replace(options, estimation=options.estimation.for_pooling())
+    for part in cuts:
+        digest = store.read(partial(training_data.digest_period, cluster=cluster, span=read_range(part)))
+        inputs = (cluster, part, digest, config.code_version, options)
+        wanted.append(replace(part, fingerprint=compute_fingerprint(inputs)))
+    return SlicePlan(
+        to_fit=[part for part in wanted if full or part not in stored],
+        obsolete=[part for part in stored if part not in wanted and part not in final],
+        final=final,
+        options=options,
+    )
+
+
+def cut_slices(histogram: Histogram, final: Sequence[Slice], now: int, max_rows: int) -> Iterator[Slice]:
+    """Cut the history before `now` at full hours, leaving out the `final` slices.
+
+    A slice has at most `max_rows` activations, unless it consists of a single hour.
+    """
+    hours, index = np.unique(histogram.start // _HOUR * _HOUR, return_inverse=True)
+    counts = np.bincount(index, histogram.rows, len(hours))
+    since = until = n_rows = 0
+    for hour, count in zip(hours.tolist(), counts.tolist(), strict=True):
+        if hour >= now or any(part.since <= hour < part.until for part in final):
+            continue
+        is_full = n_rows + count > max_rows or hour - since >= (_LENGTH if n_rows >= _MIN_ROWS else _MAX_LENGTH)
+        if n_rows and (is_full or any(since < part.since < hour for part in final)):
+            yield _add_context(histogram, since, until)
+            n_rows = 0
+        since, until, n_rows = since if n_rows else hour, hour + _HOUR, n_rows + count
+    if n_rows:
+        yield _add_context(histogram, since, until)
+
+
+def _add_context(histogram: Histogram, since: int, until: int) -> Slice:
+    """Return a slice with the range that its fit reads, which includes the co-runners of its activations."""
+    earliest, first, stop = np.searchsorted(histogram.start, [since - _LENGTH, since, until])
+    rows_from = np.cumsum(histogram.rows[earliest:stop][::-1])[::-1] - histogram.rows[earliest:stop]
+    last_end = np.minimum(histogram.last_end[earliest:stop], histogram.start[earliest:stop] + _DAY)
+    is_needed = (rows_from < _MIN_READ_ROWS) | (last_end > since)
+    read_since = min(since - _HOUR, int(histogram.start[earliest:stop][is_needed].min()))
+    # Two more buckets give the last activations their usage samples.
+    read_until = (max(until, int(last_end[first - earliest :].max())) // BUCKET_US + 3) * BUCKET_US
+    return Slice(since, until, read_since, read_until, histogram.count(read_since, read_until))
+
+
+def read_range(part: Slice) -> Period:
+    """Return the period of the data that a slice's fit reads."""
+    return Period(from_micros(part.read_since), from_micros(part.read_until))
+
+
+def compute_fingerprint(inputs: object) -> str:
+    """Return a digest of the `repr` of some values."""
+    return hashlib.blake2b(repr(inputs).encode(), digest_size=16).hexdigest()
