@@ -31,7 +31,7 @@ def functions() -> Dashboard:
     profiles = (
         stat_panel(
             "Functions",
-            "Number of exported functions, at most `serve.metrics_pairs`.",
+            "Number of exported functions, at most 100.",
             Query(f"count({_gauge('activations')})"),
         ),
         stat_panel(

@@ -30,6 +30,8 @@ _CLEARED_UP_TO: Final = 0.1
 #: Smaller slowdowns on other nodes are not mentioned.
 MIN_REMOTE_SLOWDOWN: Final = 0.05
 _DAY_S: Final = 86_400.0
+#: Two functions count as separated if the model has this much data after their last overlap.
+_SEPARATED_AFTER = pd.Timedelta(days=3)
 
 NO_CALLS_NOTE: Final = (
     "No service mesh metrics show which workloads call each other. A workload that waits for a busy callee on its"
@@ -92,7 +94,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         slow_request_increase: Like `slowdown`, for the share of slow requests. None without a histogram.
         affected_share: Share of the victim's requests that ran next to the busy aggressor.
         latency_cost_s_per_day: Extra latency, summed over the victim's requests of one day.
-        last_met: When the two last shared a node. A finding remains after they have been separated.
+        last_met: When the two last shared a node; for functions, the end of that slice of time. A finding remains
+            after they have been separated.
         signal: What was measured on the victim: ``latency``, or ``cpu_pressure``, which is weaker evidence.
         resource: The aggressor's usage that explains the slowdown: ``cpu``, ``network``, ``disk`` or "".
         remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
@@ -284,7 +287,8 @@ def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     """Return the pairs for `build_findings`, given a model's pairs, window_pairs, functions and baselines.
 
     For a pair of functions, an activation loses its baseline duration times the slowdown times its exposure to the
-    aggressor, and ``effective_overlaps`` is the sum of these exposures.
+    aggressor, and ``effective_overlaps`` is the sum of these exposures. Two functions that have been separated cost
+    nothing now.
     """
     pairs, details = to_frame(tables["pairs"]), to_frame(tables["window_pairs"])
     pairs = pairs[pairs["node_type"].fillna("").eq("")]
@@ -292,10 +296,13 @@ def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     profiles = _profile_functions(tables).reindex(pairs["victim"].where(pairs["signal"].isna())).set_axis(pairs.index)
     days = (pairs["period_end"] - pairs["period_start"]).dt.total_seconds() / _DAY_S
     lost_s = profiles["baseline_ms"] / 1000 * pairs["slowdown"] * pairs["effective_overlaps"]
+    last_met = pairs["period_end"].where(pairs["signal"].isna() & (pairs["effective_overlaps"] > 0))
+    is_recent = last_met >= last_met.max() - _SEPARATED_AFTER
     return pairs.fillna(
         {
-            "affected_share": (pairs["activations"] / profiles["activations"]).clip(upper=1.0),
-            "latency_cost_s_per_day": lost_s / days.where(days > 0),
+            "last_met": last_met,
+            "affected_share": (pairs["activations"] / profiles["activations"]).clip(upper=1.0).where(is_recent),
+            "latency_cost_s_per_day": lost_s / days.where(is_recent & (days > 0)),
         }
     )
 
@@ -388,8 +395,8 @@ def _describe_neighbour(rank: int, row: Mapping[str, Any], single_node: bool) ->
             f" Replicas on other nodes also slow down, by {format_change(remote)}. Moving pods will not remove that"
             " part: look for a disk, network link or backend that the nodes share."
         )
-    if row["signal"] == "latency" and row["last_met"] and row["latency_cost_s_per_day"] is None:
-        advice += f" They last shared a node on {row['last_met']:%Y-%m-%d}."
+    if row["signal"] != "cpu_pressure" and row["last_met"] and row["latency_cost_s_per_day"] is None:
+        advice += f" They have not shared a node since {row['last_met']:%Y-%m-%d}."
     if row["signal"] == "cpu_pressure":
         advice += " This is weaker evidence: the victim has no latency metric, so its CPU pressure was used."
     return Finding(

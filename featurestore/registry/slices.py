@@ -5,7 +5,6 @@ large values whenever a row is added near them. A file is written before its row
 file. Its content is a CRC-32 followed by MessagePack, which unlike pickle cannot run code from a backup.
 """
 
-import fcntl
 import os
 import zlib
 from collections.abc import Iterator, Sequence
@@ -129,7 +128,10 @@ def lock_directory(store: Store) -> Iterator[None]:
     """Keep other processes from writing or deleting slices. This does not open the database."""
     store.slice_directory.mkdir(exist_ok=True)
     with (store.slice_directory / ".lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        with suppress(ImportError):  # Windows runs only scans, whose store is private
+            import fcntl
+
+            fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
 

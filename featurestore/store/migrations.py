@@ -1,7 +1,4 @@
-"""Schema migrations: numbered SQL scripts, each applied once and in order.
-
-The first script of a folder creates the whole schema. Files with a lower version cannot be migrated.
-"""
+"""Schema migrations: numbered SQL scripts, each applied once and in order."""
 
 import contextlib
 import functools
@@ -33,9 +30,7 @@ def latest_version(folder: str = "") -> int:
 
 
 def check_version(path: Path, version: int, folder: str = "") -> None:
-    """Raise `BadInput` if a file's schema version cannot be migrated. Version 0 is an empty file."""
-    if 0 < version < load_scripts(folder)[0][0]:
-        raise BadInput(f"{path}: written by an earlier build (schema {version}); move it away to start a new store")
+    """Raise `BadInput` if a file's schema version is newer than the latest migration."""
     if version > (latest := latest_version(folder)):
         raise BadInput(f"{path}: written by a newer version (schema {version}, supported up to {latest})")
 

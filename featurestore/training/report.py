@@ -116,7 +116,7 @@ def _describe_window_problems(windows: Mapping[str, Any], pairs: Mapping[str, in
     if not windows:
         return
     if windows["shortened"]:
-        yield f"only the newest {windows['rows']:,} windows were used; raise learn.windows to use more"
+        yield f"only the newest {windows['rows']:,} windows were used"
     if pairs.get("observed"):
         return
     if windows["assessed"]:

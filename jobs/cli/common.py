@@ -63,7 +63,7 @@ def read_settings(context: typer.Context) -> "Settings":
     root = context.find_root()
     settings = config.load_settings(root.obj if isinstance(root.obj, Path) else None)
     verbose = root.params.get("verbose") or LOGGED_VARIABLE in os.environ
-    logs.configure(logs.LEVELS[settings.log.level if verbose else "warning"], settings.log.form)
+    logs.configure(logs.LEVELS[settings.log.level if verbose else "warning"])
     return settings
 
 

@@ -223,7 +223,7 @@ def run_operator(
     client = connect(context, cluster, timeout=min(4.0, lease / 4))
     levels = {**logs.LEVELS, "warn": logs.LEVELS["warning"]}
     level = levels.get(os.environ.get("STREAMS_LOG_LEVEL", "info").lower(), logs.LEVELS["info"])
-    logs.configure(level, read_settings(context).log.form)
+    logs.configure(level)
     options = OperatorOptions(
         job=job,
         namespace=namespace,

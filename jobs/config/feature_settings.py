@@ -82,6 +82,10 @@ class LearnSettings(SettingsGroup):
     skew: ClassVar[timedelta] = timedelta(seconds=1)
     #: Longest time between two fits on windows, if any have changed.
     full_every: ClassVar[timedelta] = timedelta(days=1)
+    #: Maximum number of pod windows in one fit. Older ones are left out.
+    windows: ClassVar[int] = 12_000_000
+    #: Pairs with fewer effective overlaps are predicted or unknown.
+    min_overlaps: ClassVar[float] = 30.0
 
     period: Duration = Field(
         timedelta(days=14), description="length of the history that windows, profiles and latencies are taken from"
@@ -90,17 +94,6 @@ class LearnSettings(SettingsGroup):
         DEFAULT_MAX_ACTIVATIONS,
         ge=1,
         description="maximum activations in one slice of time (at least one hour), which is fitted in memory",
-    )
-    windows: int = Field(
-        12_000_000,
-        ge=1,
-        description="maximum pod windows fitted at once (at least one hour); older ones are left out",
-    )
-    min_overlaps: float = Field(
-        30.0,
-        ge=0,
-        allow_inf_nan=False,
-        description="minimum effective number of overlaps; pairs with fewer are predicted or unknown",
     )
     min_effect: float = Field(
         0.05, ge=0, allow_inf_nan=False, description="minimum slowdown that counts as interference (0.05 is +5 %)"

@@ -1,8 +1,8 @@
 """Settings for long-running processes: the HTTP server, replicas and logging."""
 
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field
 
 from jobs.config.field_types import File, Secret, SettingsGroup, base_url_validator
 from jobs.config.sources import CLUSTER_NAME_PATTERN
@@ -10,6 +10,9 @@ from jobs.config.sources import CLUSTER_NAME_PATTERN
 
 class ServeSettings(SettingsGroup):
     """Address, TLS and authentication of the HTTP server."""
+
+    #: Maximum number of pairs, functions and drives in the metrics. The strongest are kept.
+    metrics_pairs: ClassVar[int] = 100
 
     cluster: str | None = Field(
         None,
@@ -35,10 +38,9 @@ class ServeSettings(SettingsGroup):
     )
     token: Secret | None = Field(None, description="bearer token that grants access to all endpoints")
     token_file: File | None = Field(None, description="file that contains the bearer token")
-    replica_token: Secret | None = Field(
-        None, description="bearer token that grants access to the replication endpoints only"
+    replica_token_file: File | None = Field(
+        None, description="file with a bearer token that grants access to the replication endpoints only"
     )
-    replica_token_file: File | None = Field(None, description="file that contains the replica token")
     admission_token_file: File | None = Field(
         None, description="file with a token that lets the API server call the webhook at /mutate/TOKEN"
     )
@@ -46,36 +48,25 @@ class ServeSettings(SettingsGroup):
         False,
         description="allow unauthenticated calls to /mutate, for API servers without a client certificate",
     )
-    metrics_pairs: int = Field(
-        100, ge=0, description="maximum number of pairs, functions and drives in the metrics; the strongest are kept"
-    )
 
 
 class ReplicaSettings(SettingsGroup):
     """Settings with which a read-only replica connects to the writer, the instance that collects and trains."""
 
-    writer: Annotated[str, base_url_validator("set token or token_file instead")] | None = Field(
+    writer: Annotated[str, base_url_validator("set token_file instead")] | None = Field(
         None,
         description="base URL of the instance that collects and learns; if set, this instance serves that instance's "
         "snapshot and forwards its decisions there",
     )
-    token: Secret | None = Field(None, description="bearer token for the writer (its `serve.replica_token`)")
-    token_file: File | None = Field(None, description="file that contains the bearer token; reread for each request")
+    token_file: File | None = Field(
+        None, description="file with the token in the writer's `serve.replica_token_file`; reread for each request"
+    )
     ca_file: File | None = Field(None, description="CA bundle for verifying the writer; reread for each request")
-
-    @model_validator(mode="after")
-    def _check_one_token(self) -> "ReplicaSettings":
-        if self.token is not None and self.token_file is not None:
-            raise ValueError("set either token or token_file, not both")
-        return self
 
 
 class LogSettings(SettingsGroup):
-    """Log format and level."""
+    """Logging."""
 
-    form: Literal["json", "console"] = Field(
-        "json", description="log format; json: one object per line; console: human-readable lines"
-    )
     level: Literal["debug", "info", "warning", "error"] = Field(
         "info",
         description="minimum log level of servers; other commands use it only with `--verbose`",

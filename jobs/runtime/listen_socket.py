@@ -24,8 +24,6 @@ def check_listen_settings(settings: ServeSettings) -> None:
         raise BadInput("serve.client_ca: requires serve.tls_cert and serve.tls_key")
     if settings.token is not None and settings.token_file is not None:
         raise BadInput("serve.token, serve.token_file: set only one of them")
-    if settings.replica_token is not None and settings.replica_token_file is not None:
-        raise BadInput("serve.replica_token, serve.replica_token_file: set only one of them")
     if settings.host is not None and not requires_authentication(settings) and not _is_loopback(settings.host):
         raise BadInput(
             f"serve.host: {settings.host} is reachable from other hosts and no authentication is configured; "

@@ -1,17 +1,15 @@
-"""Configure logging to standard error, as JSON lines or as console text."""
+"""Configure logging to standard error, as JSON lines or, on a terminal, as plain text."""
 
 import io
 import logging
 import sys
 from collections.abc import Sequence
-from typing import Final, Literal, TextIO
+from typing import Final, TextIO
 
 import structlog
 from structlog.typing import EventDict, ExcInfo, Processor
 
 from jobs.runtime.json_conversion import escape_unprintable
-
-LogFormat = Literal["json", "console"]
 
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
@@ -19,14 +17,14 @@ LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": loggin
 _SILENCED_LIBRARIES: Final = ("urllib3", "requests_oauthlib", "oauthlib", "google.auth", "prometheus_api_client")
 
 
-def configure(level: int = logging.INFO, log_format: LogFormat = "json") -> None:
+def configure(level: int = logging.INFO) -> None:
     """Configure structlog and the standard library's logging. Libraries log only warnings and errors."""
     common: Sequence[Processor] = (
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     )
-    renderers = _renderers(log_format)
+    renderers = _renderers()
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(level),
         # Look up sys.stderr for every entry, because it may have been replaced and closed since this call.
@@ -47,12 +45,12 @@ def configure(level: int = logging.INFO, log_format: LogFormat = "json") -> None
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
 
 
-def _renderers(log_format: LogFormat) -> Sequence[Processor]:
+def _renderers() -> Sequence[Processor]:
     """Return the processors for console text or JSON. Tracebacks omit local variables, which may contain secrets."""
-    if log_format == "console":
+    if sys.stderr.isatty():
         return (
             _escape_control_characters,
-            structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), exception_formatter=_write_traceback),
+            structlog.dev.ConsoleRenderer(colors=False, exception_formatter=_write_traceback),
         )
     return (structlog.processors.format_exc_info, structlog.processors.JSONRenderer())
 

@@ -120,7 +120,7 @@ class AuthPolicy:
         """Create the policy, or raise `BadInput` if a token file or the API server's credentials are unusable."""
         return cls(
             token=Token(_reveal(settings.token), settings.token_file),
-            replica_token=Token(_reveal(settings.replica_token), settings.replica_token_file, "serve.replica_token"),
+            replica_token=Token(None, settings.replica_token_file, "serve.replica_token"),
             admission_token=Token(None, settings.admission_token_file, "serve.admission_token"),
             reviewer=AccessReviewer(connect()) if settings.kubernetes_auth else None,
             client_ca=settings.client_ca is not None,

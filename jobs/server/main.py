@@ -363,7 +363,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     logs.configure()
     try:
         settings = load_settings(args.config)
-        logs.configure(logs.LEVELS[settings.log.level], settings.log.form)
+        logs.configure(logs.LEVELS[settings.log.level])
         run(settings, socket.socket(fileno=args.descriptor), args.directory)
     except ColocationError as error:
         _log.error("cannot start the worker", error=str(error))

@@ -71,7 +71,7 @@ def test_only_the_newest_slices_may_change_after_the_export(tmp_path: Path, clus
 
 
 def _settings(path: Path) -> Settings:
-    return Settings(store=StoreSettings(path=path), learn=LearnSettings(activations=1_500, min_overlaps=10))
+    return Settings(store=StoreSettings(path=path), learn=LearnSettings(activations=1_500))
 
 
 def assert_same(actual: pa.Table, expected: pa.Table) -> None:

@@ -55,7 +55,7 @@ def serve(settings: Settings, config_path: Path | None, *, schedule: bool) -> in
     Raises:
         BadInput: If the settings are invalid. Nothing has been started at that point.
     """
-    logs.configure(logs.LEVELS[settings.log.level], settings.log.form)
+    logs.configure(logs.LEVELS[settings.log.level])
     served_cluster_name(settings)
     create_tls_context(settings.serve)
     schedule = schedule and settings.schedule.built_in and settings.replica.writer is None

@@ -206,15 +206,15 @@ def connect_to_writer(settings: ReplicaSettings) -> httpx.Client:
 
 
 def _authorization(settings: ReplicaSettings) -> dict[str, str]:
-    token = settings.token.get_secret_value() if settings.token is not None else ""
-    if settings.token_file is not None:
-        try:
-            token = settings.token_file.read_text(encoding="utf-8").strip()
-        except (OSError, UnicodeDecodeError) as error:
-            raise BadInput(f"replica.token_file: {settings.token_file}: {error}") from None
+    if settings.token_file is None:
+        return {}
+    where = f"replica.token_file: {settings.token_file}"
+    try:
+        token = settings.token_file.read_text(encoding="utf-8").strip()
+    except (OSError, UnicodeDecodeError) as error:
+        raise BadInput(f"{where}: {error}") from None
     if not is_header_safe(token):
-        where = "token" if settings.token_file is None else f"token_file: {settings.token_file}"
-        raise BadInput(f"replica.{where}: must be a single line of printable ASCII characters")
+        raise BadInput(f"{where}: must be a single line of printable ASCII characters")
     return {"Authorization": f"Bearer {token}"} if token else {}
 
 

@@ -86,7 +86,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     logs.configure()
     try:
         settings = load_settings(args.config)
-        logs.configure(logs.LEVELS[settings.log.level], settings.log.form)
+        logs.configure(logs.LEVELS[settings.log.level])
         republish_snapshot(settings, datetime.now(UTC))
     except ColocationError as error:
         _log.error("failed to rebuild the snapshot", error=str(error))

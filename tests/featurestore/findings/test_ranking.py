@@ -1,5 +1,7 @@
 """Findings are ranked by cost, carry fitting advice, and never claim more than the model knows."""
 
+from datetime import timedelta
+
 import pytest
 
 from featurestore.findings.ranking import NO_CALLS_NOTE, read_findings, shorten_names
@@ -69,6 +71,19 @@ def test_cost_of_a_function_pair_follows_from_its_exposure() -> None:
     [finding] = findings.findings
     assert (finding.latency_cost_s_per_day, finding.affected_share) == pytest.approx((10.0, 0.25))
     assert findings.notes == []
+
+
+def test_separated_functions_remain_a_finding_with_its_age() -> None:
+    met = UNTIL - timedelta(days=60)
+    common = {"signal": None, "effective_overlaps": 700.0, "activations": 1000}
+    rows = [
+        pair("a/f", "a/g", 0.5, 0.99, **common) | {"period_start": met - timedelta(days=2), "period_end": met},
+        pair("a/f", "a/h", 0.0, 0.01, **common),
+    ]
+    profile = {"cluster": "c1", "function": "a/f", "node_type": "", "activations": 4000, "p50_ms": 260.0}
+    [finding] = read_findings(snapshot(UNTIL, {"pairs": rows, "functions": [profile]}), "c1").findings
+    assert (finding.last_met, finding.latency_cost_s_per_day, finding.affected_share) == (met, None, None)
+    assert f"{met:%Y-%m-%d}" in finding.advice
 
 
 def test_other_clusters_are_ignored() -> None:

@@ -118,12 +118,11 @@ def test_invalid_path_error_names_the_file(tmp_path: Path) -> None:
         assert str(caught.value).partition("; ")[0] == f"{path}: {reason}"
 
 
-@pytest.mark.parametrize(("version", "writer"), [(3, "an earlier build"), (9001, "a newer version")])
-def test_rejects_unsupported_schema(store: ControlStore, version: int, writer: str) -> None:
+def test_rejects_newer_schema(store: ControlStore) -> None:
     store.write(lambda con: None)
     with sqlite3.connect(store.path) as con:
-        con.execute(f"PRAGMA user_version = {version}")
-    with pytest.raises(BadInput, match=f"written by {writer}"):
+        con.execute("PRAGMA user_version = 9001")
+    with pytest.raises(BadInput, match="written by a newer version"):
         store.read(lambda con: None)
 
 

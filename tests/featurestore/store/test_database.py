@@ -320,13 +320,6 @@ def test_rejects_newer_schema(tmp_path: Path) -> None:
         assert "written by a newer version (schema 9001" in error_detail(caught, store.path)
 
 
-def test_rejects_store_of_an_earlier_build(tmp_path: Path) -> None:
-    store = Store(tmp_path / "s.duckdb")
-    store.write(lambda con: con.execute("UPDATE schema_version SET version = 24"))
-    with pytest.raises(BadInput, match=r"s\.duckdb: written by an earlier build .*; move it away"):
-        store.read(lambda con: None)
-
-
 def test_migration_preserves_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(insert_marker("old"))

@@ -67,7 +67,7 @@ class Offline:
 @pytest.fixture
 def offline(tmp_path):
     place = StoreSettings(path=tmp_path / "history.duckdb")
-    return Offline(Settings(store=place, learn=LearnSettings(min_overlaps=10)), Store(place.path))
+    return Offline(Settings(store=place), Store(place.path))
 
 
 def with_nulls(rows, name, places):
@@ -135,9 +135,7 @@ def test_period_of_imported_data_ends_at_the_last_activation(example, offline, c
     """36 hours after the last activation, a two-day period covers 12 hours of collected data or 48 of imported."""
     rows, _ = example
     ended = pc.max(rows["start"]).as_py() + dt.timedelta(seconds=1)
-    offline.settings = Settings(
-        store=offline.settings.store, learn=LearnSettings(min_overlaps=10, period=dt.timedelta(days=2))
-    )
+    offline.settings = Settings(store=offline.settings.store, learn=LearnSettings(period=dt.timedelta(days=2)))
     if collected:
         offline.store.write(lambda con: queries.advance_watermark(con, "c1", "activations", "guest", ended))
     offline.at = ended + dt.timedelta(hours=36)

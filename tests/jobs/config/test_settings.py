@@ -81,7 +81,7 @@ CLUSTER = '[[clusters]]\nname = "a"\n'
 @pytest.mark.parametrize(
     ("setting", "field", "instead"),
     [
-        ("[replica]\nwriter", "replica.writer", "set token or token_file instead"),
+        ("[replica]\nwriter", "replica.writer", "set token_file instead"),
         (
             f"{CLUSTER}[clusters.prometheus]\nurl",
             "clusters.0.prometheus.url",
@@ -191,13 +191,11 @@ def test_an_openwhisk_namespace_needs_exactly_one_key(tmp_path: Path) -> None:
     [
         ('[store]\nretention = "99999999999999d"', "store.retention"),
         ('[schedule]\nbackfill = "5000000d"', "schedule.backfill"),
-        ("[learn]\nmin_overlaps = inf", "learn.min_overlaps"),
+        ("[learn]\nmin_effect = inf", "learn.min_effect"),
         ('[store]\npath = ""', "store.path"),
         ('[store]\npath = "a\\u0000b"', "store.path"),
         ('[serve]\ntoken_file = "a\\u0000b"', "serve.token_file"),
         ('[serve]\ntoken = ""', "serve.token"),
-        ('[serve]\nreplica_token = " "', "serve.replica_token"),
-        ('[replica]\nwriter = "https://h"\ntoken = ""', "replica.token"),
         ('[advice]\ntopology_key = ""', "advice.topology_key"),
         ('[advice]\ntopology_key = "a b"', "advice.topology_key"),
         ('[advice]\nlabel_prefix = "A/b"', "advice.label_prefix"),

@@ -155,7 +155,6 @@ namespaces = [{{name = "guest", key = "user:s3cret"}}, {{name = "other", key = "
 [replica]
 writer = "{url}"
 {ca}
-token = "s3cret"
 """,
         encoding="utf-8",
     )

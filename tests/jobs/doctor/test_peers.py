@@ -37,9 +37,15 @@ def test_unconfigured_peers_give_no_findings() -> None:
     assert check_writer(Settings()) == []
 
 
-def test_writer_probe_uses_replica_token() -> None:
+@pytest.fixture
+def token_file(tmp_path: Path) -> Path:
+    (tmp_path / "token").write_text("s3cret")
+    return tmp_path / "token"
+
+
+def test_writer_probe_uses_replica_token(token_file: Path) -> None:
     with serve_http(writer) as url:
-        assert only_finding(replica=ReplicaSettings.model_validate({"writer": url, "token": "s3cret"}))[1] == "ok"
+        assert only_finding(replica=ReplicaSettings(writer=url, token_file=token_file))[1] == "ok"
         [finding] = check_writer(Settings(replica=ReplicaSettings(writer=url)))
     assert (finding.verdict, finding.said) == ("failed", f"{url}/v1/replication/control: status 401")
     assert "token" in finding.fix
@@ -56,10 +62,10 @@ def test_html_server_is_not_accepted_as_a_peer(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_untrusted_certificate_is_reported(tmp_path: Path) -> None:
+def test_untrusted_certificate_is_reported(tmp_path: Path, token_file: Path) -> None:
     certificate, key = make_certificate(tmp_path)
     with serve_http(writer, (certificate, key)) as url:
-        options = {"writer": url, "token": "s3cret"}
+        options = {"writer": url, "token_file": token_file}
         [finding] = check_writer(Settings(replica=ReplicaSettings.model_validate(options)))
         assert (finding.said, finding.fix) == (
             f"{url}/v1/replication/control: the certificate could not be verified: self-signed certificate",
@@ -108,10 +114,10 @@ def test_invalid_header_is_rejected_without_its_value(tmp_path: Path, value: str
     assert "hidden" not in str(caught.value)
 
 
-def test_replica_is_not_advised_to_collect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_is_not_advised_to_collect(tmp_path: Path, token_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with serve_http(writer) as url:
-        settings = Settings(replica=ReplicaSettings.model_validate({"writer": url, "token": "s3cret"}))
+        settings = Settings(replica=ReplicaSettings(writer=url, token_file=token_file))
         finding: list[Finding] = list(check_runner.run_checks(settings, NOW))
     of_store = [item for item in finding if item.source == "store"]
     assert [(item.check, item.fix) for item in of_store] == [("snapshot", "see the writer below")]

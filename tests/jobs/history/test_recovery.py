@@ -26,7 +26,7 @@ from featurestore.store.database import Store
 from featurestore.store.decisions import Decision
 from jobs.cli.common import read_snapshot
 from jobs.cli.main import main
-from jobs.config import LearnSettings, Settings, StoreSettings
+from jobs.config import Settings, StoreSettings
 from jobs.doctor import storage
 from jobs.history import learn
 from jobs.history.backup import restore_backup, write_backup
@@ -45,7 +45,7 @@ DOCUMENTS = {f"job-{number}": {"text": f"{number} " * 200} for number in range(4
 
 def settings_in(directory: Path) -> Settings:
     store = StoreSettings(path=directory / DATABASE)
-    return Settings(store=store, learn=LearnSettings(min_overlaps=10))
+    return Settings(store=store)
 
 
 def put_documents(directory: Path, documents: dict[str, object]) -> None:

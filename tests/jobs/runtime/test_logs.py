@@ -27,15 +27,16 @@ def test_logs_follow_replaced_stderr(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("form", ["json", "console"])
-def test_tracebacks_omit_local_variables(form: logs.LogFormat, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tracebacks_omit_local_variables(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
     output = io.StringIO()
+    monkeypatch.setattr(output, "isatty", lambda: form == "console")
     monkeypatch.setattr(sys, "stderr", output)
 
     def failing(token: str) -> None:
         raise RuntimeError(f"no answer within {len(token)} s")
 
     try:
-        logs.configure(log_format=form)
+        logs.configure()
         for logger in (structlog.get_logger("ours"), logging.getLogger("theirs")):
             try:
                 failing("".join(["se", "cret"]))
@@ -50,12 +51,13 @@ def test_tracebacks_omit_local_variables(form: logs.LogFormat, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("form", ["json", "console"])
-def test_control_characters_are_escaped(form: logs.LogFormat, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_control_characters_are_escaped(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
     output = io.StringIO()
+    monkeypatch.setattr(output, "isatty", lambda: form == "console")
     monkeypatch.setattr(sys, "stderr", output)
     hostile = "a\x1b[31m\x9b1m\x7f"
     try:
-        logs.configure(log_format=form)
+        logs.configure()
         for logger in (structlog.get_logger("ours"), logging.getLogger("theirs")):
             logger.warning(f"of {hostile}")
             try:

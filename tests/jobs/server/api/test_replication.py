@@ -14,10 +14,8 @@ from featurestore.store import control_store as store_control
 from featurestore.store import decision_spool
 from featurestore.store.control_store import ControlStore
 from featurestore.store.database import Store
-from jobs.config import ServeSettings, StoreSettings
-from jobs.runtime import listen_socket
+from jobs.config import StoreSettings
 from jobs.server.auth import Token
-from pipeline.errors import BadInput
 from tests.featurestore.store.test_decision_spool import decision
 from tests.support.service import AT, FakeBackend, encode_json, review, serve_app
 from tests.support.snapshots import snapshot
@@ -93,12 +91,6 @@ def test_replica_token_opens_only_replication_routes(
         assert status_of(route, "everything") == (401 if not token.is_configured else status_of(route, "replica"))
         if token.is_configured:
             assert client.get("/v1/nodes", headers={"Authorization": "Bearer replica"}).status_code == 401
-
-
-def test_replica_token_and_token_file_conflict(tmp_path: Path) -> None:
-    both = ServeSettings.model_validate({"replica_token": "a", "replica_token_file": tmp_path / "b"})
-    with pytest.raises(BadInput, match=r"serve\.replica_token, serve\.replica_token_file: set only one"):
-        listen_socket.check_listen_settings(both)
 
 
 def test_replica_serves_reads_and_rejects_writes(store: StoreSettings) -> None:

@@ -37,10 +37,11 @@ Handler = Callable[[ReceivedRequest], Reply]
 
 
 def _replica(directory: Path, url: str, statuses: list[WriterStatus]) -> Replica:
+    (directory / "token").write_text("s3cret")
     settings = Settings.model_validate(
         {
             "store": {"path": directory / "store.duckdb"},
-            "replica": {"writer": url, "token": "s3cret"},
+            "replica": {"writer": url, "token_file": directory / "token"},
         }
     )
     return Replica(settings.replica, settings.store, statuses.append, now=lambda: 100.0)
@@ -219,7 +220,8 @@ def test_replicas_survive_swap_and_crash_and_deliver_each_decision_once(
     for place in directories.values():
         place.mkdir()
     cluster = "[[clusters]]\nname = 'c1'\n"
-    written = load_settings(write_config(directories["writer"], {"replica_token": "replica"}, rest=cluster))
+    (token := tmp_path / "token").write_text("replica")
+    written = load_settings(write_config(directories["writer"], {"replica_token_file": str(token)}, rest=cluster))
     store = Store(written.store.path)
     _publish(directories["writer"], "v1", busy="a")
     numbers = itertools.count()
@@ -241,7 +243,7 @@ def test_replicas_survive_swap_and_crash_and_deliver_each_decision_once(
 
     with ExitStack() as stack, ExitStack() as first:
         url = first.enter_context(_writer(written))
-        follow = f"{cluster}[replica]\nwriter = '{url}'\ntoken = 'replica'\n"
+        follow = f"{cluster}[replica]\nwriter = '{url}'\ntoken_file = '{token}'\n"
         configs = [write_config(directories[name], rest=follow) for name in ("one", "two")]
         one, two = [stack.enter_context(run_supervisor(config)) for config in configs]
         for served in (one, two):

@@ -292,7 +292,8 @@ CREATE TABLE trial_enrolments (      -- one row per pod that a trial assigned to
     "at" TIMESTAMPTZ NOT NULL, cluster VARCHAR NOT NULL, namespace VARCHAR NOT NULL,
     workload VARCHAR NOT NULL,                                       -- function or other workload
     arm VARCHAR NOT NULL,                                            -- advised | held-out
-    holdout_share DOUBLE NOT NULL                                    -- probability of held-out at the draw
+    holdout_share DOUBLE NOT NULL,                                   -- probability of held-out at the draw
+    seen VARCHAR                                                     -- created | crashed | gated; NULL: never listed
 );
 
 CREATE TABLE trial_pods (            -- the pod of each enrolment; no row until the pod has started on a node
@@ -307,5 +308,6 @@ CREATE TABLE trial_scores (          -- one row per pod of a hold-out, or per pe
     arm VARCHAR NOT NULL, holdout_share DOUBLE NOT NULL,
     score DOUBLE, p95_score DOUBLE,                                  -- log latency minus that of the reference
     cause VARCHAR NOT NULL,                                          -- why score is NULL, or ''
-    nodes DOUBLE                                                     -- periods only: mean number of nodes in use
+    nodes DOUBLE,                                                    -- periods only: mean number of nodes in use
+    stopped_early BOOLEAN            -- pods only: latency ended well before the follow-up, without a completion
 );
