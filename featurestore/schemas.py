@@ -134,7 +134,7 @@ DETAIL_TABLES: Mapping[str, pa.Schema] = {
     "fits": pa.schema(
         [("function", TEXT), ("runs", pa.int64()), ("reason", TEXT), ("noise", _NUMBER), ("drift", _NUMBER)]
     ),
-    "baselines": pa.schema([("function", TEXT), ("node_type", TEXT), ("baseline_ms", _NUMBER)]),
+    "baselines": pa.schema([("function", TEXT), ("node_type", TEXT), ("baseline_ms", _NUMBER), ("runs", pa.int64())]),
     "covariates": pa.schema([("function", TEXT), ("covariate", TEXT), ("effect", _NUMBER)]),
     "comparisons": pa.schema(
         [

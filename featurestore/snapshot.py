@@ -95,6 +95,7 @@ TABLES: Mapping[str, pa.Schema] = {
         function=_TEXT,
         node_type=_TEXT,
         baseline_ms=pa.float64(),
+        runs=pa.int64(),  # The function's training rows on all node types and in all slices of time.
     ),
     "co_runner_sets": make_schema(  # Median duration by co-runner set; see `featurestore.co_runner_hashes`.
         cluster=_TEXT,

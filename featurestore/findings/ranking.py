@@ -370,8 +370,13 @@ def _profile_functions(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     functions = to_frame(tables["functions"])
     functions = functions[functions["node_type"].fillna("").eq("") & (functions["activations"] > 0)]
     functions = functions.set_index("function")
-    baselines = to_frame(tables["baselines"]).groupby("function")["baseline_ms"].mean()
-    return functions.assign(baseline_ms=baselines.reindex(functions.index).fillna(functions["p50_ms"]))
+    fitted = (
+        to_frame(tables["baselines"]).groupby("function")[["baseline_ms", "runs"]].mean().reindex(functions.index)
+    )
+    return functions.assign(
+        baseline_ms=fitted["baseline_ms"].fillna(functions["p50_ms"]),
+        activations=fitted["runs"].fillna(functions["activations"]),  # Like a pair's count, it covers all slices.
+    )
 
 
 def _is_finding(pairs: pd.DataFrame) -> "pd.Series[bool]":

@@ -64,6 +64,7 @@ def build_fit_tables(
             function=from_codes(np.array([victim for victim, _, _ in baselines], np.int64), functions),
             node_type=pa.array([type_names[node_type] for _, node_type, _ in baselines], pa.string()),
             baseline_ms=pa.array([1000 * seconds for _, _, seconds in baselines], pa.float64()),
+            runs=pa.array([fits[victim].rows for victim, _, _ in baselines], pa.int64()),
         ),
         "covariates": _build_table(
             "covariates",

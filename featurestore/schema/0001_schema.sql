@@ -220,7 +220,7 @@ CREATE TABLE fits (                  -- one row per function; reason '' = fitted
 
 CREATE TABLE baselines (            -- baseline duration without interference, by node type
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, function VARCHAR NOT NULL, node_type VARCHAR NOT NULL,
-    baseline_ms DOUBLE NOT NULL
+    baseline_ms DOUBLE NOT NULL, runs BIGINT                         -- the function's training rows in all slices
 );
 
 CREATE TABLE covariates (             -- covariates and the size of their effect on log duration

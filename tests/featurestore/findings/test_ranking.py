@@ -65,8 +65,8 @@ def test_missing_mesh_metrics_and_a_single_node_are_stated() -> None:
 def test_cost_of_a_function_pair_follows_from_its_exposure() -> None:
     """700 full overlaps of a 200 ms function at +50 % lose 70 s in 7 days."""
     row = pair("a/f", "a/g", 0.5, 0.99, signal=None, effective_overlaps=700.0, activations=1000)
-    profile = {"cluster": "c1", "function": "a/f", "node_type": "", "activations": 4000, "p50_ms": 260.0}
-    tables = {"pairs": [row], "functions": [profile], "baselines": [profile | {"baseline_ms": 200.0}]}
+    profile = {"cluster": "c1", "function": "a/f", "node_type": "", "activations": 2000, "p50_ms": 260.0}
+    tables = {"pairs": [row], "functions": [profile], "baselines": [profile | {"baseline_ms": 200.0, "runs": 4000}]}
     findings = read_findings(snapshot(UNTIL, tables), "c1")
     [finding] = findings.findings
     assert (finding.latency_cost_s_per_day, finding.affected_share) == pytest.approx((10.0, 0.25))
