@@ -39,9 +39,11 @@ def run(scale: float = 1.0) -> list[Figure]:
     """Return the figures as means over the seeds. The numbers of activations, functions and nodes are scaled."""
     figures = []
     for name, config in SCENARIOS.items():
-        sizes = {"functions": 20, "nodes": 4, "activations": 3_000}
         setting = replace(
-            config, **{key: max(low, round(getattr(config, key) * scale)) for key, low in sizes.items()}
+            config,
+            functions=max(20, round(config.functions * scale)),
+            nodes=max(4, round(config.nodes * scale)),
+            activations=max(3_000, round(config.activations * scale)),
         )
         whole, sliced = np.mean([_measure(cluster.draw_scenario(seed, setting)) for seed in SEEDS], axis=0).tolist()
         for metric, value, baseline in zip(_METRICS, sliced, whole, strict=True):

@@ -208,7 +208,8 @@ def _discount(estimate: Floats, error: Floats, new_overlaps: Floats, is_changed:
         np.where(is_changed, np.maximum(_CHANGED_ERROR, _CHANGED_SHARE * estimate[0]), 0.0),
         np.where(contradicts, difference, 0.0),
     )
-    return np.nan_to_num(error[0] / np.max([error[0], *floors], axis=0), nan=1.0)
+    ratio: Floats = np.nan_to_num(error[0] / np.max([error[0], *floors], axis=0), nan=1.0)
+    return ratio
 
 
 def _pool_periods(pooled: SparseFit, old: SparseFit, old_period: Ints, new: SparseFit, new_period: Ints) -> Ints:

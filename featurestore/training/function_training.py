@@ -56,7 +56,7 @@ def train_functions(
     Raises:
         BadInput: If the store or the directory of the slices cannot be written.
     """
-    options, n_fitted, damage = config.engine_options(), 0, []
+    options, n_fitted, damage = config.engine_options(), 0, list[str]()
     period = store.read(lambda con: training_data.choose_period(con, cluster, now, config.period))
     declarations = store.read(partial(read_declarations, cluster=cluster, period=period))
     newest = store.read(lambda con: training_data.newest_activation_start(con, cluster, now))

@@ -249,7 +249,7 @@ def view_from_file(tmp_path: Path, rows: Sequence[tuple[str, str, str]], *, othe
                 for cluster, victim, aggressor in rows
             ],
             "nodes": [{"cluster": "a", "node": "n1"}],
-            "placements": [{"cluster": "a", "uid": "u", "node": "n1", "function": "" if others else "z"}],
+            "placements": [{"cluster": "a", "uid": "u", "pod": "p", "node": "n1", "function": "" if others else "z"}],
         },
         clusters=("a", "b"),
     )

@@ -28,7 +28,7 @@ def test_model_without_pairs_does_not_replace_one_with_pairs(tmp_path, capsys):
     run("import", "profiles", str(tmp_path / "profiles.csv"), "--cluster", "c")
     assert run("learn")[0] == 0
     before = json.loads(run("interference", "-o", "json")[1].out)
-    store.write(lambda con: con.execute("DELETE FROM activations"))
+    store.write(lambda con: con.execute("DELETE FROM activations; DELETE FROM slices"))
 
     code, output = run("learn", "--full", "--cluster", "c")
 

@@ -105,7 +105,7 @@ def test_a_large_history_is_fitted_again_only_after_enough_new_or_any_late_data(
 
 
 @pytest.mark.slow
-def test_increments_on_activations_and_fits_on_windows_keep_each_other(settings, store):
+def test_fits_on_activations_and_fits_on_windows_keep_each_other(settings, store):
     simulated = history.simulate_history(hours=14)
     history.ingest_placements(store, simulated)
     first, second = BEGIN + 12 * HOUR, BEGIN + 13 * HOUR
@@ -116,14 +116,15 @@ def test_increments_on_activations_and_fits_on_windows_keep_each_other(settings,
     ingest_rows(store, "windows", simulate_windows(hours=6), first)
     assert train(settings, first + minutes(0.001)).changed
     both = published_pairs(settings)
-    assert {key: row for key, row in both.items() if row["signal"] is None} == functions_only
+    for key, row in functions_only.items():  # The pods in the windows are now co-runners of the functions.
+        assert (both[key]["signal"], both[key]["slowdown"]) == (None, pytest.approx(row["slowdown"], abs=0.01))
     assert both[CART, REPORT]["probability"] > 0.9
 
     ingest_rows(store, "activations", history.activations_ended_between(simulated, 12, 13), second)
     report = train(settings, second)
     updated = published_pairs(settings)
     [(reason,)] = select(store, f"SELECT reason FROM models WHERE model = '{report.model}'")
-    assert reason.endswith("more activations")
+    assert reason.startswith("new data")
     assert updated["guest/f0", "guest/f1"]["activations"] > both["guest/f0", "guest/f1"]["activations"]
     assert {key: row for key, row in updated.items() if row["signal"]} == {
         key: row for key, row in both.items() if row["signal"]

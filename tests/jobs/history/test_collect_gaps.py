@@ -102,7 +102,7 @@ def fake_usage(first_minute: Mapping[str, float]) -> Iterator[str]:
     """Answer every query with 0.5 for each pod, from the pod's first minute on."""
 
     def reply(request: ReceivedRequest) -> Reply:
-        promql, result = request.query["query"], list[object]()
+        promql, result = request.query.get("query", ""), list[object]()
         if "start" in request.query and "node_" not in promql.partition("container_")[0]:
             times = range(int(request.query["start"]), int(request.query["end"]) + 1, 300)
             # The collector evaluates a window one step after its end. The server counts pods without such an offset.

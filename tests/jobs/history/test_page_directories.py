@@ -12,7 +12,7 @@ from pipeline.errors import BadInput
 
 _KILLED = """
 import os, pathlib, signal, sys
-from jobs import collect
+from jobs.history import collect
 with collect.page_directory(pathlib.Path(sys.argv[1]), "usage") as place:
     (place / "page.json").write_text("[]")
     os.kill(os.getpid(), signal.SIGKILL)

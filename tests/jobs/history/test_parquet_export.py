@@ -16,6 +16,7 @@ import pytest
 from featurestore.schemas import EXPORT_TABLES
 from featurestore.store import training_data
 from featurestore.store.database import Store
+from featurestore.training.function_training import read_declarations
 from jobs.cli import main
 from jobs.history.parquet_export import export_parquet
 from pipeline.errors import BadInput
@@ -67,7 +68,8 @@ def ordered(rows: pa.Table, names: list[str]) -> list[dict[str, object]]:
 
 @pytest.mark.parametrize("table", ["activations", "placements", "nodes", "usage", "declared", "workflows"])
 def test_export_matches_training_window(store: Store, exported: Path, table: str) -> None:
-    learned_from = training_data.read_period(store, CLUSTER, SPAN)[table]
+    declarations = store.read(lambda con: read_declarations(con, CLUSTER, SPAN))
+    learned_from = training_data.read_period(store, CLUSTER, SPAN).get(table) or getattr(declarations, table)
     result = read(exported, table)
     names = list(learned_from.column_names)
     assert sorted(names) == sorted(name for name in EXPORT_TABLES[table].names if (table, name) != ("usage", "node"))
@@ -135,7 +137,7 @@ KILLED = """
 import os, signal, sys
 from pathlib import Path
 from featurestore.store.database import Store
-from jobs.export import parquet
+from jobs.history import parquet_export as parquet
 put, seen = parquet._replace_partition, []
 def dies(directory, place, temporary):
     seen.append(place)
