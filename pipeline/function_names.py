@@ -41,6 +41,9 @@ class FunctionIndex:
         self._sorted_names: list[str] = []
         self._add(functions)
 
+    def __contains__(self, function: str) -> bool:
+        return function in self._functions
+
     def extended(self, functions: Iterable[str]) -> "FunctionIndex":
         """Return a copy of the index that also contains the given functions."""
         index = FunctionIndex()

@@ -27,6 +27,7 @@ _PROBE_ENDPOINTS = f'endpoint!~"(?i).*/{_PROBES}|{_PROBE_PREFIXES}"'
 #: there was no response.
 _FAILED_STATUS = "0|101|[45].."
 _GRPC_PROBES = "/?grpc[.](health|reflection)[.].*"
+_GRPC_UNARY = 'grpc_type=~"|unary|UNARY"'
 #: Operations that monitor a server, or that wait for an event.
 _IDLE_OPERATIONS = (
     "(?i)info|ping|hello|auth|(config|client|slowlog|latency|cluster|replconf|memory)([|].*)?"
@@ -145,9 +146,7 @@ LATENCY_FAMILIES: Final = (
     LatencyFamily("rpc_server_duration_milliseconds", _OTEL_RPC, 1e-3),
     LatencyFamily("rpc_server_duration_seconds", _OTEL_RPC),
     LatencyFamily("http_server_requests_seconds", f'{_exclude_http("uri", "status")},exception=~"|[Nn]one"'),
-    LatencyFamily(
-        "grpc_server_handling_seconds", f'grpc_type=~"|unary",grpc_service!~"{_GRPC_PROBES}",grpc_code=~"|OK"'
-    ),
+    LatencyFamily("grpc_server_handling_seconds", f'{_GRPC_UNARY},grpc_service!~"{_GRPC_PROBES}",grpc_code=~"|OK"'),
     LatencyFamily(
         "http_request_duration_seconds", f"{_exclude_http(_PATH_LABELS, _STATUS_LABELS)},{_PROBE_ENDPOINTS}"
     ),
@@ -172,7 +171,7 @@ _GENERIC_MATCHERS: Final = (
     *_exclude(
         "direction reporter span_kind side", "(?i)(span_kind_)?(client|outbound|outgoing|egress|source|internal)"
     ),
-    'grpc_type=~"|unary"',
+    _GRPC_UNARY,
     f'grpc_service!~"{_GRPC_PROBES}"',
 )
 _REQUEST_LABELS: Final = frozenset(
@@ -194,12 +193,12 @@ def _any_word(words: str) -> re.Pattern[str]:
 
 
 _TIME: Final = _any_word(f"duration latency latencies time timer elapsed ttfb {' '.join(_UNITS_S)}")
-_NOT_TIME: Final = _any_word("byte size length ratio percent timestamp cpu")
+_NOT_TIME: Final = _any_word("byte size length ratio percent timestamp cpu score cost")
 _RUNTIME: Final = _any_word("gc garbage jvm sched eventloop jit scrape scraper")
 #: The time is spent in another process: the pod is a client, or a proxy for other pods.
 _REMOTE: Final = _any_word(
     "client outbound outgoing egress upstream downstream backend remote external dependency forward proxy ingress"
-    " traefik envoy haproxy kong apisix hubble istio cilium probe prober temporal"
+    " traefik envoy haproxy dnsdist kong apisix hubble istio cilium probe prober temporal"
 )
 #: Parts of a program, and phases of a request. They may also be the program's name, as in ``storage_api_``.
 _COMPONENT: Final = _any_word(
@@ -238,6 +237,17 @@ def _list_units(metric: str) -> list[float]:
     return [_UNITS_S[word] for word in _split_words(metric).split() if word in _UNITS_S]
 
 
+def names_time(metric: str) -> bool:
+    """Return whether a name speaks of time. Those of HashiCorp's go-metrics, such as ``handle_request``, do not."""
+    return _TIME.search(_split_words(metric)) is not None
+
+
+def _guess_unit(metric: str) -> float:
+    """Return the last unit in a name, in seconds. The default is one second, but go-metrics uses milliseconds."""
+    is_go_metrics = not names_time(metric) and _REQUEST.search(_split_words(metric))
+    return (_list_units(metric) or [1e-3 if is_go_metrics else 1.0])[-1]
+
+
 def list_timers(names: Collection[str]) -> list[LatencyFamily]:
     """Return the timers among the names of a server's series, except those of language runtimes.
 
@@ -248,21 +258,22 @@ def list_timers(names: Collection[str]) -> list[LatencyFamily]:
         metric = name.removesuffix("_count")
         for count_metric in _find_count_metrics(metric, names):
             words = _split_words(metric)
-            if _TIME.search(words) and not (_NOT_TIME.search(words) or _RUNTIME.search(words)):
-                unit_s = (_list_units(metric) or [1.0])[-1]
-                timers.append(LatencyFamily(metric, "", unit_s, Tier.POSSIBLE, count_metric))
+            is_timer = _TIME.search(words) or (not count_metric and _REQUEST.search(words))
+            if is_timer and not (_NOT_TIME.search(words) or _RUNTIME.search(words)):
+                timers.append(LatencyFamily(metric, "", _guess_unit(metric), Tier.POSSIBLE, count_metric))
     return list(dict.fromkeys(timers))
 
 
 def _find_count_metrics(metric: str, names: Collection[str]) -> Iterator[str]:
-    """Yield `LatencyFamily.count_metric` for each form in which a timer may exist."""
-    is_classic = f"{metric}_sum" in names and f"{metric}_count" in names
-    if is_classic:
+    """Yield `LatencyFamily.count_metric` for each form in which a timer may exist.
+
+    No form rules out another, because any tenant can add a name.
+    """
+    if f"{metric}_sum" in names and f"{metric}_count" in names:
         yield ""
-    elif total := _TIME_TOTAL.fullmatch(metric):
-        yield from [total[1] + suffix for suffix in _COUNT_SUFFIXES if total[1] + suffix in names][:1]
-    is_summary = is_classic and f"{metric}_bucket" not in names
-    if metric in names and not is_summary and not re.search("_(sum|bucket|total|created|max)$", metric):
+    if total := _TIME_TOTAL.fullmatch(metric):
+        yield from (total[1] + suffix for suffix in _COUNT_SUFFIXES if total[1] + suffix in names)
+    if metric in names and not re.search("_(sum|bucket|total|created|max)$", metric):
         yield metric
 
 
@@ -284,7 +295,9 @@ def select_by_name(names: Collection[str], custom: Sequence[LatencyFamily]) -> l
         words = _split_words(timer.metric)
         if _REMOTE.search(words) or _COMPONENT.search(_PROGRAM_NAME.sub("", words)):
             continue
-        if _REQUEST.search(words):
+        if re.fullmatch(_PROBES, words.split()[-1]):  # one timer for each path
+            continue
+        if _REQUEST.search(words) and names_time(timer.metric):
             discovered.append(replace(timer, tier=Tier.LIKELY))
         elif not timer.is_native:
             discovered.append(timer)
@@ -296,7 +309,7 @@ def refine_by_labels(family: LatencyFamily, sample: Sequence[tuple[Labels, float
 
     Args:
         family: A result of `select_by_name`.
-        sample: The labels and values of its busiest series.
+        sample: The labels and values of its busiest series. Unless `names_time`, the values are the sums.
     """
     spellings = {label.replace(".", "_"): label for labels, _ in sample for label in labels}
     if family.tier > Tier.KNOWN:
@@ -305,6 +318,8 @@ def refine_by_labels(family: LatencyFamily, sample: Sequence[tuple[Labels, float
             "latency" in words and len(set(words.split()) - _UNITS_S.keys()) <= 2
         )  # such as checkout_latency_seconds
         is_described = is_plain or _OPERATION.search(words) or not _REQUEST_LABELS.isdisjoint(spellings)
+        if not names_time(family.metric):  # sizes and counts are whole numbers
+            is_described = any(value % 1 for _, value in sample)
         if family.tier is Tier.POSSIBLE and not (is_described and any(value for _, value in sample)):
             return None
         matchers = [matcher for matcher in _GENERIC_MATCHERS if re.split("[!=]", matcher)[0] in spellings]
@@ -344,7 +359,8 @@ def describe_unit_problem(family: LatencyFamily) -> str:
     units = set(_list_units(family.metric))
     if family.tier <= Tier.KNOWN or len(units) == 1:
         return ""
-    assumption = "two units, of which the last was used" if units else "no unit, so seconds were assumed"
+    assumed = "seconds" if family.unit_s == 1 else "milliseconds"
+    assumption = "two units, of which the last was used" if units else f"no unit, so {assumed} were assumed"
     return f"The name {family.metric} has {assumption}. This affects the time lost, but not the slowdowns."
 
 
@@ -382,5 +398,5 @@ def define_family(
     parsed = _METRIC.fullmatch(metric.strip())
     if parsed is None or not Counter(build_selector(parsed[1], parsed[2] or "")).is_selector:
         raise BadInput('expected the name of a histogram or summary, such as job_seconds{queue="mail"}')
-    unit_s = (_list_units(unit or parsed[1]) or [1.0])[-1]
+    unit_s = _guess_unit(unit or parsed[1])
     return LatencyFamily(parsed[1], parsed[2] or "", unit_s, Tier.CUSTOM, alias=name)

@@ -30,7 +30,12 @@ def build_selector(metric: str, *matchers: str) -> str:
     """Build a series selector from a metric name and label matchers, ignoring empty matchers."""
     if metric and not _PLAIN_NAME.fullmatch(metric):
         metric, matchers = "", (f"__name__={quote_string(metric)}", *matchers)
-    return f"{metric}{{{','.join(filter(None, (matcher.strip(', ') for matcher in matchers)))}}}"
+    return f"{metric}{{{join_matchers(*matchers)}}}"
+
+
+def join_matchers(*matchers: str) -> str:
+    """Join label matchers with commas, ignoring empty ones."""
+    return ",".join(filter(None, (matcher.strip(", ") for matcher in matchers)))
 
 
 def quote_string(text: str) -> str:

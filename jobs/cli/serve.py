@@ -70,7 +70,8 @@ def bootstrap(
     namespace: Annotated[str, typer.Option("--namespace", help="namespace of the installation")],
     host: Annotated[list[str], typer.Option("--host", help="DNS name of the service; may be repeated")],
     webhook: Annotated[
-        str, typer.Option("--webhook", help="MutatingWebhookConfiguration that receives the CA bundle")
+        str,
+        typer.Option("--webhook", help="MutatingWebhookConfiguration that gets the secret path and CA"),
     ] = "",
     secret_prefix: Annotated[
         str, typer.Option("--secret-prefix", help="prefix of the names of the Secrets")

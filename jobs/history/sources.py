@@ -30,6 +30,7 @@ from pipeline.collectors import (
     workflows,
     workloads,
 )
+from pipeline.collectors.windows.provenance import NodeSeriesFilter
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Period
 
@@ -195,8 +196,10 @@ def _usage_source(
         def collector(window: Period, spool: Path) -> Batch:
             # Each sample belongs to the node that had its name or address at the time.
             history = store.read(lambda con: queries.read_address_history(con, cluster, window.since))
+            hosts = {host for entry in history for host in (entry.node, entry.address)}
+            genuine = NodeSeriesFilter(client, settings.match, hosts, settings.monitoring_namespaces)
             batch = collect(
-                node_usage.resolve_addresses(client, history, settings.node_label),
+                node_usage.resolve_addresses(genuine, history, settings.node_label),
                 window,
                 step=step,
                 queries=settings.queries,
@@ -204,7 +207,9 @@ def _usage_source(
                 addresses={entry.node: entry.node for entry in history},
                 node_labels=settings.node_label,
             )
-            return replace(batch, rejected=batch.rejected + client.pop_rejections())
+            return replace(
+                batch, rejected=(*batch.rejected, *client.pop_rejections(), *sorted(genuine.rejected, key=str))
+            )
 
         yield collector
     finally:

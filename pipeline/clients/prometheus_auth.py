@@ -88,7 +88,7 @@ class Credentials(requests.auth.AuthBase):
         return f"the token in {self._token_file}" if self._token_file else "the credentials and the tenant header"
 
     def renew(self, error: SourceError) -> bool:
-        """Return whether the request that caused an error would now be sent with other credentials."""
+        """Return whether the request that caused an error may now be sent with other credentials."""
         if error.reason not in ("status_401", "status_403"):
             return False
         # A signing proxy has the same path as Amazon's service, so only the response tells them apart.
@@ -96,7 +96,7 @@ class Credentials(requests.auth.AuthBase):
         if is_amazon and self._is_anonymous and self._cloud is None:
             self._cloud, self._sign = "sigv4", _sign_for_aws(self._url)
             return True
-        return self._token_file is not None and self._read_token(self._token_file) != self._file_token
+        return self._token_file is not None  # another thread may have read the new token already
 
     def _read_token(self, file: Path) -> str:
         try:

@@ -41,6 +41,8 @@ OWNER_PATHS: Final = {
     "ReplicaSet": api_paths.REPLICA_SETS.path(),
     "Job": api_paths.JOBS.path(),
 }
+#: A selector is copied into the pods of other tenants, which a huge one could make too large to be stored.
+_MAX_SELECTOR_BYTES: Final = 2048
 
 
 class CurrentPod(NamedTuple):
@@ -109,6 +111,11 @@ def workload_row(
     return workload.key, workload.namespace, workload.kind, workload.name, selector, latency_source, at, slow_bucket
 
 
+def _encode_selector(selector: Mapping[str, Any] | None) -> str | None:
+    text = canonical_json(selector) if selector else ""
+    return text if 0 < len(text) <= _MAX_SELECTOR_BYTES else None
+
+
 def read_objects(
     list_objects: ListObjects,
     *,
@@ -170,7 +177,7 @@ def read_objects(
             template_labels[namespace].append(read_template_labels(owner.spec or {}))
         elif kind == "CronJob" and selector:
             selector = restrict_to_jobs(selector, template_labels[namespace])
-        selectors.setdefault(workload, canonical_json(selector) if selector else None)
+        selectors.setdefault(workload, _encode_selector(selector))
 
     def parse_current_pod(item: msgspec.Raw) -> tuple[PodName, CurrentPod]:
         pod = parse_pod(item)
@@ -189,5 +196,5 @@ def read_objects(
         in_namespace = members[group.namespace]
         others = [labels for workload, each in in_namespace.items() if workload != group for labels in each]
         selector = derive_run_selector(in_namespace[group], others)
-        selectors[group] = canonical_json(selector) if selector else None
+        selectors[group] = _encode_selector(selector)
     return ClusterObjects(selectors, owners, dict(pods), (*rejected, *rejected_pods), tuple(failures))

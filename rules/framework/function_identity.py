@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from pipeline.function_names import mangle
 from pipeline.records import Action, Pod, Workflow
-from rules.view.function_arrays import Functions, action_of
+from rules.view.function_arrays import Functions, action_of, namespace_of
 from rules.view.labels import MAX_FUNCTION_LENGTH, MAX_NAME_LENGTH, truncate
 from rules.view.policy_settings import Policy
 from rules.view.view import View
@@ -68,12 +68,20 @@ def identify(pod: Pod, view: View, namespace: str, policy: Policy) -> Identity:
             or Identity(is_function=workflow is not None or _is_openwhisk_pod(pod))
         )
         action = None
+    if _is_foreign_workload(identity.name, namespace, view.functions):
+        identity = Identity(is_function=False)
     if not workflow_name:
         return identity
     if workflow is not None and action is None and identity.name and identity.is_function:
         bare_name = action_of(identity.name)
         action = next((other for other in workflow.actions if action_of(other.name) == bare_name), None)
     return replace(identity, workflow_name=workflow_name, workflow=workflow, action=action)
+
+
+def _is_foreign_workload(name: str, namespace: str, functions: Functions) -> bool:
+    """Return whether a pod's owner reference or annotation has named a workload of another namespace."""
+    is_workload = name in functions.index and functions.is_workload[functions.index[name]]
+    return bool(is_workload) and namespace_of(name) not in ("", namespace)
 
 
 def _identify_by_action(pod: Pod, action: str, functions: Functions, policy: Policy) -> Identity:

@@ -184,6 +184,22 @@ def test_certificates_are_rotated_and_the_ca_bundle_stays_consistent(installatio
     assert {"ca.crt", "tls.crt", "tls.key"} == set(promoted)
 
 
+def test_with_cert_manager_the_controller_sets_only_the_secret_path(installation: Installation) -> None:
+    path = f"{PATHS['MutatingWebhookConfiguration']}/{NAME}"
+    client = KubernetesClient(kubeconfig=installation.kubeconfig(BOOTSTRAP))
+    controller = CertificateController(client, CertificateConfig("colocation-system", [], NAME, tokens_only=True))
+    assert not controller.reconcile()
+    installation.register_webhook("https://localhost:1", deployed=installation.cluster.prefix)
+    [webhook] = installation.objects["MutatingWebhookConfiguration", NAME]["webhooks"]
+    injected = {**webhook["clientConfig"], "caBundle": "Y2E="}
+    patch = [{"op": "replace", "path": "/webhooks/0/clientConfig", "value": injected}]
+    assert installation.cluster.call("PATCH", path, patch, "application/json-patch+json")[0] == 200
+    assert controller.reconcile()
+    target = installation.cluster.call("GET", path)[1]["webhooks"][0]["clientConfig"]
+    token = installation.secret("colocation-advisor-tokens")["admission"].decode()
+    assert (target["caBundle"], target["service"]["path"]) == ("Y2E=", f"/mutate/{token}")
+
+
 def _readiness(client: httpx.Client, server: SupervisorProcess) -> dict[str, Any]:
     try:
         response = client.get(f"{server.url}/readyz")

@@ -524,6 +524,17 @@ def test_a_tenant_takes_only_offered_nodes_and_only_if_allowed(streams: Streams)
     assert (streams.run("reconcile")[0], streams.tainted()) == (0, nodes)
 
 
+def test_a_pod_with_the_label_of_a_job_keeps_no_pool_off_its_node(streams: Streams, other_namespace: str) -> None:
+    nodes = [streams.node(name) for name in "ab"]
+    squatter = {
+        "metadata": {"name": "squatter", "labels": {"streams.ibm.com/job": "invented"}},
+        "spec": {"nodeName": nodes[0], "containers": [{"name": "c", "image": "x"}]},
+    }
+    streams.cluster.create(api_paths.PODS.path(other_namespace), restrict_pod(squatter))
+    assert streams.submit("host(Own)", hostPools=streams.exclusive_pool(2))[0] == 0
+    assert streams.tainted() == nodes
+
+
 @pytest.mark.parametrize("pool_size", [0, 1])
 def test_a_job_of_the_same_name_cannot_take_or_release_another_tenants_nodes(
     streams: Streams, client: KubernetesClient, other_namespace: str, pool_size: int

@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from jobs.config import Settings
+from jobs.streams.regions.operator_deployer import MANAGED_LABELS, METRICS_PORT
 from tests.support.renderers import DEPLOY, find_program
 
 pytestmark = pytest.mark.slow
@@ -198,6 +199,24 @@ def test_allowed_clients_restrict_the_serving_port() -> None:
     policies = [item for item in render(allowedClients=[peer]) if item["kind"] == "NetworkPolicy"]
     own_pods = {"podSelector": {"matchLabels": {"app.kubernetes.io/name": "colocation-advisor"}}}
     assert [rule["from"] for item in policies for rule in item["spec"].get("ingress", ())] == 2 * [[own_pods, peer]]
+
+
+@pytest.mark.parametrize("certificates", ["own", "certManager"])
+def test_managed_certificates_close_the_public_path_of_the_webhook(certificates: str) -> None:
+    objects = {(item["kind"], item["metadata"]["name"]): item for item in render(certificates=certificates)}
+    [webhook] = next(item for (kind, _), item in objects.items() if kind.startswith("Mutating"))["webhooks"]
+    assert "path" not in webhook["clientConfig"]["service"]
+    [settings] = (item["data"] for (_, name), item in objects.items() if name.endswith("-admission-token"))
+    assert settings["COLOCATE_SERVE__OPEN_ADMISSION"] == "false"
+
+
+def test_only_its_own_namespace_reaches_the_api_of_a_region_operator() -> None:
+    objects = render(networkPolicies=False, features={"streams": True}, streams={"namespaces": ["a", "b"]})
+    policies = {item["metadata"]["namespace"]: item["spec"] for item in objects if item["kind"] == "NetworkPolicy"}
+    assert set(policies) == {"a", "b"}
+    assert policies["a"]["podSelector"]["matchLabels"].items() <= MANAGED_LABELS.items()
+    own, metrics = policies["a"]["ingress"]
+    assert (own, [port["port"] for port in metrics["ports"]]) == ({"from": [{"podSelector": {}}]}, [METRICS_PORT])
 
 
 def test_scan_mode_installs_only_a_cron_job_that_reads() -> None:

@@ -197,7 +197,7 @@ def test_the_certificate_controller_is_limited_to_three_secrets_and_one_webhook(
     assert [rule["verbs"] for rule in role["rules"] if "resourceNames" not in rule] == [["create"]]
     assert _verbs_by_resource([cluster_role]) == {"mutatingwebhookconfigurations": {"get", "patch"}}
     assert cluster_role["rules"][0]["resourceNames"] == ["colocation-advisor"]
-    assert not _objects("ClusterRole", "cert-manager"), "cert-manager fills in the CA itself"
+    assert _objects("ClusterRole", "cert-manager") == [cluster_role], "it sets the secret path there too"
 
 
 @pytest.mark.parametrize("feature", sorted(FEATURES))

@@ -15,6 +15,7 @@ from pipeline.latency_families import (
     define_family,
     describe_unit_problem,
     list_timers,
+    names_time,
     refine_by_labels,
     select_by_name,
     times_own_requests,
@@ -23,14 +24,18 @@ from pipeline.latency_families import (
 EXPOSITIONS = Path(__file__).parent / "expositions"
 
 PROGRAMS = {
+    "alertmanager": "alertmanager_http_request_duration_seconds",
     "caddy": "caddy_http_request_duration_seconds",
+    "consul": "consul_http_GET_v1_kv__",
     "coredns": "coredns_dns_request_duration_seconds",
     "django": "django_http_requests_latency_seconds_by_view_method",
+    "dnsdist": None,  # it times the servers behind it
     "etcd": "grpc_server_handling_seconds",
     "express": "http_request_duration_seconds",
     "fastapi": "http_request_duration_seconds",
     "fastify": "http_request_duration_seconds",
     "flask": "flask_http_request_duration_seconds",
+    "grpc-python": "grpc_server_handling_seconds",
     "jupyter": "http_request_duration_seconds",
     "meilisearch": "meilisearch_http_response_time_seconds",
     "minio": None,  # its distribution of latencies has no sum
@@ -43,6 +48,7 @@ PROGRAMS = {
     "starlette": "starlette_request_duration_seconds",
     "temporal": "service_latency",
     "traefik": None,  # it times the pods behind it
+    "vault": "vault_core_handle_request",
     "victoria-metrics": "vm_request_duration_seconds",
 }
 
@@ -53,9 +59,8 @@ def _choose(exposition: str, pod: str) -> LatencyFamily | None:
         for name, labels, value in re.findall(r"^([\w.:]+)(\{.*\})? (\S+)$", exposition, re.MULTILINE)
     ]
     for timer in select_by_name({name for name, _, _ in rows}, ()):
-        family = refine_by_labels(
-            timer, [(labels, value) for name, labels, value in rows if name == timer.count_series]
-        )
+        sampled = timer.count_series if names_time(timer.metric) else f"{timer.metric}_sum"
+        family = refine_by_labels(timer, [(labels, value) for name, labels, value in rows if name == sampled])
         if family and times_own_requests(family, pod, {}):
             return family
     return None
@@ -93,12 +98,24 @@ def test_chooses_the_request_timer_of_a_real_program(program: str, metric: str |
         ("redis", "redis_command_duration_seconds", 0),
         ("redis-exporter", "redis_command_duration_seconds", None),
         ("storage", "storage_request_duration_seconds storage_api_request_duration_seconds", 1),
+        ("api", "api_request_items http_request_attempts", None),
         ("checkout", "checkout_latency_seconds go_sched_latencies_seconds", 0),
     ],
 )
 def test_chooses_among_documented_timers(pod: str, metrics: str, expected: int | None) -> None:
     family = _choose(_histograms(*metrics.split()), pod)
     assert (family and family.metric) == (None if expected is None else metrics.split()[expected])
+
+
+def test_selects_the_unary_calls_of_a_python_grpc_server() -> None:
+    exposition = (EXPOSITIONS / "grpc-python.txt").read_text()
+    family = _choose(exposition, "cart")
+    assert family is not None
+    [pattern], [value] = (
+        re.findall('grpc_type=~"(.*?)"', family.matchers),
+        set(re.findall('grpc_type="(.*?)"', exposition)),
+    )
+    assert re.fullmatch(pattern, value)
 
 
 def test_proxies_count_only_for_the_serving_pod() -> None:
@@ -118,7 +135,8 @@ def test_proxies_count_only_for_the_serving_pod() -> None:
         ("api_latency_usec", 1e-6, ""),
         ("apiRequestMillis", 1e-3, ""),
         ("api_request_ms_seconds", 1.0, "two units"),
-        ("api_request_time", 1.0, "no unit"),
+        ("api_request_time", 1.0, "so seconds"),
+        ("core_handle_request", 1e-3, "so milliseconds"),
     ],
 )
 def test_reads_the_unit_from_the_name(metric: str, unit_s: float, problem: str) -> None:
@@ -126,6 +144,13 @@ def test_reads_the_unit_from_the_name(metric: str, unit_s: float, problem: str) 
     assert timer.unit_s == define_family(metric).unit_s == unit_s
     assert problem in describe_unit_problem(timer)
     assert bool(problem) == bool(describe_unit_problem(timer))
+
+
+def test_names_that_a_tenant_adds_hide_no_timer() -> None:
+    pair, native = ("api_call_seconds_total", "api_call_calls_total"), ("api_request_seconds",) * 2
+    added = {"api_call_total", *(f"{name}_{part}" for name in (pair[0], native[0]) for part in ("sum", "count"))}
+    timers = list_timers({*pair, *native, *added})
+    assert {pair, native} <= {(timer.metric, timer.count_metric) for timer in timers}
 
 
 def test_quotes_the_labels_that_have_dots() -> None:

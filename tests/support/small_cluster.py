@@ -59,9 +59,18 @@ class SmallCluster:
         totals = np.r_[0.0, np.cumsum(np.broadcast_to(rates, STEPS)) * STEP_S]
         self.gauge(metric, totals, alive, **labels)
 
-    def gauge(self, metric: str, values: np.ndarray | float, alive: np.ndarray | None = None, **labels: str) -> None:
+    def gauge(
+        self,
+        metric: str,
+        values: np.ndarray | float,
+        alive: np.ndarray | None = None,
+        *,
+        once: bool = False,
+        **labels: str,
+    ) -> None:
+        """Add a series. It has a sample in each step in which it is `alive`, and in the next one unless `once`."""
         samples = np.broadcast_to(values, STEPS + 1)
-        exists = np.ones(STEPS, bool) if alive is None else alive | np.roll(alive, 1)
+        exists = np.ones(STEPS, bool) if alive is None else alive if once else alive | np.roll(alive, 1)
         self._history.add(
             metric, lambda at: samples[step] if exists[step := int(at) // STEP_S] else None, **self._labels | labels
         )
@@ -84,8 +93,9 @@ class SmallCluster:
         request_labels: Mapping[str, str] = {},
         has_state_metrics: bool = True,
         measured: Sequence[str] = NODES,
+        named: bool = False,
     ) -> "SmallCluster":
-        """Add all pods. Only the nodes in `measured` have the series of cAdvisor."""
+        """Add all pods. Only the nodes in `measured` have the series of cAdvisor. `named` adds ``pod_name``."""
         rng = np.random.default_rng(1)
 
         def add_pod(namespace: str, name: str, owner: str, node: str, cores: object, alive: object = None) -> None:
@@ -110,6 +120,7 @@ class SmallCluster:
                 add_pod("shop", f"{name}-{number}", f"StatefulSet/{name}", node, 0.2)
                 latency = 0.04 * (1 + slowdown * busy) * rng.lognormal(0, 0.03, STEPS)
                 labels = {**self.target("shop", f"{name}-{number}"), **request_labels}
+                labels |= {"pod_name": labels["pod"]} if named else {}
                 self.timer(metric, 20, latency, **labels)
                 if name == "web" and metric == HTTP:
                     for bound, share in (("0.05", 0.7), ("0.1", 0.98 - 0.03 * busy), ("+Inf", 1.0)):

@@ -30,7 +30,6 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $bootstrap }}}
 subjects:
   - {kind: ServiceAccount, name: {{ $bootstrap }}, namespace: {{ .Release.Namespace | quote }}}
-{{- if eq .Values.certificates "own" }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -52,7 +51,6 @@ metadata:
 data:
   COLOCATE_SERVE__ADMISSION_TOKEN_FILE: /etc/colocate/tokens/admission
   COLOCATE_SERVE__OPEN_ADMISSION: "false"
-{{- end }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -83,7 +81,10 @@ spec:
             - --secret-prefix={{ $name }}
             - --host={{ $name }}.{{ .Release.Namespace }}.svc
             - --host={{ $name }}-webhook.{{ .Release.Namespace }}.svc
-            - {{ eq .Values.certificates "own" | ternary (print "--webhook=" $name) "--tokens-only" }}
+            - --webhook={{ $name }}
+            {{- if eq .Values.certificates "certManager" }}
+            - --tokens-only
+            {{- end }}
           env:
             {{- include "advisor.env" . | nindent 12 }}
           resources:

@@ -25,7 +25,7 @@ webhooks:
         name: {{ $name }}-webhook
         namespace: {{ .Release.Namespace | quote }}
         {{- /* Otherwise the certificate controller sets a secret path, which an upgrade must not overwrite. */}}
-        {{- if ne .Values.certificates "own" }}
+        {{- if eq .Values.certificates "none" }}
         path: /mutate
         {{- end }}
         port: 443

@@ -30,7 +30,7 @@ class CertificateConfig:
         hosts: Host names of the server certificate.
         webhook: Name of the MutatingWebhookConfiguration, or "" if there is none.
         prefix: Prefix of the Secret names.
-        tokens_only: Maintain only the tokens, because certificates come from elsewhere.
+        tokens_only: Maintain only the tokens and the secret path, because certificates come from elsewhere.
     """
 
     namespace: str
@@ -64,9 +64,9 @@ class CertificateController:
         Raises:
             SourceError: If a request to the API server fails.
         """
-        tokens = self._ensure_tokens()
+        admission_token = self._ensure_tokens()["admission"].decode().strip()
         if self._config.tokens_only:
-            return True
+            return self._update_webhook(b"", admission_token)
         ca_name, tls_name = f"{self._config.prefix}-ca", f"{self._config.prefix}-tls"
         ca, tls = self._read_secret(ca_name), self._read_secret(tls_name)
         current = CertificateSet(
@@ -86,7 +86,7 @@ class CertificateController:
                 "former.crt": rotated.previous,
             },
         )
-        trusted = self._update_webhook(rotated.trust_bundle, tokens["admission"].decode().strip())
+        trusted = self._update_webhook(rotated.trust_bundle, admission_token)
         # Workers keep their previous certificate until they reload this Secret.
         self._write_secret(
             tls_name, tls, {**_key_pair_to_data("tls", rotated.server), "ca.crt": rotated.trust_bundle}
@@ -115,7 +115,7 @@ class CertificateController:
         changes: list[dict[str, Any]] = []
         for number, webhook in enumerate(configuration.get("webhooks") or ()):
             pointer, target = f"/webhooks/{number}", webhook["clientConfig"]
-            outdated = {} if target.get("caBundle") == encoded else {"caBundle": encoded}
+            outdated = {"caBundle": encoded} if bundle and target.get("caBundle") != encoded else {}
             if "service" in target and target["service"].get("path") != path:
                 outdated["service/path"] = path
             for field, value in outdated.items():

@@ -14,7 +14,7 @@ from jobs.streams.api_objects import list_objects, list_visible
 from pipeline import objects
 from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.errors import BadInput
+from pipeline.errors import BadInput, SourceError
 from pipeline.importers.json_yaml_reader import read_documents
 from pipeline.objects import api_structs
 from rules.hosts import label_keys
@@ -67,6 +67,7 @@ def fetch_cluster_state(client: KubernetesClient, namespace: str) -> ClusterStat
     """List the nodes and stream job pods on the API server, for a job in `namespace`.
 
     Malformed objects are skipped. Only the nodes that an administrator has offered can join a pool with a size.
+    Any tenant can give a pod the label of a job, so a pod of another namespace counts only if its job exists.
     """
     nodes: list[HostNode] = []
     raw: dict[str, Mapping[str, Any]] = {}
@@ -84,7 +85,19 @@ def fetch_cluster_state(client: KubernetesClient, namespace: str) -> ClusterStat
             pods += _parse_stream_pod(manifest)
         except BadInput as error:  # One tenant's pod must not block the jobs of the others.
             _log.warning("skipped a malformed pod", error=str(error))
-    return ClusterState(tuple(nodes), tuple(pods), raw)
+    jobs = {other: _list_job_names(client, other) for other in {pod.namespace for pod in pods} - {namespace}}
+    genuine = (pod for pod in pods if pod.namespace == namespace or pod.job in jobs[pod.namespace])
+    return ClusterState(tuple(nodes), tuple(genuine), raw)
+
+
+def _list_job_names(client: KubernetesClient, namespace: str) -> set[str]:
+    """Return the names of a namespace's stream jobs. The writer may list them only in ``streams.namespaces``."""
+    try:
+        return {job["metadata"]["name"] for job in list_objects(client, api_paths.STREAM_JOBS, namespace)}
+    except SourceError as error:
+        if error.reason != "status_403":
+            raise
+        return set()
 
 
 def iter_objects(values: Iterable[object]) -> Iterator[Mapping[str, Any]]:

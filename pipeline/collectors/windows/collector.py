@@ -30,7 +30,7 @@ from pipeline.collectors.windows.survey import QueryOptions, Survey, skip_if_ref
 from pipeline.collectors.workloads import PodName, workload_row
 from pipeline.errors import SourceError
 from pipeline.objects.workloads import is_valid_name
-from pipeline.promql import Counter, build_selector, join_labels, match_any
+from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Batch, Labels, LatencySource, NodeFacts
 from pipeline.schemas import TIME, WINDOW_MEASUREMENTS, WINDOWS, WORKLOAD_CALLS, WORKLOADS
 from pipeline.source_interfaces import MetricsSource
@@ -184,13 +184,14 @@ def _collect_part(
     latency_sources: Mapping[str, LatencySource],
 ) -> CollectedWindows:
     history = PodHistory(source, grid, survey, options, known)
-    usage, hosts = _read_usage(WindowReader(source, grid, survey.interval_s), survey, options, history)
+    genuine = replace(options, match=join_matchers(options.match, survey.without_impostors))
+    usage, hosts = _read_usage(WindowReader(source, grid, survey.interval_s), survey, genuine, history)
     reader = LatencyReader(source, grid, options, history, usage)
     latency = reader.read(survey.latency, latency_sources)
     # On a node without usage, a pod would seem to have no neighbours.
     measured = {node for by_node in usage.values() for node in by_node}
     latency = {pod: columns for pod, columns in latency.items() if pod in usage or history.find_node(pod) in measured}
-    steal = _read_steal(WindowReader(source, grid, survey.steal_interval_s), options, history, hosts)
+    steal = _read_steal(WindowReader(source, grid, survey.steal_interval_s), genuine, history, hosts)
     windows = _build_table(grid, usage, latency, history, history.read_nodes(hosts), steal)
     at = to_datetime(grid.end)
     calls = [(caller, callee, at) for caller, callee in sorted(history.read_calls())]

@@ -20,10 +20,16 @@ from pipeline.collectors.windows.counters import (
 )
 from pipeline.collectors.windows.pod_history import PROCESS_LABELS, PodHistory
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
-from pipeline.collectors.windows.survey import IDENTITY_LABELS, LatencySignal, QueryOptions, skip_if_refused
+from pipeline.collectors.windows.survey import (
+    IDENTITY_LABELS,
+    MAX_LABEL_LENGTH,
+    LatencySignal,
+    QueryOptions,
+    skip_if_refused,
+)
 from pipeline.collectors.workloads import PodName
 from pipeline.latency_families import Tier, describe_unit_problem, times_own_requests
-from pipeline.promql import Counter, build_selector, join_labels, match_any
+from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any
 from pipeline.records import LatencySource
 from pipeline.source_interfaces import MetricsSource
 
@@ -147,7 +153,7 @@ class LatencyReader:
     def _read_scrapes(self, signal: LatencySignal) -> Iterator[_Scrape]:
         family, match = signal.family, self._options.match
         if self._options.nodes and signal.names_pod_directly and len(self._namespaces) <= 2 * _MAX_LISTED:
-            match = f"{match.strip(', ')},{match_any('pod', self._namespaces)}"
+            match = join_matchers(match, match_any("pod", self._namespaces))
         counts, totals = (self._read_totals(signal, counter) for counter in family.build_counters(match))
         scrapes: dict[tuple[PodName, tuple[str, ...]], _Scrape] = {}
         for key in sorted(counts.keys() & totals.keys()):
@@ -226,7 +232,7 @@ def choose_slow_bucket(buckets: Mapping[str, float]) -> str | None:
             limit = float(boundary)
         except ValueError:
             continue
-        if math.isfinite(limit) and 0 < count <= total:
+        if math.isfinite(limit) and len(boundary) <= MAX_LABEL_LENGTH and 0 < count <= total:
             distances.append((max(0.0, 0.95 - count / total, count / total - 0.99), limit, boundary))
     return min(distances)[2].removesuffix(".0") if distances else None
 
@@ -236,7 +242,7 @@ def _narrow(scrapes: Sequence[_Scrape]) -> str:
     series = [dict(key) for scrape in scrapes for key in scrape.keys]
     for label in (*IDENTITY_LABELS, "job"):
         values = {labels.get(label, "") for labels in series}
-        if "" not in values and len(values) <= _MAX_LISTED:
+        if len(values) <= _MAX_LISTED and all(0 < len(value) <= MAX_LABEL_LENGTH for value in values):
             return match_any(label, values)
     return ""
 

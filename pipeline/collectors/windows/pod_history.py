@@ -28,7 +28,7 @@ from pipeline.collectors.windows.survey import (
 from pipeline.collectors.workloads import ClusterObjects, PodName
 from pipeline.function_names import FunctionIndex
 from pipeline.objects.workloads import Workload, guess_workload, identify_workload, is_valid_name
-from pipeline.promql import build_selector, join_labels, match_any
+from pipeline.promql import build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Labels, NodeAddress, NodeFacts
 from pipeline.source_interfaces import MetricsSource
 
@@ -123,6 +123,7 @@ class PodHistory:
             (workload.namespace, workload.name): workload
             for workload in sorted({*self._owned.values(), *known.objects.selectors})
         }
+        self._namespaces = {key[0] for key in (*self._nodes, *known.objects.pods, *known.objects.selectors)}
         self._processes = defaultdict[tuple[str, ...], set[PodName]](set)
         for dotted, _ in self._query(("target_info",), None):
             labels = {label.replace(".", "_"): value for label, value in dotted.items()}
@@ -136,16 +137,21 @@ class PodHistory:
         workload = current.workload if current else self._owned.get(pod)
         if workload is None or workload.kind == "Pod":  # the pods of functions have no owner
             function = (current.function if current else None) or self._known.functions.function_for_pod(name)
-            if function:
+            if function and self._may_claim(namespace, function):
                 return function
             guess = workload or guess_workload(namespace, name, self._by_name)
-            if stored and stored != guess.key:
+            if stored and stored != guess.key and self._may_claim(namespace, stored):
                 return stored
             if workload is None and guess not in self._known.objects.selectors:
                 self.guessed.add(pod)
             workload = guess
         self.workloads[workload.key] = workload
         return workload.key
+
+    def _may_claim(self, namespace: str, name: str) -> bool:
+        """Return False if a pod's labels have invented a function that looks like another namespace's workload."""
+        claimed = name.partition("/")[0]
+        return claimed == namespace or claimed not in self._namespaces or name in self._known.functions
 
     def find_node(self, pod: PodName) -> str:
         """Return the only node on which a pod is known to have run, or an empty string."""
@@ -232,7 +238,10 @@ class PodHistory:
         return pod
 
     def read_calls(self) -> set[tuple[str, str]]:
-        """Return the callers and callees among `workloads` that the Istio or Linkerd proxy of either reports."""
+        """Return the callers and callees among `workloads` that Istio's or Linkerd's proxies report.
+
+        A call excuses a slowdown, so one between two namespaces counts only if both report it.
+        """
         by_name = {(workload.namespace, workload.name): key for key, workload in self.workloads.items()}
 
         def find(namespace: str, name: str) -> str | None:
@@ -252,24 +261,35 @@ class PodHistory:
                 for prefix in ("", "dst_")
             )
             pod = pod_from_labels(labels)
-            if pod and all(map(is_valid_name, pod)):
+            if pod and all(map(is_valid_name, pod)) and self.targets.judge(labels, pod) != "forged":
                 caller = self.find_workload(pod)
             else:
                 caller = find(labels.get("namespace", ""), source)
             claims.append((caller, find(labels.get("dst_namespace", ""), target), labels))
+
+        # Linkerd's inbound proxy knows only the caller's identity, ``ACCOUNT.NAMESPACE.serviceaccount.DOMAIN``.
+        clients = {
+            (labels.get("client_id", "").partition(".serviceaccount.")[0].rpartition(".")[2], self.find_workload(pod))
+            for labels, _ in self._query(LINKERD_CALLS, (*IDENTITY_LABELS, "client_id"), 'direction="inbound"')
+            if (pod := pod_from_labels(labels))
+            and all(map(is_valid_name, pod))
+            and self.targets.judge(labels, pod) != "forged"
+        }
 
         unconfirmed: dict[tuple[str, str], set[str]] = {}
         for caller, callee, labels in claims:
             if caller and callee and caller != callee:
                 parties = {caller.partition("/")[0], callee.partition("/")[0]}
                 if witnesses := self.targets.find_witnesses(labels, parties):
+                    if (caller.partition("/")[0], callee) in clients:
+                        witnesses.add(callee.partition("/")[0])
                     unconfirmed[caller, callee] = unconfirmed.get((caller, callee), parties) - witnesses
         if any(unconfirmed.values()):
             self.notes.add(
-                "Some calls between namespaces are reported by only one side, so they could not be verified. Pairs"
-                " that call each other are listed as related, and not as findings."
+                "Some calls between namespaces are reported by only one side, and were ignored. Among these"
+                " workloads, a busy callee can look like an aggressor."
             )
-        return set(unconfirmed)
+        return {call for call, missing in unconfirmed.items() if not missing}
 
     def read_cpu_limits(self) -> dict[PodName, tuple[float, float]]:
         """Return each pod's CPU request and limit in cores. A pod has no limit (NaN) if one container has none."""
@@ -377,6 +397,7 @@ class PodHistory:
 
     def _query_cluster(self, metric: str, by: Sequence[str], matchers: str = "") -> list[tuple[Labels, float]]:
         """Query a metric of cAdvisor or kube-state-metrics, without the series that tenants expose under its name."""
+        matchers = join_matchers(matchers, self._survey.without_impostors)
         return [
             (labels, value)
             for labels, value in self._query((metric,), (*IDENTITY_LABELS, *by), matchers)

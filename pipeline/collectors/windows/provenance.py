@@ -5,17 +5,20 @@ which pod that target is. A series is believed about the namespace that it was s
 *monitoring namespaces*, and targets that are not pods, may report on other namespaces and on nodes.
 """
 
+import math
 import re
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from datetime import datetime, timedelta
 from typing import Final, Literal
 
+from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.workloads import PodName
 from pipeline.errors import PermanentError
 from pipeline.objects.workloads import is_valid_name
 from pipeline.promql import build_selector, join_labels, quote_label, quote_string
-from pipeline.records import Labels
+from pipeline.records import Labels, Rejection, Series
 from pipeline.source_interfaces import MetricsSource
 
 #: Where monitoring stacks, collectors and meshes are usually installed. Prometheus is searched in this order.
@@ -32,12 +35,16 @@ _TARGET_PODS: Final = (("namespace", "pod"), ("kubernetes_namespace", "kubernete
 #: `ScrapeTargets` needs these labels of a series.
 ORIGIN_LABELS: Final = ("job", "instance", *_TARGET_PODS[0], *_TARGET_PODS[1])
 
+#: A target can date its samples up to ten minutes ahead and an hour back, to a time at which it was not scraped.
+_POSTDATING_S, _BACKDATING_S = 900, 3900
+
 #: ``own``: scraped from the pod that it describes. ``relayed``: pushed, or passed on by a collector.
 Trust = Literal["own", "relayed", "forged"]
 
 _CONTAINER_LABELS: Final = "id, name, image, container, pod, namespace, cpu, uid"
 _CLUSTER_LABEL: Final = re.compile(r"(.*[._])?cluster([._]?(name|id|uid))?", re.IGNORECASE)
-_NODE_LABEL: Final = re.compile("node$|node_?name|host|instance$")
+#: Labels that name a node, or that cAdvisor copies from a tenant's container.
+_IGNORED_LABEL: Final = re.compile("node$|node_?name|host|instance$|^container_(label|env)_")
 #: Labels that differ between two scrapes of the same node.
 _SCRAPE_LABEL: Final = re.compile("replica|prometheus|shard|receive|^(job|service|endpoint|metrics_path)$")
 
@@ -59,8 +66,9 @@ class ScrapeTargets:
         self._trusted = {"", *MONITORING_NAMESPACES, *trusted}
         self._targets = defaultdict[tuple[str, str], set[PodName]](set)
         up = build_selector("up", match, 'metrics_path!="/metrics/cadvisor"')
+        span_s += _POSTDATING_S + _BACKDATING_S
         promql = f"count by ({join_labels(ORIGIN_LABELS)}) (last_over_time({up}[{span_s}s]))"
-        for series in source.instant(promql, to_datetime(until)):
+        for series in source.instant(promql, to_datetime(until + _BACKDATING_S)):
             labels = series.labels
             pods = {
                 (labels[namespace], labels.get(pod, "")) for namespace, pod in _TARGET_PODS if namespace in labels
@@ -71,7 +79,7 @@ class ScrapeTargets:
     def judge(self, labels: Labels, pod: PodName) -> Trust:
         """Return how far a series about a pod can be believed."""
         origins, is_scraped = self._find_origins(labels)
-        if (is_scraped or (len(origins) == 1 and not self._targets)) and origins & {pod, (pod[0], "")}:
+        if (is_scraped or not self._targets) and origins and origins <= {pod, (pod[0], "")}:
             return "own"
         return "relayed" if self._accept(namespace for namespace, _ in origins if namespace != pod[0]) else "forged"
 
@@ -79,6 +87,18 @@ class ScrapeTargets:
         """Return whether a series of cAdvisor, kube-state-metrics or node-exporter about a namespace is genuine."""
         origins, is_scraped = self._find_origins(labels)
         return self._accept(origin for origin, _ in origins if is_scraped or origin != namespace)
+
+    def is_tenant(self, labels: Labels) -> bool:
+        """Return whether a series was scraped from a pod outside the monitoring namespaces."""
+        origins, is_scraped = self._find_origins(labels)
+        return is_scraped and not {namespace for namespace, _ in origins} <= self._trusted
+
+    def list_tenant_addresses(self) -> set[str]:
+        """Return the values of ``instance`` that only the targets of tenants have."""
+        addresses = {True: set[str](), False: set[str]()}
+        for job, instance in self._targets:
+            addresses[self.is_tenant({"job": job, "instance": instance})].add(instance)
+        return addresses[True] - addresses[False]
 
     def find_witnesses(self, labels: Labels, parties: set[str]) -> set[str]:
         """Return the namespaces among `parties` for which a series about all of them speaks."""
@@ -107,8 +127,36 @@ class ScrapeTargets:
         return not distrusted
 
 
+class NodeSeriesFilter:
+    """A range query for node-exporter's metrics that drops the series of tenants' pods.
+
+    A target at one of the `hosts`, which are the nodes' names and addresses, is believed in any namespace. Without
+    `hosts`, all targets are.
+
+    Attributes:
+        rejected: The targets whose series were dropped.
+    """
+
+    def __init__(self, source: MetricsSource, match: str, hosts: Collection[str], trusted: Collection[str]) -> None:
+        self._source, self._match, self._hosts, self._trusted = source, match, hosts, trusted
+        self.rejected: set[Rejection] = set()
+
+    def __call__(self, promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]:
+        """Evaluate a query whose results have the label ``instance``. Raises `SourceError` if it fails."""
+        result = self._source(promql, since, until, step)
+        addresses = {series.labels.get("instance", "") for series in result} - {""}
+        forged = {address for address in addresses if self._hosts and strip_port(address) not in self._hosts}
+        if forged:
+            span_s = math.ceil((until - since + step).total_seconds())
+            targets = ScrapeTargets(self._source, self._match, until.timestamp(), span_s, self._trusted)
+            forged &= targets.list_tenant_addresses()
+        reason = "comes from a tenant's pod; if not, add its namespace to prometheus.monitoring_namespaces"
+        self.rejected.update(Rejection(f"node usage series of {address}", reason) for address in forged)
+        return [series for series in result if series.labels.get("instance") not in forged]
+
+
 def check_single_cluster(
-    source: MetricsSource, cpu_metric: str, match: str, probes: Sequence[float], trusted: Collection[str]
+    source: MetricsSource, cpu_metric: str, match: str, probes: Mapping[float, ScrapeTargets]
 ) -> None:
     """Raise `PermanentError` if the series come from several clusters at two or more of the times `probes`.
 
@@ -117,14 +165,13 @@ def check_single_cluster(
     """
     cpu = build_selector(cpu_metric, match, 'pod!=""', 'exported_pod=""')
     votes, examples = Counter[str](), dict[str, list[str]]()
-    for at in probes:
+    for at, targets in probes.items():
         rows = [
             series.labels
             for series in source.instant(f"count without ({_CONTAINER_LABELS}) ({cpu})", to_datetime(at))
         ]
         if not _group_nodes(rows):
             continue
-        targets = ScrapeTargets(source, match, at, 300, trusted)
         groups = _group_nodes([labels for labels in rows if targets.is_monitoring(labels, "")])
         promql = f"count by ({join_labels((*groups, 'job', 'instance'))}) ({build_selector('kube_pod_info', match)})"
         infos = [series.labels for series in source.instant(promql, to_datetime(at))]
@@ -152,6 +199,6 @@ def _group_nodes(rows: Iterable[Labels]) -> dict[str, dict[str, set[str]]]:
     for labels in rows:
         node = labels.get("node") or labels.get("kubernetes_io_hostname") or labels.get("instance")
         for label, value in labels.items():
-            if not _NODE_LABEL.search(label):
+            if not _IGNORED_LABEL.search(label):
                 groups[label].setdefault(value, set()).update([node] if node else [])
     return {label: nodes for label, nodes in groups.items() if len(nodes) > 1}

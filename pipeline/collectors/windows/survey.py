@@ -1,6 +1,7 @@
 """A few small queries that find out what a Prometheus server has, and the choice of the window length."""
 
 import math
+import statistics
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -11,17 +12,18 @@ from typing import Final
 import numpy as np
 
 from pipeline.collectors.windows.counters import MIN_SERVER_WINDOW_S, Grid, to_datetime, uses_raw_samples
-from pipeline.collectors.windows.provenance import check_single_cluster
+from pipeline.collectors.windows.provenance import ScrapeTargets, check_single_cluster
 from pipeline.errors import SourceError
 from pipeline.latency_families import (
     LATENCY_FAMILIES,
     LatencyFamily,
     Tier,
     list_timers,
+    names_time,
     refine_by_labels,
     select_by_name,
 )
-from pipeline.promql import Counter, build_selector, join_labels, match_any, quote_label, quote_string
+from pipeline.promql import Counter, build_selector, join_labels, join_matchers, match_any, quote_label, quote_string
 from pipeline.records import Labels
 from pipeline.source_interfaces import MetricsSource
 
@@ -38,14 +40,15 @@ OWNER_RULE: Final = "namespace_workload_pod:kube_pod_owner:relabel"
 ISTIO_CALLS: Final = ("istio_requests_total", "istio_request_duration_milliseconds_count")
 LINKERD_CALLS: Final = ("response_total", "response_latency_ms_count")
 NODE_CPU: Final = "node_cpu_seconds_total"
-_METADATA: Final = (
-    *("kube_pod_info", "kube_pod_owner", "kube_replicaset_owner", "kube_job_owner", OWNER_RULE, "target_info"),
+#: The metrics that only the cluster's monitoring may expose, and those that any pod may.
+_CLUSTER_METRICS: Final = (
+    *_CADVISOR,
+    *("kube_pod_info", "kube_pod_owner", "kube_replicaset_owner", "kube_job_owner", OWNER_RULE),
     *("kube_pod_container_resource_requests", "kube_pod_container_resource_limits"),
     *("container_spec_cpu_shares", "container_spec_cpu_quota", "container_spec_cpu_period"),
     *("kube_node_labels", "kube_node_status_capacity", "machine_cpu_cores", NODE_CPU),
-    *ISTIO_CALLS,
-    *LINKERD_CALLS,
 )
+_POD_METRICS: Final = ("target_info", *ISTIO_CALLS, *LINKERD_CALLS)
 
 #: Labels that name a pod and its namespace. ``pod`` comes last, because it names the scraped pod, which may be an
 #: agent that reports on other pods.
@@ -61,7 +64,9 @@ _NAMES_PER_QUERY: Final = 60
 #: These limits keep one tenant from making a scan arbitrarily slow.
 _MAX_TIMERS_PER_NAMESPACE: Final = 40
 _MAX_SERIES_PER_POD: Final = 10_000
-_MAX_EXCLUDED_PODS: Final = 20
+_MAX_EXCLUSIONS: Final = 20
+#: A longer label value is not put into a query, because the server would reject its URL.
+MAX_LABEL_LENGTH: Final = 253
 
 #: How far a query looks back for a series' last sample, by default. Queries at this step miss no period with data.
 _LOOKBACK_S: Final = 300
@@ -120,6 +125,7 @@ class LatencySignal:
         has_buckets: Whether it is a classic histogram.
         pod_labels: Its labels that name a pod or namespace, other than `IDENTITY_LABELS`.
         names_pod_directly: Whether the label ``pod`` always names the serving pod.
+        intervals_s: The time between two samples in each namespace.
     """
 
     family: LatencyFamily
@@ -128,6 +134,7 @@ class LatencySignal:
     has_buckets: bool = False
     pod_labels: tuple[str, ...] = ()
     names_pod_directly: bool = False
+    intervals_s: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +156,7 @@ class Survey:
         steal_interval_s: Time between two samples of the nodes' steal time, or 0 if none is above zero.
         timers: All timers of the server, including those that do not measure requests.
         notes: What could not be read, in sentences.
+        without_impostors: Matchers that exclude the tenants' pods that expose metrics of cAdvisor or the cluster.
     """
 
     since: float
@@ -165,12 +173,13 @@ class Survey:
     steal_interval_s: int = 0
     timers: tuple[LatencyFamily, ...] = ()
     notes: frozenset[str] = frozenset()
+    without_impostors: str = ""
 
     @property
     def resolution_s(self) -> int:
-        """The longer of the sampling intervals of cAdvisor and of the most widely used latency metric."""
-        main = max(self.latency, key=lambda signal: signal.series, default=None)
-        return max(self.interval_s, main.interval_s if main else 0)
+        """The longer of the sampling intervals of cAdvisor and of the latency in a typical namespace."""
+        intervals = {name: seconds for signal in self.latency[::-1] for name, seconds in signal.intervals_s.items()}
+        return max(self.interval_s, _vote(intervals, self.interval_s))
 
     @property
     def samples_per_pod_second(self) -> float:
@@ -241,20 +250,28 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
     positions = np.linspace(0, len(times) - 1, min(len(times), _MAX_PROBES - 1)).round().astype(int)
     probes = sorted({min(float(at), until) for at in (*times[positions], *times[-2:-1])})
 
-    check_single_cluster(source, CPU, options.match, probes, options.monitoring_namespaces)
-
     notes: set[str] = set()
     names = _list_names(source, since, until, options, notes)
+    targets = {
+        at: ScrapeTargets(source, options.match, at, _LOOKBACK_S, options.monitoring_namespaces) for at in probes
+    }
+    cluster_metrics = [name for name in _CLUSTER_METRICS if name in names]
+    without_impostors = _exclude_impostors(source, cluster_metrics, options.match, targets)
+    match = join_matchers(options.match, without_impostors)
+    check_single_cluster(source, CPU, match, targets)
+    notes.update(note for each in targets.values() for note in each.list_notes())
+
     families = select_by_name(names, options.families)
-    wanted = [*_CADVISOR, *_METADATA, *(family.count_series for family in families)]
+    wanted = [*_POD_METRICS, *(family.count_series for family in families)]
     wanted = [name for name in dict.fromkeys(wanted) if name in names]
     series: dict[str, int] = {}
     last_seen: dict[str, float] = {}
     per_container, per_pod, namespaces = set[str](), set[str](), defaultdict[str, set[str]](set)
     for at in probes:
         totals = defaultdict[str, int](int)
-        for name, labels, count in query_by_name(
-            source, "count", ("container", "namespace"), wanted, options.match, at
+        for name, labels, count in (
+            *query_by_name(source, "count", ("container",), cluster_metrics, match, at),
+            *query_by_name(source, "count", ("namespace",), wanted, options.match, at),
         ):
             totals[name] += int(count)
             (per_pod if labels.get("container", "") in ("", "POD") else per_container).add(name)
@@ -262,6 +279,8 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
         for name, total in totals.items():
             series[name], last_seen[name] = max(total, series.get(name, 0)), at
 
+    usage = Counter(build_selector(CPU, match, 'pod!=""'))
+    interval_s = _measure_intervals(source, usage, last_seen.get(CPU, until)).get("", _DEFAULT_INTERVAL_S)
     signals, timers_in = [], defaultdict[str, int](int)
     for family in families:
         exposing = namespaces[family.count_series]
@@ -274,33 +293,63 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
             timers_in[namespace] += 1
         with skip_if_refused(family, notes, too_large=True):
             for at in [last_seen[family.count_series]] if exposing else [] if family.metric else probes[::-1]:
-                if signal := _find_signal(source, family, options.match, at, names, notes):
-                    signals.append(signal)
+                if signal := _find_signal(source, family, options.match, at, targets[at], names, notes):
+                    signals.append(replace(signal, interval_s=_vote(signal.intervals_s, interval_s)))
                     break
     # Labels for the path or the status allow health checks and failures to be excluded.
     signals.sort(
         key=lambda signal: (signal.family.tier, signal.family.tier > Tier.KNOWN and not signal.family.matchers)
     )
 
-    steal, idle = (build_selector(NODE_CPU, options.match, f'mode="{mode}"') for mode in ("steal", "idle"))
+    steal, idle = (build_selector(NODE_CPU, match, f'mode="{mode}"') for mode in ("steal", "idle"))
     has_steal = NODE_CPU in series and _query_number(source, f"max({steal})", last_seen[NODE_CPU]) > 0
-    pressure = build_selector(PRESSURE, options.match, 'pod!=""')
+    steal_intervals = _measure_intervals(source, Counter(idle), last_seen[NODE_CPU]) if has_steal else {"": 0}
+    pressure = build_selector(PRESSURE, match, 'pod!=""')
     return Survey(
         since=max(since, times[0] - _LOOKBACK_S),
         until=min(until, times[-1] + _LOOKBACK_S),
         pod_seconds=float(pods.sum()) * _LOOKBACK_S,
         peak_pods=int(pods.max()),
-        interval_s=_measure_interval(source, Counter(cpu), last_seen.get(CPU, until)),
+        interval_s=interval_s,
         series=series,
         per_container=frozenset(per_container),
         per_pod=frozenset(per_pod),
         latency=tuple(signals),
         has_pressure=PRESSURE in series and _query_number(source, f"max({pressure})", last_seen[PRESSURE]) > 0,
-        steal_interval_s=_measure_interval(source, Counter(idle), last_seen[NODE_CPU]) if has_steal else 0,
+        steal_interval_s=steal_intervals.get("", _DEFAULT_INTERVAL_S),
         timers=tuple(timer for timer in list_timers(names) if not timer.is_native),
         notes=frozenset(notes),
-        has_bare_pods=CPU in per_pod & per_container and _has_bare_pods(source, options.match, since, last_step),
+        has_bare_pods=CPU in per_pod & per_container and _has_bare_pods(source, match, since, last_step),
+        without_impostors=without_impostors,
     )
+
+
+def _exclude_impostors(
+    source: MetricsSource, metrics: Sequence[str], match: str, probes: Mapping[float, ScrapeTargets]
+) -> str:
+    """Return matchers that keep tenants' series of these metrics from shaping the survey and filling responses."""
+    forged, genuine = defaultdict[tuple[str, str], float](float), set[tuple[str, str]]()
+    for at, targets in probes.items():
+        for _, labels, count in query_by_name(source, "count", ("job", "instance"), metrics, match, at):
+            address = ("instance", labels.get("instance", ""))
+            if targets.is_monitoring(labels, ""):
+                genuine.add(address)
+            else:
+                forged[address] += count
+    return _exclude_largest({address: count for address, count in forged.items() if address not in genuine})[0]
+
+
+def _exclude_largest(counts: Mapping[tuple[str, str], float]) -> tuple[str, float]:
+    """Return matchers against the labels and values with the most series, and the number of those series."""
+    usable = (key for key in counts if 0 < len(key[1]) <= MAX_LABEL_LENGTH)
+    largest = sorted(usable, key=lambda key: (-counts[key], key))[:_MAX_EXCLUSIONS]
+    matchers = (f"{quote_label(label)}!={quote_string(value)}" for label, value in largest)
+    return ",".join(matchers), sum(counts[key] for key in largest)
+
+
+def _vote(intervals_s: Mapping[str, int], cadvisor_s: int) -> int:
+    """Return the median interval of the namespaces, so that no tenant decides it. That of cAdvisor breaks a tie."""
+    return statistics.median_low([*intervals_s.values(), *[cadvisor_s] * (1 - len(intervals_s) % 2)])
 
 
 @contextmanager
@@ -361,7 +410,8 @@ def _list_names(
             raise
     notes.add("The server does not list its metric names, so only well-known latency metrics were searched for.")
     metrics = [family.metric for family in (*options.families, *LATENCY_FAMILIES) if family.metric]
-    return {*_CADVISOR, *_METADATA, *(name + part for name in metrics for part in ("", "_count", "_sum", "_bucket"))}
+    parts = ("", "_count", "_sum", "_bucket")
+    return {*_CLUSTER_METRICS, *_POD_METRICS, *(name + part for name in metrics for part in parts)}
 
 
 def _has_bare_pods(source: MetricsSource, match: str, since: float, until: float) -> bool:
@@ -375,7 +425,13 @@ def _has_bare_pods(source: MetricsSource, match: str, since: float, until: float
 
 
 def _find_signal(
-    source: MetricsSource, family: LatencyFamily, match: str, at: float, names: Collection[str], notes: set[str]
+    source: MetricsSource,
+    family: LatencyFamily,
+    match: str,
+    at: float,
+    scraped: ScrapeTargets,
+    names: Collection[str],
+    notes: set[str],
 ) -> LatencySignal | None:
     """Inspect a timer's series at one time. Return None if they do not describe the requests of pods."""
     count, total = family.build_counters(match)
@@ -384,10 +440,11 @@ def _find_signal(
     pod_labels = family.pod_labels
     if family.tier > Tier.KNOWN or "." in family.metric:
         # The counter of requests may have labels that the counter of time lacks.
-        counter = total if family.count_metric and not family.is_native else count
+        needs_total = not family.is_native and (family.count_metric or not names_time(family.metric))
+        counter = total if needs_total else count
         sample = _query_values(source, f"topk by (job) (20, {counter.function}({counter.promql}))", at)
         dotted = sorted({label for labels, _ in sample for label in labels if quote_label(label) != label})
-        if dotted and not _query_number(source, f"count by ({join_labels(dotted)}) (vector(1))", at, optional=True):
+        if dotted and not _query_number(source, 'count by ("http.route") (vector(1))', at, optional=True):
             # The server stores such labels, but its query language cannot quote them.
             sample, dotted = [({k: v for k, v in row.items() if k not in dotted}, value) for row, value in sample], []
         pod_labels += tuple(label for label in dotted if label.replace(".", "_") in IDENTITY_LABELS)
@@ -395,7 +452,7 @@ def _find_signal(
             if (refined := refine_by_labels(family, sample)) is None:
                 return None
             family, count = refined, refined.build_counters(match)[0]
-    by = (*pod_labels, *IDENTITY_LABELS, "exported_instance", "instance")
+    by = (*pod_labels, *IDENTITY_LABELS, "exported_instance", "job", "instance")
     targets = _query_values(source, f"count by ({join_labels(by)}) ({count.function}({count.promql}))", at)
     # Series that were pushed name their pod in target_info. Those of kubelets and the API server have a namespace.
     if family.tier > Tier.KNOWN and not any(
@@ -405,39 +462,42 @@ def _find_signal(
         return None
     if not targets and not (family.metric and family.tier <= Tier.KNOWN):
         return None
-    series, exclusions = 0.0, list[str]()
+    # The address is preferred to the label ``pod``, because a pod in another namespace can have the same name.
+    names_pod = (*pod_labels[::-1], *POD_LABELS[:3], "exported_instance", "instance", *POD_LABELS[3:])
+    per_pod = defaultdict[tuple[str, str], float](float)
     for labels, number in targets:
-        # The address is preferred to the label ``pod``, because a pod in another namespace can have the same name.
-        names_pod = (*pod_labels[::-1], *POD_LABELS[:3], "exported_instance", "instance", *POD_LABELS[3:])
-        label = next((label for label in names_pod if label in labels), "")
-        is_excessive = number > _MAX_SERIES_PER_POD and family.tier is not Tier.CUSTOM
-        if is_excessive and label and len(exclusions) < _MAX_EXCLUDED_PODS:
-            exclusions.append(f"{quote_label(label)}!={quote_string(labels[label])}")
-            notes.add(
-                f"The metric {family.name} was not used where one pod has more than {_MAX_SERIES_PER_POD:,} series of"
-                " it. Select some of them with --latency-metric 'NAME{MATCHERS}'."
-            )
-        else:
-            series += number
-    family = replace(family, matchers=",".join(filter(None, (family.matchers, *exclusions))))
+        # A tenant could spread its series over invented pods, or name another tenant's pod to get that excluded.
+        label = "instance" if scraped.is_tenant(labels) else next((name for name in names_pod if name in labels), "")
+        per_pod[label, labels.get(label, "")] += number
+    limit = math.inf if family.tier is Tier.CUSTOM else _MAX_SERIES_PER_POD
+    exclusions, excluded = _exclude_largest({key: number for key, number in per_pod.items() if number > limit})
+    if exclusions:
+        notes.add(
+            f"The metric {family.name} was not used where one pod has more than {_MAX_SERIES_PER_POD:,} series of"
+            " it. Select some of them with --latency-metric 'NAME{MATCHERS}'."
+        )
+    family = replace(family, matchers=join_matchers(family.matchers, exclusions))
     is_direct = "target_info" not in names and all(
-        labels.keys() - {"namespace", "instance"} == {"pod"} for labels, _ in targets
+        labels.keys() - {"namespace", "job", "instance"} == {"pod"} for labels, _ in targets
     )
-    interval_s = _measure_interval(source, family.build_counters(match)[0], at)
+    intervals = _measure_intervals(source, family.build_counters(match)[0], at, "namespace")
     has_buckets = f"{family.metric}_bucket" in names and not family.count_metric
-    return LatencySignal(family, max(int(series), 1), interval_s, has_buckets, pod_labels, is_direct)
+    series = max(int(sum(per_pod.values()) - excluded), 1)
+    return LatencySignal(family, series, _DEFAULT_INTERVAL_S, has_buckets, pod_labels, is_direct, intervals)
 
 
-def _measure_interval(source: MetricsSource, counter: Counter, at: float) -> int:
-    """Estimate the seconds between two samples of a counter."""
+def _measure_intervals(source: MetricsSource, counter: Counter, at: float, by: str = "") -> dict[str, int]:
+    """Estimate the seconds between two samples of a counter, for each value of the label `by` at which it rises."""
     if counter.is_selector and not counter.function:
         # The last increase, divided by the last rate, is the time between the last two samples.
         samples = f"{counter.promql}[10m]"
-        promql = f"quantile(0.5, (idelta({samples}) > 0) / irate({samples}))"
+        promql = f"quantile by ({by}) (0.5, (idelta({samples}) > 0) / irate({samples}))"
     else:
-        promql = f"300 / (max(changes({counter.function}({counter.promql})[5m:5s])) > 3)"
-    measured = _query_number(source, promql, at) or _DEFAULT_INTERVAL_S
-    return min(_USUAL_INTERVALS_S, key=lambda usual: abs(usual - measured))
+        promql = f"300 / (max by ({by}) (changes({counter.function}({counter.promql})[5m:5s])) > 3)"
+    return {
+        labels.get(by, ""): min(_USUAL_INTERVALS_S, key=lambda usual: abs(usual - measured))
+        for labels, measured in _query_values(source, promql, at)
+    }
 
 
 def _query_values(source: MetricsSource, promql: str, at: float) -> list[tuple[Labels, float]]:

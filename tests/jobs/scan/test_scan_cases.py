@@ -42,6 +42,7 @@ from tests.support.small_cluster import (
     NODES,
     START,
     STEP_S,
+    STEPS,
     SmallCluster,
     draw_bursts,
     draw_runs,
@@ -53,6 +54,7 @@ Scan = Callable[..., ScanResult]
 
 WEB, CART, ENCODER = "shop/statefulset/web", "shop/statefulset/cart", "batch/deployment/encoder"
 DOTTED = "http.server.request.duration_seconds"
+MESHES = ("istio", "linkerd")
 #: The names of a run's pod and of its owner, and the workload of all runs.
 RUNS = {
     "argo": ("etl-{time}-transform-2841930571", "Workflow/etl-{time}", "batch/workflow/etl"),
@@ -83,6 +85,48 @@ def _attack(cluster: SmallCluster) -> None:
     cluster.counter(CPU, 1.0, namespace="shop", pod="../x", container="app", node="n1")
     call = {"source_workload": "web", "source_workload_namespace": "shop", "destination_workload": "encoder"}
     cluster.counter("istio_requests_total", 1, **evil, **call, destination_workload_namespace="batch")
+
+
+def _attack_the_method(cluster: SmallCluster) -> None:
+    """Add series that claim nothing about other namespaces, but may change what is read about them."""
+    batch = cluster.target("batch", ENCODERS[0].name)
+    call = {"source_workload": "web", "source_workload_namespace": "shop", "destination_workload": "encoder"}
+    cluster.counter("istio_requests_total", 1, **batch, **call, destination_workload_namespace="batch")
+
+    targets = [cluster.target("evil", f"evil-{number}") for number in range(3)]
+    for target in targets:
+        pod = {"namespace": "evil", "pod": target["pod"]}
+        cluster.counter(CPU, 0.1, **pod, container="app", node="n4", instance="n4:cadvisor")
+    slow, flood, long = targets
+    steps = np.arange(STEPS)
+    for number in range(30):  # most series have one sample in five minutes
+        for metric in (CPU, f"{HTTP}_count"):
+            cluster.gauge(metric, np.arange(STEPS + 1), steps % 10 == 0, once=True, **slow, container=f"c{number}")
+    for number in range(10_001):  # the victim's series have the same label
+        cluster.gauge(f"{HTTP}_count", 1, steps >= 479, **flood, pod_name="web-0", user=str(number))
+    cluster.timer(HTTP, 20, 0.01, **long)
+    for bound, share in (("0.1" + "0" * 1_100_000, 0.97), ("+Inf", 1.0)):
+        cluster.counter(f"{HTTP}_bucket", 20 * share, steps >= 479, le=bound, **long)
+    # These samples are dated to a time at which their target was not scraped.
+    gone = {"namespace": "evil", "pod": "gone", "job": "evil", "instance": "gone:8080"}
+    cluster.gauge("up", 1, steps == 456, **gone)
+    for name in "xy":
+        cluster.counter(CPU, 1.0, steps >= 460, **gone, container="app", node="n1", cluster=name)
+
+
+def _add_mesh(cluster: SmallCluster, mesh: str) -> None:
+    """Let the proxies on both sides report that the victim calls the aggressor."""
+    web, encoder = cluster.target("shop", "web-9"), cluster.target("batch", ENCODERS[0].name)
+    if mesh == "istio":
+        call = {"source_workload": "web", "source_workload_namespace": "shop", "destination_workload": "encoder"}
+        for target in (web, encoder):
+            cluster.counter("istio_requests_total", 1, **target, **call, destination_workload_namespace="batch")
+    else:
+        cluster.counter(
+            "response_total", 1, **web, direction="outbound", dst_namespace="batch", dst_deployment="encoder"
+        )
+        identity = "web.shop.serviceaccount.identity.linkerd.cluster.local"
+        cluster.counter("response_total", 1, **encoder, direction="inbound", client_id=identity)
 
 
 def _add_oddities(cluster: SmallCluster) -> None:
@@ -133,6 +177,9 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     for case, (pod, owner, _) in RUNS.items():
         SmallCluster(history, case=case).populate(draw_runs(pod, owner))
     _attack(SmallCluster(history, case="attack").populate())
+    _attack_the_method(SmallCluster(history, case="method").populate(named=True))
+    for mesh in MESHES:
+        _add_mesh(SmallCluster(history, case=mesh).populate(), mesh)
     _add_oddities(SmallCluster(history, case="odd").populate(measured=NODES[:3]))
     with start_prometheus(history.write(tmp_path_factory.mktemp("cases") / "history.txt")) as url:
         yield url
@@ -263,6 +310,24 @@ def test_a_tenant_can_neither_invent_nor_hide_a_finding(scan: Scan) -> None:
     assert result.findings.latency_metrics == {CART: HTTP, WEB: HTTP}
     assert np.nanmax(result.windows["requests"].to_numpy()) == pytest.approx(20 * STEP_S)
     assert sum("namespace evil" in note for note in result.findings.notes) == 1
+
+
+def test_a_tenant_can_neither_excuse_itself_nor_spoil_the_scan(scan: Scan) -> None:
+    result = scan("method")
+    _assert_one_finding(result.findings)
+    windows = result.windows.to_pandas()
+    assert set(windows["seconds"]) == {STEP_S}
+    assert windows[windows["pod"] == "shop/web-0"]["requests"].median() == pytest.approx(20 * STEP_S)
+    assert "evil/gone" not in set(windows["pod"])
+    for words in ("only one side", "more than 10,000 series", "namespace evil"):
+        assert sum(words in note for note in result.findings.notes) == 1, words
+
+
+@pytest.mark.parametrize("mesh", MESHES)
+def test_a_call_that_both_namespaces_report_is_no_finding(scan: Scan, mesh: str) -> None:
+    findings = scan(mesh).findings
+    assert findings.findings == []
+    assert not any("only one side" in note for note in findings.notes)
 
 
 def test_several_clusters_are_not_blended_whatever_their_label(scan: Scan) -> None:

@@ -165,6 +165,7 @@ def test_held_out_pod_keeps_only_declared_requirements(mode: Mode) -> None:
     assert f"{PREFIX}/expected" not in held_out["metadata"]["annotations"]
     document = json.loads(bytes(webhook.results[0].decision.document))
     assert document["cause"] == "held_out"
+    del held_out["metadata"]["annotations"][f"{PREFIX}/admitted"]
     assert (
         jsonpatch.apply_patch(workflow_pod("hello", labels={"openwhisk/namespace": "guest"}), document["patch"])
         == held_out

@@ -97,16 +97,20 @@ def test_uses_googles_default_credentials(monkeypatch: pytest.MonkeyPatch) -> No
         assert PrometheusClient(url, cloud="google").instant("up") == []
 
 
-def test_repeats_a_request_whose_token_was_rotated_on_the_way(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_repeats_a_request_whose_token_was_rotated_on_the_way(tmp_path: Path, is_shared: bool) -> None:
     file = tmp_path / "token"
     file.write_text("old")
 
     def reply(request: ReceivedRequest) -> Reply:
         file.write_text("new")
+        if is_shared and request.query["query"] == "up":
+            client.instant("another_collector")
         return Reply(EMPTY, 200 if request.headers["authorization"] == "Bearer new" else 401)
 
     with serve_http(reply) as url:
-        assert PrometheusClient(url, token_file=file).instant("up") == []
+        client = PrometheusClient(url, token_file=file)
+        assert client.instant("up") == []
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Tests of the node usage collector against a real Prometheus with known rates."""
 
 import math
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import node_usage
+from pipeline.collectors.windows.provenance import NodeSeriesFilter
 from pipeline.errors import BadInput, TemporaryError
 from pipeline.records import Batch, Period, Series
 from pipeline.schemas import METRICS
@@ -122,6 +124,23 @@ def test_uses_address_as_name_without_known_nodes(server):
     actual = values(node_usage.collect_node_usage(server, WINDOW))
     cpu = {name: value for (name, metric), value in actual.items() if metric == "cpu_cores"}
     assert cpu == pytest.approx({"10.0.0.1": 0.75, "fd00::2": 0.9, "n3": 0.75, "10.7.7.7": 0.5})
+
+
+def test_a_tenant_cannot_forge_the_load_of_a_node(tmp_path):
+    metrics = MetricHistory(T0, T0 + 300)
+    for namespace, instance, node, rate in (
+        ("platform", "10.0.0.1:9100", "n1", 0.5),  # on the host network
+        ("monitoring", "10.8.0.2:9100", "n3", 0.25),
+        ("evil", "10.8.0.9:80", "n1", 64),
+    ):
+        target = {"namespace": namespace, "pod": "p", "job": "node-exporter", "instance": instance}
+        metrics.add("up", lambda _: 1, **target)
+        metrics.add(CPU, linear_counter(rate), **target, node=node, cpu="0", mode="user")
+    with start_prometheus(metrics.write(tmp_path / "forged.txt")) as url, closing(PrometheusClient(url)) as client:
+        genuine = NodeSeriesFilter(client, "", ADDRESSES, ())
+        batch = node_usage.collect_node_usage(genuine, WINDOW, addresses=ADDRESSES)
+    assert values(batch) == pytest.approx({("n1", "cpu_cores"): 0.5, ("n3", "cpu_cores"): 0.25})
+    assert [rejection.what for rejection in genuine.rejected] == ["node usage series of 10.8.0.9:80"]
 
 
 def test_node_labels_are_configurable(server):

@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import datetime, timedelta
+from types import SimpleNamespace
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -12,10 +14,13 @@ import pytest
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.collector import CollectedWindows, collect_windows
 from pipeline.collectors.windows.counters import Grid, interpolate_rates
-from pipeline.collectors.windows.pod_history import KnownCluster
-from pipeline.collectors.windows.survey import QueryOptions, choose_window_length, survey_server
+from pipeline.collectors.windows.pod_history import KnownCluster, PodHistory
+from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length, survey_server
+from pipeline.collectors.workloads import ClusterObjects, CurrentPod
 from pipeline.errors import BadInput, PermanentError, SourceError
+from pipeline.function_names import FunctionIndex
 from pipeline.latency_families import define_family
+from pipeline.objects.workloads import Workload
 from pipeline.records import Series
 from pipeline.source_interfaces import MetricsSource
 from tests.support.prometheus import needs_prometheus, start_prometheus
@@ -75,6 +80,20 @@ def test_a_survey_ignores_counts_that_are_not_numbers() -> None:
         return [Series({}, np.array([0.0, 300.0]), np.array([NAN, np.inf]))]
 
     assert survey_server(source, 0, 300, QueryOptions()).peak_pods == 0  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("claim", "expected"), [("shop/cart", "evil/pod/hog"), ("shop/hello", "shop/hello"), ("guest/new", "guest/new")]
+)
+def test_a_pod_cannot_invent_a_function_in_the_name_of_another_namespace(claim: str, expected: str) -> None:
+    pods = {
+        ("shop", "cart-0"): CurrentPod(Workload("shop", "StatefulSet", "cart"), "n1"),
+        ("evil", "hog"): CurrentPod(Workload("evil", "Pod", "hog"), "n1", function=claim),
+    }
+    known = KnownCluster(ClusterObjects(pods=pods), {("evil", "hog"): claim}, FunctionIndex(["shop/hello"]))
+    source: Any = SimpleNamespace(instant=lambda *_: [])
+    history = PodHistory(source, Grid(0, 60, 60), Survey(0, 60), QueryOptions(), known)
+    assert history.find_workload(("evil", "hog")) == expected
 
 
 def _collect(source: MetricsSource, seconds: int, options: QueryOptions) -> list[CollectedWindows]:
@@ -182,6 +201,29 @@ class TestRealPrometheus:
         mailer = _frame(_collect(client, seconds, options)).loc["shop/mailer-0"]
         assert mailer["requests"].median() == pytest.approx(4 * seconds, rel=1e-3)
         assert mailer["latency_sum_s"].median() == pytest.approx(0.2 * seconds, rel=1e-3)
+
+    @pytest.mark.parametrize("number", [NAN, np.inf])
+    def test_any_answer_may_hold_numbers_that_are_not_finite(self, client: PrometheusClient, number: float) -> None:
+        rng = np.random.default_rng(0)
+
+        def spoil(result: list[Series]) -> list[Series]:
+            return [
+                Series(each.labels, each.times, np.where(rng.random(len(each.values)) < 0.3, number, each.values))
+                for each in result
+            ]
+
+        class Spoiled:
+            list_metric_names = staticmethod(client.list_metric_names)
+
+            def __call__(self, promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]:
+                return spoil(client(promql, since, until, step))
+
+            def instant(self, promql: str, at: datetime | None = None) -> list[Series]:
+                return spoil(client.instant(promql, at))
+
+        frame = _frame(_collect(Spoiled(), 15, QueryOptions()))
+        assert not np.isinf(frame.select_dtypes(float)).any(axis=None)
+        assert frame.loc[WEB]["cpu_cores"].median() == pytest.approx(0.25, rel=1e-3)
 
     def test_an_invalid_expression_is_named(self, client: PrometheusClient) -> None:
         with pytest.raises(SourceError, match="latency metric mine"):

@@ -2,8 +2,10 @@
 
 from typing import Any
 
+import msgspec
 import pytest
 
+from pipeline.collectors.workloads import read_objects
 from pipeline.objects.workloads import (
     Workload,
     derive_run_selector,
@@ -12,6 +14,7 @@ from pipeline.objects.workloads import (
     identify_workload,
     stable_selector,
 )
+from pipeline.records import Listing
 
 
 @pytest.mark.parametrize(
@@ -117,3 +120,24 @@ def test_imported_runs_are_grouped_but_functions_are_not() -> None:
 def test_the_selector_of_runs_matches_future_runs_only(others: list[dict[str, str]], expected: object) -> None:
     run = {"app": "ci", "job-name": "build-x7k2p", "commit": "3f9a61c", "attempt": "1"}
     assert derive_run_selector([run], others) == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [("Job", "../../shop/x"), ("A/b", "c"), ("Job", "\x1b[2J"), ("Job", "x" * 254)]
+)
+def test_ignores_an_owner_that_cannot_exist(kind: str, name: str) -> None:
+    assert identify_workload("evil", "p", {}, kind, name).key == "evil/pod/p"
+    owners = {Workload("evil", "ReplicaSet", "r"): Workload("evil", kind, name)}
+    assert identify_workload("evil", "p", {}, "ReplicaSet", "r", owners).key == "evil/replicaset/r"
+
+
+@pytest.mark.parametrize(("labels", "is_kept"), [(10, True), (10_000, False)])
+def test_drops_a_selector_that_would_bloat_the_pods_of_others(labels: int, is_kept: bool) -> None:
+    selector = {"matchLabels": {f"key-{number}": "x" for number in range(labels)}}
+    item = msgspec.json.encode({"metadata": {"namespace": "evil", "name": "d"}, "spec": {"selector": selector}})
+
+    def list_objects(path: str, **_: str) -> Listing:
+        return Listing((msgspec.Raw(item),) if path.endswith("/deployments") else (), "1")
+
+    [encoded] = read_objects(list_objects).selectors.values()
+    assert (encoded is not None) == is_kept

@@ -86,6 +86,25 @@ rules:
     resources: [hostpools]
     verbs: [get, create, update]
 ---
+# The region operators' API has no credentials, so only their own namespace may reach it.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "advisor.clusterMetadata" (list $ "colocation-regions") | nindent 2 }}
+  namespace: {{ $namespace | quote }}
+spec:
+  podSelector:
+    matchLabels: {app: streams, svc: consistent-region-operator}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: {}
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
+      ports:
+        - {port: 9696, protocol: TCP}
+---
 # The account of the region operators in this namespace.
 apiVersion: v1
 kind: ServiceAccount

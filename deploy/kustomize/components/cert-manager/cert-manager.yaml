@@ -8,6 +8,49 @@ metadata:
     app.kubernetes.io/name: colocation-advisor
 automountServiceAccountToken: false
 ---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: colocation-advisor-admission-token
+  namespace: colocation-system
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+data:
+  COLOCATE_SERVE__ADMISSION_TOKEN_FILE: /etc/colocate/tokens/admission
+  COLOCATE_SERVE__OPEN_ADMISSION: 'false'
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: colocation-advisor-bootstrap
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+rules:
+- apiGroups:
+  - admissionregistration.k8s.io
+  resources:
+  - mutatingwebhookconfigurations
+  verbs:
+  - get
+  - patch
+  resourceNames:
+  - colocation-advisor
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: colocation-advisor-bootstrap
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: colocation-advisor-bootstrap
+subjects:
+- kind: ServiceAccount
+  name: colocation-advisor-bootstrap
+  namespace: colocation-system
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -101,6 +144,7 @@ spec:
         - --secret-prefix=colocation-advisor
         - --host=colocation-advisor.colocation-system.svc
         - --host=colocation-advisor-webhook.colocation-system.svc
+        - --webhook=colocation-advisor
         - --tokens-only
         env:
         - name: COLOCATE_CONFIG

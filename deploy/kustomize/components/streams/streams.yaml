@@ -1,4 +1,29 @@
 # Rendered from deploy/chart by `make manifests`; do not edit.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: colocation-regions
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+  namespace: default
+spec:
+  podSelector:
+    matchLabels:
+      app: streams
+      svc: consistent-region-operator
+  policyTypes:
+  - Ingress
+  ingress:
+  - from:
+    - podSelector: {}
+  - from:
+    - namespaceSelector:
+        matchLabels:
+          kubernetes.io/metadata.name: monitoring
+    ports:
+    - port: 9696
+      protocol: TCP
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -38,6 +38,7 @@ from tests.support.scenarios import (
     critical_action,
     make_workflow,
     node,
+    replica,
     running_pod,
     workflow_pod,
 )
@@ -134,7 +135,10 @@ def test_response_equals_the_recommendation(pod, namespace):
     result = Decider(Advisor(state, POLICY, deadline=60.0), AssumedPods()).decide(review, NOW, dry_run=False)
     request = build_request(pod, pod_from_mapping(pod), view, namespace=namespace, cluster="c1", policy=POLICY)
     expected = recommend(request, view, POLICY, decision=review.uid, at=NOW)
-    assert decode_patch(result.encode_response(review.uid)) == list(expected.patch)
+    patch = decode_patch(result.encode_response(review.uid))
+    if expected.outcome == "patched":
+        assert "admitted" in str(patch.pop())
+    assert patch == list(expected.patch)
     assert (result.decision.mode, result.decision.outcome) == (expected.mode, expected.outcome)
     assert (result.decision.function, result.reason) == (expected.function, expected.cause or "none")
     assert apply_patch(pod, expected.patch) == jsonpatch.apply_patch(pod, list(expected.patch))
@@ -147,12 +151,12 @@ def test_reinvocation_on_its_own_result_changes_nothing(mode, event, name):
     scenario = replace(SCENARIO, workflows=[make_workflow(critical_action("hello"))])
     state, policy = FixedState(scenario), Policy(mode=mode)
     advisor = Advisor(state, policy)
-    decider = Decider(advisor, AssumedPods())
     pod = _hello() if name == "plain" else workflow_pod("hello", labels={"openwhisk/namespace": "guest"})
     at = state.current.view.created + policy.stale_after
 
     def admit(manifest: dict[str, Any], number: int, *, late: bool) -> list[Any]:
         advisor._admission_runner = SequentialRunner(lambda rule, cause: None, seconds=0.0 if late else 60.0)
+        decider = Decider(advisor, AssumedPods())  # each call reaches another replica
         return decode_patch(
             decider.decide(make_review(manifest, "ow", number), at, dry_run=False).encode_response("u")
         )
@@ -168,6 +172,47 @@ def test_reinvocation_on_its_own_result_changes_nothing(mode, event, name):
     if mode == "prefer":  # Required terms are checked again if another webhook changes the pod.
         patched["spec"]["containers"].append({"name": "sidecar", "image": "x"})
         assert admit(patched, 4, late=event == "second is late") == []
+
+
+def test_a_mark_protects_a_pod_that_got_no_terms_in_time_but_not_a_later_copy():
+    web = "ow/deployment/web"
+    scenario = replace(
+        SCENARIO,
+        functions=(*SCENARIO.functions, web),
+        slowdowns={(web, "guest/batch"): 0.8},
+        selectors={web: {"matchLabels": {"app": "web"}}},
+    )
+    pod = replica(web)
+
+    def admit(manifest: dict[str, Any], deadline: float, delay_s: int) -> list[Any]:
+        decider = Decider(Advisor(FixedState(scenario), POLICY, deadline=deadline), AssumedPods())
+        result = decider.decide(make_review(manifest, "ow", delay_s), NOW + timedelta(seconds=delay_s), dry_run=False)
+        return decode_patch(result.encode_response("u"))
+
+    marked = jsonpatch.apply_patch(pod, admit(pod, 0.0, 0))
+    assert marked["spec"] == pod["spec"]
+    assert admit(marked, 60.0, 1) == []
+    assert "podAntiAffinity" in str(admit(marked, 60.0, 62))
+
+
+@pytest.mark.parametrize("field", ["ownerReferences", "annotations"])
+def test_a_pod_cannot_pass_for_a_workload_of_another_namespace(field):
+    web = "shop/deployment/web"
+    claims = {
+        "ownerReferences": [{"kind": "X", "name": web, "controller": True}],
+        "annotations": {f"{PREFIX}/action": web},
+    }
+    scenario = replace(
+        SCENARIO,
+        functions=(*SCENARIO.functions, web),
+        slowdowns={(web, "guest/batch"): 0.8},
+        selectors={web: {"matchLabels": {"app": "web"}}},
+    )
+    pod = {"metadata": {"name": "x", field: claims[field]}, "spec": _hello()["spec"]}
+    result = Decider(Advisor(FixedState(scenario), POLICY, deadline=60.0), AssumedPods()).decide(
+        make_review(pod, "open", 1), NOW, dry_run=False
+    )
+    assert (result.decision.function, result.patch) == ("", b"")
 
 
 def _hello() -> dict[str, Any]:
