@@ -119,7 +119,7 @@ def train_pair_table(scenario: cluster.Scenario, records: cluster.Records) -> Tr
         "node_type": [""] * functions,
         **dict(zip(AMOUNTS, scenario.profile.T, strict=True)),
     }
-    activations = to_activation_table(records, scenario, seconds / 86_400)
+    activations = to_activation_table(records, scenario.node_type, seconds / 86_400)
     with tempfile.TemporaryDirectory() as directory:
         store = Store(Path(directory) / "history.duckdb")
         for name, rows in (("activations", activations), ("profiles", pa.table(declared, PROFILES))):

@@ -20,7 +20,7 @@ from benchmarks.reporting import ROUNDS, Figure, summarize
 from benchmarks.simulation import histories
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs.config import LearnSettings, Settings, StoreSettings
+from jobs.config import Settings, StoreSettings
 from jobs.history import learn
 from pipeline.records import Batch
 
@@ -58,7 +58,7 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
             sort_seconds.append(_time_sort(count))
     seconds, cpu_seconds, peaks = zip(*costs, strict=True)
     duration, baseline = summarize(seconds), summarize(sort_seconds).median
-    ratio = duration.median / baseline
+    ratio, cpu = duration.median / baseline, summarize(cpu_seconds).median
     return [
         Figure(
             f"full fit of {count:,} activations of {functions:,} functions",
@@ -69,9 +69,10 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
             duration.spread,
             goal=f"ratio <= {MAX_RATIO}" if scale >= 1 else "",
             met=ratio <= MAX_RATIO if scale >= 1 else None,
-            note=f"store to snapshot; rounds: {rounds}, {min(seconds):.1f} to {max(seconds):.1f} s, "
-            f"CPU {summarize(cpu_seconds).median:.1f} s; baseline: a stable sort of the start and end times",
+            note=f"store to snapshot; rounds: {rounds}, {min(seconds):.1f} to {max(seconds):.1f} s; "
+            "baseline: the CPU time of a stable sort of the start and end times",
         ),
+        Figure("CPU time", cpu, "s", baseline, cpu / baseline),
         Figure("peak memory", max(peaks), "MiB"),
     ]
 
@@ -83,11 +84,11 @@ def history_size(scale: float) -> tuple[int, int, int]:
     return round(ACTIVATIONS * scale), functions, nodes
 
 
-def create_store(directory: Path, activations: int, functions: int, nodes: int) -> int:
+def create_store(directory: Path, activations: int, functions: int, nodes: int, days: int = DAYS) -> int:
     """Create a store with a simulated history in a new directory, and return the exact number of activations."""
     directory.mkdir(parents=True)
     store, count = Store(build_settings(directory).store.path), 0
-    for rows in histories.generate_history(activations, END, days=DAYS, functions=functions, nodes=nodes):
+    for rows in histories.generate_history(activations, END, days=days, functions=functions, nodes=nodes):
         batch = Batch("activations", rows=rows, watermark=END)
         ingest(store, "bench", batch, collected=END, overlap=timedelta(minutes=10), started=END)
         count += rows.num_rows
@@ -95,9 +96,8 @@ def create_store(directory: Path, activations: int, functions: int, nodes: int) 
 
 
 def build_settings(directory: Path) -> Settings:
-    """Return settings under which only time limits the slices, so that there are four."""
-    store = StoreSettings(path=directory / "history.duckdb")
-    return Settings(store=store, learn=LearnSettings(activations=ACTIVATIONS))
+    """Return the default settings for a store in a directory."""
+    return Settings(store=StoreSettings(path=directory / "history.duckdb"))
 
 
 def train_locally(directory: Path) -> TrainingCost:
@@ -109,6 +109,6 @@ def train_locally(directory: Path) -> TrainingCost:
 
 def _time_sort(activations: int) -> float:
     times = np.random.default_rng(1).integers(0, 1 << 40, 2 * activations)
-    started = time.perf_counter()
+    started = time.process_time()
     np.argsort(times, kind="stable")
-    return time.perf_counter() - started
+    return time.process_time() - started

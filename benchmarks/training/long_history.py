@@ -19,17 +19,25 @@ from jobs.history import importing, learn
 
 ACTIVATIONS_PER_DAY = 1_000_000
 #: History lengths in days.
-LENGTHS, SOAK_DAYS = (1, 2, 4), 100
-MAX_MEMORY_MIB = 2048
+LENGTHS, SOAK_DAYS = (1, 4), 100
+MAX_MEMORY_MIB, MAX_GROWTH = 2048, 1.2
 
 _START = datetime(2024, 3, 1, tzinfo=UTC)
 _DAY = timedelta(days=1)
 
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Measure the peak memory of training on one, two and four days of ``1,000,000 * scale`` activations each."""
+    """Measure the peak memory of training on one and on four days of ``1,000,000 * scale`` activations each."""
     functions = max(50, round(histories.FUNCTIONS * min(10 * scale, 1.0)))
-    return [_measure(days, scale, functions, daily=False) for days in LENGTHS]
+    short, long = (_measure(days, scale, functions, daily=False) for days in LENGTHS)
+    return [short, long, compare_memory("peak memory for four times the history", long.value, short.value, scale)]
+
+
+def compare_memory(name: str, long_mib: float, short_mib: float, scale: float) -> Figure:
+    """Return the figure for the growth of memory with the history. Its goal applies at full scale."""
+    ratio = long_mib / short_mib
+    met = ratio <= MAX_GROWTH if scale >= 1 else None
+    return Figure(name, long_mib, "MiB", short_mib, ratio, goal=f"ratio <= {MAX_GROWTH}", met=met)
 
 
 def soak(scale: float = 1.0) -> list[Figure]:

@@ -96,10 +96,10 @@ def simulate_activations(count: int, days: float = 2.0, seed: int = SEED, **sett
     """Return about ``count`` simulated activations that end at `END`, in the store's schema."""
     scenario = cluster.draw_scenario(seed, cluster.ScenarioConfig(activations=count, days=days, **setting))  # type: ignore[arg-type]
     records = cluster.run(scenario)
-    return to_activation_table(records, scenario, days)
+    return to_activation_table(records, scenario.node_type, days)
 
 
-def to_activation_table(records: cluster.Records, scenario: cluster.Scenario, days: float) -> pa.Table:
+def to_activation_table(records: cluster.Records, node_type: cluster.Ints, days: float) -> pa.Table:
     """Stretch the records over a number of days, which preserves their relative overlaps."""
     n = len(records.start)
     last = float(records.end.max())
@@ -124,9 +124,7 @@ def to_activation_table(records: cluster.Records, scenario: cluster.Scenario, da
         "caused_by": pa.array([""] * n),
         "parent_id": pa.nulls(n, pa.string()),
         "node": pa.array([f"n{node}" if node >= 0 else None for node in records.node.tolist()]),
-        "node_type": pa.array(
-            [f"t{scenario.node_type[node]}" if node >= 0 else None for node in records.node.tolist()]
-        ),
+        "node_type": pa.array([f"t{node_type[node]}" if node >= 0 else None for node in records.node.tolist()]),
     }
     schema = TABLES["activations"]
     return pa.table({name: columns.get(name, pa.nulls(n, schema.field(name).type)) for name in schema.names}).cast(

@@ -1,7 +1,7 @@
 """A full fit on two Spark workers, compared with the same fit by the local engine.
 
 Spark runs in ``local-cluster`` mode: a master and two single-core workers, each with its own JVM and Python
-processes. The history is that of the ``learning_at_once`` benchmark. Each round trains in a new process, on a small
+processes. The history is like that of ``learning_at_once``, over twelve days. Each round trains in a new process, on a small
 history first, so that start-up time is excluded.
 
 Set ``COLOCATION_SPARK_STORES`` to a directory to reuse the generated histories in later runs.
@@ -30,6 +30,7 @@ from benchmarks.training.full_fit import (
     history_size,
     train_locally,
 )
+from benchmarks.training.long_history import compare_memory
 from featurestore.registry import models
 from featurestore.store.database import Store
 from featurestore.training.spark.driver import SparkEngine
@@ -52,6 +53,8 @@ SPARK_SETTINGS = {
 MAX_RATIO = 2.5
 #: The largest accepted difference between the two pair tables.
 TOLERANCE = 1e-9
+#: A quarter of this history fills at least one slice of time at any scale.
+DAYS = 12
 
 
 class _SparkRun(NamedTuple):
@@ -70,9 +73,13 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
     with tempfile.TemporaryDirectory(prefix="spark-") as name:
         warm_up, measured = Path(name, "warm-up"), Path(name, "measured")
         stores = Path(os.environ.get("COLOCATION_SPARK_STORES") or Path(name, "stores"))
-        small, large = stores / "small", stores / str(activations)
+        small, large, quarter = stores / "small", stores / str(activations), stores / f"{activations}-quarter"
         _prepare_history(small, *WARM_UP_SIZE)
         count = _prepare_history(large, activations, functions, nodes)
+        _prepare_history(quarter, activations // 4, functions, nodes, DAYS // 4)
+        _copy_history(quarter, measured)
+        _copy_history(small, warm_up)
+        quarter_peak = run_in_subprocess(_train_on_spark, warm_up, measured).driver_peak_mib
         for _ in range(rounds):
             _copy_history(large, measured)
             _copy_history(small, warm_up)
@@ -107,16 +114,18 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
             met=difference <= TOLERANCE,
         ),
         Figure("peak memory of the local engine", local_peak, "MiB"),
-        Figure("peak memory of Spark's driver, in Python", driver_peak, "MiB", local_peak, driver_peak / local_peak),
+        compare_memory(
+            "peak memory of Spark's driver in Python, for four times the history", driver_peak, quarter_peak, scale
+        ),
     ]
 
 
-def _prepare_history(directory: Path, activations: int, functions: int, nodes: int) -> int:
+def _prepare_history(directory: Path, activations: int, functions: int, nodes: int, days: int = DAYS) -> int:
     """Create a store and its Parquet export unless they exist, and return the number of activations."""
     marker = directory / "activations"
     if not marker.exists():
         shutil.rmtree(directory, ignore_errors=True)
-        count = create_store(directory, activations, functions, nodes)
+        count = create_store(directory, activations, functions, nodes, days)
         export_parquet(Store(directory / "history.duckdb"), directory / "tables")
         marker.write_text(str(count))
     return int(marker.read_text())

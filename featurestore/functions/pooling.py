@@ -132,11 +132,8 @@ def _pool_fits(old: SparseFit, new: SparseFit, is_changed: Mask, options: Estima
             row[np.searchsorted(co_runners, fit.co_runners)] = getattr(fit, name)
         return values
 
-    slowdown, overlaps, at = (
-        expand("slowdown"),
-        expand("effective_overlaps"),
-        np.searchsorted(co_runners, old.columns),
-    )
+    slowdown, overlaps = expand("slowdown"), expand("effective_overlaps")
+    at = np.searchsorted(co_runners, old.columns)
     error = expand("se") / (1.0 + slowdown)
     discount = _discount(np.log1p(slowdown[:, at]), error[:, at], overlaps[1, at], is_changed)
 

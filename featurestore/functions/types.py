@@ -19,6 +19,8 @@ NO_END_COUNTS: Counts = np.zeros(0, np.uint16)
 #: An estimate mostly reflects the prior if its standard error exceeds this fraction of the prior's. For two
 #: aggressors that always run together, the fraction is about 0.8.
 _MAX_SE_FRACTION = 0.5
+#: A Newton step from few rows can overshoot towards a slowdown of -1, where every standard error looks small.
+_MIN_INFORMATIVE = -0.9
 #: A speed-up is implausible if it exceeds both this fraction and this many standard errors.
 _MAX_SPEEDUP, _MAX_SPEEDUP_SE = 0.1, 5.0
 
@@ -46,6 +48,7 @@ class EstimatorOptions:
         blocks: Number of time blocks for cluster-robust errors.
         iterations: Maximum number of IRLS iterations.
         pooled: Whether the fit will be pooled with those of other slices of time. See `coefficient_estimation`.
+        valley_se: Standard errors by which the density between two modes of the duration must fall.
         tolerance: The iterations stop when every step is below this fraction of its standard error.
     """
 
@@ -66,11 +69,14 @@ class EstimatorOptions:
     blocks: int = 24
     iterations: int = 25
     pooled: bool = False
+    valley_se: float = 2.5
     tolerance: float = 0.02
 
     def for_pooling(self) -> "EstimatorOptions":
         """Return the options for one of several slices. They admit less data, because it adds up over the slices."""
-        return replace(self, pooled=True, min_rows=self.min_rows // 2, column_overlaps=self.column_overlaps / 3)
+        return replace(
+            self, pooled=True, min_rows=self.min_rows // 2, column_overlaps=self.column_overlaps / 3, valley_se=1.5
+        )
 
 
 def slowdown_prior_precision(slowdown: Floats, prior_sd: float) -> Floats:
@@ -87,7 +93,8 @@ def is_informative(slowdown: Floats, se: Floats, options: EstimatorOptions) -> M
 
     Their standard error must be small compared with the prior's standard deviation.
     """
-    return np.asarray(se**2 * slowdown_prior_precision(slowdown, options.prior_sd) < _MAX_SE_FRACTION**2, np.bool_)
+    is_precise = se**2 * slowdown_prior_precision(slowdown, options.prior_sd) < _MAX_SE_FRACTION**2
+    return np.asarray(is_precise & (slowdown > _MIN_INFORMATIVE), np.bool_)
 
 
 def is_implausible_speedup(estimate: Floats, error: Floats) -> Mask:

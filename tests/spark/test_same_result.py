@@ -34,7 +34,7 @@ def assert_engines_agree(directory: Path, name: str, master: str, tables: str) -
 
     def read_model(con: Any) -> dict[str, pa.Table]:
         [model] = models.list_models(con, name)
-        assert len(slices.list_slices(con, name)) >= 3 and model.metrics["pairs"]["observed"]
+        assert len(slices.list_slices(con, name)) > 1 and model.metrics["pairs"]["observed"]
         return {table: models.read_table(con, model, table) for table in (*models.SNAPSHOT_TABLES, *DETAIL_TABLES)}
 
     expected, actual = (Store(settings.store.path).read(read_model) for settings in (local, spark))

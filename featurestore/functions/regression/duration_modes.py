@@ -18,8 +18,8 @@ from featurestore.functions.types import DurationModes, VictimDesign
 
 #: Smallest kernel bandwidth in log duration. It merges modes that differ by less than about a third.
 _MIN_BANDWIDTH = 0.1
-#: The density between two modes must fall below this fraction of the lower peak, and by this many standard errors.
-_MAX_VALLEY, _MIN_VALLEY_SE = 0.7, 2.5
+#: The density between two modes must fall below this fraction of the lower peak.
+_MAX_VALLEY = 0.7
 #: A mode needs this share of the activations. Rarer durations are outliers, which the regression down-weights.
 _MIN_SHARE = 0.04
 _BINS_PER_BANDWIDTH = 4
@@ -39,6 +39,11 @@ class Density:
         density: Floats = self.values.take(index, mode="clip")
         return density
 
+    def without_self(self, x: Floats, weight: Floats) -> Floats:
+        """Return the leave-one-out density at each of the weighted points from which it was estimated."""
+        density: Floats = self(x) - weight / (weight.sum() * self.bandwidth * np.sqrt(2 * np.pi))
+        return density
+
 
 def estimate_density(residual: Floats, weight: Floats | None = None) -> Density:
     """Estimate the density of log residuals with a Gaussian kernel and Silverman's bandwidth."""
@@ -52,8 +57,8 @@ def estimate_density(residual: Floats, weight: Floats | None = None) -> Density:
     return Density(points, smoothed, bandwidth)
 
 
-def separate_modes(residual: Floats) -> tuple[DurationModes, Floats] | None:
-    """Find the clearly separated modes of log residuals, shape (n,).
+def separate_modes(residual: Floats, valley_se: float) -> tuple[DurationModes, Floats] | None:
+    """Find the clearly separated modes of log residuals, shape (n,). `EstimatorOptions` defines `valley_se`.
 
     Returns:
         The modes, and the distance of each activation's mode from the most frequent one. None if there is one mode.
@@ -68,7 +73,7 @@ def separate_modes(residual: Floats) -> tuple[DurationModes, Floats] | None:
         sides = values[first:index], values[index:last]
         peak = min(side.max() for side in sides)
         error = np.sqrt((peak + values[index]) / (2 * np.sqrt(np.pi) * len(residual) * density.bandwidth))
-        is_deep = values[index] < min(_MAX_VALLEY * peak, peak - _MIN_VALLEY_SE * error)
+        is_deep = values[index] < min(_MAX_VALLEY * peak, peak - valley_se * error)
         if is_deep and min(side.sum() for side in sides) >= _MIN_SHARE * values.sum():
             valleys.append(index)
     if not valleys:

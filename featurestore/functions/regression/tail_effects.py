@@ -22,7 +22,7 @@ from scipy import special
 from scipy.sparse import csc_array, csr_array
 
 from featurestore.array_types import Floats, Ints
-from featurestore.functions.regression.duration_modes import estimate_density
+from featurestore.functions.regression.duration_modes import Density, estimate_density
 from featurestore.functions.regression.slowdown_model import Exposures
 from featurestore.functions.types import TailEffects
 
@@ -45,7 +45,9 @@ _MAX_ROWS = 8_000
 _MIN_OLD_LOG_RATIO, _MAX_OLD_LOG_RATIO = -30.0, 15.0
 
 
-def find_tail_effects(residual: Floats, exposures: Exposures, factor: Floats, aggressors: Ints) -> TailEffects:
+def find_tail_effects(
+    residual: Floats, exposures: Exposures, factor: Floats, aggressors: Ints, *, pooled: bool = False
+) -> TailEffects:
     """Measure the evidence that each aggressor slows down a share of the activations.
 
     Args:
@@ -53,6 +55,8 @@ def find_tail_effects(residual: Floats, exposures: Exposures, factor: Floats, ag
         exposures: The regression's exposures. The first columns belong to `aggressors`.
         factor: The duration factor that the regression already explains, shape (n,).
         aggressors: Function codes, shape (m,).
+        pooled: Whether this is one of several slices. Each activation is then left out of its own density, because
+            among few rows an outlier would explain itself, and no number of slices would reveal an effect.
     """
     if exposures.end_counts is None:
         return TailEffects()
@@ -62,7 +66,7 @@ def find_tail_effects(residual: Floats, exposures: Exposures, factor: Floats, ag
     relative = _SLOWDOWNS / factor[rows][entries.indices, None]
     covered = _estimate_coverage(entries, exposure[:, 0], end_counts[:, 0])[:, None]
     added = relative * exposure / (1.0 + _SLOWDOWNS * exposure * (1.0 / covered - 1.0))
-    search = _Search(residual[rows], entries, added, relative * end_counts)
+    search = _Search(residual[rows], entries, added, relative * end_counts, pooled)
 
     selected: dict[int, int] = {}
     for _ in range(_MAX_SELECTED):
@@ -119,6 +123,7 @@ class _Search:
     entries: csc_array
     added: Floats
     added_at_end: Floats
+    pooled: bool
 
     def evaluate(
         self, selected: dict[int, int], columns: range, density_from: dict[int, int] | None = None
@@ -128,29 +133,35 @@ class _Search:
         Both have shape (len(columns), n_slowdowns, n_shares). `selected` maps the aggressors that are already in the
         model to their slowdown's index. The outliers that `density_from` explains are excluded from f.
         """
-        density = estimate_density(self.residual)
+        every = np.arange(len(self.residual))
 
-        def ratio(residual: Floats, total: Floats, at_end: Floats) -> Floats:
-            affected = np.maximum(density(residual - np.log(total)), _MIN_DENSITY) * total / at_end
-            return affected / np.maximum(density(residual), _MIN_DENSITY)
+        def estimate(weight: Floats) -> tuple[Density, Floats]:
+            density = estimate_density(self.residual, weight)
+            values = density.without_self(self.residual, weight) if self.pooled else density(self.residual)
+            return density, np.maximum(values, _MIN_DENSITY)
 
+        def ratio(rows: Ints, total: Floats, at_end: Floats) -> Floats:
+            affected = np.maximum(density(self.residual[rows] - np.log(total)), _MIN_DENSITY) * total / at_end
+            return affected / unaffected[rows]
+
+        density, unaffected = estimate(np.ones(len(every)))
         if explained := density_from or selected:
             for _ in range(3):
-                odds = ratio(self.residual, *self._sum_terms(explained)) * _SHARES[1] / (1.0 - _SHARES[1])
-                density = estimate_density(self.residual, 1.0 / (1.0 + odds))
+                odds = ratio(every, *self._sum_terms(explained)) * _SHARES[1] / (1.0 - _SHARES[1])
+                density, unaffected = estimate(1.0 / (1.0 + odds))
 
         total, at_end = self._sum_terms(selected)
-        by_selected = ratio(self.residual, total, at_end)[:, None]
+        by_selected = ratio(every, total, at_end)[:, None]
         offsets = self.entries.indptr[columns.start : columns.stop + 1]
         part = slice(offsets[0], offsets[-1])
         rows, added, added_at_end = self.entries.indices[part], self.added[part], self.added_at_end[part]
         n = len(rows)
         by_column = csr_array((np.ones(n), np.arange(n), offsets - offsets[0]), (len(columns), n))
 
-        by_all = ratio(self.residual[rows, None], total[rows, None] + added, at_end[rows, None] + added_at_end)
+        by_all = ratio(rows[:, None], total[rows, None] + added, at_end[rows, None] + added_at_end)
         log_likelihood = np.dstack([by_column @ np.log(1.0 - q + q * by_all) for q in _SHARES])
         if selected:
-            by_one = ratio(self.residual[rows, None], 1.0 + added, 1.0 + added_at_end) + by_selected[rows]
+            by_one = ratio(rows[:, None], 1.0 + added, 1.0 + added_at_end) + by_selected[rows]
             independent = [by_column @ np.log((1 - q) ** 2 + q * (1 - q) * by_one + q**2 * by_all) for q in _SHARES]
             log_likelihood = np.logaddexp(log_likelihood, np.dstack(independent)) - np.log(2.0)
         without = np.log(1.0 - _SHARES + _SHARES * by_selected)

@@ -45,6 +45,8 @@ from featurestore.functions.types import EstimatorOptions, VictimDesign, VictimF
 
 #: Activations are assigned to modes again after a fit without the modes, whose residuals are more precise.
 _MODE_ROUNDS = 2
+#: A regression explains little if its noise exceeds this share of the spread of the log durations.
+_UNEXPLAINED = 0.8
 
 
 def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
@@ -73,14 +75,23 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
     offset = np.zeros(len(design.execution))
     for _ in range(_MODE_ROUNDS):
         residual = estimate.residual + offset[rows]
-        if not np.all(np.isfinite(residual)) or (separated := separate_modes(residual)) is None:
+        if not np.all(np.isfinite(residual)):
+            break
+        separated = separate_modes(residual, options.valley_se)
+        # With few rows, chance correlations with the regressors blur the modes. If the regression explains little,
+        # no aggressor can have caused the modes of the durations themselves.
+        if separated is None and options.pooled and estimate.noise > _UNEXPLAINED * log_duration.std():
+            separated = separate_modes(log_duration, options.valley_se)
+        if separated is None:
             break
         modes, offset[rows] = separated
         fit = replace(fit, modes=modes)
         estimate, covariates = _regress(scale_durations(design, offset), rows, aggressors, exposures, options)
     if not np.all(np.isfinite(estimate.slowdown)):
         return replace(fit, reason="the fit did not converge")
-    tail = find_tail_effects(estimate.residual + offset[rows], exposures, estimate.factor, aggressors)
+    tail = find_tail_effects(
+        estimate.residual + offset[rows], exposures, estimate.factor, aggressors, pooled=options.pooled
+    )
     if design.node_draws is not None:
         fit = replace(fit, node_doubt=float(np.mean(design.node_draws != design.node[:, None])))
     return _with_estimates(replace(fit, tail=tail), estimate, aggressors, covariates, options)
