@@ -1,8 +1,8 @@
 """A full fit on two Spark workers, compared with the same fit by the local engine.
 
 Spark runs in ``local-cluster`` mode: a master and two single-core workers, each with its own JVM and Python
-processes. The history is like that of ``learning_at_once``, over twelve days. Each round trains in a new process, on a small
-history first, so that start-up time is excluded.
+processes. The history is like that of ``learning_at_once``, over twelve days. Each round trains in a new process,
+on a small history first, so that start-up time is excluded.
 
 Set ``COLOCATION_SPARK_STORES`` to a directory to reuse the generated histories in later runs.
 """

@@ -25,7 +25,7 @@ from tests.support.history import BEGIN, activations_ended_between, ingest_histo
 
 
 def assert_engines_agree(directory: Path, name: str, master: str, tables: str) -> None:
-    """Train copies of the store ``local.duckdb`` on both engines, with at least three slices."""
+    """Train copies of the store ``local.duckdb`` on both engines, with several slices."""
     shutil.copy(directory / "local.duckdb", directory / "spark.duckdb")
     local, spark = (_settings(directory / f"{engine}.duckdb") for engine in ("local", "spark"))
     now = dt.datetime.now(dt.UTC)

@@ -45,8 +45,9 @@ from featurestore.functions.types import EstimatorOptions, VictimDesign, VictimF
 
 #: Activations are assigned to modes again after a fit without the modes, whose residuals are more precise.
 _MODE_ROUNDS = 2
-#: A regression explains little if its noise exceeds this share of the spread of the log durations.
-_UNEXPLAINED = 0.8
+#: A regression explains little if its noise exceeds this share of the spread of the log durations, and no slowdown
+#: exceeds this many standard errors.
+_MIN_NOISE_SHARE, _MAX_CHANCE_SE = 0.8, 2.5
 
 
 def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
@@ -78,9 +79,8 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
         if not np.all(np.isfinite(residual)):
             break
         separated = separate_modes(residual, options.valley_se)
-        # With few rows, chance correlations with the regressors blur the modes. If the regression explains little,
-        # no aggressor can have caused the modes of the durations themselves.
-        if separated is None and options.pooled and estimate.noise > _UNEXPLAINED * log_duration.std():
+        # With few rows, chance correlations with the regressors blur the modes of the residuals.
+        if separated is None and options.pooled and _explains_little(estimate, log_duration):
             separated = separate_modes(log_duration, options.valley_se)
         if separated is None:
             break
@@ -95,6 +95,13 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
     if design.node_draws is not None:
         fit = replace(fit, node_doubt=float(np.mean(design.node_draws != design.node[:, None])))
     return _with_estimates(replace(fit, tail=tail), estimate, aggressors, covariates, options)
+
+
+def _explains_little(estimate: RegressionEstimate, log_duration: Floats) -> bool:
+    """Return whether neither an aggressor nor a covariate can have caused modes in the durations."""
+    error = np.sqrt(estimate.variance[len(estimate.beta) :]) / (1.0 + estimate.point)
+    is_chance = np.log1p(estimate.point) < _MAX_CHANCE_SE * error
+    return bool(is_chance.all() and estimate.noise > _MIN_NOISE_SHARE * log_duration.std())
 
 
 def _regress(

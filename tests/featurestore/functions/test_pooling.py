@@ -4,9 +4,11 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from scipy.sparse import csr_array
 
 from featurestore.functions.pooling import Evidence, pool_evidence
-from featurestore.functions.regression.tail_effects import pool_tail_effects
+from featurestore.functions.regression.slowdown_model import Exposures
+from featurestore.functions.regression.tail_effects import find_tail_effects, pool_tail_effects
 from featurestore.functions.regression.victim_fit import fit_victim
 from featurestore.functions.types import EstimatorOptions, SparseFit, TailEffects, to_sparse_fit
 from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
@@ -109,6 +111,29 @@ def test_many_small_slices_give_unbiased_estimates():
         slices.append(replace(others, fits=fits, periods=[np.zeros((4, 2), int), *others.periods[1:]]))
     fit = pool(*slices).fits[0]
     assert np.all(np.abs(fit.slowdown - truth) < 3 * fit.se) and fit.se.max() < 0.05
+
+
+def test_modes_are_found_in_a_small_slice_unless_an_aggressor_causes_them():
+    rng = np.random.default_rng(3)
+    exposure, is_slow = random_exposures(rng, 40, 12), np.arange(40) % 3 == 0
+    duration = rng.lognormal(0, 0.2, 40) * np.where(is_slow, 10.0, 1.0)
+    modes = fit_victim(make_design(duration, exposure), OPTIONS.for_pooling()).modes
+    assert np.exp(modes.centers) == pytest.approx([1.0, 10.0], rel=0.2)
+    exposure[:, 1] = is_slow
+    fit = fit_victim(make_design(duration, exposure), OPTIONS.for_pooling())
+    assert len(fit.modes.centers) == 1 and fit.log_slowdown[1] == pytest.approx(np.log(10.0), abs=0.4)
+
+
+def test_one_outlier_in_each_small_slice_adds_up_to_a_tail_effect():
+    """Eight outliers all fall into the fifth of the activations that met aggressor 0: odds of 5 ** 8 to 1."""
+    rng, pooled = np.random.default_rng(4), TailEffects()
+    for _ in range(8):
+        exposure = np.column_stack([np.arange(60) < 12, np.arange(60) >= 48]).astype(float)
+        residual = rng.normal(0, 0.2, 60) + 1.6 * (np.arange(60) == 0)
+        exposures = Exposures(csr_array(exposure), np.ones(np.count_nonzero(exposure)))
+        effects = find_tail_effects(residual, exposures, np.ones(60), np.arange(2), pooled=True)
+        pooled = pool_tail_effects(pooled, effects)
+    assert pooled.values[0, 0] > 8 and pooled.values[1, 0] < 0
 
 
 def test_old_evidence_of_a_tail_effect_is_limited_only_if_the_pair_is_examined_again():
