@@ -1,6 +1,7 @@
-"""The answer to why one service was slow, as the window model computes it and the reports show it."""
+"""The parts of the findings that the reports show: why a service was slow, the plan, and the check of a fix."""
 
 from datetime import datetime
+from typing import Any
 
 import msgspec
 
@@ -42,3 +43,147 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     usual_latency_s: float
     lost_s: dict[str, float]
     suspects: list[Suspect]
+
+
+class CpuUsage(msgspec.Struct, frozen=True, kw_only=True):
+    """The CPU usage of one pod of a workload, against its current request and limit. Amounts are in cores.
+
+    Attributes:
+        workload: Its name.
+        pods: The number of its pods when it last ran.
+        mean_cores: The mean usage.
+        busy_cores: The usage of a busy pod.
+        request_cores: The request, which is 0 if there is none. None if it is unknown.
+        limit_cores: The limit, or None if there is none or it is unknown.
+        spare_cores: The least CPU that no pod requested on its nodes in its last minutes, if that is known.
+    """
+
+    workload: str
+    pods: int
+    mean_cores: float
+    busy_cores: float
+    request_cores: float | None
+    limit_cores: float | None
+    spare_cores: float | None = None
+
+
+class Contention(msgspec.Struct, frozen=True, kw_only=True):
+    """How an aggressor slows its victim down.
+
+    Attributes:
+        kind: ``cpu_wait``, ``other`` for contention that CPU weights do not affect, or ``unknown``.
+        wait_share: Share of the slowdown that is spent waiting for a CPU. It is 0.5 if that is unknown.
+        evidence: The measurements that decided it, as a phrase.
+        nodes: The nodes on which the victim ran next to the busy aggressor.
+        requests_cores: The CPU requests of the victim and of the aggressor at those times, if they are known.
+    """
+
+    kind: str
+    wait_share: float
+    evidence: str
+    nodes: list[str] = []
+    requests_cores: tuple[float, float] | None = None
+
+
+class Reference(msgspec.Struct, frozen=True, kw_only=True):
+    """The victim's latency while it was exposed to the cause of a finding, for comparison with a later scan.
+
+    Attributes:
+        busy_level: The usage of a busy pod of the aggressor, or the victim's throttled ratio at its worst times.
+        exposed_share: Share of the time with an active cause in which a pod of the victim was exposed to it.
+        latency_s: Geometric mean of the latency in the exposed windows.
+        margin: Half the width of the 90 % interval of its logarithm.
+        request_rate: Geometric mean of a pod's requests per second in those windows.
+        load_slope: Slope of the log latency in the log request rate.
+        limit_cores: The victim's CPU limit in those windows, if it had one.
+    """
+
+    busy_level: float
+    exposed_share: float
+    latency_s: float
+    margin: float
+    request_rate: float
+    load_slope: float
+    limit_cores: float | None
+
+
+class Change(msgspec.Struct, frozen=True):
+    """One change to an object.
+
+    Attributes:
+        target: A workload or an autoscaler as ``namespace/kind/name``, or a node.
+        summary: What changes. If there is no command, it also says where to make the change.
+        command: The shell command that applies it, or "".
+        patch: The same change as a strategic merge patch for Kustomize, or None.
+    """
+
+    target: str
+    summary: str
+    command: str = ""
+    patch: dict[str, Any] | None = None
+
+
+class Action(msgspec.Struct, frozen=True, kw_only=True):
+    """One step of the plan.
+
+    Attributes:
+        rank: Position in the plan, from 1. An action assumes that those before it have been applied.
+        kind: ``lower_request``, ``raise_request``, ``separate``, ``limit_aggressor``, ``dedicate_nodes``,
+            ``reduce_usage``, ``raise_limit``, ``correct_requests``, ``drain_node``, ``move_replica``,
+            ``add_replicas`` or ``check_backend``.
+        title: What to do, in one sentence.
+        reason: Why this is the remedy.
+        victims: The workloads that gain.
+        findings: The ranks of the noisy neighbours that it resolves.
+        gain_s_per_day: The time lost that it is expected to recover, or None if that is unknown.
+        gain_share: That time as a share of what its findings cost.
+        cost: What it costs.
+        reserved_cores: The change in the CPU that the cluster reserves.
+        restarts: The workloads whose pods restart.
+        changes: The changes, in the order in which to apply them.
+        notes: Warnings, and why another remedy was rejected.
+    """
+
+    rank: int = 0
+    kind: str
+    title: str
+    reason: str
+    victims: list[str]
+    findings: list[int] = []
+    gain_s_per_day: float | None = None
+    gain_share: float | None = None
+    cost: str = ""
+    reserved_cores: float = 0.0
+    restarts: list[str] = []
+    changes: list[Change] = []
+    notes: list[str] = []
+
+
+class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+    """What became of a finding of an earlier scan, which `cause`, `victim`, `aggressor` and `node` identify.
+
+    Attributes:
+        verdict: ``fixed``, ``still_there`` or ``too_early``.
+        reason: Why, in one sentence.
+        change: Change in the victim's mean latency while the cause is active, at equal load: -0.5 means half.
+        low: Lower end of its 90 % interval.
+        high: Upper end of that interval.
+    """
+
+    cause: str
+    victim: str
+    aggressor: str
+    node: str
+    verdict: str
+    reason: str
+    change: float | None = None
+    low: float | None = None
+    high: float | None = None
+
+
+class Comparison(msgspec.Struct, frozen=True):
+    """The result of ``scan --baseline``: the end of the earlier scan, its findings, and the ranks of the new ones."""
+
+    since: datetime
+    outcomes: list[Outcome]
+    new_findings: list[int]

@@ -1,4 +1,4 @@
-"""Turn estimates into findings: who slows down whom, what it costs, and what to do about it.
+"""Turn estimates into findings: who slows down whom, and what it costs.
 
 `colocate scan`, its HTML report and the web UI all show the `Findings` that `build_findings` returns.
 """
@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.finding_records import Breakdown
+from featurestore.finding_records import Action, Breakdown, Comparison, Contention, CpuUsage, Reference
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT, describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
@@ -47,31 +47,8 @@ _EXPLANATIONS: Final = {
     **WINDOW_EXPLANATIONS,
 }
 
-#: Action and advice for each slowdown that a workload causes itself.
-_OWN_CAUSES: Final = {
-    "cpu_limit": ("raise_cpu_limit", "It is slower while its own CPU limit throttles it. Raise or remove the limit."),
-    "own_load": ("add_replicas", "It is slower when its own request rate is high. Add replicas or scale up earlier."),
-    "shared_backend": (
-        "check_backend",
-        "It is slower on all nodes at once. Check the databases and services that it calls. Moving it will not help.",
-    ),
-}
-#: Likewise for the causes in `NODE_CAUSES`.
-_NODE_CAUSES: Final = {
-    "slow_node": (
-        "drain_node",
-        "No pod explains this. Look for CPU steal or a process outside pods, and drain or replace the node.",
-    ),
-    "overcommitted_node": (
-        "raise_requests",
-        "Many pods together fill the node's CPUs. Raise the requests of those that use more than they request.",
-    ),
-    "slow_replica": ("move_replica", "Move it to another node to see whether the slowness stays behind."),
-}
-_SHARED_CAUSE_ADVICE: Final = (
-    "It is slower while the other workload is busy on any node, so moving it will not help. Look for a disk, network"
-    " link or backend that both use."
-)
+#: The slowdowns that a workload causes itself.
+OWN_CAUSES: Final = ("cpu_limit", "own_load", "shared_backend")
 RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
 
 
@@ -104,10 +81,9 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         victims: The workloads that a node slowed down.
         periods: Start and end of each time in which it did.
         detail: What is different about the node, as a phrase.
-        action: Code of the advice: ``anti_affinity``, ``spread_replicas``, ``limit_aggressor``, ``add_node``,
-            ``raise_cpu_limit``, ``add_replicas``, ``check_backend``, ``drain_node``, ``raise_requests`` or
-            ``move_replica``.
-        advice: What to do, in sentences.
+        underrequested: The workloads that exceeded their CPU requests most on an overcommitted node.
+        contention: How the aggressor slows the victim down. Only a scan has it.
+        reference: The measurements with which ``scan --baseline`` compares.
     """
 
     rank: int | None = None
@@ -132,8 +108,9 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     victims: list[str] = []
     periods: list[tuple[datetime, datetime]] = []
     detail: str = ""
-    action: str
-    advice: str
+    underrequested: list[str] = []
+    contention: Contention | None = None
+    reference: Reference | None = None
 
     @property
     def is_tail_only(self) -> bool:
@@ -192,13 +169,18 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         workloads: Number of workloads and functions.
         assessed: Number of those that were assessed as victims.
         coverage: The same for services and requests. Only a scan has it.
+        plan: What to do, by descending gain. `rules.remedies.plan` adds it.
+        baseline: The answer to ``scan --baseline``.
         findings: The noisy neighbours, by descending latency cost. Those from CPU pressure come last.
         other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
+        cpu_usage: Usage, request and limit of the workloads that are involved in any of these. Only a scan has it.
         neighbours: The verdicts on all other pairs that shared a node.
         not_assessed: The workloads that could not be assessed, services first.
         latency_metrics: The metric that a scan used for each workload.
         notes: Missing data and limitations, in sentences.
         breakdown: The answer to ``scan --workload``.
+        source: The Prometheus server that a scan read, without credentials.
+        nodes: The nodes at the end of the period, if they are known.
     """
 
     since: datetime | None = None
@@ -206,13 +188,18 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     workloads: int = 0
     assessed: int = 0
     coverage: Coverage | None = None
+    plan: list[Action] = []
+    baseline: Comparison | None = None
     findings: list[Finding] = []
     other_causes: list[Finding] = []
+    cpu_usage: list[CpuUsage] = []
     neighbours: list[Neighbours] = []
     not_assessed: list[NotAssessed] = []
     latency_metrics: dict[str, str] = {}
     notes: list[str] = []
     breakdown: Breakdown | None = None
+    source: str = ""
+    nodes: list[str] = []
 
     def count_pairs(self, verdict: str) -> int:
         """Return the number of pairs that have a verdict of `Neighbours`."""
@@ -224,7 +211,6 @@ def build_findings(
     workloads: pd.DataFrame,
     node_causes: pa.Table,
     *,
-    nodes: int = 0,
     knows_calls: bool = False,
     is_reported: Callable[[str], bool] = lambda workload: True,
 ) -> Findings:
@@ -234,7 +220,6 @@ def build_findings(
         pairs: The columns of `WINDOW_ESTIMATES`. The signal is null for pairs of functions.
         workloads: The columns of `WORKLOAD_ASSESSMENTS`.
         node_causes: Rows of `NODE_CAUSES`.
-        nodes: Number of nodes in the cluster, or 0 if it is unknown.
         knows_calls: Whether any calls between workloads are known.
         is_reported: Selects the workloads that are reported as victims.
     """
@@ -252,7 +237,7 @@ def build_findings(
     return Findings(
         workloads=len(workloads),
         assessed=len(workloads) - len(skipped),
-        findings=rank_neighbours(pairs, single_node=nodes == 1),
+        findings=rank_neighbours(pairs),
         other_causes=sorted(
             other_causes, key=lambda each: (-(each.latency_cost_s_per_day or 0), -(each.slowdown or 0), each.victim)
         ),
@@ -271,13 +256,12 @@ def read_findings(snapshot: Snapshot, cluster: str) -> Findings:
     functions = pd.DataFrame({"workload": _profile_functions(tables).index, "assessed": True})
     workloads = pd.concat([workloads[workloads["assessed"]], functions, workloads]).drop_duplicates("workload")
     knows_calls = bool(snapshot.learning.get(cluster, {}).get("windows", {}).get("calls"))
-    findings = build_findings(
-        pairs, workloads, tables["node_causes"], nodes=tables["nodes"].num_rows, knows_calls=knows_calls
-    )
+    findings = build_findings(pairs, workloads, tables["node_causes"], knows_calls=knows_calls)
     problem, advice = describe_usable_share(snapshot.attribution.get(cluster, {}), below=0.99)
     return msgspec.structs.replace(
         findings,
         since=pc.min(tables["pairs"]["period_start"]).as_py(),
+        nodes=tables["nodes"]["node"].to_pylist(),
         until=pc.max(tables["pairs"]["period_end"]).as_py(),
         notes=[*findings.notes, *([f"{problem.capitalize()}. To raise the share, {advice}."] if problem else [])],
     )
@@ -307,14 +291,14 @@ def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     )
 
 
-def rank_neighbours(pairs: pd.DataFrame, *, single_node: bool = False) -> list[Finding]:
+def rank_neighbours(pairs: pd.DataFrame) -> list[Finding]:
     """Return the noisy neighbours among the pairs of `build_findings`, in the order of `Findings.findings`."""
     pairs = pairs[_is_finding(pairs)]
     ranked = pairs.assign(is_weak=pairs["signal"].eq("cpu_pressure")).sort_values(
         ["is_weak", "latency_cost_s_per_day", "slowdown", "victim", "aggressor"],
         ascending=[True, False, False, True, True],
     )
-    return [_describe_neighbour(rank, row, single_node) for rank, row in enumerate(to_records(ranked), 1)]
+    return [_describe_neighbour(rank, row) for rank, row in enumerate(to_records(ranked), 1)]
 
 
 def read_plots(snapshot: Snapshot, cluster: str) -> dict[tuple[str, str], PairPlot]:
@@ -328,6 +312,9 @@ def read_plots(snapshot: Snapshot, cluster: str) -> dict[tuple[str, str], PairPl
 def shorten_names(findings: Findings) -> dict[str, str]:
     """Apply `omit_kinds` to all workloads that the findings mention."""
     names = {*(entry.workload for entry in findings.not_assessed), *findings.latency_metrics}
+    names |= {usage.workload for usage in findings.cpu_usage}
+    for outcome in findings.baseline.outcomes if findings.baseline else ():
+        names |= {outcome.victim, outcome.aggressor}
     for finding in (*findings.findings, *findings.other_causes):
         names |= {finding.victim, finding.aggressor, finding.related, *finding.victims}
     for group in findings.neighbours:
@@ -347,6 +334,12 @@ def omit_kinds(names: set[str]) -> dict[str, str]:
 def format_change(slowdown: float | None) -> str:
     """Format a slowdown in whole percent, with its sign: 0.784 becomes "+78 %"."""
     return "-" if slowdown is None else f"{round(100 * slowdown):+,} %"
+
+
+def format_cores(cores: float) -> str:
+    """Format an amount of CPU as a Kubernetes quantity: "250m", "2"."""
+    millicores = round(1000 * cores)
+    return f"{millicores}m" if millicores % 1000 else str(millicores // 1000)
 
 
 def _kind(workload: str) -> str:
@@ -383,35 +376,13 @@ def _is_finding(pairs: pd.DataFrame) -> "pd.Series[bool]":
     return pairs["status"].eq("observed") & (pairs["probability"] >= MIN_PROBABILITY) & pairs["slowdown"].notna()
 
 
-def _describe_neighbour(rank: int, row: Mapping[str, Any], single_node: bool) -> Finding:
-    victim, aggressor, resource = row["victim"], row["aggressor"], row["resource"] or ""
-    usage = f"{RESOURCE_NAMES.get(resource, 'resource')} usage"
-    if single_node:
-        action, advice = "add_node", f"There is only one node. Add another, or limit the aggressor's {usage}."
-    elif victim == aggressor:
-        action, advice = "spread_replicas", "Its replicas slow each other down. Spread them with pod anti-affinity."
-    elif "daemonset" in (_kind(victim), _kind(aggressor)):
-        action, advice = "limit_aggressor", f"A DaemonSet runs on every node, so limit the aggressor's {usage}."
-    else:
-        action, advice = "anti_affinity", "Keep the two on different nodes with pod anti-affinity."
-    remote = row["remote_slowdown"] if (row["remote_slowdown"] or 0.0) >= MIN_REMOTE_SLOWDOWN else None
-    if remote is not None:
-        advice += (
-            f" Replicas on other nodes also slow down, by {format_change(remote)}. Moving pods will not remove that"
-            " part: look for a disk, network link or backend that the nodes share."
-        )
-    if row["signal"] != "cpu_pressure" and row["last_met"] and row["latency_cost_s_per_day"] is None:
-        advice += f" They have not shared a node since {row['last_met']:%Y-%m-%d}."
-    if row["signal"] == "cpu_pressure":
-        advice += " This is weaker evidence: the victim has no latency metric, so its CPU pressure was used."
+def _describe_neighbour(rank: int, row: Mapping[str, Any]) -> Finding:
     return Finding(
         rank=rank,
         cause="neighbour",
         signal=row["signal"] or "latency",
-        resource=resource,
-        remote_slowdown=remote,
-        action=action,
-        advice=advice,
+        resource=row["resource"] or "",
+        remote_slowdown=row["remote_slowdown"] if (row["remote_slowdown"] or 0.0) >= MIN_REMOTE_SLOWDOWN else None,
         **{name: row[name] for name in ("victim", "aggressor", "slowdown", "low", "high", "probability")},
         at_least=bool(row["at_least"]),
         **{name: row[name] for name in ("baseline_latency_s", "slow_request_increase", "last_met")},
@@ -422,19 +393,16 @@ def _describe_neighbour(rank: int, row: Mapping[str, Any], single_node: bool) ->
 def _list_node_causes(node_causes: pa.Table, is_reported: Callable[[str], bool]) -> Iterator[Finding]:
     for row in node_causes.select(NODE_CAUSES.names).to_pylist():
         if victims := [name for name in row["victims"] if is_reported(name)]:
-            action, advice = _NODE_CAUSES[row["cause"]]
             periods = [tuple(datetime.fromtimestamp(time, UTC) for time in period) for period in row["periods"]]
             victim = victims[0] if row["cause"] == "slow_replica" else ""
-            yield Finding(
-                **row | {"victims": victims, "periods": periods}, victim=victim, action=action, advice=advice
-            )
+            yield Finding(**row | {"victims": victims, "periods": periods}, victim=victim)
 
 
 def _list_own_causes(workloads: pd.DataFrame) -> Iterator[Finding]:
-    for cause, (action, advice) in _OWN_CAUSES.items():
+    for cause in OWN_CAUSES:
         for row in to_records(workloads.dropna(subset=f"{cause}_slowdown")):
             slowdown = row[f"{cause}_slowdown"]
-            yield Finding(cause=cause, victim=row["workload"], slowdown=slowdown, action=action, advice=advice)
+            yield Finding(cause=cause, victim=row["workload"], slowdown=slowdown)
 
 
 def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[Finding]:
@@ -446,8 +414,6 @@ def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[Finding]:
             related=row["aggressor"],
             slowdown=row["remote_slowdown"],
             signal=row["signal"] or "latency",
-            action="check_backend",
-            advice=_SHARED_CAUSE_ADVICE,
         )
 
 

@@ -30,17 +30,6 @@ def read_latency_sources(con: DuckDBPyConnection, cluster: str) -> dict[str, Lat
     return {workload: LatencySource(*source) for workload, *source in con.execute(query, [cluster]).fetchall()}
 
 
-def read_selectors(con: DuckDBPyConnection, cluster: str) -> dict[str, str | None]:
-    """Return each workload's label selector as JSON, or None if it is unknown."""
-    return dict(con.execute("SELECT workload, selector FROM workloads WHERE cluster = ?", [cluster]).fetchall())
-
-
-def count_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
-    """Return the number of nodes that have windows from `since` on."""
-    query = 'SELECT count(DISTINCT node) FROM windows WHERE cluster = ? AND "time" >= ?'
-    return int(con.execute(query, [cluster, since]).fetchall()[0][0])
-
-
 def read_nodes(con: DuckDBPyConnection, cluster: str) -> dict[str, NodeFacts]:
     """Return the latest facts about each node."""
     rows = con.execute(

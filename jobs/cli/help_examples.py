@@ -9,6 +9,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "scan",
         "scan --prometheus http://localhost:9090 --html report.html",
         "scan --days 2 --namespace shop --patches patches",
+        "scan --baseline before.json --fail-on-new -o markdown",
         "scan --prometheus https://mimir/prometheus --tenant a -o json",
     ),
     "collect": ("collect", "collect nodes placements --cluster edge", "collect usage -o json"),

@@ -7,9 +7,9 @@ from typing import Annotated
 import typer
 
 from jobs.cli.common import (
+    EXIT_NEGATIVE,
     EXIT_OK,
     EXIT_PARTIAL,
-    Output,
     parse_time,
     progress_bar,
     report,
@@ -23,6 +23,14 @@ class _Cloud(Enum):
     sigv4 = "sigv4"
     google = "google"
     azure = "azure"
+
+
+class _Format(Enum):
+    table = "table"
+    json = "json"
+    yaml = "yaml"
+    csv = "csv"
+    markdown = "markdown"
 
 
 def register(app: typer.Typer) -> None:
@@ -56,10 +64,16 @@ def scan(
         Path | None, typer.Option("--html", metavar="FILE", help="write a self-contained report with plots")
     ] = None,
     patches: Annotated[
-        Path | None, typer.Option("--patches", metavar="DIR", help="write a Kustomize patch for each victim")
+        Path | None, typer.Option("--patches", metavar="DIR", help="write the plan as Kustomize patches")
     ] = None,
+    baseline: Annotated[
+        Path | None, typer.Option("--baseline", metavar="FILE", help="check the findings of an earlier -o json")
+    ] = None,
+    fail_on_new: Annotated[
+        bool, typer.Option("--fail-on-new", help="exit with 1 if a noisy neighbour is not in the baseline")
+    ] = False,
     limit: Annotated[int, typer.Option("--limit", min=1, help="number of findings in the table")] = 10,
-    output: Output = Format.table,
+    output: Annotated[_Format, typer.Option("--output", "-o", help="output format")] = _Format.table,
     kubeconfig: Annotated[
         Path | None, typer.Option("--kubeconfig", metavar="FILE", help="default: $KUBECONFIG, or ~/.kube/config")
     ] = None,
@@ -108,16 +122,17 @@ def scan(
 ) -> None:
     """Find noisy neighbours in Prometheus's history.
 
-    The command ranks the workloads that slow each other down by the latency that they cost, and says what to do. It
-    also lists the workloads that it could not assess. It only reads from the cluster, and ignores the settings file.
+    The command finds the workloads that slow each other down, and ranks the remedies by the time that they recover.
+    It also lists the workloads that it could not assess. It only reads the cluster, and ignores the settings file.
 
-    The exit code is 0 whether or not there are findings. It is 3 if Prometheus is unavailable, or if --patches could
-    not write a patch for a victim that needs one.
+    Findings change the exit code only with --fail-on-new. It is 3 if Prometheus is unavailable, or if --patches could
+    not write a patch for a change in the plan.
     """
+    from jobs.report.markdown import render_markdown
     from jobs.report.terminal import render_summary
     from jobs.runtime import logs
     from jobs.scan import output_files
-    from jobs.scan.analysis import CSV_COLUMNS, run_scan
+    from jobs.scan.analysis import run_scan
     from jobs.scan.history import ScanOptions
 
     if not command.find_root().params.get("verbose"):
@@ -144,6 +159,7 @@ def scan(
         match=match,
         latency_metrics=tuple(latency_metric or ()),
         monitoring_namespaces=tuple(monitoring_namespace or ()),
+        baseline=baseline,
         cache_directory=cache_dir,
     )
     output_files.check_destinations(html, patches)
@@ -154,23 +170,22 @@ def scan(
     # The files come first, because a reader such as `head` may close standard output.
     if html is not None:
         output_files.write_report(result, html)
-    written = None if patches is None else output_files.write_patches(result, patches)
+    written = None if patches is None else output_files.write_patches(findings.plan, patches)
 
-    if output is Format.table:
+    if output is _Format.table:
         typer.echo(render_summary(findings, limit), nl=False)
-    elif output is Format.csv:
-        rows = (
-            {name: getattr(row, name) for name in CSV_COLUMNS} for row in findings.findings + findings.other_causes
-        )
-        typer.echo(render_rows(CSV_COLUMNS, rows, output), nl=False)
+    elif output is _Format.markdown:
+        typer.echo(render_markdown(findings, limit), nl=False)
+    elif output is _Format.csv:
+        typer.echo(render_rows(output_files.CSV_COLUMNS, output_files.list_csv_rows(findings), Format.csv), nl=False)
         if findings.not_assessed:
             warn(f"{len(findings.not_assessed):,} of {findings.workloads:,} workloads were not assessed; see -o json")
         for note in findings.notes:
             warn(note)
     else:
-        typer.echo(render_document(findings, output), nl=False)
+        typer.echo(render_document(findings, Format(output.value)), nl=False)
 
-    if output is Format.table and (html or patches or findings.findings):
+    if output is _Format.table and (html or patches or findings.plan):
         report("")
     if html is not None:
         report(f"Wrote the report to {html}.")
@@ -178,6 +193,8 @@ def scan(
         report(f"Wrote {len(written.files):,} {'patch' if len(written.files) == 1 else 'patches'} to {patches}.")
         for problem in written.problems:
             warn(problem)
-    if output is Format.table and findings.findings and html is None and patches is None:
-        report("Add --html report.html for plots, or --patches DIR for anti-affinity patches.")
+    if output is _Format.table and findings.plan and html is None and baseline is None:
+        report("Add --html report.html for plots. To check a fix later, save -o json now and pass it to --baseline.")
+    if fail_on_new and (findings.baseline.new_findings if findings.baseline else findings.findings):
+        raise typer.Exit(EXIT_NEGATIVE)
     raise typer.Exit(EXIT_PARTIAL if written is not None and written.problems else EXIT_OK)

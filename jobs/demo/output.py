@@ -54,7 +54,8 @@ def print_scan(recording: ServiceRecording, findings: Findings, html: Path | Non
     print_line()
     print_line(_describe_detections(count_scan_detections(recording, findings.findings), THRESHOLD))
     report = "Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}"
-    _write(wrap_text(f"Keep these pairs apart with pod anti-affinity. {report}"))
+    first = f"First action: {findings.plan[0].title} " if findings.plan else ""
+    _write(wrap_text(first + report))
 
 
 def print_introduction(recording: Recording) -> None:

@@ -7,6 +7,7 @@ from importlib import resources
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from featurestore.finding_records import Action
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import Finding, Findings, Neighbours, format_change, shorten_names
 from jobs.report import wording
@@ -22,12 +23,6 @@ _TOP_ROWS: Final = 10
 _MAX_NAMES: Final = 30
 _MAX_NAMES_IN_CARD: Final = 8
 _VERDICTS: Final = {"suspected": "Suspected", "cleared": "Cleared", "related": "Related", "unknown": "Unknown"}
-_ACTIONS: Final = {
-    "anti_affinity": "Keep apart",
-    "spread_replicas": "Spread replicas",
-    "limit_aggressor": "Limit the aggressor",
-    "add_node": "Add a node",
-}
 
 
 def read_style_sheet() -> str:
@@ -84,8 +79,22 @@ def _findings(findings: Findings, plots: Plots, limit: int, level: int) -> Eleme
     if findings.breakdown:
         summary, lines = wording.describe_breakdown(findings.breakdown, names)
         parts += [element("p", "", summary), build_table("Why the service was slow", ("Cause", "Effect"), lines)]
+    if findings.baseline:
+        title, outcomes = (
+            wording.describe_comparison(findings.baseline),
+            wording.list_outcomes(findings.baseline, names),
+        )
+        table = build_table(title, wording.OUTCOME_HEADERS, outcomes[:MAX_ROWS], len(outcomes))
+        parts += [element(heading, "part", title), table]
+    if findings.plan:
+        actions = (_action(action, names) for action in findings.plan)
+        parts += [element(heading, "part", "What to do"), element("ol", "plan", *actions)]
     if shown:
-        parts += [*_ranking(shown, len(findings.findings), names), element("p", "help", wording.COLUMN_HELP)]
+        parts += [element(heading, "part", "Evidence"), *_ranking(shown, len(findings.findings), names)]
+        parts.append(element("p", "help", wording.COLUMN_HELP))
+    if usage := wording.list_usage(findings, names):
+        headers = [wording.USAGE_HEADERS[0], *(f"#{header}" for header in wording.USAGE_HEADERS[1:])]
+        parts.append(build_table("CPU usage of one pod", headers, usage[:_MAX_NAMES], len(usage)))
     parts += (
         _card(
             finding,
@@ -126,6 +135,17 @@ def _scope(findings: Findings) -> Element:
     return element("p", "quiet", " · ".join(parts))
 
 
+def _action(action: Action, names: Names) -> Element:
+    lines = wording.describe_action(action, names)
+    return element(
+        "li",
+        "",
+        element("p", "title", action.title),
+        *(element("p", "", element("span", "quiet", f"{label}: "), text) for label, text in lines),
+        *(element("code", "", change.command) for change in action.changes if change.command),
+    )
+
+
 def _name(workload: str, names: Names) -> Element:
     return element("span", "name", names[workload], title=workload)
 
@@ -154,16 +174,15 @@ def _ranking(shown: Sequence[Finding], total: int, names: Names) -> Iterator[Ele
         (
             element("a", "", str(finding.rank), href=f"#finding-{finding.rank}"),
             _name(finding.victim, names),
-            _name(finding.aggressor, names),
+            element("span", "", _name(finding.aggressor, names), *_badges(finding)),
             element("strong", "", wording.format_slowdown(finding)),
             element("span", "range", _interval_bar(finding, scale), wording.format_interval(finding)),
             format_change(finding.slow_request_increase),
             wording.format_cost(finding),
-            element("span", "", _ACTIONS[finding.action], *_badges(finding)),
         )
         for finding in shown
     ]
-    headers = ("#Rank", "Victim", "Aggressor", "#Slowdown", "90 % interval", "#Tail", "#Time lost", "What to do")
+    headers = ("#Rank", "Victim", "Aggressor", "#Slowdown", "90 % interval", "#Tail", "#Time lost")
     top, rest = rows[:_TOP_ROWS], rows[_TOP_ROWS:]
     yield build_table("Noisy neighbours, ranked by the latency that they cost", headers, top, 0 if rest else total)
     if rest:
@@ -222,7 +241,6 @@ def _card(
         element("p", "quiet", "No plot was saved for this finding.")
         if plot is None
         else render_plot(plot, names[finding.victim], names[finding.aggressor]),
-        element("p", "", element("strong", "", "What to do: "), finding.advice),
         element("p", "quiet", f"Cleared for this victim: {wording.join_names(cleared, _MAX_NAMES_IN_CARD)}.")
         if cleared
         else None,
@@ -234,16 +252,15 @@ def _other_causes(causes: Sequence[Finding], names: Names) -> Element:
     rows = (
         (
             wording.capitalize(wording.CAUSES[finding.cause]),
-            wording.describe_other_cause(finding, names),
+            element("span", "", wording.describe_other_cause(finding, names), *_badges(finding)),
             wording.format_slowdown(finding),
             wording.format_cost(finding),
-            element("span", "", finding.advice, *_badges(finding)),
         )
         for finding in causes[:MAX_ROWS]
     )
     return build_table(
         "Slowdowns without a noisy neighbour",
-        ("Cause", "Where", "#Slowdown", "#Time lost", "What to do"),
+        ("Cause", "Where", "#Slowdown", "#Time lost"),
         rows,
         len(causes),
     )

@@ -12,6 +12,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from featurestore.finding_records import Action
 from featurestore.findings.ranking import Finding, Findings, format_change, shorten_names
 from jobs.report import wording
 from jobs.runtime.json_conversion import escape_unprintable
@@ -19,6 +20,8 @@ from jobs.runtime.json_conversion import escape_unprintable
 DEFAULT_LIMIT: Final = 10
 _MIN_WIDTH, _MAX_WIDTH = 72, 100
 _MAX_NAMES: Final = 5
+#: A longer command is left to --patches and the other formats.
+_MAX_COMMAND_LENGTH: Final = 160
 #: Stands for a space until the text is wrapped, because Rich also breaks lines at a no-break space.
 _UNBREAKABLE_SPACE: Final = "\ue000"
 
@@ -32,7 +35,7 @@ def render_summary(findings: Findings, limit: int = DEFAULT_LIMIT) -> str:
     buffer = io.StringIO()
     console = Console(file=buffer, width=width, force_terminal=is_terminal)
     for part in _sections(findings, limit):
-        console.print(part)
+        console.print(part, soft_wrap=isinstance(part, Text) and bool(part.no_wrap))
     return "".join(f"{line.rstrip()}\n" for line in buffer.getvalue().replace(_UNBREAKABLE_SPACE, " ").splitlines())
 
 
@@ -47,12 +50,22 @@ def _sections(findings: Findings, limit: int) -> Iterator[RenderableType]:
     if findings.breakdown:
         summary, lines = wording.describe_breakdown(findings.breakdown, names)
         yield from _section(summary, lines or [("", "No time was lost.")])
+    if findings.baseline:
+        outcomes = wording.list_outcomes(findings.baseline, names)
+        lines = [(verdict, f"{subject}: {result}") for verdict, subject, result in outcomes[:limit]]
+        yield from _section(wording.describe_comparison(findings.baseline), lines or [("", "It had no findings.")])
+    yield from _plan(findings.plan, names, max(limit // 2, 1))
     if shown := findings.findings[:limit]:
-        yield Padding(_ranking(shown, names), (1, 0, 0, 0), expand=False)
+        yield Padding(_text("Evidence", "bold"), (1, 0, 0, 0))
+        yield _ranking(shown, names)
         if (omitted := len(findings.findings) - limit) > 0:
             yield _text(f"... and {omitted:,} more; use --limit, --html or -o csv to see them.", "dim")
         yield Padding(_text(wording.COLUMN_HELP, "dim"), (1, 0, 0, 0))
-    yield from _section("What to do", _advice(shown))
+    if usage := wording.list_usage(findings, names)[:limit]:
+        table = Table(*wording.USAGE_HEADERS, box=None, pad_edge=False, header_style="bold")
+        for row in usage:
+            table.add_row(*map(_text, row))
+        yield Padding(table, (1, 0, 0, 0), expand=False)
     yield from _section("Slow for other reasons", _other_causes(findings.other_causes, names, limit))
     yield from _section("Other neighbours", _neighbours(findings, names))
     not_assessed = [
@@ -115,25 +128,23 @@ def _ranking(shown: Sequence[Finding], names: Names) -> Table:
     return table
 
 
-def _advice(shown: Sequence[Finding]) -> list[tuple[str, str]]:
-    """Return each distinct advice once, with the ranks that it applies to."""
-    ranks: dict[str, list[int]] = {}
-    for finding in shown:
-        ranks.setdefault(finding.advice, []).append(finding.rank or 0)
-    return [(_format_ranks(numbers), advice) for advice, numbers in ranks.items()]
-
-
-def _format_ranks(ranks: Sequence[int]) -> str:
-    """Format ascending ranks with ranges: "1-3, 5"."""
-    starts = [rank for rank in ranks if rank - 1 not in ranks]
-    ends = [rank for rank in ranks if rank + 1 not in ranks]
-    return ", ".join(
-        str(start) if start == end else f"{start}-{end}" for start, end in zip(starts, ends, strict=True)
-    )
+def _plan(plan: Sequence[Action], names: Names, limit: int) -> Iterator[RenderableType]:
+    """Yield the first `limit` actions. Commands are not wrapped, so that they can be copied."""
+    for action in plan[:limit]:
+        yield from _section(f"{action.rank}. {action.title}", wording.describe_action(action, names))
+        commands = [change.command for change in action.changes if change.command]
+        if len(commands) > 2 * limit or any(len(command) > _MAX_COMMAND_LENGTH for command in commands):
+            yield _text("  Get the patches with --patches DIR, or the commands with -o markdown.", "dim")
+        else:
+            yield from (Text(f"  $ {escape_unprintable(command)}", "green", no_wrap=True) for command in commands)
+    if len(plan) > limit:
+        yield _text(
+            f"... and {wording.count_noun(len(plan) - limit, 'more action')}; see --html or -o markdown.", "dim"
+        )
 
 
 def _other_causes(causes: Sequence[Finding], names: Names, limit: int) -> list[tuple[str, str]]:
-    """Return the first entries of each cause, followed by its advice."""
+    """Return the first entries of each cause."""
     by_cause: dict[str, list[Finding]] = {}
     for finding in causes:
         by_cause.setdefault(finding.cause, []).append(finding)
@@ -146,8 +157,8 @@ def _other_causes(causes: Sequence[Finding], names: Names, limit: int) -> list[t
             + (f"; {wording.format_cost(finding)} lost" if finding.latency_cost_s_per_day else "")
             for finding in group[:shown]
         ]
-        omitted = f"... and {len(group) - shown:,} more. " if len(group) > shown else ""
-        rows += zip([label, *[""] * len(entries)], [*entries, omitted + group[0].advice], strict=True)
+        entries += [f"... and {len(group) - shown:,} more."] * (len(group) > shown)
+        rows += zip([label, *[""] * (len(entries) - 1)], entries, strict=True)
     return rows
 
 

@@ -1,12 +1,12 @@
-"""Phrases and number formats that the terminal summary and the HTML report share."""
+"""Phrases and number formats that the terminal summary and the HTML and Markdown reports share."""
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.finding_records import Breakdown
-from featurestore.findings.ranking import MIN_PROBABILITY, Finding, Findings, format_change
+from featurestore.finding_records import Action, Breakdown, Comparison
+from featurestore.findings.ranking import MIN_PROBABILITY, OWN_CAUSES, Finding, Findings, format_change, format_cores
 from pipeline.objects.workloads import is_batch
 from pipeline.timestamp_format import format_minute
 
@@ -28,6 +28,11 @@ COLUMN_HELP: Final = (
     " requests."
 )
 
+USAGE_HEADERS: Final = ("Workload", "Pods", "Mean CPU", "Busy CPU", "Request", "Limit")
+OUTCOME_HEADERS: Final = ("Verdict", "Finding", "Result")
+_VERDICTS: Final = {"still_there": "still there", "fixed": "fixed", "too_early": "too early to tell"}
+_MAX_CHANGES: Final = 4
+
 
 def count_noun(count: int, noun: str) -> str:
     """Format a count with its noun: "1 node", "1,200 nodes"."""
@@ -44,7 +49,7 @@ def format_duration(seconds: float) -> str:
 
 def format_slowdown(finding: Finding) -> str:
     """Format a slowdown, with a qualifier if it is a bound. A workload's own causes refer to its worst periods."""
-    is_own = finding.cause in ("cpu_limit", "own_load", "shared_backend")
+    is_own = finding.cause in OWN_CAUSES
     return ("up to " if is_own else "≥ " if finding.at_least else "") + format_change(finding.slowdown)
 
 
@@ -90,6 +95,71 @@ def describe_breakdown(breakdown: Breakdown, names: Mapping[str, str]) -> tuple[
         cost = f", which explains {format_duration(suspect.lost_s)}" if suspect.lost_s else ""
         lines.append((f"Suspect {rank}", f"{names[suspect.workload]} was busier on {suspect.node}{cost}. {evidence}"))
     return summary, lines
+
+
+def describe_action(action: Action, names: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return labelled lines on an action: its gain, reason, cost, changes that its title omits, and warnings."""
+    gain = ""
+    if action.gain_share is not None:
+        ranks = f"finding{'s' * (len(action.findings) > 1)} {_format_ranks(action.findings)}"
+        time = f"{format_duration(action.gain_s_per_day)}/day, " if action.gain_s_per_day else ""
+        gain = f"About {time}{format_share(action.gain_share)} of {ranks if action.findings else 'this slowdown'}."
+    restarts = join_names([names[name] for name in action.restarts], _MAX_CHANGES)
+    restarts = (
+        f"Restarts {restarts}."
+        if restarts
+        else "Applies from the next run." * bool(action.findings and action.changes)
+    )
+    changes = [f"{names.get(each.target, each.target)}: {each.summary}" for each in action.changes]
+    is_in_title = len(changes) == 1 and bool(action.changes[0].command)
+    lines = [
+        ("Gain", gain),
+        ("Why", action.reason),
+        ("Cost", f"{action.cost} {restarts}".strip()),
+        ("Changes", "" if is_in_title else join_names(changes, _MAX_CHANGES, "; ")),
+        *(("Note", note) for note in action.notes),
+    ]
+    return [(label, text) for label, text in lines if text]
+
+
+def list_usage(findings: Findings, names: Mapping[str, str]) -> list[tuple[str, ...]]:
+    """Return the rows for `USAGE_HEADERS`, starting with the workloads that exceed their requests most."""
+    return [
+        (
+            *(
+                names[usage.workload],
+                f"{usage.pods:,}",
+                format_cores(usage.mean_cores),
+                format_cores(usage.busy_cores),
+            ),
+            "unknown"
+            if usage.request_cores is None
+            else format_cores(usage.request_cores)
+            if usage.request_cores
+            else "none",
+            format_cores(usage.limit_cores) if usage.limit_cores else "-",
+        )
+        for usage in sorted(findings.cpu_usage, key=lambda usage: (usage.request_cores or 0.0) - usage.busy_cores)
+    ]
+
+
+def describe_comparison(comparison: Comparison) -> str:
+    """Count the verdicts on an earlier scan's findings, and the new findings."""
+    verdicts = [outcome.verdict for outcome in comparison.outcomes]
+    counts = [f"{verdicts.count(code):,} {text}" for code, text in _VERDICTS.items() if code in verdicts]
+    new = f"new: {_format_ranks(comparison.new_findings)}" if comparison.new_findings else "none new"
+    return f"Findings since {format_minute(comparison.since.astimezone(UTC))} UTC: {', '.join([*counts, new])}"
+
+
+def list_outcomes(comparison: Comparison, names: Mapping[str, str]) -> list[tuple[str, str, str]]:
+    """Return the rows for `OUTCOME_HEADERS`, in the order of the earlier scan."""
+    rows = []
+    for each in comparison.outcomes:
+        cause = f"next to {names[each.aggressor]}" if each.aggressor else f"({CAUSES.get(each.cause, each.cause)})"
+        interval = f"90 % interval {format_change(each.low)} to {format_change(each.high)}"
+        change = "" if each.change is None else f"Latency {format_change(each.change)} ({interval}). "
+        rows.append((_VERDICTS[each.verdict], f"{names[each.victim] or each.node} {cause}", change + each.reason))
+    return rows
 
 
 def format_cost(finding: Finding) -> str:
@@ -160,15 +230,24 @@ def group_not_assessed(findings: Findings) -> list[tuple[str, list[str]]]:
     return sorted(groups.items(), key=lambda group: (is_batch(group[1][0]), -len(group[1])))
 
 
-def join_names(names: list[str], limit: int) -> str:
+def join_names(names: list[str], limit: int, separator: str = ", ") -> str:
     """Join at most `limit` names, and count the rest."""
     rest = f" and {len(names) - limit:,} more" if len(names) > limit else ""
-    return ", ".join(names[:limit]) + rest
+    return separator.join(names[:limit]) + rest
 
 
 def capitalize(text: str) -> str:
     """Capitalise the first letter and leave the others as they are."""
     return text[:1].upper() + text[1:]
+
+
+def _format_ranks(ranks: Sequence[int]) -> str:
+    """Format ascending ranks with ranges: "1-3, 5"."""
+    starts = [rank for rank in ranks if rank - 1 not in ranks]
+    ends = [rank for rank in ranks if rank + 1 not in ranks]
+    return ", ".join(
+        str(start) if start == end else f"{start}-{end}" for start, end in zip(starts, ends, strict=True)
+    )
 
 
 def _two_digits(value: float) -> str:

@@ -8,25 +8,21 @@ from typing import Final
 
 import msgspec
 import pyarrow as pa
-from duckdb import DuckDBPyConnection
 
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
-from featurestore.findings.ranking import Finding, Findings, build_findings
+from featurestore.findings.ranking import Findings, build_findings
 from featurestore.numeric.parallel_map import map_ordered
 from featurestore.services.analysis import analyze_windows
 from featurestore.services.breakdown import Question
-from featurestore.store import collected_windows, queries, window_queries
+from featurestore.store import queries, window_queries
 from jobs.scan.coverage import add_coverage
 from jobs.scan.history import MAX_DAYS, Progress, ScanHistory, ScanOptions, open_history
+from jobs.scan.remedies import add_remedies, read_baseline
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput
-from pipeline.records import Period
 from pipeline.schemas import WINDOWS
-
-#: The columns of ``scan -o csv``.
-CSV_COLUMNS: Final = tuple(name for name in Finding.__struct_fields__ if name not in ("victims", "periods"))
 
 #: Of a longer history, only the most recent windows are analysed. This bounds the memory.
 _MAX_WINDOWS: Final = 12_000_000
@@ -46,16 +42,12 @@ class ScanResult:
         findings: The findings, with notes on missing data.
         source: The URL of Prometheus or the name of its Service, without credentials.
         plots: Plot data by victim and aggressor.
-        selectors: Each workload's label selector as JSON, or None if it is unknown.
-        nodes: Number of nodes that ran a pod in the last hour of the period.
         windows: The analysed rows of `pipeline.schemas.WINDOWS`.
     """
 
     findings: Findings
     source: str
     plots: Mapping[tuple[str, str], PairPlot] = field(default_factory=dict)
-    selectors: Mapping[str, str | None] = field(default_factory=dict)
-    nodes: int = 0
     windows: pa.Table = field(default_factory=WINDOWS.empty_table)
 
 
@@ -73,9 +65,13 @@ def run_scan(options: ScanOptions, start_task: StartTask = lambda name, unit: la
         if options.workload is not None:
             length += max(_REFERENCE_MULTIPLE * length, _MIN_REFERENCE)
         options = replace(options, days=min(length / timedelta(days=1), MAX_DAYS))
+    baseline = read_baseline(options.baseline) if options.baseline else None
     reading = start_task("reading Prometheus", "minutes")
     with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60)) as history:
-        return _analyze(history, options, start_task("analysing", "workloads"))
+        result = _analyze(history, options, start_task("analysing", "workloads"))
+    if not result.windows.num_rows:
+        return result
+    return replace(result, findings=add_remedies(result.findings, result.windows, history, baseline))
 
 
 def _analyze(history: ScanHistory, options: ScanOptions, progress: Progress) -> ScanResult:
@@ -87,7 +83,7 @@ def _analyze(history: ScanHistory, options: ScanOptions, progress: Progress) -> 
     if period.since > history.since:
         notes.append("The history is too large to analyse at once, so only its most recent part was used.")
     windows = window_queries.read_windows(store, cluster, period)
-    calls, selectors, nodes = store.read(partial(_read_cluster, cluster=cluster, period=period))
+    calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
 
     map_victims = partial(map_ordered, workers=min(available_cpus(), _MAX_THREADS))
     question = Question(history.workload, options.since) if history.workload else None
@@ -104,7 +100,6 @@ def _analyze(history: ScanHistory, options: ScanOptions, progress: Progress) -> 
         pairs,
         workloads,
         analysis.node_causes,
-        nodes=nodes,
         knows_calls=bool(calls),
         is_reported=is_reported,
     )
@@ -113,14 +108,4 @@ def _analyze(history: ScanHistory, options: ScanOptions, progress: Progress) -> 
         findings, since=period.since, until=period.until, notes=notes + findings.notes, breakdown=analysis.breakdown
     )
     plots = build_plots(store, cluster, period, findings.findings[:MAX_PLOTS])
-    return ScanResult(findings, history.source, plots, selectors, nodes, windows)
-
-
-def _read_cluster(
-    con: DuckDBPyConnection, cluster: str, period: Period
-) -> tuple[list[tuple[str, str]], dict[str, str | None], int]:
-    return (
-        queries.read_workload_calls(con, cluster),
-        collected_windows.read_selectors(con, cluster),
-        collected_windows.count_nodes(con, cluster, period.until - timedelta(hours=1)),
-    )
+    return ScanResult(findings, history.source, plots, windows)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -31,7 +32,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.clients.prometheus_auth import CloudAuth
 from pipeline.collectors import nodes, workloads
-from pipeline.collectors.kubernetes_helpers import rows_to_table
+from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.collectors.windows import survey as surveys
 from pipeline.collectors.windows.collector import collect_windows, locate_workloads
 from pipeline.collectors.windows.counters import Grid, to_datetime
@@ -39,9 +40,9 @@ from pipeline.collectors.windows.pod_history import KnownCluster
 from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_window_length, survey_server
 from pipeline.errors import BadInput, ColocationError, CorruptFileError, SourceError
 from pipeline.latency_families import define_family
+from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import Batch
-from pipeline.schemas import WORKLOADS
-from pipeline.source_interfaces import MetricsSource
+from pipeline.source_interfaces import ListObjects, MetricsSource
 
 #: Name of the cluster in the cached store.
 CLUSTER: Final = "default"
@@ -87,6 +88,7 @@ class ScanOptions:
         latency_metrics: The user's own histograms or summaries, each a name with optional matchers.
         monitoring_namespaces: Further namespaces whose Prometheus and collectors are trusted.
         workload: ``namespace/name`` or ``namespace/kind/name``. Only the nodes on which it ran are read.
+        baseline: The JSON output of an earlier scan, whose findings are checked.
         cache_directory: Defaults to `default_cache_directory`.
     """
 
@@ -111,6 +113,7 @@ class ScanOptions:
     latency_metrics: Sequence[str] = ()
     monitoring_namespaces: Sequence[str] = ()
     workload: str | None = None
+    baseline: Path | None = None
     cache_directory: Path | None = None
 
 
@@ -127,6 +130,7 @@ class ScanHistory:
         window_s: Length of the windows in seconds.
         windows: Number of windows of all pods. If it is 0, the first note says why.
         notes: Sentences that say what is missing.
+        read_state: Reads the cluster's current objects, or raises a `ColocationError` that says why it cannot.
         workload: The full name of `ScanOptions.workload`, if that is set.
         latency_metrics: The latency metric of each workload that has one.
         candidates: For workloads without one, the busiest timers that they expose.
@@ -140,6 +144,7 @@ class ScanHistory:
     window_s: int
     windows: int
     notes: tuple[str, ...]
+    read_state: Callable[[], ClusterState]
     workload: str | None = None
     latency_metrics: Mapping[str, str] = field(default_factory=dict)
     candidates: Mapping[str, list[str]] = field(default_factory=dict)
@@ -169,6 +174,12 @@ class _ClusterView:
     objects: workloads.ClusterObjects = field(default_factory=workloads.ClusterObjects)
     nodes: Batch | None = None
     problem: str = ""
+    list_objects: ListObjects | None = None
+
+    def read_state(self) -> ClusterState:
+        if self.list_objects is None:
+            raise BadInput(self.problem)
+        return read_cluster_state(self.list_objects, self.objects)
 
 
 def default_cache_directory() -> Path:
@@ -325,8 +336,9 @@ def _read_cluster(options: ScanOptions, now: datetime) -> _ClusterView:
         if options.kubeconfig or options.context:
             raise
         return _ClusterView(problem="no usable kubeconfig was found" if "not found" in str(error) else str(error))
+    list_objects = lru_cache(client.list)  # The plan needs the same lists again.
     try:
-        view = _ClusterView(workloads.read_objects(client.list))
+        view = _ClusterView(workloads.read_objects(list_objects), list_objects=list_objects)
     except ColocationError as error:
         return _ClusterView(problem=str(error))
     try:
@@ -498,20 +510,13 @@ class _Cache:
     def describe(
         self, source: str, since: float, until: float, view: _ClusterView, namespaces: Sequence[str]
     ) -> ScanHistory:
-        """Store the current selectors, and summarise the cached period."""
+        """Summarise the cached period."""
         summary = self._store.read(_summarise)
         # A kubeconfig that leads to another cluster must not supply the selectors.
         if view.objects.pods and summary.pods and summary.pods.keys().isdisjoint(map("/".join, view.objects.pods)):
             current_nodes = {pod.node for pod in view.objects.pods.values()}
             if summary.nodes.isdisjoint(current_nodes):
                 view = _ClusterView(problem="the kubeconfig leads to a cluster with other pods and nodes")
-        scanned = set(summary.pods.values())
-        rows = [
-            workloads.workload_row(workload, selector, self._now)
-            for workload, selector in view.objects.selectors.items()
-            if workload.key in scanned
-        ]
-        self._ingest(Batch("workloads", rows_to_table(WORKLOADS, rows), complete=False))
         first, last = summary.first or since, summary.last or until
         notes = list(_list_notes(summary, self._state, view, (since, until), namespaces))
         absent = [family.name for family in self._queries.families if family.name not in self._state.found_families]
@@ -533,6 +538,7 @@ class _Cache:
             self._state.window_s,
             summary.windows,
             (*notes, *(f"Prometheus has no histogram or summary named {name} in this period." for name in absent)),
+            view.read_state,
             latency_metrics=metrics,
             candidates=candidates,
         )
@@ -643,7 +649,7 @@ def _list_notes(
             " neither kube-state-metrics nor the Kubernetes API knows their owners."
         )
     if view.problem:
-        yield f"The Kubernetes API was not used ({view.problem}). Patches need label selectors from it."
+        yield f"The Kubernetes API was not used ({view.problem})."
     elif view.objects.failures:
         kinds = sorted({match for error in view.objects.failures for match in re.findall(r"/v1/(\w+)", str(error))})
         yield f"Permission to list {', '.join(kinds)} in all namespaces is missing, so some selectors are unknown."

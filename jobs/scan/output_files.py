@@ -1,30 +1,30 @@
-"""Write the files that a scan produces: the HTML report and the Kustomize patches."""
+"""Write the files that a scan produces: the HTML report, the Kustomize patches and the rows of a CSV file."""
 
 import hashlib
 import os
 import re
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import yaml
 
-from featurestore.findings.ranking import Finding, format_change
+from featurestore.finding_records import Action
+from featurestore.findings.ranking import Finding, Findings
 from jobs.report.html import render_report
-from jobs.report.wording import join_names
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
 from jobs.scan.analysis import ScanResult
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
-from rules.affinity.pod_terms import explain_missing_selector
-from rules.gitops import build_workload_patch
 
-#: The findings with these actions are resolved by a patch.
-_PATCH_ACTIONS: Final = ("anti_affinity", "spread_replicas")
+_NESTED_FIELDS: Final = ("victims", "periods", "underrequested", "contention", "reference")
+#: The columns of ``scan -o csv``. `action` is the title of the action that resolves a noisy neighbour.
+CSV_COLUMNS: Final = (*(name for name in Finding.__struct_fields__ if name not in _NESTED_FIELDS), "action")
 _MAX_STEM_LENGTH: Final = 160
 
 
 class WrittenPatches(NamedTuple):
-    """The patch files, and one message for each patch or term that is needed but could not be written."""
+    """The patch files, and one message for each change or noisy neighbour that has no patch."""
 
     files: list[Path]
     problems: list[str]
@@ -50,44 +50,35 @@ def write_html(document: str, path: Path) -> None:
     _write(Path(os.path.realpath(path)), document)
 
 
-def write_patches(result: ScanResult, directory: Path) -> WrittenPatches:
-    """Write one Kustomize patch per victim, each atomically. Other files in the directory are left as they are.
+def list_csv_rows(findings: Findings) -> Iterator[dict[str, object]]:
+    """Yield the `CSV_COLUMNS` of each noisy neighbour and other cause."""
+    for finding in (*findings.findings, *findings.other_causes):
+        title = next((action.title for action in findings.plan if finding.rank in action.findings), "")
+        yield {name: getattr(finding, name, title) for name in CSV_COLUMNS}
+
+
+def write_patches(plan: Sequence[Action], directory: Path) -> WrittenPatches:
+    """Write each patch of a plan atomically, under the rank of its action. Other files are left as they are.
 
     Raises:
         BadInput: If the directory or a file cannot be written.
     """
-    by_victim: dict[str, list[Finding]] = {}
-    for finding in result.findings.findings:
-        if finding.action in _PATCH_ACTIONS:
-            by_victim.setdefault(finding.victim, []).append(finding)
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise BadInput(f"{directory}: cannot be created: {error.strerror}") from None
-    files: list[Path] = []
-    problems: list[str] = []
-    unselectable = {each.aggressor for group in by_victim.values() for each in group} - {
-        workload for workload, selector in result.selectors.items() if selector
-    }
-    if any(result.selectors.values()):
-        problems += map(explain_missing_selector, sorted(unselectable))
-    elif unselectable:
-        problems.append(
-            f"no patch avoids {join_names(sorted(unselectable), 5)}: the label selector could not be read from the"
-            " Kubernetes API; check --kubeconfig, --context and your permission to list workloads"
-        )
-    for victim, findings in by_victim.items():
-        slowdowns = {each.aggressor: each.slowdown or 0.0 for each in findings if each.aggressor not in unselectable}
-        if not slowdowns:
-            continue
-        patch = build_workload_patch(victim, slowdowns, result.selectors, n_nodes=result.nodes)
-        problems += patch.notes
-        if patch.document is not None:
-            header = "".join(f"# {_describe(each)}\n" for each in findings if each.aggressor in patch.avoided)
-            header += "# This patch replaces any preferred pod anti-affinity in the manifest.\n"
-            files.append(directory / patch_file_name(victim))
-            _write(files[-1], header + yaml.safe_dump(to_jsonable(patch.document), sort_keys=False))
-    return WrittenPatches(files, problems)
+    written = WrittenPatches([], [])
+    for action in plan:
+        if action.findings and not action.changes:
+            written.problems.append(f"action {action.rank} has no patch: {action.title}")
+        for change in action.changes:
+            if change.patch is not None:
+                header = "".join(f"# {escape_unprintable(line)}\n" for line in (action.title, action.reason))
+                written.files.append(directory / f"{action.rank}-{patch_file_name(change.target)}")
+                _write(written.files[-1], header + yaml.safe_dump(to_jsonable(change.patch), sort_keys=False))
+            elif action.kind != "drain_node":
+                written.problems.append(f"action {action.rank} has no patch for {change.target}: {change.summary}")
+    return written
 
 
 def patch_file_name(workload: str) -> str:
@@ -96,12 +87,6 @@ def patch_file_name(workload: str) -> str:
         return f"{workload.replace('/', '_')}.yaml"
     stem = re.sub(r"[^a-z0-9]+", "_", workload.lower()).strip("_")[:_MAX_STEM_LENGTH]
     return f"{stem}+{hashlib.sha256(workload.encode()).hexdigest()[:12]}.yaml"
-
-
-def _describe(finding: Finding) -> str:
-    evidence = " (from CPU pressure, which is weaker evidence)" if finding.signal == "cpu_pressure" else ""
-    text = f"{finding.aggressor} slows down {finding.victim} by {format_change(finding.slowdown)}{evidence}."
-    return escape_unprintable(text)
 
 
 def _check_directory(option: str, directory: Path) -> None:

@@ -39,13 +39,16 @@ def _quote(segment: str) -> str:
 
 CLAIMS: Final = Resource("v1", "persistentvolumeclaims")
 EVENTS: Final = Resource("v1", "events")
+LIMIT_RANGES: Final = Resource("v1", "limitranges")
 NAMESPACES: Final = Resource("v1", "namespaces")
 NODES: Final = Resource("v1", "nodes")
 PODS: Final = Resource("v1", "pods")
+QUOTAS: Final = Resource("v1", "resourcequotas")
 SECRETS: Final = Resource("v1", "secrets")
 SERVICES: Final = Resource("v1", "services")
 
 ACCESS_REVIEWS: Final = Resource("authorization.k8s.io/v1", "selfsubjectaccessreviews")
+AUTOSCALERS: Final = Resource("autoscaling/v2", "horizontalpodautoscalers")
 CRON_JOBS: Final = Resource("batch/v1", "cronjobs")
 CSI_NODES: Final = Resource("storage.k8s.io/v1", "csinodes")
 DAEMON_SETS: Final = Resource("apps/v1", "daemonsets")

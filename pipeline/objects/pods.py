@@ -103,6 +103,16 @@ def parse_required_affinity(
     return affinity, anti_affinity
 
 
+def parse_preferred_affinity(
+    affinity: Mapping[str, Any], namespace: str, labels: Labels
+) -> Iterator[tuple[int, PodSelection]]:
+    """Yield the preferred pod affinity terms in ``spec.affinity``. The weights of anti-affinity are negative."""
+    for kind, sign in (("podAffinity", 1), ("podAntiAffinity", -1)):
+        for entry in (affinity.get(kind) or {}).get("preferredDuringSchedulingIgnoredDuringExecution") or ():
+            term = api_structs.convert(api_structs.PodTerm, "pod", entry.get("podAffinityTerm"))
+            yield sign * entry.get("weight", 0), _selection(term, namespace, labels)
+
+
 def parse_spread_constraints(
     constraints: Iterable[api_structs.SpreadConstraint], labels: Labels
 ) -> Iterator[SpreadConstraint]:

@@ -7,6 +7,7 @@ from playwright.sync_api import Browser, expect
 
 from featurestore.findings.ranking import read_findings, read_plots
 from jobs.report.html import render_report
+from rules.remedies.plan import add_plan
 from tests.support.browser import needs_chromium, open_tab
 from tests.support.sample_findings import build_snapshot
 
@@ -18,7 +19,9 @@ HOSTILE = '"\'></title></style></svg><img src=//a.test/x onerror="window.taken=1
 def write_report(directory: Path, source: str = "http://prometheus:9090", **names: str) -> str:
     model = build_snapshot(**names)
     path = directory / "report.html"
-    path.write_text(render_report(read_findings(model, "c1"), read_plots(model, "c1"), source), encoding="utf-8")
+    path.write_text(
+        render_report(add_plan(read_findings(model, "c1")), read_plots(model, "c1"), source), encoding="utf-8"
+    )
     return path.as_uri()
 
 
@@ -26,8 +29,9 @@ def test_report_shows_ranking_and_plots_in_every_medium(chromium: Browser, tmp_p
     url = write_report(tmp_path)
     with open_tab(chromium, url, color_scheme="light") as tab:
         page = tab.page
-        first = ["1", "shop/web", "batch/encode", "+30 %", "24 to 38 %", "-", "2.1 h/day", "Keep apart"]
+        first = ["1", "shop/web", "batch/encode", "+30 %", "24 to 38 %", "-", "2.1 h/day"]
         assert tab.texts("tbody tr")[0] == first
+        expect(page.locator(".plan .title").first).to_have_text("Keep shop/web off the nodes of batch/encode.")
         # The sample's latency is 26 ms in a burst and at most 21 ms elsewhere, on an axis that ends at 30 ms.
         chart = page.locator("#finding-1 .chart").last
         assert chart.locator("text.value").all_text_contents() == ["0", "15 ms", "30 ms", "0", "2 cores"]

@@ -1,6 +1,5 @@
 """The real scheduler keeps a Deployment's replicas spread, and away from an aggressor, with the advisor's terms."""
 
-import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -10,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from rules.gitops import build_workload_patch
 from tests.support.cluster import Cluster, create_many, wait_for
 from tests.support.scenarios import Scenario
 from tests.support.webhook_cluster import PODS, WebhookCluster, serving
@@ -133,15 +131,3 @@ def test_replicas_use_a_zone_that_the_aggressor_fills(
 def test_new_pods_of_the_aggressor_avoid_the_victim(service: WebhookCluster, cluster: Cluster) -> None:
     nodes = prepare(service, cluster, "aaaa", "web", [0, 1])
     assert scale(cluster, nodes, replica(cluster, "hog", {}, service.labels), 4) == [0, 0, 2, 2]
-
-
-@pytest.mark.parametrize(("zones", "expected"), [("aa", [3, 3]), ("aaa", [0, 3, 3])])
-def test_static_patch_needs_no_webhook(
-    cluster: Cluster, service: WebhookCluster, zones: str, expected: list[int]
-) -> None:
-    nodes = prepare(service, cluster, zones, "hog", [])
-    scale(cluster, nodes, replica(cluster, "hog", {"nodeName": nodes[0]}, {}), 1)
-    selectors = {name: json.dumps(selector) for name, selector in SELECTORS.items()}
-    patch = build_workload_patch(WEB, {HOG: 0.8}, selectors, n_nodes=len(nodes)).document
-    assert patch is not None
-    assert scale(cluster, nodes, replica(cluster, "web", patch["spec"]["template"]["spec"], {}), 6) == expected

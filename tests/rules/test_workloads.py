@@ -7,7 +7,6 @@ import pytest
 
 from pipeline.objects import pod_from_mapping
 from pipeline.records import Pod
-from rules.gitops import build_workload_patch
 from rules.recommend import Recommendation
 from rules.view.updates import Changes, apply_changes
 from rules.view.view import load_view
@@ -241,34 +240,3 @@ def test_snapshot_alone_shows_where_a_workload_runs(owner_recorded):
         )
     view = load_view(snapshot, "c1", NOW)
     assert view.pods.running.for_function(view.functions.index[HOG]).node.tolist() == [0]
-
-
-JSON_SELECTORS = {WEB: '{"matchLabels":{"app":"web"}}', ETL: '{"matchLabels":{"app":"etl"}}', HOG: None}
-
-
-@pytest.mark.parametrize(
-    ("kind", "api_version", "path"),
-    [
-        ("Deployment", "apps/v1", ["spec", "template"]),
-        ("CronJob", "batch/v1", ["spec", "jobTemplate", "spec", "template"]),
-        ("Service", "serving.knative.dev/v1", ["spec", "template"]),
-    ],
-)
-def test_patch_without_a_manifest(kind, api_version, path):
-    patch = build_workload_patch(f"shop/{kind.lower()}/web", {ETL: 1.0, HOG: 0.5}, JSON_SELECTORS)
-    document = patch.document
-    assert document is not None
-    assert (document["apiVersion"], document["kind"]) == (api_version, kind)
-    assert document["metadata"] == {"name": "web", "namespace": "shop"}
-    for step in path:
-        document = document[step]
-    assert document["spec"]["affinity"]["podAntiAffinity"][PREFERRED][0] == avoiding("etl", 50, namespaces=["data"])
-    assert patch.avoided == (ETL,)
-    assert [HOG in note for note in patch.notes] == [True]
-
-
-@pytest.mark.parametrize(("victim", "aggressor"), [(WEB, HOG), ("shop/daemonset/agent", ETL), ("imported", ETL)])
-def test_no_patch_has_a_reason(victim, aggressor):
-    patch = build_workload_patch(victim, {aggressor: 1.0}, JSON_SELECTORS)
-    assert patch.document is None
-    assert patch.notes

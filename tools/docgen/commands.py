@@ -18,7 +18,7 @@ from jobs.doctor.finding import Finding
 from jobs.history import collect as collection
 from jobs.history import importing, model_selection
 from jobs.report.tables import DECISION_SCHEMA, TABLE_SPECS
-from jobs.scan.analysis import CSV_COLUMNS
+from jobs.scan.output_files import CSV_COLUMNS
 from jobs.streams import lifecycle, status
 from jobs.streams.regions import cli_client
 from rules.disks.plan import Plan

@@ -14,6 +14,7 @@ from jobs.report.html import MAX_ROWS, Plots, render_fragment
 from jobs.runtime.filter_validation import parse_count
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
 from jobs.server.api.ui_data import MAX_DATA_DELAY, resolve_cluster
+from rules.remedies.plan import add_plan
 
 _DEFAULT_LIMIT: Final = 5
 _CLUSTER_PARAMETER: Final = {"cluster": "Required if there are several clusters"}
@@ -68,7 +69,7 @@ def create_router(
         if entry is None or entry.snapshot is not snapshot:
             for other in [key for key, cached in list(cache.items()) if cached.snapshot is not snapshot]:
                 cache.pop(other, None)  # Releases the old snapshot's memory.
-            entry = _Entry(snapshot, read_findings(snapshot, cluster), read_plots(snapshot, cluster), {})
+            entry = _Entry(snapshot, add_plan(read_findings(snapshot, cluster)), read_plots(snapshot, cluster), {})
             cache[cluster] = entry
         return cluster, entry
 
@@ -81,7 +82,7 @@ def create_router(
     @get(
         "/v1/findings",
         operation_id="findings",
-        summary="List the noisy neighbours by the latency that they cost, with advice and what could not be assessed",
+        summary="List the noisy neighbours by the latency that they cost, with a plan and what could not be assessed",
         sync_to_thread=True,
     )
     def get_findings(request: HttpRequest) -> ClusterFindings:

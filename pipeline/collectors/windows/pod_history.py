@@ -310,7 +310,9 @@ class PodHistory:
             shares, quotas, periods = (
                 read(f"container_spec_cpu_{name}", 'container!~"|POD"') for name in ("shares", "quota", "period")
             )
-            requests = {key: round(value / 1024, 3) if value > 2 else 0.0 for key, value in shares.items()}
+            requests = {
+                key: math.ceil(value / 1.024 - 1e-9) / 1000 if value > 2 else 0.0 for key, value in shares.items()
+            }
             limits = {key: quota / periods.get(key, 100_000) for key, quota in quotas.items()}
         containers = defaultdict[PodName, list[tuple[float, float]]](list)
         for key in sorted(requests.keys() | limits.keys()):

@@ -31,7 +31,7 @@ def test_series_of_a_worked_example(tmp_path: Path) -> None:
     ]
     store = Store(tmp_path / "store.duckdb")
     ingest(store, "c", Batch("windows", pa.Table.from_pylist(rows, WINDOWS)), collected=START, overlap=timedelta(0))
-    common = {"cause": "neighbour", "victim": "v", "slowdown": 1.0, "action": "", "advice": ""}
+    common = {"cause": "neighbour", "victim": "v", "slowdown": 1.0}
     findings = [
         Finding(aggressor="a", resource="disk", **common),
         Finding(aggressor="v", signal="cpu_pressure", **common),

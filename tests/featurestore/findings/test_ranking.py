@@ -1,10 +1,11 @@
-"""Findings are ranked by cost, carry fitting advice, and never claim more than the model knows."""
+"""Findings are ranked by cost, lead to a fitting plan, and never claim more than the model knows."""
 
 from datetime import timedelta
 
 import pytest
 
-from featurestore.findings.ranking import NO_CALLS_NOTE, read_findings, shorten_names
+from featurestore.findings.ranking import NO_CALLS_NOTE, Findings, read_findings, shorten_names
+from rules.remedies.plan import add_plan
 from tests.support.sample_findings import (
     BACKUP,
     CACHE,
@@ -23,21 +24,27 @@ FINDINGS = read_findings(build_snapshot(), "c1")
 
 
 def test_neighbours_are_ranked_by_cost_with_cpu_pressure_last() -> None:
-    assert [(each.rank, each.victim, each.aggressor, each.action) for each in FINDINGS.findings] == [
-        (1, WEB, ENCODE, "anti_affinity"),
-        (2, CART, BACKUP, "anti_affinity"),
-        (3, CACHE, LOGS, "limit_aggressor"),
+    assert [(each.rank, each.victim, each.aggressor) for each in FINDINGS.findings] == [
+        (1, WEB, ENCODE),
+        (2, CART, BACKUP),
+        (3, CACHE, LOGS),
     ]
-    assert ["other nodes" in each.advice for each in FINDINGS.findings] == [False, True, False]
-    assert ["weaker evidence" in each.advice for each in FINDINGS.findings] == [False, False, True]
+    actions = [action for action in add_plan(FINDINGS).plan if action.findings]
+    assert [(each.kind, each.findings) for each in actions] == [
+        ("separate", [1]),
+        ("separate", [2]),
+        ("reduce_usage", [3]),
+    ]
+    assert ["other nodes" in str(each.notes) for each in actions] == [False, True, False]
+    assert ["weaker evidence" in str(each.notes) for each in actions] == [False, False, True]
 
 
 def test_other_causes_blame_no_neighbour() -> None:
-    assert [(each.victim, each.action, each.aggressor, each.related) for each in FINDINGS.other_causes] == [
-        (CART, "raise_cpu_limit", "", ""),
-        (CART, "check_backend", "", CACHE),
-        (WEB, "add_replicas", "", ""),
-        (CART, "check_backend", "", ""),
+    assert [(each.victim, each.cause, each.aggressor, each.related) for each in FINDINGS.other_causes] == [
+        (CART, "cpu_limit", "", ""),
+        (CART, "shared_cause", "", CACHE),
+        (WEB, "own_load", "", ""),
+        (CART, "shared_backend", "", ""),
     ]
 
 
@@ -58,7 +65,7 @@ def test_only_latency_evidence_clears_a_neighbour() -> None:
 def test_missing_mesh_metrics_and_a_single_node_are_stated() -> None:
     tables = {"pairs": [pair(WEB, ENCODE, 0.3, 0.95)], "workload_assessments": [assessment(WEB)]}
     findings = read_findings(snapshot(UNTIL, tables | {"nodes": [{"cluster": "c1", "node": "only"}]}), "c1")
-    assert (findings.notes, findings.findings[0].action) == ([NO_CALLS_NOTE], "add_node")
+    assert (findings.notes, add_plan(findings).plan[0].kind) == ([NO_CALLS_NOTE], "dedicate_nodes")
     assert FINDINGS.notes == []
 
 
@@ -83,7 +90,7 @@ def test_separated_functions_remain_a_finding_with_its_age() -> None:
     profile = {"cluster": "c1", "function": "a/f", "node_type": "", "activations": 4000, "p50_ms": 260.0}
     [finding] = read_findings(snapshot(UNTIL, {"pairs": rows, "functions": [profile]}), "c1").findings
     assert (finding.last_met, finding.latency_cost_s_per_day, finding.affected_share) == (met, None, None)
-    assert f"{met:%Y-%m-%d}" in finding.advice
+    assert f"{met:%Y-%m-%d}" in str(add_plan(Findings(findings=[finding])).plan[0].notes)
 
 
 def test_other_clusters_are_ignored() -> None:

@@ -128,7 +128,7 @@ def scan_json(scan: Scan, case: str, *options: str) -> Any:
 def test_names_the_aggressor_and_clears_the_innocent_neighbour(scan: Scan, tmp_path: Path) -> None:
     report = scan_json(scan, "complete")
     [finding] = report["findings"]
-    assert (finding["victim"], finding["aggressor"], finding["action"]) == (WEB, HOG, "anti_affinity")
+    assert (finding["victim"], finding["aggressor"], report["plan"][0]["findings"]) == (WEB, HOG, [1])
     assert finding["slowdown"] == pytest.approx(SLOWDOWN, abs=0.08)
     # One of two replicas, for a third of the time; 20 requests per second lose 12 ms each.
     assert finding["affected_share"] == pytest.approx(1 / 6, abs=0.06)
@@ -138,7 +138,7 @@ def test_names_the_aggressor_and_clears_the_innocent_neighbour(scan: Scan, tmp_p
         (HOG, INNOCENT, DATABASE), "no_latency_signal"
     )
     [row] = csv.DictReader(io.StringIO(scan("complete", "-o", "csv").out))
-    columns = [name for name in finding if name not in ("victims", "periods")]
+    columns = [*(name for name, value in finding.items() if not isinstance(value, list | dict)), "action"]
     assert (list(row), float(row["slowdown"])) == (columns, pytest.approx(finding["slowdown"]))
     assert sorted(path.name for path in tmp_path.iterdir()) == ["cache", "colocate.toml"]
     assert [path for path in (tmp_path / "cache/colocate/scan").rglob("*") if path.stat().st_mode & 0o077] == []
@@ -157,11 +157,22 @@ def test_explains_why_one_service_was_slow(scan: Scan) -> None:
 def test_writes_the_report_and_explains_missing_patches(scan: Scan, tmp_path: Path) -> None:
     result = scan("complete", "--html", "report.html", "--patches", "patches")
     assert result.code == 3
-    assert f"no patch avoids {HOG}" in result.err
+    assert "action 1 has no patch" in result.err and "without the Kubernetes API" in result.out
     assert list((tmp_path / "patches").iterdir()) == []
     assert ["1", "shop/web", "batch/hog"] in [line.split()[:3] for line in result.out.splitlines()]
     html = (tmp_path / "report.html").read_text()
     assert all(f'<path class="{line}" d="M' in html for line in ("together", "elsewhere", "usage"))
+
+
+def test_baseline_checks_earlier_findings_and_fails_only_on_new_ones(scan: Scan, tmp_path: Path) -> None:
+    before = scan("complete", "-o", "json", "--fail-on-new", until=END - timedelta(minutes=40))
+    assert before.code == 1
+    (tmp_path / "before.json").write_text(before.out)
+    result = scan("complete", "--baseline", "before.json", "--fail-on-new", "-o", "markdown")
+    assert (result.code, "| still there | shop/web next to batch/hog |" in result.out) == (0, True)
+    (tmp_path / "other.json").write_text(json.dumps(json.loads(before.out) | {"nodes": ["elsewhere"]}))
+    result = scan("complete", "--baseline", "other.json")
+    assert (result.code, "cluster with other nodes" in result.err) == (2, True)
 
 
 def test_namespace_selects_victims_but_not_aggressors(scan: Scan) -> None:
@@ -172,15 +183,15 @@ def test_namespace_selects_victims_but_not_aggressors(scan: Scan) -> None:
 
 @pytest.mark.parametrize(
     ("case", "action", "note"),
-    [("one-node", "add_node", "one node"), ("one-replica", "anti_affinity", "mesh"),
-     ("no-owners", "anti_affinity", "kube-state-metrics")],
+    [("one-node", "dedicate_nodes", "one node"), ("one-replica", "separate", "mesh"),
+     ("no-owners", "dedicate_nodes", "kube-state-metrics")],
 )  # fmt: skip
 def test_incomplete_cluster_gives_the_finding_and_says_what_is_missing(
     scan: Scan, case: str, action: str, note: str
 ) -> None:
     report = scan_json(scan, case)
     [finding] = report["findings"]
-    assert (finding["victim"], finding["aggressor"], finding["action"]) == (WEB, HOG, action)
+    assert (finding["victim"], finding["aggressor"], report["plan"][0]["kind"]) == (WEB, HOG, action)
     assert finding["slowdown"] == pytest.approx(SLOWDOWN, abs=0.08)
     assert any(note in text for text in report["notes"])
 
@@ -221,7 +232,7 @@ def test_unusable_server_gives_one_line_without_the_token(
 @pytest.mark.parametrize(
     "option",
     [("--html", "missing/report.html"), ("--html", "."), ("--patches", "colocate.toml/x"), ("--days", "nan"),
-     ("--until", "yesterday")],
+     ("--until", "yesterday"), ("--baseline", "colocate.toml")],
     ids=" ".join,
 )  # fmt: skip
 def test_invalid_option_is_rejected_before_anything_is_read(

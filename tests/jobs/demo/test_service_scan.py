@@ -1,7 +1,6 @@
 """A scan of the recorded services agrees with the slowdowns that were measured directly."""
 
 import gzip
-import json
 from datetime import timedelta
 from pathlib import Path
 
@@ -50,10 +49,11 @@ def test_does_not_blame_the_worker_that_only_sends_datagrams(result: ScanResult)
     assert "batch/deployment/log-shipper" not in {finding.aggressor for finding in result.findings.findings}
 
 
-def test_reads_selectors_from_the_recorded_deployments(result: ScanResult) -> None:
-    selector = result.selectors["batch/deployment/video-encoder"]
+def test_plan_patches_the_victims_of_the_pinned_encoder(result: ScanResult) -> None:
+    action = result.findings.plan[0]
 
-    assert json.loads(selector or "") == {"matchLabels": {"app": "video-encoder"}}
+    assert action.kind == "raise_request"
+    assert {change.target for change in action.changes if change.patch} == set(action.victims)
 
 
 @needs_prometheus

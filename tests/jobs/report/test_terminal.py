@@ -2,6 +2,7 @@
 
 from featurestore.findings.ranking import Findings, read_findings
 from jobs.report.terminal import render_summary
+from rules.remedies.plan import add_plan
 from tests.support.sample_findings import UNTIL, assessment, build_snapshot, pair
 from tests.support.snapshots import snapshot
 
@@ -22,14 +23,14 @@ def test_large_cluster_with_long_names_stays_short_and_narrow() -> None:
         for row, name in enumerate(names)
     ]
     model = snapshot(UNTIL, {"pairs": pairs, "window_pairs": pairs, "workload_assessments": assessments})
-    text = render_summary(read_findings(model, "c1"))
+    text = render_summary(add_plan(read_findings(model, "c1")))
     assert max(map(len, text.splitlines())) <= 100
-    assert len(text.splitlines()) <= 75
+    assert len(text.splitlines()) <= 110
     assert "and 190 more" in text
 
 
 def test_names_cannot_control_the_terminal() -> None:
-    text = render_summary(read_findings(build_snapshot(web="\x1b[2J[bold]x\n"), "c1"))
+    text = render_summary(add_plan(read_findings(build_snapshot(web="\x1b[2J[bold]x\n"), "c1")))
     assert "\x1b" not in text
     assert "\\x1b[2J[bold]x\\n" in text
 

@@ -1,0 +1,75 @@
+"""A later scan tells a fix from an idle aggressor, and the measurements tell waiting from other contention."""
+
+from datetime import timedelta
+
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+from featurestore.finding_records import Outcome
+from featurestore.findings.comparison import compare_scans
+from featurestore.findings.measurements import add_measurements
+from featurestore.findings.ranking import Finding, Findings
+from tests.support.history import BEGIN
+from tests.support.pod_windows import CART, REPORT, SLOWDOWN, simulate_windows
+
+FINDING = Finding(rank=1, cause="neighbour", victim=CART, aggressor=REPORT, slowdown=SLOWDOWN, resource="cpu")
+FINDINGS = Findings(findings=[FINDING], since=BEGIN, until=BEGIN + timedelta(hours=6))
+BEFORE = add_measurements(FINDINGS, simulate_windows(6))
+
+
+def check(rows: pd.DataFrame, is_kept_apart: bool | None = None) -> Outcome:
+    windows = pa.Table.from_pandas(rows, preserve_index=False)
+    return compare_scans(BEFORE, Findings(), windows, lambda victim, aggressor: is_kept_apart).outcomes[0]
+
+
+def later(slowdown: float, report_node: int = 0) -> pd.DataFrame:
+    return simulate_windows(6, 2, day=1, slowdown=slowdown, report_node=report_node).to_pandas()
+
+
+def test_fix_is_measured_with_its_interval() -> None:
+    outcome = check(later(0.0))
+    assert outcome.verdict == "fixed"
+    assert outcome.low < 1 / (1 + SLOWDOWN) - 1 < outcome.high < outcome.low + 0.05
+
+
+def test_lower_latency_on_all_nodes_is_no_fix() -> None:
+    assert check(later(SLOWDOWN)).verdict == "still_there"
+    assert check(later(SLOWDOWN).eval("latency_sum_s = latency_sum_s / 1.5")).verdict == "still_there"
+
+
+def test_idle_aggressor_and_low_load_are_no_fix() -> None:
+    rows = later(0.0)
+    assert (
+        check(rows.assign(cpu_cores=rows["cpu_cores"].mask(rows["workload"] == REPORT, 0.0))).verdict == "too_early"
+    )
+    assert (
+        check(rows.assign(requests=rows["requests"] / 3, latency_sum_s=rows["latency_sum_s"] / 3)).verdict
+        == "too_early"
+    )
+
+
+@pytest.mark.parametrize(("is_kept_apart", "verdict"), [(True, "fixed"), (False, "too_early"), (None, "fixed")])
+def test_running_apart_by_chance_is_no_fix(is_kept_apart: bool | None, verdict: str) -> None:
+    assert check(later(SLOWDOWN, report_node=3), is_kept_apart).verdict == verdict
+
+
+def test_new_findings_are_those_that_the_baseline_lacks() -> None:
+    after = Findings(
+        findings=[FINDING, Finding(rank=2, cause="neighbour", victim=REPORT, aggressor=CART, slowdown=1)]
+    )
+    assert compare_scans(BEFORE, after, simulate_windows(1, day=1)).new_findings == [2]
+
+
+@pytest.mark.parametrize(
+    ("node_cores", "cpu_follows_latency", "kind"),
+    [(3.5, False, "cpu_wait"), (3.5, True, "other"), (32.0, False, "other"), (float("nan"), False, "unknown")],
+)
+def test_contention_follows_from_node_load_and_cpu_time(
+    node_cores: float, cpu_follows_latency: bool, kind: str
+) -> None:
+    rows = simulate_windows(6).to_pandas().assign(node_cpu_cores=node_cores)
+    if cpu_follows_latency:
+        rows["cpu_cores"] = (rows["latency_sum_s"] / 40).fillna(rows["cpu_cores"])
+    [finding] = add_measurements(FINDINGS, pa.Table.from_pandas(rows, preserve_index=False)).findings
+    assert (finding.contention.kind, finding.contention.nodes) == (kind, ["n0"])

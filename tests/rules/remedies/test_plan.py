@@ -1,0 +1,165 @@
+"""The plan picks the remedy that fits the cause and that the cluster allows, or says why there is none."""
+
+import pytest
+from msgspec.structs import replace
+
+from featurestore.finding_records import Action
+from featurestore.findings.ranking import Finding, Findings
+from rules.remedies.cpu_weights import Demand, predict_wait
+from rules.remedies.plan import add_plan
+from rules.remedies.rollout import PREFERRED, Cluster
+from tests.support.plan_clusters import (
+    HOG,
+    HOSTNAME,
+    WEB,
+    build_cluster,
+    build_findings,
+    container,
+    policy,
+    usage,
+    workload,
+)
+
+TWO, THREE = {"n1": "4", "n2": "4"}, {"n1": "4", "n2": "4", "n3": "4"}
+#: An aggressor with a port may serve requests, so it gets neither a lower request nor a limit.
+SERVER = workload(HOG, ["n1"], container(ports=[{"containerPort": 80}]), nodeSelector={HOSTNAME: "n1"})
+SPREAD_WEB = workload(WEB, ["n1", "n2"])
+
+
+def first_action(findings: Findings, cluster: Cluster | None) -> Action:
+    return add_plan(findings, cluster).plan[0]
+
+
+def commands(action: Action) -> list[str]:
+    return [change.command for change in action.changes]
+
+
+@pytest.mark.parametrize(("victim", "aggressor", "measured"), [(0.2, 0.1, 43), (0.8, 0.1, 5), (0.1, 0.01, 1)])
+def test_model_predicts_the_gains_measured_with_cgroups(victim: float, aggressor: float, measured: float) -> None:
+    """A service at 0.16 cores was 98 % slower next to a busy worker when both requested 100m."""
+    before, after = (predict_wait(Demand(v, 0.16), Demand(a, 0.82)) for v, a in ((0.1, 0.1), (victim, aggressor)))
+    assert 1 / 1.3 < (1 - after / before) / (1 - measured / 98) < 1.3
+
+
+def test_one_change_to_a_worker_replaces_those_to_its_victims() -> None:
+    victims = [f"shop/deployment/web{index}" for index in range(6)]
+    cluster = build_cluster({"n1": "2", "n2": "2"}, workload(HOG, ["n1"]), *(workload(v, TWO) for v in victims))
+    [action] = add_plan(build_findings(victims), cluster).plan
+    assert commands(action) == ["kubectl -n batch set resources deployment/hog -c app --requests=cpu=10m"]
+    assert (action.findings, action.restarts) == ([1, 2, 3, 4, 5, 6], [HOG])
+    # The speed rises from 1/2 to 4/5, so the wait falls from 0.84 / 0.34 - 1 to 0.84 / 0.64 - 1.
+    assert action.gain_s_per_day == pytest.approx(6000 * (1 - 0.3125 / 1.4706), rel=1e-3)
+    assert any("Do not raise" in note for note in action.notes)
+
+
+def test_request_goes_to_the_main_container_and_the_autoscaler_keeps_its_target() -> None:
+    web = workload(WEB, TWO, container("proxy", "20m"), container("app", "80m", "500m"))
+    metric = {"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 70}}}
+    scaler = policy(
+        "HorizontalPodAutoscaler", "shop", scaleTargetRef={"kind": "Deployment", "name": "web"}, metrics=[metric]
+    )
+    action = first_action(build_findings(), build_cluster(TWO, web, SERVER, scaler))
+    assert '"target":{"type":"AverageValue","averageValue":"70m"}' in commands(action)[0]
+    assert commands(action)[1].endswith("deployment/web -c app --requests=cpu=980m --limits=cpu=980m")
+    assert any("Not separated" in note for note in action.notes)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "restriction", "request_"),
+    [
+        (TWO, policy("LimitRange", "shop", limits=[{"type": "Container", "max": {"cpu": "450m"}}]), "400m"),
+        (TWO, policy("ResourceQuota", "shop", hard={"requests.cpu": "1300m"}), "400m"),  # with one surge pod
+        ({"n1": "600m", "n2": "600m"}, [], "400m"),
+    ],
+    ids=["limit range", "quota", "nearly full"],
+)
+def test_request_stays_within_what_the_cluster_allows(nodes, restriction, request_: str) -> None:
+    action = first_action(build_findings(), build_cluster(nodes, SPREAD_WEB, SERVER, restriction))
+    assert commands(action) == [f"kubectl -n shop set resources deployment/web -c app --requests=cpu={request_}"]
+
+
+def test_full_cluster_gets_no_patch_but_the_reasons() -> None:
+    action = first_action(build_findings(), build_cluster({"n1": "200m", "n2": "100m"}, SPREAD_WEB, SERVER))
+    assert (action.kind, action.changes) == ("dedicate_nodes", [])
+    assert sum("no room" in note for note in action.notes) == 2
+
+
+def test_workloads_without_requests_get_one() -> None:
+    groups = workload(WEB, TWO, container(request=None)), workload(HOG, ["n1"], container(request=None))
+    action = first_action(build_findings(request=0.0), build_cluster(TWO, *groups))
+    assert commands(action) == ["kubectl -n shop set resources deployment/web -c app --requests=cpu=250m"]
+
+
+@pytest.mark.parametrize("kind", ["other", "unknown"])
+def test_separation_keeps_the_own_terms_and_outweighs_them(kind: str) -> None:
+    own = {
+        "weight": 100,
+        "podAffinityTerm": {"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": HOSTNAME},
+    }
+    web = workload(WEB, ["n1", "n2"], affinity={"podAntiAffinity": {PREFERRED: [own]}})
+    [change] = first_action(build_findings(kind=kind), build_cluster(THREE, web, SERVER)).changes
+    first, *added = change.patch["spec"]["template"]["spec"]["affinity"]["podAntiAffinity"][PREFERRED]
+    assert (change.target, first) == (WEB, own)
+    assert {tuple(term["podAffinityTerm"]["namespaces"]) for term in added} == {("batch",)}
+    assert sum(term["weight"] for term in added) > 200  # A replica counts through its own term and the new pod's.
+
+
+def test_cron_job_is_patched_without_a_restart() -> None:
+    job = "batch/cronjob/report"
+    action = first_action(build_findings(aggressor=job), build_cluster(TWO, SPREAD_WEB, workload(job, [])))
+    [change] = action.changes
+    [changed] = change.patch["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
+    assert (changed, action.restarts) == ({"name": "app", "resources": {"requests": {"cpu": "10m"}}}, [])
+
+
+@pytest.mark.parametrize(
+    ("aggressor", "owner"), [("ci/job/build", ""), (HOG, "Operator"), ("ops/daemonset/agent", "")]
+)
+def test_victim_is_changed_if_the_aggressor_cannot_be(aggressor: str, owner: str) -> None:
+    cluster = build_cluster(TWO, SPREAD_WEB, workload(aggressor, ["n1"], owner=owner))
+    action = first_action(build_findings(aggressor=aggressor), cluster)
+    assert (action.kind, action.restarts) == ("raise_request", [WEB])
+
+
+def test_change_to_a_managed_workload_names_its_owner() -> None:
+    cluster = build_cluster(TWO, workload(WEB, TWO, owner="Postgres"), SERVER)
+    [change] = first_action(build_findings(), cluster).changes
+    assert (change.command, change.patch, "Postgres main" in change.summary) == ("", None, True)
+
+
+def test_without_the_api_a_request_must_fit_into_the_unrequested_cpu() -> None:
+    findings = build_findings()
+    findings = replace(
+        findings, nodes=["n1"], cpu_usage=[replace(each, spare_cores=0.45) for each in findings.cpu_usage]
+    )
+    assert commands(first_action(findings, None)) == [
+        "kubectl -n shop set resources deployment/web --requests=cpu=400m"
+    ]
+
+
+def test_remedy_that_is_in_place_is_not_recommended_again() -> None:
+    cluster = build_cluster(TWO, workload(WEB, TWO, container(request="800m")), SERVER)
+    assert add_plan(build_findings(), cluster).plan == []
+
+
+def test_own_limit_is_raised_without_raising_the_implicit_request() -> None:
+    finding = Finding(cause="cpu_limit", victim=WEB, slowdown=1.0, latency_cost_s_per_day=100.0)
+    cluster = build_cluster(TWO, workload(WEB, TWO, container(request=None, limit="200m")))
+    action = first_action(Findings(other_causes=[finding], cpu_usage=[usage(WEB, 0.15)]), cluster)
+    assert commands(action)[0].endswith("-c app --requests=cpu=200m --limits=cpu=1")
+
+
+def test_requests_on_an_overcommitted_node_are_raised_for_services_first() -> None:
+    finding = Finding(cause="overcommitted_node", victim="", slowdown=0.3, node="n1", underrequested=[HOG, WEB])
+    findings = replace(build_findings(), findings=[], other_causes=[finding])
+    action = first_action(findings, build_cluster(TWO, SPREAD_WEB, SERVER))
+    assert [(change.target, change.command.rpartition("=")[2]) for change in action.changes] == [
+        (WEB, "200m"),
+        (HOG, "800m"),
+    ]
+
+
+@pytest.mark.parametrize(("other", "command"), [("4", "kubectl drain n1 --ignore-daemonsets"), ("150m", "")])
+def test_slow_node_is_drained_only_if_its_pods_fit_elsewhere(other: str, command: str) -> None:
+    findings = Findings(other_causes=[Finding(cause="slow_node", victim="", slowdown=0.3, node="n1", victims=[WEB])])
+    assert commands(first_action(findings, build_cluster({"n1": "4", "n2": other}, SPREAD_WEB))) == [command]

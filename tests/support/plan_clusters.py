@@ -1,0 +1,94 @@
+"""Small clusters and findings for the tests of the plan."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from featurestore.finding_records import Contention, CpuUsage
+from featurestore.findings.ranking import Finding, Findings
+from pipeline.collectors.cluster_state import read_cluster_state
+from pipeline.collectors.workloads import read_objects
+from pipeline.records import Listing
+from rules.remedies.rollout import Cluster
+
+WEB, HOG = "shop/deployment/web", "batch/deployment/hog"
+HOSTNAME = "kubernetes.io/hostname"
+Json = dict[str, Any]
+
+
+def container(name: str = "app", request: str | None = "100m", limit: str | None = None, **more: Any) -> Json:
+    resources = {key: {"cpu": value} for key, value in (("requests", request), ("limits", limit)) if value}
+    return {"name": name, "resources": resources, **more}
+
+
+def workload(key: str, nodes: Sequence[str], *containers: Json, owner: str = "", **spec: Any) -> list[Json]:
+    """Return a controller and one pod on each of the nodes."""
+    namespace, kind, name = key.split("/")
+    kind = {"daemonset": "DaemonSet", "cronjob": "CronJob", "statefulset": "StatefulSet"}.get(kind, kind.title())
+    labels = {"app": name}
+    template = {"metadata": {"labels": labels}, "spec": {"containers": list(containers or [container()]), **spec}}
+    body: Json = {"selector": {"matchLabels": labels}, "template": template}
+    meta: Json = {"name": name + "-x7k2p" * (kind == "Job"), "namespace": namespace}
+    reference = {"kind": kind, "name": meta["name"], "controller": True}
+    pods = [
+        {
+            "kind": "Pod",
+            "metadata": {**meta, "name": f"{name}-{index}", "labels": labels, "ownerReferences": [reference]},
+            "spec": {**template["spec"], "nodeName": node},
+        }
+        for index, node in enumerate(nodes)
+    ]
+    meta |= {"ownerReferences": [{"kind": owner, "name": "main", "controller": True}]} if owner else {}
+    return [
+        {"kind": kind, "metadata": meta, "spec": {"jobTemplate": {"spec": body}} if kind == "CronJob" else body},
+        *pods,
+    ]
+
+
+def policy(kind: str, namespace: str, **spec: Any) -> list[Json]:
+    return [{"kind": kind, "metadata": {"name": "policy", "namespace": namespace}, "spec": spec}]
+
+
+def build_cluster(nodes: Mapping[str, str], *groups: list[Json]) -> Cluster:
+    """Return a cluster with nodes of the given CPU capacities, as a scan would read it."""
+    objects = [item for group in groups for item in group] + [
+        {
+            "kind": "Node",
+            "metadata": {"name": name, "labels": {HOSTNAME: name}},
+            "status": {
+                "capacity": {"cpu": cores, "memory": "8Gi", "pods": "110"},
+                "conditions": [{"type": "Ready", "status": "True"}],
+            },
+        }
+        for name, cores in nodes.items()
+    ]
+
+    def list_objects(path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
+        selected = (item for item in objects if path.endswith(f"/{item['kind'].lower()}s"))
+        return Listing(tuple(msgspec.Raw(msgspec.json.encode(item)) for item in selected), "1")
+
+    return Cluster.load(read_cluster_state(list_objects, read_objects(list_objects)))
+
+
+def usage(name: str, cores: float, request: float = 0.1, limit: float | None = None, pods: int = 1) -> CpuUsage:
+    return CpuUsage(
+        workload=name, pods=pods, mean_cores=cores, busy_cores=cores, request_cores=request, limit_cores=limit
+    )
+
+
+def build_findings(
+    victims: Sequence[str] = (WEB,), aggressor: str = HOG, kind: str = "cpu_wait", request: float = 0.1
+) -> Findings:
+    """Return findings in which each victim, at 0.16 cores, loses 1,000 s a day to an aggressor at 0.8 cores on n1."""
+    share = {"cpu_wait": 1.0, "other": 0.0, "unknown": 0.5}[kind]
+    contention = Contention(kind=kind, wait_share=share, evidence="", nodes=["n1"], requests_cores=(request, request))
+    common: Json = {"cause": "neighbour", "slowdown": 1.0, "latency_cost_s_per_day": 1000.0, "resource": "cpu"}
+    return Findings(
+        findings=[
+            Finding(rank=rank, victim=victim, aggressor=aggressor, contention=contention, **common)
+            for rank, victim in enumerate(victims, 1)
+        ],
+        cpu_usage=[*(usage(victim, 0.16, request) for victim in victims), usage(aggressor, 0.8, request)],
+        latency_metrics=dict.fromkeys(victims, "seconds"),
+    )
