@@ -196,7 +196,7 @@ class _Situation:
                 100 * recovered / lost,
                 "%",
                 goal="at least 70 %",
-                met=bool(recovered >= 0.7 * lost),
+                met=bool(recovered >= 0.7 * lost > 0),
                 note=f"{action.kind}; slowdown {lost / slowed['apart'].sum():.0%}; plan {action.gain_share:.0%}",
             ),
             Figure(

@@ -451,8 +451,9 @@ class _Planner:
 
     def _limit_aggressor(self, aggressor: str, group: Sequence[Finding]) -> Iterator[_Option]:
         usage = self.usage.get(aggressor)
-        # A limit only stretches a run, which then slows its neighbours for longer.
-        if not usage or is_batch(aggressor) or not self._is_background(aggressor):
+        # A limit only stretches a run or a burst, which then slows its neighbours for longer.
+        is_steady = usage and not is_batch(aggressor) and usage.mean_cores >= usage.busy_cores / 2
+        if not usage or not is_steady or not self._is_background(aggressor):
             return
         new = _round_up(usage.mean_cores / 5)
         share = 1 - new / usage.mean_cores

@@ -147,6 +147,8 @@ def find_tie_to_node(workload: str, pod: Json) -> str:
     """Return a phrase for what keeps the model from moving a workload's pods, such as "a host port", or ""."""
     if kind_of(workload) == "DaemonSet":
         return "a pod on every node"
+    if pod["spec"].get("nodeName"):
+        return "a fixed node name"
     spec = {key: value for key, value in pod["spec"].items() if key not in ("affinity", "topologySpreadConstraints")}
     return next(iter(find_unmodelled_constraints({"spec": spec}, "")), "")
 

@@ -84,6 +84,13 @@ def test_full_cluster_gets_no_patch_but_the_reasons() -> None:
     assert sum("no room" in note for note in action.notes) == 2
 
 
+@pytest.mark.parametrize(("mean_cores", "kind"), [(0.8, "limit_aggressor"), (0.1, "dedicate_nodes")])
+def test_only_a_steady_aggressor_is_limited(mean_cores: float, kind: str) -> None:
+    findings = build_findings(kind="other")
+    findings = replace(findings, cpu_usage=[replace(each, mean_cores=mean_cores) for each in findings.cpu_usage])
+    assert first_action(findings, build_cluster(TWO, SPREAD_WEB, workload(HOG, ["n1"]))).kind == kind
+
+
 def test_workloads_without_requests_get_one() -> None:
     groups = workload(WEB, TWO, container(request=None)), workload(HOG, ["n1"], container(request=None))
     action = first_action(build_findings(request=0.0), build_cluster(TWO, *groups))
