@@ -1,4 +1,4 @@
-"""Run a real Prometheus server on a loopback port."""
+"""Run a real Prometheus or VictoriaMetrics server on a loopback port."""
 
 import shutil
 import subprocess
@@ -77,6 +77,20 @@ def start_prometheus(
                 terminate_process(server)
                 log.close()
         raise RuntimeError((home / f"log{attempt}").read_text(errors="replace")[-2000:])
+
+
+@contextmanager
+def start_victoria_metrics(data: Path) -> Iterator[str]:
+    """Run VictoriaMetrics on a data directory for the duration of the context and yield its URL."""
+    url = f"http://127.0.0.1:{ports.free_port()}"
+    flags = [f"-httpListenAddr={url[7:]}", f"-storageDataPath={data}", "-retentionPeriod=1200"]
+    server = subprocess.Popen(["victoria-metrics", *flags, "-loggerLevel=ERROR", "-search.disableCache"])
+    try:
+        if not _ready(server, url):
+            raise RuntimeError("VictoriaMetrics did not start")
+        yield url
+    finally:
+        terminate_process(server)
 
 
 def _run(*command: str) -> None:
