@@ -1,18 +1,17 @@
 """Find out from time windows which workloads slow each other down.
 
-`analyze_windows` is the entry point. ``docs/explanation/window-model.md`` explains the method and its limits.
+`analyze_windows` fits a history at once. A long one is cut into slices of time, for `fit_slice` and `pool_slices`.
+``docs/explanation/window-model.md`` explains the method and its limits.
 """
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pandas as pd
 import pyarrow as pa
 
-from featurestore.array_types import Floats, Ints
-from featurestore.arrow_conversion import from_frame
+from featurestore.arrow_conversion import from_frame, to_frame
 from featurestore.finding_records import Breakdown
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.schemas import (
@@ -26,25 +25,24 @@ from featurestore.schemas import (
 )
 from featurestore.services.breakdown import Question, explain_latency
 from featurestore.services.cluster_fit import ClusterFit
-from featurestore.services.estimator import MapVictims
+from featurestore.services.estimator import estimate_pairs
+from featurestore.services.memory import drop_outdated
 from featurestore.services.panel import build_panel
-from featurestore.services.signals import (
-    LATENCY,
-    TAIL_SCALE,
+from featurestore.services.signals import LATENCY, SLOW_REQUESTS, TAIL_SCALE
+from featurestore.services.slices import (
+    SliceEstimates,
+    measure_observed_s,
+    pool_evidence,
+    pool_node_causes,
+    pool_workloads,
+    read_resources,
+    summarize_slice,
 )
-from featurestore.services.types import (
-    CPU_LIMIT,
-    LIKELY,
-    OWN_LOAD,
-    RESOURCES,
-    SHARED_BACKEND,
-    WindowOptions,
-)
+from featurestore.services.types import FOUND, LIKELY, RESOURCES, WindowOptions
 
 _DAY_S = 86_400
 _ESTIMATES = ("slowdown", "low", "high", "probability", "latency_cost_s_per_day")
-
-
+_PAIR = ["victim", "aggressor"]
 #: With shorter bursts, in windows, the slowdown within a burst is larger than the windows show.
 _MIN_BURST_WINDOWS = 2.5
 
@@ -72,7 +70,6 @@ def analyze_windows(
     options: WindowOptions | None = None,
     *,
     question: Question | None = None,
-    map_victims: MapVictims = map,
     progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> WindowAnalysis:
     """Estimate how much each workload is slowed down by each workload with which it shared a node.
@@ -81,8 +78,7 @@ def analyze_windows(
         windows: Rows of `pipeline.schemas.WINDOWS` from one cluster, in any order.
         calls: Names of workloads that call each other, as (caller, callee). Such pairs are `related`.
         options: Hyperparameters.
-        question: Asks why one workload was slow.
-        map_victims: Applies a picklable function to one picklable design per victim. It is called several times.
+        question: Asks why one workload was slow. Only its pairs are then estimated.
         progress: Called with the number of regressions that are done, and their total.
 
     Returns:
@@ -91,37 +87,112 @@ def analyze_windows(
     options = options or WindowOptions()
     panel = build_panel(windows, options.window_s)
     if panel is None:
-        return WindowAnalysis(
-            *(schema.empty_table() for schema in (WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS, NODE_CAUSES))
-        )
+        return pool_slices([])
     with single_threaded_blas():
-        cluster = ClusterFit(panel, options, map_victims, progress)
-        pairs = _describe_pairs(cluster, calls)
+        cluster = ClusterFit(panel, options, progress, question.workload if question else None)
+    analysis = pool_slices([summarize_slice(cluster)], calls, options)
+    if question is None:
+        return analysis
+    return replace(analysis, breakdown=explain_latency(cluster, to_frame(analysis.pairs), question))
+
+
+def fit_slice(
+    windows: pa.Table, progress: Callable[[int, int], None] = lambda done, total: None
+) -> SliceEstimates | None:
+    """Run the regressions on one slice of time, or return None if it has no usable row. See `analyze_windows`."""
+    if (panel := build_panel(windows)) is None:
+        return None
+    with single_threaded_blas():
+        return summarize_slice(ClusterFit(panel, WindowOptions(), progress))
+
+
+def pool_slices(
+    slices: Sequence[SliceEstimates],
+    calls: Iterable[tuple[str, str]] = (),
+    options: WindowOptions | None = None,
+    *,
+    earlier: Sequence[SliceEstimates] | None = None,
+) -> WindowAnalysis:
+    """Combine the slices of a period into the result of `analyze_windows`.
+
+    Args:
+        slices: The slices of the period, in time order.
+        calls: See `analyze_windows`.
+        options: Hyperparameters.
+        earlier: The slices before the period, in time order. If this is given, the result describes the present
+            instead of the period: it includes earlier findings, but no evidence that newer slices contradict.
+    """
+    if not slices:
+        return WindowAnalysis(*(each.empty_table() for each in (WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS, NODE_CAUSES)))
+    workloads, pairs = pool_workloads(slices), pd.DataFrame()
+    tables = [part.evidence for part in slices]
+    tables += [_without_costs(part.evidence) for part in earlier or () if len(part.evidence)]
+    if tables := [table for table in tables if len(table)]:
+        rows = pd.concat(tables, ignore_index=True)
+        rows = _select_best_signal(rows if earlier is None else drop_outdated(rows))
+        with single_threaded_blas():
+            pairs = _estimate(pool_evidence(rows), workloads["window_s"].min(), options or WindowOptions())
+        pairs = _assign_status(_add_costs(pairs, workloads, measure_observed_s(slices).sum()), calls)
+        start = min(part.evidence["last_met"].min() for part in slices if len(part.evidence)) if earlier else 0
+        pairs = pairs[(pairs["last_met"] >= start) | (pairs["status"].eq(OBSERVED) & (pairs["probability"] >= FOUND))]
+        pairs = pairs.assign(last_met=pd.to_datetime(pairs["last_met"], unit="s", utc=True))
+    assessments = workloads.reset_index().assign(
+        assessed=lambda rows: rows["reason"].eq(""), mean_latency_s=lambda rows: rows.eval("latency_sum_s / requests")
+    )
     return WindowAnalysis(
-        from_frame(pairs, WINDOW_ESTIMATES),
-        pa.Table.from_pylist(
-            [_assess_workload(cluster, code) for code in range(len(panel.workloads))], WORKLOAD_ASSESSMENTS
-        ),
-        pa.Table.from_pylist(cluster.describe_nodes(), NODE_CAUSES),
-        explain_latency(cluster, pairs, question) if question else None,
+        from_frame(pairs, WINDOW_ESTIMATES), from_frame(assessments, WORKLOAD_ASSESSMENTS), pool_node_causes(slices)
     )
 
 
-def _describe_pairs(cluster: ClusterFit, calls: Iterable[tuple[str, str]]) -> pd.DataFrame:
-    """Return the columns of `WINDOW_ESTIMATES` for each victim and each workload with which it shared a node."""
-    if not cluster.fits:
-        return pd.DataFrame()
-    estimates = cluster.mean.predict()
-    if cluster.tail.fits_:
-        estimates = _add_tail(estimates, cluster.tail.predict())
-    estimates.loc[estimates["note"].ne(""), ["slowdown", "low", "high", "probability"]] = np.nan
-    pairs = pd.concat([_describe_victim(cluster, code, estimates) for code in cluster.fits], ignore_index=True)
+def _without_costs(evidence: pd.DataFrame) -> pd.DataFrame:
+    return evidence.assign(affected_work=0.0, **{f"exposed_s_{resource}": 0.0 for resource in RESOURCES})
+
+
+def _select_best_signal(rows: pd.DataFrame) -> pd.DataFrame:
+    """Drop the rows on CPU pressure of the victims that have latency in another slice."""
+    has_latency = rows["victim"].isin(rows.loc[rows["signal"] == LATENCY, "victim"].unique())
+    return rows[~has_latency | rows["signal"].isin([LATENCY, SLOW_REQUESTS])]
+
+
+def _estimate(evidence: pd.DataFrame, window_s: float, options: WindowOptions) -> pd.DataFrame:
+    """Return the evidence on the mean with the estimates, one row per pair."""
+    evidence = evidence.set_index(_PAIR, drop=False).rename_axis([None, None])
+    is_tail, is_fitted = evidence["signal"] == SLOW_REQUESTS, read_resources(evidence, "usable").any(axis=1)
+    estimates = pd.DataFrame(columns=[*_ESTIMATES[:4], "resource", "note", "reacts"], dtype=float)
+    if (is_fitted & ~is_tail).any():
+        estimates = estimate_pairs(evidence[is_fitted & ~is_tail], window_s, options)
+        if (is_fitted & is_tail).any():
+            estimates = _add_tail(estimates, estimate_pairs(evidence[is_fitted & is_tail], window_s, options))
+        estimates.loc[estimates["note"].ne(""), list(_ESTIMATES[:4])] = np.nan
+    pairs = evidence[~is_tail]
+    pairs = pd.concat([pairs, estimates.reindex(pairs.index)], axis=1).reset_index(drop=True)
+    unfitted = np.where(pairs["is_used"], "too_many_neighbours", "low_usage")
+    return pairs.assign(note=np.where(pairs["note"].notna(), pairs["note"], unfitted))
+
+
+def _add_costs(pairs: pd.DataFrame, workloads: pd.DataFrame, observed_s: float) -> pd.DataFrame:
+    """Add the victim's mean latency without its neighbours, and the request seconds per day that each costs."""
+    victims = workloads.reindex(pairs["victim"]).set_axis(pairs.index)
+    resource, has_latency = pairs["resource"].fillna(0).to_numpy(np.int64), pairs["signal"] == LATENCY
+    exposed_s = read_resources(pairs, "exposed_s")[np.arange(len(pairs)), resource]
+    is_named = (pairs["probability"] >= LIKELY) & np.isfinite(read_resources(pairs, "usage")).any(axis=1)
+    return pairs.assign(
+        resource=np.where(is_named, np.array(RESOURCES)[resource], ""),
+        at_least=(pairs["burst_windows"] < _MIN_BURST_WINDOWS) & pairs["slowdown"].notna(),
+        affected_share=pairs["affected_work"] / victims["work"],
+        baseline_latency_s=(victims["undisturbed_s"] / victims["work"]).where(has_latency),
+        latency_cost_s_per_day=(pairs["slowdown"] * exposed_s * _DAY_S / observed_s).where(has_latency),
+    )
+
+
+def _assign_status(pairs: pd.DataFrame, calls: Iterable[tuple[str, str]]) -> pd.DataFrame:
+    pairs["remote_slowdown"] = pairs["remote_slowdown"].where(pairs["remote_slowdown"] > 0)
     related = {call for caller, callee in calls if caller != callee for call in ((caller, callee), (callee, caller))}
     is_related = np.array([pair in related for pair in zip(pairs["victim"], pairs["aggressor"], strict=True)], bool)
     is_shared = pairs["remote_slowdown"].notna() & ~pairs["reacts"].eq(True)
     pairs.loc[is_shared & (pairs["probability"] >= LIKELY), list(_ESTIMATES)] = np.nan
     # A workload that is busy next to all replicas at once may be an aggressor just as well as share a cause.
-    is_suspected = is_shared & pairs["is_everywhere"]
+    is_suspected = is_shared & pairs["is_everywhere"] & pairs["is_used"]
     pairs.loc[is_suspected, ["probability", "low", "high", "note"]] = LIKELY, np.nan, np.nan, ""
     pairs.loc[is_suspected, "slowdown"] = pairs["remote_slowdown"]
     is_shared &= ~is_suspected
@@ -146,71 +217,3 @@ def _add_tail(mean: pd.DataFrame, tail: pd.DataFrame) -> pd.DataFrame:
         note=mean["note"].mask(only_tail, ""),
         reacts=mean["reacts"] | only_tail,
     )
-
-
-def _describe_victim(cluster: ClusterFit, code: int, estimates: pd.DataFrame) -> pd.DataFrame:
-    panel, overlaps, signal = cluster.panel, cluster.overlaps[code], cluster.signals[code]
-    pairs = (
-        estimates[estimates.index.get_level_values("victim") == code].droplevel("victim").reindex(overlaps.workload)
-    )
-    is_used = cluster.activity.is_used[overlaps.workload].any(axis=1)
-    resource = pairs["resource"].fillna(0).to_numpy(np.int64)
-    is_named = (pairs["probability"] >= LIKELY).to_numpy() & np.isfinite(panel.busy_usage[overlaps.workload]).any(
-        axis=1
-    )
-    return pairs.assign(
-        victim=panel.workloads[code],
-        aggressor=np.array(panel.workloads)[overlaps.workload],
-        signal=signal.name,
-        resource=np.where(is_named, np.array(RESOURCES)[resource], ""),
-        note=np.where(pairs["note"].notna(), pairs["note"], np.where(is_used, "too_many_neighbours", "low_usage")),
-        at_least=pairs["burst_windows"] < _MIN_BURST_WINDOWS,
-        is_everywhere=is_used & (overlaps.windows >= 0.9 * len(signal.rows)),
-        effective_overlaps=overlaps.exposure,
-        activations=overlaps.windows,
-        shared_minutes=overlaps.minutes,
-        last_met=pd.to_datetime(
-            np.ceil(panel.window_start[overlaps.last_window] + panel.window_s), unit="s", utc=True
-        ),
-        affected_share=overlaps.affected_share,
-        # In the second fit, other services explain away the part of an effect that reaches all nodes.
-        remote_slowdown=pd.Series(cluster.first_fits[code].remote_slowdowns, dtype=float).reindex(pairs.index),
-        **(_estimate_costs(cluster, code, pairs["slowdown"].to_numpy(), resource) if signal.name == LATENCY else {}),
-    )
-
-
-def _estimate_costs(cluster: ClusterFit, code: int, slowdown: Floats, resource: Ints) -> dict[str, Any]:
-    """Return the victim's mean latency without its neighbours, and the request seconds per day that each costs."""
-    panel, rows = cluster.panel, cluster.signals[code].rows
-    exposure = cluster.activity.measure_exposure(rows).activity[
-        :, len(RESOURCES) * np.arange(len(resource)) + resource
-    ]
-    latency = panel.latency_sum[rows].astype(np.float64)
-    undisturbed = latency / (1 + exposure @ np.nan_to_num(slowdown))
-    lost_share = slowdown * (undisturbed @ exposure) / max(latency.sum(), 1e-12)
-    return {
-        "baseline_latency_s": undisturbed.sum() / panel.requests[rows].sum(),
-        "latency_cost_s_per_day": lost_share * panel.total_latency[code] * _DAY_S / panel.observed_s,
-    }
-
-
-def _assess_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
-    """Return one row of `WORKLOAD_ASSESSMENTS`."""
-    panel, (signal, is_fitted) = cluster.panel, cluster.candidates[code]
-    if is_fitted:
-        reason = "" if len(cluster.overlaps[code].workload) else "no_neighbours"
-    else:
-        reason = "too_little_history" if signal else "no_latency_signal"
-    requests = panel.total_requests[code]
-    other_slowdowns = cluster.fits[code].other_slowdowns if is_fitted and requests else {}
-    return {
-        "workload": panel.workloads[code],
-        "signal": signal.name if signal else "",
-        "assessed": not reason,
-        "reason": reason,
-        "replicas": int(cluster.activity.replicas[code]),
-        "requests": requests,
-        "mean_latency_s": panel.total_latency[code] / requests if requests else None,
-        "window_s": panel.window_s,
-        **{f"{cause}_slowdown": other_slowdowns.get(cause) for cause in (CPU_LIMIT, OWN_LOAD, SHARED_BACKEND)},
-    }

@@ -52,6 +52,7 @@ class Estimate:
 
     Attributes:
         precision: Information on the slowdowns with the covariates integrated out, shape (p, p).
+        assumed: The part of its diagonal that rests on the priors of the covariates, shape (p,).
         score: Gradient of the log likelihood, shape (p,).
         block_scores: The score of each block of rows, shape (n_blocks, p).
         block_information: The diagonal of the precision for each block, shape (n_blocks, p).
@@ -62,6 +63,7 @@ class Estimate:
     """
 
     precision: Floats
+    assumed: Floats
     score: Floats
     block_scores: Floats
     block_information: Floats
@@ -168,6 +170,7 @@ class Comparison:
         error = y - z @ effects
         return Estimate(
             precision=x.T @ x + prior_part.T @ prior_part,
+            assumed=np.sum(prior_part**2, axis=0),
             score=(np.sqrt(weight) * error) @ x + prior_part.T @ (effects / self.prior_sd),
             block_scores=sum_blocks.multiply(np.sqrt(weight) * (error - explained)) @ x,
             block_information=sum_blocks @ x**2,

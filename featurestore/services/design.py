@@ -27,10 +27,7 @@ from featurestore.services.types import (
 _MIN_VARIATION = 0.08
 #: A neighbour is busy from this activity on.
 _BUSY_ACTIVITY = 0.5
-
-#: The largest slowdown that a heavy user can cause. It falls with the square of the usage, to 8 % at 0.05 cores.
-_MAX_SLOWDOWN = 8.0
-#: See `Neighbours.has_contrast`.
+#: See `Overlaps.has_contrast`.
 _MANY_NODES = 4
 
 #: Errors are clustered in about this many blocks of time, each within these limits.
@@ -57,7 +54,7 @@ class Overlaps:
         exposure: Sum of the workload's activity over these rows.
         affected_share: Share of the victim's requests that ran next to the busy workload.
         burst_windows: Mean number of consecutive rows in which it was busy.
-        nodes: Number of nodes that the two shared.
+        has_contrast: Whether the victim ran on many nodes with it, and on many without it.
         last_window: The last window in which they shared one.
     """
 
@@ -67,7 +64,7 @@ class Overlaps:
     exposure: Floats
     affected_share: Floats
     burst_windows: Floats
-    nodes: Ints
+    has_contrast: Mask
     last_window: Ints
 
 
@@ -98,7 +95,6 @@ def build_design(
     overlaps = _summarize_overlaps(panel, activity, signal, nearby)
 
     usage = panel.busy_usage[nearby.workload] / list(HEAVY_USAGE.values())
-    log_usage = np.nan_to_num(np.log(usage.clip(np.exp(-5), np.exp(2))))
     importance = overlaps.exposure * np.nan_to_num(np.fmax.reduce(usage, axis=1).clip(max=np.exp(2)), nan=1.0)
     chosen = np.sort(np.argsort(-importance, kind="stable")[: options.max_neighbours])
     chosen = chosen[importance[chosen] > 0]
@@ -119,21 +115,18 @@ def build_design(
         victim=victim,
         response=signal.response,
         noise=signal.noise,
+        latency_sum=panel.latency_sum[rows],
         pod=pod,
         window=window,
         node=panel.node[rows].astype(np.int64),
         node_classes=tuple(codes[panel.node[rows]] for codes in panel.node_classes),
         windows_per_block=max(block_windows, _MIN_BLOCK_WINDOWS),
-        misalignment=float(np.hypot(_EXPOSURE_ERROR, _TIMING_ERROR_S / panel.window_s)),
+        misalignment=estimate_misalignment(panel.window_s),
         neighbours=Neighbours(
             workload=nearby.workload[chosen],
             usable=activity.is_used[nearby.workload[chosen]],
             varies=varies[chosen],
-            log_usage=log_usage[chosen],
-            max_slowdown=np.nan_to_num(_MAX_SLOWDOWN * np.fmax.reduce(usage[chosen], axis=1) ** 2, nan=np.inf),
-            burst_windows=overlaps.burst_windows[chosen],
-            has_contrast=np.minimum(overlaps.nodes, len(np.unique(panel.node[rows])) - overlaps.nodes)[chosen]
-            >= _MANY_NODES,
+            usage=usage[chosen],
         ),
         exposure=nearby.activity[:, columns],
         covariates=covariates,
@@ -143,6 +136,11 @@ def build_design(
         placebo_sd=placebo_sd,
     )
     return design, overlaps
+
+
+def estimate_misalignment(window_s: float) -> float:
+    """Return `WindowDesign.misalignment` for windows of a given length."""
+    return float(np.hypot(_EXPOSURE_ERROR, _TIMING_ERROR_S / window_s))
 
 
 def _find_varying(nearby: NodeExposure, pod: Ints) -> Mask:
@@ -167,6 +165,7 @@ def _summarize_overlaps(panel: Panel, activity: Activity, signal: Signal, nearby
     work = (panel.presence if signal.name == CPU_PRESSURE else panel.requests)[signal.rows].astype(np.float64)
     is_busy = (mean_activity >= _BUSY_ACTIVITY).astype(np.int32)
     by_node = sparse.csr_array((np.ones(len(work)), (panel.node[signal.rows], np.arange(len(work)))))
+    nodes = (by_node @ nearby.pods > 0).sum(axis=0)
     return Overlaps(
         workload=nearby.workload,
         windows=(nearby.pods > 0).sum(axis=0),
@@ -176,7 +175,7 @@ def _summarize_overlaps(panel: Panel, activity: Activity, signal: Signal, nearby
         burst_windows=np.maximum(is_busy.sum(axis=0), 1)
         / np.maximum(abs(is_busy[1:] - is_busy[:-1]).sum(axis=0) / 2, 1),
         last_window=(nearby.pods > 0).multiply(panel.window[signal.rows, None]).max(axis=0).toarray().ravel(),
-        nodes=(by_node @ nearby.pods > 0).sum(axis=0),
+        has_contrast=np.minimum(nodes, len(np.unique(panel.node[signal.rows])) - nodes) >= _MANY_NODES,
     )
 
 

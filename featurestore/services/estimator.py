@@ -1,4 +1,4 @@
-"""The estimator that learns slowdowns from time windows, and its verdicts.
+"""Turn the pooled evidence on each pair into an estimate and a verdict.
 
 The changes (see `comparisons`) decide whether a neighbour is an aggressor. The levels, within and between pods,
 correct the size, must agree before a neighbour is cleared, and are the only evidence on a steady neighbour.
@@ -7,25 +7,24 @@ References:
     Hausman, Econometrica 46 (1978) 1251 (an efficient estimate is kept unless a consistent one contradicts it).
 """
 
-from collections.abc import Callable, Iterable
-from typing import Self, TypeAlias
+from collections.abc import Iterator
 
 import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Floats
-from featurestore.services.posterior import infer_slowdowns
-from featurestore.services.prior import default_prior, fit_prior, sizing_prior
-from featurestore.services.regression import fit_window_victim
-from featurestore.services.types import CLEARED, FOUND, LIKELY, Likelihood, WindowDesign, WindowFit, WindowOptions
+from featurestore.services.design import estimate_misalignment
+from featurestore.services.posterior import SlowdownPosterior, spread_prior, update_prior
+from featurestore.services.prior import default_prior, fit_prior, largest_slowdown, sizing_prior
+from featurestore.services.slices import read_resources
+from featurestore.services.types import CLEARED, FOUND, LIKELY, Neighbours, WindowOptions
 
-#: Applies a picklable function to each design and returns the results in any order, like the built-in `map`.
-MapVictims: TypeAlias = Callable[[Callable[[WindowDesign], WindowFit], Iterable[WindowDesign]], Iterable[WindowFit]]
-
-#: The prior and the evidence improve each other, and have converged after this many rounds.
-_PRIOR_ROUNDS = 2
+#: Pairs whose posteriors are in memory at a time.
+_BATCH = 500
 #: The slowdown at the busy usage is extrapolated from other usage levels, with about this relative error.
 _MIN_RELATIVE_ERROR = 0.15
+#: The usual time between two samples of a counter.
+_SAMPLING_S = 30.0
 #: A pair with a larger standard error is unknown, unless it is found or its slowdown exceeds that error.
 _MAX_ERROR = 0.2
 #: The highest probability that the levels alone can give, unless many nodes confirm them with the second one.
@@ -40,77 +39,59 @@ _ATTENUATION = 1.25
 _SIZES = ["slowdown", "low", "high"]
 
 
-class WindowModel:
-    """Regresses each workload's latency on the resource usage of its neighbours.
+def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptions) -> pd.DataFrame:
+    """Estimate the slowdown of all pairs together, by empirical Bayes.
 
-    `fit` runs one independent regression per victim. `predict` combines them by empirical Bayes.
-
-    Attributes:
+    Args:
+        evidence: Rows of `slices.pool_evidence`, either all of the mean or all of the tail. There must be some, and
+            each must have a usable resource.
+        window_s: Length of the windows in seconds.
         options: Hyperparameters.
-        fits_: The regression results, in order of victim code.
+
+    Returns:
+        A table with the same index. The columns `slowdown`, `low`, `high` and `probability` are no verdict if `note`
+        is set. `resource` is the index in `RESOURCES` of the usage that explains the slowdown best. `is_steady` says
+        whether that usage is steady, and `reacts` whether the victim follows its changes.
     """
+    victim, aggressor = np.split(
+        pd.factorize(pd.concat([evidence["victim"], evidence["aggressor"]]), sort=True)[0], 2
+    )
+    usable, varies, usage = (read_resources(evidence, name) for name in ("usable", "varies", "usage"))
+    neighbours = Neighbours(workload=aggressor, usable=usable > 0, varies=varies > 0, usage=usage)
+    traits = evidence[["burst_windows", "has_contrast"]].assign(
+        max_slowdown=largest_slowdown(usage),
+        is_steady=~varies.any(axis=1),
+        blurred_windows=min(_SAMPLING_S / window_s, 1) / 2,
+    )
+    batches = [slice(first, first + _BATCH) for first in range(0, len(evidence), _BATCH)]
+    tail, relative_error = (1 - options.interval) / 2, max(estimate_misalignment(window_s), _MIN_RELATIVE_ERROR)
 
-    def __init__(self, options: WindowOptions | None = None, *, map_victims: MapVictims = map) -> None:
-        """Create an unfitted model. `map_victims` decides where the regressions run."""
-        self.options = options or WindowOptions()
-        self._map_victims = map_victims
-        self.fits_: list[WindowFit] = []
+    def update(comparison: str, prior: Floats) -> Iterator[SlowdownPosterior]:
+        information, shift = (read_resources(evidence, f"{comparison}_{name}") for name in ("information", "shift"))
+        for rows in batches:
+            yield update_prior(spread_prior(prior[rows]), information[rows], shift[rows], neighbours.usable[rows])
 
-    def fit(self, designs: Iterable[WindowDesign], /) -> Self:
-        """Fit from scratch, with one regression for each victim."""
-        self.fits_ = sorted(self._map_victims(fit_window_victim, designs), key=lambda fit: fit.victim)
-        return self
+    def summarize(comparison: str, prior: Floats) -> pd.DataFrame:
+        columns = [
+            (*each.quantiles((0.5, tail, 1 - tail), relative_error), each.probability, each.mean.argmax(axis=1))
+            for each in update(comparison, prior)
+        ]
+        table = pd.DataFrame(np.hstack(columns).T, evidence.index, [*_SIZES, "probability", "resource"])
+        information = (read_resources(evidence, f"{comparison}_information") * usable).max(axis=1)
+        return table.assign(error=np.maximum(information, 1e-6) ** -0.5, blocks=evidence[f"{comparison}_blocks"])
 
-    def predict(self) -> pd.DataFrame:
-        """Return one row per victim and neighbour, indexed by their workload codes. There must be a fit.
-
-        The columns `slowdown`, `low`, `high` and `probability` are no verdict if `note` is set. `resource` is
-        the index in `RESOURCES` of the usage that explains the slowdown best. `burst_windows` and `is_steady`
-        describe that usage, and `reacts` says whether the victim follows its changes.
-        """
-        victims, neighbours = [fit.victim for fit in self.fits_], [fit.changes.neighbours for fit in self.fits_]
-        priors = [default_prior(entry) for entry in neighbours]
-        for _ in range(_PRIOR_ROUNDS):
-            evidence = [
-                infer_slowdowns(fit.changes, prior).evidence for fit, prior in zip(self.fits_, priors, strict=True)
-            ]
-            priors = fit_prior(victims, neighbours, evidence)
-        summaries = [self._summarize_fit(fit, prior) for fit, prior in zip(self.fits_, priors, strict=True)]
-        changes, levels, traits = (
-            pd.concat(frames, keys=victims, names=["victim", "aggressor"]) for frames in zip(*summaries, strict=True)
-        )
-        return _judge(changes, levels, traits)
-
-    def _summarize_fit(self, fit: WindowFit, prior: Floats) -> tuple[pd.DataFrame, ...]:
-        """Return the posteriors from the changes and from the levels, and the traits of the neighbours."""
-        neighbours = fit.changes.neighbours
-        traits = pd.DataFrame(
-            {name: getattr(neighbours, name) for name in ("max_slowdown", "burst_windows", "has_contrast")}
-            | {"is_steady": ~neighbours.varies.any(axis=1)},
-            neighbours.workload,
-        )
-        changes = self._summarize(fit.changes, prior)
-        is_likely = ((changes["probability"] >= LIKELY) & ~traits["is_steady"]).to_numpy()
-        levels = self._summarize(fit.levels, sizing_prior(neighbours, changes["resource"].to_numpy(), is_likely))
-        pods = self._summarize(fit.pods, default_prior(neighbours))
-        is_stronger = ~is_likely & (pods["probability"] > levels["probability"].clip(lower=LIKELY))
-        return changes, levels.mask(traits["is_steady"] | is_stronger, pods, axis=0), traits
-
-    def _summarize(self, likelihood: Likelihood, prior: Floats) -> pd.DataFrame:
-        posterior, tail = infer_slowdowns(likelihood, prior), (1 - self.options.interval) / 2
-        sizes = posterior.quantiles((0.5, tail, 1 - tail), max(likelihood.misalignment, _MIN_RELATIVE_ERROR))
-        columns = {
-            **dict(zip(_SIZES, sizes, strict=True)),
-            "probability": posterior.probability,
-            "error": np.where(likelihood.neighbours.usable, posterior.error, np.inf).min(axis=1),
-            "resource": posterior.mean.argmax(axis=1),
-            "blocks": likelihood.blocks,
-        }
-        return pd.DataFrame(columns, likelihood.neighbours.workload)
+    default = default_prior(neighbours)
+    likelihood = np.concatenate([each.class_likelihood for each in update("changes", default)])
+    changes = summarize("changes", fit_prior(victim, neighbours, likelihood))
+    is_likely = ((changes["probability"] >= LIKELY) & ~traits["is_steady"]).to_numpy()
+    levels = summarize("levels", sizing_prior(neighbours, changes["resource"].to_numpy(np.int64), is_likely))
+    pods = summarize("pods", default)
+    is_stronger = ~is_likely & (pods["probability"] > levels["probability"].clip(lower=LIKELY))
+    return _judge(changes, levels.mask(traits["is_steady"] | is_stronger, pods, axis=0), traits)
 
 
 def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) -> pd.DataFrame:
-    """Combine the evidence on each pair into the table of `WindowModel.predict`."""
+    """Combine the evidence on each pair into the table of `estimate_pairs`."""
     is_steady = traits["is_steady"]
     is_likely = (changes["probability"] >= LIKELY) & ~is_steady
     is_refuted = ~is_steady & (changes["blocks"] >= _MIN_EPISODES) & (changes["probability"] <= CLEARED)
@@ -127,7 +108,8 @@ def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) ->
     is_attenuated = ratio[is_likely & (changes["probability"] >= FOUND)].median() > _ATTENUATION
     is_larger = ratio > 1 if is_attenuated else levels["low"] > _ATTENUATION * changes["slowdown"]
     pairs[_SIZES] = pairs[_SIZES].mask(is_likely & is_larger, levels[_SIZES], axis=0)
-    # About one window of each burst is blurred by the sampling of usage and latency.
+    # Up to one window of each burst is blurred by the sampling of usage and latency.
+    pairs["slowdown"] *= 1 + traits["blurred_windows"] / traits["burst_windows"]
     pairs["high"] *= 1 + 1 / traits["burst_windows"]
 
     is_visible = (levels["error"] < _VISIBLE_SLOWDOWN / 2) & (levels["probability"] < LIKELY)
@@ -141,8 +123,4 @@ def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) ->
         "too_little_evidence": is_undecided,
     }
     pairs["note"] = np.select(list(reasons.values()), list(reasons), "")
-    return (
-        pairs[[*_SIZES, "probability", "resource", "note"]]
-        .join(traits[["burst_windows", "is_steady"]])
-        .assign(reacts=is_likely)
-    )
+    return pairs[[*_SIZES, "probability", "resource", "note"]].assign(is_steady=is_steady, reacts=is_likely)

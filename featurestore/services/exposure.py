@@ -8,14 +8,12 @@ from scipy import optimize, sparse
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.services.panel import Panel
-from featurestore.services.types import RESOURCES
+from featurestore.services.types import CURVATURE, RESOURCES
 
 #: Activity is capped at this multiple of the busy usage, so that a few windows cannot decide a fit.
 _MAX_ACTIVITY = 4.0
 #: Usage above this multiple is a measurement error, such as a counter reset, if it occurs at most this often.
 _SPIKE_ACTIVITY, _MAX_FAULTY_WINDOWS = 10.0, 4
-#: Waiting grows faster than the usage of a shared resource, so the activity is the relative usage to this power.
-_CURVATURE = 1.1
 #: The correction of inflated CPU usage is phased in between these correlations. It needs this many rows.
 _INFLATION_CORRELATIONS, _MIN_INFLATION_ROWS = (0.2, 0.4), 10
 #: The correlation is that of the changes over this time, which excludes daily cycles and sampling errors.
@@ -85,7 +83,7 @@ class Activity:
             if np.sum(is_spike := activity > _SPIKE_ACTIVITY) <= _MAX_FAULTY_WINDOWS:
                 activity[is_spike] = np.nan
             activity = _fill_missing(np.minimum(activity, _MAX_ACTIVITY))
-            self.per_row[rows, resource] = activity**_CURVATURE * presence
+            self.per_row[rows, resource] = activity**CURVATURE * presence
         mean_activity = self.per_row[rows].sum(axis=1) / max(len(used), 1)
         self.cluster_activity[workload] = np.bincount(window, mean_activity, panel.n_windows)
         self.cluster_pods[workload] = pods = np.bincount(window, presence, panel.n_windows)

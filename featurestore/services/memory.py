@@ -1,42 +1,40 @@
-"""Keep what was learned about a pair after the two have been separated, and drop it once it no longer holds.
+"""Let new evidence on a pair replace old evidence that it contradicts.
 
-The tables have the columns of `featurestore.schemas.WINDOW_ESTIMATES`.
+Evidence does not fade with time, because a pair that is kept apart yields no new evidence. Nor does a new version of
+a workload discount it: most versions behave like the last one, and one that does not soon contradicts the old slices.
 """
 
+import numpy as np
 import pandas as pd
 
-from featurestore.schemas import OBSERVED, UNKNOWN
-from featurestore.services.types import CLEARED, FOUND
+from featurestore.services.slices import KEY, read_resources
+from featurestore.services.types import CURVATURE
 
-_PAIR = ["victim", "aggressor"]
-
-
-def remember_findings(pairs: pd.DataFrame, previous: pd.DataFrame) -> pd.DataFrame:
-    """Add the findings of an earlier fit on which a new one has no verdict. They no longer cost any time."""
-    is_decided = ~pairs["status"].isin([OBSERVED, UNKNOWN]) | (pairs["probability"] >= FOUND) | _is_cleared(pairs)
-    kept = previous[select_findings(previous) & ~_is_among(previous, pairs[is_decided])]
-    kept = kept.assign(latency_cost_s_per_day=float("nan"), affected_share=float("nan"))
-    return pd.concat([pairs[~_is_among(pairs, kept)], kept], ignore_index=True)
+#: The new evidence on a pair is that of its last slices that together last this long, so that one quiet day or
+#: weekend night does not clear an aggressor. A slice counts if the neighbour was busy in it.
+_RECENT_S = 47 * 3600
+#: A neighbour was busy in a slice if its activity reached this share of that in its busiest slice.
+_BUSY = 0.3
+#: Two estimates contradict each other if they differ by this many standard errors, and by this factor.
+_MIN_Z, _MIN_FACTOR = 4.0, 3.0
 
 
-def prefer_recent(pairs: pd.DataFrame, recent: pd.DataFrame) -> pd.DataFrame:
-    """Replace the estimates that a fit on the most recent windows clears, if its interval lies below theirs."""
-    cleared = recent[_is_cleared(recent)]
-    earlier_low = cleared[_PAIR].merge(pairs, "left", _PAIR)["low"].to_numpy()
-    cleared = cleared[cleared["high"] < earlier_low]
-    return pd.concat([pairs[~_is_among(pairs, cleared)], cleared], ignore_index=True)
+def drop_outdated(rows: pd.DataFrame) -> pd.DataFrame:
+    """Keep each pair's recent rows of the evidence tables, and the older ones up to the first contradiction."""
+    rows = rows.sort_values("last_met", ascending=False, kind="stable", ignore_index=True)
+    pair = rows.groupby(KEY).ngroup()
+    level = pd.DataFrame(np.nan_to_num(read_resources(rows, "usage"), nan=1.0) ** CURVATURE)
+    information = read_resources(rows, "changes_information") * level**2
+    shift = read_resources(rows, "changes_shift") * level
 
-
-def select_findings(pairs: pd.DataFrame) -> "pd.Series[bool]":
-    """Flag the pairs that interfere."""
-    return pairs["status"].eq(OBSERVED) & (pairs["probability"] >= FOUND)
-
-
-def _is_cleared(pairs: pd.DataFrame) -> "pd.Series[bool]":
-    return pairs["probability"] <= CLEARED
-
-
-def _is_among(pairs: pd.DataFrame, others: pd.DataFrame) -> "pd.Series[bool]":
-    return pd.Series(
-        pd.MultiIndex.from_frame(pairs[_PAIR]).isin(pd.MultiIndex.from_frame(others[_PAIR])), pairs.index
+    is_busy = (level > _BUSY * level.groupby(pair).transform("max")).any(axis=1)
+    duration = rows["observed_s"] * is_busy
+    is_recent = duration.groupby(pair).cumsum() - duration < _RECENT_S
+    new_information, new_shift = (
+        values.mul(is_recent, axis=0).groupby(pair).transform("sum") for values in (information, shift)
     )
+    new, old = new_shift / new_information, shift / information
+    is_clear = (new - old).abs() > _MIN_Z * np.sqrt(1 / information + 1 / new_information)
+    is_large = np.maximum(new, old) > _MIN_FACTOR * np.minimum(new, old)
+    is_contradicted = (is_clear & is_large).any(axis=1) & ~is_recent
+    return rows[~is_contradicted.groupby(pair).cummax()]

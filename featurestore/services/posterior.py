@@ -9,24 +9,30 @@ References:
     Hernandez-Lobato et al., J. Mach. Learn. Res. 14 (2013) 1891 (group spike-and-slab priors).
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
-from featurestore.array_types import Floats
+from featurestore.array_types import Floats, Mask
 from featurestore.functions.pairs.mixture import GRID
 from featurestore.numeric.linalg import Cholesky
-from featurestore.services.prior import CLASS_MASSES, MIN_EFFECT, SIZE_CLASS
-from featurestore.services.types import RESOURCES, Likelihood
+from featurestore.services.prior import CLASS_MASSES, MIN_EFFECT, largest_slowdown
+from featurestore.services.types import RESOURCES, Evidence, Likelihood
 
 _ITERATIONS = 8
 _DAMPING = 0.6
+#: The iterations stop when no mean slowdown changes by more than this.
+_TOLERANCE = 0.003
+#: If no neighbour reaches this probability by itself, there is nothing to compete for.
+_QUIET = 0.4
+#: Exposures whose correlation is above this are alike for a reason, which another slice of time would repeat.
+_LASTING_CORRELATION = 0.4
 #: Standard deviation of the error in a slowdown that more data does not reduce.
 _SYSTEMATIC_ERROR = 0.008
 #: Smallest precision of a site, and smallest variance of a posterior. They keep the matrices positive definite.
 _MIN_SITE_PRECISION, _MIN_VARIANCE = 1.0, 1e-6
 _IDENTITY = np.eye(len(RESOURCES))
-_MASS_IN_CLASS = CLASS_MASSES.sum(axis=0)
+_GRID_POWERS = np.stack([GRID, GRID**2])
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,13 +41,13 @@ class SlowdownPosterior:
 
     Attributes:
         masses: Probability of each resource and each slowdown in `GRID`, shape (A, 3, n_grid).
-        evidence: Relative likelihood of each resource and size class, shape (A, 3, n_classes).
-        error: Standard error of the slowdown through each resource, without the prior, shape (A, 3).
+        class_likelihood: Relative likelihood of each resource and size class, shape (A, 3, n_classes).
+        is_quiet: See `infer_slowdowns`.
     """
 
     masses: Floats
-    evidence: Floats
-    error: Floats
+    class_likelihood: Floats
+    is_quiet: bool = False
 
     @property
     def mean(self) -> Floats:
@@ -71,62 +77,101 @@ class SlowdownPosterior:
         return np.array([GRID[np.argmax(cumulative >= level, axis=1)] for level in levels])
 
 
-def infer_slowdowns(likelihood: Likelihood, prior: Floats) -> SlowdownPosterior:
+def update_prior(prior_masses: Floats, information: Floats, shift: Floats, usable: Mask) -> SlowdownPosterior:
+    """Multiply the result of `spread_prior` by a normal likelihood. See `Evidence` for the arguments."""
+    log_likelihood = np.stack([shift, -information / 2], axis=-1) @ _GRID_POWERS
+    log_likelihood[~usable] = -np.inf
+    log_likelihood -= log_likelihood.max(axis=(1, 2), keepdims=True)
+    relative = np.exp(np.maximum(log_likelihood, -200, out=log_likelihood), out=log_likelihood)
+    masses = prior_masses * relative
+    masses /= masses.sum(axis=(1, 2), keepdims=True)
+    return SlowdownPosterior(masses, relative @ CLASS_MASSES.T)
+
+
+def spread_prior(prior: Floats) -> Floats:
+    """Convert probabilities of size classes, shape (A, 3, n_classes), to those of `GRID`, shape (A, 3, n_grid)."""
+    masses: Floats = prior @ CLASS_MASSES
+    return masses
+
+
+def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> tuple[SlowdownPosterior, Evidence]:
     """Combine one victim's regression result with a prior, by expectation propagation.
 
     Args:
         likelihood: The regression result.
         prior: Probability of each resource and size class, shape (A, 3, n_classes).
+        screen: Whether to stop at once if no neighbour is at all likely by itself. The result is then quiet.
+
+    Returns:
+        The posterior, in which no neighbour explains more than its usage can cause, and the cavities.
     """
-    count = len(prior)
-    if not count:
-        return SlowdownPosterior(np.zeros((0, len(RESOURCES), len(GRID))), prior, np.zeros((0, len(RESOURCES))))
+    count, usable = len(prior), likelihood.neighbours.usable
     precision, each = likelihood.precision.astype(np.float64), np.arange(count)
     blocks = (count, len(RESOURCES), count, len(RESOURCES))
-    prior_masses = prior[:, :, SIZE_CLASS] * _MASS_IN_CLASS
+    prior_masses = spread_prior(prior) * (largest_slowdown(likelihood.neighbours.usage)[:, None, None] >= GRID)
+
+    def update(information: Floats, shift: Floats, mean: Floats) -> tuple[SlowdownPosterior, Floats]:
+        inflation = likelihood.inflation + _estimate_bias(likelihood, precision.reshape(blocks), information, mean)
+        posterior = update_prior(prior_masses, information / inflation[:, None], shift / inflation[:, None], usable)
+        return posterior, inflation[:, None]
+
+    information = np.maximum(precision.diagonal(), 1e-6).reshape(usable.shape)
+    shift = likelihood.shift.reshape(usable.shape)
+    posterior, inflation = update(information, shift, np.zeros(usable.shape))
     # Each neighbour's prior is approximated by a normal "site". A shift is a precision times a mean.
     mean, _ = _moments(prior_masses)
     site_precision = np.tile(_IDENTITY / 0.2**2, (count, 1, 1))
     site_shift = _multiply(site_precision, mean)
-    for _ in range(_ITERATIONS):
+    is_quiet = screen and bool(np.all(posterior.probability < _QUIET))
+    for _ in range(0 if is_quiet else _ITERATIONS):
         joint_precision = precision.copy()
         joint_precision.reshape(blocks)[each, :, each, :] += site_precision
         covariance = Cholesky(joint_precision).inverse()
         joint_mean = (covariance @ (likelihood.shift + site_shift.ravel())).reshape(count, -1)
         marginal_precision = np.linalg.inv(covariance.reshape(blocks)[each, :, each, :]).astype(np.float64)
         cavity_precision = marginal_precision - site_precision
-        cavity_shift = _multiply(marginal_precision, joint_mean) - site_shift
-
+        shift = _multiply(marginal_precision, joint_mean) - site_shift
         information = np.maximum(np.einsum("arr->ar", cavity_precision), 1e-6)
-        inflation = _inflate(likelihood, precision.reshape(blocks), information, mean)[:, None]
-        log_likelihood = (cavity_shift / inflation)[:, :, None] * GRID
-        log_likelihood -= (information / inflation)[:, :, None] * GRID**2 / 2
-        log_likelihood[~likelihood.neighbours.usable] = -np.inf
-        relative = np.exp(np.maximum(log_likelihood - log_likelihood.max(axis=(1, 2), keepdims=True), -200))
-        masses = prior_masses * relative
-        masses /= masses.sum(axis=(1, 2), keepdims=True)
+        posterior, inflation = update(information, shift, mean)
 
         # Choose each site so that site times cavity has the moments of prior times cavity.
-        mean, variance = _moments(masses)
+        previous, (mean, variance) = mean, _moments(posterior.masses)
+        if np.abs(mean - previous).max() < _TOLERANCE:
+            break
         values, vectors = np.linalg.eigh(np.linalg.inv(variance) - cavity_precision / inflation[:, :, None])
         new_precision = (vectors * np.maximum(values, _MIN_SITE_PRECISION)[:, None, :]) @ vectors.transpose(0, 2, 1)
-        new_shift = _multiply(new_precision + cavity_precision, mean) - cavity_shift
+        new_shift = _multiply(new_precision + cavity_precision, mean) - shift
         site_precision += _DAMPING * (new_precision - site_precision)
         site_shift += _DAMPING * (new_shift - site_shift)
-    return SlowdownPosterior(masses, relative @ CLASS_MASSES.T, np.sqrt(inflation / information))
+
+    information, shift = information / inflation, shift / inflation
+    repeated = 1 - likelihood.inflation[:, None] / inflation + likelihood.assumed
+    repeated += information * _estimate_confusion(precision, posterior.sd)
+    return replace(posterior, is_quiet=is_quiet), Evidence(
+        information=information, shift=shift, repeated=np.minimum(repeated, 1.0), blocks=likelihood.blocks
+    )
 
 
-def _inflate(likelihood: Likelihood, precision: Floats, information: Floats, mean: Floats) -> Floats:
-    """Return the factor by which each neighbour's variance exceeds that of the regression, shape (A,).
+def _estimate_bias(likelihood: Likelihood, precision: Floats, information: Floats, mean: Floats) -> Floats:
+    """Return the variance of each neighbour's systematic error as a multiple of the regression's, shape (A,).
 
     If an aggressor's usage is measured imprecisely, part of its effect leaks to the neighbours whose usage is
     correlated with it. These include innocent ones, whose usage merely reacts to the aggressor.
     """
-    leak = likelihood.misalignment * np.einsum("arbs,bs->arb", precision, mean)
+    leak = likelihood.misalignment * sum(precision[..., index] * mean[:, index] for index in range(len(RESOURCES)))
     leak[np.arange(len(mean)), :, np.arange(len(mean))] = 0.0
     extra = (leak**2).sum(axis=2) / np.maximum(information, 1.0) + _SYSTEMATIC_ERROR**2 * information
-    inflation: Floats = likelihood.inflation + extra.max(axis=1)
-    return inflation
+    bias: Floats = extra.max(axis=1)
+    return bias
+
+
+def _estimate_confusion(precision: Floats, sd: Floats) -> Floats:
+    """Return the variance of each estimate due to other neighbours that are busy at the same times, shape (A, 3)."""
+    diagonal, neighbour = np.maximum(precision.diagonal(), 1e-6), np.arange(sd.size) // len(RESOURCES)
+    squares = precision**2
+    squares *= (squares > _LASTING_CORRELATION**2 * np.outer(diagonal, diagonal)) & (neighbour[:, None] != neighbour)
+    confusion: Floats = squares @ sd.ravel() ** 2 / diagonal**2
+    return confusion.reshape(sd.shape)
 
 
 def _moments(masses: Floats) -> tuple[Floats, Floats]:

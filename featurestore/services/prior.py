@@ -10,8 +10,6 @@ References:
     Efron, Biometrika 103 (2016) 1 (fitting an exponential family of priors by penalised marginal likelihood).
 """
 
-from collections.abc import Sequence
-
 import numpy as np
 from scipy import optimize, sparse
 
@@ -38,23 +36,29 @@ _UPPER_ENDS, _DEFAULT_SHARES, _SCORES = np.array(
 ).T
 
 #: The size class of each slowdown in `GRID`.
-SIZE_CLASS = np.searchsorted(_UPPER_ENDS, GRID - 1e-9)
+_SIZE_CLASS = np.searchsorted(_UPPER_ENDS, GRID - 1e-9)
 _density = CELL_WIDTH / (GRID + 0.005) / (1 + GRID)
 #: The distribution of slowdowns within each class, shape (n_classes, n_grid).
-CLASS_MASSES: Floats = np.eye(len(_SCORES))[:, SIZE_CLASS] * _density / np.bincount(SIZE_CLASS, _density)[:, None]
+CLASS_MASSES: Floats = np.eye(len(_SCORES))[:, _SIZE_CLASS] * _density / np.bincount(_SIZE_CLASS, _density)[:, None]
 
 #: Effect of the log usage on the propensity before any data is seen.
 _DEFAULT_USAGE_EFFECT = 0.5
 #: Prior standard deviations of the coefficients.
 _CLASS_SD, _CLUSTER_SD, _USAGE_SD, _WORKLOAD_SD, _WORKLOAD_RESOURCE_SD = 0.7, 1.0, 0.5, 0.5, 1.3
 _FOLDS = 8
+#: The largest slowdown that a heavy user can cause. It falls with the square of the usage, to 8 % at 0.05 cores.
+_MAX_SLOWDOWN = 8.0
+
+
+def largest_slowdown(usage: Floats) -> Floats:
+    """Return the largest slowdown that each neighbour can cause, given `Neighbours.usage`."""
+    return np.nan_to_num(_MAX_SLOWDOWN * np.fmax.reduce(usage, axis=1) ** 2, nan=np.inf)
 
 
 def default_prior(neighbours: Neighbours) -> Floats:
     """Return the probability of each resource and size class before any data is seen, shape (A, 3, n_classes)."""
-    return _class_probabilities(
-        _DEFAULT_USAGE_EFFECT * neighbours.log_usage, np.zeros(len(_SCORES)), neighbours.usable
-    )
+    propensity = _DEFAULT_USAGE_EFFECT * _log_usage(neighbours)
+    return _class_probabilities(propensity, np.zeros(len(_SCORES)), neighbours.usable)
 
 
 def sizing_prior(neighbours: Neighbours, resource: Ints, is_likely: Mask) -> Floats:
@@ -65,26 +69,20 @@ def sizing_prior(neighbours: Neighbours, resource: Ints, is_likely: Mask) -> Flo
     return prior
 
 
-def fit_prior(victims: Sequence[int], neighbours: Sequence[Neighbours], evidence: Sequence[Floats]) -> list[Floats]:
-    """Learn from all pairs which victims are sensitive and which aggressors are harmful.
+def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Floats:
+    """Learn from all A pairs of a cluster which victims are sensitive and which aggressors are harmful.
 
     Each pair's prior is fitted without that pair, by cross-fitting, so that its evidence is not counted twice.
 
     Args:
-        victims: Workload codes of the victims.
-        neighbours: The neighbours of each victim.
-        evidence: For each victim, the likelihood of each resource and size class, shape (A, 3, n_classes).
+        victim: Workload code of each pair's victim, shape (A,).
+        neighbours: Each pair's neighbour.
+        likelihood: The likelihood of each resource and size class, shape (A, 3, n_classes).
 
     Returns:
-        For each victim, the prior probabilities in the same shape.
+        The prior probabilities in the same shape.
     """
-    counts = [len(entry.workload) for entry in neighbours]
-    if not sum(counts):
-        return [default_prior(entry) for entry in neighbours]
-    victim, aggressor = np.repeat(victims, counts), np.concatenate([entry.workload for entry in neighbours])
-    usable = np.concatenate([entry.usable for entry in neighbours])
-    log_usage = np.concatenate([entry.log_usage for entry in neighbours])
-    likelihood = np.concatenate(evidence)
+    aggressor, usable, log_usage = neighbours.workload, neighbours.usable, _log_usage(neighbours)
     features = _build_features(victim, aggressor, log_usage)
 
     def predict(coefficients: Floats) -> Floats:
@@ -107,7 +105,11 @@ def fit_prior(victims: Sequence[int], neighbours: Sequence[Neighbours], evidence
         settings = {"maxiter": 60, "ftol": 1e-5}
         coefficients = optimize.minimize(loss, coefficients, (included,), "L-BFGS-B", jac=True, options=settings).x
         prior[held_out] = predict(coefficients)[held_out]
-    return np.split(prior, np.cumsum(counts)[:-1])
+    return prior
+
+
+def _log_usage(neighbours: Neighbours) -> Floats:
+    return np.nan_to_num(np.log(neighbours.usage.clip(np.exp(-5), np.exp(2))))
 
 
 def _build_features(victim: Ints, aggressor: Ints, log_usage: Floats) -> sparse.csr_array:

@@ -34,6 +34,7 @@ from featurestore.services.types import (
     OWN_LOAD,
     RESOURCES,
     SHARED_BACKEND,
+    Evidence,
     Likelihood,
     WindowDesign,
     WindowFit,
@@ -49,8 +50,6 @@ _MIN_DEGREES_OF_FREEDOM = 8
 _MIN_CONTROL_REPLICAS = 2.5
 #: A neighbour's variance inflation is shrunk towards the victim's average with the weight of this many blocks.
 _PRIOR_BLOCKS = 8.0
-#: An effect in a single block of time can be a coincidence, so its variance is inflated by 1 plus this.
-_EPISODE_PENALTY = 1.0
 #: An effect other than a neighbour's is reported if it is this large, and this many standard errors above zero.
 _MIN_CLEAR_EFFECT, _MIN_CLEAR_Z = 0.05, 4.0
 
@@ -59,7 +58,7 @@ _MIN_CLEAR_EFFECT, _MIN_CLEAR_Z = 0.05, 4.0
 class _Solution:
     """The last iteration of a fit. `point` holds the usable slowdowns at which the estimates were computed."""
 
-    likelihood: Likelihood
+    evidence: Evidence
     posterior: SlowdownPosterior
     slowdown: Floats
     estimates: list[Estimate]
@@ -74,8 +73,7 @@ def fit_window_victim(design: WindowDesign) -> WindowFit:
     controlled = [compare_over_time(design, covariates)]
     if (between_replicas := compare_replicas(design, covariates)).degrees_of_freedom >= _MIN_DEGREES_OF_FREEDOM:
         controlled.append(between_replicas)
-    has_controls = len(design.window) > _MIN_CONTROL_REPLICAS * len(np.unique(design.window))
-    plain = controlled if has_controls else [compare_within_pods(design, covariates)]
+    plain = controlled if _has_controls(design) else [compare_within_pods(design, covariates)]
 
     varying, start = exposure * neighbours.varies.ravel()[usable], np.zeros(neighbours.usable.shape)
     prior, estimators = default_prior(neighbours), [each.estimate_changes for each in controlled]
@@ -83,18 +81,22 @@ def fit_window_victim(design: WindowDesign) -> WindowFit:
         design, varying, estimators, prior, start if design.start is None else design.start
     )
     is_likely = (changes.posterior.probability >= LIKELY) & neighbours.varies.any(axis=1)
-    if design.needs_levels or is_likely.any():
+    may_finish = design.may_finish and changes.posterior.is_quiet
+    if design.needs_levels or may_finish or is_likely.any():
         sizing = sizing_prior(neighbours, changes.slowdown.argmax(axis=1), is_likely)
         levels = _iterate(design, varying, [each.estimate_levels for each in plain], sizing, changes.slowdown)
     # A slowdown that only the levels show may be a coincidence with a slow node, so it remains in the residual.
     interference = np.log1p(varying @ np.where(is_likely[:, None], levels.slowdown, changes.slowdown).ravel()[usable])
     effects = changes.estimates[-1].effects[: covariates.shape[1]]
     residual = design.response - interference - covariates @ effects
-    if design.needs_levels:
+    sizes = levels.slowdown * is_likely[:, None]
+    if design.needs_levels or may_finish:
         between_pods = compare_pods(design)
         others = exposure * ~is_likely.repeat(len(RESOURCES))[usable]
         estimators = [between_pods.estimate_levels] if between_pods.degrees_of_freedom else []
         pods = _iterate(replace(design, response=residual), others, estimators, prior, start)
+        sizes += pods.slowdown * ((pods.posterior.probability >= LIKELY) & ~is_likely)[:, None]
+    undisturbed = design.latency_sum / (1 + exposure @ sizes.ravel()[usable])
 
     # Move the covariates' effects to the final slowdowns, and add the uncertainty of these.
     over_time, slowdown = changes.estimates[0], changes.slowdown.ravel()[usable]
@@ -107,15 +109,23 @@ def fit_window_victim(design: WindowDesign) -> WindowFit:
     parts = {NEIGHBOURS: interference, **_split_effects(design, effects, over_time)}
     return WindowFit(
         victim=design.victim,
-        changes=changes.likelihood,
-        levels=levels.likelihood,
-        pods=pods.likelihood,
+        neighbours=neighbours,
+        changes=changes.evidence,
+        levels=levels.evidence,
+        pods=replace(pods.evidence, repeated=np.ones_like(start)),
+        is_quiet=may_finish and levels.posterior.is_quiet and pods.posterior.is_quiet,
         slowdown=changes.slowdown,
         residual=(residual - (averaging(design.pod) @ residual)[design.pod]).astype(np.float32),
         parts={name: values.astype(np.float32) for name, values in parts.items()},
+        undisturbed_s=float(undisturbed.sum()),
+        exposed_s=(undisturbed @ design.exposure).reshape(start.shape),
         remote_slowdowns=_find_remote_slowdowns(design, over_time),
         other_slowdowns=_find_other_slowdowns(design, over_time),
     )
+
+
+def _has_controls(design: WindowDesign) -> bool:
+    return len(design.window) > _MIN_CONTROL_REPLICAS * len(np.unique(design.window))
 
 
 def _iterate(
@@ -130,7 +140,7 @@ def _iterate(
     Each iteration linearises the model at the posterior mean under the default prior. Unlike the least squares
     solution, that point is sparse and never negative, even if there are more neighbours than the data can separate.
     """
-    usable, slowdown = design.neighbours.usable.ravel(), start
+    usable, slowdown, screen = design.neighbours.usable.ravel(), start, _has_controls(design)
     for _ in range(_MAX_ITERATIONS):
         point = slowdown.ravel()[usable]
         factor = 1 + exposure @ point
@@ -138,12 +148,13 @@ def _iterate(
         jacobian, residual = exposure / factor[:, None], design.response - np.log(factor)
         estimates = [estimate(jacobian, residual, fitted / len(estimators)) for estimate in estimators]
         likelihood = _combine(design, estimates, point)
-        posterior = infer_slowdowns(likelihood, prior)
+        posterior, evidence = infer_slowdowns(likelihood, prior, screen=screen)
         # Without information the posterior mean is the prior's, which must not be fitted as if it were real.
-        slowdown = posterior.mean * (likelihood.precision.diagonal() > 0).reshape(start.shape)
+        is_known = (likelihood.precision.diagonal() > 0).reshape(start.shape) & (not posterior.is_quiet)
+        slowdown = posterior.mean * is_known
         if np.std(np.log1p(exposure @ slowdown.ravel()[usable]) - np.log(factor)) < _TOLERANCE:
             break
-    return _Solution(likelihood, posterior, slowdown, estimates, point)
+    return _Solution(evidence, posterior, slowdown, estimates, point)
 
 
 def _split_effects(design: WindowDesign, effects: Floats, over_time: Estimate) -> dict[str, Floats]:
@@ -163,6 +174,8 @@ def _combine(design: WindowDesign, estimates: list[Estimate], point: Floats) -> 
     precision, shift = np.zeros((len(usable), len(usable)), np.float32), np.zeros(len(usable))
     precision[np.ix_(usable, usable)] = sum(estimate.precision for estimate in estimates)
     shift[usable] = precision[np.ix_(usable, usable)] @ point + sum(estimate.score for estimate in estimates)
+    assumed = np.zeros(len(usable))
+    assumed[usable] = sum(estimate.assumed for estimate in estimates)
     unknown = np.ones(len(design.neighbours.workload))
     inflation, blocks = _estimate_inflation(estimates, usable) if estimates else (unknown, unknown)
     return Likelihood(
@@ -171,6 +184,7 @@ def _combine(design: WindowDesign, estimates: list[Estimate], point: Floats) -> 
         shift=shift,
         inflation=inflation,
         blocks=blocks,
+        assumed=(assumed / np.maximum(precision.diagonal(), 1e-6)).reshape(design.neighbours.usable.shape),
         misalignment=design.misalignment,
     )
 
@@ -190,7 +204,12 @@ def _estimate_inflation(estimates: list[Estimate], usable: Mask) -> tuple[Floats
     inflation = (blocks * observed / expected + _PRIOR_BLOCKS * average) / (blocks + _PRIOR_BLOCKS)
     from_drift = sum(each.inflation * each.block_information.sum(axis=0) for each in estimates) @ by_neighbour
     inflation = np.maximum(inflation, np.maximum(from_drift / expected, 1.0))
-    return inflation * (1 + _EPISODE_PENALTY / np.maximum(blocks, 1.0)), blocks
+    return inflation * penalize_coincidence(blocks), blocks
+
+
+def penalize_coincidence(blocks: Floats) -> Floats:
+    """Return the factor on the variance of an effect that was seen in so few blocks that it may be a coincidence."""
+    return 1 + 1 / np.maximum(blocks, 1.0)
 
 
 def _find_remote_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping[int, float]:

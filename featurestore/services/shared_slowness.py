@@ -4,7 +4,7 @@ A node can be slow for all of its pods, and a database for all of its clients. W
 add noise and can be blamed on a neighbour whose CPU usage rises with them.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import numpy as np
 
@@ -58,7 +58,7 @@ class SharedSlowness:
         slowness = total / (np.bincount(position, weight, len(rows)) + _SLOW_NODE**-2)
         return np.column_stack([slowness, np.maximum(slowness - _SLOW_NODE, 0)])
 
-    def find_peers(self, victim: int, excluded: Ints) -> Floats:
+    def find_peers(self, victim: int, excluded: Iterable[int]) -> Floats:
         """Return the residuals of the services whose latency changes with the victim's, shape (n_windows, k)."""
         own = self._changes[self._services == victim].sum(axis=0)
         correlation = np.where(np.isin(self._services, [victim, *excluded]), 0.0, self._changes @ own)

@@ -15,6 +15,9 @@ from featurestore.array_types import Floats, Ints, Mask, Singles
 #: The resources through whose usage a neighbour's activity is measured.
 RESOURCES = ("cpu", "network", "disk")
 
+#: Waiting grows faster than the usage of a shared resource, so the activity is the relative usage to this power.
+CURVATURE = 1.1
+
 #: The measured usage may be wrong by this share in each window.
 USAGE_ERROR = 0.12
 
@@ -54,19 +57,13 @@ class Neighbours:
         workload: Workload codes, ascending, shape (A,).
         usable: Whether the neighbour uses each resource, shape (A, 3).
         varies: Whether that usage changes during the life of the victim's pods, shape (A, 3).
-        log_usage: Log of the busy usage relative to that of a typical heavy user, shape (A, 3).
-        max_slowdown: The largest slowdown that its usage can cause, shape (A,).
-        burst_windows: Mean number of consecutive windows for which it is busy, shape (A,).
-        has_contrast: Whether the victim ran on many nodes with it, and on many without it, shape (A,).
+        usage: The busy usage relative to that of a typical heavy user, or NaN if it is unknown, shape (A, 3).
     """
 
     workload: Ints
     usable: Mask
     varies: Mask
-    log_usage: Floats
-    max_slowdown: Floats
-    burst_windows: Floats
-    has_contrast: Mask
+    usage: Floats
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,6 +74,7 @@ class WindowDesign:
         victim: Workload code of the victim.
         response: Log of the mean latency, or of its substitute from CPU pressure, shape (n,).
         noise: Relative variance of each response's measurement noise, shape (n,).
+        latency_sum: Total latency of the requests in seconds, shape (n,).
         pod: Pod index, from 0, shape (n,).
         window: Window number, shape (n,).
         node: Node code, shape (n,).
@@ -93,11 +91,13 @@ class WindowDesign:
         placebo_sd: Prior standard deviation of each placebo's effect, shape (m,).
         start: Slowdowns from which the iterations start, shape (A, 3).
         needs_levels: Whether to fit more than the changes even if no neighbour is a likely aggressor.
+        may_finish: Whether to do so if they show nothing at all, because a second fit is then unnecessary.
     """
 
     victim: int
     response: Floats
     noise: Floats
+    latency_sum: Singles
     pod: Ints
     window: Ints
     node: Ints
@@ -112,7 +112,8 @@ class WindowDesign:
     placebo_workload: Ints
     placebo_sd: Floats
     start: Floats | None = None
-    needs_levels: bool = True
+    needs_levels: bool = False
+    may_finish: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,6 +126,7 @@ class Likelihood:
         shift: Shape (3 A,).
         inflation: Factor by which correlated errors increase the variance of each neighbour's estimate, shape (A,).
         blocks: Effective number of periods and nodes that the information on each neighbour comes from, shape (A,).
+        assumed: Share of the precision's diagonal that rests on the priors of the covariates, shape (A, 3).
         misalignment: See `WindowDesign`.
     """
 
@@ -133,7 +135,25 @@ class Likelihood:
     shift: Floats
     inflation: Floats
     blocks: Floats
+    assumed: Floats
     misalignment: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """The likelihood of each neighbour's slowdown by itself, after the others have explained what they can.
+
+    Attributes:
+        information: Inverse variance of the estimate through each resource, shape (A, 3).
+        shift: The estimate times its information, shape (A, 3).
+        repeated: Share of the variance that the same pods would repeat in another slice of time, shape (A, 3).
+        blocks: See `Likelihood`, shape (A,).
+    """
+
+    information: Floats
+    shift: Floats
+    repeated: Floats
+    blocks: Floats
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,23 +162,31 @@ class WindowFit:
 
     Attributes:
         victim: Workload code of the victim.
+        neighbours: The candidate aggressors.
         changes: The evidence on its slowdowns from changes in the usage.
         levels: The evidence from the levels of the usage, which comes from the same data.
         pods: The evidence from the differences between pods that the likely aggressors leave.
+        is_quiet: Whether the victim has several replicas, and none of the three hints at any slowdown.
         slowdown: Posterior means from the changes under the default prior, shape (A, 3).
         residual: The response without the effects of neighbours, covariates and pods, shape (n,).
         parts: The fitted log latency, split into `NEIGHBOURS`, `SHARED_BACKEND` and the groups of covariates. Each
             has shape (n,).
+        undisturbed_s: The total latency without the likely aggressors, in seconds.
+        exposed_s: The sum of that latency times each exposure, in seconds, shape (A, 3).
         remote_slowdowns: Clear slowdowns by workloads wherever they run, by workload code.
         other_slowdowns: Clear slowdowns by `CPU_LIMIT`, `OWN_LOAD` and `SHARED_BACKEND`.
     """
 
     victim: int
-    changes: Likelihood
-    levels: Likelihood
-    pods: Likelihood
+    neighbours: Neighbours
+    changes: Evidence
+    levels: Evidence
+    pods: Evidence
+    is_quiet: bool
     slowdown: Floats
     residual: Singles
     parts: Mapping[str, Singles]
+    undisturbed_s: float
+    exposed_s: Floats
     remote_slowdowns: Mapping[int, float]
     other_slowdowns: Mapping[str, float]
