@@ -266,6 +266,11 @@ CREATE TABLE slices (                -- featurestore/registry/slices.py describe
     fingerprint VARCHAR NOT NULL, merged BOOLEAN NOT NULL
 );
 
+CREATE TABLE window_slices (         -- featurestore/training/window_slices.py describes the columns
+    cluster VARCHAR NOT NULL, first_day INTEGER NOT NULL, last_day INTEGER NOT NULL, rows BIGINT NOT NULL,
+    fingerprint VARCHAR NOT NULL, evidence BLOB NOT NULL, workloads BLOB NOT NULL, node_causes BLOB NOT NULL
+);
+
 -- Decisions and trials
 
 CREATE TABLE decisions (             -- one row per pod that the webhook saw

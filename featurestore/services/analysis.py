@@ -96,14 +96,12 @@ def analyze_windows(
     return replace(analysis, breakdown=explain_latency(cluster, to_frame(analysis.pairs), question))
 
 
-def fit_slice(
-    windows: pa.Table, progress: Callable[[int, int], None] = lambda done, total: None
-) -> SliceEstimates | None:
-    """Run the regressions on one slice of time, or return None if it has no usable row. See `analyze_windows`."""
+def fit_slice(windows: pa.Table) -> SliceEstimates | None:
+    """Run the regressions on one slice of time, or return None if it has no usable row."""
     if (panel := build_panel(windows)) is None:
         return None
     with single_threaded_blas():
-        return summarize_slice(ClusterFit(panel, WindowOptions(), progress))
+        return summarize_slice(ClusterFit(panel, WindowOptions(), lambda done, total: None))
 
 
 def pool_slices(
@@ -111,7 +109,7 @@ def pool_slices(
     calls: Iterable[tuple[str, str]] = (),
     options: WindowOptions | None = None,
     *,
-    earlier: Sequence[SliceEstimates] | None = None,
+    earlier: Sequence[pd.DataFrame] | None = None,
 ) -> WindowAnalysis:
     """Combine the slices of a period into the result of `analyze_windows`.
 
@@ -119,22 +117,23 @@ def pool_slices(
         slices: The slices of the period, in time order.
         calls: See `analyze_windows`.
         options: Hyperparameters.
-        earlier: The slices before the period, in time order. If this is given, the result describes the present
+        earlier: Evidence tables from before the period. If this is given, the result describes the present
             instead of the period: it includes earlier findings, but no evidence that newer slices contradict.
     """
     if not slices:
         return WindowAnalysis(*(each.empty_table() for each in (WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS, NODE_CAUSES)))
     workloads, pairs = pool_workloads(slices), pd.DataFrame()
-    tables = [part.evidence for part in slices]
-    tables += [_without_costs(part.evidence) for part in earlier or () if len(part.evidence)]
-    if tables := [table for table in tables if len(table)]:
+    current = [part.evidence for part in slices if len(part.evidence)]
+    start = min((table["last_met"].min() for table in current), default=np.inf)
+    if tables := current + [_without_costs(table) for table in earlier or () if len(table)]:
         rows = pd.concat(tables, ignore_index=True)
         rows = _select_best_signal(rows if earlier is None else drop_outdated(rows))
         with single_threaded_blas():
             pairs = _estimate(pool_evidence(rows), workloads["window_s"].min(), options or WindowOptions())
         pairs = _assign_status(_add_costs(pairs, workloads, measure_observed_s(slices).sum()), calls)
-        start = min(part.evidence["last_met"].min() for part in slices if len(part.evidence)) if earlier else 0
-        pairs = pairs[(pairs["last_met"] >= start) | (pairs["status"].eq(OBSERVED) & (pairs["probability"] >= FOUND))]
+        is_past, is_found = pairs["last_met"] < start, pairs["status"].eq(OBSERVED) & (pairs["probability"] >= FOUND)
+        pairs.loc[is_past, ["latency_cost_s_per_day", "affected_share"]] = np.nan
+        pairs = pairs[is_found | ~is_past]
         pairs = pairs.assign(last_met=pd.to_datetime(pairs["last_met"], unit="s", utc=True))
     assessments = workloads.reset_index().assign(
         assessed=lambda rows: rows["reason"].eq(""), mean_latency_s=lambda rows: rows.eval("latency_sum_s / requests")

@@ -23,7 +23,7 @@ from featurestore.services.types import CLEARED, FOUND, LIKELY, Neighbours, Wind
 _BATCH = 500
 #: The slowdown at the busy usage is extrapolated from other usage levels, with about this relative error.
 _MIN_RELATIVE_ERROR = 0.15
-#: The usual time between two samples of a counter.
+#: The usual time between two samples of a counter. Longer windows are hardly blurred.
 _SAMPLING_S = 30.0
 #: A pair with a larger standard error is unknown, unless it is found or its slowdown exceeds that error.
 _MAX_ERROR = 0.2
@@ -61,7 +61,7 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     traits = evidence[["burst_windows", "has_contrast"]].assign(
         max_slowdown=largest_slowdown(usage),
         is_steady=~varies.any(axis=1),
-        blurred_windows=min(_SAMPLING_S / window_s, 1) / 2,
+        blurred_windows=min(_SAMPLING_S / window_s, 1) ** 2 / 2,
     )
     batches = [slice(first, first + _BATCH) for first in range(0, len(evidence), _BATCH)]
     tail, relative_error = (1 - options.interval) / 2, max(estimate_misalignment(window_s), _MIN_RELATIVE_ERROR)

@@ -7,34 +7,46 @@ a workload discount it: most versions behave like the last one, and one that doe
 import numpy as np
 import pandas as pd
 
-from featurestore.services.slices import KEY, read_resources
+from featurestore.services.prior import MIN_EFFECT
+from featurestore.services.slices import COMPARISONS, KEY, read_resources
 from featurestore.services.types import CURVATURE
 
-#: The new evidence on a pair is that of its last slices that together last this long, so that one quiet day or
-#: weekend night does not clear an aggressor. A slice counts if the neighbour was busy in it.
+#: Evidence is replaced only by that of the slices from at least this long before the neighbour was last busy next to
+#: the victim. One quiet day does therefore not clear an aggressor.
 _RECENT_S = 47 * 3600
 #: A neighbour was busy in a slice if its activity reached this share of that in its busiest slice.
 _BUSY = 0.3
 #: Two estimates contradict each other if they differ by this many standard errors, and by this factor.
 _MIN_Z, _MIN_FACTOR = 4.0, 3.0
+#: An estimate hints at a slowdown if it is this many standard errors above zero.
+_SUSPECT_Z = 3.0
 
 
 def drop_outdated(rows: pd.DataFrame) -> pd.DataFrame:
-    """Keep each pair's recent rows of the evidence tables, and the older ones up to the first contradiction."""
+    """Drop a pair's rows of the evidence tables before the latest time at which its slowdown clearly changed."""
     rows = rows.sort_values("last_met", ascending=False, kind="stable", ignore_index=True)
     pair = rows.groupby(KEY).ngroup()
     level = pd.DataFrame(np.nan_to_num(read_resources(rows, "usage"), nan=1.0) ** CURVATURE)
-    information = read_resources(rows, "changes_information") * level**2
-    shift = read_resources(rows, "changes_shift") * level
+
+    def sum_both_sides(values: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame]:
+        newer = values.groupby(pair).cumsum() - values
+        return newer, values.groupby(pair).transform("sum") - newer
+
+    new_information, old_information = sum_both_sides(level**2 * read_resources(rows, "changes_information") + 1e-6)
+    new_shift, old_shift = sum_both_sides(level * read_resources(rows, "changes_shift"))
+    new, old = new_shift / new_information, old_shift / old_information
+    is_clear = (new - old) ** 2 > _MIN_Z**2 * (1 / old_information + 1 / new_information)
+    is_large = (new > _MIN_FACTOR * old.clip(lower=0)) | (old > _MIN_FACTOR * new.clip(lower=0))
 
     is_busy = (level > _BUSY * level.groupby(pair).transform("max")).any(axis=1)
-    duration = rows["observed_s"] * is_busy
-    is_recent = duration.groupby(pair).cumsum() - duration < _RECENT_S
-    new_information, new_shift = (
-        values.mul(is_recent, axis=0).groupby(pair).transform("sum") for values in (information, shift)
-    )
-    new, old = new_shift / new_information, shift / information
-    is_clear = (new - old).abs() > _MIN_Z * np.sqrt(1 / information + 1 / new_information)
-    is_large = np.maximum(new, old) > _MIN_FACTOR * np.minimum(new, old)
-    is_contradicted = (is_clear & is_large).any(axis=1) & ~is_recent
-    return rows[~is_contradicted.groupby(pair).cummax()]
+    is_old = rows["last_met"] < rows["last_met"].where(is_busy).groupby(pair).transform("max") - _RECENT_S
+    return rows[~((is_clear & is_large).any(axis=1) & is_old).groupby(pair).cummax()]
+
+
+def find_suspects(evidence: pd.DataFrame) -> set[tuple[str, str]]:
+    """Return the victims and aggressors for which one slice hints at a slowdown. Only they are worth remembering."""
+    is_suspect = np.zeros(len(evidence), bool)
+    for name in COMPARISONS:
+        information, shift = (read_resources(evidence, f"{name}_{field}") for field in ("information", "shift"))
+        is_suspect |= (shift > np.maximum(_SUSPECT_Z * np.sqrt(information), MIN_EFFECT * information)).any(axis=1)
+    return set(zip(evidence["victim"][is_suspect], evidence["aggressor"][is_suspect], strict=True))

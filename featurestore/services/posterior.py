@@ -123,7 +123,7 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
     site_precision = np.tile(_IDENTITY / 0.2**2, (count, 1, 1))
     site_shift = _multiply(site_precision, mean)
     is_quiet = screen and bool(np.all(posterior.probability < _QUIET))
-    for _ in range(0 if is_quiet else _ITERATIONS):
+    for _ in range(0 if is_quiet or not count else _ITERATIONS):
         joint_precision = precision.copy()
         joint_precision.reshape(blocks)[each, :, each, :] += site_precision
         covariance = Cholesky(joint_precision).inverse()

@@ -54,23 +54,19 @@ def choose_period(
     return Period(since.astimezone(UTC), until)
 
 
-def count_rows(con: DuckDBPyConnection, cluster: str, period: Period) -> tuple[int, datetime]:
-    """Return the number of windows in a period that has some, and when the last of them was written."""
-    [[count, last_written]] = con.execute(
-        f"SELECT count(*), max(collected) {_IN_PERIOD}", [cluster, period.since, period.until]
-    ).fetchall()
-    return int(count), last_written.astimezone(UTC)
+def summarize_days(con: DuckDBPyConnection, cluster: str, now: datetime) -> list[tuple[int, int, float, int]]:
+    """Describe the windows of each UTC day that has begun by `now`, in time order.
 
-
-def count_changes(
-    con: DuckDBPyConnection, cluster: str, period: Period, written_after: datetime
-) -> tuple[int, datetime | None]:
-    """Return how many windows of a period were written after a given time, and the start of the oldest of them."""
-    [[count, oldest]] = con.execute(
-        f'SELECT count(*), min("time") {_IN_PERIOD} AND collected > ?',
-        [cluster, period.since, period.until, written_after],
-    ).fetchall()
-    return int(count), None if oldest is None else oldest.astimezone(UTC)
+    Returns:
+        The day since the epoch, its number of rows, the hours between its first and last window, and a checksum.
+    """
+    query = f"""
+        SELECT epoch_us("time") // 86400000000 AS day, count(*), (epoch(max("time")) - epoch(min("time"))) / 3600,
+            bit_xor(hash({_COLUMNS}))
+        {_IN_PERIOD} GROUP BY day ORDER BY day
+    """
+    midnight = now.astimezone(UTC).replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(days=1)
+    return con.execute(query, [cluster, training_data.EARLIEST_TIME, midnight]).fetchall()
 
 
 def read_windows(store: Store, cluster: str, period: Period) -> pa.Table:

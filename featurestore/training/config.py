@@ -20,8 +20,6 @@ class TrainingConfig:
         code_version: Product version. Slices that another version fitted are fitted again.
         period: Length of the history that profiles, latencies and the fit on windows cover.
         max_activations: Number of activations in one slice.
-        max_windows: Number of latency and usage windows that one fit may hold in memory.
-        full_fit_interval: Longest time between two fits on windows, if any have changed.
         clock_skew: Tolerated difference between the clocks of different machines.
         usage_step: Interval that one usage sample covers.
         min_overlaps: How often (as an effective sample size) two functions must have run together on a node.
@@ -33,12 +31,10 @@ class TrainingConfig:
     code_version: str
     period: timedelta
     max_activations: int
-    full_fit_interval: timedelta
     clock_skew: timedelta
     usage_step: timedelta
     min_overlaps: float
     min_effect: float
-    max_windows: int | None = None
 
     def engine_options(self) -> TrainingOptions:
         """Convert these settings to the options of a training engine (local or Spark)."""

@@ -115,8 +115,6 @@ def _describe_window_problems(windows: Mapping[str, Any], pairs: Mapping[str, in
     """Describe what limits the estimates from latency and usage windows, given their entry in the model's metrics."""
     if not windows:
         return
-    if windows["shortened"]:
-        yield f"only the newest {windows['rows']:,} windows were used"
     if pairs.get("observed"):
         return
     if windows["assessed"]:

@@ -24,7 +24,7 @@ from featurestore.training.engines.slice_pooling import Declarations, build_mode
 from featurestore.training.function_training import train_functions
 from featurestore.training.model_plots import save_plots
 from featurestore.training.report import TrainingReport, build_report
-from featurestore.training.window_training import WINDOWS_METRIC, WindowResult
+from featurestore.training.window_training import WINDOWS_METRIC
 from pipeline.records import Period
 
 
@@ -61,7 +61,9 @@ class Trainer:
         """
         started = self.now()
         previous = self.store.read(lambda con: models.get_newest_model(con, self.cluster))
-        windows = self._update_windows(previous, started, full=full)
+        windows = window_training.train_windows(
+            self.store, self.cluster, started, self.config, self.engine, self.progress, previous, full=full
+        )
         periods = [Period(*map(from_micros, windows.period))] if windows.metrics else []
         if windows.tables and not self.store.read(lambda con: training_data.has_function_data(con, self.cluster)):
             empty = build_model(SliceSummary(), Declarations(), self.config.engine_options().estimation)
@@ -96,18 +98,6 @@ class Trainer:
         snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
         current_model = model if result.changed else previous or model
         return build_report(result, current_model, held_back, snapshot.version, finished - started)
-
-    def _update_windows(self, previous: Model | None, now: datetime, *, full: bool) -> WindowResult:
-        """Fit the cluster's latency and usage windows if they have changed enough, or else keep the last result."""
-        plan = self.store.read(
-            lambda con: window_training.plan_windows(con, self.cluster, now, self.config, previous, full=full)
-        )
-        if plan is None:
-            had_windows = previous is not None and previous.metrics.get(WINDOWS_METRIC)
-            return WindowResult({}, {}, "the windows have expired" if had_windows else "")
-        if plan.reason:
-            return window_training.fit_windows(self.store, self.cluster, plan, self.engine, self.progress)
-        return self.store.read(lambda con: window_training.read_previous_result(con, previous))
 
     def _validate(self, result: TrainingResult) -> HeldBack:
         if not result.changed:

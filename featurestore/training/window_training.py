@@ -1,17 +1,14 @@
 """Train on latency and usage windows, and add the result to the model that was trained on activations.
 
-The window estimator has no incremental form. A training run either fits the whole period again, or copies the window
-results of the previous model. Findings outlast the period (`featurestore.services.memory`).
-
-If both estimators have the same pair, the estimate from activations is used, because it is based on single
-executions and not on averages. The window estimate only replaces an unknown pair.
+Windows are fitted day by day (`window_slices`), and findings outlast the training period. If both estimators have the
+same pair, the estimate from activations is used, because it is based on single executions and not on averages.
+The window estimate only replaces an unknown pair.
 """
 
-import hashlib
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any
 
 import pyarrow as pa
@@ -23,47 +20,22 @@ from featurestore.profiles.workload_profiles import build_workload_profiles
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.schemas import DETAIL_TABLES, WINDOW_PAIRS
-from featurestore.services import memory
-from featurestore.services.analysis import analyze_windows
+from featurestore.services.analysis import pool_slices
 from featurestore.store import queries, window_queries
 from featurestore.store.database import Store
-from featurestore.training.config import TrainingConfig, from_micros, to_micros
+from featurestore.training import window_slices
+from featurestore.training.config import TrainingConfig, to_micros
 from featurestore.training.engines.base import Engine, Progress, TrainingResult
 from featurestore.training.engines.output_tables import table_schema
-from pipeline.records import Period
+from featurestore.training.slicing import compute_fingerprint
 
 #: Key of the window estimator's entries in a model's metrics.
 WINDOWS_METRIC = "windows"
 
 #: The tables besides ``pairs`` that a fit on windows produces.
 _TABLES = ("window_pairs", "workload_assessments", "node_causes", "workload_profiles")
-#: A history of up to this many rows is fitted again after any change, because that takes only seconds.
-_MAX_SMALL_HISTORY = 250_000
-#: A larger history is fitted again when this share of its rows has changed.
-_MIN_CHANGED_SHARE = 0.01
-#: Collections rewrite recent windows. A change that is older than this counts as late data.
-_MAX_REWRITE_AGE = timedelta(hours=1)
-#: The end of a longer period is also fitted by itself, to notice that an aggressor has become harmless.
-_RECENT = timedelta(days=2)
-
-
-@dataclass(frozen=True, slots=True)
-class WindowPlan:
-    """The windows that a training run would use, and whether they need a new fit.
-
-    Attributes:
-        period: The period to train on.
-        calls: The (caller, callee) pairs of workloads.
-        metrics: A summary of the data and the settings. It is stored with the model, to detect changes later.
-        reason: Why a new fit is needed, or "" if the previous results are still good.
-        previous: The model that holds them.
-    """
-
-    period: Period
-    calls: list[tuple[str, str]]
-    metrics: Mapping[str, Any]
-    reason: str
-    previous: Model | None
+#: Resource profiles are computed from at most this many of the newest windows.
+_MAX_PROFILE_ROWS = 2_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,76 +58,66 @@ class WindowResult:
         return self.metrics["since"], self.metrics["until"]
 
 
-def plan_windows(
-    con: DuckDBPyConnection,
+def train_windows(
+    store: Store,
     cluster: str,
     now: datetime,
     config: TrainingConfig,
+    engine: Engine,
+    progress: Progress,
     previous: Model | None,
     *,
     full: bool,
-) -> WindowPlan | None:
-    """Choose the windows to train on and decide whether to fit them, or return None if the cluster has none."""
-    period = window_queries.choose_period(con, cluster, now, config.period, config.max_windows)
+) -> WindowResult:
+    """Fit the days of windows that changed, or with `full` all that are stored, and pool them."""
+    before = previous.metrics.get(WINDOWS_METRIC) if previous else None
+    period = store.read(lambda con: window_queries.choose_period(con, cluster, now, config.period))
     if period is None:
-        return None
-    n_rows, last_written = window_queries.count_rows(con, cluster, period)
-    calls = queries.read_workload_calls(con, cluster)
-    settings = repr((config.code_version, config.period, config.max_windows, calls))
-    metrics = {
-        "rows": n_rows,
-        "calls": len(calls),
-        "since": to_micros(period.since),
-        "until": to_micros(period.until),
-        "shortened": period != window_queries.choose_period(con, cluster, now, config.period),
-        "last_written": to_micros(last_written),
-        "fitted_at": to_micros(now),
-        "fingerprint": hashlib.blake2b(settings.encode(), digest_size=8).hexdigest(),
-    }
-    before = None if previous is None else previous.metrics.get(WINDOWS_METRIC)
-    if full:
-        reason = "full fit requested"
-    elif not before:
-        reason = "first windows"
-    elif before["fingerprint"] != metrics["fingerprint"]:
-        reason = "the version, the settings or the calls between workloads changed"
-    else:
-        reason = _describe_changes(con, cluster, period, before, metrics, config)
-    return WindowPlan(period, calls, metrics, reason, previous)
+        return WindowResult({}, {}, "the windows have expired" if before else "")
+    plan = store.read(lambda con: window_slices.plan_slices(con, cluster, now, remember=True))
+    calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
+    inputs = compute_fingerprint((plan.wanted, period, calls))
+    if before and before["inputs"] == inputs and not full:
+        return store.read(lambda con: read_previous_result(con, previous))
+    plan = replace(plan, to_fit=plan.wanted) if full else plan
+    window_slices.fit_slices(store, cluster, plan, engine.map_slices, progress)
 
-
-def fit_windows(store: Store, cluster: str, plan: WindowPlan, engine: Engine, progress: Progress) -> WindowResult:
-    """Estimate slowdowns and resource profiles from the windows of the planned period."""
-    windows = window_queries.read_windows(store, cluster, plan.period)
-    specs = store.read(lambda con: queries.read_nodes(con, cluster, plan.period.since))
-    profiles = build_workload_profiles(windows, specs)
-    analysis = analyze_windows(windows, plan.calls, map_victims=engine.map_victims, progress=progress)
-    pairs = to_frame(analysis.pairs).assign(period_start=plan.period.since, period_end=plan.period.until)
-    if (earlier := store.read(lambda con: read_previous_result(con, plan.previous)).tables) and earlier["pairs"]:
-        details = to_frame(earlier["window_pairs"]).drop(columns="signal")
-        pairs = memory.remember_findings(pairs, to_frame(earlier["pairs"]).merge(details, on=["victim", "aggressor"]))
-    recent_since = plan.period.until - _RECENT
-    if (
-        recent_since > plan.period.since
-        and (memory.select_findings(pairs) & (pairs["last_met"] > recent_since)).any()
-    ):
-        recent = analyze_windows(
-            windows.filter(pc.field("time") >= recent_since), plan.calls, map_victims=engine.map_victims
-        )
-        pairs = memory.prefer_recent(
-            pairs, to_frame(recent.pairs).assign(period_start=recent_since, period_end=plan.period.until)
-        )
+    parts = sorted(plan.expired + plan.wanted, key=lambda part: part.first_day)
+    recent = [part for part in parts if part.period.until > period.since]
+    earlier = window_slices.load_memory(store, cluster, parts[: -len(recent)], plan)
+    slices = [
+        estimates for estimates in window_slices.load_slices(store, cluster, recent) if len(estimates.workloads)
+    ]
+    analysis = pool_slices(slices, calls, earlier=earlier)
+    pairs = to_frame(analysis.pairs).assign(period_start=period.since, period_end=period.until, node_type="")
+    is_past = pairs["last_met"] < period.since
+    pairs.loc[is_past, "period_start"], pairs.loc[is_past, "period_end"] = parts[0].period.since, pairs["last_met"]
     tables = {
-        "pairs": from_frame(pairs.assign(node_type=""), table_schema("pairs")),
+        "pairs": from_frame(pairs, table_schema("pairs")),
         "window_pairs": from_frame(pairs, WINDOW_PAIRS),
         "workload_assessments": analysis.workload_assessments,
         "node_causes": analysis.node_causes,
-        "workload_profiles": profiles,
+        "workload_profiles": _build_profiles(store, cluster, now, config),
     }
     reasons = Counter(analysis.workload_assessments["reason"].to_pylist())
-    n_assessed = reasons.pop("", 0)
-    metrics = {**plan.metrics, "workloads": len(profiles), "assessed": n_assessed, "unassessed": dict(reasons)}
-    return WindowResult(tables, metrics, plan.reason)
+    metrics = {
+        "inputs": inputs,
+        "rows": sum(part.rows for part in recent),
+        "calls": len(calls),
+        "since": to_micros(period.since),
+        "until": to_micros(period.until),
+        "workloads": len(analysis.workload_assessments),
+        "assessed": reasons.pop("", 0),
+        "unassessed": dict(reasons),
+    }
+    return WindowResult(tables, metrics, f"windows: fitted {len(plan.to_fit):,} of {len(parts):,} slices")
+
+
+def _build_profiles(store: Store, cluster: str, now: datetime, config: TrainingConfig) -> pa.Table:
+    period = store.read(lambda con: window_queries.choose_period(con, cluster, now, config.period, _MAX_PROFILE_ROWS))
+    assert period is not None
+    specs = store.read(lambda con: queries.read_nodes(con, cluster, period.since))
+    return build_workload_profiles(window_queries.read_windows(store, cluster, period), specs)
 
 
 def read_previous_result(con: DuckDBPyConnection, previous: Model | None) -> WindowResult:
@@ -191,28 +153,6 @@ def combine_results(result: TrainingResult, windows: WindowResult) -> TrainingRe
         details={**details, "window_pairs": _without_pairs(details["window_pairs"], from_activations)},
         metrics={**metrics, "pairs": dict(Counter(pairs["status"].cast(pa.string()).to_pylist()))},
     )
-
-
-def _describe_changes(
-    con: DuckDBPyConnection,
-    cluster: str,
-    period: Period,
-    before: Mapping[str, Any],
-    current: Mapping[str, Any],
-    config: TrainingConfig,
-) -> str:
-    """Describe the changes to the windows since the last fit, or return "" if they do not justify a new one."""
-    n_written, oldest = window_queries.count_changes(con, cluster, period, from_micros(before["last_written"]))
-    n_changed = max(n_written, abs(current["rows"] - before["rows"]))
-    if oldest is None:
-        is_same = all(before[name] == current[name] for name in ("rows", "since", "until"))
-        return "" if is_same else "the period of the windows changed"
-    if oldest < from_micros(before["until"]) - _MAX_REWRITE_AGE:
-        return f"{n_written:,} windows were written, some for periods that were already trained"
-    is_due = from_micros(current["fitted_at"]) - from_micros(before["fitted_at"]) >= config.full_fit_interval
-    if is_due or current["rows"] <= _MAX_SMALL_HISTORY or n_changed >= _MIN_CHANGED_SHARE * current["rows"]:
-        return f"newer history: {n_written:,} more windows"
-    return ""
 
 
 def _estimated(pairs: pa.Table) -> pa.Table:

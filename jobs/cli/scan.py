@@ -161,10 +161,11 @@ def scan(
         monitoring_namespaces=tuple(monitoring_namespace or ()),
         baseline=baseline,
         cache_directory=cache_dir,
+        processes=True,
     )
     output_files.check_destinations(html, patches)
     with progress_bar() as bar:
-        result = run_scan(options, lambda task, unit: track_progress(bar, task, unit))
+        result = run_scan(options, lambda task, unit: track_progress(bar, task, unit), warn)
     findings = result.findings
 
     # The files come first, because a reader such as `head` may close standard output.

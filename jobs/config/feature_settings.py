@@ -82,8 +82,6 @@ class LearnSettings(SettingsGroup):
     skew: ClassVar[timedelta] = timedelta(seconds=1)
     #: Longest time between two fits on windows, if any have changed.
     full_every: ClassVar[timedelta] = timedelta(days=1)
-    #: Maximum number of pod windows in one fit. Older ones are left out.
-    windows: ClassVar[int] = 12_000_000
     #: Pairs with fewer effective overlaps are predicted or unknown.
     min_overlaps: ClassVar[float] = 30.0
 

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import datetime
 from functools import cache
-from importlib.metadata import PackageNotFoundError, version
 
 from featurestore.store import decisions, imported_pods, queries, training_data
 from featurestore.store.control_store import ControlStore
@@ -22,6 +21,7 @@ from jobs.config import Settings
 from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError
 from pipeline.records import Period
+from pipeline.version import code_version
 
 
 def run_training(
@@ -95,8 +95,6 @@ def training_config(settings: Settings) -> TrainingConfig:
         code_version=code_version(),
         period=settings.learn.period,
         max_activations=settings.learn.activations,
-        max_windows=settings.learn.windows,
-        full_fit_interval=settings.learn.full_every,
         clock_skew=settings.learn.skew,
         usage_step=settings.schedule.step,
         min_overlaps=settings.learn.min_overlaps,
@@ -105,14 +103,6 @@ def training_config(settings: Settings) -> TrainingConfig:
 
 
 @cache
-def code_version() -> str:
-    """Return the version of the installed product."""
-    try:
-        return version("colocation-advisor")
-    except PackageNotFoundError:
-        return "unknown"
-
-
 def list_clusters(settings: Settings, store: Store) -> list[str]:
     """Return the configured clusters, followed by the other clusters that have stored history."""
     configured = [cluster.name for cluster in settings.clusters]

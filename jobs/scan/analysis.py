@@ -14,19 +14,24 @@ from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
 from featurestore.findings.ranking import Findings, build_findings
 from featurestore.numeric.parallel_map import map_ordered
-from featurestore.services.analysis import analyze_windows
+from featurestore.services.analysis import analyze_windows, pool_slices
 from featurestore.services.breakdown import Question
+from featurestore.services.slices import SliceEstimates
 from featurestore.store import queries, window_queries
+from featurestore.training import window_slices
 from jobs.scan.coverage import add_coverage
 from jobs.scan.history import MAX_DAYS, Progress, ScanHistory, ScanOptions, open_history
 from jobs.scan.remedies import add_remedies, read_baseline
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput
+from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 
-#: Of a longer history, only the most recent windows are analysed. This bounds the memory.
-_MAX_WINDOWS: Final = 12_000_000
-_MAX_THREADS: Final = 4
+#: A history with more windows is fitted day by day. That is faster, bounds the memory, and can be cached.
+_MAX_WINDOWS_AT_ONCE: Final = 700_000
+#: The result holds at most this many of the newest windows.
+_MAX_RESULT_WINDOWS: Final = 2_500_000
+_MAX_PROCESSES: Final = 4
 #: An incident is compared with the time before it: this multiple of its length, and at least this long.
 _REFERENCE_MULTIPLE, _MIN_REFERENCE = 3, timedelta(hours=6)
 
@@ -42,7 +47,7 @@ class ScanResult:
         findings: The findings, with notes on missing data.
         source: The URL of Prometheus or the name of its Service, without credentials.
         plots: Plot data by victim and aggressor.
-        windows: The analysed rows of `pipeline.schemas.WINDOWS`.
+        windows: The analysed rows of `pipeline.schemas.WINDOWS`, or the newest few million of them.
     """
 
     findings: Findings
@@ -51,8 +56,12 @@ class ScanResult:
     windows: pa.Table = field(default_factory=WINDOWS.empty_table)
 
 
-def run_scan(options: ScanOptions, start_task: StartTask = lambda name, unit: lambda done, total: None) -> ScanResult:
-    """Read a cluster's history from Prometheus and analyse it.
+def run_scan(
+    options: ScanOptions,
+    start_task: StartTask = lambda name, unit: lambda done, total: None,
+    announce: Callable[[str], None] = lambda message: None,
+) -> ScanResult:
+    """Read a cluster's history from Prometheus and analyse it. `announce` is told the size of a long scan.
 
     Raises:
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.
@@ -67,27 +76,31 @@ def run_scan(options: ScanOptions, start_task: StartTask = lambda name, unit: la
         options = replace(options, days=min(length / timedelta(days=1), MAX_DAYS))
     baseline = read_baseline(options.baseline) if options.baseline else None
     reading = start_task("reading Prometheus", "minutes")
-    with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60)) as history:
-        result = _analyze(history, options, start_task("analysing", "workloads"))
+    with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60), announce) as history:
+        result = _analyze(history, options, start_task)
     if not result.windows.num_rows:
         return result
     return replace(result, findings=add_remedies(result.findings, result.windows, history, baseline))
 
 
-def _analyze(history: ScanHistory, options: ScanOptions, progress: Progress) -> ScanResult:
+def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) -> ScanResult:
     store, cluster, notes = history.store, history.cluster, list(history.notes)
     length = history.until - history.since
-    period = store.read(lambda con: window_queries.choose_period(con, cluster, history.until, length, _MAX_WINDOWS))
-    if period is None:
+    newest = store.read(
+        lambda con: window_queries.choose_period(con, cluster, history.until, length, _MAX_RESULT_WINDOWS)
+    )
+    if newest is None:
         return ScanResult(Findings(notes=notes), history.source)
-    if period.since > history.since:
-        notes.append("The history is too large to analyse at once, so only its most recent part was used.")
-    windows = window_queries.read_windows(store, cluster, period)
+    period = Period(history.since, history.until)
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
 
-    map_victims = partial(map_ordered, workers=min(available_cpus(), _MAX_THREADS))
     question = Question(history.workload, options.since) if history.workload else None
-    analysis = analyze_windows(windows, calls, question=question, map_victims=map_victims, progress=progress)
+    if question or history.windows <= _MAX_WINDOWS_AT_ONCE:
+        windows = window_queries.read_windows(store, cluster, period)
+        analysis = analyze_windows(windows, calls, question=question, progress=start_task("analysing", "regressions"))
+    else:
+        analysis = pool_slices(_fit_days(history, options.processes, start_task("analysing", "days")), calls)
+        windows = window_queries.read_windows(store, cluster, newest)
     if question and analysis.breakdown is None:
         notes.append(f"{question.workload} has too little latency data in the period or before it to split its time.")
 
@@ -109,3 +122,13 @@ def _analyze(history: ScanHistory, options: ScanOptions, progress: Progress) -> 
     )
     plots = build_plots(store, cluster, period, findings.findings[:MAX_PLOTS])
     return ScanResult(findings, history.source, plots, windows)
+
+
+def _fit_days(history: ScanHistory, processes: bool, progress: Progress) -> list[SliceEstimates]:
+    """Return the estimates of each day, from the cache if its windows have not changed."""
+    store, cluster = history.store, history.cluster
+    plan = store.read(lambda con: window_slices.plan_slices(con, cluster, history.until, remember=False))
+    workers = max(min(available_cpus(), _MAX_PROCESSES, len(plan.to_fit)), 1)
+    map_slices = partial(map_ordered, workers=workers, processes=processes)
+    window_slices.fit_slices(store, cluster, plan, map_slices, progress)
+    return list(window_slices.load_slices(store, cluster, plan.wanted))

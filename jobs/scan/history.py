@@ -6,6 +6,7 @@ a store and a small state file, and neither contains credentials.
 
 import difflib
 import hashlib
+import math
 import os
 import re
 import shutil
@@ -50,11 +51,13 @@ CLUSTER: Final = "default"
 MAX_DAYS: Final = 366
 
 #: Raise this number when the meaning of cached rows changes.
-_CACHE_VERSION: Final = 3
+_CACHE_VERSION: Final = 1
 #: Samples may arrive this late, so the next scan reads the most recent windows again.
 _LATE_SAMPLES_S: Final = 300
 #: At most this many timers are considered as candidates for workloads without a latency metric.
 _MAX_TIMERS: Final = 1000
+#: The speed of a scan on two cores, from the benchmark ``scan``.
+_POD_DAYS_PER_MINUTE: Final = 2_500
 _LOCK_FILE: Final = "lock"
 _KUBERNETES_TIMEOUT: Final = timedelta(seconds=15)
 
@@ -90,6 +93,7 @@ class ScanOptions:
         workload: ``namespace/name`` or ``namespace/kind/name``. Only the nodes on which it ran are read.
         baseline: The JSON output of an earlier scan, whose findings are checked.
         cache_directory: Defaults to `default_cache_directory`.
+        processes: Analyse a large cluster in processes, not threads. Each of them imports the main module.
     """
 
     url: str | None = None
@@ -115,6 +119,7 @@ class ScanOptions:
     workload: str | None = None
     baseline: Path | None = None
     cache_directory: Path | None = None
+    processes: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,10 +193,16 @@ def default_cache_directory() -> Path:
 
 
 @contextmanager
-def open_history(options: ScanOptions, progress: Progress, *, now: datetime | None = None) -> Iterator[ScanHistory]:
+def open_history(
+    options: ScanOptions,
+    progress: Progress,
+    announce: Callable[[str], None] = lambda message: None,
+    *,
+    now: datetime | None = None,
+) -> Iterator[ScanHistory]:
     """Read a cluster's windows from Prometheus, except those that an earlier scan has cached.
 
-    Other scans that use the same cache wait until the context ends.
+    Other scans that use the same cache wait until the context ends. `announce` is told the size of a long scan.
 
     For a fixed `options.until` in the past and an empty cache, the requests are the same in every run.
 
@@ -244,6 +255,13 @@ def open_history(options: ScanOptions, progress: Progress, *, now: datetime | No
             raise
         if not cache.confirm_guesses(view.objects):
             grids = cache.restart(since, until)
+        pod_days = sum(survey.pod_seconds for _, survey in grids) / 86_400
+        if pod_days > _POD_DAYS_PER_MINUTE and workload is None:
+            announce(
+                f"Reading {_format_span(sum(survey.until - survey.since for _, survey in grids))} of up to"
+                f" {max(survey.peak_pods for _, survey in grids):,} pods. With the analysis, this takes about"
+                f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes; --days shortens it."
+            )
         cache.fill(grids, view, progress)
         history = cache.describe(source, since, until, view, options.namespaces)
         yield replace(history, workload=workload, notes=(*history.notes, *notes))

@@ -15,7 +15,6 @@ from featurestore.store.database import Store
 from featurestore.training.engines.cluster_traits import ClusterTraits
 from pipeline.cpu_limit import available_cpus
 
-Design = TypeVar("Design")
 Fit = TypeVar("Fit")
 
 #: Receives the completed and the total amount of work.
@@ -120,8 +119,5 @@ class Engine(Protocol):
     ) -> Iterator[SliceFit]:
         """Read each slice of a cluster's activations, apply `fit_slice` to it, and yield the results in order."""
 
-    def map_victims(self, fit: Callable[[Design], Fit], designs: Iterable[Design]) -> Iterator[Fit]:
-        """Apply a function to the regression inputs of each victim in parallel, and yield the results in order.
-
-        The window estimator uses this. The function must be pure, and it and its arguments must be picklable.
-        """
+    def map_slices(self, fit: Callable[[pa.Table], Fit], windows: Iterable[pa.Table]) -> Iterator[Fit]:
+        """Apply a pure, picklable function to the windows of each slice, and yield the results in order."""

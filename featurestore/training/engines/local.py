@@ -4,11 +4,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from featurestore.numeric.parallel_map import map_ordered
+import pyarrow as pa
+
 from featurestore.registry.slices import Slice
 from featurestore.store import training_data
 from featurestore.store.database import Store
-from featurestore.training.engines.base import Design, Fit, Progress, SliceFit, TrainingData, TrainingOptions
+from featurestore.training.engines.base import Fit, Progress, SliceFit, TrainingData, TrainingOptions
 from featurestore.training.engines.slice_fit import fit_slice
 from featurestore.training.slicing import read_range
 
@@ -28,9 +29,9 @@ class LocalEngine:
         for index, part in enumerate(slices):
             yield fit_slice(_read_slice(store, cluster, part), options, partial(report, index))
 
-    def map_victims(self, fit: Callable[[Design], Fit], designs: Iterable[Design]) -> Iterator[Fit]:
-        """Fit the victims in a few threads, and yield the results in order."""
-        return map_ordered(fit, designs, TrainingOptions().threads)
+    def map_slices(self, fit: Callable[[pa.Table], Fit], windows: Iterable[pa.Table]) -> Iterator[Fit]:
+        """Fit the slices one after another."""
+        return map(fit, windows)
 
 
 def _read_slice(store: Store, cluster: str, part: Slice) -> TrainingData:

@@ -1,4 +1,4 @@
-"""Map slices and victims to Spark tasks, which run the same functions as the local engine."""
+"""Map slices to Spark tasks, which run the same functions as the local engine."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -6,21 +6,20 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.registry.slices import Slice
 from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.store.regions import REGION_PREFIX
-from featurestore.training.engines.base import Design, Fit, Progress, SliceFit, TrainingOptions, no_progress
+from featurestore.training.engines.base import Fit, Progress, SliceFit, TrainingOptions, no_progress
 from featurestore.training.engines.local import LocalEngine
 from featurestore.training.engines.slice_fit import fit_slice
 from featurestore.training.slicing import read_range
 from featurestore.training.spark.parquet_reader import ExportReader
 from pipeline.errors import BadInput
 
-#: Victims per core that `SparkEngine.map_victims` submits at a time.
-_DESIGNS_PER_CORE = 4
 #: Collection continues after an export, so this many of the newest slices may be outdated in it.
 _MAX_OUTDATED_SLICES = 2
 
@@ -66,13 +65,10 @@ class SparkEngine:
             progress(index + 1, len(slices))
             yield fit
 
-    def map_victims(self, fit: Callable[[Design], Fit], designs: Iterable[Design]) -> Iterator[Fit]:
-        """Fit each victim in its own Spark task, and yield the results in order.
-
-        The designs are submitted in rounds, so that the driver holds only a few of them per core.
-        """
-        context, remaining = self.session.sparkContext, iter(designs)
-        while batch := list(islice(remaining, _DESIGNS_PER_CORE * context.defaultParallelism)):
+    def map_slices(self, fit: Callable[[pa.Table], Fit], windows: Iterable[pa.Table]) -> Iterator[Fit]:
+        """Fit each slice in its own task. The driver holds the windows of one slice per core at a time."""
+        context, remaining = self.session.sparkContext, iter(windows)
+        while batch := list(islice(remaining, context.defaultParallelism)):
             yield from context.parallelize(batch, len(batch)).map(fit).collect()
 
 

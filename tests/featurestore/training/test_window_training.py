@@ -14,7 +14,6 @@ from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.schemas import WINDOW_PAIRS
 from featurestore.store import window_queries
 from featurestore.store.database import Store
-from featurestore.training import window_training
 from featurestore.training.engines.base import TrainingResult
 from featurestore.training.engines.output_tables import table_schema
 from featurestore.training.window_training import WindowResult, combine_results
@@ -84,24 +83,29 @@ def test_an_estimate_from_activations_wins_unless_it_is_unknown():
     assert result.metrics["pairs"] == {"observed": 2, "unknown": 1, "predicted": 1, "related": 1}
 
 
-@pytest.mark.slow
-def test_a_large_history_is_fitted_again_only_after_enough_new_or_any_late_data(settings, store, monkeypatch):
-    monkeypatch.setattr(window_training, "_MAX_SMALL_HISTORY", 0)
-    windows = simulate_windows(hours=6)
+def test_late_data_and_a_crash_give_the_result_of_a_fresh_fit(settings, store, tmp_path, monkeypatch):
+    days = [simulate_windows(hours=8, seed=day, day=day) for day in range(3)]
+    is_late, at = pc.field("time") < BEGIN + HOUR, BEGIN + 72 * HOUR
+    ingest_rows(store, "windows", pa.concat_tables(days).filter(~is_late), at)
 
-    def add_and_train(first_minute, last_minute, at_minute):
-        time = windows["time"]
-        inside = pc.and_(
-            pc.greater_equal(time, BEGIN + minutes(first_minute)), pc.less(time, BEGIN + minutes(last_minute))
-        )
-        ingest_rows(store, "windows", windows.filter(inside), BEGIN + minutes(at_minute))
-        return train(settings, BEGIN + minutes(at_minute)).changed
+    def crash(done, total):
+        if done == 2:
+            raise KeyboardInterrupt
 
-    assert add_and_train(1, 300, 300)
-    assert not add_and_train(1, 300, 301)
-    assert not add_and_train(300, 302, 302)  # 2 of 301 minutes
-    assert add_and_train(302, 304, 304)  # 4 of 303 minutes
-    assert add_and_train(0, 1, 305)
+    with pytest.raises(KeyboardInterrupt):
+        learn.run_training(settings, "c1", now=lambda: at, progress=crash)
+    train(settings, at)
+    ingest_rows(store, "windows", days[0].filter(is_late), at)
+    train(settings, at + HOUR)
+    assert not train(settings, at + 2 * HOUR).changed
+    assert select(store, "SELECT reason FROM models") == [("windows: fitted 1 of 3 slices",)] * 2
+
+    (tmp_path / "fresh").mkdir()
+    fresh = Settings(store=StoreSettings(path=tmp_path / "fresh" / "history.duckdb"))
+    ingest_rows(Store(fresh.store.path), "windows", pa.concat_tables(days), at)
+    train(fresh, at)
+    assert published_pairs(settings) == published_pairs(fresh)
+    assert published_pairs(fresh)[CART, REPORT]["slowdown"] == pytest.approx(SLOWDOWN, rel=0.2)
 
 
 @pytest.mark.slow
@@ -143,9 +147,12 @@ def add_day_and_train(settings, store, day, **options):
 def test_a_pair_is_remembered_after_sixty_days_apart_until_it_proves_harmless(settings, store):
     together = add_day_and_train(settings, store, 0)
     assert together["probability"] > 0.9
-    assert add_day_and_train(settings, store, 60, report_node=9) == together
+    add_day_and_train(settings, store, 2)
+    store.write(lambda con: con.execute("DELETE FROM windows"))  # as retention does
+    apart = add_day_and_train(settings, store, 60, report_node=9)
+    assert (apart["probability"] > 0.9, apart["slowdown"]) == (True, pytest.approx(SLOWDOWN, rel=0.2))
     [finding] = read_findings(load_snapshot(settings.store.snapshot), "c1").findings
-    assert (finding.last_met, finding.latency_cost_s_per_day) == (BEGIN + 6 * HOUR, None)
+    assert (finding.last_met, finding.latency_cost_s_per_day) == (BEGIN + 54 * HOUR, None)
     assert add_day_and_train(settings, store, 61, slowdown=0.0)["probability"] < 0.1
 
 

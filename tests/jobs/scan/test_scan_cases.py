@@ -14,7 +14,6 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -29,11 +28,9 @@ from jobs.scan.analysis import ScanResult, run_scan
 from jobs.scan.history import ScanOptions, open_history
 from pipeline.collectors.windows.counters import to_datetime
 from pipeline.errors import BadInput, PermanentError
-from tests.support import ports
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.openmetrics import MetricHistory
-from tests.support.processes import terminate_process
-from tests.support.prometheus import needs_prometheus, start_prometheus
+from tests.support.prometheus import needs_prometheus, start_prometheus, start_victoria_metrics
 from tests.support.small_cluster import (
     CPU,
     ENCODERS,
@@ -392,17 +389,8 @@ def test_victoria_metrics(scan: Scan, tmp_path: Path, metric: str) -> None:
     history = MetricHistory(START, START + LENGTH_S, STEP_S)
     SmallCluster(history, case="plain").populate(metric=metric, request_labels={"http.route": "/items"})
     samples = re.sub(rb"(?m) (\d{10})$", rb" \g<1>000", history.write(tmp_path / "history").read_bytes())
-    url = f"http://127.0.0.1:{ports.free_port()}"
-    flags = [f"-httpListenAddr={url[7:]}", f"-storageDataPath={tmp_path}/data", "-retentionPeriod=1200"]
-    server = subprocess.Popen(["victoria-metrics", *flags, "-loggerLevel=ERROR", "-search.disableCache"])
-    try:
-        for _ in range(300):
-            with suppress(OSError):
-                urllib.request.urlopen(f"{url}/api/v1/import/prometheus", samples).close()
-                break
-            time.sleep(0.1)
+    with start_victoria_metrics(tmp_path / "data") as url:
+        urllib.request.urlopen(f"{url}/api/v1/import/prometheus", samples).close()
         time.sleep(1)  # the import is parsed in the background
         urllib.request.urlopen(f"{url}/internal/force_flush").close()
         _assert_one_finding(scan("plain", url=url).findings)
-    finally:
-        terminate_process(server)
