@@ -64,7 +64,7 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
         blurred_windows=min(_SAMPLING_S / window_s, 1) ** 2 / 2,
     )
     batches = [slice(first, first + _BATCH) for first in range(0, len(evidence), _BATCH)]
-    tail, relative_error = (1 - options.interval) / 2, max(estimate_misalignment(window_s), _MIN_RELATIVE_ERROR)
+    relative_error = max(estimate_misalignment(window_s), _MIN_RELATIVE_ERROR)
 
     def update(comparison: str, prior: Floats) -> Iterator[SlowdownPosterior]:
         information, shift = (read_resources(evidence, f"{comparison}_{name}") for name in ("information", "shift"))
@@ -73,7 +73,7 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
 
     def summarize(comparison: str, prior: Floats) -> pd.DataFrame:
         columns = [
-            (*each.quantiles((0.5, tail, 1 - tail), relative_error), each.probability, each.mean.argmax(axis=1))
+            (*each.summarize(options.interval, relative_error), each.probability, each.mean.argmax(axis=1))
             for each in update(comparison, prior)
         ]
         table = pd.DataFrame(np.hstack(columns).T, evidence.index, [*_SIZES, "probability", "resource"])

@@ -17,7 +17,7 @@ from featurestore.array_types import Floats, Mask
 from featurestore.functions.pairs.mixture import GRID
 from featurestore.numeric.linalg import Cholesky
 from featurestore.services.prior import CLASS_MASSES, MIN_EFFECT, largest_slowdown
-from featurestore.services.types import RESOURCES, Evidence, Likelihood
+from featurestore.services.types import LIKELY, RESOURCES, Evidence, Likelihood
 
 _ITERATIONS = 8
 _DAMPING = 0.6
@@ -66,11 +66,14 @@ class SlowdownPosterior:
         probability: Floats = self.masses.sum(axis=1) @ (GRID > MIN_EFFECT + 1e-9)
         return np.minimum(probability, 1.0)
 
-    def quantiles(self, levels: tuple[float, ...], relative_error: float) -> Floats:
-        """Return quantiles of the slowdown, shape (len(levels), A).
+    def summarize(self, interval: float, relative_error: float) -> Floats:
+        """Return the slowdown and the ends of an interval with the given probability, shape (3, A).
 
-        `relative_error` is the standard deviation of an additional error in the log of the slowdown.
+        The slowdown is the median or, for a likely aggressor, the median given that it is one. `relative_error` is
+        the standard deviation of an additional error in its log.
         """
+        middle = np.where(self.probability >= LIKELY, 1 - self.probability / 2, 0.5)[:, None]
+        levels = (middle, (1 - interval) / 2, (1 + interval) / 2)
         log_grid = np.log(GRID + 1e-3)
         blur = np.exp(-0.5 * ((log_grid[:, None] - log_grid) / relative_error) ** 2) * np.gradient(log_grid)
         cumulative = np.cumsum(self.masses.sum(axis=1) @ (blur / blur.sum(axis=1, keepdims=True)), axis=1)
@@ -158,7 +161,7 @@ def _estimate_bias(likelihood: Likelihood, precision: Floats, information: Float
     If an aggressor's usage is measured imprecisely, part of its effect leaks to the neighbours whose usage is
     correlated with it. These include innocent ones, whose usage merely reacts to the aggressor.
     """
-    leak = likelihood.misalignment * sum(precision[..., index] * mean[:, index] for index in range(len(RESOURCES)))
+    leak = likelihood.misalignment * np.einsum("arbs,bs->arb", precision, mean)
     leak[np.arange(len(mean)), :, np.arange(len(mean))] = 0.0
     extra = (leak**2).sum(axis=2) / np.maximum(information, 1.0) + _SYSTEMATIC_ERROR**2 * information
     bias: Floats = extra.max(axis=1)

@@ -52,7 +52,7 @@ _MAX_SLOWDOWN = 8.0
 
 def largest_slowdown(usage: Floats) -> Floats:
     """Return the largest slowdown that each neighbour can cause, given `Neighbours.usage`."""
-    return np.nan_to_num(_MAX_SLOWDOWN * np.fmax.reduce(usage, axis=1) ** 2, nan=np.inf)
+    return np.asarray(np.nan_to_num(_MAX_SLOWDOWN * np.fmax.reduce(usage, axis=1) ** 2, nan=np.inf))
 
 
 def default_prior(neighbours: Neighbours) -> Floats:
@@ -109,7 +109,7 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
 
 
 def _log_usage(neighbours: Neighbours) -> Floats:
-    return np.nan_to_num(np.log(neighbours.usage.clip(np.exp(-5), np.exp(2))))
+    return np.asarray(np.nan_to_num(np.log(neighbours.usage.clip(np.exp(-5), np.exp(2)))))
 
 
 def _build_features(victim: Ints, aggressor: Ints, log_usage: Floats) -> sparse.csr_array:

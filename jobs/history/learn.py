@@ -6,7 +6,6 @@ After training, it matches past placement decisions with their results and delet
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import datetime
-from functools import cache
 
 from featurestore.store import decisions, imported_pods, queries, training_data
 from featurestore.store.control_store import ControlStore
@@ -102,7 +101,6 @@ def training_config(settings: Settings) -> TrainingConfig:
     )
 
 
-@cache
 def list_clusters(settings: Settings, store: Store) -> list[str]:
     """Return the configured clusters, followed by the other clusters that have stored history."""
     configured = [cluster.name for cluster in settings.clusters]
