@@ -149,12 +149,20 @@ def _ms(text: str) -> int:
 
 
 def _pods(body: str) -> set[str]:
-    return {s["metric"]["pod"] for s in json.loads(body)["data"]["result"] if "pod" in s["metric"]}
+    return {s["metric"]["pod"] for s in _series(body) if "pod" in s["metric"]}
 
 
 def _values(body: str) -> dict[Any, float]:
     return {
         (*sorted(series["metric"].items()), at): float(value)
-        for series in json.loads(body)["data"]["result"]
+        for series in _series(body)
         for at, value in series.get("values") or [series["value"]]
     }
+
+
+def _series(body: str) -> list[Any]:
+    """Return the result of a query. Each entry in a list of metric names becomes a series with one sample."""
+    data = json.loads(body)["data"]
+    if isinstance(data, list):
+        return [{"metric": {"__name__": name}, "value": [0, "1"]} for name in data]
+    return list(data["result"])
