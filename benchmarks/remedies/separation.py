@@ -22,7 +22,7 @@ from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, split_weight
 from rules.affinity.replica_spreading import ZONE
 from rules.remedies import edits, rollout
 
-CLUSTERS, _BATCH, _SEED = 200, 25, 1_000
+CLUSTERS, _BATCH, _SEED = 200, 25, 2_000
 _PODS, _DEPLOYMENTS = "/api/v1/namespaces/default/pods", "/apis/apps/v1/namespaces/default/deployments"
 _PATCH = "application/strategic-merge-patch+json"
 #: Rounds of the kubelets without any change after which the rollouts count as finished.

@@ -1,6 +1,6 @@
 """The ``scan`` command."""
 
-from enum import Enum
+from enum import Enum, StrEnum
 from pathlib import Path
 from typing import Annotated
 
@@ -25,7 +25,7 @@ class _Cloud(Enum):
     azure = "azure"
 
 
-class _Format(Enum):
+class _Format(StrEnum):
     table = "table"
     json = "json"
     yaml = "yaml"

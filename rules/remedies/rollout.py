@@ -5,7 +5,7 @@ placement rules. The scores are those of TaintToleration, NodeAffinity, InterPod
 NodeResourcesFit and NodeResourcesBalancedAllocation.
 
 The scheduler breaks ties at random, and old pods take an unknown time to terminate. Each rollout is therefore played
-with fast and with slow termination, and in two orders. A near tie goes to the worse node.
+with three speeds of termination, and in two orders. A near tie goes to the worse node.
 """
 
 import math
@@ -46,6 +46,8 @@ _POLICY: Final = Policy()
 _FILTERS: Final = (filter_resources, filter_schedulable, filter_node_affinity, filter_pod_affinity)
 #: Scores that differ by at most this many points count as a tie, because the model rounds differently.
 _NEAR_TIE: Final = 3
+#: Old pods are gone before their successors start, before the next ones stop, or only when a new pod needs the room.
+_AT_ONCE, _NEXT_ROUND, _WHEN_NEEDED = range(3)
 #: Marks the terminating pods, which count for everything but topology spread.
 _TERMINATING: Final = "/terminating"
 
@@ -133,7 +135,7 @@ class Cluster:
         Returns:
             The cluster after each variant of the rollout, or None if a pod may stay Pending.
         """
-        variants = product((True, False), (True, False) if avoid else (True,))
+        variants = product((_WHEN_NEEDED, _NEXT_ROUND, _AT_ONCE), (True, False) if avoid else (True,))
         results = [_Rollout(self, workload, pod, avoid, variant).run() for variant in variants]
         return None if any(result is None for result in results) else [result for result in results if result]
 
@@ -175,17 +177,13 @@ def _ignore_terminating(spread: SpreadConstraint) -> SpreadConstraint:
 
 
 class _Rollout:
-    """One variant of a rollout.
-
-    The variant says whether old pods terminate only when a new pod has no other way to fit, and whether those on the
-    nodes to avoid go first.
-    """
+    """One variant of a rollout: when old pods are gone, and whether those on the nodes to avoid stop first."""
 
     def __init__(
-        self, cluster: Cluster, workload: str, pod: Json, avoid: Collection[str], variant: tuple[bool, bool]
+        self, cluster: Cluster, workload: str, pod: Json, avoid: Collection[str], variant: tuple[int, bool]
     ) -> None:
         self.cluster, self.workload, self.manifest = cluster, workload, pod
-        self.is_slow, self.bad_first = variant
+        self.termination, self.bad_first = variant
         self.view, self.kind, self.avoids_itself = cluster.view, kind_of(workload), workload in avoid
         parsed = ScheduledPod.parse(msgspec.json.encode(_label_run(workload, pod)))
         hard_spread = tuple(map(_ignore_terminating, parsed.record.spread))
@@ -209,13 +207,17 @@ class _Rollout:
         job = (spec.get("jobTemplate") or {}).get("spec") or spec
         replicas = (job.get("parallelism") or 1) if is_run else len(self.old)
         surge, unavailable = (0, replicas) if is_run else (0, 1) if stays else self._read_strategy(spec, replicas)
+        is_recreated = (spec.get("strategy") or {}).get("type") == "Recreate"
+        waits_for_termination = self.kind != "Deployment" or stays or is_recreated
         while len(self.new) < replicas or self.old:
             ready = len(self.new)
             while len(self.new) < min(replicas, replicas + surge - len(self.old)) and self._start(None):
                 pass
             if len(self.old) + ready > replicas - unavailable and self.old:
+                if self.termination == _NEXT_ROUND:
+                    self._finish_termination()
                 stopped = [self._stop() for _ in self.old[: len(self.old) + ready - replicas + unavailable]]
-                if not self.is_slow or self.kind != "Deployment" or stays or (surge, unavailable) == (0, replicas):
+                if self.termination == _AT_ONCE or waits_for_termination:
                     self._finish_termination()
                 if stays and not self._start(stopped[0]):
                     return None

@@ -135,14 +135,10 @@ def test_finds_prometheus_and_reads_owners_through_the_api_server(cluster: Clust
     history = read_history(replace(options, url=None))
     assert (history.source, history.since, history.until) == ("monitoring/stack-prometheus", START, END)
     assert {request.headers["authorization"] for request in cluster.requests} == {"Bearer kube-secret"}
-    workloads = {
-        row[0]: row[1:] for row in _rows(history.store, "SELECT workload, selector, latency_source FROM workloads")
-    }
-    assert workloads["shop/deployment/web"] == (
-        '{"matchLabels":{"app":"web"}}',
-        "http_server_request_duration_seconds",
-    )
-    assert workloads["shop/cluster/postgres"] == workloads["batch/scaledjob/encoder"] == (None, "")
+    sources = dict(_rows(history.store, "SELECT workload, latency_source FROM workloads"))
+    assert sources["shop/deployment/web"] == "http_server_request_duration_seconds"
+    assert sources["shop/cluster/postgres"] == sources["batch/scaledjob/encoder"] == ""
+    assert history.read_state().selectors["shop/deployment/web"] == '{"matchLabels":{"app":"web"}}'
 
 
 def test_a_tenants_service_does_not_become_the_data_source(cluster: Cluster, options: ScanOptions) -> None:
@@ -211,7 +207,8 @@ def test_a_kubeconfig_replaces_cached_guesses(
 def test_ignores_a_kubeconfig_of_another_cluster(cluster: Cluster, options: ScanOptions) -> None:
     cluster.objects["pods"] = [_object("shop", "stranger", {"nodeName": "elsewhere"})]
     history = read_history(options)
-    assert _rows(history.store, "SELECT count(selector) FROM workloads") == [(0,)]
+    with pytest.raises(BadInput, match="other pods and nodes"):
+        history.read_state()
     assert any("other pods and nodes" in note for note in history.notes)
 
 

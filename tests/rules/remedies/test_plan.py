@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from featurestore.finding_records import Action
 from featurestore.findings.ranking import Finding, Findings
 from rules.remedies.cpu_weights import Demand, predict_wait
+from rules.remedies.edits import keep_apart
 from rules.remedies.plan import add_plan
 from rules.remedies.rollout import PREFERRED, Cluster
 from tests.support.plan_clusters import (
@@ -109,6 +110,16 @@ def test_separation_keeps_the_own_terms_and_outweighs_them(kind: str) -> None:
     assert (change.target, first) == (WEB, own)
     assert {tuple(term["podAffinityTerm"]["namespaces"]) for term in added} == {("batch",)}
     assert sum(term["weight"] for term in added) > 200  # A replica counts through its own term and the new pod's.
+
+
+@pytest.mark.parametrize("nodes", [["n2"], ["n1", "n2"]])
+def test_separation_outweighs_an_old_pod_that_is_still_terminating(nodes: list[str]) -> None:
+    term = {"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": HOSTNAME}
+    web = workload(WEB, nodes, affinity={"podAntiAffinity": {PREFERRED: [{"weight": 100, "podAffinityTerm": term}]}})
+    web[0]["spec"]["strategy"] = {"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}
+    cluster = build_cluster(THREE if len(nodes) == 2 else TWO, web, SERVER)
+    [change] = keep_apart(cluster, WEB, [HOG]).changes
+    assert '"weight":99' in change.command
 
 
 def test_cron_job_is_patched_without_a_restart() -> None:
