@@ -11,9 +11,8 @@ from featurestore.services.prior import MIN_EFFECT
 from featurestore.services.slices import COMPARISONS, KEY, read_resources
 from featurestore.services.types import CURVATURE
 
-#: Evidence is replaced only by that of the slices from at least this long before the neighbour was last busy next to
-#: the victim. One quiet day does therefore not clear an aggressor.
-_RECENT_S = 47 * 3600
+#: Only slices that ended this long before the neighbour was last busy next to the victim can be outdated.
+_RECENT_S = 23 * 3600
 #: A neighbour was busy in a slice if its activity reached this share of that in its busiest slice.
 _BUSY = 0.3
 #: Two estimates contradict each other if they differ by this many standard errors, and by this factor.

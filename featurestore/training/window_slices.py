@@ -1,4 +1,4 @@
-"""Cut a cluster's windows into days, fit the days that changed, and store their estimates.
+"""Cut a cluster's windows into slices of whole days, fit those that changed, and store their estimates.
 
 The cuts and the fingerprints depend only on the stored windows, so late data and an interrupted run give the same
 slices as a fresh fit. A slice has *expired* if retention has deleted some of its windows. It is never fitted again.
@@ -31,6 +31,9 @@ MapSlices: TypeAlias = Callable[
 
 #: A day with fewer hours of windows is fitted together with the day before or after it.
 _MIN_HOURS = 6
+#: A slice for training continues until it has this many hours, days or rows. Longer slices reveal smaller slowdowns,
+#: but a change later.
+_ENOUGH_HOURS, _ENOUGH_DAYS, _ENOUGH_ROWS = 47, 3, 1_000_000
 #: Of the expired slices before the training period, this many are kept for each pair.
 _KEPT_SLICES = 14
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -68,15 +71,19 @@ class SlicePlan:
     expired: list[WindowSlice]
 
 
-def plan_slices(con: DuckDBPyConnection, cluster: str, now: datetime, *, remember: bool) -> SlicePlan:
-    """Cut the days up to `now` into slices. Without `remember`, what is left of an expired slice is fitted again."""
+def plan_slices(con: DuckDBPyConnection, cluster: str, now: datetime, *, sliding: bool = False) -> SlicePlan:
+    """Cut the days up to `now` into slices.
+
+    If the stored period is `sliding`, as in a scan's cache, no slice expires, and each is a single day, so that the
+    cuts do not depend on where the period starts.
+    """
     query = "SELECT first_day, last_day, rows, fingerprint FROM window_slices WHERE cluster = ? ORDER BY first_day"
     stored = [WindowSlice(*row) for row in con.execute(query, [cluster]).fetchall()]
     days = window_queries.summarize_days(con, cluster, now)
     expired = [
         part
         for part in stored
-        if remember
+        if not sliding
         and part.period.until <= now
         and sum(rows for day, rows, *_ in days if part.first_day <= day <= part.last_day) < part.rows
     ]
@@ -85,7 +92,16 @@ def plan_slices(con: DuckDBPyConnection, cluster: str, now: datetime, *, remembe
     for day, rows, hours, checksum in days:
         if any(part.first_day <= day <= part.last_day for part in expired):
             continue
-        if not wanted or wanted[-1].last_day < day - 1 or min(hours, slice_hours) >= _MIN_HOURS:
+        last = wanted[-1] if wanted and wanted[-1].last_day == day - 1 else None
+        is_complete = last and (
+            sliding
+            or slice_hours >= _ENOUGH_HOURS
+            or day - last.first_day >= _ENOUGH_DAYS
+            or last.rows >= _ENOUGH_ROWS
+        )
+        if not last or (
+            is_complete and (min(hours, slice_hours) >= _MIN_HOURS or day - last.first_day > _ENOUGH_DAYS)
+        ):
             wanted.append(WindowSlice(day, day, 0, code_version()))
             slice_hours = 0.0
         part, slice_hours = wanted[-1], slice_hours + hours

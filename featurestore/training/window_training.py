@@ -1,6 +1,6 @@
 """Train on latency and usage windows, and add the result to the model that was trained on activations.
 
-Windows are fitted day by day (`window_slices`), and findings outlast the training period. If both estimators have the
+Windows are fitted in slices (`window_slices`), and findings outlast the training period. If both estimators have the
 same pair, the estimate from activations is used, because it is based on single executions and not on averages.
 The window estimate only replaces an unknown pair.
 """
@@ -74,7 +74,7 @@ def train_windows(
     period = store.read(lambda con: window_queries.choose_period(con, cluster, now, config.period))
     if period is None:
         return WindowResult({}, {}, "the windows have expired" if before else "")
-    plan = store.read(lambda con: window_slices.plan_slices(con, cluster, now, remember=True))
+    plan = store.read(lambda con: window_slices.plan_slices(con, cluster, now))
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
     inputs = compute_fingerprint((plan.wanted, period, calls))
     if before and before["inputs"] == inputs and not full:

@@ -27,10 +27,9 @@ from pipeline.errors import BadInput
 from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 
-#: A history with more windows is fitted day by day. That is faster, bounds the memory, and can be cached.
-_MAX_WINDOWS_AT_ONCE: Final = 700_000
-#: The result holds at most this many of the newest windows.
-_MAX_RESULT_WINDOWS: Final = 2_500_000
+#: A history with more windows or pod days is fitted day by day. That bounds the memory and can be cached, but misses
+#: a few of the smallest slowdowns.
+_MAX_WINDOWS, _MAX_POD_DAYS = 2_500_000, 3_500
 _MAX_PROCESSES: Final = 4
 #: An incident is compared with the time before it: this multiple of its length, and at least this long.
 _REFERENCE_MULTIPLE, _MIN_REFERENCE = 3, timedelta(hours=6)
@@ -86,16 +85,14 @@ def run_scan(
 def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) -> ScanResult:
     store, cluster, notes = history.store, history.cluster, list(history.notes)
     length = history.until - history.since
-    newest = store.read(
-        lambda con: window_queries.choose_period(con, cluster, history.until, length, _MAX_RESULT_WINDOWS)
-    )
+    newest = store.read(lambda con: window_queries.choose_period(con, cluster, history.until, length, _MAX_WINDOWS))
     if newest is None:
         return ScanResult(Findings(notes=notes), history.source)
     period = Period(history.since, history.until)
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
 
     question = Question(history.workload, options.since) if history.workload else None
-    if question or history.windows <= _MAX_WINDOWS_AT_ONCE:
+    if question or history.windows <= min(_MAX_WINDOWS, _MAX_POD_DAYS * 86_400 / history.window_s):
         windows = window_queries.read_windows(store, cluster, period)
         analysis = analyze_windows(windows, calls, question=question, progress=start_task("analysing", "regressions"))
     else:
@@ -127,7 +124,7 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
 def _fit_days(history: ScanHistory, processes: bool, progress: Progress) -> list[SliceEstimates]:
     """Return the estimates of each day, from the cache if its windows have not changed."""
     store, cluster = history.store, history.cluster
-    plan = store.read(lambda con: window_slices.plan_slices(con, cluster, history.until, remember=False))
+    plan = store.read(lambda con: window_slices.plan_slices(con, cluster, history.until, sliding=True))
     workers = max(min(available_cpus(), _MAX_PROCESSES, len(plan.to_fit)), 1)
     map_slices = partial(map_ordered, workers=workers, processes=processes)
     window_slices.fit_slices(store, cluster, plan, map_slices, progress)

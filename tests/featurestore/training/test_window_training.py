@@ -84,8 +84,8 @@ def test_an_estimate_from_activations_wins_unless_it_is_unknown():
 
 
 def test_late_data_and_a_crash_give_the_result_of_a_fresh_fit(settings, store, tmp_path, monkeypatch):
-    days = [simulate_windows(hours=8, seed=day, day=day) for day in range(3)]
-    is_late, at = pc.field("time") < BEGIN + HOUR, BEGIN + 72 * HOUR
+    days = [simulate_windows(hours=8, seed=day, day=day) for day in (0, 2, 4)]
+    is_late, at = pc.field("time") < BEGIN + HOUR, BEGIN + 120 * HOUR
     ingest_rows(store, "windows", pa.concat_tables(days).filter(~is_late), at)
 
     def crash(done, total):
@@ -156,9 +156,14 @@ def test_a_pair_is_remembered_after_sixty_days_apart_until_it_proves_harmless(se
     assert add_day_and_train(settings, store, 61, slowdown=0.0)["probability"] < 0.1
 
 
-def test_an_aggressor_that_has_become_harmless_is_cleared_before_its_harm_leaves_the_period(settings, store):
-    ingest_rows(store, "windows", simulate_windows(hours=24), BEGIN + 24 * HOUR)
-    assert add_day_and_train(settings, store, 3, slowdown=0.0)["probability"] < 0.1
+@pytest.mark.parametrize("harmful_hours", [48, 54, pytest.param(72, marks=pytest.mark.slow)])
+def test_an_aggressor_that_has_become_harmless_is_cleared_within_three_days(settings, store, harmful_hours):
+    change, hours = BEGIN + harmful_hours * HOUR, harmful_hours + 72
+    harmful, harmless = (simulate_windows(hours=hours, slowdown=slowdown) for slowdown in (SLOWDOWN, 0.0))
+    windows = [harmful.filter(pc.field("time") < change), harmless.filter(pc.field("time") >= change)]
+    ingest_rows(store, "windows", pa.concat_tables(windows), BEGIN + hours * HOUR)
+    train(settings, BEGIN + hours * HOUR)
+    assert published_pairs(settings)[CART, REPORT]["probability"] < 0.5
 
 
 @pytest.mark.slow
