@@ -4,6 +4,7 @@ from pathlib import Path
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from featurestore.findings.comparison import compare_scans
@@ -56,13 +57,13 @@ def add_remedies(findings: Findings, windows: pa.Table, history: ScanHistory, ba
 
 
 def _check_baseline(baseline: Findings, findings: Findings, windows: pa.Table) -> None:
-    assert baseline.until and findings.since and findings.until
+    assert baseline.until and findings.until
     if baseline.until > findings.until:
         raise BadInput("--baseline: is more recent than the end of the period; use an earlier scan")
     nodes, workloads = (set(windows[name].unique().to_pylist()) for name in ("node", "workload"))
     known = {*baseline.latency_metrics, *(usage.workload for usage in baseline.cpu_usage)}
     # All nodes can be replaced between two scans of one server, but not within the time that both cover.
-    may_be_replaced = findings.source == baseline.source and findings.since >= baseline.until
+    may_be_replaced = findings.source == baseline.source and pc.min(windows["time"]).as_py() >= baseline.until
     has_other_nodes = nodes.isdisjoint(baseline.nodes) and not may_be_replaced
     if has_other_nodes or (known and workloads.isdisjoint(known)):
         what = "nodes" if has_other_nodes else "workloads"
