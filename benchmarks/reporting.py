@@ -11,10 +11,6 @@ import numpy as np
 #: The default number of repetitions of a timing.
 ROUNDS = 7
 
-_HEADER = (
-    "# Results\n\nWritten by `python -m benchmarks NAME --results`. Each section gives the date and the machine.\n"
-)
-
 
 @dataclass(frozen=True, slots=True)
 class Figure:
@@ -88,13 +84,14 @@ def _format_references(figures: Sequence[Figure]) -> list[str]:
 
 
 def save_results(path: Path, section: str, machine: str, table: str) -> None:
-    """Add or replace one section of a results file, keeping the sections sorted by name."""
-    sections = _parse_sections(path.read_text(encoding="utf-8")) if path.exists() else {}
+    """Add or replace one section of a results file, keeping its summary, and the sections sorted by name."""
+    text = path.read_text(encoding="utf-8") if path.exists() else "# Results\n"
+    summary, sections = text.partition("\n## ")[0], _parse_sections(text)
     timestamp = f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
     system = f"{_describe_hardware()}, {platform.system()} {platform.release()}"
     sections[section] = f"{timestamp}; {machine}; {system}\n\n{table}\n"
-    body = "".join(f"\n## {name}\n\n{text}" for name, text in sorted(sections.items()))
-    path.write_text(_HEADER + body, encoding="utf-8")
+    body = "".join(f"\n## {name}\n\n{content}" for name, content in sorted(sections.items()))
+    path.write_text(summary + body, encoding="utf-8")
 
 
 def _describe_hardware() -> str:

@@ -1,16 +1,18 @@
-"""CPU time and memory of the window model on up to a week of five-minute windows."""
+"""CPU time and memory of the window model on up to a week of five-minute windows, fitted day by day."""
 
 import math
 import tempfile
 import time
+from datetime import timedelta
 from pathlib import Path
 
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from benchmarks.processes import peak_memory_mib, run_in_subprocess
 from benchmarks.reporting import Figure
 from benchmarks.simulation.services import Scenario, simulate_services
-from featurestore.services.analysis import analyze_windows
+from featurestore.services.analysis import fit_slice, pool_slices
 
 PODS = 5_000
 _PODS_PER_NODE = 20
@@ -38,7 +40,7 @@ def run(scale: float = 1.0) -> list[Figure]:
 
 
 def _measure(pods: int, days: int) -> tuple[int, float, float]:
-    """Return the number of windows, the CPU seconds and the peak memory in MiB, including the input table."""
+    """Return the number of windows, the CPU seconds and the peak memory in MiB."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "windows.parquet")
         run_in_subprocess(_simulate, pods, days, path)
@@ -65,7 +67,8 @@ def _simulate(pods: int, days: int, path: Path) -> None:
 
 
 def _analyze(path: Path) -> tuple[int, float, float]:
-    windows = pq.read_table(path)
-    start = time.process_time()
-    analyze_windows(windows)
-    return len(windows), time.process_time() - start, peak_memory_mib()
+    times = pq.read_table(path, columns=["time"])["time"]
+    days, start = pc.floor_temporal(times, unit="day").unique().sort().to_pylist(), time.process_time()
+    windows = (pq.read_table(path, filters=[("time", ">=", day), ("time", "<", day + timedelta(1))]) for day in days)
+    pool_slices(list(filter(None, map(fit_slice, windows))))
+    return len(times), time.process_time() - start, peak_memory_mib()

@@ -4,8 +4,6 @@ The interface follows scikit-learn: the constructor takes hyperparameters, the f
 and learned attributes end in an underscore. For example::
 
     pairs = InterferenceModel(EstimatorOptions(min_effect=0.1)).fit(designs).predict()
-
-`featurestore.services.estimator` implements the interface for time windows.
 """
 
 from collections.abc import Iterable, Sequence
