@@ -71,7 +71,7 @@ class ScheduleSettings(SettingsGroup):
     job_limit: Duration = Field(timedelta(minutes=10), description="timeout of one scheduled job")
 
 
-#: Fitting this many activations of 1,000 functions needs about 2.6 GB. Smaller chunks take longer in total.
+#: Smaller slices need less memory, but serve rare functions less well.
 DEFAULT_MAX_ACTIVATIONS = 1_000_000
 
 
