@@ -27,9 +27,7 @@ from rules.view.policy_settings import Mode, Policy
 
 def connect_kubernetes(settings: KubernetesSettings) -> KubernetesClient:
     """Connect to a cluster's API server."""
-    return KubernetesClient(
-        kubeconfig=settings.kubeconfig, context=settings.context, page=settings.page, timeout=settings.timeout
-    )
+    return KubernetesClient(kubeconfig=settings.kubeconfig, context=settings.context, timeout=settings.timeout)
 
 
 def connect_cluster(settings: Settings, cluster: str, timeout: timedelta | None = None) -> KubernetesClient:
@@ -78,7 +76,6 @@ def connect_openwhisk(
         settings.url,
         namespace.name,
         read_key(key=_secret_value(namespace.key), file=namespace.key_file, variable=namespace.key_env),
-        page=settings.page,
         ca_file=settings.ca_file,
         insecure=settings.insecure,
         timeout=settings.timeout,
@@ -99,7 +96,6 @@ def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> 
         probability=advice.probability,
         min_overlaps=settings.learn.min_overlaps,
         min_slowdown=settings.learn.min_effect,
-        topology_key=advice.topology_key,
         label_prefix=advice.label_prefix,
         function_labels=(api_settings or KubernetesSettings()).function_labels,
         stale_after=advice.stale_after,

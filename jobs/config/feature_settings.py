@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from pydantic import Field, model_validator
 
-from jobs.config.field_types import DOMAIN_PATTERN, LABEL_KEY_PATTERN, Duration, File, SettingsGroup
+from jobs.config.field_types import DOMAIN_PATTERN, Duration, File, SettingsGroup
 from rules.view.policy_settings import Mode
 
 
@@ -80,8 +80,8 @@ class LearnSettings(SettingsGroup):
 
     #: Tolerated clock skew between machines.
     skew: ClassVar[timedelta] = timedelta(seconds=1)
-    #: Longest time between two fits on windows, if any have changed.
-    full_every: ClassVar[timedelta] = timedelta(days=1)
+    #: Minimum slowdown that counts as interference.
+    min_effect: ClassVar[float] = 0.05
     #: Pairs with fewer effective overlaps are predicted or unknown.
     min_overlaps: ClassVar[float] = 30.0
 
@@ -92,9 +92,6 @@ class LearnSettings(SettingsGroup):
         DEFAULT_MAX_ACTIVATIONS,
         ge=1,
         description="maximum activations in one slice of time (at least one hour), which is fitted in memory",
-    )
-    min_effect: float = Field(
-        0.05, ge=0, allow_inf_nan=False, description="minimum slowdown that counts as interference (0.05 is +5 %)"
     )
 
 
@@ -108,11 +105,6 @@ class AdviceSettings(SettingsGroup):
     namespaces: dict[str, Mode] = Field(default_factory=dict, description="mode overrides by namespace")
     probability: float = Field(
         0.9, gt=0, le=1, description="minimum probability of interference for acting on a pair"
-    )
-    topology_key: str = Field(
-        "kubernetes.io/hostname",
-        pattern=LABEL_KEY_PATTERN,
-        description="topology key of generated pod affinity terms",
     )
     label_prefix: str = Field(
         "colocation.internal",

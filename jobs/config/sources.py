@@ -17,7 +17,6 @@ class KubernetesSettings(SettingsGroup):
         None, description="kubeconfig file; default: KUBECONFIG, else in-cluster, else ~/.kube/config"
     )
     context: str | None = Field(None, description="kubeconfig context to use")
-    page: int = Field(500, ge=1, description="number of objects per list request")
     timeout: Duration = Field(timedelta(seconds=30), description="timeout of one request")
     bandwidth_label: str = Field(
         "colocation.internal/network-bandwidth",
@@ -145,9 +144,6 @@ class OpenWhiskSettings(SettingsGroup):
     namespaces: list[OpenWhiskNamespace] = Field(min_length=1, description="namespaces to collect from")
     ca_file: File | None = Field(None, description="CA bundle for verifying the server")
     insecure: bool = Field(False, description="do not verify the server's certificate")
-    page: int = Field(
-        200, ge=1, le=2000, description="number of records per request; halved if the server rejects it"
-    )
     timeout: Duration = Field(timedelta(seconds=60), description="timeout of one request")
     invoker_namespace: str | None = Field(
         None,

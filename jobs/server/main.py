@@ -230,7 +230,7 @@ class Worker:
             ui.create_data_router(
                 self._snapshot, clusters, self._directory, explain_pair, settings.advice.stale_after, intervals
             ),
-            findings.create_router(self._snapshot, clusters, max(settings.schedule.learn, settings.learn.full_every)),
+            findings.create_router(self._snapshot, clusters, max(settings.schedule.learn, timedelta(days=1))),
             trial_view.create_router(self._trial_statuses, self._snapshot, clusters),
             trial_api.create_router(settings, advisor.select_cluster, self.trials.refresh),
             replication.create_router(settings.store),

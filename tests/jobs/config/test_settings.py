@@ -191,13 +191,10 @@ def test_an_openwhisk_namespace_needs_exactly_one_key(tmp_path: Path) -> None:
     [
         ('[store]\nretention = "99999999999999d"', "store.retention"),
         ('[schedule]\nbackfill = "5000000d"', "schedule.backfill"),
-        ("[learn]\nmin_effect = inf", "learn.min_effect"),
         ('[store]\npath = ""', "store.path"),
         ('[store]\npath = "a\\u0000b"', "store.path"),
         ('[serve]\ntoken_file = "a\\u0000b"', "serve.token_file"),
         ('[serve]\ntoken = ""', "serve.token"),
-        ('[advice]\ntopology_key = ""', "advice.topology_key"),
-        ('[advice]\ntopology_key = "a b"', "advice.topology_key"),
         ('[advice]\nlabel_prefix = "A/b"', "advice.label_prefix"),
         ('[[clusters]]\nname = "a\\nb"', "clusters.0.name"),
         (
