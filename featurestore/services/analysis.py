@@ -135,9 +135,9 @@ def pool_slices(
         pairs.loc[is_past, ["latency_cost_s_per_day", "affected_share"]] = np.nan
         pairs = pairs[is_found | ~is_past]
         pairs = pairs.assign(last_met=pd.to_datetime(pairs["last_met"], unit="s", utc=True))
-    assessments = workloads.reset_index().assign(
-        assessed=lambda rows: rows["reason"].eq(""), mean_latency_s=lambda rows: rows.eval("latency_sum_s / requests")
-    )
+    assessments = workloads.assign(
+        assessed=workloads["reason"].eq(""), mean_latency_s=workloads["latency_sum_s"] / workloads["requests"]
+    ).reset_index()
     return WindowAnalysis(
         from_frame(pairs, WINDOW_ESTIMATES), from_frame(assessments, WORKLOAD_ASSESSMENTS), pool_node_causes(slices)
     )
@@ -156,7 +156,7 @@ def _select_best_signal(rows: pd.DataFrame) -> pd.DataFrame:
 def _estimate(evidence: pd.DataFrame, window_s: float, options: WindowOptions) -> pd.DataFrame:
     """Return the evidence on the mean with the estimates, one row per pair."""
     evidence = evidence.set_index(_PAIR, drop=False).rename_axis([None, None])
-    is_tail, is_fitted = evidence["signal"] == SLOW_REQUESTS, read_resources(evidence, "usable").any(axis=1)
+    is_tail, is_fitted = evidence["signal"] == SLOW_REQUESTS, evidence.filter(like="usable_").any(axis=1)
     estimates = pd.DataFrame(columns=[*_ESTIMATES[:4], "resource", "note", "reacts"], dtype=float)
     if (is_fitted & ~is_tail).any():
         estimates = estimate_pairs(evidence[is_fitted & ~is_tail], window_s, options)
@@ -174,7 +174,7 @@ def _add_costs(pairs: pd.DataFrame, workloads: pd.DataFrame, observed_s: float) 
     victims = workloads.reindex(pairs["victim"]).set_axis(pairs.index)
     resource, has_latency = pairs["resource"].fillna(0).to_numpy(np.int64), pairs["signal"] == LATENCY
     exposed_s = read_resources(pairs, "exposed_s")[np.arange(len(pairs)), resource]
-    is_named = (pairs["probability"] >= LIKELY) & np.isfinite(read_resources(pairs, "usage")).any(axis=1)
+    is_named = (pairs["probability"] >= LIKELY) & pairs.filter(like="usage_").notna().any(axis=1)
     return pairs.assign(
         resource=np.where(is_named, np.array(RESOURCES)[resource], ""),
         at_least=(pairs["burst_windows"] < _MIN_BURST_WINDOWS) & pairs["slowdown"].notna(),

@@ -60,7 +60,7 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     neighbours = Neighbours(workload=aggressor, usable=usable > 0, varies=varies > 0, usage=usage)
     traits = evidence[["burst_windows", "has_contrast"]].assign(
         max_slowdown=largest_slowdown(usage),
-        is_steady=~varies.any(axis=1),
+        is_steady=varies.sum(axis=1) == 0,
         blurred_windows=min(_SAMPLING_S / window_s, 1) ** 2 / 2,
     )
     batches = [slice(first, first + _BATCH) for first in range(0, len(evidence), _BATCH)]
