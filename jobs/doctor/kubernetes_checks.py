@@ -81,6 +81,14 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
         ),
         "",
     ),
+    "authentication": FeaturePermissions(
+        lambda settings: settings.serve.kubernetes_auth,
+        (
+            Permission("authentication.k8s.io", "tokenreviews", ("create",)),
+            Permission("authorization.k8s.io", "subjectaccessreviews", ("create",)),
+        ),
+        "set serve.kubernetes_auth to false",
+    ),
     "trials": FeaturePermissions(
         lambda settings: settings.replica.writer is None and _has_trials(settings),
         (Permission("", "events", ("create",)),),

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from jobs.config import ClusterSettings, DiskSettings, KubernetesSettings, Settings
+from jobs.config import ClusterSettings, DiskSettings, KubernetesSettings, ServeSettings, Settings
 from jobs.config.feature_settings import StreamsSettings
 from jobs.doctor import kubernetes_checks
 from jobs.doctor.check_runner import run_checks
@@ -23,6 +23,7 @@ def test_administrator_has_all_permissions_and_clocks_agree(
     settings = Settings(
         clusters=[ClusterSettings(name="c", kubernetes=KubernetesSettings(kubeconfig=kubeconfig))],
         disks=DiskSettings(live=True, reserve=True),
+        serve=ServeSettings(kubernetes_auth=True),
         streams=StreamsSettings(namespaces=("default",), pool_namespaces=("default",)),
     )
     start_trial(settings, "c", "", TrialOptions(), datetime.now(UTC))

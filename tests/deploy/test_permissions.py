@@ -35,7 +35,7 @@ def role_rules(component: str, kind: str = "ClusterRole") -> list[Any]:
 
 
 ROLES = {
-    ("answering", "workloads"): role_rules("base"),
+    ("answering", "workloads", "authentication"): role_rules("base"),
     ("trials",): next(item["rules"] for item in read_component("base") if item["kind"] == "Role"),
     ("disks",): role_rules("disks"),
     ("disk reservations",): role_rules("disk-reservations"),

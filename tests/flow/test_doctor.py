@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from jobs import config
-from jobs.config import DiskSettings
+from jobs.config import DiskSettings, ServeSettings
 from jobs.config.feature_settings import StreamsSettings
 from jobs.doctor import check_runner, kubernetes_checks
 from jobs.doctor.finding import Finding
@@ -92,6 +92,7 @@ def test_permissions_are_checked_only_for_enabled_features(
         cluster,
         clusters=[source.model_copy(update={"openwhisk": openwhisk})],
         disks=DiskSettings(live=True, reserve=True),
+        serve=ServeSettings(kubernetes_auth=True),
         streams=StreamsSettings(namespaces=("shop",), pool_namespaces=("shop",)),
     )
     checked = [{check for _, check in findings if check.startswith("permissions: ")} for findings in (on, off)]
