@@ -126,7 +126,7 @@ def learn(
                 steps = track_progress(bar, f"learning {name}", "tasks")
                 outcomes.append(_train_on_spark(settings, store, name, master or _DEFAULT_MASTER, tables, steps))
                 continue
-            progress = track_progress(bar, f"learning {name}", "workloads")
+            progress = track_progress(bar, f"learning {name}", "fits")
             outcomes.append(
                 learn_job.run_training(settings, name, now=utc_now, full=full, store=store, progress=progress)
             )
