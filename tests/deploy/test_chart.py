@@ -95,14 +95,14 @@ def test_names_and_labels_follow_the_release(values: dict[str, str], prefix: str
 
 def test_settings_are_merged_with_the_defaults() -> None:
     custom = {
-        "learn": {"activations": 3_000_000, "min_effect": 0.1, "period": None},
+        "learn": {"activations": 3_000_000, "period": None},
         "serve": {"open_admission": False},
         "advice": {"excluded_namespaces": ["batch"]},
         "clusters": [{"prometheus": {"match": 'cluster="a"'}}],
     }
     prometheus = {"url": "https://metrics.example/prefix", "tokenKey": "token"}
     table = settings_table(render(mode="prefer", prometheus=prometheus, existingSecret="keys", settings=custom))
-    assert repr(table["learn"]) == "{'activations': 3000000, 'min_effect': 0.1}"
+    assert repr(table["learn"]) == "{'activations': 3000000}"
     settings = Settings(**table)
     assert (settings.advice.mode, settings.serve.open_admission) == ("prefer", False)
     assert {"batch", "ops", "kube-system"} <= set(settings.advice.excluded_namespaces)

@@ -129,7 +129,7 @@ def _run(directory: Path, arguments: str) -> "subprocess.CompletedProcess[str]":
 @pytest.mark.parametrize(
     ("arguments", "code", "last"),
     [
-        ("functions >&-", 2, "colocate: output: Bad file descriptor"),
+        ("workloads >&-", 2, "colocate: output: Bad file descriptor"),
         ("--version >&-", 2, "colocate: output: Bad file descriptor"),
         ("recommend -f - <&-", 2, "colocate: standard input: cannot be read: Bad file descriptor"),
         ("recommend -f - <&- >&- 2>&-", 2, ""),
