@@ -188,6 +188,7 @@ def test_with_cert_manager_the_controller_sets_only_the_secret_path(installation
     path = f"{PATHS['MutatingWebhookConfiguration']}/{NAME}"
     client = KubernetesClient(kubeconfig=installation.kubeconfig(BOOTSTRAP))
     controller = CertificateController(client, CertificateConfig("colocation-system", [], NAME, tokens_only=True))
+    installation.cluster.call("DELETE", path)  # An earlier test may have registered it.
     assert not controller.reconcile()
     installation.register_webhook("https://localhost:1", deployed=installation.cluster.prefix)
     [webhook] = installation.objects["MutatingWebhookConfiguration", NAME]["webhooks"]
