@@ -2,6 +2,8 @@
 
 import multiprocessing
 import re
+import subprocess
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -46,6 +48,20 @@ def read_memory_mib(field: str, pid: int | str = "self") -> float:
     """Return a memory field of ``/proc/PID/status``, such as ``VmRSS``, in MiB."""
     [kib] = re.findall(rf"{field}:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(encoding="utf-8"))
     return int(kib) / 1024
+
+
+def wait_for_peak_memory_mib(process: subprocess.Popen[bytes]) -> float:
+    """Wait for a process to succeed, and return the peak resident memory of it and its children together, in MiB."""
+    peak = 0.0
+    while process.poll() is None:
+        with suppress(OSError, ValueError):  # One of the processes has just ended.
+            lists = Path(f"/proc/{process.pid}/task").glob("*/children")
+            children = [int(pid) for path in lists for pid in path.read_text(encoding="utf-8").split()]
+            peak = max(peak, sum(read_memory_mib("VmRSS", pid) for pid in (process.pid, *children)))
+        time.sleep(0.1)
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, process.args)
+    return peak
 
 
 def peak_memory_mib() -> float:
