@@ -44,7 +44,7 @@ _DAY_S = 86_400
 _ESTIMATES = ("slowdown", "low", "high", "probability", "latency_cost_s_per_day")
 _PAIR = ["victim", "aggressor"]
 #: With shorter bursts, in windows, the slowdown within a burst is larger than the windows show.
-_MIN_BURST_WINDOWS = 2.5
+_MIN_BURST_WINDOWS = 2.0
 
 
 @dataclass(frozen=True, slots=True)
