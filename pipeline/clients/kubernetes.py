@@ -5,6 +5,7 @@ with msgspec instead of the official models, which are slow and fail for a whole
 (kubernetes-client/python#895).
 """
 
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -35,6 +36,10 @@ _WATCH_GRACE_S = 10.0
 
 #: Maximum number of bytes to read from an error response.
 _MAX_ERROR_BYTES = 1 << 18
+
+#: A response that comes within the first number of levels of the recursion limit is cut off at the second.
+_SPARE_DEPTH, _MAX_DEPTH = 500, 100
+_STRING_OR_BRACKET = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[\]{}]')
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
@@ -113,7 +118,7 @@ class HttpWatchStream:
 
     def _parse_event(self, line: bytes) -> WatchEvent:
         try:
-            event = _EVENT_DECODER.decode(line)
+            event = _EVENT_DECODER.decode(_limit_depth(line))
             if event.type != "ERROR":
                 return event
             status = _STATUS_DECODER.decode(event.object)
@@ -301,7 +306,7 @@ class KubernetesClient:
         except (transport.HTTPError, OSError) as error:
             raise transport_error(error, self._describe(path)) from None
         response.release_conn()
-        return b"".join(chunks)
+        return _limit_depth(b"".join(chunks))
 
     def _open(
         self, path: str, parameters: dict[str, str], read_timeout: float, write: _Request | None = None
@@ -406,6 +411,28 @@ class KubernetesClient:
                 if instead_of is None:
                     raise
                 raise PermanentError(SOURCE, "credentials", str(error)) from None
+
+
+def _limit_depth(body: bytes) -> bytes:
+    """Replace the values of a JSON object that are nested too deeply for Python with null.
+
+    The API server accepts thousands of levels in any object's ``managedFields``. One tenant's object would otherwise
+    fail the lists and watches of the whole cluster.
+    """
+    with suppress(RecursionError):
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError):  # The caller reports these.
+            if body.startswith(b"{"):
+                msgspec.json.decode(b"[" * _SPARE_DEPTH + body + b"]" * _SPARE_DEPTH, type=msgspec.Raw)
+        return body
+    parts, start, depth = [], 0, 0
+    for token in _STRING_OR_BRACKET.finditer(body):
+        if token[0] in b"[{":
+            if depth == _MAX_DEPTH:
+                parts.append(body[start : token.start()])
+            depth += 1
+        elif token[0] in b"]}" and (depth := depth - 1) == _MAX_DEPTH:
+            start = token.end()
+    return b"null".join((*parts, body[start:]))
 
 
 def _selector_parameters(label: str, field: str) -> dict[str, str]:

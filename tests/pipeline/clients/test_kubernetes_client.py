@@ -53,6 +53,18 @@ def test_lists_all_pages_in_order(server: KubeServer, connect: Connect, page: in
     assert all(query["limit"] == str(page) for _, query in server.requests)
 
 
+@pytest.mark.parametrize("depth", [900, 9000])
+def test_deeply_nested_object_fails_neither_list_nor_watch(server: KubeServer, connect: Connect, depth: int) -> None:
+    text = '"' + "{[" * 200 + "\\"
+    nested = '{"f:]":' * depth + "{}" + "}" * depth
+    item = f'{{"text":{json.dumps(text)},"metadata":{{"managedFields":[{nested},{nested}],"name":"deep"}}}}'
+    server.script = [(200, f'{{"items":[{item},{json.dumps(node("n"))}]}}'.encode(), "application/json")]
+    assert names(connect().list(NODES).items) == ["deep", "n"]
+    server.raw_event(NODES, f'{{"type":"ADDED","object":{item}}}'.encode())
+    [event] = connect().watch(NODES, "1000", seconds=1)
+    assert json.loads(bytes(event.object))["text"] == text
+
+
 def test_sends_selectors_with_every_page(server: KubeServer, connect: Connect) -> None:
     connect().list(NODES, label_selector="a=b,c in (d)", field_selector="spec.nodeName!=")
     assert len(server.requests) == 3
