@@ -20,7 +20,7 @@ from featurestore.arrow_conversion import decode_dictionaries, to_frame
 from featurestore.finding_records import Contention, CpuUsage, Reference
 from featurestore.findings.ranking import RESOURCE_NAMES, Finding, Findings, format_change
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from featurestore.services.panel import HEAVY_USAGE
+from featurestore.services.panel import HEAVY_USAGE, is_plausible_latency
 from pipeline.schemas import WINDOWS
 
 #: A window is exposed from the first share of the busy level, and quiet up to the second.
@@ -70,7 +70,7 @@ class History:
         """
         rows = self.rows(finding.victim)
         if finding.signal == "latency":
-            rows = rows[(rows["requests"] > 0) & (rows["latency_sum_s"] > 0)]
+            rows = rows[is_plausible_latency(rows["requests"].to_numpy(), rows["latency_sum_s"].to_numpy())]
         requests = rows["requests"].where(rows["requests"] > 0)
         rows = rows.assign(
             log_latency=np.log(rows["latency_sum_s"] / requests), log_rate=np.log(requests / rows["seconds"])

@@ -147,6 +147,11 @@ class _StoredRows:
         return np.asarray(np.bincount(cells, np.nan_to_num(values), shape[0] * shape[1]), np.float64).reshape(shape)
 
 
+def is_plausible_latency(requests: Floats | Singles, latency_sum_s: Floats | Singles) -> Mask:
+    """Flag the windows that have a latency. A pod can report any number, and extreme ones would break the fits."""
+    return (requests > 1e-3) & (requests < 1e9) & (latency_sum_s > 1e-12) & (latency_sum_s < 1e15)
+
+
 def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | None:
     """Sum stored windows to windows of one length.
 
@@ -183,7 +188,7 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
 
     requests, latency_sum = stored.read("requests"), stored.read("latency_sum_s")
     # A row that fills a missed scrape repeats the usage, but its requests were not observed.
-    has_latency = (requests > 0) & (latency_sum > 0) & (np.diff(stored.index, prepend=-1) != 0)
+    has_latency = is_plausible_latency(requests, latency_sum) & (np.diff(stored.index, prepend=-1) != 0)
     warm_up = _measure_warm_up(stored, len(names))
     is_warm = warm_up < np.exp(-1)
     covered = total(stored.seconds)
@@ -266,7 +271,7 @@ def _estimate_usage_delay(stored: _StoredRows, base: float) -> float:
     if base > _MAX_DELAY_S:
         return 0.0
     window = _number_windows(stored.time, base)
-    with np.errstate(divide="ignore", invalid="ignore"):
+    with np.errstate(all="ignore"):
         latency = np.log(stored.read("latency_sum_s") / stored.read("requests"))
     step = int(np.ceil(_MIN_WINDOW_S / base))
 

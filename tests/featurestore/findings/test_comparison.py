@@ -73,3 +73,10 @@ def test_contention_follows_from_node_load_and_cpu_time(
         rows["cpu_cores"] = (rows["latency_sum_s"] / 40).fillna(rows["cpu_cores"])
     [finding] = add_measurements(FINDINGS, pa.Table.from_pandas(rows, preserve_index=False)).findings
     assert (finding.contention.kind, finding.contention.nodes) == (kind, ["n0"])
+
+
+def test_absurd_latency_does_not_enter_the_baseline() -> None:
+    rows = simulate_windows(6).to_pandas()
+    rows.loc[::50, ["requests", "latency_sum_s"]] = 1e-300, 1e300
+    [finding] = add_measurements(FINDINGS, pa.Table.from_pandas(rows, preserve_index=False)).findings
+    assert finding.reference.latency_s == pytest.approx(0.03, rel=0.05)

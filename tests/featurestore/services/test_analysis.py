@@ -296,3 +296,10 @@ def test_whitening_inverts_the_covariance_of_drift_plus_noise() -> None:
     weights = np.arange(10.0).reshape(5, 2)
     expected = np.diag(weights.T @ covariance @ weights)
     assert Whitener(model, find_gaps(series, window), variance).measure_variance(weights) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("exponents", [(-44, 30), (-3, 9)])
+def test_absurd_numbers_of_one_service_do_not_affect_the_others(exponents: tuple[int, int]) -> None:
+    requests, latency = 10 ** np.random.default_rng(0).uniform(*exponents, (2, WINDOW_COUNT))
+    hostile = pod("hostile", "a", cpu_cores=0.1, requests=requests, latency_sum_s=latency)
+    assert blamed(analyze(service("web", "a", 1 + 0.5 * HOG), hostile, *neighbours())[0]) == {"hog"}
