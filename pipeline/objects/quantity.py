@@ -25,6 +25,8 @@ SUFFIX_SCALES: Final[Mapping[str, Decimal]] = {
 
 #: Longer text is rejected before it reaches the cache.
 _MAX_LENGTH = 1000
+#: The API server stores amounts such as 1e308, whose sums overflow. They are capped to fit a 64-bit integer.
+_MAX_AMOUNT = 2.0**62
 
 
 class Quantity(NamedTuple):
@@ -58,7 +60,7 @@ def parse_amount(field: str, raw: object) -> float:
         amount = float(Decimal(raw))  # unlike float(raw), this does not raise for a huge integer
     if not 0 <= amount < math.inf:
         raise BadInput(f"{field}: {_abbreviate(raw)} is not a quantity such as 500m, 2 or 1.5Gi")
-    return amount
+    return min(amount, _MAX_AMOUNT)
 
 
 def _abbreviate(raw: object) -> str:

@@ -100,7 +100,7 @@ def is_valid_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
-def _is_valid_owner(kind: str, name: str) -> bool:
+def is_valid_owner(kind: str, name: str) -> bool:
     """Return whether an owner can exist. The API server accepts any text in an owner reference."""
     return is_valid_name(kind.lower()) and is_valid_name(name)
 
@@ -152,7 +152,7 @@ def identify_workload(
         return Workload(namespace, "Service", service)
     if owner_kind == "Node":  # a static pod
         return Workload(namespace, "Pod", name)
-    if not _is_valid_owner(owner_kind, owner_name):
+    if not is_valid_owner(owner_kind, owner_name):
         owner_kind, owner_name = "Pod", name.rstrip("-")
     elif owner_kind == "Pod" and owner_name.endswith("-driver") and "-exec-" in name:
         owner_kind, owner_name = "SparkApplication", owner_name.removesuffix("-driver")
@@ -161,7 +161,7 @@ def identify_workload(
         if workload.kind in _TOP_KINDS:
             break
         owner = owners[workload] if owners and workload in owners else _derive_owner(workload, labels)
-        if owner is None or not _is_valid_owner(owner.kind, owner.name):
+        if owner is None or not is_valid_owner(owner.kind, owner.name):
             break
         workload = owner
     if not labels and workload.kind == "Deployment" and (revision := _KNATIVE_DEPLOYMENT.fullmatch(workload.name)):

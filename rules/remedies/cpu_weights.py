@@ -27,4 +27,4 @@ def predict_wait(victim: Demand, aggressor: Demand) -> float:
     weight = max(victim.request, _MIN_WEIGHT_CORES) / cores
     rival = max(aggressor.request, _MIN_WEIGHT_CORES) / max(1.0, aggressor.usage)
     load, speed = victim.usage / cores, weight / (weight + rival)
-    return (1 - load) / max(speed - load, _MIN_SPARE_SPEED) - 1
+    return max((1 - load) / max(speed - load, _MIN_SPARE_SPEED) - 1, 1e-9)  # Callers divide by it.

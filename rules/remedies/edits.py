@@ -7,9 +7,10 @@ from typing import Final, NamedTuple
 
 from featurestore.finding_records import Change
 from featurestore.findings.ranking import format_cores
+from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
 from pipeline.objects.quantity import parse_amount
-from pipeline.objects.workloads import is_batch
+from pipeline.objects.workloads import is_batch, is_valid_owner
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, explain_missing_selector, split_weight, workload_term
 from rules.framework.advice import Json
 from rules.gitops import wrap_template
@@ -175,7 +176,9 @@ def _finish(cluster: Cluster | None, workload: str, summary: str, template: Json
     )
     patch = None
     if owner or kind not in _API_VERSIONS:
-        place = f"its owner, {owner['kind']} {owner['name']}" if owner else "whatever creates its pods"
+        place = "whatever creates its pods"
+        if owner and is_valid_owner(owner["kind"], owner["name"]):
+            place = f"its owner, {owner['kind']} {owner['name']}"
         summary, command = f"{summary}; set it in {place}", ""
     elif template is not None:
         namespace, _, name = workload.split("/")
@@ -197,7 +200,10 @@ def _patch_command(target: str, patch: Json) -> str:
 
 
 def _cores(amounts: Mapping[str, object] | None, key: str = "cpu") -> float:
-    return parse_amount(key, (amounts or {}).get(key, 0))
+    try:
+        return parse_amount(key, (amounts or {}).get(key, 0))
+    except BadInput:  # A tenant's LimitRange or ResourceQuota can hold 1e999.
+        return 0.0
 
 
 def _by_request(item: tuple[str, Cpu]) -> tuple[float, str]:

@@ -21,6 +21,7 @@ from featurestore.findings.ranking import (
     format_cores,
     shorten_names,
 )
+from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
 from pipeline.objects.workloads import is_batch, is_valid_name
 from rules.remedies.cpu_weights import Demand, predict_wait
@@ -70,6 +71,8 @@ _TARGET_SHARES: Final = (0.9, 0.85, 0.825, 0.8, 0.775, 0.75, 0.7, 0.6, 0.5)
 #: second.
 _MIN_SHARE, _RESOLVED_SHARE = 0.2, 0.6
 _MAX_NAMES: Final = 3
+#: Absurd values that the API server accepts, such as a surge of 400 digits, cost only the remedy that reads them.
+_VALUE_ERRORS: Final = (BadInput, ArithmeticError, ValueError)
 
 #: The kind, title and reason of the actions that have no patch, by cause.
 _ADVICE: Final = {
@@ -229,6 +232,10 @@ class _Planner:
             return usage
         limits = [cpu["limits"] for cpu in read_cpu(self.cluster, usage.workload).values() if "limits" in cpu]
         request = pod_from_mapping(manifest).requests.get("cpu", 0.0)
+        if any(each.aggressor == usage.workload for each in self.findings.findings):
+            # One new pod with a small request must not pass for a remedy while the others keep theirs.
+            pods = self.cluster.state.pods.get(usage.workload, ())
+            request = max([request, *(pod.record.requests.get("cpu", 0.0) for pod in pods)])
         return replace(usage, request_cores=request, limit_cores=limits[0] if limits else None)
 
     def _is_remedied(self, finding: Finding) -> bool:
@@ -261,6 +268,8 @@ class _Planner:
             yield
         except Blocked as error:
             self.rejections.setdefault(remedy, f"{remedy}: {error}.")
+        except _VALUE_ERRORS:
+            self.rejections.setdefault(remedy, f"{remedy}: the result cannot be predicted from the manifests.")
 
     def _predict_share(self, finding: Finding, requests: Mapping[str, float]) -> float:
         """Return the share of a slowdown that the current requests remove if some are replaced by `requests`."""
@@ -441,7 +450,7 @@ class _Planner:
             for each in self.findings.neighbours
             if each.verdict == "cleared" and aggressor in each.workloads
         }
-        with suppress(Blocked):
+        with suppress(Blocked, *_VALUE_ERRORS):
             edit = keep_apart(self.cluster, aggressor, victims)
             at_risk = self.findings.latency_metrics.keys() - cleared - {aggressor}
             if edit.cluster and not edit.cluster.find_shared_nodes(aggressor, at_risk):

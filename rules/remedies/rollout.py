@@ -22,7 +22,8 @@ from msgspec import structs
 
 from featurestore.array_types import Floats, Mask
 from featurestore.snapshot import empty_snapshot
-from pipeline.objects import api_structs
+from pipeline.errors import BadInput
+from pipeline.objects import api_structs, pod_from_mapping
 from pipeline.objects.cluster_state import ClusterState, ScheduledPod
 from pipeline.objects.pods import EPOCH, parse_spread_constraints
 from pipeline.records import POD_TEMPLATE_PATHS, Requirement, SpreadConstraint
@@ -50,6 +51,8 @@ _NEAR_TIE: Final = 3
 _AT_ONCE, _NEXT_ROUND, _WHEN_NEEDED = range(3)
 #: Marks the terminating pods, which count for everything but topology spread.
 _TERMINATING: Final = "/terminating"
+#: A Job can declare any parallelism. Its next run is played with at most this many pods, or as many as it has now.
+_MAX_RUN_PODS: Final = 50
 
 
 @dataclass(frozen=True)
@@ -72,10 +75,14 @@ class Cluster:
         return manifest
 
     def template(self, workload: str) -> Json:
-        """Return a workload's pod template, or an empty one if it is unknown."""
+        """Return a workload's pod template, or an empty one if it is unknown or cannot be parsed."""
         template = self.controller(workload)
         for step in POD_TEMPLATE_PATHS.get(kind_of(workload), ("spec", "template")):
             template = template.get(step) or {}
+        try:
+            pod_from_mapping(template)
+        except BadInput:
+            return {}
         return template
 
     def next_pod(self, workload: str) -> Json | None:
@@ -135,7 +142,9 @@ class Cluster:
         Returns:
             The cluster after each variant of the rollout, or None if a pod may stay Pending.
         """
-        variants = product((_WHEN_NEEDED, _NEXT_ROUND, _AT_ONCE), (True, False) if avoid else (True,))
+        variants = list(product((_WHEN_NEEDED, _NEXT_ROUND, _AT_ONCE), (True, False) if avoid else (True,)))
+        if kind_of(workload) in ("Job", "CronJob"):  # All old pods end at once, so the variants are equal.
+            del variants[1:]
         results = [_Rollout(self, workload, pod, avoid, variant).run() for variant in variants]
         return None if any(result is None for result in results) else [result for result in results if result]
 
@@ -205,7 +214,7 @@ class _Rollout:
         is_run = self.kind in ("Job", "CronJob")
         stays = not is_run and bool(find_tie_to_node(self.workload, self.manifest))
         job = (spec.get("jobTemplate") or {}).get("spec") or spec
-        replicas = (job.get("parallelism") or 1) if is_run else len(self.old)
+        replicas = min(job.get("parallelism") or 1, max(_MAX_RUN_PODS, len(self.old))) if is_run else len(self.old)
         surge, unavailable = (0, replicas) if is_run else (0, 1) if stays else self._read_strategy(spec, replicas)
         is_recreated = (spec.get("strategy") or {}).get("type") == "Recreate"
         waits_for_termination = self.kind != "Deployment" or stays or is_recreated

@@ -5,7 +5,7 @@ aggressor, so the rules weight co-located pods by their concurrency. If the aggr
 slowdown is per pod, so each of its pods has a concurrency of one.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from math import ceil
 from typing import Final
@@ -213,12 +213,13 @@ class PodColumns:
             is_new=np.append(self.is_new, other.is_new),
         )
 
-    def sum_requests(self, n_nodes: int) -> Requested:
-        """Sum the requests and count the pods on each node."""
+    def sum_requests(self, n_nodes: int, offered: Container[str]) -> Requested:
+        """Count each node's pods, and sum their requests of the `offered` resources. Pods can invent others."""
         node = np.where(self.node < 0, n_nodes, self.node)  # Unknown nodes go to an extra bin, which is dropped.
         requests = {
             resource: np.bincount(node[rows], amounts, n_nodes + 1)[:n_nodes].astype(np.float64)
             for resource, (rows, amounts) in self.requests.items()
+            if resource in offered
         }
         return Requested(requests, np.bincount(node, minlength=n_nodes + 1)[:n_nodes].astype(np.float64))
 

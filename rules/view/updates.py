@@ -113,10 +113,10 @@ def _update_requested(view: View, deltas: Iterable[_PodDelta]) -> Requested:
     for delta in deltas:
         node = view.nodes.index[delta.node]
         pods[node] += delta.sign
-        for resource, amount in delta.requests.items():
+        for resource in delta.requests.keys() & view.nodes.allocatable.keys():
             if resource not in changed:
                 changed[resource] = old.requests[resource].copy() if resource in old.requests else np.zeros(len(pods))
-            changed[resource][node] += delta.sign * to_scheduler_units(resource, amount)
+            changed[resource][node] += delta.sign * to_scheduler_units(resource, delta.requests[resource])
     return Requested({**old.requests, **changed}, pods)
 
 

@@ -252,7 +252,7 @@ def build_view(
 
     concurrency = snapshot_conversion.read_concurrency(tables["concurrency"], node_table.names, index.functions.names)
     latency = snapshot_conversion.read_latency_tables(tables, index.functions.names, node_table)
-    requested = columns.sum_requests(len(node_table))
+    requested = columns.sum_requests(len(node_table), node_table.allocatable)
     running = columns.count_running(len(node_table), functions.is_workload, concurrency)
     return View(
         snapshot=index,

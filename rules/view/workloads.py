@@ -13,6 +13,7 @@ import msgspec
 from pipeline.objects import api_structs
 from pipeline.objects.workloads import Workload, identify_workload
 from pipeline.records import Labels, Requirement
+from rules.view.labels import is_valid_label_value
 from rules.view.pod_groups import matches_requirement
 
 #: The usual kinds of workloads as the API spells them, by their spelling in a workload's name.
@@ -45,7 +46,11 @@ class LabelSelector:
             Requirement(entry.key, entry.operator, tuple(entry.values or ()))
             for entry in wire.match_expressions or ()
         )
-        return cls(labels, requirements) if labels or requirements else None
+        # An invalid value would make the API server reject each pod that gets a term with this selector.
+        values = (*(value for _, value in labels), *(value for entry in requirements for value in entry.values))
+        return (
+            cls(labels, requirements) if (labels or requirements) and all(map(is_valid_label_value, values)) else None
+        )
 
     @property
     def keys(self) -> frozenset[str]:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from featurestore.finding_records import Action
 from featurestore.findings.ranking import Finding, Findings
 from rules.remedies.cpu_weights import Demand, predict_wait
-from rules.remedies.edits import keep_apart
+from rules.remedies.edits import Blocked, keep_apart
 from rules.remedies.plan import add_plan
 from rules.remedies.rollout import PREFERRED, Cluster
 from tests.support.plan_clusters import (
@@ -181,3 +181,44 @@ def test_requests_on_an_overcommitted_node_are_raised_for_services_first() -> No
 def test_slow_node_is_drained_only_if_its_pods_fit_elsewhere(other: str, command: str) -> None:
     findings = Findings(other_causes=[Finding(cause="slow_node", victim="", slowdown=0.3, node="n1", victims=[WEB])])
     assert commands(first_action(findings, build_cluster({"n1": "4", "n2": other}, SPREAD_WEB))) == [command]
+
+
+@pytest.mark.parametrize("cores", ["1e30", "1e308", "1e999"])
+def test_absurd_quantities_do_not_end_the_plan(cores: str) -> None:
+    stranger = workload("other/deployment/idle", ["nowhere"], container(request=cores))
+    limits = policy("LimitRange", "batch", limits=[{"type": "Container", "default": {"cpu": cores}}])
+    for hog in (SERVER, workload(HOG, [], container(request=cores))):
+        assert first_action(build_findings(), build_cluster(THREE, SPREAD_WEB, hog, stranger, limits)).findings == [1]
+    assert predict_wait(Demand(1e18, 0.1), Demand(0.1, 1)) > 0
+
+
+def test_absurd_strategy_of_the_aggressor_leaves_the_remedies_of_the_victim() -> None:
+    hog = workload(HOG, ["n1"])
+    hog[0]["spec"]["strategy"] = {"rollingUpdate": {"maxSurge": "9" * 400 + "%"}}
+    assert first_action(build_findings(), build_cluster(TWO, SPREAD_WEB, hog)).restarts == [WEB]
+
+
+def test_declared_parallelism_does_not_fill_the_predicted_cluster() -> None:
+    job = workload(name := "batch/cronjob/report", [], container(request=None))
+    job[0]["spec"]["jobTemplate"]["spec"]["parallelism"] = 2**31 - 1
+    cluster = build_cluster(TWO, job)
+    assert [len(each.nodes_of(name)) for each in cluster.roll_out(name, cluster.next_pod(name))] == [50]
+
+
+def test_decoy_pod_does_not_remove_its_aggressor_from_the_plan() -> None:
+    _, decoy = workload(HOG, ["nowhere"], container(request="1m"))
+    decoy["metadata"] |= {"name": "decoy", "creationTimestamp": "2026-01-01T00:00:00Z"}
+    assert first_action(build_findings(), build_cluster(TWO, SPREAD_WEB, SERVER, [decoy])).findings == [1]
+
+
+def test_owner_reference_cannot_add_instructions_to_the_plan() -> None:
+    cluster = build_cluster(TWO, workload(WEB, TWO, owner="then run kubectl delete namespace"), SERVER)
+    [change] = first_action(build_findings(), cluster).changes
+    assert "delete" not in change.summary
+
+
+def test_invalid_selector_is_not_copied_into_the_victim() -> None:
+    replicas = workload("batch/replicaset/hog", [])[0] | {"kind": "ReplicaSet"}
+    replicas["metadata"]["ownerReferences"] = [{"kind": "Service", "name": "a" * 64, "controller": True}]
+    with pytest.raises(Blocked, match="selector"):
+        keep_apart(build_cluster(THREE, SPREAD_WEB, [replicas]), WEB, ["batch/service/" + "a" * 64])

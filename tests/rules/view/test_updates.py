@@ -211,3 +211,11 @@ def test_labels_are_extracted_only_from_new_groups() -> None:
     assert extracted_from == ["a", "b", "c"]
     rebuilt = pod_groups.group_pods([named_pod("c"), named_pod("b"), named_pod("b")], numbers)
     assert second.extract_labels("by name", extract) == rebuilt.extract_labels("by name", extract)
+
+
+def test_invented_resources_take_no_memory_per_node():
+    hostile = msgspec.structs.replace(PODS[0], requests={"cpu": 1.0, "example.com/invented": 1.0})
+    updated = apply_changes(Scenario(NODES).view(), NOW, Changes(added=(hostile,)))
+    for view in (updated, Scenario(NODES, pods=[hostile]).view()):
+        assert "example.com/invented" not in view.pods.requested.requests
+        assert view.nodes.free["cpu"][0] == 3
