@@ -94,7 +94,8 @@ def find_slow_periods(panel: Panel, unexplained: Mapping[int, tuple[Ints, Single
     rows, slowness, explained = (np.concatenate(parts) for parts in zip(*unexplained.values(), strict=True))
     values = pd.DataFrame({"slowness": slowness, "explained": explained})
     values -= values.groupby(panel.pod[rows]).transform("median")
-    by_service = values.groupby([panel.cells(rows), panel.workload[rows]]).mean().groupby(level=0)
+    services = values.groupby([panel.cells(rows), panel.workload[rows]]).mean()
+    by_service = services.groupby(level=0)
     node = _to_map(panel, by_service["slowness"].quantile(0.5, interpolation="lower"), np.nan)
     threshold = max(_MIN_SLOWNESS, _MIN_SLOWNESS_Z * 1.4826 * float(np.nanmedian(np.abs(node - np.nanmedian(node)))))
     # If the neighbours explain as much, the rest is probably an error in the size of their effect.
@@ -104,16 +105,27 @@ def find_slow_periods(panel: Panel, unexplained: Mapping[int, tuple[Ints, Single
     others = np.flatnonzero((panel.total_requests[panel.workload] == 0) & (panel.usage[:, 0] > 0))
     cpu = pd.Series(np.log(panel.usage[others, 0]))
     inflation = (cpu - cpu.groupby(panel.pod[others]).transform("median")).groupby(panel.cells(others))
+    is_stolen = _to_map(panel, pd.Series(panel.steal).groupby(panel.cells()).max(), 0.0) > _MIN_STEAL
     is_confirmed = (
         (_to_map(panel, by_service.size(), 0.0) > 1)
         | (_to_map(panel, inflation.quantile(0.5, interpolation="lower"), 0.0) > _MIN_INFLATION)
-        | (_to_map(panel, pd.Series(panel.steal).groupby(panel.cells()).max(), 0.0) > _MIN_STEAL)
+        | is_stolen
     )
+    # A slow period hides the findings in it, so one tenant's services must not outvote all others on the node.
+    is_confirmed &= is_stolen | (_measure_second_namespace(panel, services["slowness"]) > threshold / 4)
     result = np.zeros_like(node)
     for period in _find_periods(panel, is_slow):
         if is_confirmed[period].mean() > 0.5:
             result[period] = np.maximum(node[period], threshold)
     return result
+
+
+def _measure_second_namespace(panel: Panel, slowness: "pd.Series[float]") -> Floats:
+    """Return a map of the second slowest namespace's slowness, or infinity. `slowness` is by cell and workload."""
+    cell, workload = (slowness.index.get_level_values(level).to_numpy() for level in (0, 1))
+    namespace = np.unique([name.partition("/")[0] for name in panel.workloads], return_inverse=True)[1]
+    ranked = slowness.groupby([cell, namespace[workload]]).max().droplevel(1).sort_values(ascending=False)
+    return _to_map(panel, ranked[ranked.index.duplicated()].groupby(level=0).max(), np.inf)
 
 
 def find_overcommitted_periods(panel: Panel, effects: Iterable[tuple[Ints, Singles]]) -> Floats:
