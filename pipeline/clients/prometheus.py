@@ -32,7 +32,6 @@ from pipeline.clients.failures import (
     status_error,
 )
 from pipeline.clients.http_helpers import (
-    CertificateProblem,
     find_certificate_problem,
     parse_base_url,
     without_credentials,
@@ -268,7 +267,9 @@ class PrometheusClient:
         except SourceError:
             raise
         except requests.exceptions.SSLError as error:
-            problem = find_certificate_problem(error) or CertificateProblem("tls", "TLS handshake failed")
+            if (problem := find_certificate_problem(error)) is None:
+                advice = "check whether the server expects http:// or a client certificate"
+                raise PermanentError(SOURCE, "tls", f"{self.url}: TLS handshake failed; {advice}") from None
             raise PermanentError(SOURCE, problem.reason, f"{self.url}: {problem.hint}") from None
         except requests.exceptions.ConnectTimeout:
             raise TemporaryError(SOURCE, "connection", f"{self.url}: connection timed out") from None
@@ -325,7 +326,9 @@ class PrometheusClient:
         if reply.status in (400, 422) and not reply.is_html:
             return PermanentError(SOURCE, "bad_query", message)
         if reply.status == 404:
-            return PermanentError(SOURCE, "status_404", f"{message} (no Prometheus query API at this URL)")
+            page = re.search(r"(?<!/)/(graph|query|targets|metrics|api/v1(/query\w*)?)$", self.url)
+            advice = f"; remove {page[0]}" if page else ""
+            return PermanentError(SOURCE, "status_404", f"{message} (no Prometheus query API at this URL{advice})")
         if reply.status == 200:
             return SourceError(SOURCE, "error", message)
         return status_error(

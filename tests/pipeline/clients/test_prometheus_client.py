@@ -306,6 +306,16 @@ def test_verifies_certificate_by_default(tmp_path: Path):
         assert PrometheusClient(url, insecure=True).instant("up") == []
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("scheme", "path", "advice"),
+    [("https", "", "expects http://"), ("http", "/graph", "remove /graph"), ("http", "/api/v1/query", "remove /api")],
+)
+def test_explains_a_mistake_in_the_url(scheme: str, path: str, advice: str):
+    with serve_http(lambda _: Reply("", 404)) as url, pytest.raises(PermanentError, match=advice):
+        PrometheusClient(url.replace("http", scheme) + path).instant("up")
+
+
 def test_invalid_argument_error_hides_secret(tmp_path):
     with pytest.raises(BadInput, match=r"^prometheus\.url: ") as caught:
         PrometheusClient("ftp://me:hunter2@host")
