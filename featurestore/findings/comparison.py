@@ -4,7 +4,8 @@ Only windows in which the cause is active count, so an idle aggressor fixes noth
 A finding is fixed if the latency in those windows has fallen at equal load, and if little of the slowdown remains.
 """
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Collection
 from datetime import datetime
 from functools import partial
 from typing import Final
@@ -12,6 +13,7 @@ from typing import Final
 import numpy as np
 import pandas as pd
 import pyarrow as pa
+from msgspec.structs import replace
 
 from featurestore.finding_records import Comparison, Outcome, Reference
 from featurestore.findings.measurements import EXPOSED, MIN_WINDOWS, QUIET, History, estimate_mean
@@ -35,7 +37,11 @@ def compare_scans(
 ) -> Comparison:
     """Give a verdict on each finding of an earlier scan, which must have a period. `windows` are those of `after`."""
     assert before.until is not None
-    earlier = [*before.findings, *before.other_causes]
+    rename = partial(_find_current_name, set(windows["workload"].unique().to_pylist()))
+    earlier = [
+        replace(each, victim=rename(each.victim), aggressor=rename(each.aggressor))
+        for each in (*before.findings, *before.other_causes)
+    ]
     history = History(windows, {name for each in earlier for name in (each.victim, each.aggressor)})
     outcomes = [
         _check_latency(finding, finding.reference, history, before.until, is_kept_apart)
@@ -43,9 +49,23 @@ def compare_scans(
         else _check_recurrence(finding, after, before.until)
         for finding in earlier
     ]
-    known = {(finding.victim, finding.aggressor) for finding in before.findings}
+    known = {(finding.victim, finding.aggressor) for finding in earlier[: len(before.findings)]}
     new = [finding.rank or 0 for finding in after.findings if (finding.victim, finding.aggressor) not in known]
     return Comparison(before.until, outcomes, new)
+
+
+def _find_current_name(current: Collection[str], workload: str) -> str:
+    """Follow a workload whose kind only one of the scans knows. The other one calls it ``controller``."""
+    if workload in current:
+        return workload
+    namesakes = [
+        name
+        for name in current
+        if name.split("/")[::2] == workload.split("/")[::2] and ("/controller/" in name or "/controller/" in workload)
+    ]
+    # The names of a Deployment's or StatefulSet's pods reveal their kind.
+    is_same = len(namesakes) == 1 and not re.search("/(deployment|statefulset)/", f"{workload} {namesakes[0]}")
+    return namesakes[0] if is_same else workload
 
 
 def _identify(finding: Finding) -> dict[str, str]:

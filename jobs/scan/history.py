@@ -42,6 +42,7 @@ from pipeline.collectors.windows.survey import QueryOptions, Survey, choose_wind
 from pipeline.errors import BadInput, ColocationError, CorruptFileError, SourceError
 from pipeline.latency_families import define_family
 from pipeline.objects.cluster_state import ClusterState
+from pipeline.objects.workloads import guess_workload, map_guesses_to_owners
 from pipeline.records import Batch
 from pipeline.source_interfaces import ListObjects, MetricsSource
 
@@ -51,7 +52,7 @@ CLUSTER: Final = "default"
 MAX_DAYS: Final = 366
 
 #: Raise this number when the meaning of cached rows changes.
-_CACHE_VERSION: Final = 1
+_CACHE_VERSION: Final = 2
 #: Samples may arrive this late, so the next scan reads the most recent windows again.
 _LATE_SAMPLES_S: Final = 300
 #: At most this many timers are considered as candidates for workloads without a latency metric.
@@ -279,6 +280,8 @@ def _locate(
         return matches[0], located[matches[0]]
     if matches:
         raise BadInput(f"--workload: {name} is ambiguous; use one of {', '.join(matches)}")
+    if (owner := guess_workload(wanted.partition("/")[0], wanted.rpartition("/")[2]).key) in located:
+        raise BadInput(f"--workload: {name} does not name a workload; did you mean {owner}?")
     recent = Grid.within(max(period[0], survey.until - 3600), period[1], 60)
     keys = located or locate_workloads(source, recent, survey, queries, known, "")
     spellings = {
@@ -296,6 +299,8 @@ def _validate(options: ScanOptions) -> QueryOptions:
         raise BadInput("--until: must be after 1970")
     if options.tenant and not (is_header_safe(options.tenant) and options.tenant == options.tenant.strip()):
         raise BadInput("--tenant: must consist of printable ASCII characters")
+    if options.match.strip(", ") and not options.match.rstrip(", ").endswith(('"', "'", "`")):
+        raise BadInput("--match: expected quoted values and no braces, such as --match 'cluster=\"prod\"'")
     files = {
         "--token-file": options.token_file,
         "--password-file": options.password_file,
@@ -414,6 +419,7 @@ class _Cache:
         self._store = Store(directory / "history.duckdb")
         self._state_file = directory / "state.json"
         self._state = _CacheState(0, 0, 0, 0, 0.0)
+        self._confirmed: dict[workloads.PodName, str] = {}  # outlasts a restart, because the pods may be gone
 
     def plan(self, since: float, until: float) -> list[tuple[Grid, Survey]]:
         """Choose the window length, drop what lies outside the period, and return the parts that are missing."""
@@ -450,9 +456,13 @@ class _Cache:
         since = to_datetime(state.since)
         cached = self._store.read(lambda con: collected_windows.read_pod_workloads(con, CLUSTER, since))
         existing = {workload.key for workload in objects.selectors}
+        self._confirmed = {pod: name for pod, name in cached.items() if "/".join(pod) not in state.guessed_pods}
+        listed = {name: pod.workload.key for name, pod in objects.pods.items()}
+        owners = map_guesses_to_owners(self._confirmed | listed)
         for pod, guess in cached.items():
             name, current = "/".join(pod), objects.pods.get(pod)
-            if name in state.guessed_pods and current and guess != current.workload.key:
+            is_wrong = guess != current.workload.key if current else guess in owners and guess not in existing
+            if name in state.guessed_pods and is_wrong:
                 return False
             if current or guess in existing:
                 state.guessed_pods.discard(name)
@@ -498,6 +508,7 @@ class _Cache:
         if view.nodes is not None:
             self._ingest(view.nodes)
         known = store.read(lambda con: read_known_cluster(con, CLUSTER, to_datetime(state.since), view.objects))
+        known = replace(known, pod_workloads={**self._confirmed, **known.pod_workloads})
         sources = store.read(lambda con: collected_windows.read_latency_sources(con, CLUSTER))
         complete_until = (self._now.timestamp() - _LATE_SAMPLES_S) // state.window_s * state.window_s
         done, total = (
@@ -645,7 +656,9 @@ def _list_notes(
             f"Prometheus has data for {_format_span(observed)} of the {_format_span(requested)} requested. Small or"
             " rare slowdowns may be missed."
         )
-    if len(summary.nodes) == 1:
+    if len(summary.nodes) == 1 and state.nodes:
+        yield "The workload ran on one node, so no replica elsewhere serves as a comparison."
+    elif len(summary.nodes) == 1:
         yield "All pods ran on one node, so no replica elsewhere serves as a comparison, and no pod can be moved."
     scheduled = {pod.node for pod in view.objects.pods.values()} | state.nodes_without_usage
     if not state.nodes and (unseen := sorted(scheduled - summary.nodes)):

@@ -46,7 +46,10 @@ _HASH_LABELS: Final = {"pod-template-hash": "Deployment", "rollouts-pod-template
 #: Kubernetes generates names from these characters, which exclude vowels and the digits 0, 1 and 3.
 _GENERATED = "[bcdfghjklmnpqrstvwxz2456789]"
 #: A CronJob appends the scheduled time in minutes since 1970. The range excludes dates such as 20260131.
-_SCHEDULED_JOB: Final = re.compile(r"(.+)-(?:2[6-9]|[34][0-9])[0-9]{6}")
+_MINUTE = "(?:2[6-9]|[34][0-9])[0-9]{6}"
+_SCHEDULED_JOB: Final = re.compile(rf"(.+)-{_MINUTE}")
+#: The prefix of the pods of a Job with a generated name. An indexed Job appends the pod's index.
+_GENERATED_JOB: Final = re.compile(rf"(.+-(?:{_MINUTE}|{_GENERATED}{{5}}))(?:-[0-9]+)?")
 _HASHED_REPLICA_SET: Final = re.compile(r"(.+)-[4-9bcdf]{6,10}")
 _KNATIVE_DEPLOYMENT: Final = re.compile(r"(.+)-[0-9]{5}-deployment")
 _GENERATED_POD: Final = re.compile(rf"(.+)-{_GENERATED}{{5}}")
@@ -60,6 +63,7 @@ _RUN_ID: Final = re.compile(
         [0-9a-f]{{8}}(?:-[0-9a-f]{{4}}){{3}}-[0-9a-f]{{12}}                 # UUID
         | 20[0-9]{{2}}(?:-?[0-9]{{2}}){{2}}(?:[-t][0-9]{{2}}(?:-?[0-9]{{2}}){{1,2}}z?)?  # date and time
         | [0-9]{{4,}}                                                       # timestamp or build number
+        | concurrent-[0-9]+                                                 # slot of a GitLab runner
         | (?=[a-f]*[0-9])[0-9a-f]{{7,}}                                     # hash
         | (?!https|pgsql|smtps|nfsv4){_GENERATED}{{5}}                      # metadata.generateName
     )(?=[-.]|$)""",
@@ -197,12 +201,33 @@ def guess_workload(namespace: str, pod: str, known: Mapping[tuple[str, str], Wor
                     return existing
                 return identify_workload(namespace, pod, {}, kind, owner[1])
         run = group_runs(Workload(namespace, "Controller", prefix))
-        return known.get((namespace, run.name), run)
+        if run.name != prefix and (job := _GENERATED_JOB.fullmatch(prefix)):
+            run = identify_workload(namespace, pod, {}, "Job", job[1])
+        existing = known.get((namespace, run.name), run)
+        return run if existing.kind in LONG_RUNNING_KINDS else existing
     if truncated := _TRUNCATED_POD.fullmatch(pod):
         return identify_workload(namespace, pod, {}, "Deployment", truncated[1])
     if ordinal := _ORDINAL_POD.fullmatch(pod):
         return Workload(namespace, "StatefulSet", ordinal[1])
     return identify_workload(namespace, pod, {})
+
+
+def map_guesses_to_owners(pods: Mapping[tuple[str, str], str]) -> dict[str, str]:
+    """Learn from the runs whose owner is known how to correct `guess_workload` for runs that have been deleted.
+
+    Args:
+        pods: The workload of each known pod, by namespace and name.
+
+    Returns:
+        The workload for each guess that stands for exactly one other workload of its namespace.
+    """
+    owners: dict[str, set[str]] = {}
+    for (namespace, pod), workload in pods.items():
+        if is_batch(workload) and workload.startswith(f"{namespace}/"):
+            guess = guess_workload(namespace, pod).key
+            if guess != workload and is_batch(guess):
+                owners.setdefault(guess, set()).add(workload)
+    return {guess: names.pop() for guess, names in owners.items() if len(names) == 1}
 
 
 def _derive_owner(owned: Workload, labels: Labels) -> Workload | None:

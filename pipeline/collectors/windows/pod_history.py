@@ -5,6 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import Final
 
 import numpy as np
@@ -27,7 +28,13 @@ from pipeline.collectors.windows.survey import (
 )
 from pipeline.collectors.workloads import ClusterObjects, PodName
 from pipeline.function_names import FunctionIndex
-from pipeline.objects.workloads import Workload, guess_workload, identify_workload, is_valid_name
+from pipeline.objects.workloads import (
+    Workload,
+    guess_workload,
+    identify_workload,
+    is_valid_name,
+    map_guesses_to_owners,
+)
 from pipeline.promql import build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Labels, NodeAddress, NodeFacts
 from pipeline.source_interfaces import MetricsSource
@@ -49,7 +56,7 @@ _KINDS: Final = {
 
 
 #: The metadata of a short-lived pod may be scraped this many seconds before or after its usage.
-_MARGIN_S: Final = 300
+MARGIN_S: Final = 300
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,9 +104,9 @@ class PodHistory:
         self, source: MetricsSource, grid: Grid, survey: Survey, options: QueryOptions, known: KnownCluster
     ) -> None:
         self._source, self._grid, self._survey, self._options, self._known = source, grid, survey, options, known
-        self._span_s = grid.end - grid.start + 2 * _MARGIN_S
+        self._span_s = grid.end - grid.start + 2 * MARGIN_S
         self.targets = ScrapeTargets(
-            source, options.match, grid.end + _MARGIN_S, self._span_s, options.monitoring_namespaces
+            source, options.match, grid.end + MARGIN_S, self._span_s, options.monitoring_namespaces
         )
         self.notes: set[str] = set()
         self.guessed: set[PodName] = set()
@@ -144,9 +151,16 @@ class PodHistory:
                 return stored
             if workload is None and guess not in self._known.objects.selectors:
                 self.guessed.add(pod)
+                if owner := self._owners_of_guesses.get(guess.key):
+                    return owner
             workload = guess
         self.workloads[workload.key] = workload
         return workload.key
+
+    @cached_property
+    def _owners_of_guesses(self) -> dict[str, str]:
+        owned = self._owned | {name: pod.workload for name, pod in self._known.objects.pods.items()}
+        return map_guesses_to_owners({**self._known.pod_workloads, **{pod: each.key for pod, each in owned.items()}})
 
     def _may_claim(self, namespace: str, name: str) -> bool:
         """Return False if a pod's labels have invented a function that looks like another namespace's workload."""
@@ -418,7 +432,7 @@ class PodHistory:
             promql = f"max by ({join_labels((*by, *ORIGIN_LABELS))}) ({promql})"
         result = []
         with skip_if_refused(metric, self.notes):
-            result = self._source.instant(promql, to_datetime(self._grid.end + _MARGIN_S))
+            result = self._source.instant(promql, to_datetime(self._grid.end + MARGIN_S))
         return [(series.labels, float(series.values[-1])) for series in result if np.isfinite(series.values[-1])]
 
 

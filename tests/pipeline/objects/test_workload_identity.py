@@ -54,6 +54,12 @@ def test_known_owners_take_precedence_over_names() -> None:
         ("db-0", "statefulset/db"),
         ("agent-x2x7k", "daemonset/agent"),
         ("other-x2x7k", "controller/other"),
+        ("build-x7k2p-9dnjj", "job/build"),
+        ("build-x7k2p-3-9dnjj", "job/build"),
+        ("backup-29971560-0-x2x7k", "cronjob/backup"),
+        ("agent-x7k2p-9dnjj", "job/agent"),
+        ("proxy-https-9dnjj", "controller/proxy-https"),
+        ("runner-project-42-concurrent-3-k3j9x0qa", "pod/runner-project-42"),
         ("redis-cache", "pod/redis-cache"),
     ],
 )
