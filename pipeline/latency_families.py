@@ -80,6 +80,7 @@ class LatencyFamily:
         alias: The user's name for the timer.
         count_promql: Instead of `metric`, PromQL for the cumulative number of requests.
         sum_promql: Instead of `metric`, PromQL for their cumulative latency.
+        has_declared_unit: Whether the user specified `unit_s`.
     """
 
     metric: str = ""
@@ -92,6 +93,7 @@ class LatencyFamily:
     alias: str = ""
     count_promql: str = ""
     sum_promql: str = ""
+    has_declared_unit: bool = False
 
     @property
     def name(self) -> str:
@@ -107,6 +109,12 @@ class LatencyFamily:
     def is_native(self) -> bool:
         """Whether the timer is a native histogram."""
         return bool(self.metric) and self.count_metric == self.metric
+
+    @property
+    def lacks_unit(self) -> bool:
+        """Whether `unit_s` is only a default."""
+        is_stated = self.tier is Tier.KNOWN or self.has_declared_unit or _list_units(self.metric)
+        return bool(self.metric) and not is_stated
 
     def build_counters(self, match: str) -> tuple[Counter, Counter]:
         """Return the counters of requests and of latency. `match` holds further label matchers."""
@@ -161,7 +169,10 @@ LATENCY_FAMILIES: Final = (
 
 #: The matchers for a timer that is not known. Only those for the labels that it has are used.
 _GENERIC_MATCHERS: Final = (
-    *_exclude(f"{_PATH_LABELS} view url_rule http_route http_target url_path", _PROBE_PATHS),
+    *_exclude(
+        f"{_PATH_LABELS} view servlet controller path_template url_rule http_route http_target url_path",
+        f"{_PROBE_PATHS}|(.*[.])?{_PROBES}_?(handler|resource|servlet|controller|view)",
+    ),
     _PROBE_ENDPOINTS,
     *_exclude(
         f"{_STATUS_LABELS} http_code response_code http_status_code http_response_status_code outcome result",
@@ -355,9 +366,9 @@ def times_own_requests(family: LatencyFamily, pod: str, labels: Labels) -> bool:
 
 
 def describe_unit_problem(family: LatencyFamily) -> str:
-    """Return a sentence if the unit of a discovered timer had to be assumed, or else an empty string."""
+    """Return a sentence if the unit of a timer had to be assumed, or else an empty string."""
     units = set(_list_units(family.metric))
-    if family.tier <= Tier.KNOWN or len(units) == 1:
+    if not family.lacks_unit and (family.has_declared_unit or len(units) < 2):
         return ""
     assumed = "seconds" if family.unit_s == 1 else "milliseconds"
     assumption = "two units, of which the last was used" if units else f"no unit, so {assumed} were assumed"
@@ -399,4 +410,4 @@ def define_family(
     if parsed is None or not Counter(build_selector(parsed[1], parsed[2] or "")).is_selector:
         raise BadInput('expected the name of a histogram or summary, such as job_seconds{queue="mail"}')
     unit_s = _guess_unit(unit or parsed[1])
-    return LatencyFamily(parsed[1], parsed[2] or "", unit_s, Tier.CUSTOM, alias=name)
+    return LatencyFamily(parsed[1], parsed[2] or "", unit_s, Tier.CUSTOM, alias=name, has_declared_unit=bool(unit))

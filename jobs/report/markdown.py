@@ -37,6 +37,9 @@ def _blocks(findings: Findings, limit: int) -> Iterator[str]:
         yield "### Evidence"
     yield from _table(("#", "Victim", "Aggressor", "Slowdown", "90 % interval", "Time lost"), pairs)
     yield from _table(wording.USAGE_HEADERS, wording.list_usage(findings, names)[:limit])
+    victims = {each.victim for each in (*findings.findings[:limit], *findings.other_causes[:limit])}
+    metrics = [(names[name], metric) for name, metric in findings.latency_metrics.items() if name in victims]
+    yield from _table(("Victim", "Latency metric"), metrics)
     if findings.notes:
         yield "### Missing data and limitations\n\n" + "\n".join(f"- {_escape(note)}" for note in findings.notes)
 

@@ -24,6 +24,7 @@ from pipeline.latency_families import (
 EXPOSITIONS = Path(__file__).parent / "expositions"
 
 PROGRAMS = {
+    "aiohttp": "aiohttp_request_duration_seconds",
     "alertmanager": "alertmanager_http_request_duration_seconds",
     "caddy": "caddy_http_request_duration_seconds",
     "consul": "consul_http_GET_v1_kv__",
@@ -42,11 +43,14 @@ PROGRAMS = {
     "node-exporter": None,
     "opentelemetry-flask": "http_server_duration_milliseconds",
     "prometheus": "prometheus_http_request_duration_seconds",
+    "pushgateway": "pushgateway_http_push_duration_seconds",
     "redis": "redis_commands_duration_seconds_total",
     "registry": "registry_http_request_duration_seconds",
     "seaweedfs": "SeaweedFS_filer_request_seconds",
     "starlette": "starlette_request_duration_seconds",
+    "synapse": "synapse_http_server_response_time_seconds",
     "temporal": "service_latency",
+    "tornado": "tornado_http_request_duration_seconds",
     "traefik": None,  # it times the pods behind it
     "vault": "vault_core_handle_request",
     "victoria-metrics": "vm_request_duration_seconds",
@@ -118,6 +122,23 @@ def test_selects_the_unary_calls_of_a_python_grpc_server() -> None:
     assert re.fullmatch(pattern, value)
 
 
+@pytest.mark.parametrize("program", ["aiohttp", "synapse", "tornado"])
+def test_scrapes_are_not_requests(program: str) -> None:
+    exposition = (EXPOSITIONS / f"{program}.txt").read_text()
+    family = _choose(exposition, program)
+    assert family is not None
+    exclusions = dict(re.findall(r'(\w+)!~"(.*?)"', family.matchers))
+    counts = [
+        float(count)
+        for labels, count in re.findall(rf"{family.count_series}(.*) (.*)", exposition)
+        if not any(
+            name in exclusions and re.fullmatch(exclusions[name], value)
+            for name, value in re.findall(r'(\w+)="(.*?)"', labels)
+        )
+    ]
+    assert counts == [620]  # and 28 scrapes
+
+
 def test_proxies_count_only_for_the_serving_pod() -> None:
     hubble, envoy = (
         _choose(_histograms(name), "proxy")
@@ -143,6 +164,8 @@ def test_reads_the_unit_from_the_name(metric: str, unit_s: float, problem: str) 
     [timer] = list_timers({f"{metric}_count", f"{metric}_sum"})
     assert timer.unit_s == define_family(metric).unit_s == unit_s
     assert problem in describe_unit_problem(timer)
+    assert describe_unit_problem(define_family(metric)) == describe_unit_problem(timer)
+    assert not describe_unit_problem(define_family(metric, unit="ms"))
     assert bool(problem) == bool(describe_unit_problem(timer))
 
 

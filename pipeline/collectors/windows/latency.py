@@ -3,7 +3,7 @@
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import reduce
 from typing import Final
 
@@ -18,7 +18,7 @@ from pipeline.collectors.windows.counters import (
     add_observed,
     to_datetime,
 )
-from pipeline.collectors.windows.pod_history import PROCESS_LABELS, PodHistory
+from pipeline.collectors.windows.pod_history import MARGIN_S, PROCESS_LABELS, PodHistory
 from pipeline.collectors.windows.provenance import ORIGIN_LABELS
 from pipeline.collectors.windows.survey import (
     IDENTITY_LABELS,
@@ -60,6 +60,7 @@ class _Scrape:
     pod: PodName
     signal: LatencySignal
     is_own: bool
+    unit_s: float
     columns: Columns = field(default_factory=dict)
     keys: list[LabelKey] = field(default_factory=list)
 
@@ -115,7 +116,7 @@ class LatencyReader:
         self.unmatched -= {scrape.signal.family.name for scrapes in candidates.values() for scrape in scrapes}
         chosen = {name: _choose_scrapes(scrapes, previous.get(name)) for name, scrapes in candidates.items()}
         for workload, scrapes in chosen.items():
-            family, before = scrapes[0].signal.family, previous.get(workload)
+            family, before = replace(scrapes[0].signal.family, unit_s=scrapes[0].unit_s), previous.get(workload)
             self.sources[workload] = before if before and before.metric == family.name else LatencySource(family.name)
             self.notes.update(
                 filter(None, [describe_unit_problem(family), "" if scrapes[0].is_own else _RELAYED_NOTE])
@@ -150,14 +151,31 @@ class LatencyReader:
         rates = reader.read_rates([counter], [Aggregation("sum", self._list_group_labels(signal))])
         return {key: values * self._grid.seconds for key, values in rates.items()}
 
+    def _find_milliseconds(self, signal: LatencySignal, match: str) -> set[LabelKey]:
+        """Return the series of a histogram without a unit whose boundaries reach 1,000, with none below 0.1."""
+        metric, grid = f"{signal.family.metric}_bucket", self._grid
+        if signal.has_buckets and signal.family.lacks_unit:
+            by, span_s = join_labels(self._list_group_labels(signal)), grid.end - grid.start + 2 * MARGIN_S
+            match = join_matchers(match, signal.family.matchers)
+            promql = " unless ".join(
+                f"count by ({by}) (last_over_time({build_selector(metric, match, le)}[{span_s}s]))"
+                for le in ('le=~"[0-9]{4}.*"', 'le=~"0[.]0+[1-9].*"')
+            )
+            with skip_if_refused(metric, self.notes):
+                result = self._source.instant(promql, to_datetime(grid.end + MARGIN_S))
+                return {tuple(sorted(series.labels.items())) for series in result}
+        return set()
+
     def _read_scrapes(self, signal: LatencySignal) -> Iterator[_Scrape]:
         family, match = signal.family, self._options.match
         if self._options.nodes and signal.names_pod_directly and len(self._namespaces) <= 2 * _MAX_LISTED:
             match = join_matchers(match, match_any("pod", self._namespaces))
         counts, totals = (self._read_totals(signal, counter) for counter in family.build_counters(match))
         scrapes: dict[tuple[PodName, tuple[str, ...]], _Scrape] = {}
+        in_milliseconds = self._find_milliseconds(signal, match)
         for key in sorted(counts.keys() & totals.keys()):
-            requests, latency = counts[key], totals[key] * family.unit_s
+            unit_s = 1e-3 if key in in_milliseconds else family.unit_s
+            requests, latency = counts[key], totals[key] * unit_s
             missing = ~(np.isfinite(requests) & np.isfinite(latency))
             latency[requests == 0] = 0.0
             requests[missing] = latency[missing] = np.nan
@@ -174,7 +192,7 @@ class LatencyReader:
             if trust == "forged" or is_elsewhere or not times_own_requests(family, pod[1], labels):
                 continue
             target = tuple(labels.get(name, "") for name in self._list_target_labels(signal))
-            scrape = scrapes.setdefault((pod, target), _Scrape(pod, signal, trust == "own"))
+            scrape = scrapes.setdefault((pod, target), _Scrape(pod, signal, trust == "own", unit_s))
             scrape.keys.append(key)
             for column, values in (("requests", requests), ("latency_sum_s", latency)):
                 earlier = scrape.columns.get(column)

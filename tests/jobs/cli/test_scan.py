@@ -170,6 +170,7 @@ def test_baseline_checks_earlier_findings_and_fails_only_on_new_ones(scan: Scan,
     (tmp_path / "before.json").write_text(before.out)
     result = scan("complete", "--baseline", "before.json", "--fail-on-new", "-o", "markdown")
     assert (result.code, "| still there | shop/web next to batch/hog |" in result.out) == (0, True)
+    assert "| shop/web | http" in result.out
     (tmp_path / "other.json").write_text(json.dumps(json.loads(before.out) | {"nodes": ["elsewhere"]}))
     result = scan("complete", "--baseline", "other.json")
     assert (result.code, "cluster with other nodes" in result.err) == (2, True)
@@ -232,7 +233,7 @@ def test_unusable_server_gives_one_line_without_the_token(
 @pytest.mark.parametrize(
     "option",
     [("--html", "missing/report.html"), ("--html", "."), ("--patches", "colocate.toml/x"), ("--days", "nan"),
-     ("--until", "yesterday"), ("--baseline", "colocate.toml")],
+     ("--until", "yesterday"), ("--baseline", "colocate.toml"), ("--match", "cluster=prod")],
     ids=" ".join,
 )  # fmt: skip
 def test_invalid_option_is_rejected_before_anything_is_read(

@@ -18,16 +18,20 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
+import msgspec
 import numpy as np
 import pytest
 
 from featurestore.findings.ranking import Findings
 from jobs.report.html import render_report
 from jobs.report.terminal import render_summary
+from jobs.scan import history as scan_history
 from jobs.scan.analysis import ScanResult, run_scan
 from jobs.scan.history import ScanOptions, open_history
 from pipeline.collectors.windows.counters import to_datetime
+from pipeline.collectors.workloads import ClusterObjects, CurrentPod
 from pipeline.errors import BadInput, PermanentError
+from pipeline.objects.workloads import identify_workload
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.openmetrics import MetricHistory
 from tests.support.prometheus import needs_prometheus, start_prometheus, start_victoria_metrics
@@ -57,6 +61,11 @@ RUNS = {
     "argo": ("etl-{time}-transform-2841930571", "Workflow/etl-{time}", "batch/workflow/etl"),
     "spark": ("etl-{hash}-exec-1", "Pod/etl-{time}106279625-driver", "batch/sparkapplication/etl"),
     "short-jobs": ("etl-{minute}-x2x7k", "Job/etl-{minute}", "batch/cronjob/etl"),
+}
+#: The same for runs whose owners only the Kubernetes API knows.
+DELETED_RUNS = {
+    "deleted-jobs": ("etl-{hash}-x2x7k", "Job/etl-{hash}", "batch/job/etl"),
+    "deleted-argo": RUNS["argo"],
 }
 
 
@@ -153,6 +162,16 @@ def _add_oddities(cluster: SmallCluster) -> None:
             cluster.counter("node_cpu_seconds_total", share, instance="n1:9100", cpu=cpu, mode=mode)
 
 
+def _add_histograms_without_unit(cluster: SmallCluster) -> None:
+    """Add three services that take 40 ms, and use the same name for different units."""
+    for name, latency, bounds in (("a", 40, "0.0 5 2500.0"), ("b", 0.04, "0.005 1 3600"), ("c", 0.04, "0.5 10")):
+        cluster.counter(CPU, 0.1, namespace="shop", pod=f"{name}-0", container="app", node=name)
+        target = cluster.target("shop", f"{name}-0")
+        cluster.timer("api_request_time", 1, latency, **target)
+        for bound in (*bounds.split(), "+Inf"):
+            cluster.counter("api_request_time_bucket", float(latency <= float(bound)), le=bound, **target)
+
+
 @pytest.fixture(scope="module")
 def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     history = MetricHistory(START, START + LENGTH_S, STEP_S)
@@ -173,6 +192,9 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     )
     for case, (pod, owner, _) in RUNS.items():
         SmallCluster(history, case=case).populate(draw_runs(pod, owner))
+    for case, (pod, owner, _) in DELETED_RUNS.items():
+        SmallCluster(history, case=case).populate(draw_runs(pod, owner), has_state_metrics=False)
+    _add_histograms_without_unit(SmallCluster(history, case="units"))
     _attack(SmallCluster(history, case="attack").populate())
     _attack_the_method(SmallCluster(history, case="method").populate(named=True))
     for mesh in MESHES:
@@ -299,6 +321,46 @@ def test_runs_are_one_aggressor(scan: Scan, case: str) -> None:
     assert findings.findings[0].latency_cost_s_per_day == pytest.approx(13_824, rel=0.2)
 
 
+def _let_the_api_list(monkeypatch: pytest.MonkeyPatch, case: str, runs: slice) -> None:
+    pods = {
+        ("batch", run.name): CurrentPod(identify_workload("batch", run.name, {}, *run.owner.split("/")), run.node)
+        for run in draw_runs(*DELETED_RUNS[case][:2])[runs]
+    }
+    view = scan_history._ClusterView(ClusterObjects({pod.workload: None for pod in pods.values()}, pods=pods))
+    monkeypatch.setattr(scan_history, "_read_cluster", lambda *_: view)
+
+
+@pytest.mark.parametrize("case", DELETED_RUNS)
+@pytest.mark.parametrize("existing", [(slice(7, 8), slice(0)), (slice(0), slice(15, 16))], ids=["earlier", "later"])
+def test_deleted_runs_join_those_that_a_scan_has_seen(
+    scan: Scan, monkeypatch: pytest.MonkeyPatch, case: str, existing: tuple[slice, slice]
+) -> None:
+    _let_the_api_list(monkeypatch, case, existing[0])
+    scan(case, until=to_datetime(START + LENGTH_S / 2))
+    _let_the_api_list(monkeypatch, case, existing[1])
+    result, workload = scan(case), DELETED_RUNS[case][2]
+    assert {name for name in result.windows["workload"].to_pylist() if name.startswith("batch/")} == {workload}
+    _assert_one_finding(result.findings, workload)
+
+
+def test_a_baseline_recognises_deleted_jobs(scan: Scan, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    with monkeypatch.context() as patch:
+        _let_the_api_list(patch, "deleted-jobs", slice(8))
+        before = scan("deleted-jobs", until=to_datetime(START + LENGTH_S / 2), cache_directory=tmp_path / "other")
+    (tmp_path / "before.json").write_bytes(msgspec.json.encode(before.findings))
+    comparison = scan("deleted-jobs", baseline=tmp_path / "before.json").findings.baseline
+    assert comparison is not None
+    assert ([outcome.verdict for outcome in comparison.outcomes], comparison.new_findings) == (["still_there"], [])
+
+
+def test_buckets_reveal_the_unit_of_each_workload(scan: Scan) -> None:
+    totals = scan("units").windows.to_pandas().groupby("workload")[["requests", "latency_sum_s"]].sum()
+    assert list(totals["latency_sum_s"] / totals["requests"]) == pytest.approx([0.04] * 3)
+    notes = " ".join(scan("units", workload="shop/a").findings.notes)
+    assert "milliseconds were assumed" in notes
+    assert "no pod can be moved" not in notes
+
+
 def test_a_tenant_can_neither_invent_nor_hide_a_finding(scan: Scan) -> None:
     result = scan("attack")
     _assert_one_finding(result.findings)
@@ -381,6 +443,8 @@ def test_reads_only_the_nodes_of_one_workload(options: dict[str, Any]) -> None:
     for typo in ("shop/wep", "shpo/web"):
         with pytest.raises(BadInput, match=f"did you mean {WEB}"):
             read(typo)
+    with pytest.raises(BadInput, match=f"not name a workload; did you mean {ENCODER}"):
+        read(f"batch/{ENCODERS[0].name}")
 
 
 @pytest.mark.skipif(shutil.which("victoria-metrics") is None, reason="not installed: victoria-metrics")
