@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from itertools import count
 from typing import Any
 
 import numpy as np
@@ -11,18 +10,21 @@ from featurestore.services import nodes
 from featurestore.services.design import Overlaps, build_design
 from featurestore.services.exposure import Activity
 from featurestore.services.panel import Panel
-from featurestore.services.regression import fit_window_victim
+from featurestore.services.regression import add_shared_backend, fit_window_victim, screen_victim
 from featurestore.services.shared_slowness import SharedSlowness
 from featurestore.services.signals import LATENCY, SLOW_REQUESTS, Signal, choose_signal, read_slow_requests
 from featurestore.services.types import NEIGHBOURS, OVERCOMMITTED, WindowDesign, WindowFit, WindowOptions
+
+#: If only one victim is of interest, the others serve as controls, and are adjusted for this many neighbours.
+_CONTROL_NEIGHBOURS = 12
 
 
 class ClusterFit:
     """The regressions of all victims in a panel.
 
     Each victim is fitted twice. The residuals of the first fit show when a node or a shared backend was slow. The
-    second fit adjusts for that, and leaves out the periods of slow nodes. The first fit is final for a quiet victim
-    that shares no slowness.
+    second fit adjusts for that, and leaves out the periods of slow nodes. The neighbours of a quiet victim (see
+    `regression`) are tested only once.
 
     Attributes:
         panel: The windows.
@@ -40,7 +42,7 @@ class ClusterFit:
         self, panel: Panel, options: WindowOptions, progress: Callable[[int, int], None], victim: str | None = None
     ) -> None:
         """Fit all victims, or finish only the named `victim`. `progress` receives the fits done, and their total."""
-        self._options = options
+        self._options, self._victim = options, victim
         self.panel, self.activity = panel, Activity(panel)
         self.candidates = [choose_signal(panel, code, options) for code in range(len(panel.workloads))]
         self.signals = {code: signal for code, (signal, enough) in enumerate(self.candidates) if signal and enough}
@@ -51,28 +53,33 @@ class ClusterFit:
             self._crowding = nodes.estimate_crowding(panel, self.activity, self._peers)
         self.overlaps: dict[int, Overlaps] = {}
         wanted = [code for code in self.signals if victim in (None, panel.workloads[code])]
-        n_done = count(1)
-
-        def fit(design: WindowDesign) -> WindowFit:
-            progress(next(n_done), len(self.signals) + len(wanted))
-            return fit_window_victim(replace(design, may_finish=victim is None))
-
-        self.first_fits = {code: fit(self._build_design(signal)) for code, signal in self.signals.items()}
+        self.first_fits: dict[int, WindowFit] = {}
+        quiet: dict[int, WindowDesign] = {}
+        for done, (code, signal) in enumerate(self.signals.items()):
+            progress(done, len(self.signals) + len(wanted))
+            self.first_fits[code] = self._fit(design := self._build_design(signal))
+            if self.first_fits[code].is_quiet:
+                quiet[code] = replace(design, exposure=np.zeros(0, np.float32))
         residuals = {code: (self.signals[code].rows, self.first_fits[code].residual) for code in self._services}
         shared = SharedSlowness(panel, self.activity, residuals)
         self._exclude_slow_nodes(shared)
         self.fits: dict[int, WindowFit] = {}
         self.tail_fits: dict[int, WindowFit] = {}
-        for code in wanted:
+        for done, code in enumerate(wanted, len(self.signals)):
+            progress(done, len(self.signals) + len(wanted))
             signal, first = self.signals[code], self.first_fits[code]
             if signal.name == LATENCY and (tail := read_slow_requests(panel, signal)):
-                self.tail_fits[code] = fit_window_victim(self._build_design(tail, shared))
-            if first.is_quiet and len(first.residual) == len(signal.rows) and not shared.find_peers(code, []).size:
-                self.fits[code] = first
+                self.tail_fits[code] = self._fit(self._build_design(tail, shared))
+            if first.is_quiet and len(first.residual) == len(signal.rows):
+                peers = shared.find_peers(code, [])[np.unique(quiet[code].window)]
+                self.fits[code] = (
+                    add_shared_backend(first, replace(quiet[code], peers=peers)) if peers.size else first
+                )
                 continue
             design = self._build_design(signal, shared)
             is_same = np.array_equal(first.neighbours.workload, design.neighbours.workload)
-            self.fits[code] = fit(replace(design, needs_levels=True, start=first.slowdown if is_same else None))
+            design = replace(design, needs_levels=True, start=first.slowdown if is_same else None)
+            self.fits[code] = self._fit(design) if first.is_quiet else fit_window_victim(design)
         progress(1, 1)
 
     def describe_nodes(self) -> list[dict[str, Any]]:
@@ -86,8 +93,13 @@ class ClusterFit:
             *nodes.describe_slow_replicas(self.panel, self.activity, self._peers),
         ]
 
+    def _fit(self, design: WindowDesign) -> WindowFit:
+        return (None if self._victim else screen_victim(design)) or fit_window_victim(design)
+
     def _build_design(self, signal: Signal, shared: SharedSlowness | None = None) -> WindowDesign:
-        design, overlaps = build_design(self.panel, self.activity, signal, self._crowding, self._options, shared)
+        is_wanted = self._victim in (None, self.panel.workloads[self.panel.workload[signal.rows[0]]])
+        options = self._options if is_wanted else replace(self._options, max_neighbours=_CONTROL_NEIGHBOURS)
+        design, overlaps = build_design(self.panel, self.activity, signal, self._crowding, options, shared)
         if signal.name != SLOW_REQUESTS:
             self.overlaps[design.victim] = overlaps
         return design

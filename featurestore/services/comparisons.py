@@ -138,9 +138,45 @@ class Comparison:
         estimate = self._solve(x, z, y, fitted, _HUBER_LEVELS, typical, explained)
         return replace(estimate, inflation=inflation / typical)
 
+    def estimate_separately(self, exposure: Floats, response: Floats) -> tuple[Estimate, Estimate]:
+        """Regress on each exposure by itself, and return the changes and the levels. Their precisions are diagonal.
+
+        This is much faster than a joint fit, and as good if no exposure has an effect. The drift is removed by
+        subtracting a multiple of the previous row (Cochrane and Orcutt, J. Am. Statist. Assoc. 44 (1949) 32).
+        """
+        x, y = self.transform(exposure), self.transform(response[:, None])[:, 0]
+        weight = 1 / self.noise / max(y.var(), 1e-6)
+        effects, covariance, fitted = self._fit_covariates(self.covariates, y, weight)
+        y, projection = y - self.covariates @ effects, covariance @ ((self.covariates.T * weight) @ x)
+        varies, follows = self._varies(x, np.einsum("nk,nk->k", exposure, exposure)), self.gap[1:] == 1
+        sum_blocks = _indicator(self.block).T.toarray()
+
+        def solve(huber: float, used: Mask | bool, inflation: float) -> Estimate:
+            weights = sum_blocks * (self._weigh(y * self.noise**-0.5, fitted, huber) / self.noise)
+            scores, information = (weights * y) @ x * used, weights @ x**2 * used
+            precision, assumed = np.diag(information.sum(axis=0)), np.zeros(x.shape[1])
+            return Estimate(
+                precision,
+                assumed,
+                scores.sum(axis=0),
+                scores,
+                information,
+                effects,
+                covariance,
+                projection,
+                inflation,
+            )
+
+        x -= self.covariates @ projection
+        carry = float(np.clip(follows @ (y[1:] * y[:-1]) / (y @ y + 1e-12), 0, 0.95))
+        levels = solve(_HUBER_LEVELS, varies, (1 + carry) / (1 - carry))
+        y[1:] -= carry * follows * y[:-1]
+        x[1:] -= (carry * follows)[:, None] * x[:-1]
+        return solve(_HUBER_CHANGES, True, 1.0), levels
+
     def _varies(self, x: Floats, level: Floats) -> Mask:
         """Flag the columns that vary more than errors of the usage explain, given their raw sums of squares."""
-        squares, lasting = np.sum(x**2, axis=0), np.isfinite(self.gap[1:]) @ (x[1:] * x[:-1])
+        squares, lasting = np.einsum("nk,nk->k", x, x), np.isfinite(self.gap[1:]) @ (x[1:] * x[:-1])
         reliable = np.maximum(lasting, squares - USAGE_ERROR**2 * level)
         varies: Mask = (reliable > squares / 2) & (reliable > _LASTING_USAGE_ERROR**2 * level)
         return varies
@@ -291,12 +327,13 @@ def compare_pods(design: WindowDesign) -> Comparison:
     window = np.unique(design.window, return_inverse=True)[1]
     pod_mean, window_mean = averaging(design.pod), averaging(window)
     # A pod is compared only with those that ran at the same time, because a new version changes the latency.
-    pod_shares = pod_mean @ _indicator(window) @ window_mean @ _indicator(design.pod)
+    window_shares = pod_mean @ _indicator(window)
+    pod_shares = window_shares @ (window_mean @ _indicator(design.pod))
     has_peers = 1 - pod_shares.diagonal()
     pods = np.flatnonzero(has_peers > 0.2)
 
     def transform(columns: Floats) -> Floats:
-        differences: Floats = pod_mean @ (columns - (window_mean @ columns)[window])
+        differences: Floats = pod_mean @ columns - window_shares @ (window_mean @ columns)
         return differences[pods]
 
     hardware = np.hstack([_indicator(codes).toarray() for codes in design.node_classes])

@@ -3,9 +3,8 @@
 from dataclasses import dataclass
 
 import numpy as np
-from scipy import sparse
 
-from featurestore.array_types import Floats, Ints, Mask
+from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.services.exposure import Activity, NodeExposure
 from featurestore.services.panel import HEAVY_USAGE, Panel
 from featurestore.services.shared_slowness import SharedSlowness
@@ -91,7 +90,6 @@ def build_design(
     window = panel.window[rows].astype(np.int64)
     windows = np.unique(window)
     nearby = activity.measure_exposure(rows)
-    varies = _find_varying(nearby, pod) & activity.is_used[nearby.workload]
     overlaps = _summarize_overlaps(panel, activity, signal, nearby)
 
     usage = panel.busy_usage[nearby.workload] / list(HEAVY_USAGE.values())
@@ -99,6 +97,7 @@ def build_design(
     chosen = np.sort(np.argsort(-importance, kind="stable")[: options.max_neighbours])
     chosen = chosen[importance[chosen] > 0]
     columns = (len(RESOURCES) * chosen[:, None] + np.arange(len(RESOURCES))).ravel()
+    exposure, usable = nearby.activity[:, columns].toarray(), activity.is_used[nearby.workload[chosen]]
 
     covariates = _build_own_covariates(panel, activity, rows)
     covariates[OVERCOMMITTED] = crowding[panel.node[rows], window, None] ** [1, 2]
@@ -109,7 +108,7 @@ def build_design(
         pod_windows = activity.cluster_pods[np.ix_(nearby.workload, windows)].sum(axis=1)
         is_companion = overlaps.windows > np.sqrt(len(rows) * pod_windows) / 2
         peers = shared.find_peers(victim, nearby.workload[is_companion])[windows]
-    placebos, placebo_workload, placebo_sd = _build_placebos(activity, victim, window, nearby, chosen)
+    placebos, placebo_workload, placebo_sd = _build_placebos(activity, victim, window, overlaps, chosen)
     block_windows = min(panel.n_windows // _BLOCKS, int(_MAX_BLOCK_S / panel.window_s))
     design = WindowDesign(
         victim=victim,
@@ -124,11 +123,11 @@ def build_design(
         misalignment=estimate_misalignment(panel.window_s),
         neighbours=Neighbours(
             workload=nearby.workload[chosen],
-            usable=activity.is_used[nearby.workload[chosen]],
-            varies=varies[chosen],
+            usable=usable,
+            varies=usable & _find_varying(exposure, pod, overlaps.windows[chosen]),
             usage=usage[chosen],
         ),
-        exposure=nearby.activity[:, columns],
+        exposure=exposure,
         covariates=covariates,
         peers=peers,
         placebos=placebos,
@@ -143,38 +142,43 @@ def estimate_misalignment(window_s: float) -> float:
     return float(np.hypot(_EXPOSURE_ERROR, _TIMING_ERROR_S / window_s))
 
 
-def _find_varying(nearby: NodeExposure, pod: Ints) -> Mask:
-    """Flag the activity that changes during the life of a pod by more than errors of measurement, shape (N, 3)."""
-    activity = nearby.activity.astype(np.float64)
-    pod_sums = sparse.csr_array((np.ones(len(pod)), (pod, np.arange(len(pod))))) @ activity
-    level = activity.power(2).sum(axis=0)
-    squares = level - (1 / np.bincount(pod)) @ pod_sums.power(2)
+def _find_varying(exposure: Singles, pod: Ints, shared_windows: Ints) -> Mask:
+    """Flag the activity that changes during the life of a pod by more than errors of measurement, shape (A, 3)."""
+    is_first = np.diff(pod, prepend=-1) != 0
+    level = np.einsum("nk,nk->k", exposure, exposure)
+    squares = level - (1 / np.bincount(pod)) @ np.add.reduceat(exposure, np.flatnonzero(is_first)) ** 2
     # Errors are independent, so they contribute their whole variance to the difference between two windows.
-    errors = np.minimum((np.diff(pod) == 0) @ (activity[1:] - activity[:-1]).power(2) / 2, USAGE_ERROR**2 * level)
-    shared_windows = (nearby.pods > 0).sum(axis=0)
+    errors = np.minimum(~is_first[1:] @ np.diff(exposure, axis=0) ** 2 / 2, USAGE_ERROR**2 * level)
     varies: Mask = (squares - errors).reshape(-1, len(RESOURCES)) > _MIN_VARIATION**2 * shared_windows[:, None]
     return varies
 
 
 def _summarize_overlaps(panel: Panel, activity: Activity, signal: Signal, nearby: NodeExposure) -> Overlaps:
-    is_used = activity.is_used[nearby.workload]
-    column = np.arange(is_used.size)
-    share = (is_used / np.maximum(is_used.sum(axis=1, keepdims=True), 1)).ravel()
-    averaging = sparse.csr_array((share, (column, column // len(RESOURCES))), (len(column), len(is_used)))
-    mean_activity = nearby.activity @ averaging
+    # There is one entry for each neighbour and each row next to it, in that order.
+    pods, width = nearby.pods.tocsc(), len(RESOURCES)
+    row, first, windows = pods.indices, pods.indptr[:-1], np.diff(pods.indptr).astype(np.int64)
+    neighbour, panel_row = np.arange(len(windows)).repeat(windows), signal.rows[row]
+    summed = nearby.activity.data.reshape(-1, width) @ np.ones(width)
+    n_used = np.maximum(activity.is_used[nearby.workload].sum(axis=1), 1)
+    mean_activity = summed[np.argsort(nearby.pods.indices, kind="stable")] / n_used[neighbour]
+
+    def total(values: Floats | Singles | Mask) -> Floats:
+        return np.asarray(np.bincount(neighbour, values, len(windows)), np.float64)
+
     work = (panel.presence if signal.name == CPU_PRESSURE else panel.requests)[signal.rows].astype(np.float64)
-    is_busy = (mean_activity >= _BUSY_ACTIVITY).astype(np.int32)
-    by_node = sparse.csr_array((np.ones(len(work)), (panel.node[signal.rows], np.arange(len(work)))))
-    nodes = (by_node @ nearby.pods > 0).sum(axis=0)
+    is_busy = mean_activity >= _BUSY_ACTIVITY
+    continues = np.roll(is_busy, 1) & (np.diff(row, prepend=-2) == 1) & (np.diff(neighbour, prepend=-1) == 0)
+    has_met = np.zeros((len(windows), len(panel.nodes)), bool)
+    has_met[neighbour, panel.node[panel_row]] = True
+    nodes = has_met.sum(axis=1)
     return Overlaps(
         workload=nearby.workload,
-        windows=(nearby.pods > 0).sum(axis=0),
-        minutes=panel.presence[signal.rows].astype(np.float64) @ nearby.pods.minimum(1) * panel.window_s / 60,
-        exposure=mean_activity.sum(axis=0),
-        affected_share=work @ is_busy / work.sum(),
-        burst_windows=np.maximum(is_busy.sum(axis=0), 1)
-        / np.maximum(abs(is_busy[1:] - is_busy[:-1]).sum(axis=0) / 2, 1),
-        last_window=(nearby.pods > 0).multiply(panel.window[signal.rows, None]).max(axis=0).toarray().ravel(),
+        windows=windows,
+        minutes=total(panel.presence[panel_row] * np.minimum(pods.data, 1)) * panel.window_s / 60,
+        exposure=total(mean_activity),
+        affected_share=total(work[row] * is_busy) / work.sum(),
+        burst_windows=np.maximum(total(is_busy), 1) / np.maximum(total(is_busy & ~continues), 1),
+        last_window=np.maximum.reduceat(panel.window[panel_row], first).astype(np.int64),
         has_contrast=np.minimum(nodes, len(np.unique(panel.node[signal.rows])) - nodes) >= _MANY_NODES,
     )
 
@@ -194,12 +198,12 @@ def _build_own_covariates(panel: Panel, activity: Activity, rows: Ints) -> dict[
 
 
 def _build_placebos(
-    activity: Activity, victim: int, window: Ints, nearby: NodeExposure, chosen: Ints
+    activity: Activity, victim: int, window: Ints, overlaps: Overlaps, chosen: Ints
 ) -> tuple[Floats, Ints, Floats]:
     """Return the cluster-wide activity of other workloads, the workload of each column, and its prior deviation."""
     windows = np.unique(window)
-    neighbours = nearby.workload[chosen]
-    others = np.setdiff1d(np.flatnonzero(activity.is_used.any(axis=1)), nearby.workload)
+    neighbours = overlaps.workload[chosen]
+    others = np.setdiff1d(np.flatnonzero(activity.is_used.any(axis=1)), overlaps.workload)
     workload = np.concatenate([neighbours, others if len(neighbours) + len(others) <= _MAX_PLACEBOS else others[:0]])
     pods = activity.cluster_pods[np.ix_(workload, windows)].T.astype(np.float64)
     level = activity.cluster_activity[np.ix_(workload, windows)].T / activity.replicas[workload]
@@ -211,7 +215,7 @@ def _build_placebos(
     # If a small workload is always next to every replica of the victim, nothing shows what it would do from another
     # node. It is then assumed to do little, or no neighbour could be blamed on a cluster whose pods never move.
     rows_while_running = np.bincount(window)[windows] @ (pods[:, : len(chosen)] > 0)
-    always_together = np.flatnonzero((nearby.pods[:, chosen] > 0).sum(axis=0) >= 0.9 * rows_while_running)
+    always_together = np.flatnonzero(overlaps.windows[chosen] >= 0.9 * rows_while_running)
     prior_sd[always_together[~is_large[always_together]]] = _NARROW_PLACEBO_SD
 
     # A job gets a second placebo for its presence, because its own usage need not show its load on a backend.

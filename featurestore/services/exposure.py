@@ -34,6 +34,7 @@ class NodeExposure:
         workload: Workload codes, ascending, shape (N,).
         pods: Number of their pods, shape (n, N).
         activity: Their summed activity, shape (n, 3 N). Column ``3 a + r`` belongs to workload a and resource r.
+            It stores three entries for each entry of `pods`, in the same order.
     """
 
     workload: Ints

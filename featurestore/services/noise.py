@@ -46,10 +46,13 @@ class Whitener:
         """
         self._carry = model.persistence**gap
         drift_variance = model.drift_ratio / (1 - model.persistence**2)
-        bands = np.zeros((2, len(gap)))
-        bands[0] = drift_variance * (1 - self._carry**2) + noise + self._carry**2 * np.roll(noise, 1)
-        bands[1, :-1] = -self._carry[1:] * noise[:-1]
-        self._factor = linalg.cholesky_banded(bands, lower=True, check_finite=False)
+        diagonal = drift_variance * (1 - self._carry**2) + noise
+        diagonal[1:] += self._carry[1:] ** 2 * noise[:-1]
+        self._factor = np.zeros((2, len(gap)), order="F")
+        if len(gap) > 1:
+            diagonal, self._factor[1, :-1], _ = linalg.lapack.dpttrf(diagonal, -self._carry[1:] * noise[:-1])
+        self._factor[0] = np.sqrt(diagonal)
+        self._factor[1] *= self._factor[0]
 
     @property
     def log_determinant(self) -> float:
@@ -85,6 +88,8 @@ def find_gaps(series: Ints, window: Ints) -> Floats:
 
 def fit_noise_model(residual: Floats, gap: Floats, noise: Floats) -> NoiseModel:
     """Estimate the correlation of the noise by robust maximum likelihood. See `Whitener` for the arguments."""
+    if np.isinf(gap).all():  # Single rows say nothing about a drift.
+        return NoiseModel(0.5, 1.0)
     residual, gap, noise = residual[:_MAX_ROWS, None], gap[:_MAX_ROWS], noise[:_MAX_ROWS]
 
     def to_model(parameters: Floats) -> NoiseModel:

@@ -5,7 +5,8 @@ The model for pod p in window t is::
     log latency = log(1 + exposure @ slowdown) + covariates @ effects + pod_p + common_t + noise
 
 It is fitted three times: to the changes within pods, to the levels within pods, and to the differences between pods.
-`comparisons` explains these terms.
+`comparisons` explains these terms. Most victims are *quiet*: their replicas do not differ with any neighbour, which
+`screen_victim` finds out without a joint fit.
 
 References:
     Liang and Zeger, Biometrika 73 (1986) 13 (cluster-robust variance).
@@ -48,6 +49,8 @@ _MIN_DEGREES_OF_FREEDOM = 8
 #: Levels are compared between replicas if there are more than this many on average. A single other replica has
 #: neighbours of its own, whose effects are never removed completely.
 _MIN_CONTROL_REPLICAS = 2.5
+#: With fewer rows, a joint fit takes little time, and its greater sensitivity is needed.
+_MIN_SCREENED_ROWS = 400
 #: A neighbour's variance inflation is shrunk towards the victim's average with the weight of this many blocks.
 _PRIOR_BLOCKS = 8.0
 #: An effect other than a neighbour's is reported if it is this large, and this many standard errors above zero.
@@ -68,7 +71,7 @@ class _Solution:
 def fit_window_victim(design: WindowDesign) -> WindowFit:
     """Estimate how much each neighbour slows one victim down."""
     neighbours, usable = design.neighbours, design.neighbours.usable.ravel()
-    exposure = design.exposure[:, np.flatnonzero(usable)].toarray().astype(np.float64)
+    exposure = design.exposure.compress(usable, axis=1).astype(np.float64)
     covariates = np.hstack(list(design.covariates.values()))
     controlled = [compare_over_time(design, covariates)]
     if (between_replicas := compare_replicas(design, covariates)).degrees_of_freedom >= _MIN_DEGREES_OF_FREEDOM:
@@ -81,8 +84,7 @@ def fit_window_victim(design: WindowDesign) -> WindowFit:
         design, varying, estimators, prior, start if design.start is None else design.start
     )
     is_likely = (changes.posterior.probability >= LIKELY) & neighbours.varies.any(axis=1)
-    may_finish = design.may_finish and changes.posterior.is_quiet
-    if design.needs_levels or may_finish or is_likely.any():
+    if design.needs_levels or is_likely.any():
         sizing = sizing_prior(neighbours, changes.slowdown.argmax(axis=1), is_likely)
         levels = _iterate(design, varying, [each.estimate_levels for each in plain], sizing, changes.slowdown)
     # A slowdown that only the levels show may be a coincidence with a slow node, so it remains in the residual.
@@ -90,11 +92,8 @@ def fit_window_victim(design: WindowDesign) -> WindowFit:
     effects = changes.estimates[-1].effects[: covariates.shape[1]]
     residual = design.response - interference - covariates @ effects
     sizes = levels.slowdown * is_likely[:, None]
-    if design.needs_levels or may_finish:
-        between_pods = compare_pods(design)
-        others = exposure * ~is_likely.repeat(len(RESOURCES))[usable]
-        estimators = [between_pods.estimate_levels] if between_pods.degrees_of_freedom else []
-        pods = _iterate(replace(design, response=residual), others, estimators, prior, start)
+    if design.needs_levels:
+        pods = _fit_pods(replace(design, response=residual), exposure * ~is_likely.repeat(len(RESOURCES))[usable])
         sizes += pods.slowdown * ((pods.posterior.probability >= LIKELY) & ~is_likely)[:, None]
     undisturbed = design.latency_sum / (1 + exposure @ sizes.ravel()[usable])
 
@@ -112,8 +111,8 @@ def fit_window_victim(design: WindowDesign) -> WindowFit:
         neighbours=neighbours,
         changes=changes.evidence,
         levels=levels.evidence,
-        pods=replace(pods.evidence, repeated=np.ones_like(start)),
-        is_quiet=may_finish and levels.posterior.is_quiet and pods.posterior.is_quiet,
+        pods=pods.evidence,
+        is_quiet=False,
         slowdown=changes.slowdown,
         residual=(residual - (averaging(design.pod) @ residual)[design.pod]).astype(np.float32),
         parts={name: values.astype(np.float32) for name, values in parts.items()},
@@ -122,6 +121,59 @@ def fit_window_victim(design: WindowDesign) -> WindowFit:
         remote_slowdowns=_find_remote_slowdowns(design, over_time),
         other_slowdowns=_find_other_slowdowns(design, over_time),
     )
+
+
+def screen_victim(design: WindowDesign) -> WindowFit | None:
+    """Test each neighbour by itself. Return None unless the victim is quiet, and then needs no joint fit."""
+    neighbours, usable = design.neighbours, design.neighbours.usable.ravel()
+    if not _has_controls(design) or len(design.response) < _MIN_SCREENED_ROWS:
+        return None
+    exposure = design.exposure.compress(usable, axis=1).astype(np.float64)
+    covariates, prior = np.hstack(list(design.covariates.values())), default_prior(neighbours)
+    varying, evidence = exposure * neighbours.varies.ravel()[usable], []
+    for estimate in compare_replicas(design, covariates).estimate_separately(varying, design.response):
+        posterior, each = infer_slowdowns(_combine(design, [estimate], np.zeros(usable.sum())), prior, screen=True)
+        if not posterior.is_quiet:
+            return None
+        evidence.append(each)
+    residual, over_time = design.response - covariates @ estimate.effects, _fit_common(design)
+    pods = _fit_pods(replace(design, response=residual), exposure)
+    if not pods.posterior.is_quiet or _find_remote_slowdowns(design, over_time):
+        return None
+    parts = {NEIGHBOURS: np.zeros_like(residual), **_split_effects(design, estimate.effects, over_time)}
+    return WindowFit(
+        victim=design.victim,
+        neighbours=neighbours,
+        changes=evidence[0],
+        levels=evidence[1],
+        pods=pods.evidence,
+        is_quiet=True,
+        slowdown=pods.slowdown,
+        residual=(residual - (averaging(design.pod) @ residual)[design.pod]).astype(np.float32),
+        parts={name: values.astype(np.float32) for name, values in parts.items()},
+        undisturbed_s=float(design.latency_sum.sum()),
+        exposed_s=(design.latency_sum @ design.exposure).reshape(pods.slowdown.shape).astype(np.float64),
+        remote_slowdowns={},
+        other_slowdowns=_find_other_slowdowns(design, over_time),
+    )
+
+
+def add_shared_backend(fit: WindowFit, design: WindowDesign) -> WindowFit:
+    """Update a quiet victim's other slowdowns with the peers of a design, which needs no exposure."""
+    return replace(fit, other_slowdowns=_find_other_slowdowns(design, _fit_common(design)))
+
+
+def _fit_common(design: WindowDesign) -> Estimate:
+    """Explain the mean of the replicas over time without the neighbours."""
+    comparison = compare_over_time(design, np.hstack(list(design.covariates.values())))
+    return comparison.estimate_changes(np.zeros((len(design.response), 0)), design.response, 0.0)
+
+
+def _fit_pods(design: WindowDesign, exposure: Floats) -> _Solution:
+    comparison, start = compare_pods(design), np.zeros(design.neighbours.usable.shape)
+    estimators = [comparison.estimate_levels] if comparison.degrees_of_freedom else []
+    solution = _iterate(design, exposure, estimators, default_prior(design.neighbours), start)
+    return replace(solution, evidence=replace(solution.evidence, repeated=np.ones_like(start)))
 
 
 def _has_controls(design: WindowDesign) -> bool:

@@ -8,8 +8,6 @@ the number of windows in which it has rows, and A the number of its neighbours.
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from scipy import sparse
-
 from featurestore.array_types import Floats, Ints, Mask, Singles
 
 #: The resources through whose usage a neighbour's activity is measured.
@@ -91,7 +89,6 @@ class WindowDesign:
         placebo_sd: Prior standard deviation of each placebo's effect, shape (m,).
         start: Slowdowns from which the iterations start, shape (A, 3).
         needs_levels: Whether to fit more than the changes even if no neighbour is a likely aggressor.
-        may_finish: Whether to do so if they show nothing at all, because a second fit is then unnecessary.
     """
 
     victim: int
@@ -105,7 +102,7 @@ class WindowDesign:
     windows_per_block: int
     misalignment: float
     neighbours: Neighbours
-    exposure: sparse.csr_array
+    exposure: Singles
     covariates: Mapping[str, Floats]
     peers: Floats
     placebos: Floats
@@ -113,7 +110,6 @@ class WindowDesign:
     placebo_sd: Floats
     start: Floats | None = None
     needs_levels: bool = False
-    may_finish: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,7 +162,7 @@ class WindowFit:
         changes: The evidence on its slowdowns from changes in the usage.
         levels: The evidence from the levels of the usage, which comes from the same data.
         pods: The evidence from the differences between pods that the likely aggressors leave.
-        is_quiet: Whether the victim has several replicas, and none of the three hints at any slowdown.
+        is_quiet: Whether this is the result of `regression.screen_victim`.
         slowdown: Posterior means from the changes under the default prior, shape (A, 3).
         residual: The response without the effects of neighbours, covariates and pods, shape (n,).
         parts: The fitted log latency, split into `NEIGHBOURS`, `SHARED_BACKEND` and the groups of covariates. Each

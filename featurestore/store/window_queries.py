@@ -54,19 +54,23 @@ def choose_period(
     return Period(since.astimezone(UTC), until)
 
 
-def summarize_days(con: DuckDBPyConnection, cluster: str, now: datetime) -> list[tuple[int, int, float, int]]:
-    """Describe the windows of each UTC day that has begun by `now`, in time order.
+def summarize_days(
+    con: DuckDBPyConnection, cluster: str, now: datetime, day_start: timedelta
+) -> list[tuple[int, int, float, int]]:
+    """Describe the windows of each day that has begun by `now`, in time order. Days begin at `day_start` UTC.
 
     Returns:
         The day since the epoch, its number of rows, the hours between its first and last window, and a checksum.
     """
     query = f"""
-        SELECT epoch_us("time") // 86400000000 AS day, count(*), (epoch(max("time")) - epoch(min("time"))) / 3600,
-            bit_xor(hash({_COLUMNS}))
+        SELECT (epoch_ms("time") // 1000 - {day_start.seconds}) // 86400 AS day, count(*),
+            (epoch(max("time")) - epoch(min("time"))) / 3600, bit_xor(hash({_COLUMNS}))
         {_IN_PERIOD} GROUP BY day ORDER BY day
     """
-    midnight = now.astimezone(UTC).replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(days=1)
-    return con.execute(query, [cluster, training_data.EARLIEST_TIME, midnight]).fetchall()
+    midnight = (now - day_start).astimezone(UTC).replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(
+        days=1
+    )
+    return con.execute(query, [cluster, training_data.EARLIEST_TIME, midnight + day_start]).fetchall()
 
 
 def read_windows(store: Store, cluster: str, period: Period) -> pa.Table:

@@ -69,17 +69,25 @@ class SlicePlan:
     wanted: list[WindowSlice]
     to_fit: list[WindowSlice]
     expired: list[WindowSlice]
+    day_start: timedelta
 
 
-def plan_slices(con: DuckDBPyConnection, cluster: str, now: datetime, *, sliding: bool = False) -> SlicePlan:
-    """Cut the days up to `now` into slices.
+def plan_slices(
+    con: DuckDBPyConnection,
+    cluster: str,
+    now: datetime,
+    *,
+    sliding: bool = False,
+    day_start: timedelta = timedelta(0),
+) -> SlicePlan:
+    """Cut the days up to `now` into slices. Each day begins at `day_start` UTC.
 
     If the stored period is `sliding`, as in a scan's cache, no slice expires, and each is a single day, so that the
     cuts do not depend on where the period starts.
     """
     query = "SELECT first_day, last_day, rows, fingerprint FROM window_slices WHERE cluster = ? ORDER BY first_day"
     stored = [WindowSlice(*row) for row in con.execute(query, [cluster]).fetchall()]
-    days = window_queries.summarize_days(con, cluster, now)
+    days = window_queries.summarize_days(con, cluster, now, day_start)
     expired = [
         part
         for part in stored
@@ -107,14 +115,15 @@ def plan_slices(con: DuckDBPyConnection, cluster: str, now: datetime, *, sliding
         part, slice_hours = wanted[-1], slice_hours + hours
         digest = hashlib.blake2b(f"{part.fingerprint} {checksum}".encode(), digest_size=8).hexdigest()
         wanted[-1] = WindowSlice(part.first_day, day, part.rows + rows, digest)
-    return SlicePlan(wanted, [part for part in wanted if part not in stored], expired)
+    return SlicePlan(wanted, [part for part in wanted if part not in stored], expired, day_start)
 
 
 def fit_slices(
     store: Store, cluster: str, plan: SlicePlan, map_slices: MapSlices, progress: Callable[[int, int], None]
 ) -> None:
     """Fit the planned slices, store each as soon as it is done, and delete those that the plan does not name."""
-    windows = (window_queries.read_windows(store, cluster, part.period) for part in plan.to_fit)
+    periods = (Period(part.period.since + plan.day_start, part.period.until + plan.day_start) for part in plan.to_fit)
+    windows = (window_queries.read_windows(store, cluster, period) for period in periods)
     progress(0, len(plan.to_fit))
     for done, (part, estimates) in enumerate(zip(plan.to_fit, map_slices(fit_slice, windows), strict=True), 1):
         empty = SliceEstimates(pd.DataFrame(), pd.DataFrame(), pd.DataFrame())

@@ -124,7 +124,9 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
 def _fit_days(history: ScanHistory, processes: bool, progress: Progress) -> list[SliceEstimates]:
     """Return the estimates of each day, from the cache if its windows have not changed."""
     store, cluster = history.store, history.cluster
-    plan = store.read(lambda con: window_slices.plan_slices(con, cluster, history.until, sliding=True))
+    plan = store.read(
+        lambda con: window_slices.plan_slices(con, cluster, history.until, sliding=True, day_start=history.day_start)
+    )
     workers = max(min(available_cpus(), _MAX_PROCESSES, len(plan.to_fit)), 1)
     map_slices = partial(map_ordered, workers=workers, processes=processes)
     window_slices.fit_slices(store, cluster, plan, map_slices, progress)

@@ -140,6 +140,7 @@ class ScanHistory:
         workload: The full name of `ScanOptions.workload`, if that is set.
         latency_metrics: The latency metric of each workload that has one.
         candidates: For workloads without one, the busiest timers that they expose.
+        day_start: The time of day at which the first scan's period began. A daily scan adds one whole day from there.
     """
 
     store: Store
@@ -154,6 +155,7 @@ class ScanHistory:
     workload: str | None = None
     latency_metrics: Mapping[str, str] = field(default_factory=dict)
     candidates: Mapping[str, list[str]] = field(default_factory=dict)
+    day_start: timedelta = timedelta(0)
 
 
 class _CacheState(msgspec.Struct):
@@ -171,6 +173,7 @@ class _CacheState(msgspec.Struct):
     notes: set[str] = set()
     timers: dict[str, list[str]] = {}
     nodes: tuple[str, ...] = ()
+    day_start_s: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -440,7 +443,7 @@ class _Cache:
         seconds = choose_window_length(survey.pod_seconds, survey.resolution_s, survey.samples_per_pod_second)
         grid = Grid.within(since, until, seconds)
         self._state = _CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
-        self._state.nodes = self._queries.nodes
+        self._state.nodes, self._state.day_start_s = self._queries.nodes, grid.start % 86_400
         return [(grid, survey)]
 
     def confirm_guesses(self, objects: workloads.ClusterObjects) -> bool:
@@ -570,6 +573,7 @@ class _Cache:
             view.read_state,
             latency_metrics=metrics,
             candidates=candidates,
+            day_start=timedelta(seconds=self._state.day_start_s),
         )
 
     def _ingest(self, batch: Batch) -> None:
