@@ -10,7 +10,7 @@ _WIDTH = 1100
 
 
 def main() -> None:
-    """Save a light and a dark picture of the report, from its top to the end of its first finding."""
+    """Save a light and a dark picture of the report's first finding."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("report", type=Path)
     parser.add_argument("--out", type=Path, default=Path("docs/pictures"))
@@ -19,11 +19,9 @@ def main() -> None:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
         page = browser.new_page(viewport={"width": _WIDTH, "height": 900})
         page.goto(args.report.absolute().as_uri())
-        bottom = page.locator("#finding-1").evaluate("card => card.getBoundingClientRect().bottom")
-        page.set_viewport_size({"width": _WIDTH, "height": round(bottom) + 14})
         for scheme in ("light", "dark"):
             page.emulate_media(color_scheme=scheme)
-            page.screenshot(path=args.out / f"report-{scheme}.png")
+            page.locator("#finding-1").screenshot(path=args.out / f"report-{scheme}.png")
 
 
 if __name__ == "__main__":

@@ -65,6 +65,12 @@ def blamed(pairs: dict[str, Any]) -> set[str]:
     return {name for name, pair in pairs.items() if (pair["probability"] or 0) >= 0.5}
 
 
+def test_clears_the_neighbours_of_alike_replicas_without_a_joint_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("featurestore.services.cluster_fit.fit_window_victim", None)
+    pairs, _ = analyze(*(service("web", node) for node in "abcd"), *neighbours())
+    assert {name for name, pair in pairs.items() if pair["probability"] <= 0.1} == {"hog", "innocent"}
+
+
 @pytest.mark.parametrize("other_nodes", ["", "b"], ids=["one replica on one node", "two replicas"])
 def test_names_the_aggressor_and_clears_a_heavier_neighbour(other_nodes: str) -> None:
     replicas = [service("web", node) for node in other_nodes]

@@ -12,8 +12,9 @@ import pytest
 from featurestore.findings.ranking import read_findings
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.schemas import WINDOW_PAIRS
-from featurestore.store import window_queries
+from featurestore.store import collected_windows, window_queries
 from featurestore.store.database import Store
+from featurestore.training import window_slices
 from featurestore.training.engines.base import TrainingResult
 from featurestore.training.engines.output_tables import table_schema
 from featurestore.training.window_training import WindowResult, combine_results
@@ -81,6 +82,23 @@ def test_an_estimate_from_activations_wins_unless_it_is_unknown():
     assert signals == [("a", ""), ("b", "latency"), ("c", ""), ("d", ""), ("e", "latency")]
     assert result.details["window_pairs"]["aggressor"].to_pylist() == ["b", "e"]
     assert result.metrics["pairs"] == {"observed": 2, "unknown": 1, "predicted": 1, "related": 1}
+
+
+def test_a_sliding_period_fits_only_its_new_day(store):
+    def plan(until):
+        return store.read(lambda con: window_slices.plan_slices(con, "c1", until, sliding=True, day_start=day_start))
+
+    def count_rows(fit, tables):
+        return [sizes.append(len(table)) for table in tables]
+
+    since, windows, sizes = BEGIN + 7 * HOUR, simulate_windows(hours=80), []
+    day_start = dt.timedelta(seconds=since.timestamp() % 86_400)
+    for start, end in ((since, since + 48 * HOUR), (since + 24 * HOUR, since + 72 * HOUR)):
+        ingest_rows(store, "windows", windows, end)
+        store.write(lambda con, period=(start, end): collected_windows.keep_only_period(con, "c1", *period))
+        window_slices.fit_slices(store, "c1", plan(end), count_rows, lambda done, total: None)
+
+    assert sizes == [len(windows) * 24 // 80] * 3
 
 
 def test_late_data_and_a_crash_give_the_result_of_a_fresh_fit(settings, store, tmp_path, monkeypatch):

@@ -229,6 +229,13 @@ def _assert_one_finding(findings: Findings, aggressor: str = ENCODER) -> None:
     assert findings.findings[0].slowdown == pytest.approx(0.5, abs=0.08)
 
 
+def test_a_large_history_is_fitted_by_day_and_cached(scan: Scan, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobs.scan.analysis._MAX_POD_DAYS", 0)
+    _assert_one_finding(scan("plain").findings)
+    monkeypatch.setattr("featurestore.training.window_slices.fit_slice", None)
+    _assert_one_finding(scan("plain").findings)
+
+
 def test_basic_authentication(prometheus: str, scan: Scan, tmp_path: Path) -> None:
     def reply(request: ReceivedRequest) -> Reply:
         login = f"Basic {base64.b64encode(b'123456:stand-in-password').decode()}"
