@@ -3,6 +3,7 @@
 import json
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from featurestore.finding_records import Change
@@ -61,6 +62,16 @@ def read_cpu(cluster: Cluster, workload: str) -> dict[str, Cpu]:
     return dict(sorted(((name, containers[name]) for name in own & containers.keys()), key=_by_request))
 
 
+def sum_requests(containers: Sequence[Json]) -> float:
+    """Return the total CPU request of containers, in cores."""
+    return pod_from_mapping({"spec": {"containers": containers}}).requests.get("cpu", 0.0)
+
+
+def _list_running(pod: Json) -> list[Json]:
+    sidecars = (each for each in pod["spec"].get("initContainers") or () if each.get("restartPolicy") == "Always")
+    return [*pod["spec"]["containers"], *sidecars]
+
+
 def set_cpu(cluster: Cluster | None, workload: str, field: str, old: float | None, new: float) -> Edit:
     """Change the ``requests`` or ``limits`` of a workload's pods from `old` to `new` cores.
 
@@ -78,7 +89,7 @@ def set_cpu(cluster: Cluster | None, workload: str, field: str, old: float | Non
         raise Blocked(f"{workload} sets resources for the whole pod")
     main, cpu = next(iter(current.items()))
     if field == "requests":
-        request = max(cpu.get("requests", 0.0) + new - (old or 0.0), min(new, 0.01))
+        request = max(cpu.get("requests", 0.0) + new - sum_requests(_list_running(pod)), min(new, 0.01))
         updated = {
             main: {"requests": request, **({"limits": max(cpu["limits"], request)} if "limits" in cpu else {})}
         }
@@ -92,16 +103,18 @@ def set_cpu(cluster: Cluster | None, workload: str, field: str, old: float | Non
     quantities = {name: {key: format_cores(cores) for key, cores in each.items()} for name, each in updated.items()}
     containers = [_with_cpu(each, quantities.get(each["name"], {})) for each in pod["spec"]["containers"]]
     new_pod = {**pod, "spec": {**pod["spec"], "containers": containers}}
+    if field == "requests" and pod_from_mapping(new_pod).requests.get("cpu", 0.0) >= (old or 0.0) > new:
+        raise Blocked(f"an init container decides the request of {workload}")
     _check_policies(cluster, workload, updated, pod, new_pod)
     result = _roll_out(cluster, workload, new_pod)
     template = {"spec": {"containers": [_with_cpu({"name": name}, each) for name, each in quantities.items()]}}
     (name, values), *more = quantities.items()
     options = (f"--{key}=cpu={value}" for key, value in values.items())
     command = "" if more else _kubectl(workload, "set resources", "-c", name, *options)
-    before = _convert_autoscalers(cluster, workload, pod) if field == "requests" else Edit(cluster)
+    before = _convert_autoscalers(result, workload, pod) if field == "requests" else Edit(result)
     if cpu.get("limits") == cpu.get("requests", -1) and len(set(updated.get(main, cpu).values())) > 1:
-        before = before.then(Edit(cluster, notes=(f"If {workload} is Guaranteed, it becomes Burstable.",)))
-    return before.then(_finish(result, workload, summary, template, command))
+        before = before.then(Edit(before.cluster, notes=(f"If {workload} is Guaranteed, it becomes Burstable.",)))
+    return before.then(_finish(before.cluster, workload, summary, template, command))
 
 
 def keep_apart(cluster: Cluster | None, workload: str, others: Collection[str]) -> Edit:
@@ -120,6 +133,7 @@ def keep_apart(cluster: Cluster | None, workload: str, others: Collection[str]) 
         return _finish(cluster, workload, summary, None, "")
     if tie := find_tie_to_node(workload, pod):
         raise Blocked(f"{workload} has {tie}, so its next nodes cannot be predicted")
+    _check_policies(cluster, workload, {}, pod, pod)
     affinity = pod["spec"].get("affinity") or {}
     anti_affinity = affinity.get("podAntiAffinity") or {}
     for total in _WEIGHTS:
@@ -170,10 +184,7 @@ def _finish(cluster: Cluster | None, workload: str, summary: str, template: Json
     """Describe a change to the pod template. If no patch would last, say where to make the change instead."""
     kind, controller = kind_of(workload), cluster.controller(workload) if cluster else {}
     owner = next((each for each in controller.get("metadata", {}).get("ownerReferences") or ()), None)
-    strategy = controller.get("spec", {}).get("updateStrategy", {}).get("type")
-    notes = (f"{workload} has the update strategy OnDelete, so delete its pods one by one.",) * (
-        strategy == "OnDelete"
-    )
+    notes = tuple(_list_rollout_warnings(cluster, workload)) if cluster else ()
     patch = None
     if owner or kind not in _API_VERSIONS:
         place = "whatever creates its pods"
@@ -188,6 +199,17 @@ def _finish(cluster: Cluster | None, workload: str, summary: str, template: Json
     return Edit(
         cluster, (Change(workload, summary, command, patch),), () if is_batch(workload) else (workload,), notes
     )
+
+
+def _list_rollout_warnings(cluster: Cluster, workload: str) -> Iterator[str]:
+    spec, pods = cluster.controller(workload).get("spec", {}), len(cluster.nodes_of(workload))
+    strategy = spec.get("updateStrategy") or {}
+    if strategy.get("type") == "OnDelete":
+        yield f"{workload} has the update strategy OnDelete, so delete its pods one by one."
+    if spec.get("paused") or (strategy.get("rollingUpdate") or {}).get("partition"):
+        yield f"The rollout of {workload} is paused or has a partition, so old pods remain until you continue it."
+    if kind_of(workload) in ("Deployment", "StatefulSet") and cluster.read_strategy(workload, pods)[1] >= pods > 0:
+        yield f"{workload} is unavailable while it restarts."
 
 
 def _kubectl(target: str, verb: str, *options: str) -> str:
@@ -220,6 +242,13 @@ def _list_policies(cluster: Cluster, workload: str, plural: str) -> Sequence[Jso
     return cluster.state.policies.get((plural, workload.partition("/")[0]), ())
 
 
+def _list_autoscalers(cluster: Cluster, workload: str) -> Iterator[Json]:
+    for autoscaler in _list_policies(cluster, workload, "horizontalpodautoscalers"):
+        target = autoscaler["spec"]["scaleTargetRef"]
+        if (target["kind"], target["name"]) == (kind_of(workload), workload.rpartition("/")[2]):
+            yield autoscaler
+
+
 def _list_ranges(cluster: Cluster, workload: str) -> Iterator[tuple[str, Json]]:
     for policy in _list_policies(cluster, workload, "limitranges"):
         yield from ((policy["metadata"]["name"], item) for item in policy["spec"].get("limits") or ())
@@ -238,8 +267,9 @@ def _check_policies(cluster: Cluster, workload: str, containers: Mapping[str, Cp
             if request < lowest or 0 < highest < round(max(request, limit), 3) or 0 < ratio * request < limit:
                 raise Blocked(f"the LimitRange {name} forbids the new value for {workload}")
     pods = len(cluster.nodes_of(workload))
-    # A rolling update needs quota for one more pod, and so does the next run of a Job.
-    extra = int(kind_of(workload) == "Deployment" or not pods)
+    # A rolling update that may not stop a pod first needs quota for one more, and so does the next run of a Job.
+    extra = int(not pods or not cluster.read_strategy(workload, pods)[1])
+    most = max([pods, *(each["spec"].get("maxReplicas", 0) for each in _list_autoscalers(cluster, workload))])
     prefix = workload.partition("/")[0] + "/"
     neighbours = [
         pod.record for name, group in cluster.state.pods.items() if name.startswith(prefix) for pod in group
@@ -250,6 +280,8 @@ def _check_policies(cluster: Cluster, workload: str, containers: Mapping[str, Cp
             # The quota's own status would miss the earlier changes of the plan.
             used = sum(getattr(pod, field).get("cpu", 0.0) for pod in neighbours)
             needed = max(pods * (after[field] - before[field]), 0) + extra * after[field]
+            if after[field] > before[field] and used + (most - pods) * before[field] <= _cores(hard, key):
+                needed = max(needed, most * after[field] - pods * before[field])  # It must still be able to scale.
             if key in hard and used + needed > _cores(hard, key) + 1e-9:
                 raise Blocked(
                     f"the ResourceQuota {quota['metadata']['name']} has too little {key} left for {workload}"
@@ -258,22 +290,22 @@ def _check_policies(cluster: Cluster, workload: str, containers: Mapping[str, Cp
 
 def _convert_autoscalers(cluster: Cluster, workload: str, pod: Json) -> Edit:
     """Make CPU targets that are relative to the request absolute, so that a new request does not change them."""
-    namespace, _, name = workload.split("/")
-    edit = Edit(cluster)
-    for autoscaler in _list_policies(cluster, workload, "horizontalpodautoscalers"):
+    if workload in cluster.converted:
+        return Edit(cluster)
+    cluster = replace(cluster, converted=cluster.converted | {workload})
+    namespace, edit = workload.partition("/")[0], Edit(cluster)
+    for autoscaler in _list_autoscalers(cluster, workload):
         spec, meta = autoscaler["spec"], autoscaler["metadata"]
-        if (spec["scaleTargetRef"]["kind"], spec["scaleTargetRef"]["name"]) != (kind_of(workload), name):
-            continue
         metrics, summary = [], ""
         for metric in spec.get("metrics") or ():
             key = "containerResource" if "containerResource" in metric else "resource"
             source = metric.get(key) or {}
             if source.get("name") == "cpu" and (percent := source["target"].get("averageUtilization")):
-                counted = [
-                    each for each in pod["spec"]["containers"] if source.get("container") in (None, each["name"])
-                ]
-                request = pod_from_mapping({"spec": {"containers": counted}}).requests.get("cpu", 0.0)
-                value = format_cores(max(request * percent / 100, 0.001))
+                counted = [each for each in _list_running(pod) if source.get("container") in (None, each["name"])]
+                if not counted or not all(sum_requests([each]) for each in counted):
+                    note = f"The autoscaler {meta['name']} ignores CPU until all containers request it."
+                    return Edit(cluster, notes=(f"{note} Check its target first.",))
+                value = format_cores(max(sum_requests(counted) * percent / 100, 0.001))
                 source = {**source, "target": {"type": "AverageValue", "averageValue": value}}
                 summary = f"CPU target {percent} % of the request → {value} per pod, so that it scales as before"
             metrics.append({**metric, key: source} if source else metric)

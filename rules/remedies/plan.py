@@ -25,7 +25,7 @@ from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
 from pipeline.objects.workloads import is_batch, is_valid_name
 from rules.remedies.cpu_weights import Demand, predict_wait
-from rules.remedies.edits import Blocked, Edit, keep_apart, read_cpu, set_cpu
+from rules.remedies.edits import Blocked, Edit, keep_apart, read_cpu, set_cpu, sum_requests
 from rules.remedies.rollout import Cluster, kind_of
 
 MAX_ACTIONS: Final = 10
@@ -171,6 +171,11 @@ class _Planner:
 
     def __init__(self, findings: Findings, cluster: Cluster | None) -> None:
         self.findings, self.cluster, self.names = findings, cluster, shorten_names(findings)
+        #: The request of a whole pod, by the workload and the request that the metrics show for that pod.
+        self.pod_requests: dict[tuple[str, float], float] = {}
+        self.drained: set[str] = set()
+        # More weight for a workload that is an aggressor itself would hurt its own victims.
+        self.harmful = {each.aggressor for each in findings.findings if _wait_share(each)}
         self.usage = {usage.workload: self._refresh(usage) for usage in findings.cpu_usage}
         self.rejections: dict[str, str] = {}
         outcomes = findings.baseline.outcomes if findings.baseline else ()
@@ -182,14 +187,15 @@ class _Planner:
         ]
         self.notes: list[str] = []
         if remedied := len(findings.findings) + len(findings.other_causes) - len(self.open):
-            self.notes.append(f"The plan omits {remedied:,} of the findings, whose remedy is already in place.")
+            self.notes.append(f"The plan omits {remedied:,} of the findings, whose cause is remedied or gone.")
 
     def list_actions(self) -> Iterator[Action]:
         """Yield the action with the largest gain, apply it, and repeat."""
         for _ in range(MAX_ACTIONS):
             groups: dict[tuple[str, str], list[Finding]] = {}
             for each in self.open:
-                subject = "" if each.cause in _ADVICE else each.aggressor or each.node or each.victim
+                is_joint = each.cause in (*_ADVICE, "overcommitted_node")
+                subject = "" if is_joint else each.aggressor or each.node or each.victim
                 groups.setdefault((each.cause, subject), []).append(each)
             best: _Step | None = None
             for group in sorted(groups.values(), key=lambda group: -sum(map(_weigh, group))):
@@ -208,6 +214,7 @@ class _Planner:
         """Continue from the result of a step, and describe it."""
         option, resolved, reserved = step.option, step.resolved, 0.0
         self.cluster, self.open = option.edit.cluster, [each for each in self.open if each not in resolved]
+        self.drained |= {each.node for each in resolved if option.kind == "drain_node" and not option.is_by_hand}
         for name, request in option.requests.items():
             reserved += (request - (self.usage[name].request_cores or 0.0)) * self.usage[name].pods
             self.usage[name] = replace(self.usage[name], request_cores=request)
@@ -232,6 +239,8 @@ class _Planner:
             return usage
         limits = [cpu["limits"] for cpu in read_cpu(self.cluster, usage.workload).values() if "limits" in cpu]
         request = pod_from_mapping(manifest).requests.get("cpu", 0.0)
+        # The metrics of kube-state-metrics omit init containers, including sidecars.
+        self.pod_requests[usage.workload, round(sum_requests(manifest["spec"].get("containers", [])), 3)] = request
         if any(each.aggressor == usage.workload for each in self.findings.findings):
             # One new pod with a small request must not pass for a remedy while the others keep theirs.
             pods = self.cluster.state.pods.get(usage.workload, ())
@@ -241,8 +250,15 @@ class _Planner:
     def _is_remedied(self, finding: Finding) -> bool:
         """Return whether the workloads have changed since the finding was measured, in a way that resolves it."""
         victim, aggressor = finding.victim, finding.aggressor
+        if self.cluster and any(map(self.cluster.is_deleted, (victim, aggressor))):
+            return True
+        if self.cluster and finding.cause in ("slow_node", "slow_replica"):
+            return finding.node not in self.cluster.view.nodes.index
         if finding.cause == "cpu_limit" and finding.reference and victim in self.usage:
-            return (self.usage[victim].limit_cores or 1e9) > 1.5 * (finding.reference.limit_cores or 1e9)
+            # The windows have the sum of all containers' limits, which a sidecar can dominate.
+            total = next(each.limit_cores or 0.0 for each in self.findings.cpu_usage if each.workload == victim)
+            limit = self.usage[victim].limit_cores or 1e9
+            return max(limit, total) - (finding.reference.limit_cores or 1e9) > limit / 3
         if self._predict_share(finding, {}) >= _RESOLVED_SHARE * _wait_share(finding) > 0:
             return True
         if not aggressor or not self.cluster or is_batch(aggressor):
@@ -284,7 +300,9 @@ class _Planner:
 
         current = (victim.request_cores, aggressor.request_cores)
         after = wait(requests.get(victim.workload, current[0]), requests.get(aggressor.workload, current[1]))
-        return finding.contention.wait_share * (1 - after / wait(*finding.contention.requests_cores or current))
+        measured = zip((finding.victim, finding.aggressor), finding.contention.requests_cores or current, strict=True)
+        before = wait(*(self.pod_requests.get((name, round(cores, 3)), cores) for name, cores in measured))
+        return finding.contention.wait_share * (1 - after / before)
 
     def _plan_neighbour(self, group: Sequence[Finding]) -> _Step:
         remedies: tuple[Callable[[str, Sequence[Finding]], Iterator[_Option]], ...] = (
@@ -315,6 +333,12 @@ class _Planner:
                     f"Do not raise the request of {usage.workload} to its usage, as sizing tools advise:"
                     f" {first.victim} would wait {'several times as long' if harm >= 3 else 'even longer'}."
                 )
+        if usage and option.requests and (victim := self.usage.get(first.victim)):
+            old = Demand(usage.request_cores or 0.0, usage.busy_cores)
+            if 10 * predict_wait(Demand(victim.request_cores or 0.0, victim.mean_cores), old) < (first.slowdown or 0):
+                yield f"The gain is uncertain: {first.victim} already has far more CPU weight per core."
+            if option.kind == "lower_request" and old.request >= 1:
+                yield f"A node autoscaler will no longer add or keep nodes for the CPU that {usage.workload} uses."
         if remote := max(each.remote_slowdown or 0.0 for each in resolved):
             yield (
                 f"Replicas on other nodes also slow down, by {format_change(remote)}. That part will remain: look for"
@@ -358,10 +382,10 @@ class _Planner:
                 return
 
     def _raise_requests(self, aggressor: str, group: Sequence[Finding]) -> Iterator[_Option]:
-        # More weight for a workload that is an aggressor itself would hurt its own victims.
-        harmful = {each.aggressor for each in self.findings.findings if _wait_share(each)}
         waiting = [
-            each for each in group if self._predict_share(each, {each.victim: 1e3}) and each.victim not in harmful
+            each
+            for each in group
+            if self._predict_share(each, {each.victim: 1e3}) and each.victim not in self.harmful
         ]
         for target in _TARGET_SHARES:
             edit, requests = Edit(self.cluster), dict[str, float]()
@@ -494,12 +518,15 @@ class _Planner:
             option = _Option(kind, title.format(self._list(_list_victims(group))), {}, Edit(self.cluster), "")
             return _Step(option, group, None, reason)
         plans = {"cpu_limit": self._raise_limit, "slow_node": self._drain}
-        option, reason = plans.get(cause, self._correct_requests)(group[0])
+        option, reason = plans[cause](group[0]) if cause in plans else self._correct_requests(group)
         return _Step(option, group, option.shares[0], reason, list(self.rejections.values()))
 
     def _raise_limit(self, finding: Finding) -> tuple[_Option, str]:
         name, usage = self.names[finding.victim], self.usage.get(finding.victim)
-        reason = f"It is up to {format_change(finding.slowdown)} slower while its own limit throttles it."
+        reason = (
+            f"Its latency changes by up to {format_change(finding.slowdown)} while its limit throttles it. Clients"
+            " can gain more than predicted, because an application's timer misses the wait before its handler."
+        )
         if usage and (old := usage.limit_cores):
             # A limit applies to each 100 ms, in which one thread can use a whole core however low its mean usage is.
             wanted = _round_up(max(1, 2 * old, 3 * usage.busy_cores))
@@ -516,34 +543,41 @@ class _Planner:
     def _drain(self, finding: Finding) -> tuple[_Option, str]:
         node, notes = finding.node, ["The command stops at pods with local data or without a controller."]
         command = shlex.join(("kubectl", "drain", node, "--ignore-daemonsets")) if is_valid_name(node) else ""
-        if self.cluster and (position := (nodes := self.cluster.view.nodes).index.get(node)) is not None:
+        if self.cluster:
+            nodes = self.cluster.view.nodes
+            leaving = [nodes.index[name] for name in (node, *self.drained)]
             is_usable = nodes.ready & nodes.schedulable
-            # The free amount of all usable nodes must cover the node's requests and its own free amount.
-            if any(nodes.free[key][is_usable].sum() < nodes.allocatable[key][position] for key in ("cpu", "memory")):
-                command, notes = "", ["The other nodes have no room for its pods, so add a node first."]
-        elif self.cluster:
-            command, notes = "", ["The node has already left the cluster."]
+            is_usable &= [each == nodes.taint_of[leaving[0]] or not nodes.taints[each] for each in nodes.taint_of]
+            is_usable[leaving] = True
+            # The free amount of all usable nodes must cover the leaving nodes' requests and their own free amount.
+            for key in ("cpu", "memory"):
+                if nodes.free[key][is_usable].sum() < nodes.allocatable[key][leaving].sum():
+                    command, notes = "", ["The other nodes have no room for its pods, so add a node first."]
         edit = Edit(self.cluster, (Change(node, "drain", command),), notes=tuple(notes))
         reason = "No pod explains its slowness. Look for CPU steal or a process outside pods."
         return _Option(
             "drain_node", f"Drain or replace {node}.", {0: 1.0}, edit, "One node; its pods restart."
         ), reason
 
-    def _correct_requests(self, finding: Finding) -> tuple[_Option, str]:
+    def _correct_requests(self, group: Sequence[Finding]) -> tuple[_Option, str]:
         edit, requests = Edit(self.cluster), dict[str, float]()
-        workloads = [name for name in finding.underrequested if name in self.usage]
+        workloads = list(dict.fromkeys(name for each in group for name in each.underrequested if name in self.usage))
         for name in sorted(workloads, key=lambda name: name not in self.findings.latency_metrics):
             usage = self.usage[name]
             old, new = usage.request_cores or 0.0, _round_up(usage.busy_cores)
             with self._trying(f"Request of {name} not raised"):
+                if name in self.harmful:
+                    raise Blocked("it is a noisy neighbour, and more CPU weight would make its victims slower")
                 if new > old:
                     edit = edit.then(set_cpu(edit.cluster, name, "requests", old, new))
                     requests[name] = new
-        names = self._list(workloads) or "the workloads that use more than they request"
+        names = self._list(requests) or "the workloads that use more than they request"
+        nodes = self._list(each.node for each in group)
         reason = (
-            f"Many pods together fill {finding.node}, because the scheduler counts only their requests. Change the"
+            f"Many pods together fill {nodes}, because the scheduler counts only their requests. Change the"
             " services first: a request is also a CPU weight, so raising another one first would starve them."
         )
         title = f"Raise the CPU requests of {names} to their usage."
+        title = f"Move pods off {nodes}, or add nodes." if workloads and not requests else title
         share = 0.9 * len(requests) / len(workloads) if requests else 0.9
         return _Option("correct_requests", title, {0: share}, edit, "", requests), reason

@@ -62,6 +62,8 @@ class Cluster:
     state: ClusterState
     view: View
     changed: Mapping[str, Json] = field(default_factory=dict)
+    #: The workloads whose autoscalers already have an absolute CPU target.
+    converted: frozenset[str] = frozenset()
 
     @classmethod
     def load(cls, state: ClusterState) -> "Cluster":
@@ -99,9 +101,24 @@ class Cluster:
         labels = (template.get("metadata") or {}).get("labels") or {}
         return {"metadata": {"namespace": workload.partition("/")[0], "labels": labels}, "spec": spec}
 
+    def is_deleted(self, workload: str) -> bool:
+        """Return whether a workload surely no longer exists. Jobs and other pods without a template may return."""
+        is_listed = kind_of(workload) in ("Deployment", "StatefulSet", "DaemonSet") and not self.state.unreadable
+        return is_listed and workload not in self.state.controllers and workload not in self.state.pods
+
     def nodes_of(self, workload: str) -> list[str]:
         """Return the node of each of a workload's pods."""
         return [pod.record.node for pod in self.state.pods.get(workload, ())]
+
+    def read_strategy(self, workload: str, replicas: int) -> tuple[int, int]:
+        """Return the numbers of additional pods and of unavailable pods that the controller allows."""
+        strategy = (self.controller(workload).get("spec") or {}).get("strategy") or {}
+        if kind_of(workload) != "Deployment" or strategy.get("type") == "Recreate":
+            return 0, replicas if strategy else 1
+        keys = ("maxSurge", "maxUnavailable")
+        settings = (str((strategy.get("rollingUpdate") or {}).get(key, "25%")) for key in keys)
+        surge, unavailable = (int(text[:-1]) * replicas / 100 if "%" in text else int(text) for text in settings)
+        return math.ceil(surge), math.floor(unavailable) or int(surge == 0)
 
     def count_spread(self, workload: str) -> tuple[int, int]:
         """Return the numbers of nodes and of zones that run a workload's pods."""
@@ -215,7 +232,8 @@ class _Rollout:
         stays = not is_run and bool(find_tie_to_node(self.workload, self.manifest))
         job = (spec.get("jobTemplate") or {}).get("spec") or spec
         replicas = min(job.get("parallelism") or 1, max(_MAX_RUN_PODS, len(self.old))) if is_run else len(self.old)
-        surge, unavailable = (0, replicas) if is_run else (0, 1) if stays else self._read_strategy(spec, replicas)
+        strategy = (0, 1) if stays else self.cluster.read_strategy(self.workload, replicas)
+        surge, unavailable = (0, replicas) if is_run else strategy
         is_recreated = (spec.get("strategy") or {}).get("type") == "Recreate"
         waits_for_termination = self.kind != "Deployment" or stays or is_recreated
         while len(self.new) < replicas or self.old:
@@ -236,17 +254,9 @@ class _Rollout:
                 self._finish_termination()
         self._finish_termination()
         state = replace(self.cluster.state, pods={**self.cluster.state.pods, self.workload: self.new})
-        return Cluster(state, self.view, {**self.cluster.changed, self.workload: self.manifest})
-
-    def _read_strategy(self, spec: Json, replicas: int) -> tuple[int, int]:
-        """Return the numbers of additional pods and of unavailable pods that the controller allows."""
-        strategy = spec.get("strategy") or {}
-        if self.kind != "Deployment" or strategy.get("type") == "Recreate":
-            return 0, replicas if strategy else 1
-        keys = ("maxSurge", "maxUnavailable")
-        settings = (str((strategy.get("rollingUpdate") or {}).get(key, "25%")) for key in keys)
-        surge, unavailable = (int(text[:-1]) * replicas / 100 if "%" in text else int(text) for text in settings)
-        return math.ceil(surge), math.floor(unavailable) or int(surge == 0)
+        return Cluster(
+            state, self.view, {**self.cluster.changed, self.workload: self.manifest}, self.cluster.converted
+        )
 
     def _stop(self) -> str:
         """Terminate the old pod that the controller would choose, and return its node."""

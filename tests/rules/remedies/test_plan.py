@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action
+from featurestore.finding_records import Action, Reference
 from featurestore.findings.ranking import Finding, Findings
 from rules.remedies.cpu_weights import Demand, predict_wait
-from rules.remedies.edits import Blocked, keep_apart
+from rules.remedies.edits import Blocked, keep_apart, set_cpu
 from rules.remedies.plan import add_plan
 from rules.remedies.rollout import PREFERRED, Cluster
 from tests.support.plan_clusters import (
@@ -222,3 +222,118 @@ def test_invalid_selector_is_not_copied_into_the_victim() -> None:
     replicas["metadata"]["ownerReferences"] = [{"kind": "Service", "name": "a" * 64, "controller": True}]
     with pytest.raises(Blocked, match="selector"):
         keep_apart(build_cluster(THREE, SPREAD_WEB, [replicas]), WEB, ["batch/service/" + "a" * 64])
+
+
+def autoscaler(**spec: int) -> list[dict]:
+    metric = {"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 70}}}
+    target = {"kind": "Deployment", "name": "web"}
+    return policy("HorizontalPodAutoscaler", "shop", scaleTargetRef=target, metrics=[metric], **spec)
+
+
+def node_finding(cause: str, node: str, *underrequested: str) -> Finding:
+    return Finding(cause=cause, victim="", victims=[WEB], slowdown=0.3, node=node, underrequested=[*underrequested])
+
+
+def test_autoscaler_target_counts_native_sidecars() -> None:
+    init = [container("migrate", "2"), container("proxy", restartPolicy="Always")]
+    cluster = build_cluster(TWO, workload(WEB, TWO, initContainers=init), autoscaler())
+    assert '"averageValue":"140m"' in set_cpu(cluster, WEB, "requests", 0.2, 0.5).changes[0].command
+
+
+def test_autoscaler_without_a_request_gets_no_absolute_target() -> None:
+    cluster = build_cluster(TWO, workload(WEB, TWO, container(request=None)), autoscaler())
+    edit = set_cpu(cluster, WEB, "requests", 0.0, 0.5)
+    assert [change.target for change in edit.changes] == [WEB]
+    assert "autoscaler" in edit.notes[0]
+
+
+def test_autoscaler_is_converted_only_once() -> None:
+    first = set_cpu(build_cluster(TWO, SPREAD_WEB, autoscaler()), WEB, "requests", 0.1, 0.5)
+    assert [change.target for change in set_cpu(first.cluster, WEB, "requests", 0.5, 1).changes] == [WEB]
+
+
+def test_request_leaves_quota_for_the_autoscaler() -> None:
+    quota = policy("ResourceQuota", "shop", hard={"requests.cpu": "4"})
+    cluster = build_cluster(TWO, SPREAD_WEB, SERVER, quota, autoscaler(maxReplicas=10))
+    assert commands(first_action(build_findings(), cluster))[1].endswith("--requests=cpu=400m")
+
+
+def test_separation_needs_quota_for_a_surge_pod_unless_an_old_pod_may_stop_first() -> None:
+    web, quota = workload(WEB, TWO), policy("ResourceQuota", "shop", hard={"requests.cpu": "200m"})
+    with pytest.raises(Blocked, match="ResourceQuota"):
+        keep_apart(build_cluster(THREE, web, SERVER, quota), WEB, [HOG])
+    web[0]["spec"]["strategy"] = {"rollingUpdate": {"maxUnavailable": 1}}
+    assert keep_apart(build_cluster(THREE, web, SERVER, quota), WEB, [HOG]).changes
+
+
+def test_large_init_container_does_not_hide_the_new_request() -> None:
+    web = workload(WEB, TWO, initContainers=[container("migrate", "500m")])
+    edit = set_cpu(build_cluster(TWO, web), WEB, "requests", 0.5, 0.8)
+    assert edit.changes[0].command.endswith("--requests=cpu=800m")
+
+
+def test_request_is_not_lowered_below_that_of_an_init_container() -> None:
+    hog = workload(HOG, ["n1"], initContainers=[container("download")])
+    assert first_action(build_findings(), build_cluster(TWO, SPREAD_WEB, hog)).kind == "raise_request"
+
+
+def test_overcommitted_node_does_not_raise_the_weight_of_an_aggressor() -> None:
+    findings = replace(build_findings(), other_causes=[node_finding("overcommitted_node", "n1", HOG, WEB)])
+    plan = add_plan(findings, build_cluster(TWO, SPREAD_WEB, workload(HOG, ["n1"]))).plan
+    assert [action.restarts for action in plan] == [[HOG], [WEB]]
+    assert "hog" not in plan[1].title
+
+
+def test_one_action_corrects_the_requests_for_all_overcommitted_nodes() -> None:
+    causes = [node_finding("overcommitted_node", node, WEB) for node in TWO]
+    findings = replace(build_findings(), findings=[], other_causes=causes)
+    assert len(add_plan(findings, build_cluster(TWO, SPREAD_WEB)).plan) == 1
+
+
+def test_drains_do_not_count_on_each_others_nodes() -> None:
+    findings = Findings(other_causes=[node_finding("slow_node", node) for node in TWO])
+    plan = add_plan(findings, build_cluster(TWO, SPREAD_WEB)).plan
+    assert [commands(action) for action in plan] == [["kubectl drain n1 --ignore-daemonsets"], [""]]
+
+
+def test_deleted_workloads_and_nodes_get_no_action() -> None:
+    findings = replace(build_findings(), other_causes=[node_finding("slow_node", "gone")])
+    for remaining in (SPREAD_WEB, SERVER):
+        assert [action.title for action in add_plan(findings, build_cluster(TWO, remaining)).plan] == []
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes", "spec", "warning"),
+    [
+        (WEB, TWO, {"paused": True}, "paused"),
+        (WEB, TWO, {"strategy": {"type": "Recreate"}}, "unavailable"),
+        ("shop/statefulset/db", ["n1"], {}, "unavailable"),
+        ("shop/statefulset/db", TWO, {"updateStrategy": {"rollingUpdate": {"partition": 1}}}, "partition"),
+    ],
+)
+def test_warns_of_a_rollout_that_stalls_or_causes_an_outage(name: str, nodes, spec, warning: str) -> None:
+    objects = workload(name, nodes)
+    objects[0]["spec"] |= spec
+    assert warning in "".join(set_cpu(build_cluster(TWO, objects), name, "requests", 0.1, 0.5).notes)
+
+
+@pytest.mark.parametrize(("request_", "warning"), [(8, "node autoscaler"), (0.1, "gain is uncertain")])
+def test_warns_of_the_limits_of_weights_on_large_nodes(request_: float, warning: str) -> None:
+    [finding] = build_findings().findings
+    finding = replace(finding, contention=replace(finding.contention, requests_cores=(0.5, request_)))
+    findings = Findings(findings=[finding], cpu_usage=[usage(WEB, 0.3), usage(HOG, 12)])
+    groups = workload(WEB, TWO, container(request="500m")), workload(HOG, ["n1"], container(request=str(request_)))
+    action = first_action(findings, build_cluster({"n1": "16", "n2": "16"}, *groups))
+    assert warning in "".join(action.notes)
+
+
+def test_native_sidecar_that_the_metrics_omit_is_no_remedy() -> None:
+    web = workload(WEB, TWO, initContainers=[container("proxy", "200m", restartPolicy="Always")])
+    assert first_action(build_findings(), build_cluster(TWO, web, SERVER)).restarts == [WEB]
+
+
+def test_limit_next_to_a_large_sidecar_is_not_raised_twice() -> None:
+    reference = Reference(**dict.fromkeys(Reference.__struct_fields__, 1.0) | {"limit_cores": 2.2})
+    finding = Finding(cause="cpu_limit", victim=WEB, slowdown=1.0, reference=reference)
+    cluster = build_cluster(TWO, workload(WEB, TWO, container(limit="1"), container("proxy", limit="2")))
+    assert add_plan(Findings(other_causes=[finding], cpu_usage=[usage(WEB, 0.15, limit=3)]), cluster).plan == []
