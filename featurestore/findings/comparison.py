@@ -136,7 +136,7 @@ def _check_latency(
         state += " (no rule could be checked)" if is_deliberate is None and finding.aggressor else ""
     verdict, remaining = _judge(finding.slowdown or 0.0, change, None if has_ended else rows, level)
     findings = {
-        "fixed": f"{format_change(remaining)} of the slowdown of {format_change(finding.slowdown)} remains",
+        "fixed": f"the slowdown was {format_change(finding.slowdown)} and is now {format_change(remaining)}",
         "too_early": "the measurements are too few or too noisy to decide",
     }
     return conclude(verdict, f"{state}, and {findings.get(verdict, findings['fixed'])}.", change)

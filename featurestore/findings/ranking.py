@@ -151,7 +151,8 @@ class Coverage(msgspec.Struct, frozen=True):
         services: Number of workloads that have a latency metric or keep running.
         assessed_services: Number of those that were assessed by their latency.
         request_share: Their share of the requests that any metric counted, or None if there were none.
-        next_step: What would raise the number of assessed services most, or "".
+        next_step: What would raise the number of assessed services most, or "". If nothing was found in a history
+            that is too short, it says that first.
     """
 
     services: int

@@ -3,7 +3,7 @@
 import os
 import sys
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from time import monotonic
 from typing import TYPE_CHECKING, Annotated, Any
@@ -130,14 +130,18 @@ def utc_now() -> datetime:
 
 
 def parse_time(option: str, text: str | None) -> datetime | None:
-    """Parse the value of a time option: an RFC 3339 time, or a date, which means midnight UTC.
+    """Parse the value of a time option: an RFC 3339 time, a date (midnight UTC), or an age such as ``1h``.
 
     Raises:
         BadInput: If the value is malformed or has no time zone.
     """
+    from jobs.config.field_types import parse_duration
+
     if text is None:
         return None
     try:
+        if isinstance(age := parse_duration(text), timedelta):
+            return datetime.now(UTC) - age
         time = datetime.fromisoformat(text)
         if time.tzinfo is not None:
             return time.astimezone(UTC)
@@ -146,7 +150,7 @@ def parse_time(option: str, text: str | None) -> datetime | None:
         missing = " with a time zone"
     except (ValueError, OverflowError):  # Conversion to UTC can leave the years 1 to 9999.
         missing = ""
-    raise BadInput(f"{option}: {text!r} is not an RFC 3339 time{missing}, such as 2026-05-01T12:00:00Z")
+    raise BadInput(f"{option}: {text!r} is not an age (1h) or an RFC 3339 time{missing} (2026-05-01T12:00:00Z)")
 
 
 def warn(message: str) -> None:

@@ -46,7 +46,7 @@ def scan(
     ] = None,
     days: Annotated[float, typer.Option("--days", help="length of the period; fractions are allowed")] = 7.0,
     since: Annotated[
-        str | None, typer.Option("--since", metavar="TIME", help="start of the period (RFC 3339), instead of --days")
+        str | None, typer.Option("--since", metavar="TIME", help="start of the period: RFC 3339, or an age like 1h")
     ] = None,
     until: Annotated[
         str | None, typer.Option("--until", metavar="TIME", help="end of the period (RFC 3339); default: now")
@@ -125,8 +125,8 @@ def scan(
     The command finds the workloads that slow each other down, and ranks the remedies by the time that they recover.
     It also lists the workloads that it could not assess. It only reads the cluster, and ignores the settings file.
 
-    Findings change the exit code only with --fail-on-new. It is 3 if Prometheus is unavailable, or if --patches could
-    not write a patch for a change in the plan.
+    Findings change the exit code only with --fail-on-new. It is 3 if Prometheus is unavailable, if --patches could
+    not write a patch for a change in the plan, or if --fail-on-new could assess no workload.
     """
     from jobs.report.markdown import render_markdown
     from jobs.report.terminal import render_summary
@@ -181,7 +181,7 @@ def scan(
         typer.echo(render_rows(output_files.CSV_COLUMNS, output_files.list_csv_rows(findings), Format.csv), nl=False)
         if findings.not_assessed:
             warn(f"{len(findings.not_assessed):,} of {findings.workloads:,} workloads were not assessed; see -o json")
-        for note in findings.notes:
+        for note in filter(None, [findings.coverage.next_step if findings.coverage else "", *findings.notes]):
             warn(note)
     else:
         typer.echo(render_document(findings, Format(output.value)), nl=False)
@@ -196,6 +196,9 @@ def scan(
             warn(problem)
     if output is _Format.table and findings.plan and html is None and baseline is None:
         report("Add --html report.html for plots. To check a fix later, save -o json now and pass it to --baseline.")
+    if fail_on_new and not findings.assessed:
+        warn("--fail-on-new: no workload could be assessed, so nothing was checked")
+        raise typer.Exit(EXIT_PARTIAL)
     if fail_on_new and (findings.baseline.new_findings if findings.baseline else findings.findings):
         raise typer.Exit(EXIT_NEGATIVE)
     raise typer.Exit(EXIT_PARTIAL if written is not None and written.problems else EXIT_OK)

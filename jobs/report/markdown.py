@@ -20,6 +20,9 @@ def _blocks(findings: Findings, limit: int) -> Iterator[str]:
         yield _escape(
             f"{wording.format_period(findings.since, findings.until)}. {wording.describe_coverage(findings)}"
         )
+    if findings.breakdown:
+        summary, lines = wording.describe_breakdown(findings.breakdown, names)
+        yield "\n".join([_escape(summary), "", *(f"- **{label}:** {_escape(text)}" for label, text in lines)])
     if findings.baseline:
         yield f"### {wording.describe_comparison(findings.baseline)}"
         yield from _table(wording.OUTCOME_HEADERS, wording.list_outcomes(findings.baseline, names)[:limit])

@@ -200,6 +200,7 @@ def describe_result(findings: Findings) -> str:
         return "No workload could be assessed, so it is not known whether there are noisy neighbours."
     assessed = f"among the {count_noun(findings.assessed, 'workload')} that could be assessed"
     undecided = findings.count_pairs("suspected") + findings.count_pairs("unknown")
+    undecided -= sum(len(group.workloads) for group in findings.neighbours if group.reason == "low_usage")
     caveat = f", but the data cannot decide {count_noun(undecided, 'pair')}" if undecided else ""
     return f"No victim of a noisy neighbour was found {assessed}{caveat}."
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from difflib import get_close_matches
 from functools import partial
 from typing import Final
 
@@ -88,6 +89,11 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
     newest = store.read(lambda con: window_queries.choose_period(con, cluster, history.until, length, _MAX_WINDOWS))
     if newest is None:
         return ScanResult(Findings(notes=notes), history.source)
+    query = "SELECT DISTINCT split_part(workload, '/', 1) FROM windows"
+    present = {name for (name,) in store.read(lambda con: con.execute(query).fetchall())}
+    if options.namespaces and present.isdisjoint(options.namespaces):
+        closest = " or ".join(get_close_matches(options.namespaces[0], present, 1, 0))
+        raise BadInput(f"--namespace: no pod ran in {options.namespaces[0]} in this period; did you mean {closest}?")
     period = Period(history.since, history.until)
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
 

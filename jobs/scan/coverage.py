@@ -48,14 +48,17 @@ def add_coverage(findings: Findings, history: ScanHistory, assessments: pd.DataF
     ]
     step = max(_list_steps(sorted(services), not_assessed, history), key=lambda step: step[0])
     share = float(assessed["requests"].sum() / requests) if requests else None
+    steps, notes = [step[1]] if step[0] else [], history.store.read(lambda con: _check_length(con, history, services))
+    if not findings.findings:
+        steps, notes = notes + steps, []
     return msgspec.structs.replace(
         findings,
-        coverage=Coverage(len(services), len(assessed), share, step[1] if step[0] else ""),
+        coverage=Coverage(len(services), len(assessed), share, " ".join(steps)),
         not_assessed=not_assessed,
         latency_metrics={
             name: metric for name, metric in sorted(history.latency_metrics.items()) if name in services
         },
-        notes=[*history.store.read(lambda con: _check_length(con, history, services)), *findings.notes],
+        notes=notes + findings.notes,
     )
 
 

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 from jobs.cli import main
+from jobs.cli.common import parse_time
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.ports import free_port
 from tests.support.prometheus import needs_prometheus, start_prometheus
@@ -151,6 +152,7 @@ def test_explains_why_one_service_was_slow(scan: Scan) -> None:
     assert breakdown["lost_s"]["neighbours"] > 0.7 * sum(breakdown["lost_s"].values())
     result = scan("complete", "--workload", "shop/web", "--since", (END - timedelta(minutes=10)).isoformat())
     assert (result.code, "from 2026-03-02 11:45 UTC on" in result.out) == (0, True)
+    assert "**Suspect 1:** batch/hog" in scan("complete", "--workload", "shop/web", "-o", "markdown").out
     assert scan("complete", "--since", END.isoformat()).code == 2
 
 
@@ -180,6 +182,16 @@ def test_namespace_selects_victims_but_not_aggressors(scan: Scan) -> None:
     report = scan_json(scan, "complete", "--namespace", "shop")
     assert ([finding["aggressor"] for finding in report["findings"]], report["not_assessed"]) == ([HOG], [])
     assert scan_json(scan, "complete", "--namespace", "batch")["findings"] == []
+    result = scan("complete", "-n", "shpo")
+    assert (result.code, result.out, "did you mean shop?" in result.err) == (2, "", True)
+
+
+def test_time_can_be_an_age() -> None:
+    assert (datetime.now(UTC) - parse_time("--since", "1h30m")).total_seconds() == pytest.approx(5400, abs=60)
+
+
+def test_short_history_without_findings_says_so_at_the_top(scan: Scan) -> None:
+    assert "history is too short" in " ".join(scan("complete", "--days", "0.002").out.split("\n\n")[0].split())
 
 
 @pytest.mark.parametrize(
@@ -202,6 +214,7 @@ def test_without_latency_nothing_is_claimed(scan: Scan) -> None:
     assert result.code == 0
     assert result.out.startswith("No workload could be assessed")
     assert "No latency metric" in result.out
+    assert scan("no-latency", "--fail-on-new").code == 3
 
 
 def test_period_without_data_says_so(scan: Scan, tmp_path: Path) -> None:

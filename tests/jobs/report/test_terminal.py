@@ -1,6 +1,6 @@
 """The terminal summary is complete, fits 100 columns and stays short."""
 
-from featurestore.findings.ranking import Findings, read_findings
+from featurestore.findings.ranking import Findings, Neighbours, read_findings
 from jobs.report.terminal import render_summary
 from rules.remedies.plan import add_plan
 from tests.support.sample_findings import UNTIL, assessment, build_snapshot, pair
@@ -33,6 +33,11 @@ def test_names_cannot_control_the_terminal() -> None:
     text = render_summary(add_plan(read_findings(build_snapshot(web="\x1b[2J[bold]x\n"), "c1")))
     assert "\x1b" not in text
     assert "\\x1b[2J[bold]x\\n" in text
+
+
+def test_headline_does_not_count_idle_neighbours_as_undecided() -> None:
+    groups = [Neighbours("web", "unknown", reason, "", [reason]) for reason in ("low_usage", "inconclusive")]
+    assert "decide 1 pair." in " ".join(render_summary(Findings(workloads=3, assessed=1, neighbours=groups)).split())
 
 
 def test_nothing_assessed_is_not_reported_as_healthy() -> None:

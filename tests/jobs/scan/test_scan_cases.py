@@ -424,7 +424,7 @@ def test_a_refused_query_costs_only_its_metric(prometheus: str, scan: Scan) -> N
         findings = scan("plain", url=url, days=900 / 86_400).findings
     assert set(findings.latency_metrics) == {WEB, CART}
     for words in (f"{HTTP}_bucket was not used", "too short"):
-        assert sum(words in note for note in findings.notes) == 1
+        assert sum(words in note for note in (findings.coverage.next_step, *findings.notes)) == 1
 
 
 def test_reads_only_the_nodes_of_one_workload(options: dict[str, Any]) -> None:
