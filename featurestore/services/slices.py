@@ -76,6 +76,8 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str,
         expanded[np.searchsorted(neighbours, fit.neighbours.workload)] = values
         return expanded
 
+    is_running = cluster.activity.cluster_pods[neighbours] > 0
+    rows_while_running = is_running @ np.bincount(panel.window[rows], minlength=panel.n_windows)
     # In the second fit, other services explain away the part of an effect that reaches all nodes.
     remote = cluster.first_fits[fit.victim].remote_slowdowns
     return {
@@ -83,7 +85,7 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str,
         "aggressor": np.array(panel.workloads, object)[neighbours],
         "signal": np.full(count, signal, object),
         "is_used": cluster.activity.is_used[neighbours].any(axis=1),
-        "is_everywhere": overlaps.windows >= 0.9 * len(rows),
+        "is_everywhere": overlaps.windows >= 0.9 * rows_while_running,
         "has_contrast": overlaps.has_contrast,
         "activations": overlaps.windows,
         "shared_minutes": overlaps.minutes,
