@@ -155,17 +155,11 @@ class Comparison:
             weights = sum_blocks * (self._weigh(y * self.noise**-0.5, fitted, huber) / self.noise)
             scores, information = (weights * y) @ x * used, weights @ x**2 * used
             precision, assumed = np.diag(information.sum(axis=0)), np.zeros(x.shape[1])
-            return Estimate(
-                precision,
-                assumed,
-                scores.sum(axis=0),
-                scores,
-                information,
-                effects,
-                covariance,
-                projection,
-                inflation,
-            )
+            score = scores.sum(axis=0)
+            # The effect of a single incident lies in one block, and must not count as noise between the blocks.
+            scores -= information * score / (precision.diagonal() + 1e-12)
+            fit = effects, covariance, projection
+            return Estimate(precision, assumed, score, scores, information, *fit, inflation)
 
         x -= self.covariates @ projection
         carry = float(np.clip(follows @ (y[1:] * y[:-1]) / (y @ y + 1e-12), 0, 0.95))

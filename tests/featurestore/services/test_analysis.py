@@ -317,3 +317,9 @@ def test_job_that_runs_next_to_all_replicas_at_once_is_suspected() -> None:
     runs = [pod("job", node, cpu_cores=2 * noise(ord(node), 0.08))[HOG > 0] for node in "abcd"]
     pairs, _ = analyze(*replicas, *runs)
     assert (pairs["job"]["status"], blamed(pairs)) == ("observed", {"job"})
+
+
+def test_screening_keeps_the_suspect_of_one_short_incident() -> None:
+    incident = (np.arange(WINDOW_COUNT) // 4 == 25).astype(float)
+    replicas = [service("web", node, 1 + 0.15 * incident * (node == "a")) for node in "abcd"]
+    assert blamed(analyze(*replicas, pod("hog", "a", cpu_cores=incident))[0]) == {"hog"}
