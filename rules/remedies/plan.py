@@ -253,7 +253,7 @@ class _Planner:
         if self.cluster and any(map(self.cluster.is_deleted, (victim, aggressor))):
             return True
         if self.cluster and finding.cause in ("slow_node", "slow_replica"):
-            return finding.node not in self.cluster.view.nodes.index
+            return self.cluster.view.nodes.index.keys().isdisjoint(finding.node.split(", "))
         if finding.cause == "cpu_limit" and finding.reference and victim in self.usage:
             # The windows have the sum of all containers' limits, which a sidecar can dominate.
             total = next(each.limit_cores or 0.0 for each in self.findings.cpu_usage if each.workload == victim)
