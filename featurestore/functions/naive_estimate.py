@@ -11,7 +11,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from featurestore.array_types import Floats, Ints
-from featurestore.functions.types import VictimDesign
+from featurestore.functions.regression.victim_fit import fit_victim
+from featurestore.functions.types import EstimatorOptions, SparseFit, VictimDesign, to_sparse_fit
 
 #: Lower bound on a duration factor, as in the regression.
 _MIN_FACTOR = 0.2
@@ -48,6 +49,12 @@ class NaiveComparison:
     cold_beside: Floats
     cold_without: Floats
     alone: int
+
+
+def fit_and_compare(design: VictimDesign, options: EstimatorOptions) -> tuple[SparseFit, NaiveComparison]:
+    """Fit a victim and explain its naive estimates. Worker processes import this module, so keep its imports few."""
+    fit = to_sparse_fit(fit_victim(design, options))
+    return fit, decompose_naive_estimate(design, fit.co_runners, fit.slowdown, fit.baselines)
 
 
 def decompose_naive_estimate(

@@ -73,9 +73,17 @@ class EstimatorOptions:
     tolerance: float = 0.02
 
     def for_pooling(self) -> "EstimatorOptions":
-        """Return the options for one of several slices. They admit less data, because it adds up over the slices."""
+        """Return the options for one of several slices.
+
+        They admit less data, because it adds up over the slices. The solver stops early, as a Newton step follows.
+        """
         return replace(
-            self, pooled=True, min_rows=self.min_rows // 2, column_overlaps=self.column_overlaps / 3, valley_se=1.5
+            self,
+            pooled=True,
+            min_rows=self.min_rows // 2,
+            column_overlaps=self.column_overlaps / 3,
+            valley_se=1.5,
+            tolerance=0.5,
         )
 
 

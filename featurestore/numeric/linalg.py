@@ -54,7 +54,7 @@ class Cholesky:
 
     def solve(self, rhs: Floats) -> Floats:
         """Solve the linear system for a right-hand side of shape (p,) or (p, k)."""
-        solution: Floats = linalg.cho_solve((self.lower, True), rhs, check_finite=False)
+        solution: Floats = linalg.lapack.dpotrs(self.lower, rhs, lower=True)[0] if rhs.size else np.zeros(rhs.shape)
         return solution
 
     def inverse(self) -> Floats:

@@ -82,17 +82,15 @@ def fit_regression(
     row to half 0 or 1 of the data. Both have shape (n,).
     """
     result = run_irls(problem, options)
-    diverged = not (
-        np.all(np.isfinite(result.coefficients)) and result.scale <= _DIVERGENCE_FACTOR * result.null_scale
-    )
-    if problem.end_correction is None or not diverged:
+    if problem.end_correction is None or _is_stable(result):
         estimate = _estimate_uncertainty(problem, result, error_cluster, half, options)
-        if estimate is not None and options.pooled and not diverged:
-            point = _shrink(estimate.slowdown, np.sqrt(estimate.variance[len(estimate.beta) :]))
-            estimate = _estimate_uncertainty(problem, result, error_cluster, half, options, point)
         if estimate is not None:
             return estimate
     return fit_regression(replace(problem, end_correction=None), error_cluster, half, options)
+
+
+def _is_stable(result: SolverResult) -> bool:
+    return bool(np.all(np.isfinite(result.coefficients))) and result.scale <= _DIVERGENCE_FACTOR * result.null_scale
 
 
 def _shrink(slowdown: Floats, se: Floats) -> Floats:
@@ -140,16 +138,20 @@ def _estimate_uncertainty(
         for gram, mask in zip(grams, half_masks, strict=True):
             gram[q:, q:] += result.correction_weight * problem.end_correction.gram(terms, mask)
 
+    cholesky = Cholesky(grams[0] + grams[1], penalty)
+    variance = cholesky.inverse_diagonal() * dispersion
+    if options.pooled and point is None and _is_stable(result):
+        point = _shrink(coefficients[q:], np.sqrt(variance[q:]))
+        return _estimate_uncertainty(problem, result, error_cluster, half, options, point)
+
     halves = []
     for index, gram in enumerate(grams):
         half_cholesky = Cholesky(gram, penalty)
         step = half_cholesky.solve(scores[index::2].sum(axis=0) + prior_score)
         halves.append(((coefficients + step)[q:], half_cholesky.marginal_precision(q) / dispersion))
 
-    cholesky = Cholesky(grams[0] + grams[1], penalty)
-    variance = cholesky.inverse_diagonal() * dispersion
     step = np.zeros(len(penalty)) if point is None else cholesky.solve(scores.sum(axis=0) + prior_score)
-    cluster_influence = (scores[::2] + scores[1::2]) @ cholesky.solve(np.eye(len(penalty))[:, q:])
+    cluster_influence = cholesky.solve((scores[::2] + scores[1::2]).T)[q:].T
     return RegressionEstimate(
         beta=result.coefficients[:q],
         slowdown=(coefficients + step)[q:],

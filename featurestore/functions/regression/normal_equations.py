@@ -41,7 +41,7 @@ class CovariateMatrix:
 
     def transpose_dot(self, values: Floats) -> Floats:
         """Return ``X.T @ values`` for values of shape (n,)."""
-        return np.concatenate([self.sparse.T @ values, values @ self.dense])
+        return np.concatenate([_transpose_dot(self.sparse, values), values @ self.dense])
 
     def cross(self, other: csr_array, weight: Floats) -> Floats:
         """Return ``other.T @ diag(weight) @ X`` for a sparse matrix with n rows."""
@@ -97,7 +97,7 @@ def compute_gram(covariates: CovariateMatrix, jacobian: csr_array, weight: Float
 
 def compute_score(covariates: CovariateMatrix, jacobian: csr_array, values: Floats) -> Floats:
     """Return the right-hand side of the normal equations, ``[X, J].T @ values``, shape (p,)."""
-    return np.concatenate([covariates.transpose_dot(values), jacobian.T @ values])
+    return np.concatenate([covariates.transpose_dot(values), _transpose_dot(jacobian, values)])
 
 
 def compute_group_scores(
@@ -110,9 +110,12 @@ def compute_group_scores(
     return np.hstack([covariates.cross(groups, values), weighted_product(groups, jacobian, values)])
 
 
+def _transpose_dot(matrix: csr_array, values: Floats) -> Floats:
+    """Return ``matrix.T @ values``. For a typical victim, SciPy takes longer to transpose than to multiply."""
+    return weighted_product(matrix, np.ones((len(values), 1)), values)[:, 0]
+
+
 def _csr_arrays(matrix: csr_array) -> tuple[Indices, Indices, Floats]:
     """Return a CSR matrix's indptr, indices and data, with the types that the Numba kernels are compiled for."""
-    indptr, indices = (
-        array.astype(np.int64, copy=False).view(np.uint64) for array in (matrix.indptr, matrix.indices)
-    )
-    return indptr, indices, matrix.data
+    indptr, indices = np.asarray(matrix.indptr, np.int64), np.asarray(matrix.indices, np.int64)
+    return indptr.view(np.uint64), indices.view(np.uint64), matrix.data

@@ -20,10 +20,9 @@ from featurestore.functions.attribution.matching import attribute_activations, s
 from featurestore.functions.features.activation_arrays import Activations, build_activations, sort_by_start
 from featurestore.functions.features.design_matrix import add_pressure_covariates, compute_exposure, iter_designs
 from featurestore.functions.features.exposure import Exposure
-from featurestore.functions.naive_estimate import NaiveComparison, decompose_naive_estimate
+from featurestore.functions.naive_estimate import NaiveComparison, fit_and_compare
 from featurestore.functions.pooling import Evidence
-from featurestore.functions.regression.victim_fit import fit_victim
-from featurestore.functions.types import EstimatorOptions, SparseFit, VictimDesign, to_sparse_fit
+from featurestore.functions.types import SparseFit
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.numeric.parallel_map import map_ordered
 from featurestore.profiles import activation_usage, classifier, function_profiles
@@ -42,7 +41,7 @@ from featurestore.training.engines.cluster_traits import apply_traits, find_trai
 _PREFETCH_VICTIMS = 16
 #: Fits of this size use processes, because threads spend much of their time waiting for the GIL. Smaller fits use
 #: threads, which start at once and need less memory.
-_MIN_ACTIVATIONS_FOR_PROCESSES = 2_000_000
+_MIN_ACTIVATIONS_FOR_PROCESSES = 200_000
 
 
 class PreparedData(NamedTuple):
@@ -143,7 +142,7 @@ def _fit_victims(
     activations: Activations, exposure: Exposure, options: TrainingOptions, progress: Progress
 ) -> tuple[list[SparseFit], list[NaiveComparison]]:
     results = map_ordered(
-        partial(_fit_and_compare, options=options.estimation),
+        partial(fit_and_compare, options=options.estimation),
         iter_designs(activations, exposure, options.estimation.column_overlaps),
         options.threads,
         _PREFETCH_VICTIMS,
@@ -155,11 +154,6 @@ def _fit_victims(
         comparisons.append(comparison)
         progress(len(fits), len(activations.functions))
     return fits, comparisons
-
-
-def _fit_and_compare(design: VictimDesign, options: EstimatorOptions) -> tuple[SparseFit, NaiveComparison]:
-    fit = to_sparse_fit(fit_victim(design, options))
-    return fit, decompose_naive_estimate(design, fit.co_runners, fit.slowdown, fit.baselines)
 
 
 def _collect_evidence(
