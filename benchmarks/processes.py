@@ -1,6 +1,7 @@
 """Child processes for benchmarks, and their memory use."""
 
 import multiprocessing
+import os
 import re
 import subprocess
 import time
@@ -54,14 +55,39 @@ def wait_for_peak_memory_mib(process: subprocess.Popen[bytes]) -> float:
     """Wait for a process to succeed, and return the peak resident memory of it and its children together, in MiB."""
     peak = 0.0
     while process.poll() is None:
-        with suppress(OSError, ValueError):  # One of the processes has just ended.
-            lists = Path(f"/proc/{process.pid}/task").glob("*/children")
-            children = [int(pid) for path in lists for pid in path.read_text(encoding="utf-8").split()]
-            peak = max(peak, sum(read_memory_mib("VmRSS", pid) for pid in (process.pid, *children)))
+        peak = max(peak, _read_total_memory_mib(process.pid))
         time.sleep(0.1)
     if process.returncode:
         raise subprocess.CalledProcessError(process.returncode, process.args)
     return peak
+
+
+def run_with_peak_memory(function: Callable[..., T], *args: object) -> tuple[T, float]:
+    """Call a function in a new process. Return its result, and the peak memory including child processes, in MiB."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        pid, peak = pool.submit(os.getpid).result(), 0.0
+        call = pool.submit(function, *args)
+        while not call.done():
+            peak = max(peak, _read_total_memory_mib(pid))
+            time.sleep(0.1)
+        return call.result(), max(peak, read_memory_mib("VmHWM", pid))
+
+
+def _read_total_memory_mib(parent: int) -> float:
+    """Return the resident memory of a process and its children, or 0 if one of them has just ended."""
+    with suppress(OSError, ValueError):
+        lists = Path(f"/proc/{parent}/task").glob("*/children")
+        children = [int(pid) for path in lists for pid in path.read_text(encoding="utf-8").split()]
+        # Until a new child executes its own program, it reports the memory of its parent.
+        command = Path(f"/proc/{parent}/cmdline").read_bytes()
+        started = [pid for pid in children if Path(f"/proc/{pid}/cmdline").read_bytes() != command]
+        return sum(read_memory_mib("VmRSS", pid) for pid in (parent, *started))
+    return 0.0
+
+
+def total_cpu_seconds() -> float:
+    """Return the CPU time of this process and of its children that have ended."""
+    return sum(os.times()[:4])
 
 
 def peak_memory_mib() -> float:

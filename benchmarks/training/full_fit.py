@@ -1,7 +1,7 @@
 """One full fit of ten million activations, from the store to the published snapshot.
 
 The simulated history has 1,000 functions on 100 nodes over ten days. Each round trains in a new process, so the peak
-memory is that of training alone, including DuckDB. The baseline is a stable sort of as many start and end times on
+memory is that of training and its worker processes. The baseline is a stable sort of as many start and end times on
 one core, which makes results from different machines comparable.
 """
 
@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from benchmarks.processes import peak_memory_mib, run_in_subprocess
+from benchmarks.processes import run_in_subprocess, run_with_peak_memory, total_cpu_seconds
 from benchmarks.reporting import ROUNDS, Figure, summarize
 from benchmarks.simulation import histories
 from featurestore.store.database import Store
@@ -33,17 +33,16 @@ WARM_UP_SIZE = (20_000, 20, 3)
 
 
 class TrainingCost(NamedTuple):
-    """Wall time, CPU time and peak memory of one training run."""
+    """Wall time and CPU time of one training run."""
 
     seconds: float
     cpu_seconds: float
-    peak_mib: float
 
 
 def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
     """Measure a full fit of ``10,000,000 * scale`` activations. Each round starts from a copy of the same store."""
     activations, functions, nodes = history_size(scale)
-    costs = []
+    costs, peaks = [], []
     with tempfile.TemporaryDirectory(prefix="learning-at-once-") as name:
         warm_up, original, copy = (Path(name, part) for part in ("warm-up", "original", "copy"))
         create_store(warm_up, *WARM_UP_SIZE)
@@ -53,10 +52,12 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
         for _ in range(rounds):
             shutil.copytree(original, copy)
             os.sync()  # Otherwise the first transaction would wait until the copy is flushed.
-            costs.append(run_in_subprocess(train_locally, copy))
+            cost, peak = run_with_peak_memory(train_locally, copy)
+            costs.append(cost)
+            peaks.append(peak)
             shutil.rmtree(copy)
             sort_seconds.append(_time_sort(count))
-    seconds, cpu_seconds, peaks = zip(*costs, strict=True)
+    seconds, cpu_seconds = zip(*costs, strict=True)
     duration, baseline = summarize(seconds), summarize(sort_seconds).median
     ratio, cpu = duration.median / baseline, summarize(cpu_seconds).median
     return [
@@ -102,9 +103,9 @@ def build_settings(directory: Path) -> Settings:
 
 def train_locally(directory: Path) -> TrainingCost:
     """Run a full fit with the local engine."""
-    wall_start, cpu_start = time.perf_counter(), time.process_time()
+    wall_start, cpu_start = time.perf_counter(), total_cpu_seconds()
     learn.run_training(build_settings(directory), "bench", now=lambda: END, full=True)
-    return TrainingCost(time.perf_counter() - wall_start, time.process_time() - cpu_start, peak_memory_mib())
+    return TrainingCost(time.perf_counter() - wall_start, total_cpu_seconds() - cpu_start)
 
 
 def _time_sort(activations: int) -> float:

@@ -1,17 +1,16 @@
 """Peak memory of training on a history that is too long for a single fit.
 
 The simulated history has 1,000 functions on 100 nodes and a million activations per day. Each day is imported from a
-Parquet file. Training runs in a separate process, so the peak is that of training alone, including DuckDB.
+Parquet file. Training runs in a separate process, so the peak is that of training and its worker processes.
 """
 
 import tempfile
-import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pyarrow.parquet as pq
 
-from benchmarks.processes import peak_memory_mib, run_in_subprocess
+from benchmarks.processes import peak_memory_mib, run_with_peak_memory, total_cpu_seconds
 from benchmarks.reporting import Figure
 from benchmarks.simulation import histories
 from jobs.config import LearnSettings, Settings, StoreSettings
@@ -60,7 +59,7 @@ def _measure(days: int, scale: float, functions: int, *, daily: bool) -> Figure:
             file = Path(directory, "day.parquet")
             pq.write_table(rows, file)
             importing.import_files(settings, "activations", [file], cluster="bench", now=lambda at=at: at)  # type: ignore[misc]
-        peak, cpu_seconds = run_in_subprocess(_train, Path(directory), scale, ends if daily else ends[-1:])
+        cpu_seconds, peak = run_with_peak_memory(_train, Path(directory), scale, ends if daily else ends[-1:])
     return Figure(
         f"peak memory of training on {count:,} activations{' day by day' if daily else ''}",
         peak,
@@ -77,12 +76,12 @@ def _settings(directory: Path, scale: float) -> Settings:
     return Settings(store=StoreSettings(path=directory / "history.duckdb"), learn=learning)
 
 
-def _train(directory: Path, scale: float, ends: list[datetime]) -> tuple[float, float]:
-    """Train at each of the times, and return the peak memory in MiB and the CPU seconds."""
+def _train(directory: Path, scale: float, ends: list[datetime]) -> float:
+    """Train at each of the times, and return the CPU seconds."""
     settings = _settings(directory, scale)
     for end in ends:
-        started = time.process_time()
+        started = total_cpu_seconds()
         report = learn.run_training(settings, "bench", now=lambda at=end: at)  # type: ignore[misc]
-        seconds, peak = time.process_time() - started, peak_memory_mib()
+        seconds, peak = total_cpu_seconds() - started, peak_memory_mib()
         print(f"{end:%m-%d}: {report.activations:,} activations, CPU {seconds:.0f} s, {peak:,.0f} MiB", flush=True)
-    return peak_memory_mib(), time.process_time()
+    return total_cpu_seconds()

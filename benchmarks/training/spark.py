@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from benchmarks.processes import peak_memory_mib, run_in_subprocess
+from benchmarks.processes import peak_memory_mib, run_in_subprocess, run_with_peak_memory
 from benchmarks.reporting import ROUNDS, Figure, summarize
 from benchmarks.training.full_fit import (
     END,
@@ -83,15 +83,16 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
         for _ in range(rounds):
             _copy_history(large, measured)
             _copy_history(small, warm_up)
-            local_runs.append(run_in_subprocess(_train_locally, warm_up, measured))
+            local_runs.append(run_with_peak_memory(_train_locally, warm_up, measured))
             _copy_history(small, warm_up)
             spark_runs.append(run_in_subprocess(_train_on_spark, warm_up, measured))
         store = Store(build_settings(measured).store.path)
         spark_model, local_model = store.read(lambda con: models.list_models(con, "bench"))[:2]  # Newest first.
         difference = _compare_pair_tables(store, local_model, spark_model)
-    local, spark = (summarize([result.seconds for result in runs]) for runs in (local_runs, spark_runs))
+    local = summarize([cost.seconds for cost, _ in local_runs])
+    spark = summarize([result.seconds for result in spark_runs])
     ratio = spark.median / local.median
-    local_peak = max(result.peak_mib for result in local_runs)
+    local_peak = max(peak for _, peak in local_runs)
     driver_peak = max(result.driver_peak_mib for result in spark_runs)
     return [
         Figure("Spark start-up", summarize([result.startup_seconds for result in spark_runs]).median, "s"),
