@@ -20,7 +20,6 @@ from sklearn.ensemble import ExtraTreesRegressor
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.functions.pairs.ordered_probit import fit_ordered_probit, harm_probability
 from featurestore.functions.types import PairEvidence, PairPredictions
-from pipeline.cpu_limit import available_cpus
 
 #: With fewer informative pairs, nothing is predicted.
 _MIN_PAIRS = 40
@@ -32,7 +31,6 @@ _BATCH_PAIRS = 20_000
 #: Prior standard deviations of the coefficient groups: victim effects, aggressor effects, victim slopes, the victim's
 #: profile, the aggressor's profile, products of the same resource, and products of all resources.
 _GROUP_SD = np.array([0.8, 0.3, 0.7, 0.2, 0.4, 0.6, 0.1])
-_THREADS = min(4, available_cpus())
 #: Candidate weights of the trees in the blend.
 _TREE_WEIGHTS = np.linspace(0.0, 0.5, 6)
 
@@ -189,9 +187,8 @@ def _predict_trees(label: Floats, weight: Floats, observed: Mask, resources: Flo
     own, other = resources[victim], resources[aggressor]
     features = np.concatenate([own, other, own * other, score.reshape(-1, 1)], axis=1).astype(np.float32)
     rows = np.flatnonzero(observed.ravel())
-    forest = ExtraTreesRegressor(
-        100, min_samples_leaf=8, max_features=0.5, bootstrap=True, random_state=0, n_jobs=_THREADS
-    )
+    # With `n_jobs`, scikit-learn's threads race on the warning filters, and can then print a warning for every tree.
+    forest = ExtraTreesRegressor(100, min_samples_leaf=8, max_features=0.5, bootstrap=True, random_state=0)
     forest.fit(features[rows], label.ravel()[rows], sample_weight=weight.ravel()[rows])
     total, n_trees = np.zeros(len(features)), np.zeros(len(features))
     for tree, bag in zip(forest.estimators_, forest.estimators_samples_, strict=True):
