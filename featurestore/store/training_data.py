@@ -100,10 +100,12 @@ def read_histogram(con: DuckDBPyConnection, cluster: str) -> Histogram:
     return Histogram(*(to_ints(column, 0) for column in table.columns))
 
 
-def count_activations(con: DuckDBPyConnection, cluster: str, span: Period) -> int:
+def count_activations(
+    con: DuckDBPyConnection, cluster: str, span: Period, collected_after: datetime = EARLIEST_TIME
+) -> int:
     """Count the activations that started in a time range, without the checkpoints of stream jobs."""
-    query = 'SELECT count(*) FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ?'
-    [[count]] = con.execute(query, [cluster, span.since, span.until]).fetchall()
+    query = 'SELECT count(*) FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ? AND collected > ?'
+    [[count]] = con.execute(query, [cluster, span.since, span.until, collected_after]).fetchall()
     return int(count)
 
 

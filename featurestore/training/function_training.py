@@ -19,7 +19,7 @@ from featurestore.registry.slices import Slice
 from featurestore.store import lineage_and_pods, queries, training_data
 from featurestore.store.activation_staging import split_resource_usage, write_resource_usage
 from featurestore.store.database import Store
-from featurestore.training.config import MICROSECOND, TrainingConfig
+from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros
 from featurestore.training.engines.base import Engine, Progress, SliceFit, SliceSummary, TrainingResult
 from featurestore.training.engines.cluster_traits import add_declared
 from featurestore.training.engines.output_tables import empty_tables
@@ -63,6 +63,7 @@ def train_functions(
     is_idle = newest is None or period.until - newest > timedelta(hours=1)
     while True:
         plan = plan_slices(store, cluster, now, config, full=full and not damage)
+        late = _describe_late_data(store, plan.final, previous) if previous else []
         fits = engine.fit_slices(store, cluster, plan.to_fit, plan.options, progress)
         for part in plan.to_fit:
             _save_fit(store, cluster, part, next(fits))
@@ -74,7 +75,7 @@ def train_functions(
                 inputs = compute_fingerprint((stored, _describe(declarations), is_idle, config.period, options))
                 is_current = previous is not None and previous.metrics.get("inputs") == inputs
                 if previous is not None and is_current and not n_fitted and not full:
-                    return store.read(partial(_read_previous_result, model=previous)), ""
+                    return store.read(partial(_read_previous_result, model=previous, notes=late)), ""
                 summary = _pool(store, stored, config)
                 break
             except slices.DamagedSlice as error:
@@ -92,7 +93,7 @@ def train_functions(
         reason = f"new data or settings: fitted {n_fitted:,} of {max(n_fitted, len(stored)):,} slices"
     else:
         reason = "the slices, the declarations or the concurrency in the last hour changed"
-    return replace(result, metrics={**result.metrics, "inputs": inputs, "damage": damage}), reason
+    return replace(result, metrics={**result.metrics, "inputs": inputs, "damage": damage + late}), reason
 
 
 def read_declarations(con: DuckDBPyConnection, cluster: str, period: Period) -> Declarations:
@@ -114,6 +115,17 @@ def _describe(declarations: Declarations) -> object:
         declarations.lineage.to_pylist(),
         sorted(set(map(repr, capacities.to_pylist()))),
     )
+
+
+def _describe_late_data(store: Store, final: Sequence[Slice], previous: Model) -> list[str]:
+    """Return a note for each final slice that has received activations since the previous model."""
+    count = partial(training_data.count_activations, cluster=previous.cluster, collected_after=previous.created)
+    return [
+        f"{n_late:,} late activations from before {span.until:%Y-%m-%d %H:%M} UTC are not used, because that period"
+        " is too old to be fitted again"
+        for span in (Period(from_micros(part.since), from_micros(part.until)) for part in final)
+        if (n_late := store.read(partial(count, span=span)))
+    ]
 
 
 def _save_fit(store: Store, cluster: str, part: Slice, fit: SliceFit) -> None:
@@ -157,9 +169,9 @@ def _pool(store: Store, parts: Sequence[Slice], config: TrainingConfig) -> Slice
     return pooled
 
 
-def _read_previous_result(con: DuckDBPyConnection, model: Model) -> TrainingResult:
+def _read_previous_result(con: DuckDBPyConnection, model: Model, notes: list[str]) -> TrainingResult:
     tables = models.read_activation_tables(con, model, empty_tables())
-    metrics = {**model.metrics, "pairs": count_statuses(tables["pairs"]), "damage": []}
+    metrics = {**model.metrics, "pairs": count_statuses(tables["pairs"]), "damage": notes}
     return TrainingResult(
         tables, metrics, changed=False, details=models.read_activation_tables(con, model, FIT_TABLES)
     )

@@ -12,7 +12,7 @@ from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from featurestore.training import function_training
 from featurestore.training.engines.local import LocalEngine
-from jobs.config import Settings, StoreSettings
+from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import importing, learn
 from tests.support.history import BEGIN, BEGIN_US, build_activations, ingest_rows
 
@@ -106,6 +106,22 @@ def test_late_data_refits_the_slices_that_read_it(installation, fresh):
     installation.learn(11, pa.concat_tables([rows[:700], rows[703:]]))
     assert installation.learn(11.001, rows[700:703]) == fresh
     assert installation.fitted == [0, 3]
+
+
+def test_late_data_for_a_final_slice_is_reported(installation, monkeypatch):
+    monkeypatch.setattr(function_training, "MAX_SLICES", 2)
+    rows = simulate(range(11))
+    before = installation.learn(11, rows[3:])
+    assert installation.learn(11.001, rows[:3]) == before
+    assert "; 3 late activations" in installation.report.message
+
+
+def test_changed_settings_leave_no_trace(installation, fresh):
+    default = installation.settings
+    installation.settings = Settings(store=default.store, learn=LearnSettings(min_effect=0.2))
+    installation.learn(11, simulate(range(11)))
+    installation.settings = default
+    assert installation.learn(11.001) == fresh and installation.fitted == [0, 3, 6, 9]
 
 
 def test_a_run_continues_after_a_crash_between_two_slices(installation, fresh):

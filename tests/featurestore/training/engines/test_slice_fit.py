@@ -13,6 +13,7 @@ from featurestore.training.engines.base import TrainingData, TrainingOptions
 from featurestore.training.engines.output_tables import build_concurrency_table, table_schema
 from featurestore.training.engines.slice_fit import fit_slice, prepare_data
 from featurestore.training.engines.slice_pooling import Declarations, build_model
+from jobs.config import LearnSettings
 from tests.support.history import BEGIN_US, simulate_history
 
 OPTIONS = TrainingOptions()
@@ -233,6 +234,10 @@ def test_worker_processes_give_the_same_result_as_threads(simulated, trained, mo
     result = train(training_data(simulated), replace(OPTIONS, threads=2))
     assert result.tables["pairs"].num_rows > 0
     assert result.tables["pairs"].equals(trained.tables["pairs"])
+
+
+def test_a_full_slice_is_fitted_in_worker_processes():
+    assert LearnSettings().activations / 2 >= slice_fit._MIN_ACTIVATIONS_FOR_PROCESSES
 
 
 def test_empty_window_gives_empty_tables(simulated):
