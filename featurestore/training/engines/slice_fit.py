@@ -40,8 +40,8 @@ from featurestore.training.engines.cluster_traits import apply_traits, find_trai
 #: Victims prepared ahead of the workers. The largest victims take about 50 times as long as typical ones.
 _PREFETCH_VICTIMS = 16
 #: Fits of this size use processes, because threads spend much of their time waiting for the GIL. Smaller fits use
-#: threads, which start at once and need less memory.
-_MIN_ACTIVATIONS_FOR_PROCESSES = 200_000
+#: threads, which start at once and need less memory. Each victim costs as much as the second number of activations.
+_MIN_ACTIVATIONS_FOR_PROCESSES, _ACTIVATIONS_PER_VICTIM = 400_000, 1_000
 
 
 class PreparedData(NamedTuple):
@@ -75,6 +75,7 @@ def fit_slice(data: TrainingData, options: TrainingOptions, progress: Progress =
         activations = replace(activations, is_training_row=activations.is_training_row & in_slice)
         last_start = int(activations.start.max(where=in_slice, initial=data.since))
         exposure = compute_exposure(activations, options.threads)
+        _release_freed_memory()
         pending = {
             "function_stats": pool.submit(output_tables.build_function_stats, activations, in_slice),
             "latencies": pool.submit(output_tables.build_latency_table, activations),
@@ -112,6 +113,12 @@ def fit_slice(data: TrainingData, options: TrainingOptions, progress: Progress =
     return summary, resource_usage
 
 
+def _release_freed_memory() -> None:
+    """Return freed memory to the operating system. The allocators would otherwise hold more with every slice."""
+    pa.default_memory_pool().release_unused()
+    pa.system_memory_pool().release_unused()  # This is the C library's allocator, which NumPy uses.
+
+
 def prepare_data(data: TrainingData, options: TrainingOptions) -> PreparedData:
     """Find the node of each activation, measure its resource usage, and convert the records to NumPy arrays."""
     records = sort_by_start(data.activations)
@@ -141,12 +148,13 @@ def _started_in(start: Ints, data: TrainingData) -> Mask:
 def _fit_victims(
     activations: Activations, exposure: Exposure, options: TrainingOptions, progress: Progress
 ) -> tuple[list[SparseFit], list[NaiveComparison]]:
+    size = len(activations) + _ACTIVATIONS_PER_VICTIM * len(activations.functions)
     results = map_ordered(
         partial(fit_and_compare, options=options.estimation),
         iter_designs(activations, exposure, options.estimation.column_overlaps),
         options.threads,
         _PREFETCH_VICTIMS,
-        processes=len(activations) >= _MIN_ACTIVATIONS_FOR_PROCESSES,
+        processes=size >= _MIN_ACTIVATIONS_FOR_PROCESSES,
     )
     fits, comparisons = [], []
     for fit, comparison in results:
