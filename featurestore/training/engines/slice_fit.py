@@ -75,7 +75,6 @@ def fit_slice(data: TrainingData, options: TrainingOptions, progress: Progress =
         activations = replace(activations, is_training_row=activations.is_training_row & in_slice)
         last_start = int(activations.start.max(where=in_slice, initial=data.since))
         exposure = compute_exposure(activations, options.threads)
-        _release_freed_memory()
         pending = {
             "function_stats": pool.submit(output_tables.build_function_stats, activations, in_slice),
             "latencies": pool.submit(output_tables.build_latency_table, activations),
@@ -111,12 +110,6 @@ def fit_slice(data: TrainingData, options: TrainingOptions, progress: Progress =
         tables=tables,
     )
     return summary, resource_usage
-
-
-def _release_freed_memory() -> None:
-    """Return freed memory to the operating system. The allocators would otherwise hold more with every slice."""
-    pa.default_memory_pool().release_unused()
-    pa.system_memory_pool().release_unused()  # This is the C library's allocator, which NumPy uses.
 
 
 def prepare_data(data: TrainingData, options: TrainingOptions) -> PreparedData:

@@ -118,7 +118,7 @@ def test_late_data_for_a_final_slice_is_reported(installation, monkeypatch):
 
 def test_changed_settings_leave_no_trace(installation, fresh):
     default = installation.settings
-    installation.settings = Settings(store=default.store, learn=LearnSettings(min_effect=0.2))
+    installation.settings = Settings(store=default.store, learn=LearnSettings(activations=1_500))
     installation.learn(11, simulate(range(11)))
     installation.settings = default
     assert installation.learn(11.001) == fresh and installation.fitted == [0, 3, 6, 9]
