@@ -111,8 +111,9 @@ class LatencyReader:
         candidates = defaultdict[str, list[_Scrape]](list)
         for signal in signals:
             with skip_if_refused(signal.family, self.notes, too_large=len(self._grid) == 1):
-                for scrape in self._read_scrapes(signal):
-                    candidates[self._history.find_workload(scrape.pod)].append(scrape)
+                for match in self._split_matchers(signal):
+                    for scrape in self._read_scrapes(signal, match):
+                        candidates[self._history.find_workload(scrape.pod)].append(scrape)
         self.unmatched -= {scrape.signal.family.name for scrapes in candidates.values() for scrape in scrapes}
         chosen = {name: _choose_scrapes(scrapes, previous.get(name)) for name, scrapes in candidates.items()}
         for workload, scrapes in chosen.items():
@@ -166,10 +167,15 @@ class LatencyReader:
                 return {tuple(sorted(series.labels.items())) for series in result}
         return set()
 
-    def _read_scrapes(self, signal: LatencySignal) -> Iterator[_Scrape]:
-        family, match = signal.family, self._options.match
-        if self._options.nodes and signal.names_pod_directly and len(self._namespaces) <= 2 * _MAX_LISTED:
-            match = join_matchers(match, match_any("pod", self._namespaces))
+    def _split_matchers(self, signal: LatencySignal) -> list[str]:
+        """Return the matchers of each query. If only a few nodes are read, they list the pods of those."""
+        match, pods, size = self._options.match, sorted(self._namespaces), 2 * _MAX_LISTED
+        if not (self._options.nodes and signal.names_pod_directly and len(pods) <= 10 * size):
+            return [match]
+        return [join_matchers(match, match_any("pod", pods[at : at + size])) for at in range(0, len(pods), size)]
+
+    def _read_scrapes(self, signal: LatencySignal, match: str) -> Iterator[_Scrape]:
+        family = signal.family
         counts, totals = (self._read_totals(signal, counter) for counter in family.build_counters(match))
         scrapes: dict[tuple[PodName, tuple[str, ...]], _Scrape] = {}
         in_milliseconds = self._find_milliseconds(signal, match)
