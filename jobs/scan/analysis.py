@@ -61,7 +61,7 @@ def run_scan(
     start_task: StartTask = lambda name, unit: lambda done, total: None,
     announce: Callable[[str], None] = lambda message: None,
 ) -> ScanResult:
-    """Read a cluster's history from Prometheus and analyse it. `announce` is told the size of a long scan.
+    """Read a cluster's history from Prometheus and analyse it. `announce` receives the size of a long scan.
 
     Raises:
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.

@@ -206,7 +206,7 @@ def open_history(
 ) -> Iterator[ScanHistory]:
     """Read a cluster's windows from Prometheus, except those that an earlier scan has cached.
 
-    Other scans that use the same cache wait until the context ends. `announce` is told the size of a long scan.
+    Other scans that use the same cache wait until the context ends. `announce` receives the size of a long scan.
 
     For a fixed `options.until` in the past and an empty cache, the requests are the same in every run.
 
