@@ -76,9 +76,11 @@ def serve_prometheus(nodes: int, pods: int) -> AbstractContextManager[str]:
     node_series = [b'{"metric":{"node":"node-%d"},"values":[' % number for number in range(nodes)]
 
     def reply(request: ReceivedRequest) -> Reply:
-        query = request.query.get("query", "")
+        query, metrics = request.query.get("query", ""), (CPU, MEMORY, *NETWORK, *DISK, *THROTTLING)
+        if request.path.endswith("/__name__/values"):
+            return Reply(json.dumps({"status": "success", "data": metrics}))
         if "start" not in request.query:
-            names = (CPU, MEMORY, *NETWORK, *DISK, *THROTTLING) if "by (__name__" in query else ()
+            names = metrics if "by (__name__" in query else ()
             counts = [{"metric": {"__name__": name, "container": "c"}, "value": [0, str(pods)]} for name in names]
             return Reply(json.dumps({"status": "success", "data": {"resultType": "vector", "result": counts}}))
         series = pod_series if "container_" in query else node_series if "node_" in query else []
