@@ -55,6 +55,8 @@ _MIN_SCREENED_ROWS = 400
 _PRIOR_BLOCKS = 8.0
 #: An effect other than a neighbour's is reported if it is this large, and this many standard errors above zero.
 _MIN_CLEAR_EFFECT, _MIN_CLEAR_Z = 0.05, 4.0
+#: Two workloads are on one schedule if the changes in their activity have at least this correlation.
+_SAME_SCHEDULE = 0.9
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,11 +267,15 @@ def penalize_coincidence(blocks: Floats) -> Floats:
 
 
 def _find_remote_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping[int, float]:
-    """Return the slowdowns that the placebos show clearly, by workload."""
+    """Return the slowdowns that the placebos show clearly, by workload. Those on one schedule are tested together."""
     first = len(over_time.effects) - len(design.placebo_workload)
+    workloads, columns, owner = np.unique(design.placebo_workload, return_index=True, return_inverse=True)
+    changes = np.diff(design.placebos[:, columns], axis=0)
+    changes /= np.linalg.norm(changes, axis=0) + 1e-12
+    is_alike = (changes.T @ changes > _SAME_SCHEDULE) | np.eye(len(workloads), dtype=bool)
     slowdowns = {
-        int(workload): _clear_slowdown(over_time, first, (design.placebo_workload == workload).astype(float))
-        for workload in np.unique(design.placebo_workload)
+        int(workload): _clear_slowdown(over_time, first, group[owner].astype(float))
+        for workload, group in zip(workloads, is_alike, strict=True)
     }
     return {workload: slowdown for workload, slowdown in slowdowns.items() if slowdown}
 

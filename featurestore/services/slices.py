@@ -79,13 +79,15 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str,
     is_running = cluster.activity.cluster_pods[neighbours] > 0
     rows_while_running = is_running @ np.bincount(panel.window[rows], minlength=panel.n_windows)
     # In the second fit, other services explain away the part of an effect that reaches all nodes.
-    remote = cluster.first_fits[fit.victim].remote_slowdowns
+    remote = np.array([cluster.first_fits[fit.victim].remote_slowdowns.get(code, 0.0) for code in neighbours])
+    # Workloads on one schedule have the same remote slowdown, and may reach all replicas only together.
+    reached = np.where(remote > 0, (remote[:, None] == remote) @ overlaps.windows, overlaps.windows)
     return {
         "victim": np.full(count, panel.workloads[fit.victim], object),
         "aggressor": np.array(panel.workloads, object)[neighbours],
         "signal": np.full(count, signal, object),
         "is_used": cluster.activity.is_used[neighbours].any(axis=1),
-        "is_everywhere": overlaps.windows >= 0.9 * rows_while_running,
+        "is_everywhere": reached >= 0.9 * rows_while_running,
         "has_contrast": overlaps.has_contrast,
         "activations": overlaps.windows,
         "shared_minutes": overlaps.minutes,
@@ -93,7 +95,7 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str,
         "effective_overlaps": overlaps.exposure,
         "affected_work": overlaps.affected_share * _measure_work(cluster, fit.victim),
         "burst_windows": overlaps.burst_windows,
-        "remote_slowdown": np.array([remote.get(code, 0.0) for code in neighbours.tolist()]),
+        "remote_slowdown": remote,
         "exposed_s": expand(
             fit.exposed_s * panel.total_latency[fit.victim] / max(panel.latency_sum[rows].sum(), 1e-9)
         ),
