@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
+from scipy.sparse.csgraph import connected_components
 
 from featurestore.array_types import Floats, Mask
 from featurestore.services.comparisons import (
@@ -272,12 +273,9 @@ def _find_remote_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping
     workloads, columns, owner = np.unique(design.placebo_workload, return_index=True, return_inverse=True)
     changes = np.diff(design.placebos[:, columns], axis=0)
     changes /= np.linalg.norm(changes, axis=0) + 1e-12
-    is_alike = (changes.T @ changes > _SAME_SCHEDULE) | np.eye(len(workloads), dtype=bool)
-    slowdowns = {
-        int(workload): _clear_slowdown(over_time, first, group[owner].astype(float))
-        for workload, group in zip(workloads, is_alike, strict=True)
-    }
-    return {workload: slowdown for workload, slowdown in slowdowns.items() if slowdown}
+    count, schedule = connected_components(changes.T @ changes > _SAME_SCHEDULE)
+    slowdowns = [_clear_slowdown(over_time, first, (schedule[owner] == each).astype(float)) for each in range(count)]
+    return {int(code): slowdowns[each] for code, each in zip(workloads, schedule, strict=True) if slowdowns[each]}
 
 
 def _find_other_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping[str, float]:

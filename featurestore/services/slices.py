@@ -79,9 +79,14 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str,
     is_running = cluster.activity.cluster_pods[neighbours] > 0
     rows_while_running = is_running @ np.bincount(panel.window[rows], minlength=panel.n_windows)
     # In the second fit, other services explain away the part of an effect that reaches all nodes.
-    remote = np.array([cluster.first_fits[fit.victim].remote_slowdowns.get(code, 0.0) for code in neighbours])
+    remote = np.array(
+        [cluster.first_fits[fit.victim].remote_slowdowns.get(code, 0.0) for code in neighbours.tolist()]
+    )
     # Workloads on one schedule have the same remote slowdown, and may reach all replicas only together.
-    reached = np.where(remote > 0, (remote[:, None] == remote) @ overlaps.windows, overlaps.windows)
+    reached = overlaps.windows.copy()
+    for together in (remote == slowdown for slowdown in np.unique(remote[remote > 0])):
+        position, other = cluster.activity.find_co_located(rows)
+        reached[together] = len(np.unique(position[np.isin(panel.workload[other], neighbours[together])]))
     return {
         "victim": np.full(count, panel.workloads[fit.victim], object),
         "aggressor": np.array(panel.workloads, object)[neighbours],

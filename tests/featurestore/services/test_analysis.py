@@ -196,6 +196,20 @@ def test_harm_that_reaches_other_nodes_is_reported_separately() -> None:
     assert pairs["hog"]["remote_slowdown"] == pytest.approx(0.4, abs=0.05)
 
 
+def test_aggressors_on_one_schedule_that_together_reach_all_replicas_are_suspected() -> None:
+    replicas = [service("web", node, 1 + 0.4 * HOG) for node in "abcd"]
+    hogs = [pod("east" if node in "ab" else "west", node, cpu_cores=HOG * noise(ord(node))) for node in "abcd"]
+    pairs, _ = analyze(*replicas, *hogs, pod("innocent", "a", cpu_cores=INNOCENT))
+    assert blamed(pairs) == {"east", "west"}
+    assert max(pair["probability"] for pair in pairs.values()) < 0.9
+
+
+def test_workloads_on_one_schedule_share_a_cause_if_replicas_elsewhere_are_as_slow() -> None:
+    replicas = [service("web", node, 1 + 0.4 * HOG) for node in "abcd"]
+    pairs, _ = analyze(*replicas, *(pod(name, node, cpu_cores=HOG) for name in ("east", "west") for node in "ab"))
+    assert {pair["status"] for pair in pairs.values()} == {"shared_cause"}
+
+
 def test_corrects_usage_that_is_reported_late() -> None:
     pairs, _ = analyze(service("web", "a", 1 + 0.5 * HOG), pod("hog", "a", cpu_cores=np.roll(HOG, 2)))
     assert pairs["hog"]["slowdown"] == pytest.approx(0.5, abs=0.08)
