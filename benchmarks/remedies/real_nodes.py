@@ -29,10 +29,9 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import numpy as np
@@ -45,6 +44,7 @@ from featurestore.finding_records import Action
 from featurestore.findings.ranking import Findings
 from jobs.history.window_collection import SCRAPE_DELAY
 from jobs.report.terminal import render_summary
+from tools.service_recorder import pods
 from tools.service_recorder.kubectl import kubectl, list_objects
 from tools.service_recorder.scenario import Interval
 
@@ -52,7 +52,6 @@ from tools.service_recorder.scenario import Interval
 PHASES = (("limit", "replicas", "cpu"), ("jobs",))
 #: Seconds of history before the scan, and of measurement after the action.
 HISTORY_S, AFTER_S = 360, 95
-_HOSTNAME = "kubernetes.io/hostname"
 _PATHS = {"web": "/bundle.js", "query": "/api/v1/query_range?query=max(sin(vector(time())))&start=0&end=1500&step=1"}
 _CADDYFILE = """{\n admin :2019\n auto_https off\n servers {\n metrics\n }\n}
 :8080 {\n root * /lab\n encode gzip\n file_server\n}\n"""
@@ -66,7 +65,6 @@ _WORKER = """while [ $# -gt 0 ]; do
   [ $2 -le $now ] || /usr/bin/timeout $(($2 - now)) sh -c 'while :; do /usr/bin/xz -1 </lab/caddy >/dev/null; done'
   shift 2
 done; true"""
-Json = dict[str, Any]
 
 
 def run(scale: float) -> list[Figure]:
@@ -97,15 +95,16 @@ def run(scale: float) -> list[Figure]:
 
 
 def _run_phase(situations: Sequence["_Situation"], history_s: float) -> list[Figure]:
+    targets = Path(os.environ["COLOCATION_TARGETS"])
     for situation in situations:
         situation.deploy_services()
-    _publish_targets()
-    start, first = time.time() + 12, _read_cpu_times()
+    pods.publish_targets(targets)
+    start, first = time.time() + 12, pods.read_cpu_times()
     neighbours = [each for each in situations if each.name != "limit"]
     for situation in situations:
         situation.start_load(start, history_s, with_aggressor=situation in neighbours[:1])
     time.sleep(start + history_s + SCRAPE_DELAY.total_seconds() - time.time())
-    idle, total = np.subtract(_read_cpu_times(), first)
+    idle, total = np.subtract(pods.read_cpu_times(), first)
     figures = [Figure(f"{each.name}: idle share of the cores", 100 * idle / total, "%") for each in situations]
     scanned = time.time()
     actions = {situation: situation.choose_action() for situation in situations}
@@ -113,7 +112,7 @@ def _run_phase(situations: Sequence["_Situation"], history_s: float) -> list[Fig
         chosen = {each: action for each in group if (action := actions[each])}
         for situation, action in chosen.items():
             situation.apply(action)
-        _publish_targets()
+        pods.publish_targets(targets)
         time.sleep(AFTER_S if chosen else 0)
         for situation, action in chosen.items():
             figures += situation.measure(action, scanned)
@@ -123,19 +122,6 @@ def _run_phase(situations: Sequence["_Situation"], history_s: float) -> list[Fig
             situation.close()  # Services that move to its node would otherwise meet its load.
     missing = (each.name for each, action in actions.items() if not action)
     return figures + [Figure(f"{name}: actions with a command", 0, "", goal="one", met=False) for name in missing]
-
-
-def _publish_targets() -> None:
-    """Tell Prometheus of the services' current pods."""
-    targets = [
-        {
-            "targets": [f"{address}:{ports[0]['containerPort']}"],
-            "labels": {"namespace": pod["metadata"]["namespace"], "pod": pod["metadata"]["name"]},
-        }
-        for pod in list_objects("pods", "--all-namespaces")
-        if (address := pod["status"].get("podIP")) and (ports := pod["spec"]["containers"][0].get("ports"))
-    ]
-    Path(os.environ["COLOCATION_TARGETS"]).write_text(json.dumps(targets), encoding="utf-8")
 
 
 class _Situation:
@@ -220,32 +206,6 @@ class _Situation:
         kubectl("delete", "deployments,jobs,pods", "--all", "-n", self.namespace, "--wait=false")
         kubectl("delete", "namespace", self.namespace, "--wait=false", "--ignore-not-found")
 
-    def _pod(self, name: str, command: Sequence[str], request: str, node: str | None = None) -> Json:
-        mounts = {"/usr": "/usr", "/lib": "/usr/lib", "/lib64": "/usr/lib64", "/lab": str(self.lab)}
-        container = {
-            "name": "main",
-            "image": "busybox:local",
-            "command": list(command),
-            "env": [{"name": "HOME", "value": "/"}],
-            "resources": {"requests": {"cpu": request}},
-            "volumeMounts": [{"name": path[1:], "mountPath": path, "readOnly": True} for path in mounts],
-        }
-        spec = {
-            "containers": [container],
-            "volumes": [{"name": path[1:], "hostPath": {"path": source}} for path, source in mounts.items()],
-            "terminationGracePeriodSeconds": 1,
-            **({"nodeSelector": {_HOSTNAME: node}} if node else {}),
-        }
-        return {"metadata": {"labels": {"app": name}}, "spec": spec}
-
-    def _create(self, api_version: str, kind: str, metadata: Mapping[str, str], spec: Json) -> None:
-        manifest = {"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec}
-        kubectl("create", "-n", self.namespace, "-f", "-", stdin=json.dumps(manifest))
-
-    def _deploy(self, name: str, pod: Json, replicas: int = 1) -> None:
-        spec = {"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": pod}
-        self._create("apps/v1", "Deployment", {"name": name}, spec)
-
     def deploy_services(self) -> None:
         """Start the services, and wait until they are ready."""
         kubectl("create", "namespace", self.namespace)
@@ -254,19 +214,16 @@ class _Situation:
         for name in self.services:
             program = "web" if name == "twin" else name
             node = self.nodes[1] if self.name == "limit" else None
-            pod = self._pod(name, _COMMANDS[program].split(), "50m", node)
+            pod = pods.build_pod(self.lab, name, _COMMANDS[program].split(), "50m", node)
             container = pod["spec"]["containers"][0]
             container["ports"] = [{"name": "metrics", "containerPort": 2019 if program == "web" else client.PORT}]
             container["readinessProbe"] = {"tcpSocket": {"port": client.PORT}, "periodSeconds": 2}
             if (self.name, name) == ("limit", "web"):
                 container["resources"]["limits"] = {"cpu": "150m"}
-            replicas = 2 if self.name in ("jobs", "replicas") else 1
-            if replicas == 2:
-                spread = {"topologyKey": _HOSTNAME, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
-                selector = {"labelSelector": {"matchLabels": {"app": name}}, "matchLabelKeys": ["pod-template-hash"]}
-                pod["spec"]["topologySpreadConstraints"] = [spread | selector]
-            self._deploy(name, pod, replicas)
-            self._create("v1", "Service", {"name": name}, {"clusterIP": "None", "selector": {"app": name}})
+            pods.deploy(self.namespace, pod, 2 if self.name in ("jobs", "replicas") else 1)
+            pods.create(
+                self.namespace, "v1", "Service", {"name": name}, {"clusterIP": "None", "selector": {"app": name}}
+            )
         kubectl("wait", "-n", self.namespace, "--for=condition=Available", "deployments", "--all", "--timeout=90s")
         kubectl("uncordon", self.nodes[1])
 
@@ -281,25 +238,24 @@ class _Situation:
         clump = 6 if self.name == "limit" else 1
         load = [[name, _PATHS.get(name, _PATHS["web"]), 6, clump, self.bursts] for name in self.services]
         command = ["/usr/bin/python3", "-u", "/lab/client.py", json.dumps(load)]
-        self._deploy("client", self._pod("client", command, "50m", self.nodes[1]))
+        pods.deploy(self.namespace, pods.build_pod(self.lab, "client", command, "50m", self.nodes[1]))
         if self.name == "jobs":
             threading.Thread(target=self._run_jobs, daemon=True).start()
         elif with_aggressor:
             command = ["sh", "-c", _WORKER, "sh", *(str(time) for burst in self.bursts for time in burst)]
-            self._deploy("worker", self._pod("worker", command, "100m", self.nodes[0]))
+            pods.deploy(self.namespace, pods.build_pod(self.lab, "worker", command, "100m", self.nodes[0]))
 
     def _run_jobs(self) -> None:
         for index, burst in enumerate(self.bursts):
             if self.closed.wait(burst[0] - 2 - time.time()):
                 return
             self.burst_nodes[burst] = node = self.nodes[index % 2]
-            pod = self._pod("build", ["sh", "-c", _WORKER, "sh", *map(str, burst)], "100m", node)
-            pod["spec"]["restartPolicy"] = "Never"
-            self._create("batch/v1", "Job", {"generateName": "build-"}, {"template": pod})
+            pod = pods.build_pod(self.lab, "build", ["sh", "-c", _WORKER, "sh", *map(str, burst)], "100m", node)
+            pods.start_job(self.namespace, pod)
 
     def _locate_pods(self) -> None:
-        pods = list_objects("pods", "-n", self.namespace)
-        self.node_of |= {pod["status"].get("podIP"): pod["spec"].get("nodeName") for pod in pods}
+        running = list_objects("pods", "-n", self.namespace)
+        self.node_of |= {pod["status"].get("podIP"): pod["spec"].get("nodeName") for pod in running}
 
     def _scan(self, label: str, *options: str) -> Findings:
         command = [str(Path(sys.executable).with_name("colocate")), "scan", "-o", "json", "-n", self.namespace]
@@ -348,9 +304,3 @@ class _Situation:
         before = earlier.groupby(["service", "in_burst"])["latency"].mean().rename("before")
         totals = later.join(before, on=["service", "in_burst"]).groupby("service")[["latency", "before"]].sum()
         return float((totals["latency"] / totals["before"]).max() - 1)
-
-
-def _read_cpu_times() -> tuple[int, int]:
-    """Return the idle time and the total time of all cores, in ticks."""
-    ticks = [int(field) for field in Path("/proc/stat").read_text(encoding="utf-8").split()[1:9]]
-    return ticks[3] + ticks[4], sum(ticks)

@@ -25,10 +25,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from benchmarks.trial import scenario
+from benchmarks.trial.container import PORT
 from featurestore.array_types import Floats
 from featurestore.trial_records import ARM_LABEL
-from tools.service_recorder import scenario
-from tools.service_recorder.container import PORT
 from tools.service_recorder.kubectl import kubectl, list_objects
 
 SERVICES = tuple(

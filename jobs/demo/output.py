@@ -3,7 +3,6 @@
 import os
 import shutil
 import sys
-from collections import Counter
 from collections.abc import Collection, Sequence
 from datetime import datetime
 from pathlib import Path
@@ -31,12 +30,9 @@ def print_line(text: str = "") -> None:
 
 def print_scan_introduction(recording: ServiceRecording) -> None:
     """Say what the demo is about to scan."""
-    kinds = Counter(item["kind"] for item in recording.objects)
+    nodes = sum(item["kind"] == "Node" for item in recording.objects)
     minutes = (recording.until - recording.since).total_seconds() / 60
-    print_line(
-        f"1. Scanning {minutes:.0f} minutes of Prometheus data, recorded from {kinds['Deployment']} Deployments on"
-        f" {kinds['Node']} real nodes."
-    )
+    print_line(f"1. Scanning {minutes:.0f} minutes of Prometheus data, recorded from real programs on {nodes} nodes.")
 
 
 def print_scan(recording: ServiceRecording, findings: Findings, html: Path | None, *, verbose: bool) -> None:

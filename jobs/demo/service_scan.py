@@ -29,14 +29,14 @@ _LIST_PATHS: Final = {"Node": api_paths.NODES.path(), "Pod": api_paths.PODS.path
 
 @dataclass(frozen=True, slots=True)
 class ServiceRecording:
-    """Services and batch workers that ran on real Kubernetes nodes.
+    """Real servers and batch programs that ran on real Kubernetes nodes.
 
     Attributes:
         directory: The directory that holds the files.
         since: Start of the recorded period.
         until: End of the recorded period.
         objects: The Kubernetes objects.
-        measured: The directly measured `slowdown`, `low` and `high` of each victim and aggressor that shared a node.
+        measured: The directly measured `slowdown`, `low` and `high` of each victim and aggressor.
     """
 
     directory: Path
@@ -56,7 +56,7 @@ def load_service_recording(directory: Path = DIRECTORY) -> ServiceRecording:
     since, until = map(datetime.fromisoformat, json.loads((directory / "manifest.json").read_bytes())["period"])
     objects = json.loads(gzip.decompress((directory / "objects.json.gz").read_bytes()))
     rows = json.loads((directory / "measured.json").read_bytes())
-    measured = {(row["victim"], row["aggressor"]): row for row in rows if row["same_node"]}
+    measured = {(row["victim"], row["aggressor"]): row for row in rows}
     return ServiceRecording(directory, since, until, objects, measured)
 
 

@@ -4,41 +4,48 @@ import argparse
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import httpx
 
 from jobs.demo import service_scan
 from jobs.demo.fake_servers import JsonHandler
 from jobs.demo.service_scan import ServiceRecording
+from pipeline.promql import quote_string
 from tools.recorder.assemble import write_json, write_lines
-from tools.service_recorder.container import METRIC
 from tools.service_recorder.scenario import BATCH_NAMESPACE, SERVICE_NAMESPACE
 
 HISTORY_FILE = "history.openmetrics.gz"
 
 _METRICS = (
-    f"{METRIC}_.*",
+    ".*_(sum|count|bucket)",
+    "container_spec_cpu_(shares|quota|period)",
     "container_cpu_(usage_seconds|cfs_periods|cfs_throttled_periods)_total",
     "container_memory_working_set_bytes",
     "container_(network_receive|network_transmit|fs_reads|fs_writes)_bytes_total",
     "container_pressure_cpu_waiting_seconds_total",
 )
+_OF_NODES = ("up", "machine_cpu_cores", "node_cpu_seconds_total")
 #: Samples are saved for this many seconds before and after the period, so that its ends can be interpolated.
-_MARGIN_S = 30
+_MARGIN_S = 60
 
 
 def export_history(recording: ServiceRecording, prometheus: str) -> Iterator[str]:
-    """Yield the raw samples of the recorded pods as lines of OpenMetrics."""
-    selector = f'{{__name__=~"{"|".join(_METRICS)}",namespace=~"{SERVICE_NAMESPACE}|{BATCH_NAMESPACE}"}}'
+    """Yield the raw samples of the recorded pods and nodes as lines of OpenMetrics."""
+    of_pods = f'{{__name__=~"{"|".join(_METRICS)}",namespace=~"{SERVICE_NAMESPACE}|{BATCH_NAMESPACE}"}}'
     seconds = round((recording.until - recording.since).total_seconds()) + 2 * _MARGIN_S
-    query = {"query": f"{selector}[{seconds}s]", "time": str(recording.until.timestamp() + _MARGIN_S)}
-    response = httpx.post(f"{prometheus}/api/v1/query", data=query, timeout=60, trust_env=False).raise_for_status()
+
+    def read(selector: str) -> Any:
+        query = {"query": f"{selector}[{seconds}s]", "time": str(recording.until.timestamp() + _MARGIN_S)}
+        response = httpx.post(f"{prometheus}/api/v1/query", data=query, timeout=60, trust_env=False)
+        return response.raise_for_status().json()["data"]["result"]
+
     lines_by_metric: defaultdict[str, list[str]] = defaultdict(list)
-    for series in response.json()["data"]["result"]:
+    for series in (series for selector in (of_pods, *_OF_NODES) for series in read(selector)):
         name = series["metric"].pop("__name__")
         if "image" in series["metric"]:
             series["metric"]["image"] = series["metric"]["image"].rpartition("/")[2]
-        labels = ",".join(f'{key}="{value}"' for key, value in sorted(series["metric"].items()))
+        labels = ",".join(f"{key}={quote_string(value)}" for key, value in sorted(series["metric"].items()))
         lines_by_metric[name] += [f"{name}{{{labels}}} {value} {at}\n" for at, value in series["values"]]
     for name in sorted(lines_by_metric):
         yield from lines_by_metric[name]

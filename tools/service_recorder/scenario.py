@@ -1,159 +1,136 @@
-"""The recorded workloads, the times at which the batch workers are busy, and their Kubernetes manifests."""
+"""The recorded programs, and the times at which the batch programs are busy."""
 
-import json
 import random
-from collections.abc import Mapping, Sequence
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from tools.service_recorder import container
+from tools.service_recorder import driver
+from tools.service_recorder.driver import PORT, SLOT_S
 
-SERVICE_NAMESPACE, BATCH_NAMESPACE = "shop", "batch"
+SERVICE_NAMESPACE, BATCH_NAMESPACE = "platform", "batch"
 
 #: Start and end in epoch seconds.
 Interval = tuple[float, float]
 
-#: Length of one slot of the measurement, in seconds.
-SLOT_S = 3.0
-
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """An HTTP service that runs one of `container.TASKS` per request."""
+    """A server with one replica on each node.
+
+    Attributes:
+        name: Name of the Deployment.
+        command: The program and its arguments.
+        timer: The metric that gives the true latency, and a text in the labels of its series.
+        request: The path of each request and, for a POST, the name of a body in `driver`.
+        setup: A request that is sent once, before the others.
+        metrics_port: The port of ``/metrics``.
+    """
 
     name: str
-    task: str
-    replicas: int
-    requests_per_s: float  # for each replica
+    command: str
+    timer: tuple[str, str]
+    request: tuple[str, ...]
+    setup: tuple[str, ...] = ()
+    metrics_port: int = PORT
 
 
 @dataclass(frozen=True, slots=True)
-class BatchWorker:
-    """A single pod that repeats one of `container.TASKS` in bursts, with a pause after each repetition."""
+class Worker:
+    """A batch program. `pattern` is ``bursts``, ``jobs`` or ``steady``, and `nodes` holds indexes of nodes."""
 
     name: str
-    task: str
-    pause_s: float
+    command: str
+    pattern: str
+    nodes: tuple[int, ...]
 
 
+_QUERY = "/api/v1/query_range?query=max(sin(vector(time())))&start=1000&step=1&nocache=1&end="
 SERVICES = (
-    Service("checkout", "hash", 2, 3),
-    Service("search", "scan", 2, 3),
-    Service("orders", "commit", 2, 3),
-    Service("payments", "wait", 2, 2),
-    Service("catalog", "json", 1, 4),
-    Service("thumbnails", "compress", 1, 3),
+    Service(
+        "alertmanager",
+        "prometheus-alertmanager --config.file=/lab/alertmanager.yaml --storage.path=data --cluster.listen-address="
+        f" --web.listen-address=:{PORT}",
+        ("alertmanager_http_request_duration_seconds", "/alerts"),
+        ("/api/v1/alerts",),
+        setup=("/api/v2/alerts", "alerts"),
+    ),
+    Service(
+        "meilisearch",
+        f"meilisearch --http-addr=0.0.0.0:{PORT} --no-analytics --experimental-enable-metrics --log-level=WARN",
+        ("meilisearch_http_response_time_seconds", "/search"),
+        ("/indexes/items/search?q=green1+blue2&limit=50",),
+        setup=("/indexes/items/documents", "documents"),
+    ),
+    Service(
+        "prometheus",
+        f"prometheus --config.file=/dev/null --storage.tsdb.path=data --web.listen-address=:{PORT}",
+        ("prometheus_http_request_duration_seconds", "query_range"),
+        (f"{_QUERY}2500",),
+    ),
+    Service(
+        "pushgateway",
+        f"prometheus-pushgateway --persistence.file= --web.listen-address=:{PORT}",
+        ("pushgateway_http_push_duration_seconds", "post"),
+        ("/metrics/job/stock", "samples"),
+    ),
+    Service(
+        "registry",
+        "docker-registry serve /lab/registry.yaml",
+        ("registry_http_request_duration_seconds", "catalog"),
+        ("/v2/_catalog",),
+        metrics_port=5001,
+    ),
+    Service(
+        "victoriametrics",
+        f"victoria-metrics -storageDataPath=data -httpListenAddr=:{PORT}",
+        ("vm_request_duration_seconds", "query_range"),
+        (f"{_QUERY}9000",),
+    ),
 )
-BATCH_WORKERS = (
-    BatchWorker("video-encoder", "compress", 0),
-    BatchWorker("report-builder", "copy", 0.004),
-    BatchWorker("log-shipper", "send", 0.1),
-    BatchWorker("backup", "write", 0.05),
+WORKERS = (
+    Worker("archiver", "/usr/bin/xz -1 </lab/prometheus", "bursts", (0,)),
+    Worker("backup", "/usr/bin/zstd -9 </lab/prometheus", "bursts", (1,)),
+    Worker("build", "/usr/bin/gzip </lab/prometheus", "jobs", (0, 1)),
+    Worker("checksum", "sleep 0.1 && /usr/bin/sha256sum /usr/bin/xz", "bursts", (0,)),
+    Worker("compactor", "/usr/bin/bzip2 </lab/prometheus", "steady", (1,)),
 )
+_FILES = {
+    "alertmanager.yaml": "{route: {receiver: none}, receivers: [{name: none}]}",
+    "registry.yaml": "{version: 0.1, log: {level: error, accesslog: {disabled: true}},"
+    " storage: {filesystem: {rootdirectory: /lab}},"
+    " http: {addr: ':8080', debug: {addr: ':5001', prometheus: {enabled: true}}}}",
+}
+
+
+def prepare_files(lab: Path) -> None:
+    """Fill the directory that the pods mount as ``/lab``. The programs must be on the PATH."""
+    for program in (service.command.split()[0] for service in SERVICES):
+        shutil.copy(shutil.which(program) or program, lab)
+    shutil.copy(driver.__file__, lab)
+    for name, text in _FILES.items():
+        (lab / name).write_text(text, encoding="utf-8")
+    for number in range(60):
+        (lab / f"docker/registry/v2/repositories/image-{number}/_layers").mkdir(parents=True)
 
 
 def draw_bursts(rng: random.Random, period: Interval) -> list[Interval]:
-    """Draw bursts of 10 to 40 s that fill about a quarter of a period."""
+    """Draw bursts of 45 to 150 s that fill about a quarter of a period."""
     bursts = []
-    start = period[0] + rng.uniform(0, 60)
-    while (end := start + rng.uniform(10, 40)) < period[1] - 5:
+    start = period[0] + rng.uniform(30, 240)
+    while (end := start + rng.uniform(45, 150)) < period[1] - 5:
         bursts.append((round(start, 1), round(end, 1)))
-        start = end + 15 + rng.expovariate(1 / 55)
+        start = end + 60 + rng.expovariate(1 / 200)
     return bursts
 
 
-def draw_slots(rng: random.Random, period: Interval) -> list[tuple[float, str]]:
-    """Divide a period into slots, and draw the only batch worker that is busy in each.
-
-    Returns:
-        The start of each slot and the worker's name, or "" for a slot in which all workers are idle.
-    """
-    block = [worker.name for worker in BATCH_WORKERS] + ["", ""]
-    blocks = int((period[1] - period[0]) / SLOT_S / len(block))
-    names = [name for _ in range(blocks) for name in rng.sample(block, len(block))]
-    return [(period[0] + index * SLOT_S, name) for index, name in enumerate(names)]
+def draw_slots(rng: random.Random, node: int, count: int) -> list[str]:
+    """Draw the worker that is switched on one node in each slot of the measurement, or "" for none."""
+    block = ["", *(worker.name for worker in WORKERS if node in worker.nodes)]
+    return [name for _ in range(0, count, len(block)) for name in rng.sample(block, len(block))][:count]
 
 
-def build_manifests(
-    image: str,
-    nodes: Sequence[str],
-    bursts: Mapping[str, Sequence[Interval]],
-    services: Sequence[Service] = SERVICES,
-    workers: Sequence[BatchWorker] = BATCH_WORKERS,
-) -> list[dict[str, Any]]:
-    """Build all objects of the scenario.
-
-    Replicas spread over the nodes. Workloads with one pod are assigned to the nodes in turn.
-
-    Args:
-        image: An image with Python 3.11 or later.
-        nodes: Names of the nodes.
-        bursts: The intervals in which each batch worker is busy.
-        services: The services, which a load generator calls.
-        workers: The batch workers.
-    """
-    program = Path(container.__file__).read_text(encoding="utf-8")
-    objects: list[dict[str, Any]] = []
-    for namespace in (SERVICE_NAMESPACE, BATCH_NAMESPACE):
-        objects.append({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
-        metadata = {"name": "program", "namespace": namespace}
-        objects.append({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"main.py": program}})
-    for index, service in enumerate(services):
-        node = nodes[index % len(nodes)] if service.replicas == 1 else None
-        arguments = ("service", {"task": service.task})
-        objects.append(_deployment(SERVICE_NAMESPACE, service.name, image, arguments, node, service.replicas))
-        objects.append(
-            {
-                "apiVersion": "v1",
-                "kind": "Service",
-                "metadata": {"name": service.name, "namespace": SERVICE_NAMESPACE},
-                "spec": {"clusterIP": "None", "selector": {"app": service.name}},
-            }
-        )
-    for index, worker in enumerate(workers):
-        parameters = {"task": worker.task, "pause_s": worker.pause_s, "bursts": bursts[worker.name]}
-        objects.append(
-            _deployment(BATCH_NAMESPACE, worker.name, image, ("batch", parameters), nodes[index % len(nodes)])
-        )
-    rates = {service.name: service.replicas * service.requests_per_s for service in services}
-    objects.append(_deployment(SERVICE_NAMESPACE, "load-generator", image, ("load", {"rates": rates}), nodes[0]))
-    return objects
-
-
-def _deployment(
-    namespace: str,
-    name: str,
-    image: str,
-    arguments: tuple[str, Mapping[str, object]],
-    node: str | None,
-    replicas: int = 1,
-) -> dict[str, Any]:
-    role, parameters = arguments
-    selector = {"matchLabels": {"app": name}}
-    hostname = "kubernetes.io/hostname"
-    spread = {"maxSkew": 1, "topologyKey": hostname, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": selector}
-    scrape = {"prometheus.io/scrape": "true", "prometheus.io/port": str(container.PORT)}
-    main = {
-        "name": "main",
-        "image": image,
-        "command": ["python3", "/program/main.py", role, json.dumps(parameters)],
-        "env": [{"name": "NODE_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}}],
-        "resources": {"requests": {"cpu": "50m", "memory": "64Mi"}},
-        "volumeMounts": [{"name": "program", "mountPath": "/program"}, {"name": "data", "mountPath": "/data"}],
-    }
-    template = {
-        "metadata": {"labels": {"app": name}, "annotations": scrape if role == "service" else {}},
-        "spec": {
-            "containers": [main],
-            "volumes": [{"name": "program", "configMap": {"name": "program"}}, {"name": "data", "emptyDir": {}}],
-            "terminationGracePeriodSeconds": 1,
-            **({"nodeSelector": {hostname: node}} if node else {"topologySpreadConstraints": [spread]}),
-        },
-    }
-    return {
-        "apiVersion": "apps/v1",
-        "kind": "Deployment",
-        "metadata": {"name": name, "namespace": namespace},
-        "spec": {"replicas": replicas, "selector": selector, "template": template},
-    }
+def find_busy_slots(worker: Worker, switched: list[str], start: float) -> list[Interval]:
+    """Return the slots in which a worker runs. A steady worker is switched off in its slots, and any other on."""
+    busy = (slot for slot, name in enumerate(switched) if (name == worker.name) != (worker.pattern == "steady"))
+    return [(start + slot * SLOT_S, start + (slot + 1) * SLOT_S) for slot in busy]

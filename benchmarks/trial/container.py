@@ -1,4 +1,4 @@
-"""The program that runs in each recorded pod: a service, a batch worker or the load generator.
+"""The program that runs in each pod of `real_services`: a service, a batch worker or the load generator.
 
 The pods mount this file from a ConfigMap, so it uses only the standard library. Its first argument is the role, and
 its second argument holds that role's parameters as JSON.
@@ -7,10 +7,8 @@ its second argument holds that role's parameters as JSON.
 import contextlib
 import hashlib
 import json
-import os
 import random
 import socket
-import sqlite3
 import sys
 import threading
 import time
@@ -47,60 +45,11 @@ def _compress() -> Task:
     return lambda size: zlib.compress(image[: round(250_000 * size)])
 
 
-def _commit_rows() -> Task:
-    database = sqlite3.connect("/data/orders.sqlite", check_same_thread=False)
-    database.execute("CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY, body BLOB)")
-    lock = threading.Lock()
-
-    def commit(size: float) -> None:
-        with lock, database:
-            database.execute(
-                "REPLACE INTO orders VALUES (?, ?)", (random.randrange(500), os.urandom(int(4e3 * size)))
-            )
-
-    return commit
-
-
-def _wait() -> Task:
-    return lambda size: time.sleep(0.08 * size**0.2)
-
-
-def _copy_memory() -> Task:
-    source, target = random.randbytes(MIB) * 64, memoryview(bytearray(64 * MIB))
-
-    def copy(_size: float) -> None:
-        target[:] = source
-
-    return copy
-
-
-def _write_files() -> Task:
-    block = random.randbytes(8 * MIB)
-
-    def write(_size: float) -> None:
-        with open("/data/backup", "wb") as file:  # noqa: PTH123
-            file.write(block)
-            os.fsync(file.fileno())
-
-    return write
-
-
-def _send_datagrams() -> Task:
-    sender = socket.socket(type=socket.SOCK_DGRAM)
-    # The node discards the datagrams, but they count as the pod's network traffic.
-    return lambda _size: [sender.sendto(bytes(1_400), (os.environ["NODE_IP"], 9)) for _ in range(10)]
-
-
 TASKS: dict[str, Callable[[], Task]] = {
     "hash": _hash_passwords,
     "scan": _scan_memory,
     "json": _render_json,
     "compress": _compress,
-    "commit": _commit_rows,
-    "wait": _wait,
-    "copy": _copy_memory,
-    "write": _write_files,
-    "send": _send_datagrams,
 }
 
 
