@@ -49,13 +49,13 @@ class History:
         rows = to_frame(selected).merge(totals, on=["time", "node"])
         rows = rows.reindex(columns=[*WINDOWS.names, "cpu_cores_sum", "cpu_request_cores_sum"]).sort_values("time")
         rows["utilisation"] = rows["cpu_cores_sum"] / rows["node_cpu_cores"] + rows["node_steal_ratio"].fillna(0)
-        self._rows, self._positions = rows, rows.groupby("workload").indices
+        self._rows, self._by_workload = rows, dict(iter(rows.groupby("workload")))
         recent = totals[totals["time"] >= totals["time"].max() - _RECENT]
         self.recent_nodes: list[str] = sorted(recent["node"].dropna().unique())
 
     def rows(self, workload: str) -> pd.DataFrame:
         """Return a workload's windows in the order of time."""
-        return self._rows.iloc[self._positions.get(workload, [])]
+        return self._by_workload.get(workload, self._rows.iloc[:0])
 
     def find_busy_level(self, finding: Finding) -> float:
         """Return the usage of a busy pod of the aggressor, or the victim's throttled ratio at its worst times."""

@@ -37,20 +37,30 @@ WITH pairs AS (
         SELECT victim FROM pairs UNION SELECT aggressor FROM pairs
     )
     GROUP BY ALL
+), activity AS (
+    SELECT pair, victim, node, start, pods > (victim = aggressor)::INTEGER AS together,
+        CASE resource WHEN 'network' THEN network WHEN 'disk' THEN disk ELSE cpu END AS usage,
+        together AND usage > quantile_cont(usage, 0.99) OVER (PARTITION BY pair) / 5 AS is_busy
+    FROM pairs JOIN nodes ON workload = aggressor
+), busy AS (
+    SELECT victim, node, start, count(*) AS aggressors FROM activity WHERE is_busy GROUP BY ALL
 ), joined AS (
-    SELECT pair, v.start, coalesce(a.pods > (victim = aggressor)::INTEGER, false) AS together,
+    SELECT p.pair, v.start, coalesce(a.together, false) AS together, a.usage, a.is_busy,
+        coalesce(aggressors, 0) = coalesce(a.is_busy, false)::INTEGER AS undisturbed,
         CASE signal WHEN 'latency' THEN v.latency_sum_s WHEN 'slow_requests' THEN v.slow_requests
             ELSE v.pressure_sum END AS total,
-        if(signal = 'cpu_pressure', v.pressure_count, v.requests) AS weight,
-        CASE resource WHEN 'network' THEN a.network WHEN 'disk' THEN a.disk ELSE a.cpu END AS usage
-    FROM pairs JOIN nodes AS v ON v.workload = victim
-    LEFT JOIN nodes AS a ON a.workload = aggressor AND a.node = v.node AND a.start = v.start
+        if(signal = 'cpu_pressure', v.pressure_count, v.requests) AS weight
+    FROM pairs AS p JOIN nodes AS v ON v.workload = p.victim
+    LEFT JOIN activity AS a ON a.pair = p.pair AND a.node = v.node AND a.start = v.start
+    LEFT JOIN busy AS b ON b.victim = p.victim AND b.node = v.node AND b.start = v.start
+), kept AS (  -- Leave out the nodes on which another of the victim's aggressors is busy, unless too little remains.
+    FROM joined QUALIFY undisturbed OR avg(undisturbed::INTEGER) OVER (PARTITION BY pair, together, is_busy) < 0.25
 )
 SELECT pair, start,
     sum(total) FILTER (together) / nullif(sum(weight) FILTER (together), 0) AS together,
     sum(total) FILTER (NOT together) / nullif(sum(weight) FILTER (NOT together), 0) AS elsewhere,
     avg(usage) FILTER (together) AS usage
-FROM joined GROUP BY pair, start ORDER BY pair, start
+FROM kept GROUP BY pair, start ORDER BY pair, start
 """
 
 _ACTIVATIONS = """

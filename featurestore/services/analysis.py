@@ -179,7 +179,7 @@ def _add_costs(pairs: pd.DataFrame, workloads: pd.DataFrame, observed_s: float) 
         resource=np.where(is_named, np.array(RESOURCES)[resource], ""),
         at_least=(pairs["burst_windows"] < _MIN_BURST_WINDOWS) & pairs["slowdown"].notna(),
         affected_share=pairs["affected_work"] / victims["work"],
-        baseline_latency_s=(victims["undisturbed_s"] / victims["work"]).where(has_latency),
+        baseline_latency_s=pairs["baseline_latency_s"].where(has_latency & (pairs["baseline_latency_s"] > 0)),
         latency_cost_s_per_day=(pairs["slowdown"] * exposed_s * _DAY_S / observed_s).where(has_latency),
     )
 

@@ -98,7 +98,7 @@ def _estimate_neighbours(
     panel, nearby = cluster.panel, cluster.activity.measure_exposure(rows)
     names = [panel.workloads[code] for code in nearby.workload]
     own = pairs[pairs["victim"] == panel.workloads[panel.workload[rows[0]]]].set_index("aggressor").reindex(names)
-    by_resource = nearby.activity.toarray().reshape(len(rows), len(names), len(RESOURCES))
+    by_resource = nearby.to_dense(np.arange(len(names)))
     resource = own["resource"].map({name: index for index, name in enumerate(RESOURCES)}).fillna(0).to_numpy(np.int64)
     is_likely = (own["probability"] >= LIKELY).to_numpy()
     activity = pd.DataFrame(

@@ -10,7 +10,7 @@ from featurestore.services import nodes
 from featurestore.services.design import Overlaps, build_design
 from featurestore.services.exposure import Activity
 from featurestore.services.panel import Panel
-from featurestore.services.regression import add_shared_backend, fit_window_victim, screen_victim
+from featurestore.services.regression import add_other_slowdowns, fit_window_victim
 from featurestore.services.shared_slowness import SharedSlowness
 from featurestore.services.signals import LATENCY, SLOW_REQUESTS, Signal, choose_signal, read_slow_requests
 from featurestore.services.types import NEIGHBOURS, OVERCOMMITTED, WindowDesign, WindowFit, WindowOptions
@@ -59,7 +59,7 @@ class ClusterFit:
             progress(done, len(self.signals) + len(wanted))
             self.first_fits[code] = self._fit(design := self._build_design(signal))
             if self.first_fits[code].is_quiet:
-                quiet[code] = replace(design, exposure=np.zeros(0, np.float32))
+                quiet[code] = design.select(design.neighbours.workload < 0, design.placebo_workload < 0)
         residuals = {code: (self.signals[code].rows, self.first_fits[code].residual) for code in self._services}
         shared = SharedSlowness(panel, self.activity, residuals)
         self._exclude_slow_nodes(shared)
@@ -72,14 +72,14 @@ class ClusterFit:
                 self.tail_fits[code] = self._fit(self._build_design(tail, shared))
             if first.is_quiet and len(first.residual) == len(signal.rows):
                 peers = shared.find_peers(code, [])[np.unique(quiet[code].window)]
-                self.fits[code] = (
-                    add_shared_backend(first, replace(quiet[code], peers=peers)) if peers.size else first
-                )
+                self.fits[code] = add_other_slowdowns(first, replace(quiet[code], peers=peers))
                 continue
             design = self._build_design(signal, shared)
             is_same = np.array_equal(first.neighbours.workload, design.neighbours.workload)
             design = replace(design, needs_levels=True, start=first.slowdown if is_same else None)
-            self.fits[code] = self._fit(design) if first.is_quiet else fit_window_victim(design)
+            self.fits[code] = fit = fit_window_victim(design, may_be_quiet=first.is_quiet)
+            if fit.is_quiet:
+                self.fits[code] = add_other_slowdowns(fit, design)
         progress(1, 1)
 
     def describe_nodes(self) -> list[dict[str, Any]]:
@@ -94,7 +94,7 @@ class ClusterFit:
         ]
 
     def _fit(self, design: WindowDesign) -> WindowFit:
-        return (None if self._victim else screen_victim(design)) or fit_window_victim(design)
+        return fit_window_victim(design, may_be_quiet=self.panel.workloads[design.victim] != self._victim)
 
     def _build_design(self, signal: Signal, shared: SharedSlowness | None = None) -> WindowDesign:
         is_wanted = self._victim in (None, self.panel.workloads[self.panel.workload[signal.rows[0]]])

@@ -22,15 +22,17 @@ References:
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 from scipy import linalg, optimize, sparse
 from scipy.sparse.linalg import splu
 
-from featurestore.array_types import Floats, Ints, Mask
+from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.numeric.linalg import Cholesky
 from featurestore.services.noise import Whitener, find_gaps, fit_noise_model
-from featurestore.services.types import USAGE_ERROR, WindowDesign
+from featurestore.services.types import RESOURCES, USAGE_ERROR, WindowDesign
 
 #: Residuals beyond this many standard deviations are down-weighted.
 _HUBER_CHANGES, _HUBER_LEVELS = 1.5, 4.0
@@ -44,6 +46,8 @@ _MIN_NOISE_SD = 0.02
 _LASTING_USAGE_ERROR = 0.05
 #: Pods differ by about this much in log latency for unknown reasons. The guess has the weight of this many pods.
 _POD_SD, _POD_SD_WEIGHT = 0.12, 3.0
+#: A neighbour's variance inflation is shrunk towards the victim's average with the weight of this many blocks.
+_PRIOR_BLOCKS = 8.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,8 +97,8 @@ class Comparison:
         prior_weight: Number of rows by which `_POD_SD` enters the variance of the noise.
     """
 
-    transform: Callable[[Floats], Floats]
-    spread: Callable[[Floats], Floats]
+    transform: Callable[[NDArray[Any]], Floats]
+    spread: Callable[[NDArray[Any]], Floats]
     covariates: Floats
     prior_sd: Floats
     non_negative: Mask
@@ -138,22 +142,23 @@ class Comparison:
         estimate = self._solve(x, z, y, fitted, _HUBER_LEVELS, typical, explained)
         return replace(estimate, inflation=inflation / typical)
 
-    def estimate_separately(self, exposure: Floats, response: Floats) -> tuple[Estimate, Estimate]:
+    def estimate_separately(self, exposure: Singles, response: Floats) -> tuple[Estimate, Estimate]:
         """Regress on each exposure by itself, and return the changes and the levels. Their precisions are diagonal.
 
-        This is much faster than a joint fit, and as good if no exposure has an effect. The drift is removed by
-        subtracting a multiple of the previous row (Cochrane and Orcutt, J. Am. Statist. Assoc. 44 (1949) 32).
+        The drift is removed by subtracting a multiple of the previous row (Cochrane and Orcutt, J. Am. Statist.
+        Assoc. 44 (1949) 32).
         """
+        # The time goes into passes over the exposure, so that stays in single precision.
         x, y = self.transform(exposure), self.transform(response[:, None])[:, 0]
         weight = 1 / self.noise / max(y.var(), 1e-6)
         effects, covariance, fitted = self._fit_covariates(self.covariates, y, weight)
-        y, projection = y - self.covariates @ effects, covariance @ ((self.covariates.T * weight) @ x)
-        varies, follows = self._varies(x, np.einsum("nk,nk->k", exposure, exposure)), self.gap[1:] == 1
-        sum_blocks = _indicator(self.block).T.toarray()
+        y, projection = y - self.covariates @ effects, covariance @ ((self.covariates.T * weight).astype(x.dtype) @ x)
+        varies, follows = self._varies(x, self.spread(exposure**2).sum(axis=0)), self.gap[1:] == 1
 
         def solve(huber: float, used: Mask | bool, inflation: float) -> Estimate:
-            weights = sum_blocks * (self._weigh(y * self.noise**-0.5, fitted, huber) / self.noise)
-            scores, information = (weights * y) @ x * used, weights @ x**2 * used
+            weights = self._weigh(y * self.noise**-0.5, fitted, huber) / self.noise
+            scores = _summing(self.block, weights * y) @ x * used
+            information = _summing(self.block, weights) @ x**2 * used
             precision, assumed = np.diag(information.sum(axis=0)), np.zeros(x.shape[1])
             score = scores.sum(axis=0)
             # The effect of a single incident lies in one block, and must not count as noise between the blocks.
@@ -161,11 +166,11 @@ class Comparison:
             fit = effects, covariance, projection
             return Estimate(precision, assumed, score, scores, information, *fit, inflation)
 
-        x -= self.covariates @ projection
+        x -= np.matmul(self.covariates, projection, dtype=x.dtype)
         carry = float(np.clip(follows @ (y[1:] * y[:-1]) / (y @ y + 1e-12), 0, 0.95))
         levels = solve(_HUBER_LEVELS, varies, (1 + carry) / (1 - carry))
         y[1:] -= carry * follows * y[:-1]
-        x[1:] -= (carry * follows)[:, None] * x[:-1]
+        x[1:] -= (carry * follows).astype(x.dtype)[:, None] * x[:-1]
         return solve(_HUBER_CHANGES, True, 1.0), levels
 
     def _varies(self, x: Floats, level: Floats) -> Mask:
@@ -196,14 +201,13 @@ class Comparison:
         x -= z @ projection
         x *= np.sqrt(weight)[:, None]
         prior_part = projection / self.prior_sd[:, None]
-        sum_blocks = _indicator(self.block).T
         error = y - z @ effects
         return Estimate(
             precision=x.T @ x + prior_part.T @ prior_part,
             assumed=np.sum(prior_part**2, axis=0),
             score=(np.sqrt(weight) * error) @ x + prior_part.T @ (effects / self.prior_sd),
-            block_scores=sum_blocks.multiply(np.sqrt(weight) * (error - explained)) @ x,
-            block_information=sum_blocks @ x**2,
+            block_scores=_summing(self.block, np.sqrt(weight) * (error - explained)) @ x,
+            block_information=_summing(self.block, np.ones(len(x))) @ x**2,
             effects=effects,
             covariance=covariance,
             projection=projection,
@@ -230,7 +234,7 @@ class Comparison:
         # With the unconstrained effects first, the end of the Cholesky factor is a problem in the others alone.
         order, first = np.argsort(self.non_negative, kind="stable"), int(np.sum(~self.non_negative))
         lower = Cholesky(precision[np.ix_(order, order)]).lower
-        target = linalg.solve_triangular(lower, shift[order], lower=True)
+        target = linalg.lapack.dtrtrs(lower, shift[order], lower=True)[0]
         is_free = ~self.non_negative
         if first < len(order):
             is_free[order[first:]] = optimize.nnls(lower[first:, first:].T, target[first:], maxiter=1_000)[0] > 0
@@ -239,25 +243,46 @@ class Comparison:
         return covariance @ shift, covariance, float(is_free.sum() - np.sum(covariance.diagonal() / self.prior_sd**2))
 
 
+def estimate_inflation(estimates: list[Estimate], usable: Mask) -> tuple[Floats, Floats]:
+    """Return each neighbour's variance inflation, and the effective number of blocks in which it was seen.
+
+    The inflation compares the variation of its score between blocks with what the noise model predicts. A neighbour
+    that was seen in only a few blocks says little about its own inflation, so it gets the average.
+    """
+    by_neighbour = np.eye(len(usable) // len(RESOURCES)).repeat(len(RESOURCES), axis=0)[usable]
+    observed = sum((estimate.block_scores**2).sum(axis=0) for estimate in estimates) @ by_neighbour
+    information = np.vstack([estimate.block_information for estimate in estimates]) @ by_neighbour + 1e-12
+    expected = information.sum(axis=0)
+    blocks = expected**2 / (information**2).sum(axis=0) * (expected > 1e-3)
+    average = np.sum(blocks * observed / expected) / max(blocks.sum(), 1.0)
+    inflation = (blocks * observed / expected + _PRIOR_BLOCKS * average) / (blocks + _PRIOR_BLOCKS)
+    from_drift = sum(each.inflation * each.block_information.sum(axis=0) for each in estimates) @ by_neighbour
+    inflation = np.maximum(inflation, np.maximum(from_drift / expected, 1.0))
+    return inflation * penalize_coincidence(blocks), blocks
+
+
+def penalize_coincidence(blocks: Floats) -> Floats:
+    """Return the factor on the variance of an effect that was seen in so few blocks that it may be a coincidence."""
+    return 1 + 1 / np.maximum(blocks, 1.0)
+
+
 def compare_replicas(design: WindowDesign, covariates: Floats) -> Comparison:
     """Build the comparison between replicas, which removes pod and window effects."""
     window = np.unique(design.window, return_inverse=True)[1]
-    pods, window_mean = _indicator(design.pod), averaging(window)
-    pod_shares = window_mean @ pods
-    # These are the normal equations of the pod effects after the window effects are eliminated. They determine only
-    # differences between pods, so a tiny ridge selects one solution.
-    normal = pods.T @ pods - (pods.T @ _indicator(window)) @ pod_shares + 1e-6 * sparse.eye_array(pods.shape[1])
-    solve = splu(sparse.csc_array(normal)).solve
+    groups = np.column_stack([window, window.max() + 1 + design.pod]).ravel()
+    dummies = sparse.csr_array((np.ones(len(groups), np.float32), groups, np.arange(0, len(groups) + 1, 2)))
+    # The normal equations determine only differences between pods, so a tiny ridge selects one solution.
+    normal = ((summing := dummies.T) @ dummies).astype(np.float64)
+    normal.setdiag(normal.diagonal() + 1e-5)
+    solve = splu(normal, "MMD_AT_PLUS_A", diag_pivot_thresh=0, options={"SymmetricMode": True}).solve
 
     def remove_effects(columns: Floats) -> Floats:
-        columns = columns - (window_mean @ columns)[window]
-        pod_effects = solve(pods.T @ columns)
-        columns -= pod_effects[design.pod]
-        columns += (pod_shares @ pod_effects)[window]
-        return columns
+        effects: Floats = dummies @ solve(summing @ columns).astype(columns.dtype)
+        return np.subtract(columns, effects, out=effects)
 
     # A pod that is alone in its window has no replica to be compared with.
-    rows = np.flatnonzero(np.bincount(window)[window] > 1)
+    has_peers = np.bincount(window)[window] > 1
+    rows = slice(None) if has_peers.all() else has_peers
     return Comparison(
         transform=lambda columns: remove_effects(columns)[rows],
         spread=lambda variances: variances[rows],
@@ -267,7 +292,7 @@ def compare_replicas(design: WindowDesign, covariates: Floats) -> Comparison:
         gap=find_gaps(design.pod[rows], design.window[rows]),
         noise=design.noise[rows],
         block=design.window[rows] // design.windows_per_block,
-        degrees_of_freedom=len(rows) - len(np.unique(window[rows])) - len(np.unique(design.pod[rows])) + 1,
+        degrees_of_freedom=has_peers.sum() - len(np.unique(window[rows])) - len(np.unique(design.pod[rows])) + 1,
     )
 
 
@@ -347,9 +372,14 @@ def compare_pods(design: WindowDesign) -> Comparison:
 
 def _indicator(group: Ints) -> sparse.csr_array:
     """Return the matrix with a 1 in each row at the column of its group, shape (n, n_groups)."""
-    return sparse.csr_array((np.ones(len(group)), group, np.arange(len(group) + 1)))
+    return sparse.csr_array((np.ones(len(group), np.float32), group, np.arange(len(group) + 1)))
 
 
-def averaging(group: Ints) -> sparse.csr_array:
+def _summing(group: Ints, weight: Floats) -> sparse.csc_array:
+    """Return the matrix that computes the weighted sum of each group's rows, shape (n_groups, n)."""
+    return sparse.csc_array((weight.astype(np.float32), group, np.arange(len(group) + 1)))
+
+
+def averaging(group: Ints) -> sparse.csc_array:
     """Return the matrix that computes the mean of each group's rows, shape (n_groups, n)."""
-    return sparse.csr_array((1 / np.bincount(group)[group], (group, np.arange(len(group)))))
+    return _summing(group, 1 / np.bincount(group)[group])

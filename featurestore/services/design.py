@@ -10,6 +10,7 @@ from featurestore.services.panel import HEAVY_USAGE, Panel
 from featurestore.services.shared_slowness import SharedSlowness
 from featurestore.services.signals import CPU_PRESSURE, Signal
 from featurestore.services.types import (
+    BUSY_ACTIVITY,
     CPU_LIMIT,
     NODE,
     OVERCOMMITTED,
@@ -24,8 +25,6 @@ from featurestore.services.types import (
 
 #: An exposure is steady if it varies less than this within the victim's pods, in multiples of the busy usage.
 _MIN_VARIATION = 0.08
-#: A neighbour is busy from this activity on.
-_BUSY_ACTIVITY = 0.5
 #: See `Overlaps.has_contrast`.
 _MANY_NODES = 4
 
@@ -96,8 +95,7 @@ def build_design(
     importance = overlaps.exposure * np.nan_to_num(np.fmax.reduce(usage, axis=1).clip(max=np.exp(2)), nan=1.0)
     chosen = np.sort(np.argsort(-importance, kind="stable")[: options.max_neighbours])
     chosen = chosen[importance[chosen] > 0]
-    columns = (len(RESOURCES) * chosen[:, None] + np.arange(len(RESOURCES))).ravel()
-    exposure, usable = nearby.activity[:, columns].toarray(), activity.is_used[nearby.workload[chosen]]
+    exposure, usable = nearby.to_dense(chosen).reshape(len(rows), -1), activity.is_used[nearby.workload[chosen]]
 
     covariates = _build_own_covariates(panel, activity, rows)
     covariates[OVERCOMMITTED] = crowding[panel.node[rows], window, None] ** [1, 2]
@@ -155,18 +153,17 @@ def _find_varying(exposure: Singles, pod: Ints, shared_windows: Ints) -> Mask:
 
 def _summarize_overlaps(panel: Panel, activity: Activity, signal: Signal, nearby: NodeExposure) -> Overlaps:
     # There is one entry for each neighbour and each row next to it, in that order.
-    pods, width = nearby.pods.tocsc(), len(RESOURCES)
+    pods = nearby.pods
     row, first, windows = pods.indices, pods.indptr[:-1], np.diff(pods.indptr).astype(np.int64)
     neighbour, panel_row = np.arange(len(windows)).repeat(windows), signal.rows[row]
-    summed = nearby.activity.data.reshape(-1, width) @ np.ones(width)
     n_used = np.maximum(activity.is_used[nearby.workload].sum(axis=1), 1)
-    mean_activity = summed[np.argsort(nearby.pods.indices, kind="stable")] / n_used[neighbour]
+    mean_activity = nearby.activity @ np.ones(len(RESOURCES), np.float32) / n_used[neighbour]
 
     def total(values: Floats | Singles | Mask) -> Floats:
-        return np.asarray(np.bincount(neighbour, values, len(windows)), np.float64)
+        return np.add.reduceat(values, first, dtype=np.float64)
 
     work = (panel.presence if signal.name == CPU_PRESSURE else panel.requests)[signal.rows].astype(np.float64)
-    is_busy = mean_activity >= _BUSY_ACTIVITY
+    is_busy = mean_activity >= BUSY_ACTIVITY
     continues = np.roll(is_busy, 1) & (np.diff(row, prepend=-2) == 1) & (np.diff(neighbour, prepend=-1) == 0)
     has_met = np.zeros((len(windows), len(panel.nodes)), bool)
     has_met[neighbour, panel.node[panel_row]] = True

@@ -58,7 +58,7 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     )
     usable, varies, usage = (read_resources(evidence, name) for name in ("usable", "varies", "usage"))
     neighbours = Neighbours(workload=aggressor, usable=usable > 0, varies=varies > 0, usage=usage)
-    traits = evidence[["burst_windows", "has_contrast"]].assign(
+    traits = evidence[["burst_windows", "has_contrast", "peak_slowdown"]].assign(
         max_slowdown=largest_slowdown(usage),
         is_steady=varies.sum(axis=1) == 0,
         blurred_windows=min(_SAMPLING_S / window_s, 1) ** 2 / 2,
@@ -110,6 +110,9 @@ def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) ->
     pairs[_SIZES] = pairs[_SIZES].mask(is_likely & is_larger, levels[_SIZES], axis=0)
     # Up to one window of each burst is blurred by the sampling of usage and latency.
     pairs["slowdown"] *= 1 + traits["blurred_windows"] / traits["burst_windows"]
+    # On a full node, usage says little about the harm, and a fitted line can exceed all that was observed.
+    peak = traits["peak_slowdown"].where(traits["peak_slowdown"] > pairs["low"])
+    pairs["slowdown"] = pairs["slowdown"].clip(upper=peak)
     pairs["high"] *= 1 + 1 / traits["burst_windows"]
 
     is_visible = (levels["error"] < _VISIBLE_SLOWDOWN / 2) & (levels["probability"] < LIKELY)

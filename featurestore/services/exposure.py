@@ -33,13 +33,20 @@ class NodeExposure:
     Attributes:
         workload: Workload codes, ascending, shape (N,).
         pods: Number of their pods, shape (n, N).
-        activity: Their summed activity, shape (n, 3 N). Column ``3 a + r`` belongs to workload a and resource r.
-            It stores three entries for each entry of `pods`, in the same order.
+        activity: Their summed activity for each stored entry of `pods`, shape (n_entries, 3).
     """
 
     workload: Ints
-    pods: sparse.csr_array
-    activity: sparse.csr_array
+    pods: sparse.csc_array
+    activity: Singles
+
+    def to_dense(self, neighbours: Ints) -> Singles:
+        """Return the activity of the workloads at A positions in `workload`, shape (n, A, 3)."""
+        dense = np.zeros((self.pods.shape[0], len(neighbours), len(RESOURCES)), np.float32)
+        for column, neighbour in enumerate(neighbours):
+            entries = slice(*self.pods.indptr[neighbour : neighbour + 2])
+            dense[self.pods.indices[entries], column] = self.activity[entries]
+        return dense
 
 
 class Activity:
@@ -92,23 +99,29 @@ class Activity:
 
     def find_co_located(self, rows: Ints) -> tuple[Ints, Ints]:
         """Return each position in `rows` paired with each other panel row on the same node in the same window."""
-        position, other = self._rows_by_cell[self._panel.cells(rows)].nonzero()
+        nearby = self._rows_by_cell[self._panel.cells(rows)]
+        position, other = np.arange(len(rows)).repeat(np.diff(nearby.indptr)), nearby.indices.astype(np.int64)
         is_other = other != rows[position]
         return position[is_other], other[is_other]
 
     def measure_exposure(self, rows: Ints) -> NodeExposure:
         """Sum the pods and the activity of each workload next to some panel rows."""
         position, other = self.find_co_located(rows)
-        workload, column = np.unique(self._panel.workload[other], return_inverse=True)
-        width = len(RESOURCES)
-        columns = (width * column[:, None] + np.arange(width)).ravel()
-        return NodeExposure(
-            workload.astype(np.int64),
-            sparse.csr_array((self._panel.presence[other], (position, column)), (len(rows), len(workload))),
-            sparse.csr_array(
-                (self.per_row[other].ravel(), (position.repeat(width), columns)), (len(rows), width * len(workload))
-            ),
+        # NumPy sorts small integers in linear time.
+        codes = self._panel.workload[other].astype(np.min_scalar_type(len(self._panel.workloads)))
+        order = np.argsort(codes, kind="stable")
+        position, workload = position[order], codes[order].astype(np.int64)
+        is_new_workload = np.diff(workload, prepend=-1) != 0
+        first = np.flatnonzero(is_new_workload | (np.diff(position, prepend=-1) != 0))
+        summing = sparse.csr_array(
+            (np.ones(len(other), np.float32), other[order], np.append(first, len(other))),
+            (len(first), len(self.per_row)),
         )
+        starts = np.append(np.flatnonzero(is_new_workload[first]), len(first))
+        pods = sparse.csc_array(
+            (summing @ self._panel.presence, position[first], starts), (len(rows), len(starts) - 1)
+        )
+        return NodeExposure(workload[is_new_workload], pods, summing @ self.per_row)
 
 
 def _fill_missing(activity: Floats) -> Floats:

@@ -17,18 +17,18 @@ from featurestore.array_types import Floats, Mask
 from featurestore.functions.pairs.mixture import GRID
 from featurestore.numeric.linalg import Cholesky
 from featurestore.services.prior import CLASS_MASSES, MIN_EFFECT, largest_slowdown
-from featurestore.services.types import LIKELY, RESOURCES, Evidence, Likelihood
+from featurestore.services.types import LIKELY, RESOURCES, Evidence, Likelihood, Neighbours
 
 _ITERATIONS = 8
 _DAMPING = 0.6
 #: The iterations stop when no mean slowdown changes by more than this.
 _TOLERANCE = 0.003
 #: If no neighbour reaches this probability by itself, there is nothing to compete for.
-_QUIET = 0.4
+QUIET = 0.4
 #: Exposures whose correlation is above this are alike for a reason, which another slice of time would repeat.
 _LASTING_CORRELATION = 0.4
 #: Standard deviation of the error in a slowdown that more data does not reduce.
-_SYSTEMATIC_ERROR = 0.008
+SYSTEMATIC_ERROR = 0.008
 #: Smallest precision of a site, and smallest variance of a posterior. They keep the matrices positive definite.
 _MIN_SITE_PRECISION, _MIN_VARIANCE = 1.0, 1e-6
 _IDENTITY = np.eye(len(RESOURCES))
@@ -97,6 +97,11 @@ def spread_prior(prior: Floats) -> Floats:
     return masses
 
 
+def limit_prior(prior: Floats, neighbours: Neighbours) -> Floats:
+    """Like `spread_prior`, without the slowdowns that a neighbour's usage is too small to cause."""
+    return spread_prior(prior) * (largest_slowdown(neighbours.usage)[:, None, None] >= GRID)
+
+
 def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> tuple[SlowdownPosterior, Evidence]:
     """Combine one victim's regression result with a prior, by expectation propagation.
 
@@ -111,7 +116,7 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
     count, usable = len(prior), likelihood.neighbours.usable
     precision, each = likelihood.precision.astype(np.float64), np.arange(count)
     blocks = (count, len(RESOURCES), count, len(RESOURCES))
-    prior_masses = spread_prior(prior) * (largest_slowdown(likelihood.neighbours.usage)[:, None, None] >= GRID)
+    prior_masses = limit_prior(prior, likelihood.neighbours)
 
     def update(information: Floats, shift: Floats, mean: Floats) -> tuple[SlowdownPosterior, Floats]:
         inflation = likelihood.inflation + _estimate_bias(likelihood, precision.reshape(blocks), information, mean)
@@ -125,7 +130,7 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
     mean, _ = _moments(prior_masses)
     site_precision = np.tile(_IDENTITY / 0.2**2, (count, 1, 1))
     site_shift = _multiply(site_precision, mean)
-    is_quiet = screen and bool(np.all(posterior.probability < _QUIET))
+    is_quiet = screen and bool(np.all(posterior.probability < QUIET))
     for _ in range(0 if is_quiet or not count else _ITERATIONS):
         joint_precision = precision.copy()
         joint_precision.reshape(blocks)[each, :, each, :] += site_precision
@@ -163,7 +168,7 @@ def _estimate_bias(likelihood: Likelihood, precision: Floats, information: Float
     """
     leak = likelihood.misalignment * np.einsum("arbs,bs->arb", precision, mean)
     leak[np.arange(len(mean)), :, np.arange(len(mean))] = 0.0
-    extra = (leak**2).sum(axis=2) / np.maximum(information, 1.0) + _SYSTEMATIC_ERROR**2 * information
+    extra = (leak**2).sum(axis=2) / np.maximum(information, 1.0) + SYSTEMATIC_ERROR**2 * information
     bias: Floats = extra.max(axis=1)
     return bias
 

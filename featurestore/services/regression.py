@@ -6,14 +6,14 @@ The model for pod p in window t is::
 
 It is fitted three times: to the changes within pods, to the levels within pods, and to the differences between pods.
 `comparisons` explains these terms. Most victims are *quiet*: their replicas do not differ with any neighbour, which
-`screen_victim` finds out without a joint fit.
+`screening` finds out without a joint fit.
 
 References:
     Liang and Zeger, Biometrika 73 (1986) 13 (cluster-robust variance).
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 
 import numpy as np
 from scipy.sparse.csgraph import connected_components
@@ -26,10 +26,13 @@ from featurestore.services.comparisons import (
     compare_pods,
     compare_replicas,
     compare_within_pods,
+    estimate_inflation,
 )
 from featurestore.services.posterior import SlowdownPosterior, infer_slowdowns
 from featurestore.services.prior import default_prior, sizing_prior
+from featurestore.services.screening import Screening, screen_neighbours, screen_placebos
 from featurestore.services.types import (
+    BUSY_ACTIVITY,
     CPU_LIMIT,
     LIKELY,
     NEIGHBOURS,
@@ -52,8 +55,8 @@ _MIN_DEGREES_OF_FREEDOM = 8
 _MIN_CONTROL_REPLICAS = 2.5
 #: With fewer rows, a joint fit takes little time, and its greater sensitivity is needed.
 _MIN_SCREENED_ROWS = 400
-#: A neighbour's variance inflation is shrunk towards the victim's average with the weight of this many blocks.
-_PRIOR_BLOCKS = 8.0
+#: Of more than twice as many neighbours, only the candidates and this many with the most evidence are fitted jointly.
+_MIN_JOINT_NEIGHBOURS = 8
 #: An effect other than a neighbour's is reported if it is this large, and this many standard errors above zero.
 _MIN_CLEAR_EFFECT, _MIN_CLEAR_Z = 0.05, 4.0
 #: Two workloads are on one schedule if the changes in their activity have at least this correlation.
@@ -71,11 +74,58 @@ class _Solution:
     point: Floats
 
 
-def fit_window_victim(design: WindowDesign) -> WindowFit:
+@dataclass(frozen=True, slots=True)
+class _Effects:
+    """The estimates for one victim, with the shapes of `WindowFit`. `sizes` is zero except for likely aggressors."""
+
+    evidence: Sequence[Evidence]
+    slowdown: Floats
+    sizes: Floats
+    interference: Floats
+    covariates: Floats
+    shared_backend: Floats
+    remote_slowdowns: Mapping[int, float]
+    other_slowdowns: Mapping[str, float]
+
+
+def fit_window_victim(design: WindowDesign, *, may_be_quiet: bool) -> WindowFit:
     """Estimate how much each neighbour slows one victim down."""
+    has_many = len(design.neighbours.workload) > 2 * _MIN_JOINT_NEIGHBOURS
+    if not _has_controls(design) or len(design.response) < _MIN_SCREENED_ROWS or not (has_many or may_be_quiet):
+        return _build_fit(design, _fit_jointly(design))
+    screening, placebos = screen_neighbours(design), screen_placebos(design)
+    if may_be_quiet and not screening.is_candidate.any():
+        alone = design.select(screening.is_candidate, placebos)
+        if not placebos.any() or not _find_remote_slowdowns(alone, _fit_common(alone)):
+            none, zeros = np.zeros(design.neighbours.usable.shape), np.zeros_like(design.response)
+            effects = _Effects(screening.evidence, none, none, zeros, screening.effects, zeros, {}, {})
+            return replace(_build_fit(design, effects), is_quiet=True)
+    return _build_fit(design, _fit_candidates(design, screening, placebos) if has_many else _fit_jointly(design))
+
+
+def _fit_candidates(design: WindowDesign, screening: Screening, placebos: Mask) -> _Effects:
+    """Fit the candidates jointly and screen what they leave, until that reveals no further candidate."""
+    is_joint = screening.is_candidate | np.isin(design.neighbours.workload, design.placebo_workload[placebos])
+    is_joint[np.argsort(-screening.z_score)[:_MIN_JOINT_NEIGHBOURS]] = True
+    while True:
+        joint = _fit_jointly(design.select(is_joint, placebos))
+        rest = replace(design, response=design.response - joint.interference)
+        screening = screen_neighbours(rest)
+        if not screening.is_candidate[~is_joint].any():
+            break
+        is_joint |= screening.is_candidate
+    for separate, together in zip(screening.evidence, joint.evidence, strict=True):
+        for field in fields(Evidence):
+            getattr(separate, field.name)[is_joint] = getattr(together, field.name)
+    slowdown, sizes = np.zeros((2, *design.neighbours.usable.shape))
+    slowdown[is_joint], sizes[is_joint] = joint.slowdown, joint.sizes
+    return replace(joint, evidence=screening.evidence, slowdown=slowdown, sizes=sizes)
+
+
+def _fit_jointly(design: WindowDesign) -> _Effects:
     neighbours, usable = design.neighbours, design.neighbours.usable.ravel()
     exposure = design.exposure.compress(usable, axis=1).astype(np.float64)
-    covariates = np.hstack(list(design.covariates.values()))
+    covariates = design.stack_covariates()
     controlled = [compare_over_time(design, covariates)]
     if (between_replicas := compare_replicas(design, covariates)).degrees_of_freedom >= _MIN_DEGREES_OF_FREEDOM:
         controlled.append(between_replicas)
@@ -98,7 +148,6 @@ def fit_window_victim(design: WindowDesign) -> WindowFit:
     if design.needs_levels:
         pods = _fit_pods(replace(design, response=residual), exposure * ~is_likely.repeat(len(RESOURCES))[usable])
         sizes += pods.slowdown * ((pods.posterior.probability >= LIKELY) & ~is_likely)[:, None]
-    undisturbed = design.latency_sum / (1 + exposure @ sizes.ravel()[usable])
 
     # Move the covariates' effects to the final slowdowns, and add the uncertainty of these.
     over_time, slowdown = changes.estimates[0], changes.slowdown.ravel()[usable]
@@ -108,67 +157,66 @@ def fit_window_victim(design: WindowDesign) -> WindowFit:
         effects=over_time.effects - over_time.projection @ (slowdown - changes.point),
         covariance=over_time.covariance + spread @ spread.T,
     )
-    parts = {NEIGHBOURS: interference, **_split_effects(design, effects, over_time)}
-    return WindowFit(
-        victim=design.victim,
-        neighbours=neighbours,
-        changes=changes.evidence,
-        levels=levels.evidence,
-        pods=pods.evidence,
-        is_quiet=False,
+    shared = design.peers @ over_time.effects[len(effects) : len(effects) + design.peers.shape[1]]
+    return _Effects(
+        evidence=(changes.evidence, levels.evidence, pods.evidence),
         slowdown=changes.slowdown,
-        residual=(residual - (averaging(design.pod) @ residual)[design.pod]).astype(np.float32),
-        parts={name: values.astype(np.float32) for name, values in parts.items()},
-        undisturbed_s=float(undisturbed.sum()),
-        exposed_s=(undisturbed @ design.exposure).reshape(start.shape),
+        sizes=sizes,
+        interference=interference,
+        covariates=effects,
+        shared_backend=shared[np.unique(design.window, return_inverse=True)[1]],
         remote_slowdowns=_find_remote_slowdowns(design, over_time),
         other_slowdowns=_find_other_slowdowns(design, over_time),
     )
 
 
-def screen_victim(design: WindowDesign) -> WindowFit | None:
-    """Test each neighbour by itself. Return None unless the victim is quiet, and then needs no joint fit."""
-    neighbours, usable = design.neighbours, design.neighbours.usable.ravel()
-    if not _has_controls(design) or len(design.response) < _MIN_SCREENED_ROWS:
-        return None
-    exposure = design.exposure.compress(usable, axis=1).astype(np.float64)
-    covariates, prior = np.hstack(list(design.covariates.values())), default_prior(neighbours)
-    varying, evidence = exposure * neighbours.varies.ravel()[usable], []
-    for estimate in compare_replicas(design, covariates).estimate_separately(varying, design.response):
-        posterior, each = infer_slowdowns(_combine(design, [estimate], np.zeros(usable.sum())), prior, screen=True)
-        if not posterior.is_quiet:
-            return None
-        evidence.append(each)
-    residual, over_time = design.response - covariates @ estimate.effects, _fit_common(design)
-    pods = _fit_pods(replace(design, response=residual), exposure)
-    if not pods.posterior.is_quiet or _find_remote_slowdowns(design, over_time):
-        return None
-    parts = {NEIGHBOURS: np.zeros_like(residual), **_split_effects(design, estimate.effects, over_time)}
+def _build_fit(design: WindowDesign, effects: _Effects) -> WindowFit:
+    ends = np.cumsum([columns.shape[1] for columns in design.covariates.values()])
+    groups = zip(design.covariates.items(), np.split(effects.covariates, ends[:-1]), strict=True)
+    parts = {NEIGHBOURS: effects.interference} | {name: columns @ part for (name, columns), part in groups}
+    residual = design.response - sum(parts.values())
+    residual -= (averaging(design.pod) @ residual)[design.pod]
+    parts[SHARED_BACKEND] = effects.shared_backend
+    factor = 1 + design.exposure @ effects.sizes.ravel().astype(np.float32)
+    totals = np.array([design.latency_sum / factor, design.latency_sum * np.exp(-design.response)], np.float32)
+    exposed_s, requests = (totals @ design.exposure).reshape(2, *effects.sizes.shape).astype(np.float64)
     return WindowFit(
         victim=design.victim,
-        neighbours=neighbours,
-        changes=evidence[0],
-        levels=evidence[1],
-        pods=pods.evidence,
-        is_quiet=True,
-        slowdown=pods.slowdown,
-        residual=(residual - (averaging(design.pod) @ residual)[design.pod]).astype(np.float32),
+        neighbours=design.neighbours,
+        changes=effects.evidence[0],
+        levels=effects.evidence[1],
+        pods=effects.evidence[2],
+        is_quiet=False,
+        slowdown=effects.slowdown,
+        residual=residual.astype(np.float32),
         parts={name: values.astype(np.float32) for name, values in parts.items()},
-        undisturbed_s=float(design.latency_sum.sum()),
-        exposed_s=(design.latency_sum @ design.exposure).reshape(pods.slowdown.shape).astype(np.float64),
-        remote_slowdowns={},
-        other_slowdowns=_find_other_slowdowns(design, over_time),
+        exposed_s=exposed_s,
+        baseline_latency_s=exposed_s.sum(axis=1) / np.maximum(requests.sum(axis=1), 1e-30),
+        peak_slowdown=_measure_peaks(design, effects.sizes, factor * np.expm1(residual)),
+        remote_slowdowns=effects.remote_slowdowns,
+        other_slowdowns=effects.other_slowdowns,
     )
 
 
-def add_shared_backend(fit: WindowFit, design: WindowDesign) -> WindowFit:
-    """Update a quiet victim's other slowdowns with the peers of a design, which needs no exposure."""
+def _measure_peaks(design: WindowDesign, sizes: Floats, unexplained: Floats) -> Floats:
+    """Return the 90th percentile of each likely aggressor's observed slowdown while it was busy, shape (A,)."""
+    peaks = np.full(len(sizes), np.nan)
+    for neighbour in np.flatnonzero(sizes.any(axis=1)):
+        exposure = design.exposure[:, len(RESOURCES) * neighbour + sizes[neighbour].argmax()]
+        if (is_busy := exposure >= BUSY_ACTIVITY).any():
+            observed = sizes[neighbour].sum() * exposure + unexplained
+            peaks[neighbour] = np.quantile(observed[is_busy], 0.9) / np.quantile(exposure[is_busy], 0.9)
+    return peaks
+
+
+def add_other_slowdowns(fit: WindowFit, design: WindowDesign) -> WindowFit:
+    """Complete a quiet victim's fit, given a design that needs the peers but no neighbours."""
     return replace(fit, other_slowdowns=_find_other_slowdowns(design, _fit_common(design)))
 
 
 def _fit_common(design: WindowDesign) -> Estimate:
     """Explain the mean of the replicas over time without the neighbours."""
-    comparison = compare_over_time(design, np.hstack(list(design.covariates.values())))
+    comparison = compare_over_time(design, design.stack_covariates())
     return comparison.estimate_changes(np.zeros((len(design.response), 0)), design.response, 0.0)
 
 
@@ -212,17 +260,6 @@ def _iterate(
     return _Solution(evidence, posterior, slowdown, estimates, point)
 
 
-def _split_effects(design: WindowDesign, effects: Floats, over_time: Estimate) -> dict[str, Floats]:
-    """Return the contribution of each group of covariates, and of the peers, to each row's log latency."""
-    ends = np.cumsum([columns.shape[1] for columns in design.covariates.values()])
-    parts = {
-        name: columns @ part
-        for (name, columns), part in zip(design.covariates.items(), np.split(effects, ends[:-1]), strict=True)
-    }
-    shared = design.peers @ over_time.effects[ends[-1] : ends[-1] + design.peers.shape[1]]
-    return parts | {SHARED_BACKEND: shared[np.unique(design.window, return_inverse=True)[1]]}
-
-
 def _combine(design: WindowDesign, estimates: list[Estimate], point: Floats) -> Likelihood:
     """Add the information of the comparisons, which were linearised at the slowdowns `point`."""
     usable = design.neighbours.usable.ravel()
@@ -232,7 +269,7 @@ def _combine(design: WindowDesign, estimates: list[Estimate], point: Floats) -> 
     assumed = np.zeros(len(usable))
     assumed[usable] = sum(estimate.assumed for estimate in estimates)
     unknown = np.ones(len(design.neighbours.workload))
-    inflation, blocks = _estimate_inflation(estimates, usable) if estimates else (unknown, unknown)
+    inflation, blocks = estimate_inflation(estimates, usable) if estimates else (unknown, unknown)
     return Likelihood(
         neighbours=design.neighbours,
         precision=precision,
@@ -242,29 +279,6 @@ def _combine(design: WindowDesign, estimates: list[Estimate], point: Floats) -> 
         assumed=(assumed / np.maximum(precision.diagonal(), 1e-6)).reshape(design.neighbours.usable.shape),
         misalignment=design.misalignment,
     )
-
-
-def _estimate_inflation(estimates: list[Estimate], usable: Mask) -> tuple[Floats, Floats]:
-    """Return each neighbour's variance inflation, and the effective number of blocks in which it was seen.
-
-    The inflation compares the variation of its score between blocks with what the noise model predicts. A neighbour
-    that was seen in only a few blocks says little about its own inflation, so it gets the average.
-    """
-    by_neighbour = np.eye(len(usable) // len(RESOURCES)).repeat(len(RESOURCES), axis=0)[usable]
-    observed = sum((estimate.block_scores**2).sum(axis=0) for estimate in estimates) @ by_neighbour
-    information = np.vstack([estimate.block_information for estimate in estimates]) @ by_neighbour + 1e-12
-    expected = information.sum(axis=0)
-    blocks = expected**2 / (information**2).sum(axis=0) * (expected > 1e-3)
-    average = np.sum(blocks * observed / expected) / max(blocks.sum(), 1.0)
-    inflation = (blocks * observed / expected + _PRIOR_BLOCKS * average) / (blocks + _PRIOR_BLOCKS)
-    from_drift = sum(each.inflation * each.block_information.sum(axis=0) for each in estimates) @ by_neighbour
-    inflation = np.maximum(inflation, np.maximum(from_drift / expected, 1.0))
-    return inflation * penalize_coincidence(blocks), blocks
-
-
-def penalize_coincidence(blocks: Floats) -> Floats:
-    """Return the factor on the variance of an effect that was seen in so few blocks that it may be a coincidence."""
-    return 1 + 1 / np.maximum(blocks, 1.0)
 
 
 def _find_remote_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping[int, float]:

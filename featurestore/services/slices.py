@@ -17,7 +17,7 @@ from featurestore.array_types import Floats
 from featurestore.arrow_conversion import from_frame
 from featurestore.schemas import NODE_CAUSES
 from featurestore.services.cluster_fit import ClusterFit
-from featurestore.services.regression import penalize_coincidence
+from featurestore.services.comparisons import penalize_coincidence
 from featurestore.services.signals import CPU_PRESSURE, LATENCY, SLOW_REQUESTS
 from featurestore.services.types import (
     CPU_LIMIT,
@@ -104,6 +104,8 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str,
         "exposed_s": expand(
             fit.exposed_s * panel.total_latency[fit.victim] / max(panel.latency_sum[rows].sum(), 1e-9)
         ),
+        "baseline_latency_s": expand(fit.baseline_latency_s),
+        "peak_slowdown": expand(fit.peak_slowdown),
         **{name: expand(getattr(fit.neighbours, name)) for name in ("usable", "varies", "usage")},
         **{
             f"{comparison}_{field.name}": expand(getattr(getattr(fit, comparison), field.name))
@@ -134,7 +136,6 @@ def _describe_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
         "requests": requests,
         "latency_sum_s": panel.total_latency[code],
         "work": _measure_work(cluster, code) if fit else 0.0,
-        "undisturbed_s": fit.undisturbed_s if fit else 0.0,
         "window_s": panel.window_s,
         "observed_s": panel.observed_s,
         **{column: others.get(cause, np.nan) for column, cause in _OTHER_SLOWDOWNS.items()},
@@ -180,8 +181,11 @@ def pool_evidence(rows: pd.DataFrame) -> pd.DataFrame:
         "exposed_s": summing @ (read_resources(rows, "exposed_s") * scale),
         "effective_overlaps": summing @ (rows["effective_overlaps"].to_numpy() * activity),
         "affected_work": summing @ (rows["affected_work"].to_numpy() * (activity > _IDLE)),
-        "burst_windows": average(rows["burst_windows"].to_numpy(), weight.max(axis=1) + 1e-12),
     }
+    # Slices that an earlier version stored lack the last two values.
+    for name, values in rows.reindex(columns=["burst_windows", "baseline_latency_s", "peak_slowdown"]).items():
+        known = values.fillna(0.0).to_numpy() / (np.maximum(activity, _IDLE) if name == "peak_slowdown" else 1)
+        pooled[str(name)] = average(known, (weight.max(axis=1) + 1e-12) * (known > 0))
     for name in COMPARISONS:
         information = read_resources(rows, f"{name}_information") * scale**2
         repeated, blocks = read_resources(rows, f"{name}_repeated"), rows[f"{name}_blocks"].to_numpy(np.float64)
@@ -214,7 +218,6 @@ def pool_workloads(slices: Sequence[SliceEstimates]) -> pd.DataFrame:
     best = rows[is_best].groupby("workload")
     return best.agg(
         {"signal": "last", "reason": "last", "replicas": "last", "window_s": "max", "work": "sum"}
-        | {"undisturbed_s": "sum"}
         | dict.fromkeys(_OTHER_SLOWDOWNS, "max")
     ).join(rows.groupby("workload")[["requests", "latency_sum_s"]].sum())
 

@@ -6,7 +6,9 @@ the number of windows in which it has rows, and A the number of its neighbours.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+import numpy as np
 
 from featurestore.array_types import Floats, Ints, Mask, Singles
 
@@ -15,6 +17,9 @@ RESOURCES = ("cpu", "network", "disk")
 
 #: Waiting grows faster than the usage of a shared resource, so the activity is the relative usage to this power.
 CURVATURE = 1.1
+
+#: A neighbour is busy from this activity on.
+BUSY_ACTIVITY = 0.5
 
 #: The measured usage may be wrong by this share in each window.
 USAGE_ERROR = 0.12
@@ -63,6 +68,12 @@ class Neighbours:
     varies: Mask
     usage: Floats
 
+    def select(self, kept: Mask) -> "Neighbours":
+        """Return only some of the neighbours."""
+        return Neighbours(
+            workload=self.workload[kept], usable=self.usable[kept], varies=self.varies[kept], usage=self.usage[kept]
+        )
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WindowDesign:
@@ -110,6 +121,24 @@ class WindowDesign:
     placebo_sd: Floats
     start: Floats | None = None
     needs_levels: bool = False
+
+    def stack_covariates(self) -> Floats:
+        """Return the covariates of all groups, shape (n, k)."""
+        return np.hstack(list(self.covariates.values()))
+
+    def select(self, neighbours: Mask, placebos: Mask) -> "WindowDesign":
+        """Return the design with only some neighbours, and with the placebos of these and of the flagged workloads."""
+        workloads = np.append(self.neighbours.workload[neighbours], self.placebo_workload[placebos])
+        placebos = np.isin(self.placebo_workload, workloads)
+        return replace(
+            self,
+            neighbours=self.neighbours.select(neighbours),
+            exposure=self.exposure[:, neighbours.repeat(len(RESOURCES))],
+            placebos=self.placebos[:, placebos],
+            placebo_workload=self.placebo_workload[placebos],
+            placebo_sd=self.placebo_sd[placebos],
+            start=None if self.start is None else self.start[neighbours],
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,13 +191,14 @@ class WindowFit:
         changes: The evidence on its slowdowns from changes in the usage.
         levels: The evidence from the levels of the usage, which comes from the same data.
         pods: The evidence from the differences between pods that the likely aggressors leave.
-        is_quiet: Whether this is the result of `regression.screen_victim`.
+        is_quiet: Whether the screening left no candidate. `other_slowdowns` then needs `add_other_slowdowns`.
         slowdown: Posterior means from the changes under the default prior, shape (A, 3).
         residual: The response without the effects of neighbours, covariates and pods, shape (n,).
         parts: The fitted log latency, split into `NEIGHBOURS`, `SHARED_BACKEND` and the groups of covariates. Each
             has shape (n,).
-        undisturbed_s: The total latency without the likely aggressors, in seconds.
-        exposed_s: The sum of that latency times each exposure, in seconds, shape (A, 3).
+        exposed_s: The sum of the latency without the likely aggressors times each exposure, in seconds, shape (A, 3).
+        baseline_latency_s: The mean of that latency next to each neighbour, shape (A,).
+        peak_slowdown: What each likely aggressor added in the worst of its busy windows, or NaN, shape (A,).
         remote_slowdowns: Clear slowdowns by workloads wherever they run, by workload code.
         other_slowdowns: Clear slowdowns by `CPU_LIMIT`, `OWN_LOAD` and `SHARED_BACKEND`.
     """
@@ -182,7 +212,8 @@ class WindowFit:
     slowdown: Floats
     residual: Singles
     parts: Mapping[str, Singles]
-    undisturbed_s: float
     exposed_s: Floats
+    baseline_latency_s: Floats
+    peak_slowdown: Floats
     remote_slowdowns: Mapping[int, float]
     other_slowdowns: Mapping[str, float]

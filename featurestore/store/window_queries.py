@@ -77,13 +77,11 @@ def read_windows(store: Store, cluster: str, period: Period) -> pa.Table:
     """Read the windows that start in a period, in short transactions.
 
     Returns:
-        The columns of `pipeline.schemas.WINDOWS`, sorted by time and pod. Strings are dictionary-encoded.
+        The columns of `pipeline.schemas.WINDOWS`, in the stored order. Strings are dictionary-encoded.
     """
 
     def read_slice(con: DuckDBPyConnection, part: Period) -> pa.Table:
-        return query_arrow(
-            con, f'SELECT {_COLUMNS} {_IN_PERIOD} ORDER BY "time", pod', [cluster, part.since, part.until]
-        )
+        return query_arrow(con, f"SELECT {_COLUMNS} {_IN_PERIOD}", [cluster, part.since, part.until])
 
     slices = store.read(lambda con: training_data.split_period(con, "windows", cluster, period))
     tables = training_data.read_and_compact(store, (partial(read_slice, part=part) for part in slices))

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -248,10 +248,11 @@ def open_history(
     key = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
     with closing(client), _lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
         view, workload = _read_cluster(options, now), None
+        survey_period = lru_cache(partial(survey_server, client, options=queries))
         try:
             if options.workload is not None:
-                workload, queries = _locate(client, options.workload, (since, until), queries, view)
-            cache = _Cache(directory, client, queries, now)
+                workload, queries = _locate(client, options.workload, survey_period(since, until), queries, view)
+            cache = _Cache(directory, client, survey_period, queries, now)
             grids = cache.plan(since, until)
         except SourceError as error:
             if error.reason == "bad_query" and (queries.match or queries.families):
@@ -272,11 +273,10 @@ def open_history(
 
 
 def _locate(
-    source: MetricsSource, name: str, period: tuple[float, float], queries: QueryOptions, view: _ClusterView
+    source: MetricsSource, name: str, survey: Survey, queries: QueryOptions, view: _ClusterView
 ) -> tuple[str, QueryOptions]:
     """Return a workload's full name and the options that select its nodes. Raises `BadInput` if it is unknown."""
-    survey, known = survey_server(source, *period, queries), KnownCluster(view.objects)
-    grid, wanted = Grid.within(*period, 60), name.lower()
+    grid, wanted, known = Grid.within(survey.since, survey.until, 60), name.lower(), KnownCluster(view.objects)
     located = locate_workloads(source, grid, survey, queries, known, wanted.partition("/")[0])
     matches = [key for key in sorted(located) if wanted in (key, "/".join(key.split("/")[::2]))]
     if len(matches) == 1:
@@ -285,7 +285,7 @@ def _locate(
         raise BadInput(f"--workload: {name} is ambiguous; use one of {', '.join(matches)}")
     if (owner := guess_workload(wanted.partition("/")[0], wanted.rpartition("/")[2]).key) in located:
         raise BadInput(f"--workload: {name} does not name a workload; did you mean {owner}?")
-    recent = Grid.within(max(period[0], survey.until - 3600), period[1], 60)
+    recent = Grid.within(max(survey.since, survey.until - 3600), survey.until, 60)
     keys = located or locate_workloads(source, recent, survey, queries, known, "")
     spellings = {
         spelling: key for key in keys for spelling in (key, "/".join(key.split("/")[::2]), key.split("/")[-1])
@@ -417,7 +417,15 @@ def _lock_file(path: Path) -> Iterator[None]:
 class _Cache:
     """The cached store of one server. Call `plan`, `confirm_guesses`, `fill` and `describe` in this order."""
 
-    def __init__(self, directory: Path, source: MetricsSource, queries: QueryOptions, now: datetime) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        source: MetricsSource,
+        survey_period: Callable[[float, float], Survey],
+        queries: QueryOptions,
+        now: datetime,
+    ) -> None:
+        self._survey_period = survey_period
         self._directory, self._source, self._queries, self._now = directory, source, queries, now
         self._store = Store(directory / "history.duckdb")
         self._state_file = directory / "state.json"
@@ -436,7 +444,7 @@ class _Cache:
 
     def restart(self, since: float, until: float) -> list[tuple[Grid, Survey]]:
         """Empty the cache, choose the window length, and return the whole period as missing."""
-        survey = survey_server(self._source, since, until, self._queries)
+        survey = self._survey_period(since, until)
         for path in self._directory.iterdir():
             if path.name != _LOCK_FILE:
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -491,7 +499,7 @@ class _Cache:
         if not rows:
             return None
         grids = (replace(wanted, start=state.until), replace(wanted, end=state.since))
-        missing = [(grid, survey_server(self._source, grid.start, grid.end, self._queries)) for grid in grids if grid]
+        missing = [(grid, self._survey_period(grid.start, grid.end)) for grid in grids if grid]
         pod_seconds = rows * state.window_s + sum(survey.pod_seconds for _, survey in missing)
         # The margin keeps the cache when the amount of data is close to a threshold.
         shortest, longest = (

@@ -66,7 +66,7 @@ def blamed(pairs: dict[str, Any]) -> set[str]:
 
 
 def test_clears_the_neighbours_of_alike_replicas_without_a_joint_fit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("featurestore.services.cluster_fit.fit_window_victim", None)
+    monkeypatch.setattr("featurestore.services.regression._fit_jointly", None)
     pairs, _ = analyze(*(service("web", node) for node in "abcd"), *neighbours())
     assert {name for name, pair in pairs.items() if pair["probability"] <= 0.1} == {"hog", "innocent"}
 

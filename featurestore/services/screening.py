@@ -1,0 +1,88 @@
+"""Test each neighbour of a victim by itself, to select the few that are worth a joint fit.
+
+This is much faster than a joint fit, and as good for the neighbours that have no effect. It needs replicas to compare.
+
+References:
+    Fan and Lv, J. R. Statist. Soc. B 70 (2008) 849 (iterative sure independence screening).
+"""
+
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from featurestore.array_types import Floats, Mask
+from featurestore.services.comparisons import Estimate, averaging, compare_pods, compare_replicas, estimate_inflation
+from featurestore.services.posterior import QUIET, SYSTEMATIC_ERROR, limit_prior, update_prior
+from featurestore.services.prior import default_prior
+from featurestore.services.types import Evidence, Neighbours, WindowDesign
+
+#: A placebo is kept if it rises with the latency by this many standard errors.
+_MIN_PLACEBO_Z = 2.5
+
+
+@dataclass(frozen=True, slots=True)
+class Screening:
+    """The separate tests of one victim's neighbours.
+
+    Attributes:
+        evidence: The evidence from the changes, the levels and the pods. See `WindowFit`.
+        effects: Effects of the covariates, shape (k,).
+        is_candidate: Whether any of the evidence makes each neighbour at all likely, shape (A,).
+        z_score: Its largest estimate from the changes, in standard errors, shape (A,).
+    """
+
+    evidence: tuple[Evidence, Evidence, Evidence]
+    effects: Floats
+    is_candidate: Mask
+    z_score: Floats
+
+
+def screen_neighbours(design: WindowDesign) -> Screening:
+    """Regress the response on each exposure by itself."""
+    neighbours, covariates = design.neighbours, design.stack_covariates()
+    exposure = design.exposure.compress(neighbours.usable.ravel(), axis=1)
+    varying = exposure * neighbours.varies[neighbours.usable]
+    estimates = compare_replicas(design, covariates).estimate_separately(varying, design.response)
+    changes, levels = (_to_evidence(each, neighbours.usable) for each in estimates)
+    effects = estimates[0].effects
+    _, between = compare_pods(design).estimate_separately(exposure, design.response - covariates @ effects)
+    pods = replace(_to_evidence(between, neighbours.usable), repeated=np.ones_like(changes.shift))
+    is_candidate = np.any([_is_candidate(each, neighbours) for each in (changes, levels, pods)], axis=0)
+    return Screening((changes, levels, pods), effects, is_candidate, _measure_z_score(changes))
+
+
+def screen_placebos(design: WindowDesign) -> Mask:
+    """Flag the placebos whose changes go along with those of the replicas' mean latency, shape (m,)."""
+    columns = np.column_stack([design.response, design.stack_covariates()])
+    columns -= (averaging(design.pod) @ columns)[design.pod]
+    changes = np.diff(averaging(np.unique(design.window, return_inverse=True)[1]) @ columns, axis=0)
+    response, covariates = changes[:, 0], changes[:, 1:]
+    placebos = np.diff(design.placebos, axis=0)
+    # The victim's own load can hide an effect, but so can the adjustment for it.
+    both = np.array([response, response - covariates @ np.linalg.lstsq(covariates, response)[0]])
+    error = 1.25 * np.abs(both).mean(axis=1, keepdims=True) * np.linalg.norm(placebos, axis=0)
+    return np.asarray((both @ placebos > _MIN_PLACEBO_Z * error).any(axis=0))
+
+
+def _to_evidence(estimate: Estimate, usable: Mask) -> Evidence:
+    information, shift = np.full(usable.shape, 1e-6), np.zeros(usable.shape)
+    information[usable] += estimate.precision.diagonal()
+    shift[usable] = estimate.score
+    random, blocks = estimate_inflation([estimate], usable.ravel())
+    inflation = (random + SYSTEMATIC_ERROR**2 * information.max(axis=1))[:, None]
+    repeated = np.ones_like(shift) - random[:, None] / inflation
+    return Evidence(information=information / inflation, shift=shift / inflation, repeated=repeated, blocks=blocks)
+
+
+def _measure_z_score(evidence: Evidence) -> Floats:
+    return np.asarray((evidence.shift / np.sqrt(evidence.information)).max(axis=1))
+
+
+def _is_candidate(evidence: Evidence, neighbours: Neighbours) -> Mask:
+    is_candidate = _measure_z_score(evidence) > 1
+    if is_candidate.any():
+        some = neighbours.select(is_candidate)
+        information, shift = evidence.information[is_candidate], evidence.shift[is_candidate]
+        posterior = update_prior(limit_prior(default_prior(some), some), information, shift, some.usable)
+        is_candidate[is_candidate] = posterior.probability >= QUIET
+    return is_candidate
