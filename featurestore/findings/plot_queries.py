@@ -53,14 +53,15 @@ WITH pairs AS (
     FROM pairs AS p JOIN nodes AS v ON v.workload = p.victim
     LEFT JOIN activity AS a ON a.pair = p.pair AND a.node = v.node AND a.start = v.start
     LEFT JOIN busy AS b ON b.victim = p.victim AND b.node = v.node AND b.start = v.start
-), kept AS (  -- Leave out the nodes on which another of the victim's aggressors is busy, unless too little remains.
-    FROM joined QUALIFY undisturbed OR avg(undisturbed::INTEGER) OVER (PARTITION BY pair, together, is_busy) < 0.25
+), marked AS (  -- Leave out the nodes on which another of the victim's aggressors is busy, unless too little remains.
+    SELECT *, undisturbed OR avg(undisturbed::INTEGER) OVER (PARTITION BY pair, together, is_busy) < 0.25 AS kept
+    FROM joined
 )
 SELECT pair, start,
-    sum(total) FILTER (together) / nullif(sum(weight) FILTER (together), 0) AS together,
-    sum(total) FILTER (NOT together) / nullif(sum(weight) FILTER (NOT together), 0) AS elsewhere,
-    avg(usage) FILTER (together) AS usage
-FROM kept GROUP BY pair, start ORDER BY pair, start
+    sum(total) FILTER (kept AND together) / nullif(sum(weight) FILTER (kept AND together), 0) AS together,
+    sum(total) FILTER (kept AND NOT together) / nullif(sum(weight) FILTER (kept AND NOT together), 0) AS elsewhere,
+    coalesce(avg(usage) FILTER (kept AND together), avg(usage) FILTER (together)) AS usage
+FROM marked GROUP BY pair, start ORDER BY pair, start
 """
 
 _ACTIVATIONS = """

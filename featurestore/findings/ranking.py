@@ -67,7 +67,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         low: Lower end of the 90 % interval.
         high: Upper end of the 90 % interval.
         probability: Probability that the slowdown exceeds the minimum effect.
-        baseline_latency_s: The victim's mean latency without its noisy neighbours.
+        baseline_latency_s: The mean latency of the affected replicas without their noisy neighbours.
         slow_request_increase: Like `slowdown`, for the share of slow requests. None without a histogram.
         affected_share: Share of the victim's requests that ran next to the busy aggressor.
         latency_cost_s_per_day: Extra latency, summed over the victim's requests of one day.

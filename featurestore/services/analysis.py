@@ -25,7 +25,7 @@ from featurestore.schemas import (
 )
 from featurestore.services.breakdown import Question, explain_latency
 from featurestore.services.cluster_fit import ClusterFit
-from featurestore.services.estimator import estimate_pairs
+from featurestore.services.estimator import doubt_light_users, estimate_pairs
 from featurestore.services.memory import drop_outdated
 from featurestore.services.panel import build_panel
 from featurestore.services.signals import LATENCY, SLOW_REQUESTS, TAIL_SCALE
@@ -163,6 +163,7 @@ def _estimate(evidence: pd.DataFrame, window_s: float, options: WindowOptions) -
         if (is_fitted & is_tail).any():
             estimates = _add_tail(estimates, estimate_pairs(evidence[is_fitted & is_tail], window_s, options))
         estimates.loc[estimates["note"].ne(""), list(_ESTIMATES[:4])] = np.nan
+        estimates["probability"] = doubt_light_users(estimates, evidence[is_fitted & ~is_tail])
     pairs = evidence[~is_tail]
     pairs = pd.concat([pairs, estimates.reindex(pairs.index)], axis=1).reset_index(drop=True)
     unfitted = np.where(pairs["is_used"], "too_many_neighbours", "low_usage")

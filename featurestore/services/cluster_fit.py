@@ -13,7 +13,7 @@ from featurestore.services.panel import Panel
 from featurestore.services.regression import add_other_slowdowns, fit_window_victim
 from featurestore.services.shared_slowness import SharedSlowness
 from featurestore.services.signals import LATENCY, SLOW_REQUESTS, Signal, choose_signal, read_slow_requests
-from featurestore.services.types import NEIGHBOURS, OVERCOMMITTED, WindowDesign, WindowFit, WindowOptions
+from featurestore.services.types import NEIGHBOURS, OVERCOMMITTED, POD_SD, WindowDesign, WindowFit, WindowOptions
 
 #: If only one victim is of interest, the others serve as controls, and are adjusted for this many neighbours.
 _CONTROL_NEIGHBOURS = 12
@@ -48,9 +48,11 @@ class ClusterFit:
         self.signals = {code: signal for code, (signal, enough) in enumerate(self.candidates) if signal and enough}
         self._services = [code for code, signal in self.signals.items() if signal.name == LATENCY]
         self.slow_nodes = self._crowding = np.zeros((len(panel.nodes), panel.n_windows))
+        self._pod_sd = POD_SD
         if self._services:
             self._peers = nodes.compare_with_peers(panel, (self.signals[code] for code in self._services))
             self._crowding = nodes.estimate_crowding(panel, self.activity, self._peers)
+            self._pod_sd = nodes.estimate_pod_sd(self._peers)
         self.overlaps: dict[int, Overlaps] = {}
         wanted = [code for code in self.signals if victim in (None, panel.workloads[code])]
         self.first_fits: dict[int, WindowFit] = {}
@@ -102,7 +104,7 @@ class ClusterFit:
         design, overlaps = build_design(self.panel, self.activity, signal, self._crowding, options, shared)
         if signal.name != SLOW_REQUESTS:
             self.overlaps[design.victim] = overlaps
-        return design
+        return replace(design, pod_sd=self._pod_sd) if signal.name == LATENCY else design
 
     def _exclude_slow_nodes(self, shared: SharedSlowness) -> None:
         unexplained = {}

@@ -44,8 +44,8 @@ _SLOWDOWN_SD = 0.5
 _MIN_NOISE_SD = 0.02
 #: The measured usage may be wrong by this share for many windows.
 _LASTING_USAGE_ERROR = 0.05
-#: Pods differ by about this much in log latency for unknown reasons. The guess has the weight of this many pods.
-_POD_SD, _POD_SD_WEIGHT = 0.12, 3.0
+#: `WindowDesign.pod_sd` has the weight of this many pods.
+_POD_SD_WEIGHT = 5.0
 #: A neighbour's variance inflation is shrunk towards the victim's average with the weight of this many blocks.
 _PRIOR_BLOCKS = 8.0
 
@@ -94,7 +94,8 @@ class Comparison:
         noise: See `Whitener`.
         block: Errors may be correlated in any way among the rows with the same number, shape (m,).
         degrees_of_freedom: Number of rows minus the number of fixed effects that the transformation removes.
-        prior_weight: Number of rows by which `_POD_SD` enters the variance of the noise.
+        noise_sd: A guess of the standard deviation of the noise.
+        prior_weight: The weight of that guess, in rows.
     """
 
     transform: Callable[[NDArray[Any]], Floats]
@@ -106,6 +107,7 @@ class Comparison:
     noise: Floats
     block: Ints
     degrees_of_freedom: float
+    noise_sd: float = 0.0
     prior_weight: float = 0.0
 
     def estimate_changes(self, jacobian: Floats, residual: Floats, fitted: float) -> Estimate:
@@ -219,7 +221,7 @@ class Comparison:
         huber = 1 / np.maximum(np.abs(error) / (threshold * scale), 1.0)
         # Subtracting 2 gives the variance of Student's t distribution, which matters for short histories.
         count = max(self.degrees_of_freedom - fitted + self.prior_weight - 2, 1.0)
-        variance = (np.sum(huber * error**2) + self.prior_weight * _POD_SD**2) / count
+        variance = (np.sum(huber * error**2) + self.prior_weight * self.noise_sd**2) / count
         weight: Floats = huber / max(variance, _MIN_NOISE_SD**2)
         return weight
 
@@ -366,6 +368,7 @@ def compare_pods(design: WindowDesign) -> Comparison:
         noise=(1 + pod_mean.power(2) @ design.noise)[pods],
         block=design.node[np.searchsorted(design.pod, pods)],
         degrees_of_freedom=float(has_peers[pods].sum()),
+        noise_sd=design.pod_sd,
         prior_weight=_POD_SD_WEIGHT,
     )
 

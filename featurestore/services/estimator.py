@@ -29,12 +29,15 @@ _SAMPLING_S = 30.0
 _MAX_ERROR = 0.2
 #: The highest probability that the levels alone can give, unless many nodes confirm them with the second one.
 _SUSPECTED, _CONFIRMED = 0.85, 0.99
-#: A pair is cleared only if the levels would have shown a slowdown of this size.
-_VISIBLE_SLOWDOWN = 0.25
+#: A pair is cleared only if the levels would have shown the first slowdown, and if its own data excludes the second
+#: with 95 % confidence. The prior alone, which says that most neighbours are harmless, must clear nobody.
+_VISIBLE_SLOWDOWN, _EXCLUDED_SLOWDOWN = 0.25, 0.1
 #: Changes say little about a neighbour that was busy in fewer separate periods.
 _MIN_EPISODES = 3.0
 #: The levels give the size if they exceed the changes by this factor, for the median pair or clearly for this one.
 _ATTENUATION = 1.25
+#: A light user has less than this `Neighbours.usage`, and a much heavier one this many times as much.
+_LIGHT_USAGE, _MUCH_HEAVIER = 0.5, 4.0
 
 _SIZES = ["slowdown", "low", "high"]
 
@@ -77,8 +80,11 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
             for each in update(comparison, prior)
         ]
         table = pd.DataFrame(np.hstack(columns).T, evidence.index, [*_SIZES, "probability", "resource"])
-        information = (read_resources(evidence, f"{comparison}_information") * usable).max(axis=1)
-        return table.assign(error=np.maximum(information, 1e-6) ** -0.5, blocks=evidence[f"{comparison}_blocks"])
+        information = np.maximum(read_resources(evidence, f"{comparison}_information") * usable, 1e-6)
+        best = np.arange(len(table)), information.argmax(axis=1)
+        error, shift = information[best] ** -0.5, read_resources(evidence, f"{comparison}_shift")[best]
+        upper_bound = shift * error**2 + 1.645 * error
+        return table.assign(error=error, upper_bound=upper_bound, blocks=evidence[f"{comparison}_blocks"])
 
     default = default_prior(neighbours)
     likelihood = np.concatenate([each.class_likelihood for each in update("changes", default)])
@@ -88,6 +94,21 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     pods = summarize("pods", default)
     is_stronger = ~is_likely & (pods["probability"] > levels["probability"].clip(lower=LIKELY))
     return _judge(changes, levels.mask(traits["is_steady"] | is_stronger, pods, axis=0), traits)
+
+
+def doubt_light_users(pairs: pd.DataFrame, evidence: pd.DataFrame) -> "pd.Series[float]":
+    """Return the probabilities of `estimate_pairs`, lowered for the neighbours that may only react to their victim.
+
+    Timing cannot tell an aggressor from a log shipper that works harder next to a slow pod. A light user is therefore
+    only suspected if its victim tolerates a much heavier user of the same resource.
+    """
+    usage = pd.DataFrame(read_resources(evidence, "usage"), pairs.index)
+    tolerated = usage.mul(pairs["probability"] <= CLEARED, axis=0).groupby(evidence["victim"]).transform("max")
+    is_light = (_MUCH_HEAVIER * usage < tolerated).to_numpy()
+    is_doubtful = is_light[np.arange(len(pairs)), pairs["resource"].to_numpy(np.int64)] & (
+        usage.max(axis=1) < _LIGHT_USAGE
+    )
+    return pairs["probability"].clip(upper=np.where(is_doubtful, _SUSPECTED, 1.0))
 
 
 def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) -> pd.DataFrame:
@@ -116,6 +137,7 @@ def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) ->
     pairs["high"] *= 1 + 1 / traits["burst_windows"]
 
     is_visible = (levels["error"] < _VISIBLE_SLOWDOWN / 2) & (levels["probability"] < LIKELY)
+    is_visible &= pairs["upper_bound"] < _EXCLUDED_SLOWDOWN
     is_harmless, is_harmful = pairs["probability"] <= CLEARED, pairs["probability"] >= LIKELY
     is_supported = (pairs["probability"] >= FOUND) | (is_harmful & (pairs["slowdown"] > pairs["error"]))
     is_undecided = ((pairs["error"] > _MAX_ERROR) & ~is_supported) | (is_harmless & ~is_visible)

@@ -18,6 +18,7 @@ from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.services.exposure import Activity
 from featurestore.services.panel import Panel
 from featurestore.services.signals import Signal
+from featurestore.services.types import POD_SD
 
 #: A node is reported from this slowness on, if it lasts for this many seconds and this many windows.
 _MIN_SLOWNESS, _MIN_PERIOD_S, _MIN_PERIOD_WINDOWS = 0.12, 600.0, 3
@@ -31,6 +32,8 @@ _DOMINANT_SHARES = (0.3, 0.5)
 _MIN_UTILISATION, _CROWDING_STEPS, _MIN_STEP_WINDOWS = 0.5, 16, 8
 #: A replica is slow if its median slowness exceeds the first value, and its lower quartile the second.
 _SLOW_REPLICA = (np.log(1.25), np.log(1.1))
+#: `POD_SD` has the weight of this many replicas, and the estimate is at least this share of it.
+_POD_SD_REPLICAS, _MIN_POD_SD_SHARE = 8, 0.5
 _MAX_NAMES = 3
 _DAY_S = 86_400
 
@@ -52,6 +55,14 @@ def compare_with_peers(panel: Panel, signals: Iterable[Signal]) -> pd.DataFrame:
     slowness = (response - median) * np.where(count == 2, 2, 1)
     slowness = slowness.where(count > 1, response - response.groupby(rows["workload"]).transform("median"))
     return rows.assign(node_type=panel.node_classes[0][rows["node"]], slowness=slowness, has_peers=count > 1)
+
+
+def estimate_pod_sd(peers: pd.DataFrame) -> float:
+    """Return `WindowDesign.pod_sd`. It is never above `POD_SD`, so that no tenant's erratic pods hide a finding."""
+    slowness = peers[peers["has_peers"]].groupby(["workload", "node"])["slowness"].median().abs()
+    variance = np.nan_to_num(slowness.quantile(0.68)) ** 2
+    pooled = np.average([variance, POD_SD**2], weights=[len(slowness), _POD_SD_REPLICAS])
+    return float(np.clip(np.sqrt(pooled), _MIN_POD_SD_SHARE * POD_SD, POD_SD))
 
 
 def estimate_crowding(panel: Panel, activity: Activity, peers: pd.DataFrame) -> Floats:

@@ -288,9 +288,12 @@ def _estimate_usage_delay(stored: _StoredRows, base: float) -> float:
     reach = int(np.ceil(min(_MAX_DELAY_S / base, 12)))
     lags = np.arange(-reach, reach + 1)
     covariance = np.array([np.vdot(latency_changes, np.roll(usage_changes, -lag, axis=1)) for lag in lags])
-    error = np.sqrt(step * np.mean(latency_changes**2) * np.sum(usage_changes**2))
     peak = int(covariance[1:-1].argmax()) + 1
     before, top, after = covariance[peak - 1 : peak + 2]
+    # Changes can cluster on one node or at full minutes. Chance then gives larger peaks than with even noise.
+    shifted, squares = np.roll(usage_changes, -lags[peak], axis=1), np.sum(usage_changes**2) + 1e-12
+    scores = shifted * (latency_changes - top / squares * shifted)
+    error = np.sqrt(step * max(np.mean(latency_changes**2) * squares, np.sum(scores**2)))
     if top <= max(before, after, _MIN_DELAY_Z * error) or covariance[reach] > 0.8 * top:
         return 0.0
     return float(base * (lags[peak] + (after - before) / (4 * top - 2 * before - 2 * after)))

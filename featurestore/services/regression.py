@@ -109,8 +109,7 @@ def _fit_candidates(design: WindowDesign, screening: Screening, placebos: Mask) 
     is_joint[np.argsort(-screening.z_score)[:_MIN_JOINT_NEIGHBOURS]] = True
     while True:
         joint = _fit_jointly(design.select(is_joint, placebos))
-        rest = replace(design, response=design.response - joint.interference)
-        screening = screen_neighbours(rest)
+        screening = screen_neighbours(replace(design, response=design.response - joint.interference))
         if not screening.is_candidate[~is_joint].any():
             break
         is_joint |= screening.is_candidate
@@ -192,7 +191,7 @@ def _build_fit(design: WindowDesign, effects: _Effects) -> WindowFit:
         parts={name: values.astype(np.float32) for name, values in parts.items()},
         exposed_s=exposed_s,
         baseline_latency_s=exposed_s.sum(axis=1) / np.maximum(requests.sum(axis=1), 1e-30),
-        peak_slowdown=_measure_peaks(design, effects.sizes, factor * np.expm1(residual)),
+        peak_slowdown=_measure_peaks(design, effects.sizes, np.expm1(residual) * factor),
         remote_slowdowns=effects.remote_slowdowns,
         other_slowdowns=effects.other_slowdowns,
     )

@@ -1,6 +1,6 @@
 """Test each neighbour of a victim by itself, to select the few that are worth a joint fit.
 
-This is much faster than a joint fit, and as good for the neighbours that have no effect. It needs replicas to compare.
+This is much faster than a joint fit, and as good for the neighbours that have no effect. It needs replicas.
 
 References:
     Fan and Lv, J. R. Statist. Soc. B 70 (2008) 849 (iterative sure independence screening).

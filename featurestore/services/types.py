@@ -21,6 +21,9 @@ CURVATURE = 1.1
 #: A neighbour is busy from this activity on.
 BUSY_ACTIVITY = 0.5
 
+#: Before any data is seen, replicas are expected to differ by this much in log latency for unknown reasons.
+POD_SD = 0.12
+
 #: The measured usage may be wrong by this share in each window.
 USAGE_ERROR = 0.12
 
@@ -98,6 +101,7 @@ class WindowDesign:
         placebos: Activity of other workloads anywhere in the cluster, shape (T, m).
         placebo_workload: Workload code of each placebo column, shape (m,).
         placebo_sd: Prior standard deviation of each placebo's effect, shape (m,).
+        pod_sd: The typical difference between the log latencies of replicas in this cluster.
         start: Slowdowns from which the iterations start, shape (A, 3).
         needs_levels: Whether to fit more than the changes even if no neighbour is a likely aggressor.
     """
@@ -119,6 +123,7 @@ class WindowDesign:
     placebos: Floats
     placebo_workload: Ints
     placebo_sd: Floats
+    pod_sd: float = POD_SD
     start: Floats | None = None
     needs_levels: bool = False
 
@@ -127,7 +132,7 @@ class WindowDesign:
         return np.hstack(list(self.covariates.values()))
 
     def select(self, neighbours: Mask, placebos: Mask) -> "WindowDesign":
-        """Return the design with only some neighbours, and with the placebos of these and of the flagged workloads."""
+        """Return the design with only some neighbours, their placebos, and those of the flagged workloads."""
         workloads = np.append(self.neighbours.workload[neighbours], self.placebo_workload[placebos])
         placebos = np.isin(self.placebo_workload, workloads)
         return replace(

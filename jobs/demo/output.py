@@ -148,10 +148,8 @@ def colocate_command() -> str:
 
 def _describe_detections(counts: tuple[int, int, int, int], threshold: float) -> str:
     detected, harmful, false_alarms, harmless = counts
-    return (
-        f"Found {detected} of the {harmful} pairs measured clearly above {_percent(threshold)}, and flagged"
-        f" {false_alarms} of the {harmless} clearly below."
-    )
+    flagged = f", and flagged {false_alarms} of the {harmless} clearly below" if harmless else ""
+    return f"Found {detected} of the {harmful} pairs measured clearly above {_percent(threshold)}{flagged}."
 
 
 def _print_collection(result: DemoResult) -> None:

@@ -4,6 +4,7 @@ import json
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 from typing import Final, NamedTuple
 
 from featurestore.finding_records import Change
@@ -165,8 +166,9 @@ def _roll_out(cluster: Cluster, workload: str, pod: Json, avoid: Collection[str]
     for other in filter(is_batch, avoid):
         if other != workload and (run := cluster.next_pod(other)):
             results = [last for each in results for last in (each.roll_out(other, run, [workload]) or [each])[:1]]
-    if shared := [node for result in results for node in result.find_shared_nodes(workload, avoid)]:
-        raise Blocked(f"the scheduler would still put them together on {shared[0]}")
+    for result, other in product(results, avoid):
+        for node in result.find_shared_nodes(workload, [other]):
+            raise Blocked(f"{workload} and {other} would still run together on {node}")
 
     def count_spread(clusters: Sequence[Cluster]) -> tuple[int, ...]:
         return tuple(map(min, zip(*(each.count_spread(workload) for each in clusters), strict=True)))

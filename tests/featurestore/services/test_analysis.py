@@ -343,3 +343,37 @@ def test_screening_keeps_the_suspect_of_one_short_incident() -> None:
     incident = (np.arange(WINDOW_COUNT) // 4 == 25).astype(float)
     replicas = [service("web", node, 1 + 0.15 * incident * (node == "a")) for node in "abcd"]
     assert blamed(analyze(*replicas, pod("hog", "a", cpu_cores=incident))[0]) == {"hog"}
+
+
+def test_finds_a_weak_aggressor_behind_a_strong_one_among_many_neighbours() -> None:
+    weak = bursts(3) * (1 - HOG)
+    replicas = [service("web", "a", 1 + 2 * HOG + 0.2 * weak), *(service("web", node) for node in "bcd")]
+    crowd = [pod(f"other-{number}", "abcd"[number % 4], cpu_cores=bursts(10 + number)) for number in range(30)]
+    pods = [*replicas, *crowd, pod("hog", "a", cpu_cores=HOG), pod("weak", "a", cpu_cores=weak)]
+    pairs, _ = analyze(*(each.assign(node_cpu_cores=64.0) for each in pods))
+    assert blamed(pairs) == {"hog", "weak"}
+    assert [pairs[name]["slowdown"] for name in ("hog", "weak")] == pytest.approx([2, 0.2], rel=0.2)
+
+
+@pytest.mark.parametrize(("heavy_slowdown", "is_found"), [(0.0, False), (0.5, True)])
+def test_a_light_user_is_only_suspected_if_a_heavy_one_does_no_harm(heavy_slowdown: float, is_found: bool) -> None:
+    replicas = [service("web", "a", 1 + 0.3 * HOG + heavy_slowdown * INNOCENT), service("web", "b")]
+    pairs, _ = analyze(*replicas, pod("light", "a", cpu_cores=0.2 * HOG), pod("heavy", "a", cpu_cores=2 * INNOCENT))
+    assert "light" in blamed(pairs)
+    assert (pairs["light"]["probability"] >= 0.9) == is_found
+
+
+def test_the_slowdown_does_not_exceed_what_the_exposed_replica_showed() -> None:
+    """The replica takes 40 ms instead of 20 ms whether the hog gets half a core or a whole one."""
+    hog = pod("hog", "a", cpu_cores=HOG * (0.5 + 0.5 * INNOCENT))
+    pairs, _ = analyze(service("web", "a", 1 + HOG), service("web", "b", 1.5), hog)
+    assert pairs["hog"]["slowdown"] == pytest.approx(1, abs=0.2)
+    assert pairs["hog"]["baseline_latency_s"] == pytest.approx(0.02, rel=0.1)
+
+
+def test_one_short_burst_in_noisy_latency_is_too_little_to_clear_a_neighbour() -> None:
+    burst = (np.arange(WINDOW_COUNT) // 4 == 30).astype(float)
+    replicas = [service("web", node, noise(ord(node), 0.1)) for node in "abcd"]
+    crowd = [pod(f"other-{number}", "b", cpu_cores=bursts(10 + number)) for number in range(10)]
+    pairs, _ = analyze(*replicas, *crowd, pod("once", "a", cpu_cores=burst))
+    assert (pairs["once"]["status"], pairs["once"]["note"]) == ("unknown", "too_little_evidence")

@@ -25,13 +25,13 @@ def result(recording: ServiceRecording) -> ScanResult:
 
 
 def test_finds_most_bursting_aggressors_and_no_false_pair(recording: ServiceRecording, result: ScanResult) -> None:
-    found = {(finding.victim, finding.aggressor) for finding in result.findings.findings}
+    flagged = {(finding.victim, finding.aggressor) for finding in result.findings.findings}
     harmful = {pair for pair, row in recording.measured.items() if row["low"] > service_scan.THRESHOLD}
     # Two replicas are too few to confirm a steady neighbour.
     bursting = {pair for pair in harmful if pair[1] != "batch/deployment/compactor"}
 
-    assert found <= harmful
-    assert len(found & bursting) >= 0.75 * len(bursting) > 0
+    assert flagged <= harmful
+    assert len(flagged & bursting) >= 0.75 * len(bursting) > 0
 
 
 def test_most_intervals_hold_the_measured_slowdown(recording: ServiceRecording, result: ScanResult) -> None:
