@@ -10,10 +10,11 @@ _WIDTH = 1100
 
 
 def main() -> None:
-    """Save a light and a dark picture of the report's first finding."""
+    """Save a light and a dark picture of one finding."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("report", type=Path)
     parser.add_argument("--out", type=Path, default=Path("docs/pictures"))
+    parser.add_argument("--finding", type=int, default=2, help="its rank")
     args = parser.parse_args()
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
@@ -21,7 +22,7 @@ def main() -> None:
         page.goto(args.report.absolute().as_uri())
         for scheme in ("light", "dark"):
             page.emulate_media(color_scheme=scheme)
-            page.locator("#finding-1").screenshot(path=args.out / f"report-{scheme}.png")
+            page.locator(f"#finding-{args.finding}").screenshot(path=args.out / f"report-{scheme}.png")
 
 
 if __name__ == "__main__":
