@@ -47,7 +47,8 @@ class History:
         )
         selected = windows.filter(pc.is_in(windows["workload"], pa.array(list(workloads), pa.string())))
         rows = to_frame(selected).merge(totals, on=["time", "node"])
-        rows = rows.reindex(columns=[*WINDOWS.names, "cpu_cores_sum", "cpu_request_cores_sum"]).sort_values("time")
+        rows = rows.reindex(columns=[*WINDOWS.names, "cpu_cores_sum", "cpu_request_cores_sum"])
+        rows = rows.sort_values(["time", *_SETTINGS])
         rows["utilisation"] = rows["cpu_cores_sum"] / rows["node_cpu_cores"] + rows["node_steal_ratio"].fillna(0)
         self._rows, self._by_workload = rows, dict(iter(rows.groupby("workload")))
         recent = totals[totals["time"] >= totals["time"].max() - _RECENT]

@@ -45,7 +45,8 @@ WITH pairs AS (
 ), busy AS (
     SELECT victim, node, start, count(*) AS aggressors FROM activity WHERE is_busy GROUP BY ALL
 ), joined AS (
-    SELECT p.pair, v.start, coalesce(a.together, false) AS together, a.usage, a.is_busy,
+    SELECT p.pair, v.start, coalesce(a.together, false) AS together, a.usage,
+        coalesce(bool_or(a.is_busy) OVER (PARTITION BY p.pair, v.start), false) AS in_burst,
         coalesce(aggressors, 0) = coalesce(a.is_busy, false)::INTEGER AS undisturbed,
         CASE signal WHEN 'latency' THEN v.latency_sum_s WHEN 'slow_requests' THEN v.slow_requests
             ELSE v.pressure_sum END AS total,
@@ -54,7 +55,7 @@ WITH pairs AS (
     LEFT JOIN activity AS a ON a.pair = p.pair AND a.node = v.node AND a.start = v.start
     LEFT JOIN busy AS b ON b.victim = p.victim AND b.node = v.node AND b.start = v.start
 ), marked AS (  -- Leave out the nodes on which another of the victim's aggressors is busy, unless too little remains.
-    SELECT *, undisturbed OR avg(undisturbed::INTEGER) OVER (PARTITION BY pair, together, is_busy) < 0.25 AS kept
+    SELECT *, undisturbed OR avg(undisturbed::INTEGER) OVER (PARTITION BY pair, together, in_burst) < 0.25 AS kept
     FROM joined
 )
 SELECT pair, start,

@@ -51,6 +51,9 @@ def explain_latency(cluster: ClusterFit, pairs: pd.DataFrame, question: Question
         return max(float(latency[is_inside] @ -np.expm1(-excess[is_inside])), 0.0)
 
     effects, suspects = _estimate_neighbours(cluster, pairs, rows, signal.response, is_inside, is_reference)
+    suspects["lost_s"] = [measure_loss(np.log1p(effects[name].to_numpy())) for name in suspects.index]
+    # An aggressor that was quieter than before must not cancel the loss to another one.
+    effects = effects[suspects.index[suspects["lost_s"] > 0]]
     fitted = pd.DataFrame(cluster.fits[code].parts, cluster.signals[code].rows)
     # The fit left out the periods of slow nodes.
     fitted = fitted.reindex(rows).fillna(fitted.mean())
@@ -64,7 +67,6 @@ def explain_latency(cluster: ClusterFit, pairs: pd.DataFrame, question: Question
     }
     usual_s, mean_s = (latency[mask].sum() / requests[mask].sum() for mask in (is_reference, is_inside))
     total = max((mean_s - usual_s) * requests[is_inside].sum(), 0.0)
-    suspects["lost_s"] = [measure_loss(np.log1p(effects[name].to_numpy())) for name in suspects.index]
     ranked = suspects[(suspects["lost_s"] > 0) | (suspects["score"] > 0)].sort_values(
         ["lost_s", "score"], ascending=False
     )

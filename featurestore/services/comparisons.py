@@ -256,7 +256,9 @@ def estimate_inflation(estimates: list[Estimate], usable: Mask) -> tuple[Floats,
     information = np.vstack([estimate.block_information for estimate in estimates]) @ by_neighbour + 1e-12
     expected = information.sum(axis=0)
     blocks = expected**2 / (information**2).sum(axis=0) * (expected > 1e-3)
-    average = np.sum(blocks * observed / expected) / max(blocks.sum(), 1.0)
+    # The scores of one aggressor must not dominate the average of a few neighbours.
+    limit = 4 * np.median(np.append((observed / expected)[blocks > 0], 1.0))
+    average = blocks @ np.minimum(observed / expected, limit) / max(blocks.sum(), 1.0)
     inflation = (blocks * observed / expected + _PRIOR_BLOCKS * average) / (blocks + _PRIOR_BLOCKS)
     from_drift = sum(each.inflation * each.block_information.sum(axis=0) for each in estimates) @ by_neighbour
     inflation = np.maximum(inflation, np.maximum(from_drift / expected, 1.0))
@@ -276,7 +278,7 @@ def compare_replicas(design: WindowDesign, covariates: Floats) -> Comparison:
     # The normal equations determine only differences between pods, so a tiny ridge selects one solution.
     normal = ((summing := dummies.T) @ dummies).astype(np.float64)
     normal.setdiag(normal.diagonal() + 1e-5)
-    solve = splu(normal, "MMD_AT_PLUS_A", diag_pivot_thresh=0, options={"SymmetricMode": True}).solve
+    solve = splu(normal, diag_pivot_thresh=0, options={"SymmetricMode": True}).solve
 
     def remove_effects(columns: Floats) -> Floats:
         effects: Floats = dummies @ solve(summing @ columns).astype(columns.dtype)

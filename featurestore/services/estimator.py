@@ -17,7 +17,7 @@ from featurestore.services.design import estimate_misalignment
 from featurestore.services.posterior import SlowdownPosterior, spread_prior, update_prior
 from featurestore.services.prior import default_prior, fit_prior, largest_slowdown, sizing_prior
 from featurestore.services.slices import read_resources
-from featurestore.services.types import CLEARED, FOUND, LIKELY, Neighbours, WindowOptions
+from featurestore.services.types import CLEARED, FOUND, LIKELY, RESOURCES, Neighbours, WindowOptions
 
 #: Pairs whose posteriors are in memory at a time.
 _BATCH = 500
@@ -100,14 +100,12 @@ def doubt_light_users(pairs: pd.DataFrame, evidence: pd.DataFrame) -> "pd.Series
     """Return the probabilities of `estimate_pairs`, lowered for the neighbours that may only react to their victim.
 
     Timing cannot tell an aggressor from a log shipper that works harder next to a slow pod. A light user is therefore
-    only suspected if its victim tolerates a much heavier user of the same resource.
+    only suspected if it acts through the CPU, and its victim tolerates a much heavier user of that.
     """
-    usage = pd.DataFrame(read_resources(evidence, "usage"), pairs.index)
-    tolerated = usage.mul(pairs["probability"] <= CLEARED, axis=0).groupby(evidence["victim"]).transform("max")
-    is_light = (_MUCH_HEAVIER * usage < tolerated).to_numpy()
-    is_doubtful = is_light[np.arange(len(pairs)), pairs["resource"].to_numpy(np.int64)] & (
-        usage.max(axis=1) < _LIGHT_USAGE
-    )
+    cpu = evidence["usage_cpu"]
+    tolerated = cpu.where(pairs["probability"] <= CLEARED).groupby(evidence["victim"]).transform("max")
+    is_light = np.fmax.reduce(read_resources(evidence, "usage"), axis=1) < _LIGHT_USAGE
+    is_doubtful = pairs["resource"].eq(RESOURCES.index("cpu")) & is_light & (_MUCH_HEAVIER * cpu < tolerated)
     return pairs["probability"].clip(upper=np.where(is_doubtful, _SUSPECTED, 1.0))
 
 
@@ -137,7 +135,8 @@ def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) ->
     pairs["high"] *= 1 + 1 / traits["burst_windows"]
 
     is_visible = (levels["error"] < _VISIBLE_SLOWDOWN / 2) & (levels["probability"] < LIKELY)
-    is_visible &= pairs["upper_bound"] < _EXCLUDED_SLOWDOWN
+    # A steady neighbour is never cleared, because the replicas without it may have an aggressor of their own.
+    is_visible &= (pairs["upper_bound"] < _EXCLUDED_SLOWDOWN) & ~is_steady
     is_harmless, is_harmful = pairs["probability"] <= CLEARED, pairs["probability"] >= LIKELY
     is_supported = (pairs["probability"] >= FOUND) | (is_harmful & (pairs["slowdown"] > pairs["error"]))
     is_undecided = ((pairs["error"] > _MAX_ERROR) & ~is_supported) | (is_harmless & ~is_visible)

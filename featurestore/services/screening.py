@@ -16,8 +16,9 @@ from featurestore.services.posterior import QUIET, SYSTEMATIC_ERROR, limit_prior
 from featurestore.services.prior import default_prior
 from featurestore.services.types import Evidence, Neighbours, WindowDesign
 
-#: A placebo is kept if it rises with the latency by this many standard errors.
-_MIN_PLACEBO_Z = 2.5
+#: A placebo is kept if it rises with the latency by this many standard errors at one of these lags, in
+#: windows. The longer lag reveals smooth activity.
+_MIN_PLACEBO_Z, _LAGS = 2.5, (1, 6)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,13 +56,16 @@ def screen_placebos(design: WindowDesign) -> Mask:
     """Flag the placebos whose changes go along with those of the replicas' mean latency, shape (m,)."""
     columns = np.column_stack([design.response, design.stack_covariates()])
     columns -= (averaging(design.pod) @ columns)[design.pod]
-    changes = np.diff(averaging(np.unique(design.window, return_inverse=True)[1]) @ columns, axis=0)
-    response, covariates = changes[:, 0], changes[:, 1:]
-    placebos = np.diff(design.placebos, axis=0)
-    # The victim's own load can hide an effect, but so can the adjustment for it.
-    both = np.array([response, response - covariates @ np.linalg.lstsq(covariates, response)[0]])
-    error = 1.25 * np.abs(both).mean(axis=1, keepdims=True) * np.linalg.norm(placebos, axis=0)
-    return np.asarray((both @ placebos > _MIN_PLACEBO_Z * error).any(axis=0))
+    means = averaging(np.unique(design.window, return_inverse=True)[1]) @ columns
+    is_kept = np.zeros(len(design.placebo_workload), bool)
+    for lag in _LAGS:
+        changes, placebos = (series[lag:] - series[:-lag] for series in (means, design.placebos))
+        response, covariates = changes[:, 0], changes[:, 1:]
+        # The victim's own load can hide an effect, but so can the adjustment for it.
+        for each in (response, response - covariates @ np.linalg.lstsq(covariates, response)[0]):
+            sd = 1.25 * np.abs(each).sum() / max(len(each), 1)
+            is_kept |= each @ placebos > _MIN_PLACEBO_Z * sd * np.linalg.norm(placebos, axis=0)
+    return is_kept
 
 
 def _to_evidence(estimate: Estimate, usable: Mask) -> Evidence:

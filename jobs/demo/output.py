@@ -48,7 +48,13 @@ def print_scan(recording: ServiceRecording, findings: Findings, html: Path | Non
         rows.append((names[finding.victim], names[finding.aggressor], *learned, truth))
     _print_table("", ("victim", "aggressor", "slowdown", "90 % interval", "measured directly"), rows, range(2, 5))
     print_line()
-    print_line(_describe_detections(count_scan_detections(recording, findings.findings), THRESHOLD))
+    holds = [
+        (each.low or 0.0) <= measured["slowdown"] <= (each.high or 0.0)
+        for each in findings.findings
+        if (measured := recording.measured.get((each.victim, each.aggressor)))
+    ]
+    detections = _describe_detections(count_scan_detections(recording, findings.findings), THRESHOLD)
+    print_line(f"{detections} {sum(holds)} of {len(holds)} intervals hold the measurement.")
     report = "Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}"
     first = f"First action: {findings.plan[0].title} " if findings.plan else ""
     _write(wrap_text(first + report))

@@ -53,6 +53,8 @@ def _sections(findings: Findings, limit: int) -> Iterator[RenderableType]:
     if findings.baseline:
         outcomes = wording.list_outcomes(findings.baseline, names)
         lines = [(verdict, f"{subject}: {result}") for verdict, subject, result in outcomes[:limit]]
+        if len(outcomes) > limit:
+            lines.append(("", f"... and {len(outcomes) - limit:,} more; use --limit to see them."))
         yield from _section(wording.describe_comparison(findings.baseline), lines or [("", "It had no findings.")])
     yield from _plan(findings.plan, names, max(limit // 2, 1))
     if shown := findings.findings[:limit]:

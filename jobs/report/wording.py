@@ -101,7 +101,7 @@ def describe_action(action: Action, names: Mapping[str, str]) -> list[tuple[str,
     """Return labelled lines on an action: its gain, reason, cost, changes that its title omits, and warnings."""
     gain = ""
     if action.gain_share is not None:
-        ranks = f"finding{'s' * (len(action.findings) > 1)} {_format_ranks(action.findings)}"
+        ranks = f"the loss in finding{'s' * (len(action.findings) > 1)} {_format_ranks(action.findings)}"
         time = f"{format_duration(action.gain_s_per_day)}/day, " if action.gain_s_per_day else ""
         gain = f"About {time}{format_share(action.gain_share)} of {ranks if action.findings else 'this slowdown'}."
     restarts = join_names([names[name] for name in action.restarts], _MAX_CHANGES)

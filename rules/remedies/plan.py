@@ -79,7 +79,7 @@ _ADVICE: Final = {
     "slow_replica": (
         "move_replica",
         "Move the slow replicas of {} to other nodes.",
-        "That shows whether the slowness stays behind.",
+        "If they become faster there, the cause is the node or a steady neighbour on it.",
     ),
     "own_load": ("add_replicas", "Add replicas to {}, or scale up earlier.", "Latency rises with the request rate."),
     "shared_backend": (
@@ -330,7 +330,7 @@ class _Planner:
             harm = 1 - self._predict_share(first, {usage.workload: usage.busy_cores})
             if harm >= 1.5:
                 yield (
-                    f"Do not raise the request of {usage.workload} to its usage, as sizing tools advise:"
+                    f"Do not raise the request of {usage.workload} to its usage, even if a sizing tool says so:"
                     f" {first.victim} would wait {'several times as long' if harm >= 3 else 'even longer'}."
                 )
         if usage and option.requests and (victim := self.usage.get(first.victim)):
@@ -422,7 +422,7 @@ class _Planner:
         added = sum(max(planned[name] - first[name], 0) for name in first) + max(first[name] for name in requests)
         spare = [usage.spare_cores for name in requests if (usage := self.usage[name]).spare_cores is not None]
         if not self.cluster and added > min(filter(None, spare), default=0 if spare else added):
-            raise Blocked("the nodes have too little CPU that no pod requests")
+            raise Blocked("the nodes have too little unrequested CPU")
 
     def _check_room_for_runs(self, changed: Cluster | None) -> None:
         """Raise `Blocked` if a batch aggressor, which may not be running now, would lose many of its nodes."""

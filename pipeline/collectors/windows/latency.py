@@ -223,10 +223,13 @@ class LatencyReader:
             )
 
         if new := {name: scrapes for name, scrapes in users.items() if self.sources[name].slow_bucket is None}:
-            selector = select([scrape for scrapes in new.values() for scrape in scrapes])
+            selector = select(unread := [scrape for scrapes in new.values() for scrape in scrapes])
+            # The series may have ended before the period does.
+            last = max(int(np.flatnonzero(np.isfinite(scrape.columns["requests"]))[-1]) for scrape in unread)
+            at = to_datetime(self._grid.start + (last + 1) * self._grid.seconds)
             promql = f"sum by ({join_labels((*self._list_group_labels(signal), 'le'))}) ({selector})"
             histograms = defaultdict[LabelKey, dict[str, float]](dict)
-            for series in self._source.instant(promql, to_datetime(self._grid.end)):
+            for series in self._source.instant(promql, at):
                 key = tuple(sorted(label for label in series.labels.items() if label[0] != "le"))
                 histograms[key][series.labels.get("le", "")] = float(series.values[-1])
             for name, scrapes in new.items():

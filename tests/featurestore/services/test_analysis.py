@@ -377,3 +377,20 @@ def test_one_short_burst_in_noisy_latency_is_too_little_to_clear_a_neighbour() -
     crowd = [pod(f"other-{number}", "b", cpu_cores=bursts(10 + number)) for number in range(10)]
     pairs, _ = analyze(*replicas, *crowd, pod("once", "a", cpu_cores=burst))
     assert (pairs["once"]["status"], pairs["once"]["note"]) == ("unknown", "too_little_evidence")
+
+
+def test_an_aggressor_that_stopped_does_not_hide_the_loss_to_one_that_started() -> None:
+    is_late = np.arange(WINDOW_COUNT) >= 120
+    old, new = (1 - INNOCENT) * ~is_late, HOG * is_late
+    pods = [service("web", "a", 1 + old + 0.5 * new), pod("old", "a", cpu_cores=old), pod("new", "a", cpu_cores=new)]
+    result = analyze_windows(to_table(*pods), question=Question("web", datetime(2026, 1, 1, 0, 30, tzinfo=UTC)))
+    assert result.breakdown is not None
+    # In each busy window, 100 requests lose 10 ms each.
+    assert result.breakdown.lost_s["neighbours"] == pytest.approx(new.sum(), rel=0.15)
+
+
+def test_steady_aggressors_that_each_slow_half_of_the_replicas_are_not_cleared() -> None:
+    nodes = "abcdefghijkl"
+    steady = [pod(f"steady-{ord(node) % 2}", node, cpu_cores=2.0) for node in nodes]
+    pairs, _ = analyze(*(service("web", node, 1.35) for node in nodes), *steady)
+    assert [pair["note"] for pair in pairs.values()] == ["steady_usage"] * 2

@@ -60,7 +60,11 @@ def test_notebook_gets_the_same_findings_from_a_real_prometheus(
     with start_prometheus(history) as url:
         days = (recording.until - recording.since) / timedelta(days=1)
         findings, windows, _ = notebook.scan(url, days=days, until=recording.until, cache_directory=tmp_path / "c")
+        later, *_ = notebook.scan(
+            url, days=1, until=recording.until + timedelta(hours=1), cache_directory=tmp_path / "d"
+        )
 
     direct = findings.query("cause == 'neighbour'").set_index(["victim", "aggressor"])["slowdown"].to_dict()
     assert direct == pytest.approx({(row.victim, row.aggressor): row.slowdown for row in result.findings.findings})
+    assert later["slow_request_increase"].notna().any()
     assert windows["node"].nunique() == 2
