@@ -114,7 +114,7 @@ WINDOW_EXPLANATIONS: Mapping[str, str] = {
     "no_latency_signal": "it reports neither request latency nor CPU pressure",
     "too_little_history": "it has too little history",
     "no_neighbours": "it never shared a node with another workload",
-    "steady_usage": "the neighbour's usage hardly changes, and the replicas with and without it do not differ clearly",
+    "steady_usage": "the neighbour's usage hardly changes, and replicas with and without it do not differ clearly",
     "usage_too_small": "its usage follows the victim's latency, but as measured it is too small to be the cause",
     "levels_disagree": "the victim is slower next to it, but does not react when its usage changes",
     "low_usage": "the neighbour uses hardly any CPU, network or disk",

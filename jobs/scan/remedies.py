@@ -44,8 +44,8 @@ def add_remedies(findings: Findings, windows: pa.Table, history: ScanHistory, ba
             notes.append(
                 f"The plan was made without the Kubernetes API ({error}). It has no patches, and placement, quotas,"
                 " autoscalers and operators were not checked. Its commands set every container of a pod; add -c NAME"
-                " if there are several. Only the API shows whether an aggressor other than a Job can get a lower request,"
-                " which is often the cheapest remedy."
+                " if there are several. Only the API shows whether an aggressor other than a Job can get a lower"
+                " request, which is often the cheapest remedy."
             )
     if cluster and cluster.state.unreadable:
         notes.append(f"The plan ignores {', '.join(cluster.state.unreadable)}, which could not be listed.")
