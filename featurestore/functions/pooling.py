@@ -148,7 +148,7 @@ def _pool_fits(old: SparseFit, new: SparseFit, is_changed: Mask, options: Estima
         """Multiply two normal likelihoods, each given by its mean and precision."""
         precision, shift = np.diag(-repeated_prior), np.zeros(len(columns))
         for index, mean, part in ((old_at, before[0], before[1] * np.outer(discount, discount)), (new_at, *after)):
-            precision[np.ix_(index, index)] += part
+            np.add.at(precision.ravel(), (index[:, None] * len(columns) + index).ravel(), part.ravel())
             shift[index] += part @ mean
         return Cholesky(precision).solve(shift) if len(columns) else shift, precision
 

@@ -12,7 +12,7 @@ from featurestore.array_types import Floats
 
 #: Ridges to try in order, as fractions of the diagonal.
 _RIDGES = (1e-11, 1e-8, 1e-5, 1e-2)
-_MIN_DIAGONAL = 1e-12
+_MIN_DIAGONAL, _MIN_BLOCK = 1e-12, 32
 
 #: Creating a controller scans all loaded libraries, which is slow, so it is done once.
 _thread_controller = cache(ThreadpoolController)
@@ -59,12 +59,12 @@ class Cholesky:
 
     def inverse(self) -> Floats:
         """Return the inverse matrix, shape (p, p)."""
-        factor = self._inverse_factor()
+        factor = _invert_triangle(self.lower)
         return factor.T @ factor
 
     def inverse_diagonal(self) -> Floats:
         """Return the diagonal of the inverse matrix, shape (p,)."""
-        factor = self._inverse_factor()
+        factor = _invert_triangle(self.lower)
         diagonal: Floats = np.einsum("ij,ij->j", factor, factor)
         return diagonal
 
@@ -82,11 +82,16 @@ class Cholesky:
         trailing = self.lower[first:, first:]
         return trailing @ trailing.T
 
-    def _inverse_factor(self) -> Floats:
-        if self.lower.size == 0:  # LAPACK prints an error for an empty matrix.
-            return self.lower
-        factor: Floats = linalg.lapack.dtrtri(self.lower, lower=True)[0]
-        return factor
+
+def _invert_triangle(lower: Floats) -> Floats:
+    """Invert a lower triangular matrix by blocks, which is twice as fast as OpenBLAS for a few hundred rows."""
+    if (half := len(lower) // 2) < _MIN_BLOCK:
+        return linalg.lapack.dtrtri(lower, lower=True)[0] if lower.size else lower  # LAPACK rejects an empty matrix.
+    inverse = np.zeros_like(lower)
+    inverse[:half, :half] = first = _invert_triangle(lower[:half, :half])
+    inverse[half:, half:] = second = _invert_triangle(lower[half:, half:])
+    inverse[half:, :half] = -second @ lower[half:, :half] @ first
+    return inverse
 
 
 def invert_positive_definite(matrix: Floats) -> Floats:

@@ -7,6 +7,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import nullcontext
 from typing import TypeVar
 
 from featurestore.numeric.linalg import single_threaded_blas
@@ -22,6 +23,7 @@ def map_ordered(
     prefetch: int = 1,
     *,
     processes: bool = False,
+    pool: Executor | None = None,
 ) -> Iterator[Result]:
     """Apply a function in a pool of workers and yield the results in input order.
 
@@ -31,21 +33,23 @@ def map_ordered(
         workers: Size of the pool. With 1, the function runs in the calling thread.
         prefetch: Number of items that may wait for a worker.
         processes: Use processes instead of threads. The function, the items and the results must then be picklable.
+        pool: A result of `create_pool` to use instead of a new one. It stays open.
     """
     if workers == 1:
         yield from map(function, items)
         return
     pending: deque[Future[Result]] = deque()
-    with _create_pool(workers, processes) as pool:
+    with nullcontext(pool) if pool else create_pool(workers, processes=processes) as executor:
         for item in items:
-            pending.append(pool.submit(function, item))
+            pending.append(executor.submit(function, item))
             if len(pending) >= workers + prefetch:
                 yield pending.popleft().result()
         while pending:
             yield pending.popleft().result()
 
 
-def _create_pool(workers: int, processes: bool) -> Executor:
+def create_pool(workers: int, *, processes: bool) -> Executor:
+    """Create a pool of threads or processes, which start with the first tasks."""
     if not processes:
         return ThreadPoolExecutor(workers)
     # Forking is unsafe, because DuckDB and Arrow have started threads.

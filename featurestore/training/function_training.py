@@ -67,6 +67,7 @@ def train_functions(
         fits = engine.fit_slices(store, cluster, plan.to_fit, plan.options, progress)
         for part in plan.to_fit:
             _save_fit(store, cluster, part, next(fits))
+        del fits
         n_fitted += len(plan.to_fit)
         with slices.write_lock(store), single_threaded_blas():
             slices.delete_slices(store, plan.obsolete)

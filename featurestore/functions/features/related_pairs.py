@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from featurestore.array_types import Floats, Ids, Ints
 from featurestore.functions.types import RelatedPairs
-from featurestore.numeric.grouping import expand_ranges, group_by_code
+from featurestore.numeric.grouping import group_by_code
 from pipeline.records import Workflow
 
 #: A start counts as simultaneous with an event, or as following it, if it is this close, in microseconds.
@@ -69,9 +69,9 @@ def find_related_by_timing(function: Ids, start: Ints, end: Ints) -> RelatedPair
     sample_size = int(np.clip(budget, _MIN_SAMPLE, _MAX_SAMPLE))
 
     def count_starts(since: Ints, until: Ints) -> Floats:
-        first = np.searchsorted(start, since)
-        rows = expand_ranges(first, np.searchsorted(start, until) - first)
-        return np.bincount(function[rows], minlength=len(counts)).astype(np.float64)
+        ranges = np.searchsorted(start, [since, until])
+        parts = [function[first:stop] for first, stop in ranges.T[ranges[0] < ranges[1]].tolist()]
+        return np.bincount(np.concatenate([function[:0], *parts]), minlength=len(counts)).astype(np.float64)
 
     for code in np.flatnonzero(counts > 1).tolist():
         rows = order[offsets[code] : offsets[code + 1]]
@@ -82,13 +82,15 @@ def find_related_by_timing(function: Ids, start: Ints, end: Ints) -> RelatedPair
         for window in (inside, together, (end[rows], end[rows] + _LAG_US)):
             since, until = window
             length = np.maximum(until - since, _LAG_US)
-            shifts = (length, -length, np.maximum(length, period))
-            chance = np.max([count_starts(since + shift, until + shift) for shift in shifts], axis=0)
-            excess = count_starts(since, until) - chance
+            observed, chance = count_starts(since, until), np.zeros(len(counts))
             # A function is related to itself only by a fan-out. Each activation also counts its own start.
-            excess[code] = excess[code] - len(rows) if window is together else 0.0
-            limit = np.max([(_MIN_RATIO - 1.0) * chance, _MIN_SD * np.sqrt(1.5 * chance + 2.0), min_excess], axis=0)
-            for other in np.flatnonzero(excess > limit).tolist():
+            observed[code] = observed[code] - len(rows) if window is together else 0.0
+            for shift in (length, -length, np.maximum(length, period)):
+                chance = np.maximum(chance, count_starts(since + shift, until + shift))
+                limit = np.maximum((_MIN_RATIO - 1.0) * chance, _MIN_SD * np.sqrt(1.5 * chance + 2.0))
+                if not (is_related := observed - chance > np.maximum(limit, min_excess)).any():
+                    break
+            for other in np.flatnonzero(is_related).tolist():
                 related |= {(code, other), (other, code)}
                 if window is inside:
                     calls.add((code, other))

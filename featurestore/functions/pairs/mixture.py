@@ -27,6 +27,7 @@ GRID = np.concatenate(
     [np.linspace(0.0, 0.1, 41), np.linspace(0.105, 0.5, 80), np.geomspace(0.51, 6.0, 50), np.geomspace(6.6, 60.0, 24)]
 )
 LOG_GRID = np.log1p(GRID)
+_MIDPOINTS = (LOG_GRID[1:] + LOG_GRID[:-1]) / 2
 #: `LOG_GRID` to the powers 0, 1 and 2, shape (3, n_grid).
 GRID_POWERS = LOG_GRID ** np.arange(3)[:, None]
 #: Width of each grid cell. The first cell has only its upper half.
@@ -82,7 +83,7 @@ class Mixture:
 
     def prior_masses(self, prior: Floats) -> Floats:
         """Mix the two components by each pair's `prior` probability, shape (n_pairs, n_grid)."""
-        return prior[:, None] * self.interfering + (1 - prior[:, None]) * self.null
+        return np.column_stack([prior, 1 - prior]) @ np.array([self.interfering, self.null])
 
 
 def benjamini_hochberg(p_values: Floats, level: float) -> Mask:
@@ -132,9 +133,9 @@ def normal_log_likelihood(mean: Floats, variance: Floats) -> Floats:
 
     The shape is (n_pairs, n_grid), and each row is shifted to a maximum of 0.
     """
-    # -(x - mean)^2 / (2 variance), expanded so that one matrix product computes it. The constant term cancels.
-    table: Floats = np.array([mean / variance, -0.5 / variance]).T @ GRID_POWERS[1:]
-    table -= table.max(axis=1, keepdims=True)
+    # -(x - mean)^2 / (2 variance), expanded so that one matrix product computes it.
+    peak = LOG_GRID[np.searchsorted(_MIDPOINTS, mean)]
+    table: Floats = (np.array([peak * (peak / 2 - mean), mean, np.full(len(mean), -0.5)]) / variance).T @ GRID_POWERS
     np.maximum(table, _MIN_LOG_LIKELIHOOD, out=table)
     return table
 
@@ -294,8 +295,7 @@ def log_marginal_likelihood(mixture: Mixture, estimate: Floats, error: Floats, p
     null, interfering = marginal_likelihoods(estimate, error, np.stack([mixture.null, mixture.interfering])).T
     # Undo the scaling of each row, which divided by the density at the nearest grid point.
     variance = _total_variance(estimate, error)
-    above = np.clip(np.searchsorted(LOG_GRID, estimate), 1, len(LOG_GRID) - 1)
-    distance = np.minimum(np.abs(estimate - LOG_GRID[above - 1]), np.abs(estimate - LOG_GRID[above]))
+    distance = estimate - LOG_GRID[np.searchsorted(_MIDPOINTS, estimate)]
     log_scale = -0.5 * (distance**2 / variance + np.log(variance))
     return float(np.sum(np.log(prior * interfering + (1 - prior) * null) + log_scale))
 

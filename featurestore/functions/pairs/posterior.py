@@ -43,12 +43,8 @@ from featurestore.numeric.linalg import Cholesky, invert_positive_definite
 #: Number of slowdown classes in the evidence from which unseen pairs are predicted.
 _SLOWDOWN_CLASSES = 10
 
-#: The fields of a fit on which the posterior depends.
-_POSTERIOR_INPUTS = (
-    *("slowdown", "se", "effective_overlaps", "activations", "placebo", "placebo_se"),
-    *("columns", "log_slowdown", "precision", "baselines"),
-)
-
+#: The preliminary mixture and the calibration have few parameters, so about this many observed pairs are enough.
+_SAMPLE_PAIRS = 5_000
 _EP_MAX_ITERATIONS = 8
 #: Expectation propagation stops when no mean moves by this share of its error, and no precision by this share.
 _EP_TOLERANCE = 1e-2
@@ -113,9 +109,9 @@ def fit_posterior(
     """Fit the mixture to all pairs, from one fit per victim, and refine each pair's estimate with `marginalize`.
 
     Pairs without a prediction in `prior` get `TYPICAL_SHARE`. `cached` is an earlier result for the same options and
-    prior. It is reused if its fits have the same estimates.
+    prior. It is reused if it comes from the same list of fits.
     """
-    if cached is not None and _have_same_estimates(cached.fits, fits):
+    if cached is not None and cached.fits is fits:
         return cached
     corrected = correct_reverse_causation([to_sparse_fit(fit) for fit in fits])
     pairs = _collect_estimates(corrected)
@@ -125,8 +121,8 @@ def fit_posterior(
     # harmless pairs look alike slowed, and the fit would conclude that nearly all pairs interfere. Marginalising
     # under the default mixture first removes the error that a victim's pairs have in common.
     mixture, error_scale = default_mixture(options.min_effect), None
-    for _ in range(2):
-        estimate, error = _marginalize_all(corrected, mixture.rescale_prior(probability), mixture, options)
+    for stride in (_sample_stride(pairs, options), 1):
+        estimate, error = _marginalize_all(corrected, mixture.rescale_prior(probability), mixture, options, stride)
         usable = np.where(has_enough_data, estimate, np.nan)
         mixture = fit_mixture(usable, error, options.min_effect, probability, error_scale)
         error_scale = mixture.error_scale
@@ -172,11 +168,11 @@ def calibrate_split_half(
     if not any(fit.halves for fit in fits):
         return None
     posterior = fit_posterior(fits, options, prior, cached)
-    mixture = posterior.mixture
+    mixture, stride = posterior.mixture, _sample_stride(posterior.pairs, options)
     probability = mixture.rescale_prior(posterior.prior_probability)
     ratios = np.full((2, len(probability)), np.nan)
     for half in (0, 1):
-        estimate, error = _marginalize_all(posterior.corrected_fits, probability, mixture, options, half)
+        estimate, error = _marginalize_all(posterior.corrected_fits, probability, mixture, options, stride, half)
         usable = (posterior.pairs.overlaps >= options.min_overlaps) & np.isfinite(estimate)
         ratios[half, usable] = log_likelihood_ratio(mixture, estimate[usable], error[usable])
     predicted = special.expit(special.logit(np.clip(probability, 1e-5, 1 - 1e-5)) + ratios)
@@ -300,17 +296,26 @@ def _grid_moments(masses: Floats) -> tuple[Floats, Floats]:
     return mean, np.maximum(second / total - mean**2, 1e-6)
 
 
+def _sample_stride(pairs: PairEstimates, options: EstimatorOptions) -> int:
+    return max(1, int(np.sum(pairs.overlaps >= options.min_overlaps)) // _SAMPLE_PAIRS)
+
+
 def _marginalize_all(
-    fits: Sequence[SparseFit], prior: Floats, mixture: Mixture, options: EstimatorOptions, half: int | None = None
+    fits: Sequence[SparseFit],
+    prior: Floats,
+    mixture: Mixture,
+    options: EstimatorOptions,
+    stride: int,
+    half: int | None = None,
 ) -> tuple[Floats, Floats]:
-    """Apply `marginalize` to every victim, and return each pair's log(1 + slowdown) and its standard error.
+    """Apply `marginalize` to one in `stride` victims, and return each pair's log(1 + slowdown) and standard error.
 
     `half` selects the data from the even (0) or odd (1) time intervals, or all data (None).
     """
     estimate, error = np.full(len(prior), np.nan), np.full(len(prior), np.nan)
     first_row = 0
     for fit in fits:
-        if len(fit.columns) and (half is None or fit.halves):
+        if fit.victim % stride == 0 and len(fit.columns) and (half is None or fit.halves):
             rows = first_row + np.searchsorted(fit.co_runners, fit.columns)
             raw, precision = (fit.log_slowdown, fit.precision) if half is None else fit.halves[half]
             masses = mixture.prior_masses(prior[rows])
@@ -332,13 +337,4 @@ def _collect_estimates(fits: Sequence[SparseFit]) -> PairEstimates:
         activations=column("activations").astype(np.int64),
         placebo=column("placebo"),
         placebo_se=column("placebo_se"),
-    )
-
-
-def _have_same_estimates(fits: Sequence[VictimFit | SparseFit], others: Sequence[VictimFit | SparseFit]) -> bool:
-    """Return whether two lists of fits share their estimate arrays, by identity, so that a posterior is reusable."""
-    return len(fits) == len(others) and all(
-        type(fit) is type(other) and getattr(fit, name) is getattr(other, name)
-        for fit, other in zip(fits, others, strict=True)
-        for name in _POSTERIOR_INPUTS
     )

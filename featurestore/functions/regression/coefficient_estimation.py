@@ -24,7 +24,12 @@ from featurestore.functions.regression.irls import (
     run_irls,
     shrunk_scale,
 )
-from featurestore.functions.regression.normal_equations import compute_gram, compute_group_scores, indicator_matrix
+from featurestore.functions.regression.normal_equations import (
+    compute_gram,
+    compute_group_scores,
+    compute_score,
+    indicator_matrix,
+)
 from featurestore.functions.regression.slowdown_model import evaluate_slowdowns
 from featurestore.functions.types import EstimatorOptions
 from featurestore.numeric.linalg import Cholesky
@@ -100,12 +105,7 @@ def _shrink(slowdown: Floats, se: Floats) -> Floats:
 
 
 def _estimate_uncertainty(
-    problem: RegressionProblem,
-    result: SolverResult,
-    error_cluster: Ints,
-    half: Ints,
-    options: EstimatorOptions,
-    point: Floats | None = None,
+    problem: RegressionProblem, result: SolverResult, error_cluster: Ints, half: Ints, options: EstimatorOptions
 ) -> RegressionEstimate | None:
     """Compute the variances and the split-half estimates, or return None if the data rejects `end_correction`."""
     q = problem.covariates.n_columns
@@ -116,33 +116,37 @@ def _estimate_uncertainty(
     dispersion = noise**2 / max(float(inlier.mean()), 0.1)
     penalty = result.scale**2 * result.prior_precision
     terms, coefficients = result.terms, result.coefficients
-    if point is not None:
+    correction = problem.end_correction if result.correction_weight > 0.0 else None
+
+    # The derivative of psi is zero for outliers, so only inliers enter the Gram matrices.
+    cholesky = Cholesky(compute_gram(problem.covariates, terms.jacobian, inlier / result.relative_noise**2), penalty)
+    marginal = cholesky.marginal_precision(q)
+    if correction is not None:
+        score = compute_score(problem.covariates, terms.jacobian, psi / result.relative_noise)
+        if _rejects_end_correction(marginal, cholesky.solve(score - penalty * coefficients)[q:], dispersion):
+            return None
+        marginal += result.correction_weight * correction.gram(terms, inlier.astype(np.float64))
+    if is_moved := options.pooled and _is_stable(result):
+        point = _shrink(coefficients[q:], np.sqrt(Cholesky(marginal).inverse_diagonal() * dispersion))
         terms = evaluate_slowdowns(problem.exposures, point, correct_exposure=options.stretch)
         coefficients = np.append(coefficients[:q], point)
         psi = psi + inlier * np.log(result.terms.factor / terms.factor) / result.relative_noise
     prior_score = -penalty * coefficients
 
-    # The derivative of psi is zero for outliers, so only inliers enter the Gram matrices.
     jacobian = terms.jacobian
     half_masks = [(inlier & (half == index)).astype(np.float64) for index in (0, 1)]
     grams = [compute_gram(problem.covariates, jacobian, mask / result.relative_noise**2) for mask in half_masks]
     groups = indicator_matrix(2 * error_cluster + half, 2 * (int(error_cluster.max()) + 1))
     scores = compute_group_scores(problem.covariates, jacobian, psi / result.relative_noise, groups)
 
-    if problem.end_correction is not None and result.correction_weight > 0.0:
-        if point is None:
-            uncorrected = Cholesky(grams[0] + grams[1], penalty)
-            if _rejects_end_correction(uncorrected, scores.sum(axis=0) + prior_score, dispersion, q):
-                return None
-        scores += result.correction_weight * problem.end_correction.group_scores(terms, groups)
+    if correction is not None:
+        scores += result.correction_weight * correction.group_scores(terms, groups)
         for gram, mask in zip(grams, half_masks, strict=True):
-            gram[q:, q:] += result.correction_weight * problem.end_correction.gram(terms, mask)
+            gram[q:, q:] += result.correction_weight * correction.gram(terms, mask)
 
     cholesky = Cholesky(grams[0] + grams[1], penalty)
-    variance = cholesky.inverse_diagonal() * dispersion
-    if options.pooled and point is None and _is_stable(result):
-        point = _shrink(coefficients[q:], np.sqrt(variance[q:]))
-        return _estimate_uncertainty(problem, result, error_cluster, half, options, point)
+    inverse = cholesky.inverse()
+    variance = inverse.diagonal() * dispersion
 
     halves = []
     for index, gram in enumerate(grams):
@@ -150,8 +154,8 @@ def _estimate_uncertainty(
         step = half_cholesky.solve(scores[index::2].sum(axis=0) + prior_score)
         halves.append(((coefficients + step)[q:], half_cholesky.marginal_precision(q) / dispersion))
 
-    step = np.zeros(len(penalty)) if point is None else cholesky.solve(scores.sum(axis=0) + prior_score)
-    cluster_influence = cholesky.solve((scores[::2] + scores[1::2]).T)[q:].T
+    step = cholesky.solve(scores.sum(axis=0) + prior_score) if is_moved else np.zeros(len(penalty))
+    cluster_influence = (scores[::2] + scores[1::2]) @ inverse[:, q:]
     return RegressionEstimate(
         beta=result.coefficients[:q],
         slowdown=(coefficients + step)[q:],
@@ -168,14 +172,15 @@ def _estimate_uncertainty(
     )
 
 
-def _rejects_end_correction(uncorrected: Cholesky, score: Floats, dispersion: float, q: int) -> bool:
+def _rejects_end_correction(gram: Floats, free_step: Floats, dispersion: float) -> bool:
     """Return whether one Newton step without `end_correction` would make some slowdown significantly larger.
 
     The correction is meant to raise the estimates. Slowdowns may not decrease in that step; otherwise one estimate
-    could rise merely because a correlated one falls.
+    could rise merely because a correlated one falls. The arguments cover only the slowdowns.
     """
-    step = constrained_step(uncorrected, score, non_negative=np.arange(len(score)) >= q)[q:]
-    standard_error = np.sqrt(uncorrected.inverse_diagonal()[q:] * dispersion)
+    uncorrected = Cholesky(gram)
+    step = constrained_step(uncorrected, gram @ free_step, non_negative=np.ones(len(gram), np.bool_))
+    standard_error = np.sqrt(uncorrected.inverse_diagonal() * dispersion)
     return bool(np.any(step > _REJECTION_SE * standard_error) or not np.all(np.isfinite(step)))
 
 

@@ -11,10 +11,10 @@ References:
 from dataclasses import dataclass, replace
 
 import numpy as np
-from scipy import ndimage
 
 from featurestore.array_types import Floats
 from featurestore.functions.types import DurationModes, VictimDesign
+from featurestore.numeric.quantiles import sample_quantiles
 
 #: Smallest kernel bandwidth in log duration. It merges modes that differ by less than about a third.
 _MIN_BANDWIDTH = 0.1
@@ -23,6 +23,7 @@ _MAX_VALLEY = 0.7
 #: A mode needs this share of the activations. Rarer durations are outliers, which the regression down-weights.
 _MIN_SHARE = 0.04
 _BINS_PER_BANDWIDTH = 4
+_KERNEL = np.exp(-0.5 * np.linspace(-4.0, 4.0, 8 * _BINS_PER_BANDWIDTH + 1) ** 2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,14 +48,13 @@ class Density:
 
 def estimate_density(residual: Floats, weight: Floats | None = None) -> Density:
     """Estimate the density of log residuals with a Gaussian kernel and Silverman's bandwidth."""
-    lower, upper = np.quantile(residual, [0.25, 0.75])
+    lower, upper = sample_quantiles(residual, [0.25, 0.75])
     spread = min(float(residual.std()), (upper - lower) / 1.34)
     bandwidth = max(_MIN_BANDWIDTH, 0.9 * spread * len(residual) ** -0.2)
     width = bandwidth / _BINS_PER_BANDWIDTH
     points = np.arange(residual.min() - 5 * bandwidth, residual.max() + 5 * bandwidth, width)
     counts = np.bincount(np.rint((residual - points[0]) / width).astype(np.int64), weight, len(points))
-    smoothed = ndimage.gaussian_filter1d(counts / (counts.sum() * width), _BINS_PER_BANDWIDTH, mode="constant")
-    return Density(points, smoothed, bandwidth)
+    return Density(points, np.convolve(counts, _KERNEL, "same") / (counts.sum() * _KERNEL.sum() * width), bandwidth)
 
 
 def separate_modes(residual: Floats, valley_se: float) -> tuple[DurationModes, Floats] | None:

@@ -23,6 +23,7 @@ from featurestore.functions.regression.slowdown_model import (
 )
 from featurestore.functions.types import EstimatorOptions, slowdown_prior_precision
 from featurestore.numeric.linalg import Cholesky
+from featurestore.numeric.quantiles import sample_quantiles
 
 _MIN_SCALE = 1e-6
 #: Median absolute value of a standard normal variable.
@@ -263,7 +264,7 @@ def _line_search(
 
 def _robust_scale(residual: Floats) -> float:
     """Estimate the standard deviation from the median absolute residual, or from the mean square if that is zero."""
-    scale = float(np.median(np.abs(residual))) / _NORMAL_MAD
+    scale = float(sample_quantiles(np.abs(residual), 0.5)) / _NORMAL_MAD
     return max(scale if scale > 0 else float(np.sqrt(np.mean(residual**2))), _MIN_SCALE)
 
 

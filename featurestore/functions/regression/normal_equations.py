@@ -91,8 +91,11 @@ def indicator_matrix(group: Ints, n_groups: int) -> csr_array:
 
 def compute_gram(covariates: CovariateMatrix, jacobian: csr_array, weight: Floats) -> Floats:
     """Return the Gram matrix ``[X, J].T @ diag(weight) @ [X, J]``, shape (p, p)."""
-    cross = covariates.cross(jacobian, weight)
-    return np.block([[covariates.gram(weight), cross.T], [cross, weighted_product(jacobian, jacobian, weight)]])
+    q = covariates.n_columns
+    gram = np.empty((q + jacobian.shape[1],) * 2)
+    gram[:q, :q], gram[q:, q:] = covariates.gram(weight), weighted_product(jacobian, jacobian, weight)
+    gram[q:, :q] = gram.T[q:, :q] = covariates.cross(jacobian, weight)
+    return gram
 
 
 def compute_score(covariates: CovariateMatrix, jacobian: csr_array, values: Floats) -> Floats:

@@ -25,6 +25,7 @@ from featurestore.array_types import Floats, Ints
 from featurestore.functions.regression.duration_modes import Density, estimate_density
 from featurestore.functions.regression.slowdown_model import Exposures
 from featurestore.functions.types import TailEffects
+from featurestore.numeric.quantiles import sample_quantiles
 
 #: The grid of susceptible shares q, and that of their slowdowns S.
 _SHARES, _SLOWDOWNS = np.array([0.03, 0.06, 0.12, 0.24]), np.geomspace(1.0, 22.0, 10)
@@ -71,11 +72,11 @@ def find_tail_effects(
     selected: dict[int, int] = {}
     for _ in range(_MAX_SELECTED):
         log_likelihood, log_joint = search.evaluate(selected, range(len(aggressors)))
-        log_ratio = special.logsumexp(log_joint, axis=(1, 2))
+        log_ratio = _sum_grid(log_joint)
         log_ratio[list(selected)] = -np.inf
         if log_ratio[best := int(log_ratio.argmax())] < _SELECTION_LOG_RATIO:
             break
-        selected[best] = int(special.logsumexp(log_joint[best], axis=1).argmax())
+        selected[best] = int(np.logaddexp.reduce(log_joint[best], axis=1).argmax())
     for column in selected:
         others = {other: size for other, size in selected.items() if other != column}
         [log_likelihood[column]], [log_joint[column]] = search.evaluate(others, range(column, column + 1), selected)
@@ -179,18 +180,24 @@ class _Search:
         return total, at_end
 
 
+def _sum_grid(log_joint: Floats) -> Floats:
+    """Return the log of each aggressor's total mass. `special.logsumexp` takes ten times as long."""
+    peak = log_joint.max(axis=(1, 2))
+    return np.asarray(peak + np.log(np.exp(log_joint - peak[:, None, None]).sum(axis=(1, 2))))
+
+
 def _summarize(log_joint: Floats, p95_shifts: Floats) -> Floats:
     """Reduce each aggressor's posterior on the grid to the columns of `TailEffects.values`."""
-    log_ratio = special.logsumexp(log_joint, axis=(1, 2))
+    log_ratio = _sum_grid(log_joint)
     posterior = np.exp(log_joint - log_ratio[:, None, None])
-    mean, square, p95 = (np.tensordot(posterior, values) for values in (_LOG_MEAN, _LOG_MEAN**2, p95_shifts))
+    mean, square, p95 = (np.einsum("ijk,jk", posterior, grid) for grid in (_LOG_MEAN, _LOG_MEAN**2, p95_shifts))
     return np.column_stack([log_ratio, mean, np.sqrt(square - mean**2 + _MIN_LOG_SD**2), p95])
 
 
 def _p95_shifts(residual: Floats) -> Floats:
     """Return by how much each grid point raises the 95th percentile of the log duration."""
     levels = np.linspace(0.0, 1.0, 201)
-    quantiles = np.quantile(residual, levels)
+    quantiles = sample_quantiles(residual, levels)
     shifts = np.linspace(0.0, np.log1p(_SLOWDOWNS[-1]), 200)
     unaffected = np.interp(quantiles[190] + shifts, quantiles, levels)
     affected = np.interp(quantiles[190] + shifts - np.log1p(_SLOWDOWNS)[:, None], quantiles, levels)

@@ -1,11 +1,13 @@
 """The local engine, which reads slices from the store and fits them in this process."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 
 import pyarrow as pa
 
+from featurestore.numeric.parallel_map import create_pool
 from featurestore.registry.slices import Slice
 from featurestore.store import training_data
 from featurestore.store.database import Store
@@ -26,8 +28,9 @@ class LocalEngine:
         def report(n_finished: int, done: int, total: int) -> None:
             progress(n_finished * total + done, len(slices) * total)
 
-        for index, part in enumerate(slices):
-            yield fit_slice(_read_slice(store, cluster, part), options, partial(report, index))
+        with create_pool(options.threads, processes=True) if len(slices) > 1 else nullcontext() as processes:
+            for index, part in enumerate(slices):
+                yield fit_slice(_read_slice(store, cluster, part), options, partial(report, index), processes)
 
     def map_slices(self, fit: Callable[[pa.Table], Fit], windows: Iterable[pa.Table]) -> Iterator[Fit]:
         """Fit the slices one after another."""

@@ -4,7 +4,7 @@ Both engines call `fit_slice`. Its result is deterministic and independent of th
 """
 
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -54,7 +54,9 @@ class PreparedData(NamedTuple):
     n_records: int
 
 
-def fit_slice(data: TrainingData, options: TrainingOptions, progress: Progress = no_progress) -> SliceFit:
+def fit_slice(
+    data: TrainingData, options: TrainingOptions, progress: Progress = no_progress, processes: Executor | None = None
+) -> SliceFit:
     """Fit and describe one slice. Insufficient data gives empty tables or unfitted victims, not an error.
 
     Args:
@@ -62,6 +64,7 @@ def fit_slice(data: TrainingData, options: TrainingOptions, progress: Progress =
             are fitted, which lowers peak memory by about a fifth.
         options: Training options.
         progress: Called after each victim with the number of fitted victims and their total.
+        processes: Worker processes that several slices share, because starting them takes seconds.
     """
     activations, usage, resource_usage, attribution, n_records = prepare_data(data, options)
     with single_threaded_blas(), ThreadPoolExecutor(1) as pool:  # The descriptive tables do not need the fits.
@@ -83,7 +86,7 @@ def fit_slice(data: TrainingData, options: TrainingOptions, progress: Progress =
                 output_tables.build_concurrency_table, activations, last_start + 1_000_000, data.placements
             ),
         }
-        fits, comparisons = _fit_victims(activations, exposure, options, progress)
+        fits, comparisons = _fit_victims(activations, exposure, options, progress, processes)
         tables = {name: table.result() for name, table in pending.items()}
 
     weight = np.bincount(activations.function, minlength=len(activations.functions))
@@ -139,7 +142,11 @@ def _started_in(start: Ints, data: TrainingData) -> Mask:
 
 
 def _fit_victims(
-    activations: Activations, exposure: Exposure, options: TrainingOptions, progress: Progress
+    activations: Activations,
+    exposure: Exposure,
+    options: TrainingOptions,
+    progress: Progress,
+    processes: Executor | None,
 ) -> tuple[list[SparseFit], list[NaiveComparison]]:
     size = len(activations) + _ACTIVATIONS_PER_VICTIM * len(activations.functions)
     results = map_ordered(
@@ -148,6 +155,7 @@ def _fit_victims(
         options.threads,
         _PREFETCH_VICTIMS,
         processes=size >= _MIN_ACTIVATIONS_FOR_PROCESSES,
+        pool=processes if size >= _MIN_ACTIVATIONS_FOR_PROCESSES else None,
     )
     fits, comparisons = [], []
     for fit, comparison in results:

@@ -206,8 +206,7 @@ def test_too_few_overlaps_give_unknown():
 def test_cached_posterior_is_reused_only_for_the_same_estimates():
     fits = [make_fit(victim, [NAN, 0.4, 0.02], [NAN, 0.05, 0.03], [0, 200, 200]) for victim in range(3)]
     posterior = fit_posterior(fits, EstimatorOptions())
-    drifted = [replace(fit, drift=1.5) for fit in fits]
-    assert fit_posterior(drifted, EstimatorOptions(), None, posterior) is posterior
+    assert fit_posterior(fits, EstimatorOptions(), None, posterior) is posterior
     others = [replace(fits[0], log_slowdown=fits[0].log_slowdown + 0.2), *fits[1:]]
     with_cache, without_cache = classify_dense(others, cached=posterior), classify_dense(others)
     assert with_cache.probability.tolist() == pytest.approx(
