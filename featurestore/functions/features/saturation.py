@@ -32,7 +32,7 @@ _CAPACITIES = np.geomspace(2.0, 256.0, 22)
 #: errors.
 _MIN_START_RESPONSE, _MIN_RESPONSE_SE = 0.3, 5.0
 #: The refined fit needs this response. Strong interference between most pairs can mimic a weaker one.
-_MIN_RESPONSE = 0.55
+_MIN_RESPONSE = 0.9
 #: Prior standard deviations of a slowdown, and of the log of a demand or capacity.
 _SLOWDOWN_SD, _LOG_SIZE_SD = 0.2, 0.4
 #: The response to one co-runner has the shape that this slowdown would give.

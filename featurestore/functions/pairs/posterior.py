@@ -27,6 +27,7 @@ from featurestore.functions.pairs.mixture import (
     log_likelihood_ratio,
     normal_log_likelihood,
 )
+from featurestore.functions.regression.covariates import FULL_NODE
 from featurestore.functions.regression.reverse_causation import correct_reverse_causation
 from featurestore.functions.types import (
     EstimatorOptions,
@@ -45,6 +46,8 @@ _SLOWDOWN_CLASSES = 10
 
 #: The preliminary mixture and the calibration have few parameters, so about this many observed pairs are enough.
 _SAMPLE_PAIRS = 5_000
+#: On full nodes, the common error adds up over at most this many co-runners. More would let all slowdowns shrink.
+_COMMON_ERROR_LOAD = 2.0
 _EP_MAX_ITERATIONS = 8
 #: Expectation propagation stops when no mean moves by this share of its error, and no precision by this share.
 _EP_TOLERANCE = 1e-2
@@ -319,7 +322,9 @@ def _marginalize_all(
             rows = first_row + np.searchsorted(fit.co_runners, fit.columns)
             raw, precision = (fit.log_slowdown, fit.precision) if half is None else fit.halves[half]
             masses = mixture.prior_masses(prior[rows])
-            estimate[rows], error[rows] = marginalize(raw, precision, masses, options.common_sd)
+            load = fit.effective_overlaps.sum() / fit.rows if FULL_NODE in fit.covariate_effects else 0.0
+            common_sd = options.common_sd / max(1.0, load / _COMMON_ERROR_LOAD)
+            estimate[rows], error[rows] = marginalize(raw, precision, masses, common_sd)
         first_row += len(fit.co_runners)
     return estimate, error
 

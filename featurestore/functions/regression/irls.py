@@ -66,6 +66,7 @@ class RegressionProblem:
         cold: Whether each activation was a cold start, shape (n,). Cold starts have their own noise level.
         random_effects: The penalised covariates. All others are fixed effects.
         end_correction: None fits without the correction.
+        has_full_nodes: Whether a full node lengthened some of the activations.
     """
 
     log_duration: Floats
@@ -74,6 +75,7 @@ class RegressionProblem:
     cold: Mask
     random_effects: Sequence[RandomEffect] = ()
     end_correction: EndCorrection | None = None
+    has_full_nodes: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

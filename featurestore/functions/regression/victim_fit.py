@@ -22,6 +22,7 @@ import numpy as np
 from featurestore.array_types import Floats, Ints
 from featurestore.functions.regression.coefficient_estimation import RegressionEstimate, fit_regression
 from featurestore.functions.regression.covariates import (
+    FULL_NODE,
     PLACEBO,
     PRIOR_SD,
     Covariates,
@@ -117,6 +118,7 @@ def _regress(
             RandomEffect(columns, PRIOR_SD[name]) for name, columns in covariates.groups.items() if name in PRIOR_SD
         ],
         end_correction=build_end_correction(design, rows, exposures, covariates),
+        has_full_nodes=FULL_NODE in covariates.groups,
     )
     _, error_cluster = rank_codes(design.node[rows] * options.blocks + covariates.time_block)
     return fit_regression(problem, error_cluster, covariates.time_block % 2, options), covariates
@@ -152,7 +154,7 @@ def _with_estimates(
         return np.log1p(point) + (slowdown[:m] - point) / (1.0 + point)
 
     log_slowdown = to_log(estimate.slowdown)
-    slowdown = np.expm1(log_slowdown) if options.pooled else point
+    slowdown = np.expm1(log_slowdown)
     se = np.sqrt(estimate.variance[q : q + m] * inflation) * ((1.0 + slowdown) / (1.0 + point))
     reported = is_informative(slowdown, se, options) & (estimate.precision.diagonal()[:m] > 0)
 
