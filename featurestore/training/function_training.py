@@ -4,6 +4,8 @@ Each slice is saved as soon as it is fitted, so an interrupted run loses at most
 pooled result, whatever the length of the history.
 """
 
+import ctypes
+import platform
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -56,6 +58,7 @@ def train_functions(
     Raises:
         BadInput: If the store or the directory of the slices cannot be written.
     """
+    _limit_heap_growth()
     options, n_fitted, damage = config.engine_options(), 0, list[str]()
     period = store.read(lambda con: training_data.choose_period(con, cluster, now, config.period))
     declarations = store.read(partial(read_declarations, cluster=cluster, period=period))
@@ -67,7 +70,7 @@ def train_functions(
         fits = engine.fit_slices(store, cluster, plan.to_fit, plan.options, progress)
         for part in plan.to_fit:
             _save_fit(store, cluster, part, next(fits))
-        del fits
+        del fits  # This ends the worker processes.
         n_fitted += len(plan.to_fit)
         with slices.write_lock(store), single_threaded_blas():
             slices.delete_slices(store, plan.obsolete)
@@ -95,6 +98,13 @@ def train_functions(
     else:
         reason = "the slices, the declarations or the concurrency in the last hour changed"
     return replace(result, metrics={**result.metrics, "inputs": inputs, "damage": damage + late}), reason
+
+
+def _limit_heap_growth() -> None:
+    """Make glibc return freed arrays to the system. By default, the heap of each past thread keeps up to 64 MiB."""
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).mallopt(-3, 4 << 20)  # M_MMAP_THRESHOLD
+        ctypes.CDLL(None).mallopt(-1, 8 << 20)  # M_TRIM_THRESHOLD
 
 
 def read_declarations(con: DuckDBPyConnection, cluster: str, period: Period) -> Declarations:
@@ -167,6 +177,7 @@ def _pool(store: Store, parts: Sequence[Slice], config: TrainingConfig) -> Slice
         is_recent = part.until > parts[-1].until - config.period // MICROSECOND
         summary = summary if is_recent else keep_evidence(summary)
         pooled = pool_slices(pooled, summary, config.engine_options().estimation)
+        del summary  # It would stay in memory while the next one is loaded.
     return pooled
 
 
