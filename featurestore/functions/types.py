@@ -13,9 +13,6 @@ from numpy.typing import NDArray
 
 from featurestore.array_types import Counts, Floats, Ids, Ints, Mask
 
-#: An empty array of end counts.
-NO_END_COUNTS: Counts = np.zeros(0, np.uint16)
-
 #: An estimate mostly reflects the prior if its standard error exceeds this fraction of the prior's. For two
 #: aggressors that always run together, the fraction is about 0.8.
 _MAX_SE_FRACTION = 0.5
@@ -83,7 +80,7 @@ class EstimatorOptions:
             min_rows=self.min_rows // 2,
             column_overlaps=self.column_overlaps / 3,
             valley_se=1.5,
-            tolerance=0.5,
+            tolerance=1.0,
         )
 
 
@@ -181,23 +178,6 @@ class VictimDesign:
 
 
 @dataclass(frozen=True, slots=True)
-class DurationModes:
-    """The modes of a function's duration, as differences of logarithms from its most frequent mode.
-
-    Attributes:
-        boundaries: The values that separate the k modes, ascending, shape (k - 1,).
-        centers: The center of each mode, shape (k,).
-    """
-
-    boundaries: Floats = field(default_factory=lambda: np.zeros(0))
-    centers: Floats = field(default_factory=lambda: np.zeros(1))
-
-    def offsets(self, residual: Floats) -> Floats:
-        """Return the center of the mode to which each log residual belongs."""
-        return self.centers[np.searchsorted(self.boundaries, residual)]
-
-
-@dataclass(frozen=True, slots=True)
 class TailEffects:
     """The evidence that aggressors slow down only a share of a function's activations.
 
@@ -222,6 +202,7 @@ class _Fit:
 
     Arrays of shape (a,) have one entry per aggressor: all functions in a `VictimFit`, and only the co-runners in a
     `SparseFit`. Arrays of shape (m,) cover the aggressors that had their own column in the regression.
+    Durations with several modes are scaled to the main mode.
 
     Attributes:
         victim: Function code of the victim.
@@ -245,7 +226,6 @@ class _Fit:
         covariate_effects: Standard deviation of each covariate group's contribution to the log duration.
         halves: Log slowdowns and precision from the even and from the odd time blocks, for calibration. May be empty.
         end_corrected: Whether the end-of-run correction was applied.
-        modes: The modes of the duration. All other fields describe durations that are scaled to the main mode.
         tail: Effects on a share of the activations, which `slowdown` does not include.
         node_doubt: Share of the draws of the activations' nodes that differ from the most likely node.
     """
@@ -270,7 +250,6 @@ class _Fit:
     covariate_effects: Mapping[str, float] = field(default_factory=dict)
     halves: tuple[tuple[Floats, Floats], ...] = ()
     end_corrected: bool = False
-    modes: DurationModes = field(default_factory=DurationModes)
     tail: TailEffects = field(default_factory=TailEffects)
     node_doubt: float = 0.0
 

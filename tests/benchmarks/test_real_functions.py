@@ -39,6 +39,12 @@ def test_finds_the_true_pairs(tmp_path, conditions):
     assert len(np.unique(outcome.slowdown[outcome.flagged])) == outcome.flagged.sum(), "estimates lie on a grid"
 
 
+def test_slowdowns_keep_their_size_on_nodes_that_are_always_full(tmp_path):
+    outcome, _ = learn(tmp_path, Conditions(saturation=True, busy=2.5), seed=30)
+    assert abs(METRICS["relative bias"](outcome)) < 0.15
+    assert METRICS["coverage of 90 % intervals"](outcome) >= 0.8
+
+
 @pytest.mark.parametrize("parent_ids", [True, False])
 def test_workflows_are_related_and_not_flagged(tmp_path, parent_ids):
     outcome, pairs = learn(tmp_path, replace(SMALL, workflows=True, parent_ids=parent_ids, interfering=0.0))

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from featurestore.array_types import Floats
-from featurestore.functions.types import DurationModes, VictimDesign
+from featurestore.functions.types import VictimDesign
 from featurestore.numeric.quantiles import sample_quantiles
 
 #: Smallest kernel bandwidth in log duration. It merges modes that differ by less than about a third.
@@ -57,11 +57,11 @@ def estimate_density(residual: Floats, weight: Floats | None = None) -> Density:
     return Density(points, np.convolve(counts, _KERNEL, "same") / (counts.sum() * _KERNEL.sum() * width), bandwidth)
 
 
-def separate_modes(residual: Floats, valley_se: float) -> tuple[DurationModes, Floats] | None:
+def separate_modes(residual: Floats, valley_se: float) -> Floats | None:
     """Find the clearly separated modes of log residuals, shape (n,). `EstimatorOptions` defines `valley_se`.
 
     Returns:
-        The modes, and the distance of each activation's mode from the most frequent one. None if there is one mode.
+        The distance of each activation's mode from the most frequent one. None if there is one mode.
     """
     density = estimate_density(residual)
     values = density.values
@@ -82,7 +82,7 @@ def separate_modes(residual: Floats, valley_se: float) -> tuple[DurationModes, F
     mode = np.searchsorted(boundaries, residual)
     centers = np.array([np.median(residual[mode == index]) for index in range(len(boundaries) + 1)])
     origin = centers[np.bincount(mode).argmax()]
-    return DurationModes(boundaries - origin, centers - origin), centers[mode] - origin
+    return np.asarray(centers[mode] - origin)
 
 
 def scale_durations(design: VictimDesign, log_offset: Floats) -> VictimDesign:

@@ -35,8 +35,9 @@ _LOG_MEAN = np.log(np.outer(_SLOWDOWNS, _SHARES))
 _LOG_PRIOR = special.log_softmax(-0.5 * (_LOG_MEAN - np.log(0.4)) ** 2)
 #: The log mean slowdown has at least this standard deviation, because G is only approximate for large slowdowns.
 _MIN_LOG_SD = 0.4
-#: An aggressor is selected if its log likelihood ratio exceeds this value.
-_SELECTION_LOG_RATIO = 2.0
+#: An aggressor is selected if its log likelihood ratio exceeds the first value, or the second in one of several
+#: slices. Until then its outliers count as usual durations, which weakens the evidence that the slices add up.
+_SELECTION_LOG_RATIO, _POOLED_LOG_RATIO = 2.0, 0.7
 _MAX_SELECTED = 8
 #: Lower bound of the density, which limits the evidence from any single outlier.
 _MIN_DENSITY = 2e-3
@@ -74,7 +75,7 @@ def find_tail_effects(
         log_likelihood, log_joint = search.evaluate(selected, range(len(aggressors)))
         log_ratio = _sum_grid(log_joint)
         log_ratio[list(selected)] = -np.inf
-        if log_ratio[best := int(log_ratio.argmax())] < _SELECTION_LOG_RATIO:
+        if log_ratio[best := int(log_ratio.argmax())] < (_POOLED_LOG_RATIO if pooled else _SELECTION_LOG_RATIO):
             break
         selected[best] = int(np.logaddexp.reduce(log_joint[best], axis=1).argmax())
     for column in selected:

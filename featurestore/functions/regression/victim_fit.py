@@ -85,8 +85,7 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
             separated = separate_modes(log_duration, options.valley_se)
         if separated is None:
             break
-        modes, offset[rows] = separated
-        fit = replace(fit, modes=modes)
+        offset[rows] = separated
         estimate, covariates = _regress(scale_durations(design, offset), rows, aggressors, exposures, options)
     if not np.all(np.isfinite(estimate.slowdown)):
         return replace(fit, reason="the fit did not converge")

@@ -117,11 +117,11 @@ def test_modes_are_found_in_a_small_slice_unless_an_aggressor_causes_them():
     rng = np.random.default_rng(3)
     exposure, is_slow = random_exposures(rng, 40, 12), np.arange(40) % 3 == 0
     duration = rng.lognormal(0, 0.2, 40) * np.where(is_slow, 10.0, 1.0)
-    modes = fit_victim(make_design(duration, exposure), OPTIONS.for_pooling()).modes
-    assert np.exp(modes.centers) == pytest.approx([1.0, 10.0], rel=0.2)
+    fit = fit_victim(make_design(duration, exposure), OPTIONS.for_pooling())
+    assert fit.noise == pytest.approx(0.2, rel=0.3)
     exposure[:, 1] = is_slow
     fit = fit_victim(make_design(duration, exposure), OPTIONS.for_pooling())
-    assert len(fit.modes.centers) == 1 and fit.log_slowdown[1] == pytest.approx(np.log(10.0), abs=0.4)
+    assert fit.log_slowdown[1] == pytest.approx(np.log(10.0), abs=0.4)
 
 
 def test_one_outlier_in_each_small_slice_adds_up_to_a_tail_effect():

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from featurestore.numeric.parallel_map import map_ordered
+from featurestore.numeric.parallel_map import create_pool, map_ordered
 
 
 @pytest.mark.parametrize("prefetch", [1, 5])
@@ -25,6 +25,12 @@ def test_prefetches_while_waiting_for_a_slow_item(prefetch):
     assert sorted(done) == list(range(prefetch + 2))
     assert len(consumed) == prefetch + 2
     assert [0, *results] == [-number for number in items]
+
+
+def test_a_shared_pool_stays_open():
+    with create_pool(1, processes=False) as pool:
+        [worker] = map_ordered(lambda _: threading.current_thread(), [0], 2, pool=pool)
+        assert pool.submit(threading.current_thread).result() is worker
 
 
 def test_single_thread_evaluates_lazily():
