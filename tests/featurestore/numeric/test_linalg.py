@@ -15,7 +15,7 @@ def random_system(size):
     return rows.T @ rows, rng.uniform(0.5, 2, size), rng.normal(size=size)
 
 
-@pytest.mark.parametrize("size", [1, 2, 5, 63])
+@pytest.mark.parametrize("size", [1, 2, 5, 63, 131])
 def test_results_match_the_explicit_inverse(size):
     matrix, diagonal, rhs = random_system(size)
     inverse = np.linalg.inv(matrix + np.diag(diagonal))
