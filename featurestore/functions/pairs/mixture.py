@@ -83,7 +83,7 @@ class Mixture:
 
     def prior_masses(self, prior: Floats) -> Floats:
         """Mix the two components by each pair's `prior` probability, shape (n_pairs, n_grid)."""
-        return np.column_stack([prior, 1 - prior]) @ np.array([self.interfering, self.null])
+        return np.asarray(np.column_stack([prior, 1 - prior]) @ np.array([self.interfering, self.null]))
 
 
 def benjamini_hochberg(p_values: Floats, level: float) -> Mask:
