@@ -23,6 +23,7 @@ from featurestore.functions.regression.slowdown_model import (
 )
 from featurestore.functions.types import EstimatorOptions, slowdown_prior_precision
 from featurestore.numeric.linalg import Cholesky
+from featurestore.numeric.quantiles import sample_quantiles
 
 _MIN_SCALE = 1e-6
 #: Median absolute value of a standard normal variable.
@@ -65,6 +66,7 @@ class RegressionProblem:
         cold: Whether each activation was a cold start, shape (n,). Cold starts have their own noise level.
         random_effects: The penalised covariates. All others are fixed effects.
         end_correction: None fits without the correction.
+        has_full_nodes: Whether a full node lengthened some of the activations.
     """
 
     log_duration: Floats
@@ -73,6 +75,7 @@ class RegressionProblem:
     cold: Mask
     random_effects: Sequence[RandomEffect] = ()
     end_correction: EndCorrection | None = None
+    has_full_nodes: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -263,7 +266,7 @@ def _line_search(
 
 def _robust_scale(residual: Floats) -> float:
     """Estimate the standard deviation from the median absolute residual, or from the mean square if that is zero."""
-    scale = float(np.median(np.abs(residual))) / _NORMAL_MAD
+    scale = float(sample_quantiles(np.abs(residual), 0.5)) / _NORMAL_MAD
     return max(scale if scale > 0 else float(np.sqrt(np.mean(residual**2))), _MIN_SCALE)
 
 

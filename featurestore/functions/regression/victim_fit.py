@@ -22,6 +22,7 @@ import numpy as np
 from featurestore.array_types import Floats, Ints
 from featurestore.functions.regression.coefficient_estimation import RegressionEstimate, fit_regression
 from featurestore.functions.regression.covariates import (
+    FULL_NODE,
     PLACEBO,
     PRIOR_SD,
     Covariates,
@@ -84,8 +85,7 @@ def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) ->
             separated = separate_modes(log_duration, options.valley_se)
         if separated is None:
             break
-        modes, offset[rows] = separated
-        fit = replace(fit, modes=modes)
+        offset[rows] = separated
         estimate, covariates = _regress(scale_durations(design, offset), rows, aggressors, exposures, options)
     if not np.all(np.isfinite(estimate.slowdown)):
         return replace(fit, reason="the fit did not converge")
@@ -117,6 +117,7 @@ def _regress(
             RandomEffect(columns, PRIOR_SD[name]) for name, columns in covariates.groups.items() if name in PRIOR_SD
         ],
         end_correction=build_end_correction(design, rows, exposures, covariates),
+        has_full_nodes=FULL_NODE in covariates.groups,
     )
     _, error_cluster = rank_codes(design.node[rows] * options.blocks + covariates.time_block)
     return fit_regression(problem, error_cluster, covariates.time_block % 2, options), covariates
@@ -152,7 +153,7 @@ def _with_estimates(
         return np.log1p(point) + (slowdown[:m] - point) / (1.0 + point)
 
     log_slowdown = to_log(estimate.slowdown)
-    slowdown = np.expm1(log_slowdown) if options.pooled else point
+    slowdown = np.expm1(log_slowdown)
     se = np.sqrt(estimate.variance[q : q + m] * inflation) * ((1.0 + slowdown) / (1.0 + point))
     reported = is_informative(slowdown, se, options) & (estimate.precision.diagonal()[:m] > 0)
 
