@@ -56,10 +56,8 @@ _VALUES: Final = (
 )
 #: The discount for each remedy's drawbacks: reserved CPU, a lasting scheduling rule, lost throughput, or more nodes.
 _DISCOUNTS: Final = {
-    "lower_request": 1.0,
     "raise_request": 0.8,
     "separate": 0.9,
-    "limit_aggressor": 0.45,
     "dedicate_nodes": 0.25,
     "reduce_usage": 0.01,
 }
@@ -306,8 +304,8 @@ class _Planner:
 
     def _plan_neighbour(self, group: Sequence[Finding]) -> _Step:
         remedies: tuple[Callable[[str, Sequence[Finding]], Iterator[_Option]], ...] = (
-            *(self._lower_request, self._raise_requests, self._move_victims, self._move_aggressor),
-            *(self._limit_aggressor, self._isolate),
+            *(self._raise_requests, self._move_victims, self._move_aggressor),
+            self._isolate,
         )
 
         def score(option: _Option) -> float:
@@ -337,8 +335,6 @@ class _Planner:
             old = Demand(usage.request_cores or 0.0, usage.busy_cores)
             if 10 * predict_wait(Demand(victim.request_cores or 0.0, victim.mean_cores), old) < (first.slowdown or 0):
                 yield f"The gain is uncertain: {first.victim} already has far more CPU weight per core."
-            if option.kind == "lower_request" and old.request >= 1:
-                yield f"A node autoscaler will no longer add or keep nodes for the CPU that {usage.workload} uses."
         if remote := max(each.remote_slowdown or 0.0 for each in resolved):
             yield (
                 f"Replicas on other nodes also slow down, by {format_change(remote)}. That part will remain: look for"
@@ -352,34 +348,6 @@ class _Planner:
             yield from self.rejections.values()
         elif option.kind != "separate" and "Not separated" in self.rejections:
             yield self.rejections["Not separated"]
-
-    def _is_background(self, workload: str) -> bool:
-        """Return whether nothing suggests that anyone waits for a workload's responses."""
-        if workload in self.findings.latency_metrics or workload.startswith("kube-system/"):
-            return False
-        if is_batch(workload) or not self.cluster or kind_of(workload) == "DaemonSet":
-            return is_batch(workload)
-        containers = self.cluster.template(workload).get("spec", {}).get("containers")
-        return bool(containers) and not any(each.get("ports") or each.get("readinessProbe") for each in containers)
-
-    def _lower_request(self, aggressor: str, group: Sequence[Finding]) -> Iterator[_Option]:
-        name, usage = self.names[aggressor], self.usage.get(aggressor)
-        if not usage or not (old := usage.request_cores) or not self._is_background(aggressor):
-            return
-        # Only the container with the largest request changes.
-        containers = list(read_cpu(self.cluster, aggressor).values()) if self.cluster else []
-        fixed = old - containers[0].get("requests", 0.0) if containers else 0.0
-        for new in (fixed + value for value in _VALUES if fixed + value < old):
-            with self._trying("Request not lowered"):
-                yield _Option(
-                    "lower_request",
-                    f"Lower the CPU request of {name} from {format_cores(old)} to {format_cores(new)}.",
-                    {each.rank or 0: self._predict_share(each, {aggressor: new}) for each in group},
-                    set_cpu(self.cluster, aggressor, "requests", old, new),
-                    "It still gets all idle CPU, but little on a full node, and the scheduler reserves less for it.",
-                    {aggressor: new},
-                )
-                return
 
     def _raise_requests(self, aggressor: str, group: Sequence[Finding]) -> Iterator[_Option]:
         waiting = [
@@ -481,23 +449,6 @@ class _Planner:
                 title = f"Keep {self.names[aggressor]} off the nodes of {self._list(victims)}."
                 shares = {each.rank or 0: _share_on_node(each) for each in group}
                 yield _Option("separate", title, shares, edit, "The scheduler has fewer nodes to choose from.")
-
-    def _limit_aggressor(self, aggressor: str, group: Sequence[Finding]) -> Iterator[_Option]:
-        usage = self.usage.get(aggressor)
-        # A limit only stretches a run or a burst, which then slows its neighbours for longer.
-        is_steady = usage and not is_batch(aggressor) and usage.mean_cores >= usage.busy_cores / 2
-        if not usage or not is_steady or not self._is_background(aggressor):
-            return
-        new = _round_up(usage.mean_cores / 5)
-        share = 1 - new / usage.mean_cores
-        with self._trying("Not limited"):
-            yield _Option(
-                "limit_aggressor",
-                f"Limit {self.names[aggressor]} to {format_cores(new)} of CPU.",
-                {each.rank or 0: share for each in group if each.resource in ("", "cpu")},
-                set_cpu(self.cluster, aggressor, "limits", usage.limit_cores, new),
-                f"It will do {100 * share:.0f} % less work.",
-            )
 
     def _isolate(self, aggressor: str, group: Sequence[Finding]) -> Iterator[_Option]:
         """Yield the last resort, which needs nothing of the cluster as it is."""

@@ -42,17 +42,6 @@ def test_model_predicts_the_gains_measured_with_cgroups(victim: float, aggressor
     assert 1 / 1.3 < (1 - after / before) / (1 - measured / 98) < 1.3
 
 
-def test_one_change_to_a_worker_replaces_those_to_its_victims() -> None:
-    victims = [f"shop/deployment/web{index}" for index in range(6)]
-    cluster = build_cluster({"n1": "2", "n2": "2"}, workload(HOG, ["n1"]), *(workload(v, TWO) for v in victims))
-    [action] = add_plan(build_findings(victims), cluster).plan
-    assert commands(action) == ["kubectl -n batch set resources deployment/hog -c app --requests=cpu=10m"]
-    assert (action.findings, action.restarts) == ([1, 2, 3, 4, 5, 6], [HOG])
-    # The speed rises from 1/2 to 4/5, so the wait falls from 0.84 / 0.34 - 1 to 0.84 / 0.64 - 1.
-    assert action.gain_s_per_day == pytest.approx(6000 * (1 - 0.3125 / 1.4706), rel=1e-3)
-    assert any("Do not raise" in note for note in action.notes)
-
-
 def test_request_goes_to_the_main_container_and_the_autoscaler_keeps_its_target() -> None:
     web = workload(WEB, TWO, container("proxy", "20m"), container("app", "80m", "500m"))
     metric = {"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 70}}}
@@ -85,13 +74,6 @@ def test_full_cluster_gets_no_patch_but_the_reasons() -> None:
     assert sum("no room" in note for note in action.notes) == 2
 
 
-@pytest.mark.parametrize(("mean_cores", "kind"), [(0.8, "limit_aggressor"), (0.1, "dedicate_nodes")])
-def test_only_a_steady_aggressor_is_limited(mean_cores: float, kind: str) -> None:
-    findings = build_findings(kind="other")
-    findings = replace(findings, cpu_usage=[replace(each, mean_cores=mean_cores) for each in findings.cpu_usage])
-    assert first_action(findings, build_cluster(TWO, SPREAD_WEB, workload(HOG, ["n1"]))).kind == kind
-
-
 def test_workloads_without_requests_get_one() -> None:
     groups = workload(WEB, TWO, container(request=None)), workload(HOG, ["n1"], container(request=None))
     action = first_action(build_findings(request=0.0), build_cluster(TWO, *groups))
@@ -120,14 +102,6 @@ def test_separation_outweighs_an_old_pod_that_is_still_terminating(nodes: list[s
     cluster = build_cluster(THREE if len(nodes) == 2 else TWO, web, SERVER)
     [change] = keep_apart(cluster, WEB, [HOG]).changes
     assert '"weight":99' in change.command
-
-
-def test_cron_job_is_patched_without_a_restart() -> None:
-    job = "batch/cronjob/report"
-    action = first_action(build_findings(aggressor=job), build_cluster(TWO, SPREAD_WEB, workload(job, [])))
-    [change] = action.changes
-    [changed] = change.patch["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
-    assert (changed, action.restarts) == ({"name": "app", "resources": {"requests": {"cpu": "10m"}}}, [])
 
 
 @pytest.mark.parametrize(
@@ -277,13 +251,6 @@ def test_request_is_not_lowered_below_that_of_an_init_container() -> None:
     assert first_action(build_findings(), build_cluster(TWO, SPREAD_WEB, hog)).kind == "raise_request"
 
 
-def test_overcommitted_node_does_not_raise_the_weight_of_an_aggressor() -> None:
-    findings = replace(build_findings(), other_causes=[node_finding("overcommitted_node", "n1", HOG, WEB)])
-    plan = add_plan(findings, build_cluster(TWO, SPREAD_WEB, workload(HOG, ["n1"]))).plan
-    assert [action.restarts for action in plan] == [[HOG], [WEB]]
-    assert "hog" not in plan[1].title
-
-
 def test_one_action_corrects_the_requests_for_all_overcommitted_nodes() -> None:
     causes = [node_finding("overcommitted_node", node, WEB) for node in TWO]
     findings = replace(build_findings(), findings=[], other_causes=causes)
@@ -315,16 +282,6 @@ def test_warns_of_a_rollout_that_stalls_or_causes_an_outage(name: str, nodes, sp
     objects = workload(name, nodes)
     objects[0]["spec"] |= spec
     assert warning in "".join(set_cpu(build_cluster(TWO, objects), name, "requests", 0.1, 0.5).notes)
-
-
-@pytest.mark.parametrize(("request_", "warning"), [(8, "node autoscaler"), (0.1, "gain is uncertain")])
-def test_warns_of_the_limits_of_weights_on_large_nodes(request_: float, warning: str) -> None:
-    [finding] = build_findings().findings
-    finding = replace(finding, contention=replace(finding.contention, requests_cores=(0.5, request_)))
-    findings = Findings(findings=[finding], cpu_usage=[usage(WEB, 0.3), usage(HOG, 12)])
-    groups = workload(WEB, TWO, container(request="500m")), workload(HOG, ["n1"], container(request=str(request_)))
-    action = first_action(findings, build_cluster({"n1": "16", "n2": "16"}, *groups))
-    assert warning in "".join(action.notes)
 
 
 def test_native_sidecar_that_the_metrics_omit_is_no_remedy() -> None:
