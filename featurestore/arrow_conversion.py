@@ -137,13 +137,16 @@ def factorize_rows(*columns: npt.NDArray[np.integer]) -> tuple[Ints, Ints]:
 
     The columns are packed into one integer key, which is about ten times faster than ``np.unique(axis=0)``.
     """
-    key, n_keys = np.zeros(len(columns[0]), np.int64), 1
+    key = np.zeros(len(columns[0]), np.int64)
+    n_keys = 1
     for column in columns if len(key) else ():
-        low, width = int(column.min()), int(column.max()) - int(column.min()) + 1
+        low = int(column.min())
+        width = int(column.max()) - int(column.min()) + 1
         digits = column
         if n_keys * width > _max_lookup_size(len(key)):
             n_keys, key = dense_rank(key)
-            low, (width, digits) = 0, dense_rank(column.astype(np.int64))
+            low = 0
+            (width, digits) = dense_rank(column.astype(np.int64))
         for rows in _chunks(len(key)) if width > 1 else ():
             key[rows] = key[rows] * width + np.subtract(digits[rows], low, dtype=np.int64)
         n_keys *= width
@@ -161,7 +164,8 @@ def dense_rank(values: Ints, out: Ints | None = None) -> tuple[int, Ints]:
     """
     if not len(values):
         return 0, values
-    low, high = int(values.min()), int(values.max())
+    low = int(values.min())
+    high = int(values.max())
     if high - low >= _max_lookup_size(len(values)):
         distinct, rank = factorize(values)
         return len(distinct), rank

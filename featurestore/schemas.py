@@ -13,7 +13,9 @@ import pyarrow as pa
 from featurestore.arrow_conversion import TEXT, TIME
 from pipeline.schemas import WINDOWS, WORKLOAD_CALLS, WORKLOADS, make_schema
 
-_STRING, _NUMBER, _FLAG = pa.string(), pa.float64(), pa.bool_()
+_STRING = pa.string()
+_NUMBER = pa.float64()
+_FLAG = pa.bool_()
 
 PAIR_STATUSES = OBSERVED, PREDICTED, UNKNOWN, SHARED_CAUSE, RELATED = (
     "observed", "predicted", "unknown", "shared_cause", "related"
@@ -254,7 +256,8 @@ def describe_usable_share(counts: Mapping[str, float], below: float = MIN_USABLE
     share = compute_usable_share(counts)
     if share is None or share >= below:
         return "", ""
-    total, n_unplaced = sum(counts.get(name, 0.0) for name in ATTRIBUTION_METHODS), counts.get("none", 0.0)
+    total = sum(counts.get(name, 0.0) for name in ATTRIBUTION_METHODS)
+    n_unplaced = counts.get("none", 0.0)
     n_unknown = total * (1 - share)
     statement = f"usable share {int(100 * share)} %: {n_unknown:,.0f} of {total:,.0f} activations have no known node"
     if 2 * n_unplaced >= n_unknown:

@@ -44,9 +44,11 @@ def cgroup_cpu_limit(root: Path = Path("/")) -> float:
     limit = math.inf
     for _, controllers, group in (line.split(":", 2) for line in memberships):
         if not controllers:
-            mount, files = root / "sys/fs/cgroup", ["cpu.max"]
+            mount = root / "sys/fs/cgroup"
+            files = ["cpu.max"]
         elif "cpu" in controllers.split(","):
-            mount, files = root / "sys/fs/cgroup/cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+            mount = root / "sys/fs/cgroup/cpu"
+            files = ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
         else:
             continue
         # A container may see only its own cgroup, at the top of the mount, which is the last of these paths.

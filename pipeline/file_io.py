@@ -90,7 +90,8 @@ def _read_first_byte(file: Path, pipe: FileIO) -> bytes:
 
 
 def _read_all(name: str, stream: FileIO, limit: int | None, first: bytes = b"") -> bytes:
-    chunks, size = [first], len(first)
+    chunks = [first]
+    size = len(first)
     while (chunk := stream.read(1 << 20)) != b"":
         if chunk is None:  # another process may have made standard input non-blocking
             select.select([stream], [], [])

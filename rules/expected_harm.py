@@ -60,9 +60,11 @@ def estimate_harm(function: int, view: View, rule_advice: Iterable[Advice]) -> E
         return None
     cost = np.where(pairs.other == function, 2.0, 1.0) * pairs.cost  # Two pods of one function slow each other.
     harm = get_co_runners(view, function).total_cost(cost, len(names))
-    baseline, harm = round(float(harm[feasible].mean()), _DECIMALS), harm.round(_DECIMALS)
+    baseline = round(float(harm[feasible].mean()), _DECIMALS)
+    harm = harm.round(_DECIMALS)
 
-    listed, interval = np.flatnonzero(harm), 1
+    listed = np.flatnonzero(harm)
+    interval = 1
     if len(listed) > MAX_LISTED_NODES:
         # Listing only the best or the worst nodes would bias the sums. The offset gives each node the same chance.
         interval = math.ceil(len(names) / MAX_LISTED_NODES)

@@ -220,7 +220,8 @@ class Evaluation:
         """Render the ranked nodes and the explanations."""
         affinity, patch = _PLAIN_JSON_DECODER.decode(msgspec.json.encode((self.affinity, self.patch)))
         request = self.request
-        intents, stream_job = request.inputs.get(IntentInput), request.inputs.get(PodRules)
+        intents = request.inputs.get(IntentInput)
+        stream_job = request.inputs.get(PodRules)
         return Recommendation(
             decision=self.decision,
             snapshot=self.view.version,
@@ -347,7 +348,9 @@ def change_trial_role(evaluation: Evaluation, request: Request) -> Evaluation:
 
     `request` is the same pod with its final role: held out, or not enrolled.
     """
-    view, policy, results = evaluation.view, evaluation.policy, evaluation.rule_outcome
+    view = evaluation.view
+    policy = evaluation.policy
+    results = evaluation.rule_outcome
     if results is None:
         return _skip(request, view, policy, evaluation.decision)
     if request.trial.withholds_learned_terms:
@@ -452,7 +455,8 @@ def _run_rules(
 
     labels_optional = request.add_labels and not any(group.required for group in request.constraints.groups)
     if labels_optional and request.pod.unmodelled and labels_exclude_nodes(request, view, policy):
-        request, labels_optional = replace(request, add_labels=False), False
+        request = replace(request, add_labels=False)
+        labels_optional = False
     outcome = run(request)
     if labels_optional and POD_AFFINITY_RULE in outcome.combined.emptied_by:
         unlabelled = replace(request, add_labels=False)
@@ -506,7 +510,8 @@ def _plan_terms(request: Request, outcome: _RuleOutcome, view: View, policy: Pol
     spreadings = _find_spreadings(request, view, policy)
     spreading = _spread_replicas(spreadings, request, outcome, terms, view)
     message = "anti-affinity among the replicas keeps them spread, even if some must run on a less suitable node"
-    terms, notes = (*terms, *spreading), (Reason("spreading", message),) if spreading else ()
+    terms = (*terms, *spreading)
+    notes = (Reason("spreading", message),) if spreading else ()
     if request.trial.withholds_learned_terms or not outcome.combined.order.size:
         return _TermPlan(terms, unsteered, notes)
     # All replicas would get the same preference for the same nodes, and a manifest would soon be out of date.
@@ -525,7 +530,8 @@ def _steer(
     ranks_nodes: bool,
 ) -> Agreement:
     """Express the ranking as node terms if `ranks_nodes` is set, and make it agree with the patch's other terms."""
-    combined, scores = outcome.combined, outcome.combined.sorted_scores
+    combined = outcome.combined
+    scores = outcome.combined.sorted_scores
     by_rule = (advice.encoded_weights() for advice in outcome.advice_by_rule.values())
     learned = [weights for weights in by_rule if weights is not None]
     pod_weights = sum(learned, sum_pod_weights(terms, request, view))
@@ -644,9 +650,11 @@ def _resolve_terms(
     A required set of nodes becomes a list of the names of its best nodes, and the number of required node affinity
     terms is limited. All nodes of the set are named if the pod might be unable to use the best ones.
     """
-    best, limit = outcome.combined.order, policy.max_named_nodes
+    best = outcome.combined.order
+    limit = policy.max_named_nodes
     if request.pod.unmodelled or request.static:
-        best, limit = np.arange(len(view.nodes)), len(view.nodes)
+        best = np.arange(len(view.nodes))
+        limit = len(view.nodes)
     user_filters = {
         name: advice.candidates
         for name, advice in outcome.advice_by_rule.items()

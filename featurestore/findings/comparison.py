@@ -94,7 +94,8 @@ def _check_recurrence(finding: Finding, after: Findings, since: datetime) -> Out
 def _check_latency(
     finding: Finding, reference: Reference, history: History, since: datetime, is_kept_apart: IsKeptApart
 ) -> Outcome:
-    conclude, busy_level = partial(_conclude, finding), reference.busy_level
+    conclude = partial(_conclude, finding)
+    busy_level = reference.busy_level
     aggressor = history.rows(finding.aggressor)
     if len(aggressor) and finding.resource in ("", "cpu"):
         busy_level = float(np.fmin(busy_level, aggressor["cpu_limit_cores"].iloc[-1]))
@@ -151,11 +152,13 @@ def _judge(
     in the exposed `rows` against the quiet ones, which no drift between the two periods can affect.
     """
     by_change = float(np.log1p(slowdown) + change[0])
-    remaining, margin = by_change, change[1]
+    remaining = by_change
+    margin = change[1]
     if rows is not None:
         quiet = rows[rows["exposure"] <= QUIET]
         if control := estimate_mean(quiet["excess"], quiet["time"]):
-            remaining, margin = level[0] - control[0], float(np.hypot(level[1], control[1]))
+            remaining = level[0] - control[0]
+            margin = float(np.hypot(level[1], control[1]))
     has_fallen = change[0] + change[1] < 0 and by_change < np.log1p(_SURELY_FIXED * slowdown)
     is_small = remaining < np.log1p(_FIXED * slowdown) and remaining + margin < np.log1p(_SURELY_FIXED * slowdown)
     is_large = remaining - margin > np.log1p(_STILL_THERE * slowdown)

@@ -114,7 +114,8 @@ def explain_pair(facts: PairFacts) -> dict[str, Any]:
 
     The document also contains all columns of the pair's row in the snapshot.
     """
-    pair, inflation = facts.pair, facts.evidence.get("inflation")
+    pair = facts.pair
+    inflation = facts.evidence.get("inflation")
     by_node_type: dict[str, int] = {}
     for node in facts.overlaps_by_node:
         by_node_type[node["node_type"]] = by_node_type.get(node["node_type"], 0) + node["runs"]
@@ -148,7 +149,9 @@ def explain_pair(facts: PairFacts) -> dict[str, Any]:
 
 def describe_missing_data(facts: PairFacts) -> Iterator[str]:
     """Yield one sentence for each kind of data that would improve the estimate."""
-    pair, victim, aggressor = facts.pair, facts.pair["victim"], facts.pair["aggressor"]
+    pair = facts.pair
+    victim = facts.pair["victim"]
+    aggressor = facts.pair["aggressor"]
     if not facts.has_details:
         yield "the store has no details for this model, so the evidence, placebo test and naive estimate are omitted"
     yield from _describe_missing_fit(facts)
@@ -192,9 +195,12 @@ def count_overlaps_by_node(victim: pa.Table, aggressor: pa.Table, *, same: bool 
         An `OVERLAP_SCHEMA` table, with the highest count first.
     """
     nodes = unique_strings(victim["node"])
-    victim_node, other_node = to_codes(victim["node"], nodes), to_codes(aggressor["node"], nodes)
-    start, end = to_micros(victim["start"]), to_micros(victim["end"])
-    other_start, other_end = to_micros(aggressor["start"]), to_micros(aggressor["end"])
+    victim_node = to_codes(victim["node"], nodes)
+    other_node = to_codes(aggressor["node"], nodes)
+    start = to_micros(victim["start"])
+    end = to_micros(victim["end"])
+    other_start = to_micros(aggressor["start"])
+    other_end = to_micros(aggressor["end"])
     rows: list[tuple[int, int, int, int]] = []
     for node in range(len(nodes)):
         own = np.flatnonzero(victim_node == node)
@@ -234,7 +240,9 @@ def _victim_activations(facts: PairFacts) -> int | None:
 
 def _describe_estimate(facts: PairFacts) -> str:
     pair = facts.pair
-    victim, aggressor, status = pair["victim"], pair["aggressor"], pair["status"]
+    victim = pair["victim"]
+    aggressor = pair["aggressor"]
+    status = pair["status"]
     if status == "related":
         return (
             f"{victim} and {aggressor} belong to one workflow, or {victim} waits for a function that {aggressor}"
@@ -261,7 +269,8 @@ def _describe_estimate(facts: PairFacts) -> str:
 
 
 def _explain_placebo(facts: PairFacts) -> dict[str, Any] | None:
-    effect, error = facts.evidence.get("placebo"), facts.evidence.get("placebo_error")
+    effect = facts.evidence.get("placebo")
+    error = facts.evidence.get("placebo_error")
     if effect is None or not error:
         return None
     conclusion = "this suggests a shared cause" if effect > _SIGNIFICANT_Z * error else "no sign of a shared cause"
@@ -282,7 +291,8 @@ def _explain_naive_estimate(comparison: Row) -> dict[str, Any] | None:
     if parts:
         meaning += "; the model attributes this to "
         meaning += ", ".join(f"{name} {format_slowdown(part)}" for name, part in parts.items())
-    cold_with, cold_without = comparison["cold_beside"], comparison["cold_without"]
+    cold_with = comparison["cold_beside"]
+    cold_without = comparison["cold_without"]
     if None not in (cold_with, cold_without) and max(cold_with, cold_without) > 0:
         meaning += f" (cold starts: {format_percent(cold_with)} with it, {format_percent(cold_without)} without it)"
     return {
@@ -295,7 +305,9 @@ def _explain_naive_estimate(comparison: Row) -> dict[str, Any] | None:
 
 
 def _describe_missing_fit(facts: PairFacts) -> Iterator[str]:
-    reason, victim, count = facts.fit.get("reason"), facts.pair["victim"], facts.fit.get("runs") or 0
+    reason = facts.fit.get("reason")
+    victim = facts.pair["victim"]
+    count = facts.fit.get("runs") or 0
     if not reason:
         return
     if count < facts.min_runs:
@@ -338,7 +350,9 @@ def _describe_wait(pair: Row, needed: float) -> str:
 
     Return a phrase such as " (3 days at the current rate)", or "" if the rate is unknown.
     """
-    start, end, overlaps = pair["period_start"], pair["period_end"], pair["effective_overlaps"]
+    start = pair["period_start"]
+    end = pair["period_end"]
+    overlaps = pair["effective_overlaps"]
     if start is None or end is None or not overlaps or end <= start:
         return ""
     hours = needed * (end - start).total_seconds() / 3600 / overlaps

@@ -50,7 +50,8 @@ class History:
         rows = rows.reindex(columns=[*WINDOWS.names, "cpu_cores_sum", "cpu_request_cores_sum"])
         rows = rows.sort_values(["time", *_SETTINGS])
         rows["utilisation"] = rows["cpu_cores_sum"] / rows["node_cpu_cores"] + rows["node_steal_ratio"].fillna(0)
-        self._rows, self._by_workload = rows, dict(iter(rows.groupby("workload")))
+        self._rows = rows
+        self._by_workload = dict(iter(rows.groupby("workload")))
         recent = totals[totals["time"] >= totals["time"].max() - _RECENT]
         self.recent_nodes: list[str] = sorted(recent["node"].dropna().unique())
 
@@ -78,7 +79,8 @@ class History:
         )
         if finding.cause == "cpu_limit":
             return rows.assign(exposure=rows["throttled_ratio"].fillna(0) / busy_level)
-        column, other = _USAGE_COLUMNS[finding.resource or "cpu"], self.rows(finding.aggressor)
+        column = _USAGE_COLUMNS[finding.resource or "cpu"]
+        other = self.rows(finding.aggressor)
         usage = other.groupby(["time", "node"])[column].sum()
         near = usage.reindex(pd.MultiIndex.from_frame(rows[["time", "node"]]), fill_value=0).to_numpy()
         near = near - (rows[column].fillna(0) if finding.victim == finding.aggressor else 0)
@@ -202,17 +204,21 @@ def _diagnose(finding: Finding, exposed: pd.DataFrame, quiet: pd.DataFrame, aggr
 
     cpu_time = [_divide(rows["cpu_cores"] * rows["seconds"], rows["requests"]) for rows in (exposed, quiet)]
     waiting = [_divide(rows["cpu_pressure"], rows["cpu_cores"]) for rows in (exposed, quiet)]
-    inflation, wait = cpu_time[0] / cpu_time[1] - 1, waiting[0] - waiting[1]
+    inflation = cpu_time[0] / cpu_time[1] - 1
+    wait = waiting[0] - waiting[1]
     # Windows blur the edges of a burst, so the upper quartile is closer to the utilisation within it.
     utilisation = float(exposed["utilisation"].astype(float).quantile(0.75))
     share = float(np.clip(1 - inflation / max(finding.slowdown or 0.0, WINDOW_MIN_EFFECT), 0, 1))
 
     if share <= 1 / 3 or wait < _NO_WAIT or (utilisation < _IDLE and not (finding.at_least or wait >= _CLEAR_WAIT)):
-        kind, share = "other", 0.0
+        kind = "other"
+        share = 0.0
     elif (utilisation >= _FULL and share >= 0.6) or (wait >= _CLEAR_WAIT and not share < 0.6):
-        kind, share = "cpu_wait", 1.0 if np.isnan(share) else share
+        kind = "cpu_wait"
+        share = 1.0 if np.isnan(share) else share
     else:
-        kind, share = "unknown", 0.5
+        kind = "unknown"
+        share = 0.5
     facts = [
         f"the node was {min(utilisation, 1) * 100:.0f} % busy" if utilisation >= 0 else "the node's load is unknown",
         f"CPU time per request changed by {format_change(inflation)}" if np.isfinite(inflation) else "",

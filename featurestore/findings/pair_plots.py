@@ -137,7 +137,8 @@ def build_activation_plot(victim: Activations, aggressor: Activations, *, same: 
         return np.bincount(window, values * weights) / np.where(total > 0, total, np.nan)
 
     exposed = (overlaps > 0).astype(np.float64)
-    together, elsewhere = mean(victim.latency_s, exposed), mean(victim.latency_s, 1 - exposed)
+    together = mean(victim.latency_s, exposed)
+    elsewhere = mean(victim.latency_s, 1 - exposed)
     return build_plot("latency", "activations", times, together, elsewhere, mean(overlaps, np.ones(len(overlaps))))
 
 

@@ -117,12 +117,14 @@ def _plot_functions(read: _Read, findings: Sequence[Finding]) -> Iterator[tuple[
         return
     names = sorted({name for finding in findings for name in (finding.victim, finding.aggressor)})
     table = read(_ACTIVATIONS, {"functions": names, "limit": _MAX_ACTIVATIONS})
-    function, node = to_ints(table["function"], 0), to_ints(table["node"], 0)
+    function = to_ints(table["function"], 0)
+    node = to_ints(table["node"], 0)
     start, end, latency_s = (to_floats(table[name]) for name in ("start", "end", "latency_s"))
     activations = {}
     for position, name in enumerate(names, 1):
         rows = np.flatnonzero(function == position)
         activations[name] = Activations(start[rows], end[rows], node[rows], latency_s[rows])
     for finding in findings:
-        victim, aggressor = activations[finding.victim], activations[finding.aggressor]
+        victim = activations[finding.victim]
+        aggressor = activations[finding.aggressor]
         yield finding, build_activation_plot(victim, aggressor, same=finding.victim == finding.aggressor)

@@ -225,7 +225,8 @@ def build_findings(
         is_reported: Selects the workloads that are reported as victims.
     """
     reported = [name for name in {*workloads["workload"], *pairs["victim"].unique()} if is_reported(name)]
-    pairs, workloads = pairs[pairs["victim"].isin(reported)], workloads[workloads["workload"].isin(reported)]
+    pairs = pairs[pairs["victim"].isin(reported)]
+    workloads = workloads[workloads["workload"].isin(reported)]
     skipped = workloads.loc[~workloads["assessed"], ["workload", "reason"]].fillna("")
     skipped = skipped.sort_values("workload", key=lambda names: names.map(is_batch), kind="stable")
     other_causes = [
@@ -252,7 +253,8 @@ def read_findings(snapshot: Snapshot, cluster: str) -> Findings:
     """Build the findings of a cluster from the model in a snapshot."""
     names = ("pairs", "window_pairs", "workload_assessments", "node_causes", "functions", "baselines", "nodes")
     tables = {name: _select_cluster(snapshot, name, cluster) for name in names}
-    pairs, workloads = join_pair_details(tables), to_frame(tables["workload_assessments"])
+    pairs = join_pair_details(tables)
+    workloads = to_frame(tables["workload_assessments"])
     # A function that has activations is assessed from them, even if its pods report no latency.
     functions = pd.DataFrame({"workload": _profile_functions(tables).index, "assessed": True})
     workloads = pd.concat([workloads[workloads["assessed"]], functions, workloads]).drop_duplicates("workload")
@@ -275,7 +277,8 @@ def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     aggressor, and ``effective_overlaps`` is the sum of these exposures. Two functions that have been separated cost
     nothing now.
     """
-    pairs, details = to_frame(tables["pairs"]), to_frame(tables["window_pairs"])
+    pairs = to_frame(tables["pairs"])
+    details = to_frame(tables["window_pairs"])
     pairs = pairs[pairs["node_type"].fillna("").eq("")]
     pairs = pairs.merge(details.drop(columns="signal", errors="ignore"), "left", ["victim", "aggressor"])
     profiles = _profile_functions(tables).reindex(pairs["victim"].where(pairs["signal"].isna())).set_axis(pairs.index)

@@ -98,7 +98,8 @@ def _own_causes(workload: Row) -> list[tuple[float, str, str]]:
 
 def _describe_estimate(facts: WindowPairFacts) -> str:
     pair = facts.pair
-    victim, aggressor = pair["victim"], pair["aggressor"]
+    victim = pair["victim"]
+    aggressor = pair["aggressor"]
     if pair["status"] == "related":
         return (
             f"{victim} can be slow while {aggressor} is busy because they work on the same requests, so this is not"
@@ -119,8 +120,11 @@ def _describe_estimate(facts: WindowPairFacts) -> str:
 
 
 def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
-    pair, details, workload = facts.pair, facts.details, facts.victim
-    victim, aggressor = pair["victim"], pair["aggressor"]
+    pair = facts.pair
+    details = facts.details
+    workload = facts.victim
+    victim = pair["victim"]
+    aggressor = pair["aggressor"]
     if minutes := details.get("shared_minutes"):
         length = f", measured in windows of {workload['window_s']:g} s" if workload.get("window_s") else ""
         yield f"the two shared a node for {_format_duration(60 * minutes)}{length}"
@@ -146,7 +150,8 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
 
 def _give_advice(facts: WindowPairFacts) -> Iterator[str]:
     pair = facts.pair
-    victim, aggressor = pair["victim"], pair["aggressor"]
+    victim = pair["victim"]
+    aggressor = pair["aggressor"]
     if _interferes(pair):
         apart = f"the replicas of {victim}" if victim == aggressor else f"{victim} and {aggressor}"
         yield f"keep {apart} on different nodes; colocate recommend writes the anti-affinity"
@@ -163,8 +168,10 @@ def _give_advice(facts: WindowPairFacts) -> Iterator[str]:
 
 
 def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
-    pair, workload = facts.pair, facts.victim
-    victim, aggressor = pair["victim"], pair["aggressor"]
+    pair = facts.pair
+    workload = facts.victim
+    victim = pair["victim"]
+    aggressor = pair["aggressor"]
     if workload.get("reason") and not workload["assessed"]:
         yield f"{victim} was not assessed: {explain_code(workload['reason'])}"
     elif note := facts.details.get("note"):

@@ -93,5 +93,6 @@ class InterferenceModel:
 
     def predict(self) -> PairTable:
         """Return the estimated slowdown, interval, probability and status of each (victim, aggressor) pair."""
-        correction, posterior = parse_calibration(self.calibration_.get(OBSERVED)), self._posterior
+        correction = parse_calibration(self.calibration_.get(OBSERVED))
+        posterior = self._posterior
         return classify_pairs(posterior.fits, self.options, self.prior_, correction, posterior, self.related)

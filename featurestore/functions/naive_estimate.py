@@ -77,15 +77,19 @@ def decompose_naive_estimate(
 
     usable = np.isfinite(design.execution) & (design.execution > 0)
     row = np.repeat(np.arange(len(usable)), np.diff(design.indptr))
-    function, exposure = design.indices, design.values
+    function = design.indices
+    exposure = design.values
     if not (valid := usable[row] & (exposure > 0)).all():
-        row, function, exposure = row[valid], function[valid], exposure[valid]
+        row = row[valid]
+        function = function[valid]
+        exposure = exposure[valid]
     effect = slowdown_by_function[function]
     effect *= exposure / (1.0 + effect * np.maximum(0.0, 1.0 - exposure))
     factor = 1.0 + np.bincount(row, effect, len(usable))
     log_factor = np.log(np.maximum(factor, _MIN_FACTOR))
 
-    n_rows, n_with = np.count_nonzero(usable), np.bincount(function, minlength=design.functions)
+    n_rows = np.count_nonzero(usable)
+    n_with = np.bincount(function, minlength=design.functions)
     compared = np.flatnonzero((n_with > 0) & (n_with < n_rows))
 
     def means(values: Floats) -> tuple[Floats, Floats]:

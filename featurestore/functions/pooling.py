@@ -67,10 +67,12 @@ def pool_evidence(old: Evidence, new: Evidence, options: EstimatorOptions) -> Ev
     is_changed &= np.array([name in old.versions and name in new.versions for name in functions])
     is_changed |= bool(new.os_kernels and old.os_kernels - new.os_kernels)
 
-    older, newer = dict(enumerate(zip(old.fits, old.periods, strict=True))), {}
+    older = dict(enumerate(zip(old.fits, old.periods, strict=True)))
+    newer = {}
     for fit, period in zip(new.fits, new.periods, strict=True):
         newer[int(function_code[fit.victim])] = _recode(fit, function_code, type_code), period
-    fits, periods = [], []
+    fits = []
+    periods = []
     for victim in range(len(functions)):
         before, old_period = older.get(victim) or _without_data(newer[victim][0])
         after, new_period = newer.get(victim) or _without_data(before)
@@ -123,7 +125,8 @@ def _without_data(fit: SparseFit) -> tuple[SparseFit, Ints]:
 
 def _pool_fits(old: SparseFit, new: SparseFit, is_changed: Mask, options: EstimatorOptions) -> SparseFit:
     """Pool two fits of one victim. `is_changed` has one element for each of the old fit's columns."""
-    co_runners, columns = np.union1d(old.co_runners, new.co_runners), np.union1d(old.columns, new.columns)
+    co_runners = np.union1d(old.co_runners, new.co_runners)
+    columns = np.union1d(old.columns, new.columns)
 
     def expand(name: str) -> Floats:
         """Return a per-aggressor field of both fits, shape (2, len(co_runners))."""
@@ -132,12 +135,14 @@ def _pool_fits(old: SparseFit, new: SparseFit, is_changed: Mask, options: Estima
             row[np.searchsorted(co_runners, fit.co_runners)] = getattr(fit, name)
         return values
 
-    slowdown, overlaps = expand("slowdown"), expand("effective_overlaps")
+    slowdown = expand("slowdown")
+    overlaps = expand("effective_overlaps")
     at = np.searchsorted(co_runners, old.columns)
     error = expand("se") / (1.0 + slowdown)
     discount = _discount(np.log1p(slowdown[:, at]), error[:, at], overlaps[1, at], is_changed)
 
-    old_at, new_at = np.searchsorted(columns, old.columns), np.searchsorted(columns, new.columns)
+    old_at = np.searchsorted(columns, old.columns)
+    new_at = np.searchsorted(columns, new.columns)
     prior_precision = np.zeros(len(columns))
     prior_precision[old_at] = discount**2 * old.prior_precision
     # Every fit includes the weak prior on its slowdowns, which must count only once.
@@ -146,22 +151,22 @@ def _pool_fits(old: SparseFit, new: SparseFit, is_changed: Mask, options: Estima
 
     def multiply(before: tuple[Floats, Floats], after: tuple[Floats, Floats]) -> tuple[Floats, Floats]:
         """Multiply two normal likelihoods, each given by its mean and precision."""
-        precision, shift = np.diag(-repeated_prior), np.zeros(len(columns))
+        precision = np.diag(-repeated_prior)
+        shift = np.zeros(len(columns))
         for index, mean, part in ((old_at, before[0], before[1] * np.outer(discount, discount)), (new_at, *after)):
             np.add.at(precision.ravel(), (index[:, None] * len(columns) + index).ravel(), part.ravel())
             shift[index] += part @ mean
         return Cholesky(precision).solve(shift) if len(columns) else shift, precision
 
-    before, after = (old.log_slowdown, old.precision), (new.log_slowdown, new.precision)
+    before = (old.log_slowdown, old.precision)
+    after = (new.log_slowdown, new.precision)
     log_slowdown, precision = multiply(before, after)
     halves = zip(old.halves or (before, before), new.halves or (after, after), strict=True)
 
     slowdown, se = np.full((2, len(co_runners)), np.nan)
     at = np.searchsorted(co_runners, columns)
-    slowdown[at], se[at] = (
-        np.expm1(log_slowdown),
-        np.sqrt(Cholesky(precision).inverse_diagonal()) * np.exp(log_slowdown),
-    )
+    slowdown[at] = np.expm1(log_slowdown)
+    se[at] = np.sqrt(Cholesky(precision).inverse_diagonal()) * np.exp(log_slowdown)
     is_reported = is_informative(slowdown, se, options)
 
     placebo_weight = np.nan_to_num(np.maximum(expand("placebo_se"), 1e-9) ** -2.0)

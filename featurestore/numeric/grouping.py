@@ -67,6 +67,7 @@ def join_as_of(group: _AnyInts, time: Ints, query_group: _AnyInts, query_time: I
     order = np.lexsort((time, group))
     position = search_in_groups(group[order], time[order], query_group, query_time, "right")
     # Index -1 and index n_rows both select the padding.
-    rows, groups = np.append(order, -1), np.append(group[order], -1)
+    rows = np.append(order, -1)
+    groups = np.append(group[order], -1)
     position -= groups[position - 1] == query_group
     return np.where((groups[position] == query_group) & (query_group >= 0), rows[position], -1)

@@ -16,7 +16,8 @@ _R = TypeVar("_R")
 
 def _copy_precompiled_kernels() -> None:
     """Fill Numba's cache with the kernels from the container image. Numba would ignore a read-only cache."""
-    source, cache = os.environ.get("COLOCATION_PRECOMPILED_KERNELS"), os.environ.get("NUMBA_CACHE_DIR")
+    source = os.environ.get("COLOCATION_PRECOMPILED_KERNELS")
+    cache = os.environ.get("NUMBA_CACHE_DIR")
     if not source or not cache or Path(cache).exists():
         return
     # The rename is atomic. If it fails, another process was faster, or the kernels are compiled as usual.

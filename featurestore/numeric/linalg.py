@@ -12,7 +12,8 @@ from featurestore.array_types import Floats
 
 #: Ridges to try in order, as fractions of the diagonal.
 _RIDGES = (1e-11, 1e-8, 1e-5, 1e-2)
-_MIN_DIAGONAL, _MIN_BLOCK = 1e-12, 32
+_MIN_DIAGONAL = 1e-12
+_MIN_BLOCK = 32
 
 #: Creating a controller scans all loaded libraries, which is slow, so it is done once.
 _thread_controller = cache(ThreadpoolController)
@@ -50,7 +51,8 @@ class Cholesky:
             self.lower: Floats = factor
             if not failed and (factor.diagonal() > 0).all():  # LAPACK does not report NaN as a failure.
                 return
-        self.lower, self.ridge = np.diag(np.sqrt(size)), np.zeros(len(size))
+        self.lower = np.diag(np.sqrt(size))
+        self.ridge = np.zeros(len(size))
 
     def solve(self, rhs: Floats) -> Floats:
         """Solve the linear system for a right-hand side of shape (p,) or (p, k)."""

@@ -30,7 +30,8 @@ def grouped_quantiles(group: npt.NDArray[np.integer], value: Floats, groups: int
     ordered = np.asarray(value, np.float64)[np.argsort(bucket, kind="stable")]
     offsets = np.cumsum(np.bincount(bucket, minlength=groups + 1))
     filled = np.flatnonzero(np.diff(offsets))
-    starts, stops = offsets[filled], offsets[filled + 1]
+    starts = offsets[filled]
+    stops = offsets[filled + 1]
     for start, stop in zip(starts.tolist(), stops.tolist(), strict=True):
         ordered[start:stop].sort()
 

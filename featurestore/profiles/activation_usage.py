@@ -76,13 +76,17 @@ def measure_usage(
         A `RESOURCE_USAGE` table in the order of the input, without composites and triggers. The latency excludes
         initialisation. The memory limit is that of the pod, or that of the action if the pod has none.
     """
-    start, end = to_micros(activations["start"]), to_micros(activations["end"])
+    start = to_micros(activations["start"])
+    end = to_micros(activations["end"])
     last_seen = np.maximum(start, end)
     np.copyto(last_seen, start, where=end == OPEN_END)
     needed = ~to_mask(activations["composite"])
     if not needed.all():
-        activations, attributed = activations.filter(pa.array(needed)), attributed.filter(pa.array(needed))
-        start, end, last_seen = start[needed], end[needed], last_seen[needed]
+        activations = activations.filter(pa.array(needed))
+        attributed = attributed.filter(pa.array(needed))
+        start = start[needed]
+        end = end[needed]
+        last_seen = last_seen[needed]
 
     pods = placements.filter(pc.is_valid(placements["function"]))
     amounts: dict[str, Floats | None] = {}
@@ -107,7 +111,8 @@ def _locate(
     pod_node, node = (to_codes(table["node"], nodes).astype(np.int64) for table in (pods, attributed))
 
     # A pod name can be reused, so choose the placement that started most recently.
-    name, started = to_codes(attributed["pod"], names), to_micros(pods["started"])
+    name = to_codes(attributed["pod"], names)
+    started = to_micros(pods["started"])
     name_key = np.where((node >= 0) & (name >= 0), node * len(names) + name, -1)
     pod = join_as_of(pod_node * len(names) + to_codes(pods["pod"], names), started, name_key, end)
 
@@ -182,7 +187,9 @@ def _share_of_rate(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints
 def _find_overlaps(samples: PodSamples, owner: Ints, intervals: _Intervals) -> _Overlaps:
     """Overlap each activation with its time series in `samples`, which `owner` selects (-1 for none)."""
     rows = np.flatnonzero(owner >= 0)
-    series, start, end = owner[rows], intervals.start[rows], intervals.end[rows]
+    series = owner[rows]
+    start = intervals.start[rows]
+    end = intervals.end[rows]
     sample_series = np.repeat(np.arange(len(samples.offsets) - 1), np.diff(samples.offsets))
     first = search_in_groups(sample_series, samples.end, series, start, "right")
     last = np.maximum(first, search_in_groups(sample_series, samples.end, series, end, "left"))
@@ -196,7 +203,8 @@ def _find_overlaps(samples: PodSamples, owner: Ints, intervals: _Intervals) -> _
     )
 
     counts = np.minimum(last + 1, stop) - first
-    activation, sample = np.repeat(rows, counts), expand_ranges(first, counts)
+    activation = np.repeat(rows, counts)
+    sample = expand_ranges(first, counts)
     micros = np.minimum(intervals.end[activation], samples.end[sample])
     micros -= np.maximum(intervals.start[activation], samples.begin[sample])
     return _Overlaps(activation, sample, np.maximum(micros, 0), covered)
@@ -227,7 +235,8 @@ def _pod_limit(limit: Floats, intervals: _Intervals, pool_of_pod: Ints) -> Float
     """Return the limit of each activation's pod. If the pod is uncertain, it is NaN unless the whole pool agrees."""
     if not np.isfinite(limit).any():
         return None
-    lowest, highest = np.full(pool_of_pod.max() + 1, np.inf), np.full(pool_of_pod.max() + 1, -np.inf)
+    lowest = np.full(pool_of_pod.max() + 1, np.inf)
+    highest = np.full(pool_of_pod.max() + 1, -np.inf)
     with np.errstate(invalid="ignore"):  # A pod without a limit (NaN) leaves its pool without one.
         np.minimum.at(lowest, pool_of_pod, limit)
         np.maximum.at(highest, pool_of_pod, limit)
@@ -239,7 +248,8 @@ def _latency_ms(activations: pa.Table, start: Ints, end: Ints) -> Floats:
     """Return the duration without initialisation, or NaN if it is unknown."""
     latency = to_floats(activations["duration_ms"])
     missing = np.flatnonzero(~np.isfinite(latency))
-    start, end = start[missing], end[missing]
+    start = start[missing]
+    end = end[missing]
     latency[missing] = np.where(end != OPEN_END, (np.maximum(start, end) - start) / 1000, np.nan)
     init_ms = activations["init_ms"]
     latency[to_mask(init_ms.is_valid())] -= np.nan_to_num(to_floats(init_ms.drop_null()))

@@ -111,7 +111,8 @@ def fit_predict_levels(features: Floats, targets: Mapping[str, Sequence[str]]) -
     for target, classes in targets.items():
         labels = np.array(list(classes), dtype=str)
         predicted[target] = [""] * len(labels)
-        train, unlabelled = np.flatnonzero(labels != ""), np.flatnonzero(labels == "")
+        train = np.flatnonzero(labels != "")
+        unlabelled = np.flatnonzero(labels == "")
         if len(train) < _MIN_MEASURED_FUNCTIONS or features.shape[1] == 0 or len(set(labels[train])) < 2:
             continue
         scores[target] = score = _cross_validate(features[train], labels[train])
@@ -187,5 +188,6 @@ def _group_means(group: Ids, values: Floats, n_groups: int) -> Floats:
     """Return the mean of the finite, non-negative values in each group, or NaN if there are none."""
     valid = (group >= 0) & (values >= 0) & np.isfinite(values)
     group = group[valid]
-    count, total = np.bincount(group, minlength=n_groups), np.bincount(group, values[valid], n_groups)
+    count = np.bincount(group, minlength=n_groups)
+    total = np.bincount(group, values[valid], n_groups)
     return np.where(count > 0, total / np.maximum(count, 1), np.nan)

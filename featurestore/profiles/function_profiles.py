@@ -68,7 +68,8 @@ class Profiles:
 
 def empty_profiles() -> Profiles:
     """Return a `Profiles` object without any measured function."""
-    codes, amounts = np.zeros(0, np.int64), np.zeros((0, len(AMOUNTS)))
+    codes = np.zeros(0, np.int64)
+    amounts = np.zeros((0, len(AMOUNTS)))
     return Profiles(codes, codes, amounts, amounts, amounts, amounts)
 
 
@@ -95,7 +96,8 @@ def measure_amounts(
     keys = keys[np.argsort(keys % n_slots > 0, kind="stable")]
 
     function, slot = np.divmod(keys, n_slots)
-    p50, p95 = quantiles[keys, :, 0], quantiles[keys, :, 1]
+    p50 = quantiles[keys, :, 0]
+    p95 = quantiles[keys, :, 1]
     seconds = _mean_execution(activations)[function] if len(function) else np.zeros(0)
     invocation = p50 * np.where(np.array(AMOUNTS) == "memory_bytes", 1.0, seconds[:, None])
     peak_usage = np.array([steps[amount].total.max(initial=0.0) for amount in AMOUNTS])
@@ -197,7 +199,8 @@ def _natural_breaks(values: Floats) -> tuple[float, float]:
     """Return the two midpoints that divide sorted distinct values into three groups with the least sum of squares."""
     if len(values) > _MAX_THRESHOLD_VALUES:
         values = values[np.linspace(0, len(values) - 1, _MAX_THRESHOLD_VALUES).astype(np.int64)]
-    sums, squares = np.concatenate([[0], np.cumsum(values)]), np.concatenate([[0], np.cumsum(values**2)])
+    sums = np.concatenate([[0], np.cumsum(values)])
+    squares = np.concatenate([[0], np.cumsum(values**2)])
 
     def sum_of_squares(first: Ints | int, last: Ints | int) -> Floats:
         total: Floats = squares[last] - squares[first] - (sums[last] - sums[first]) ** 2 / (last - first)
@@ -236,7 +239,8 @@ def _usage_by_step(
         rows = samples.filter(pc.is_in(samples["metric"], pc.index_in(pa.array(metrics), value_set=_METRIC_NAMES)))
         sums = rows.group_by(["function", "node", "at"]).aggregate([("value", "sum"), ("pod", "count_distinct")])
         function, node, time = (to_ints(sums[name], 0) for name in ("function", "node", "at"))
-        total, seconds = to_floats(sums["value_sum"]), busy_time.between(function, node, time - step_us, time)
+        total = to_floats(sums["value_sum"])
+        seconds = busy_time.between(function, node, time - step_us, time)
         if amount == "memory_bytes":
             value = total / to_floats(sums["pod_count_distinct"])
         else:
@@ -256,7 +260,8 @@ def _function_samples(activations: Activations, placements: pa.Table, usage: pa.
     time = to_micros(usage["at"])[row]
     alive = (time > to_micros(placements["started"])[pod]) & (time <= to_micros(placements["ended"])[pod])
     valid = alive & (function[pod] >= 0) & (node[pod] >= 0)
-    row, pod = row[valid], pod[valid]
+    row = row[valid]
+    pod = pod[valid]
     return pa.table(
         {
             "function": function[pod],
@@ -277,7 +282,8 @@ class _BusyTime:
         self._n_nodes = max(1, len(activations.nodes))
         key = activations.function[placed].astype(np.int64) * self._n_nodes + activations.drawn_node[placed]
         self._keys, code = np.unique(key, return_inverse=True)
-        start, end = activations.start[placed] / 1e6, activations.end[placed] / 1e6
+        start = activations.start[placed] / 1e6
+        end = activations.end[placed] / 1e6
         self._integrals = build_integrals(code, start, end, len(self._keys))
 
     def between(self, function: Ints, node: Ints, since: Ints, until: Ints) -> Floats:
@@ -290,7 +296,8 @@ class _BusyTime:
             code = int(np.searchsorted(self._keys, wanted))
             if code < len(self._keys) and self._keys[code] == wanted:
                 points = slice(self._integrals.offsets[code], self._integrals.offsets[code + 1])
-                times, integral = self._integrals.times[points], self._integrals.integral[points]
+                times = self._integrals.times[points]
+                integral = self._integrals.integral[points]
                 # Subtract as integers, so that rounding does not depend on the other functions.
                 area = (integral - integral[0]) / 1e6
                 seconds[rows] = np.interp(until[rows], times, area) - np.interp(since[rows], times, area)
@@ -316,7 +323,8 @@ def node_capacity(specs: pa.Table, peak_usage: Floats, node_types: pa.Array) -> 
 
 
 def _mean_execution(activations: Activations) -> Floats:
-    function, n_functions = activations.function[activations.is_training_row], len(activations.functions)
+    function = activations.function[activations.is_training_row]
+    n_functions = len(activations.functions)
     count = np.bincount(function, minlength=n_functions)
     total = np.bincount(function, np.nan_to_num(activations.execution[activations.is_training_row]), n_functions)
     return np.where(count > 0, total / np.maximum(count, 1), np.nan)
@@ -325,10 +333,12 @@ def _mean_execution(activations: Activations) -> Floats:
 def _weighted_quantiles(group: Ints, steps: _StepUsage, n_groups: int) -> Floats:
     """Return each group's time-weighted median and 95th percentile, shape (n_groups, 2), NaN for an empty group."""
     order = np.lexsort((steps.value, group))
-    value, cumulative = steps.value[order], np.concatenate([[0.0], np.cumsum(steps.busy_seconds[order])])
+    value = steps.value[order]
+    cumulative = np.concatenate([[0.0], np.cumsum(steps.busy_seconds[order])])
     offsets = np.searchsorted(group[order], np.arange(n_groups + 1))
     present = np.flatnonzero(np.diff(offsets))
-    first, stop = offsets[present], offsets[present + 1]
+    first = offsets[present]
+    stop = offsets[present + 1]
     quantiles = np.full((n_groups, 2), np.nan)
     for column, level in enumerate((0.5, 0.95)):
         target = cumulative[first] + level * (cumulative[stop] - cumulative[first])

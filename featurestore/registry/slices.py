@@ -200,6 +200,7 @@ def _decode(code: int, content: memoryview) -> object:
     elements = np.frombuffer(raw, dtype)
     if code == _ARRAY:
         return elements.reshape(shape).copy()
-    matrix, lower = np.empty(shape, dtype), np.tri(shape[0], dtype=bool)
+    matrix = np.empty(shape, dtype)
+    lower = np.tri(shape[0], dtype=bool)
     matrix[lower] = matrix.T[lower] = elements
     return matrix

@@ -59,7 +59,8 @@ class TruncatedFile(OSError):
 def write_snapshot(snapshot: Snapshot, path: Path) -> None:
     """Write a snapshot atomically, so that readers never see a partial file."""
     parts: list[tuple[int, pa.Buffer]] = []
-    offsets, end = {}, 0
+    offsets = {}
+    end = 0
     for name, schema in TABLES.items():
         buffer = _serialize(snapshot.tables[name].cast(schema))
         parts.append((end, buffer))

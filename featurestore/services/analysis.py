@@ -122,7 +122,8 @@ def pool_slices(
     """
     if not slices:
         return WindowAnalysis(*(each.empty_table() for each in (WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS, NODE_CAUSES)))
-    workloads, pairs = pool_workloads(slices), pd.DataFrame()
+    workloads = pool_workloads(slices)
+    pairs = pd.DataFrame()
     current = [part.evidence for part in slices if len(part.evidence)]
     start = min((table["last_met"].min() for table in current), default=np.inf)
     if tables := current + [_without_costs(table) for table in earlier or () if len(table)]:
@@ -131,7 +132,8 @@ def pool_slices(
         with single_threaded_blas():
             pairs = _estimate(pool_evidence(rows), workloads["window_s"].min(), options or WindowOptions())
         pairs = _assign_status(_add_costs(pairs, workloads, measure_observed_s(slices).sum()), calls)
-        is_past, is_found = pairs["last_met"] < start, pairs["status"].eq(OBSERVED) & (pairs["probability"] >= FOUND)
+        is_past = pairs["last_met"] < start
+        is_found = pairs["status"].eq(OBSERVED) & (pairs["probability"] >= FOUND)
         pairs.loc[is_past, ["latency_cost_s_per_day", "affected_share"]] = np.nan
         pairs = pairs[is_found | ~is_past]
         pairs = pairs.assign(last_met=pd.to_datetime(pairs["last_met"], unit="s", utc=True))
@@ -156,7 +158,8 @@ def _select_best_signal(rows: pd.DataFrame) -> pd.DataFrame:
 def _estimate(evidence: pd.DataFrame, window_s: float, options: WindowOptions) -> pd.DataFrame:
     """Return the evidence on the mean with the estimates, one row per pair."""
     evidence = evidence.set_index(_PAIR, drop=False).rename_axis([None, None])
-    is_tail, is_fitted = evidence["signal"] == SLOW_REQUESTS, evidence.filter(like="usable_").any(axis=1)
+    is_tail = evidence["signal"] == SLOW_REQUESTS
+    is_fitted = evidence.filter(like="usable_").any(axis=1)
     estimates = pd.DataFrame(columns=[*_ESTIMATES[:4], "resource", "note", "reacts"], dtype=float)
     if (is_fitted & ~is_tail).any():
         estimates = estimate_pairs(evidence[is_fitted & ~is_tail], window_s, options)
@@ -173,7 +176,8 @@ def _estimate(evidence: pd.DataFrame, window_s: float, options: WindowOptions) -
 def _add_costs(pairs: pd.DataFrame, workloads: pd.DataFrame, observed_s: float) -> pd.DataFrame:
     """Add the victim's mean latency without its neighbours, and the request seconds per day that each costs."""
     victims = workloads.reindex(pairs["victim"]).set_axis(pairs.index)
-    resource, has_latency = pairs["resource"].fillna(0).to_numpy(np.int64), pairs["signal"] == LATENCY
+    resource = pairs["resource"].fillna(0).to_numpy(np.int64)
+    has_latency = pairs["signal"] == LATENCY
     exposed_s = read_resources(pairs, "exposed_s")[np.arange(len(pairs)), resource]
     is_named = (pairs["probability"] >= LIKELY) & pairs.filter(like="usage_").notna().any(axis=1)
     return pairs.assign(

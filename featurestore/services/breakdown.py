@@ -35,11 +35,13 @@ def explain_latency(cluster: ClusterFit, pairs: pd.DataFrame, question: Question
     if code not in cluster.fits or (signal := cluster.candidates[code][0]) is None or signal.name != LATENCY:
         return None
     rows = signal.rows
-    requests, latency = panel.requests[rows].astype(np.float64), panel.latency_sum[rows].astype(np.float64)
+    requests = panel.requests[rows].astype(np.float64)
+    latency = panel.latency_sum[rows].astype(np.float64)
     if question.since is None:
         totals = pd.DataFrame({"latency": latency, "requests": requests}).groupby(panel.window[rows]).transform("sum")
         mean = (totals["latency"] / totals["requests"]).to_numpy()
-        is_inside, is_reference = np.ones(len(rows), bool), mean <= np.quantile(mean, 0.25)
+        is_inside = np.ones(len(rows), bool)
+        is_reference = mean <= np.quantile(mean, 0.25)
     else:
         is_inside = panel.window_start[panel.window[rows]] + panel.window_s / 2 >= question.since.timestamp()
         is_reference = ~is_inside
@@ -97,7 +99,8 @@ def _estimate_neighbours(
     The evidence is the `probability` of the pair, the `node` on which its activity rose most, that `rise`, and a
     `score` for how well the rise coincides with the latency.
     """
-    panel, nearby = cluster.panel, cluster.activity.measure_exposure(rows)
+    panel = cluster.panel
+    nearby = cluster.activity.measure_exposure(rows)
     names = [panel.workloads[code] for code in nearby.workload]
     own = pairs[pairs["victim"] == panel.workloads[panel.workload[rows[0]]]].set_index("aggressor").reindex(names)
     by_resource = nearby.to_dense(np.arange(len(names)))

@@ -42,8 +42,10 @@ class ClusterFit:
         self, panel: Panel, options: WindowOptions, progress: Callable[[int, int], None], victim: str | None = None
     ) -> None:
         """Fit all victims, or finish only the named `victim`. `progress` receives the fits done, and their total."""
-        self._options, self._victim = options, victim
-        self.panel, self.activity = panel, Activity(panel)
+        self._options = options
+        self._victim = victim
+        self.panel = panel
+        self.activity = Activity(panel)
         self.candidates = [choose_signal(panel, code, options) for code in range(len(panel.workloads))]
         self.signals = {code: signal for code, (signal, enough) in enumerate(self.candidates) if signal and enough}
         self._services = [code for code, signal in self.signals.items() if signal.name == LATENCY]
@@ -69,7 +71,8 @@ class ClusterFit:
         self.tail_fits: dict[int, WindowFit] = {}
         for done, code in enumerate(wanted, len(self.signals)):
             progress(done, len(self.signals) + len(wanted))
-            signal, first = self.signals[code], self.first_fits[code]
+            signal = self.signals[code]
+            first = self.first_fits[code]
             if signal.name == LATENCY and (tail := read_slow_requests(panel, signal)):
                 self.tail_fits[code] = self._fit(self._build_design(tail, shared))
             if first.is_quiet and len(first.residual) == len(signal.rows):
@@ -109,7 +112,8 @@ class ClusterFit:
     def _exclude_slow_nodes(self, shared: SharedSlowness) -> None:
         unexplained = {}
         for code in self._services:
-            rows, parts = self.signals[code].rows, self.first_fits[code].parts
+            rows = self.signals[code].rows
+            parts = self.first_fits[code].parts
             unexplained[code] = rows, shared.local[rows], parts[NEIGHBOURS] + parts[OVERCOMMITTED]
         if unexplained:
             self.slow_nodes = nodes.find_slow_periods(self.panel, unexplained)

@@ -116,19 +116,25 @@ class Comparison:
         effects, _, _ = self._fit_covariates(self.covariates, y[:, 0], np.full(len(y), 1 / max(y.var(), 1e-6)))
         model = fit_noise_model(y[:, 0] - self.covariates @ effects, self.gap, self.noise)
         whitener = Whitener(model, self.gap, self.noise)
-        x, z, y = whitener.apply(self.transform(jacobian)), whitener.apply(self.covariates), whitener.apply(y)
+        x = whitener.apply(self.transform(jacobian))
+        z = whitener.apply(self.covariates)
+        y = whitener.apply(y)
         return self._solve(x, z, y[:, 0], fitted, _HUBER_CHANGES)
 
     def estimate_levels(self, jacobian: Floats, residual: Floats, fitted: float) -> Estimate:
         """Compute the normal equations by weighted least squares."""
-        x, y = self.transform(jacobian), self.transform(residual[:, None])[:, 0]
+        x = self.transform(jacobian)
+        y = self.transform(residual[:, None])[:, 0]
         x *= self._varies(x, self.spread(jacobian**2).sum(axis=0))
         # An effect that has not been fitted yet is no drift, so the noise is what remains after a rough fit.
-        both, variance = np.hstack([self.covariates, x]), max(y.var(), _MIN_NOISE_SD**2)
+        both = np.hstack([self.covariates, x])
+        variance = max(y.var(), _MIN_NOISE_SD**2)
         ridge = variance / np.append(self.prior_sd, np.full(x.shape[1], _SLOWDOWN_SD)) ** 2
         rough = Cholesky(both.T @ both, ridge)
-        coefficients, slowdowns = rough.solve(both.T @ y), slice(len(self.prior_sd), None)
-        error, explained = y - both @ coefficients, x @ coefficients[slowdowns]
+        coefficients = rough.solve(both.T @ y)
+        slowdowns = slice(len(self.prior_sd), None)
+        error = y - both @ coefficients
+        explained = x @ coefficients[slowdowns]
         fitted = max(fitted, float(np.sum((1 - ridge * rough.inverse_diagonal())[slowdowns])))
         # Users see the mean latency, and slow windows raise it more than the mean of its logarithm.
         skew = np.expm1(np.minimum(error, 1.0)) - np.minimum(error, 1.0)
@@ -140,7 +146,9 @@ class Comparison:
         unit = np.sum(whitener.apply(error[:, None]) ** 2) / (np.sum(error**2 / self.noise) + 1e-12)
         inflation = unit * whitener.measure_variance(x * scale) / (np.sum(x**2, axis=0) + 1e-12)
         typical = max(float(np.median(inflation[inflation > 0])), 1.0) if inflation.any() else 1.0
-        z, y, explained = self.covariates * scale, y * scale[:, 0], explained * scale[:, 0]
+        z = self.covariates * scale
+        y = y * scale[:, 0]
+        explained = explained * scale[:, 0]
         estimate = self._solve(x, z, y, fitted, _HUBER_LEVELS, typical, explained)
         return replace(estimate, inflation=inflation / typical)
 
@@ -151,17 +159,21 @@ class Comparison:
         Assoc. 44 (1949) 32).
         """
         # The time goes into passes over the exposure, so that stays in single precision.
-        x, y = self.transform(exposure), self.transform(response[:, None])[:, 0]
+        x = self.transform(exposure)
+        y = self.transform(response[:, None])[:, 0]
         weight = 1 / self.noise / max(y.var(), 1e-6)
         effects, covariance, fitted = self._fit_covariates(self.covariates, y, weight)
-        y, projection = y - self.covariates @ effects, covariance @ ((self.covariates.T * weight).astype(x.dtype) @ x)
-        varies, follows = self._varies(x, self.spread(exposure**2).sum(axis=0)), self.gap[1:] == 1
+        y = y - self.covariates @ effects
+        projection = covariance @ ((self.covariates.T * weight).astype(x.dtype) @ x)
+        varies = self._varies(x, self.spread(exposure**2).sum(axis=0))
+        follows = self.gap[1:] == 1
 
         def solve(huber: float, used: Mask | bool, inflation: float) -> Estimate:
             weights = self._weigh(y * self.noise**-0.5, fitted, huber) / self.noise
             scores = _summing(self.block, weights * y) @ x * used
             information = _summing(self.block, weights) @ x**2 * used
-            precision, assumed = np.diag(information.sum(axis=0)), np.zeros(x.shape[1])
+            precision = np.diag(information.sum(axis=0))
+            assumed = np.zeros(x.shape[1])
             score = scores.sum(axis=0)
             # The effect of a single incident lies in one block, and must not count as noise between the blocks.
             scores -= information * score / (precision.diagonal() + 1e-12)
@@ -177,7 +189,8 @@ class Comparison:
 
     def _varies(self, x: Floats, level: Floats) -> Mask:
         """Flag the columns that vary more than errors of the usage explain, given their raw sums of squares."""
-        squares, lasting = np.einsum("nk,nk->k", x, x), np.isfinite(self.gap[1:]) @ (x[1:] * x[:-1])
+        squares = np.einsum("nk,nk->k", x, x)
+        lasting = np.isfinite(self.gap[1:]) @ (x[1:] * x[:-1])
         reliable = np.maximum(lasting, squares - USAGE_ERROR**2 * level)
         varies: Mask = (reliable > squares / 2) & (reliable > _LASTING_USAGE_ERROR**2 * level)
         return varies
@@ -234,13 +247,15 @@ class Comparison:
         precision = (z.T * weight) @ z + np.diag(self.prior_sd**-2.0)
         shift = z.T @ (weight * y)
         # With the unconstrained effects first, the end of the Cholesky factor is a problem in the others alone.
-        order, first = np.argsort(self.non_negative, kind="stable"), int(np.sum(~self.non_negative))
+        order = np.argsort(self.non_negative, kind="stable")
+        first = int(np.sum(~self.non_negative))
         lower = Cholesky(precision[np.ix_(order, order)]).lower
         target = linalg.lapack.dtrtrs(lower, shift[order], lower=True)[0]
         is_free = ~self.non_negative
         if first < len(order):
             is_free[order[first:]] = optimize.nnls(lower[first:, first:].T, target[first:], maxiter=1_000)[0] > 0
-        free, covariance = np.ix_(is_free, is_free), np.zeros_like(precision)
+        free = np.ix_(is_free, is_free)
+        covariance = np.zeros_like(precision)
         covariance[free] = Cholesky(precision[free]).inverse()
         return covariance @ shift, covariance, float(is_free.sum() - np.sum(covariance.diagonal() / self.prior_sd**2))
 
@@ -303,7 +318,8 @@ def compare_replicas(design: WindowDesign, covariates: Floats) -> Comparison:
 def compare_over_time(design: WindowDesign, covariates: Floats) -> Comparison:
     """Build the comparison over time, which removes pod effects. Its covariates end with the peers and placebos."""
     windows, window = np.unique(design.window, return_inverse=True)
-    pod_mean, window_mean = averaging(design.pod), averaging(window)
+    pod_mean = averaging(design.pod)
+    window_mean = averaging(window)
     pod_shares = window_mean @ _indicator(design.pod)
 
     def transform(columns: Floats) -> Floats:
@@ -348,7 +364,8 @@ def compare_within_pods(design: WindowDesign, covariates: Floats) -> Comparison:
 def compare_pods(design: WindowDesign) -> Comparison:
     """Build the comparison between pods, adjusted for node type and zone. Pods on one node are one block."""
     window = np.unique(design.window, return_inverse=True)[1]
-    pod_mean, window_mean = averaging(design.pod), averaging(window)
+    pod_mean = averaging(design.pod)
+    window_mean = averaging(window)
     # A pod is compared only with those that ran at the same time, because a new version changes the latency.
     window_shares = pod_mean @ _indicator(window)
     pod_shares = window_shares @ (window_mean @ _indicator(design.pod))

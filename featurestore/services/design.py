@@ -84,7 +84,8 @@ def build_design(
         options: Hyperparameters.
         shared: The slowness that workloads have in common, which is known only after a first fit.
     """
-    rows, victim = signal.rows, int(panel.workload[signal.rows[0]])
+    rows = signal.rows
+    victim = int(panel.workload[signal.rows[0]])
     pod = np.unique(panel.pod[rows], return_inverse=True)[1]
     window = panel.window[rows].astype(np.int64)
     windows = np.unique(window)
@@ -95,7 +96,8 @@ def build_design(
     importance = overlaps.exposure * np.nan_to_num(np.fmax.reduce(usage, axis=1).clip(max=np.exp(2)), nan=1.0)
     chosen = np.sort(np.argsort(-importance, kind="stable")[: options.max_neighbours])
     chosen = chosen[importance[chosen] > 0]
-    exposure, usable = nearby.to_dense(chosen).reshape(len(rows), -1), activity.is_used[nearby.workload[chosen]]
+    exposure = nearby.to_dense(chosen).reshape(len(rows), -1)
+    usable = activity.is_used[nearby.workload[chosen]]
 
     covariates = _build_own_covariates(panel, activity, rows)
     covariates[OVERCOMMITTED] = crowding[panel.node[rows], window, None] ** [1, 2]
@@ -154,8 +156,11 @@ def _find_varying(exposure: Singles, pod: Ints, shared_windows: Ints) -> Mask:
 def _summarize_overlaps(panel: Panel, activity: Activity, signal: Signal, nearby: NodeExposure) -> Overlaps:
     # There is one entry for each neighbour and each row next to it, in that order.
     pods = nearby.pods
-    row, first, windows = pods.indices, pods.indptr[:-1], np.diff(pods.indptr).astype(np.int64)
-    neighbour, panel_row = np.arange(len(windows)).repeat(windows), signal.rows[row]
+    row = pods.indices
+    first = pods.indptr[:-1]
+    windows = np.diff(pods.indptr).astype(np.int64)
+    neighbour = np.arange(len(windows)).repeat(windows)
+    panel_row = signal.rows[row]
     n_used = np.maximum(activity.is_used[nearby.workload].sum(axis=1), 1)
     mean_activity = nearby.activity @ np.ones(len(RESOURCES), np.float32) / n_used[neighbour]
 
@@ -217,5 +222,6 @@ def _build_placebos(
 
     # A job gets a second placebo for its presence, because its own usage need not show its load on a backend.
     columns = np.hstack([level, np.minimum(pods / activity.replicas[workload], 1)[:, is_job]])
-    workload, prior_sd = np.append(workload, workload[is_job]), np.append(prior_sd, prior_sd[is_job])
+    workload = np.append(workload, workload[is_job])
+    prior_sd = np.append(prior_sd, prior_sd[is_job])
     return columns[:, workload != victim], workload[workload != victim], prior_sd[workload != victim]

@@ -82,7 +82,8 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
         table = pd.DataFrame(np.hstack(columns).T, evidence.index, [*_SIZES, "probability", "resource"])
         information = np.maximum(read_resources(evidence, f"{comparison}_information") * usable, 1e-6)
         best = np.arange(len(table)), information.argmax(axis=1)
-        error, shift = information[best] ** -0.5, read_resources(evidence, f"{comparison}_shift")[best]
+        error = information[best] ** -0.5
+        shift = read_resources(evidence, f"{comparison}_shift")[best]
         upper_bound = shift * error**2 + 1.645 * error
         return table.assign(error=error, upper_bound=upper_bound, blocks=evidence[f"{comparison}_blocks"])
 
@@ -137,7 +138,8 @@ def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) ->
     is_visible = (levels["error"] < _VISIBLE_SLOWDOWN / 2) & (levels["probability"] < LIKELY)
     # A steady neighbour is never cleared, because the replicas without it may have an aggressor of their own.
     is_visible &= (pairs["upper_bound"] < _EXCLUDED_SLOWDOWN) & ~is_steady
-    is_harmless, is_harmful = pairs["probability"] <= CLEARED, pairs["probability"] >= LIKELY
+    is_harmless = pairs["probability"] <= CLEARED
+    is_harmful = pairs["probability"] >= LIKELY
     is_supported = (pairs["probability"] >= FOUND) | (is_harmful & (pairs["slowdown"] > pairs["error"]))
     is_undecided = ((pairs["error"] > _MAX_ERROR) & ~is_supported) | (is_harmless & ~is_visible)
     reasons = {  # The first that holds is the note.

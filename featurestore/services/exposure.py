@@ -82,8 +82,10 @@ class Activity:
         self._rows_by_cell = sparse.csr_array((np.ones(len(cells), bool), (cells, np.arange(len(cells)))))
 
     def _add_workload(self, workload: int, rows: Ints, cpu_inflation: Singles) -> None:
-        panel, used = self._panel, np.flatnonzero(self.is_used[workload])
-        presence, window = panel.presence[rows], panel.window[rows]
+        panel = self._panel
+        used = np.flatnonzero(self.is_used[workload])
+        presence = panel.presence[rows]
+        window = panel.window[rows]
         usage = panel.usage[rows]
         usage[:, 0] /= cpu_inflation
         for resource in used:
@@ -100,7 +102,8 @@ class Activity:
     def find_co_located(self, rows: Ints) -> tuple[Ints, Ints]:
         """Return each position in `rows` paired with each other panel row on the same node in the same window."""
         nearby = self._rows_by_cell[self._panel.cells(rows)]
-        position, other = np.arange(len(rows)).repeat(np.diff(nearby.indptr)), nearby.indices.astype(np.int64)
+        position = np.arange(len(rows)).repeat(np.diff(nearby.indptr))
+        other = nearby.indices.astype(np.int64)
         is_other = other != rows[position]
         return position[is_other], other[is_other]
 
@@ -110,7 +113,8 @@ class Activity:
         # NumPy sorts small integers in linear time.
         codes = self._panel.workload[other].astype(np.min_scalar_type(len(self._panel.workloads)))
         order = np.argsort(codes, kind="stable")
-        position, workload = position[order], codes[order].astype(np.int64)
+        position = position[order]
+        workload = codes[order].astype(np.int64)
         is_new_workload = np.diff(workload, prepend=-1) != 0
         first = np.flatnonzero(is_new_workload | (np.diff(position, prepend=-1) != 0))
         summing = sparse.csr_array(
@@ -174,7 +178,8 @@ def _estimate_elasticity(panel: Panel, rows: Ints, node_inflation: Floats) -> fl
 
 def _measure_excess_cpu(panel: Panel, rows: Ints) -> Floats:
     """Return the log of one workload's CPU usage relative to what its requests and I/O explain, or NaN."""
-    usage, excess = np.nan_to_num(panel.usage[rows].astype(np.float64)), np.full(len(rows), np.nan)
+    usage = np.nan_to_num(panel.usage[rows].astype(np.float64))
+    excess = np.full(len(rows), np.nan)
     is_known = (panel.request_rate[rows] > 0) & (usage[:, 0] > 0)
     if is_known.sum() >= _MIN_INFLATION_ROWS:
         cpu = usage[is_known, 0]

@@ -33,7 +33,8 @@ def drop_outdated(rows: pd.DataFrame) -> pd.DataFrame:
 
     new_information, old_information = sum_both_sides(level**2 * read_resources(rows, "changes_information") + 1e-6)
     new_shift, old_shift = sum_both_sides(level * read_resources(rows, "changes_shift"))
-    new, old = new_shift / new_information, old_shift / old_information
+    new = new_shift / new_information
+    old = old_shift / old_information
     is_clear = (new - old) ** 2 > _MIN_Z**2 * (1 / old_information + 1 / new_information)
     is_large = (new > _MIN_FACTOR * old.clip(lower=0)) | (old > _MIN_FACTOR * new.clip(lower=0))
 

@@ -50,7 +50,8 @@ def compare_with_peers(panel: Panel, signals: Iterable[Signal]) -> pd.DataFrame:
         {name: getattr(panel, name)[response.index] for name in ("workload", "node", "window")}, response.index
     )
     replicas = response.groupby([rows["workload"], rows["window"]])
-    count, median = replicas.transform("size"), replicas.transform("median")
+    count = replicas.transform("size")
+    median = replicas.transform("median")
     # The median of two replicas lies halfway between them.
     slowness = (response - median) * np.where(count == 2, 2, 1)
     slowness = slowness.where(count > 1, response - response.groupby(rows["workload"]).transform("median"))
@@ -89,7 +90,8 @@ def estimate_crowding(panel: Panel, activity: Activity, peers: pd.DataFrame) -> 
     if len(curve) < 2 or curve[-1] - curve[0] < _MIN_SLOWNESS:
         return np.zeros_like(total)
     # The rare windows beyond the last step continue its slope.
-    load, slope = steps["load"].to_numpy(), (curve[-1] - curve[-2]) / np.diff(steps["load"])[-1]
+    load = steps["load"].to_numpy()
+    slope = (curve[-1] - curve[-2]) / np.diff(steps["load"])[-1]
     crowding: Floats = np.interp(utilisation, load, curve - curve[0]) + slope * np.maximum(utilisation - load[-1], 0)
     return crowding * diffuse
 
@@ -181,7 +183,8 @@ def describe_slow_replicas(panel: Panel, activity: Activity, peers: pd.DataFrame
     slow["by_type"] = (slow["within_type"] < _SLOW_REPLICA[1]) & has_types[slow["workload"]].to_numpy()
     slow["group"] = slow["node"].mask(slow["by_type"], -1 - slow["node_type"])
     for _, group in slow.groupby(["workload", "group"]):
-        workload, nodes = group["workload"].iloc[0], group["node"].to_numpy()
+        workload = group["workload"].iloc[0]
+        nodes = group["node"].to_numpy()
         own = peers[peers["workload"] == workload]
         is_here = own["node"].isin(nodes).to_numpy()
         differences = []

@@ -90,7 +90,9 @@ def fit_noise_model(residual: Floats, gap: Floats, noise: Floats) -> NoiseModel:
     """Estimate the correlation of the noise by robust maximum likelihood. See `Whitener` for the arguments."""
     if np.isinf(gap).all():  # Single rows say nothing about a drift.
         return NoiseModel(0.5, 1.0)
-    residual, gap, noise = residual[:_MAX_ROWS, None], gap[:_MAX_ROWS], noise[:_MAX_ROWS]
+    residual = residual[:_MAX_ROWS, None]
+    gap = gap[:_MAX_ROWS]
+    noise = noise[:_MAX_ROWS]
 
     def to_model(parameters: Floats) -> NoiseModel:
         return NoiseModel(float(special.expit(parameters[0])), float(np.exp(parameters[1])))

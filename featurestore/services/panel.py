@@ -129,7 +129,8 @@ class _StoredRows:
         # One time axis on which the pods follow each other.
         axis = self.time - self.time.min() + self.pod * (np.ptp(self.time) + 1)
         first = np.flatnonzero(np.diff(self.pod, prepend=-1))
-        start, end = axis[first][self.pod], np.maximum.reduceat(axis, first)[self.pod]
+        start = axis[first][self.pod]
+        end = np.maximum.reduceat(axis, first)[self.pod]
         return np.asarray(np.interp(np.clip(axis + delay_s, start, end), axis, values), np.float32)
 
     def label_nodes(self, name: str, n_nodes: int) -> list[str]:
@@ -180,13 +181,15 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         with np.errstate(invalid="ignore"):
             return total(values * stored.seconds) / total(np.isfinite(values) * stored.seconds)
 
-    usage, busy_usage = np.empty((len(first), len(HEAVY_USAGE)), np.float32), []
+    usage = np.empty((len(first), len(HEAVY_USAGE)), np.float32)
+    busy_usage = []
     for resource, name in enumerate(HEAVY_USAGE):
         values = stored.read_delayed(name, delay_s)
         usage[:, resource] = mean(values)
         busy_usage.append(_find_busy_usage(stored.workload, values, len(names), _MIN_USAGE[resource]))
 
-    requests, latency_sum = stored.read("requests"), stored.read("latency_sum_s")
+    requests = stored.read("requests")
+    latency_sum = stored.read("latency_sum_s")
     # A row that fills a missed scrape repeats the usage, but its requests were not observed.
     has_latency = is_plausible_latency(requests, latency_sum) & (np.diff(stored.index, prepend=-1) != 0)
     warm_up = _measure_warm_up(stored, len(names))
@@ -244,13 +247,15 @@ def _sort_rows(windows: pa.Table, names: pa.Array) -> _StoredRows:
     for codes in (workload, pod, node):
         is_new_pod |= np.diff(codes[index], prepend=-1) != 0
     is_distinct = is_new_pod | (np.diff(time[index], prepend=-1) > 0)
-    index, is_new_pod = index[is_distinct], is_new_pod[is_distinct]
+    index = index[is_distinct]
+    is_new_pod = is_new_pod[is_distinct]
 
     missed = np.rint(np.diff(time[index], append=0) / seconds[index]).astype(np.int64) - 1
     missed[np.roll(is_new_pod, -1) | (missed < 0) | (missed > _MAX_MISSED_WINDOWS)] = 0
     source = np.repeat(np.arange(len(index)), missed + 1)
     repetition = np.arange(len(source)) - np.searchsorted(source, source)
-    index, pod = index[source], (np.cumsum(is_new_pod, dtype=np.int32) - 1)[source]
+    index = index[source]
+    pod = (np.cumsum(is_new_pod, dtype=np.int32) - 1)[source]
     middle = time[index] + (repetition + 0.5) * seconds[index]
     return _StoredRows(windows, index, workload[index], node[index], pod, middle, seconds[index])
 
@@ -291,7 +296,8 @@ def _estimate_usage_delay(stored: _StoredRows, base: float) -> float:
     peak = int(covariance[1:-1].argmax()) + 1
     before, top, after = covariance[peak - 1 : peak + 2]
     # Changes can cluster on one node or at full minutes. Chance then gives larger peaks than with even noise.
-    shifted, squares = np.roll(usage_changes, -lags[peak], axis=1), np.sum(usage_changes**2) + 1e-12
+    shifted = np.roll(usage_changes, -lags[peak], axis=1)
+    squares = np.sum(usage_changes**2) + 1e-12
     scores = shifted * (latency_changes - top / squares * shifted)
     error = np.sqrt(step * max(np.mean(latency_changes**2) * squares, np.sum(scores**2)))
     if top <= max(before, after, _MIN_DELAY_Z * error) or covariance[reach] > 0.8 * top:

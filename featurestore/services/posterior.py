@@ -113,8 +113,10 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
     Returns:
         The posterior, in which no neighbour explains more than its usage can cause, and the cavities.
     """
-    count, usable = len(prior), likelihood.neighbours.usable
-    precision, each = likelihood.precision.astype(np.float64), np.arange(count)
+    count = len(prior)
+    usable = likelihood.neighbours.usable
+    precision = likelihood.precision.astype(np.float64)
+    each = np.arange(count)
     blocks = (count, len(RESOURCES), count, len(RESOURCES))
     prior_masses = limit_prior(prior, likelihood.neighbours)
 
@@ -143,7 +145,8 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
         posterior, inflation = update(information, shift, mean)
 
         # Choose each site so that site times cavity has the moments of prior times cavity.
-        previous, (mean, variance) = mean, _moments(posterior.masses)
+        previous = mean
+        (mean, variance) = _moments(posterior.masses)
         if np.abs(mean - previous).max() < _TOLERANCE:
             break
         values, vectors = np.linalg.eigh(np.linalg.inv(variance) - cavity_precision / inflation[:, :, None])
@@ -152,7 +155,8 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
         site_precision += _DAMPING * (new_precision - site_precision)
         site_shift += _DAMPING * (new_shift - site_shift)
 
-    information, shift = information / inflation, shift / inflation
+    information = information / inflation
+    shift = shift / inflation
     repeated = 1 - likelihood.inflation[:, None] / inflation + likelihood.assumed
     repeated += information * _estimate_confusion(precision, posterior.sd)
     return replace(posterior, is_quiet=is_quiet), Evidence(
@@ -175,7 +179,8 @@ def _estimate_bias(likelihood: Likelihood, precision: Floats, information: Float
 
 def _estimate_confusion(precision: Floats, sd: Floats) -> Floats:
     """Return the variance of each estimate due to other neighbours that are busy at the same times, shape (A, 3)."""
-    diagonal, neighbour = np.maximum(precision.diagonal(), 1e-6), np.arange(sd.size) // len(RESOURCES)
+    diagonal = np.maximum(precision.diagonal(), 1e-6)
+    neighbour = np.arange(sd.size) // len(RESOURCES)
     squares = precision**2
     squares *= (squares > _LASTING_CORRELATION**2 * np.outer(diagonal, diagonal)) & (neighbour[:, None] != neighbour)
     confusion: Floats = squares @ sd.ravel() ** 2 / diagonal**2
@@ -184,7 +189,8 @@ def _estimate_confusion(precision: Floats, sd: Floats) -> Floats:
 
 def _moments(masses: Floats) -> tuple[Floats, Floats]:
     """Return the mean, shape (A, 3), and the covariance, shape (A, 3, 3), of each neighbour's coefficients."""
-    mean, square = masses @ GRID, masses @ GRID**2
+    mean = masses @ GRID
+    square = masses @ GRID**2
     return mean, (square + _MIN_VARIANCE)[:, :, None] * _IDENTITY - mean[:, :, None] * mean[:, None, :]
 
 

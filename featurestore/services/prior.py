@@ -63,7 +63,8 @@ def default_prior(neighbours: Neighbours) -> Floats:
 
 def sizing_prior(neighbours: Neighbours, resource: Ints, is_likely: Mask) -> Floats:
     """Like `default_prior`, but the likely aggressors act through `resource`, and their sizes are hardly shrunk."""
-    prior, widths = default_prior(neighbours), np.sqrt(np.diff(np.minimum(_UPPER_ENDS, 5.0), prepend=0))
+    prior = default_prior(neighbours)
+    widths = np.sqrt(np.diff(np.minimum(_UPPER_ENDS, 5.0), prepend=0))
     prior[is_likely] *= 1e-6
     prior[is_likely, resource[is_likely]] = widths / widths.sum()
     return prior
@@ -82,7 +83,9 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
     Returns:
         The prior probabilities in the same shape.
     """
-    aggressor, usable, log_usage = neighbours.workload, neighbours.usable, _log_usage(neighbours)
+    aggressor = neighbours.workload
+    usable = neighbours.usable
+    log_usage = _log_usage(neighbours)
     features = _build_features(victim, aggressor, log_usage)
 
     def predict(coefficients: Floats) -> Floats:
@@ -99,7 +102,8 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
         return coefficients @ coefficients / 2 - included @ np.log(marginal), coefficients - gradient
 
     fold = (victim + aggressor) % _FOLDS
-    prior, coefficients = np.empty_like(likelihood), np.zeros(len(_SCORES) + features.shape[1])
+    prior = np.empty_like(likelihood)
+    coefficients = np.zeros(len(_SCORES) + features.shape[1])
     for held_out in (fold == number for number in np.unique(fold)):
         included = (~held_out).astype(float)
         settings = {"maxiter": 60, "ftol": 1e-5}
@@ -116,7 +120,8 @@ def _build_features(victim: Ints, aggressor: Ints, log_usage: Floats) -> sparse.
     """Return the features of each pair and resource, scaled so that all coefficients have a standard normal prior."""
     n_resources = len(RESOURCES)
     resource = np.tile(np.arange(n_resources), len(victim))
-    victim, aggressor = victim.repeat(n_resources), aggressor.repeat(n_resources)
+    victim = victim.repeat(n_resources)
+    aggressor = aggressor.repeat(n_resources)
     terms = (
         (0 * resource, _CLUSTER_SD),
         (resource, _CLUSTER_SD),

@@ -93,11 +93,13 @@ def fit_window_victim(design: WindowDesign, *, may_be_quiet: bool) -> WindowFit:
     has_many = len(design.neighbours.workload) > 2 * _MIN_JOINT_NEIGHBOURS
     if not _has_controls(design) or len(design.response) < _MIN_SCREENED_ROWS or not (has_many or may_be_quiet):
         return _build_fit(design, _fit_jointly(design))
-    screening, placebos = screen_neighbours(design), screen_placebos(design)
+    screening = screen_neighbours(design)
+    placebos = screen_placebos(design)
     if may_be_quiet and not screening.is_candidate.any():
         alone = design.select(screening.is_candidate, placebos)
         if not placebos.any() or not _find_remote_slowdowns(alone, _fit_common(alone)):
-            none, zeros = np.zeros(design.neighbours.usable.shape), np.zeros_like(design.response)
+            none = np.zeros(design.neighbours.usable.shape)
+            zeros = np.zeros_like(design.response)
             effects = _Effects(screening.evidence, none, none, zeros, screening.effects, zeros, {}, {})
             return replace(_build_fit(design, effects), is_quiet=True)
     return _build_fit(design, _fit_candidates(design, screening, placebos) if has_many else _fit_jointly(design))
@@ -117,12 +119,14 @@ def _fit_candidates(design: WindowDesign, screening: Screening, placebos: Mask) 
         for field in fields(Evidence):
             getattr(separate, field.name)[is_joint] = getattr(together, field.name)
     slowdown, sizes = np.zeros((2, *design.neighbours.usable.shape))
-    slowdown[is_joint], sizes[is_joint] = joint.slowdown, joint.sizes
+    slowdown[is_joint] = joint.slowdown
+    sizes[is_joint] = joint.sizes
     return replace(joint, evidence=screening.evidence, slowdown=slowdown, sizes=sizes)
 
 
 def _fit_jointly(design: WindowDesign) -> _Effects:
-    neighbours, usable = design.neighbours, design.neighbours.usable.ravel()
+    neighbours = design.neighbours
+    usable = design.neighbours.usable.ravel()
     exposure = design.exposure.compress(usable, axis=1).astype(np.float64)
     covariates = design.stack_covariates()
     controlled = [compare_over_time(design, covariates)]
@@ -130,8 +134,10 @@ def _fit_jointly(design: WindowDesign) -> _Effects:
         controlled.append(between_replicas)
     plain = controlled if _has_controls(design) else [compare_within_pods(design, covariates)]
 
-    varying, start = exposure * neighbours.varies.ravel()[usable], np.zeros(neighbours.usable.shape)
-    prior, estimators = default_prior(neighbours), [each.estimate_changes for each in controlled]
+    varying = exposure * neighbours.varies.ravel()[usable]
+    start = np.zeros(neighbours.usable.shape)
+    prior = default_prior(neighbours)
+    estimators = [each.estimate_changes for each in controlled]
     levels = pods = changes = _iterate(
         design, varying, estimators, prior, start if design.start is None else design.start
     )
@@ -149,7 +155,8 @@ def _fit_jointly(design: WindowDesign) -> _Effects:
         sizes += pods.slowdown * ((pods.posterior.probability >= LIKELY) & ~is_likely)[:, None]
 
     # Move the covariates' effects to the final slowdowns, and add the uncertainty of these.
-    over_time, slowdown = changes.estimates[0], changes.slowdown.ravel()[usable]
+    over_time = changes.estimates[0]
+    slowdown = changes.slowdown.ravel()[usable]
     spread = over_time.projection * changes.posterior.sd.ravel()[usable]
     over_time = replace(
         over_time,
@@ -220,7 +227,8 @@ def _fit_common(design: WindowDesign) -> Estimate:
 
 
 def _fit_pods(design: WindowDesign, exposure: Floats) -> _Solution:
-    comparison, start = compare_pods(design), np.zeros(design.neighbours.usable.shape)
+    comparison = compare_pods(design)
+    start = np.zeros(design.neighbours.usable.shape)
     estimators = [comparison.estimate_levels] if comparison.degrees_of_freedom else []
     solution = _iterate(design, exposure, estimators, default_prior(design.neighbours), start)
     return replace(solution, evidence=replace(solution.evidence, repeated=np.ones_like(start)))
@@ -242,12 +250,15 @@ def _iterate(
     Each iteration linearises the model at the posterior mean under the default prior. Unlike the least squares
     solution, that point is sparse and never negative, even if there are more neighbours than the data can separate.
     """
-    usable, slowdown, screen = design.neighbours.usable.ravel(), start, _has_controls(design)
+    usable = design.neighbours.usable.ravel()
+    slowdown = start
+    screen = _has_controls(design)
     for _ in range(_MAX_ITERATIONS):
         point = slowdown.ravel()[usable]
         factor = 1 + exposure @ point
         fitted = float(np.minimum(slowdown.sum(axis=1) / 0.1, 1.0).sum())
-        jacobian, residual = exposure / factor[:, None], design.response - np.log(factor)
+        jacobian = exposure / factor[:, None]
+        residual = design.response - np.log(factor)
         estimates = [estimate(jacobian, residual, fitted / len(estimators)) for estimate in estimators]
         likelihood = _combine(design, estimates, point)
         posterior, evidence = infer_slowdowns(likelihood, prior, screen=screen)
@@ -262,7 +273,8 @@ def _iterate(
 def _combine(design: WindowDesign, estimates: list[Estimate], point: Floats) -> Likelihood:
     """Add the information of the comparisons, which were linearised at the slowdowns `point`."""
     usable = design.neighbours.usable.ravel()
-    precision, shift = np.zeros((len(usable), len(usable)), np.float32), np.zeros(len(usable))
+    precision = np.zeros((len(usable), len(usable)), np.float32)
+    shift = np.zeros(len(usable))
     precision[np.ix_(usable, usable)] = sum(estimate.precision for estimate in estimates)
     shift[usable] = precision[np.ix_(usable, usable)] @ point + sum(estimate.score for estimate in estimates)
     assumed = np.zeros(len(usable))
@@ -293,7 +305,8 @@ def _find_remote_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping
 
 def _find_other_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping[str, float]:
     """Return the clear slowdowns by groups of covariates, from their best to their worst tenth of the windows."""
-    slowdowns, first = {}, 0
+    slowdowns = {}
+    first = 0
     for name, columns in {**design.covariates, SHARED_BACKEND: design.peers}.items():
         if name in (CPU_LIMIT, OWN_LOAD, SHARED_BACKEND) and columns.size:
             order = np.argsort(columns @ over_time.effects[first : first + columns.shape[1]])

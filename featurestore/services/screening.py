@@ -40,7 +40,8 @@ class Screening:
 
 def screen_neighbours(design: WindowDesign) -> Screening:
     """Regress the response on each exposure by itself."""
-    neighbours, covariates = design.neighbours, design.stack_covariates()
+    neighbours = design.neighbours
+    covariates = design.stack_covariates()
     exposure = design.exposure.compress(neighbours.usable.ravel(), axis=1)
     varying = exposure * neighbours.varies[neighbours.usable]
     estimates = compare_replicas(design, covariates).estimate_separately(varying, design.response)
@@ -60,7 +61,8 @@ def screen_placebos(design: WindowDesign) -> Mask:
     is_kept = np.zeros(len(design.placebo_workload), bool)
     for lag in _LAGS:
         changes, placebos = (series[lag:] - series[:-lag] for series in (means, design.placebos))
-        response, covariates = changes[:, 0], changes[:, 1:]
+        response = changes[:, 0]
+        covariates = changes[:, 1:]
         # The victim's own load can hide an effect, but so can the adjustment for it.
         for each in (response, response - covariates @ np.linalg.lstsq(covariates, response)[0]):
             sd = 1.25 * np.abs(each).sum() / max(len(each), 1)
@@ -69,7 +71,8 @@ def screen_placebos(design: WindowDesign) -> Mask:
 
 
 def _to_evidence(estimate: Estimate, usable: Mask) -> Evidence:
-    information, shift = np.full(usable.shape, 1e-6), np.zeros(usable.shape)
+    information = np.full(usable.shape, 1e-6)
+    shift = np.zeros(usable.shape)
     information[usable] += estimate.precision.diagonal()
     shift[usable] = estimate.score
     random, blocks = estimate_inflation([estimate], usable.ravel())
@@ -86,7 +89,8 @@ def _is_candidate(evidence: Evidence, neighbours: Neighbours) -> Mask:
     is_candidate = _measure_z_score(evidence) > 1
     if is_candidate.any():
         some = neighbours.select(is_candidate)
-        information, shift = evidence.information[is_candidate], evidence.shift[is_candidate]
+        information = evidence.information[is_candidate]
+        shift = evidence.shift[is_candidate]
         posterior = update_prior(limit_prior(default_prior(some), some), information, shift, some.usable)
         is_candidate[is_candidate] = posterior.probability >= QUIET
     return is_candidate

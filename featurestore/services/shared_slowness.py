@@ -35,7 +35,8 @@ class SharedSlowness:
             activity: Their index by node.
             residuals: The panel rows and the residuals of the log latency, by workload code.
         """
-        self._activity, self._panel = activity, panel
+        self._activity = activity
+        self._panel = panel
         self._services = np.array(list(residuals), np.int64)
         self._common = np.zeros((len(residuals), panel.n_windows), np.float32)
         self._changes = np.zeros_like(self._common)

@@ -9,7 +9,9 @@ from featurestore.array_types import Floats, Ints, Mask
 from featurestore.services.panel import Panel
 from featurestore.services.types import WindowOptions
 
-LATENCY, SLOW_REQUESTS, CPU_PRESSURE = "latency", "slow_requests", "cpu_pressure"
+LATENCY = "latency"
+SLOW_REQUESTS = "slow_requests"
+CPU_PRESSURE = "cpu_pressure"
 
 #: The share of slow requests rises this many times as much as the response of `SLOW_REQUESTS`. With that scale, the
 #: smallest slowdown that counts, 5 %, means a quarter more slow requests.
@@ -82,7 +84,8 @@ def _read_latency(panel: Panel, rows: Ints) -> Signal | None:
 
 def _is_spike(log_latency: Floats) -> Mask:
     """Flag the values that are far above or far below both the previous and the next one."""
-    rise, fall = log_latency - np.roll(log_latency, 1), log_latency - np.roll(log_latency, -1)
+    rise = log_latency - np.roll(log_latency, 1)
+    fall = log_latency - np.roll(log_latency, -1)
     is_spike: Mask = (rise * fall > 0) & (np.minimum(np.abs(rise), np.abs(fall)) > np.log(_SPIKE_FACTOR))
     return is_spike
 

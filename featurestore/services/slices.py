@@ -68,8 +68,11 @@ def summarize_slice(cluster: ClusterFit) -> SliceEstimates:
 
 def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str, Any]:
     """Return the columns of the evidence table for each workload that shared a node with one victim."""
-    panel, overlaps, rows = cluster.panel, cluster.overlaps[fit.victim], cluster.signals[fit.victim].rows
-    neighbours, count = overlaps.workload, len(overlaps.workload)
+    panel = cluster.panel
+    overlaps = cluster.overlaps[fit.victim]
+    rows = cluster.signals[fit.victim].rows
+    neighbours = overlaps.workload
+    count = len(overlaps.workload)
 
     def expand(values: Any) -> Any:
         expanded = np.zeros((count, *values.shape[1:]), np.float32 if values.dtype.kind == "f" else values.dtype)
@@ -116,12 +119,15 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str,
 
 
 def _measure_work(cluster: ClusterFit, code: int) -> float:
-    panel, signal = cluster.panel, cluster.signals[code]
+    panel = cluster.panel
+    signal = cluster.signals[code]
     return float((panel.presence if signal.name == CPU_PRESSURE else panel.requests)[signal.rows].sum())
 
 
 def _describe_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
-    panel, (signal, is_fitted), fit = cluster.panel, cluster.candidates[code], cluster.fits.get(code)
+    panel = cluster.panel
+    (signal, is_fitted) = cluster.candidates[code]
+    fit = cluster.fits.get(code)
     if is_fitted:
         reason = "" if len(cluster.overlaps[code].workload) else "no_neighbours"
     else:
@@ -166,7 +172,8 @@ def pool_evidence(rows: pd.DataFrame) -> pd.DataFrame:
         return np.asarray(summing @ (weight * values) / np.maximum(summing @ weight, 1e-300))
 
     # A slowdown refers to the busy usage in its own slice, so it is converted to that of the informative slices.
-    usage, usable = read_resources(rows, "usage"), read_resources(rows, "usable")
+    usage = read_resources(rows, "usage")
+    usable = read_resources(rows, "usable")
     level = np.nan_to_num(usage, nan=1.0) ** CURVATURE * usable
     weight = sum(read_resources(rows, f"{name}_information") for name in COMPARISONS) * level**2
     reference = average(level, weight)
@@ -188,8 +195,10 @@ def pool_evidence(rows: pd.DataFrame) -> pd.DataFrame:
         pooled[str(name)] = average(known, (weight.max(axis=1) + 1e-12) * (known > 0))
     for name in COMPARISONS:
         information = read_resources(rows, f"{name}_information") * scale**2
-        repeated, blocks = read_resources(rows, f"{name}_repeated"), rows[f"{name}_blocks"].to_numpy(np.float64)
-        size, total = information.max(axis=1), np.maximum(summing @ information, 1e-300)
+        repeated = read_resources(rows, f"{name}_repeated")
+        blocks = rows[f"{name}_blocks"].to_numpy(np.float64)
+        size = information.max(axis=1)
+        total = np.maximum(summing @ information, 1e-300)
         all_blocks = summing @ size / np.maximum(average(size / np.maximum(blocks, 1e-3), size), 1e-300)
         relief = penalize_coincidence(all_blocks)[group] / penalize_coincidence(blocks)
         random = summing @ (information * (1 - repeated) * relief[:, None])

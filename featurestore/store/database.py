@@ -139,12 +139,15 @@ class _StagingPool:
             return
         with self._lock:
             self._idle.insert(0, (spill, database))
-            excess, self._idle = self._idle[self._MAX_IDLE :], self._idle[: self._MAX_IDLE]
+            excess = self._idle[self._MAX_IDLE :]
+            self._idle = self._idle[: self._MAX_IDLE]
         for _, evicted in excess:
             evicted.close()
 
     def _reset_after_fork(self) -> None:
-        self._parents, self._idle, self._lock = self._idle, [], threading.Lock()
+        self._parents = self._idle
+        self._idle = []
+        self._lock = threading.Lock()
 
 
 _staging_pool = _StagingPool()

@@ -246,7 +246,8 @@ def is_decision(line: bytes) -> bool:
 
 def _decode_line(line: bytes) -> RawDecision | None:
     line = line.rstrip(b"\r\n")
-    fields, ending = line[:-_CHECKSUM_BYTES], line[-_CHECKSUM_BYTES:]
+    fields = line[:-_CHECKSUM_BYTES]
+    ending = line[-_CHECKSUM_BYTES:]
     if ending.startswith(b',"crc32":') and ending != _CHECKSUM_FIELD % zlib.crc32(fields):
         return None
     try:
@@ -342,7 +343,8 @@ def read_batches(path: Path, size: int) -> Iterator[bytes]:
     for line in path.read_bytes().splitlines(keepends=True):
         if batch and batch_bytes + len(line) > size:
             yield b"".join(batch)
-            batch, batch_bytes = [], 0
+            batch = []
+            batch_bytes = 0
         batch.append(line)
         batch_bytes += len(line)
     if batch:

@@ -73,7 +73,8 @@ def record_attempt(con: DuckDBPyConnection, key: SourceKey, attempt: Attempt) ->
 
     A range that was once collected completely does not become a gap when it is read again.
     """
-    window, progress = attempt.window, read_progress(con, key)
+    window = attempt.window
+    progress = read_progress(con, key)
     stored = read_open_gaps(con, key)
     retried = [gap for gap in stored if gap.since < window.until and gap.until > window.since]
     unseen = StoredGap(min(progress or window.since, window.until), window.until, "", "", attempt.at, attempt.at)
@@ -86,7 +87,8 @@ def record_attempt(con: DuckDBPyConnection, key: SourceKey, attempt: Attempt) ->
     for index, gap in enumerate(attempt.gaps):
         for since, until in _subtract(gap, attempt.gaps[:index]):
             for before in (*retried, unseen):
-                start, end = max(since, before.since, window.since), min(until, before.until, window.until)
+                start = max(since, before.since, window.since)
+                end = min(until, before.until, window.until)
                 if start < end:
                     lost = gap.reason in NO_DATA_REASONS and attempt.at - before.first_seen > attempt.give_up_after
                     remaining.append(
@@ -104,7 +106,8 @@ def record_attempt(con: DuckDBPyConnection, key: SourceKey, attempt: Attempt) ->
 
 def drop_leading_gaps(con: DuckDBPyConnection, key: SourceKey) -> None:
     """Forget the empty range before a source's first data, which only shows that its history starts later."""
-    progress, gaps = read_progress(con, key), read_open_gaps(con, key)
+    progress = read_progress(con, key)
+    gaps = read_open_gaps(con, key)
     if progress is None or not gaps or queries.read_watermark(con, *key) is not None:
         return
     end = gaps[0].since

@@ -180,7 +180,8 @@ def _prepare_activations(
     else:
         return [lambda _: IngestResult()]
     verdicts = dict(con.execute("SELECT verdict, count(*) FROM staged GROUP BY verdict").fetchall())
-    valid, health_checks = verdicts.pop(None, 0), verdicts.pop(activation_staging.HEALTH_CHECK_VERDICT, 0)
+    valid = verdicts.pop(None, 0)
+    health_checks = verdicts.pop(activation_staging.HEALTH_CHECK_VERDICT, 0)
     if verdicts and source != IMPORT_SOURCE:  # the import command reports rejections itself
         _log.warning("activation records rejected", cluster=cluster, scope=batch.scope, reasons=verdicts)
     repeated = _deduplicate(con)
@@ -300,7 +301,8 @@ def reconcile_import(store: Store, staged: DuckDBPyConnection, cluster: str, col
         filled, conflicting = store.write(
             partial(_reconcile_slice, cluster=cluster, collected=collected, span=span), staged
         )
-        updated, conflicts = updated + filled, conflicts + conflicting
+        updated = updated + filled
+        conflicts = conflicts + conflicting
     return updated, conflicts
 
 

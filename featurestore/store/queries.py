@@ -344,7 +344,8 @@ def purge_cluster(
     Each table takes one transaction; repeat the call if it is interrupted. `progress` is called with the number of
     tables processed and the total.
     """
-    tables, deleted = store.read(_list_cluster_tables), dict[str, int]()
+    tables = store.read(_list_cluster_tables)
+    deleted = dict[str, int]()
     for done, table in enumerate(tables, 1):
 
         def delete(con: DuckDBPyConnection, table: str = table) -> int:

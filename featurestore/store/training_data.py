@@ -227,7 +227,8 @@ def split_period(
     Each range can then be read in one short transaction.
     """
     if table == "usage":  # the samples are derived from windows
-        table, part = "windows", part // _SAMPLES_PER_WINDOW
+        table = "windows"
+        part = part // _SAMPLES_PER_WINDOW
     time = _TIME_COLUMNS[table]
     rows = con.execute(
         f"""

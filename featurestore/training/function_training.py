@@ -59,7 +59,9 @@ def train_functions(
         BadInput: If the store or the directory of the slices cannot be written.
     """
     _limit_heap_growth()
-    options, n_fitted, damage = config.engine_options(), 0, list[str]()
+    options = config.engine_options()
+    n_fitted = 0
+    damage = list[str]()
     period = store.read(lambda con: training_data.choose_period(con, cluster, now, config.period))
     declarations = store.read(partial(read_declarations, cluster=cluster, period=period))
     newest = store.read(lambda con: training_data.newest_activation_start(con, cluster, now))

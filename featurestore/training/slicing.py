@@ -57,7 +57,8 @@ def plan_slices(store: Store, cluster: str, now: datetime, config: TrainingConfi
         lambda con: (list_slices(con, cluster), training_data.read_histogram(con, cluster))
     )
     final = [part for part in stored if part.merged or histogram.count(part.read_since, part.read_until) < part.rows]
-    cuts, wanted = list(cut_slices(histogram, final, to_micros(now), config.max_activations)), []
+    cuts = list(cut_slices(histogram, final, to_micros(now), config.max_activations))
+    wanted = []
     options = config.engine_options()
     if len(cuts) + len(final) > 1:
         options = replace(options, estimation=options.estimation.for_pooling())
@@ -88,7 +89,9 @@ def cut_slices(histogram: Histogram, final: Sequence[Slice], now: int, max_rows:
         if n_rows and (is_full or any(since < part.since < hour for part in final)):
             yield _add_context(histogram, since, until)
             n_rows = 0
-        since, until, n_rows = since if n_rows else hour, hour + _HOUR, n_rows + count
+        since = since if n_rows else hour
+        until = hour + _HOUR
+        n_rows = n_rows + count
     if n_rows:
         yield _add_context(histogram, since, until)
 

@@ -67,7 +67,8 @@ class Trainer:
         periods = [Period(*map(from_micros, windows.period))] if windows.metrics else []
         if windows.tables and not self.store.read(lambda con: training_data.has_function_data(con, self.cluster)):
             empty = build_model(SliceSummary(), Declarations(), self.config.engine_options().estimation)
-            result, reason = replace(empty, changed=False), ""
+            result = replace(empty, changed=False)
+            reason = ""
         else:
             result, reason = train_functions(
                 self.store, self.cluster, started, self.config, self.engine, self.progress, previous, full=full

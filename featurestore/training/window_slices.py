@@ -112,7 +112,8 @@ def plan_slices(
         ):
             wanted.append(WindowSlice(day, day, 0, code_version()))
             slice_hours = 0.0
-        part, slice_hours = wanted[-1], slice_hours + hours
+        part = wanted[-1]
+        slice_hours = slice_hours + hours
         digest = hashlib.blake2b(f"{part.fingerprint} {checksum}".encode(), digest_size=8).hexdigest()
         wanted[-1] = WindowSlice(part.first_day, day, part.rows + rows, digest)
     return SlicePlan(wanted, [part for part in wanted if part not in stored], expired, day_start)

@@ -142,7 +142,8 @@ def combine_results(result: TrainingResult, windows: WindowResult) -> TrainingRe
     if not windows.tables:
         return result
     schema = table_schema("pairs")
-    from_activations, from_windows = result.tables["pairs"].cast(schema), windows.tables["pairs"].cast(schema)
+    from_activations = result.tables["pairs"].cast(schema)
+    from_windows = windows.tables["pairs"].cast(schema)
     from_activations = _without_pairs(
         from_activations, _without_pairs(_estimated(from_windows), _estimated(from_activations))
     )

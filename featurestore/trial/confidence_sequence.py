@@ -74,7 +74,8 @@ def compute_radius(t: Floats, alpha: float, tuning: Tuning) -> Floats:
         alpha: Probability that the limit is ever on the wrong side of the true value.
         tuning: Mean and standard deviation of the mixture.
     """
-    rho, shift = tuning.rho, tuning.effect / tuning.rho
+    rho = tuning.rho
+    shift = tuning.effect / tuning.rho
     growth = t * rho**2 + 1
     radius: Floats = (np.sqrt(growth * (shift**2 + 2 * np.log(np.sqrt(growth) / alpha))) - shift) / (t * rho)
     return radius
@@ -111,7 +112,8 @@ def compare_arms(
 
         n_advised = np.cumsum(advised)
         enough = (n >= tuning.min_samples) & (np.minimum(n_advised, n - n_advised) >= tuning.min_per_arm)
-        difference, sigma = np.where(enough, mean_a - mean_h, np.nan), np.where(enough, sigma, np.nan)
+        difference = np.where(enough, mean_a - mean_h, np.nan)
+        sigma = np.where(enough, sigma, np.nan)
         return Comparison(
             difference,
             low=difference - sigma * compute_radius(information, FALSE_HARM_RATE, tuning),

@@ -29,7 +29,9 @@ def compute_log_evidence(occurred: Mask, advised: Mask, holdout_share: Floats) -
     Returns:
         Shape (n_samples,). A value above ``-log(alpha)`` is significant at level alpha.
     """
-    occurred, advised, share = occurred[:, None], advised[:, None], holdout_share[:, None]
+    occurred = occurred[:, None]
+    advised = advised[:, None]
+    share = holdout_share[:, None]
     if_advised = np.where(occurred, _ADVISED_RATES, 1 - _ADVISED_RATES)
     if_held_out = np.where(occurred, _HELD_OUT_RATES, 1 - _HELD_OUT_RATES)
     ratios = np.where(advised, if_advised, if_held_out) / ((1 - share) * if_advised + share * if_held_out)

@@ -121,7 +121,8 @@ def _average_siblings(series: LatencySeries) -> Floats:
     """
     _, slot = factorize_rows(series.workload, series.version, series.slot)
     sizes = np.bincount(slot)
-    ranked, offsets = series.log_latency[np.lexsort((series.log_latency, slot))], np.cumsum(sizes) - sizes
+    ranked = series.log_latency[np.lexsort((series.log_latency, slot))]
+    offsets = np.cumsum(sizes) - sizes
     median = ((ranked[offsets + (sizes - 1) // 2] + ranked[offsets + sizes // 2]) / 2)[slot]
     clipped = np.clip(series.log_latency, median - MAX_SCORE, median + MAX_SCORE)
     means: Floats = (np.bincount(slot, clipped)[slot] - clipped) / np.where(sizes > 1, sizes - 1, nan)[slot]

@@ -149,7 +149,8 @@ def _sample_history(latency: Comparison, measured_at: Floats) -> tuple[GainPoint
 def _decide(trial: Trial, measurements: Measurements, gain: Interval | None) -> tuple[Verdict, str]:
     """Return the verdict and its reason."""
     units = "pods" if trial.design == "holdout" else "periods"
-    pending, scores = measurements.pending, measurements.scores
+    pending = measurements.pending
+    scores = measurements.scores
     if _is_more_frequent(trial, pending, FALSE_PENDING_RATE):
         return "pending", (
             f"{measurements.advised.pending:,} of {measurements.advised.enrolled:,} advised pods stayed Pending,"
@@ -159,7 +160,8 @@ def _decide(trial: Trial, measurements: Measurements, gain: Interval | None) -> 
         return "none", _explain_too_few(trial, measurements, units)
     if measurements.has_signal is not None:  # Other workloads would hide a difference in missing scores.
         scores = scores.select(measurements.has_signal)
-    is_missing, tuning = np.isnan(scores.values), _choose_tuning(trial)
+    is_missing = np.isnan(scores.values)
+    tuning = _choose_tuning(trial)
     basis = f"the scores of {np.count_nonzero(~is_missing):,} {units}"
     # Swapping the arms tests for an excess among the held-out pods.
     held_out_lack_scores = shows_excess(is_missing, ~scores.advised, 1 - scores.holdout_share, _ATTRITION_LEVEL)
@@ -218,8 +220,10 @@ def _explain_missing(arm: str, other_arm: str, units: str) -> str:
 
 
 def _explain_too_few(trial: Trial, measurements: Measurements, units: str) -> str:
-    tuning, scores = _choose_tuning(trial), measurements.scores.drop_missing()
-    n_scored, n_advised = len(scores.values), int(scores.advised.sum())
+    tuning = _choose_tuning(trial)
+    scores = measurements.scores.drop_missing()
+    n_scored = len(scores.values)
+    n_advised = int(scores.advised.sum())
     if not len(measurements.scores.values) and not measurements.waiting:
         return (
             "No pod has been enrolled; only new pods that would get learned terms take part, and colocate recommend"
@@ -240,12 +244,16 @@ def _forecast_seconds(trial: Trial, measurements: Measurements, latency: Compari
 
     Before there is an estimate, assume the effect for which the sequence is tuned.
     """
-    tuning, share = _choose_tuning(trial), trial.holdout_share
-    n_measured, n_scored, waiting = len(measurements.measured_at), len(latency.difference), measurements.waiting
+    tuning = _choose_tuning(trial)
+    share = trial.holdout_share
+    n_measured = len(measurements.measured_at)
+    n_scored = len(latency.difference)
+    waiting = measurements.waiting
     elapsed_s = (now - trial.started).total_seconds()
     if elapsed_s <= 0 or not n_measured + waiting or (not n_scored and n_measured >= tuning.min_per_arm):
         return None
-    effect, information = -tuning.effect, float(latency.information[-1]) if n_scored else 0.0
+    effect = -tuning.effect
+    information = float(latency.information[-1]) if n_scored else 0.0
     if n_scored and not isnan(latency.sigma[-1]):
         effect = latency.difference[-1] / latency.sigma[-1] if latency.sigma[-1] else 0.0
     n_advised = int(measurements.scores.drop_missing().advised.sum())

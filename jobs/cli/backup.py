@@ -12,7 +12,8 @@ from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
 from pipeline.timestamp_format import format_minute
 
-_PREFIX, _SUFFIX = "colocation-backup-", ".tar"
+_PREFIX = "colocation-backup-"
+_SUFFIX = ".tar"
 
 
 def register(app: typer.Typer) -> None:
@@ -37,7 +38,8 @@ def backup(
     """
     from jobs.history.backup import is_backup, write_backup
 
-    settings, now = read_settings(context), utc_now()
+    settings = read_settings(context)
+    now = utc_now()
     if str(target) == "-":
         if sys.stdout.isatty():
             raise BadInput("FILE: standard output is a terminal; redirect it to a file")

@@ -205,14 +205,16 @@ def track_progress(
     that ends sooner prints nothing.
     """
     task = bar.add_task(name, total=None)
-    last_line_at, needs_last_line = clock(), False
+    last_line_at = clock()
+    needs_last_line = False
 
     def update(completed: int, total: int) -> None:
         nonlocal last_line_at, needs_last_line
         bar.update(task, completed=completed, total=total)
         line_due = clock() - last_line_at >= _PROGRESS_INTERVAL_S
         if bar.disable and (line_due or (needs_last_line and completed == total)):
-            last_line_at, needs_last_line = clock(), completed < total
+            last_line_at = clock()
+            needs_last_line = completed < total
             report(f"{name}: {completed:,} of {total:,} {unit}")
 
     return update

@@ -64,7 +64,8 @@ def plan(
         inventories = [inputs.inventory_from_objects([*pod.extra_objects, *objects]) for pod in pods]
     else:
         settings = read_settings(context)
-        sequential, symmetric = sequential or settings.disks.sequential, symmetric or settings.disks.symmetric
+        sequential = sequential or settings.disks.sequential
+        symmetric = symmetric or settings.disks.symmetric
         snapshot = read_snapshot(settings)
         cluster_name = select_cluster(cluster, settings, snapshot)
         inventories = [inputs.inventory_from_snapshot(snapshot, cluster_name, pod.extra_objects) for pod in pods]

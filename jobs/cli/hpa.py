@@ -174,7 +174,8 @@ def apply(
         plain = [hpa_files.to_builtins(item) for item in mutation.manifests]
         typer.echo(render_document(plain[0] if len(plain) == 1 else plain, Format.json), nl=False)
         return
-    texts, first = [], 0
+    texts = []
+    first = 0
     for file in manifest_files:
         texts.append(file.dump(mutation.manifests[first : first + len(file.documents)]))
         first += len(file.documents)
@@ -197,10 +198,12 @@ def _load_intents(
     from jobs.hpa import stored_intents
 
     if url is not None:
-        source, intents = "--url", stored_intents.fetch_intents(url, token_file, ca_file)
+        source = "--url"
+        intents = stored_intents.fetch_intents(url, token_file, ca_file)
     else:
         store = read_settings(context).store
-        source, intents = str(store.control), stored_intents.load_intents(ControlStore(store.control, store.deadline))
+        source = str(store.control)
+        intents = stored_intents.load_intents(ControlStore(store.control, store.deadline))
     if not intents.apps:
         raise BadInput(f"{source}: no hardware intent has been posted; post one, or pass --file or --url")
     return intents

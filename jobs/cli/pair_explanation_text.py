@@ -46,7 +46,9 @@ def _section(heading: str, items: Iterable[str]) -> str:
 
 
 def _describe_evidence(explanation: Explanation) -> Iterator[str]:
-    evidence, estimate, victim = explanation["evidence"], explanation["estimate"], explanation["victim"]
+    evidence = explanation["evidence"]
+    estimate = explanation["estimate"]
+    victim = explanation["victim"]
     total = f" of {evidence['runs']:,}" if evidence["runs"] else ""
     yield (
         f"{evidence['activations']:,}{total} activations of {victim} overlapped with {explanation['aggressor']}"

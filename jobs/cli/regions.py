@@ -104,7 +104,8 @@ def drain(
 
     client = connect(context, cluster)
     resource = regions_client.get_region(client, namespace, job, region)
-    spec, status = resource.get("spec") or {}, resource.get("status") or {}
+    spec = resource.get("spec") or {}
+    status = resource.get("status") or {}
     state = status.get("state", "STARTED")
     rejection = ""
     if spec.get("trigger") != "operator driven":

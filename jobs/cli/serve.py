@@ -28,7 +28,8 @@ def serve(
     from jobs.runtime.signals import run_and_exit_cleanly
     from jobs.server.supervisor.main import serve as run
 
-    settings, config_path = read_settings(context), context.find_root().obj
+    settings = read_settings(context)
+    config_path = context.find_root().obj
     raise typer.Exit(
         run_and_exit_cleanly(
             lambda: run(settings, config_path if isinstance(config_path, Path) else None, schedule=schedule)

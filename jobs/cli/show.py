@@ -134,7 +134,8 @@ def _explain_pair(
     snapshot = read_snapshot(settings)
     if cluster is not None:
         require_cluster(cluster, settings, snapshot)
-    victim, aggressor = _full_name(victim, snapshot), _full_name(aggressor, snapshot)
+    victim = _full_name(victim, snapshot)
+    aggressor = _full_name(aggressor, snapshot)
     explanations = explain(settings, snapshot, victim, aggressor, cluster, node_type)
     if output is Format.table:
         typer.echo("\n".join(map(render_explanation, explanations)), nl=False)
@@ -268,7 +269,9 @@ def _summarize_node(row: Mapping[str, Any]) -> dict[str, object]:
     def gibibytes(amount: float) -> str:
         return f"{amount / 2**30:,.1f} GiB"
 
-    cores, memory, speed = row["cpu_cores"], row["memory_bytes"], row["network_bytes_per_s"]
+    cores = row["cpu_cores"]
+    memory = row["memory_bytes"]
+    speed = row["network_bytes_per_s"]
     return {
         "node": row["node"],
         "status": ("Ready" if row["ready"] else "NotReady") + ("" if row["schedulable"] else ",SchedulingDisabled"),

@@ -74,7 +74,8 @@ def start(
     from jobs.trial.eligibility import check_eligibility
     from jobs.trial.lifecycle import TrialOptions, describe_scope, start_trial
 
-    settings, now = read_settings(context), utc_now()
+    settings = read_settings(context)
+    now = utc_now()
     scope = _select_scope(settings, cluster, namespace)
     options = TrialOptions(holdout=holdout, design=design, period=period, follow_up=follow_up)
     result = start_trial(settings, *scope, options, now)

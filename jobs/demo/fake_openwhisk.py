@@ -96,7 +96,8 @@ class RecordIndex:
         namespace_index = self._index.get(namespace)
         if namespace_index is None:
             return array("q")
-        first, last = bisect_left(namespace_index.starts, since), bisect_right(namespace_index.starts, upto)
+        first = bisect_left(namespace_index.starts, since)
+        last = bisect_right(namespace_index.starts, upto)
         if not name:
             return memoryview(namespace_index.positions)[first : max(last, first)]
         return array(
@@ -269,7 +270,8 @@ class FakeOpenWhisk:
         skip = _int_parameter(parameters, "skip", 0)
         if limit > self._max_limit:
             raise _malformed("limit", f"The value '{limit}' is not in the range of 0 to {self._max_limit}.")
-        since, upto = _int_parameter(parameters, "since", 0), _int_parameter(parameters, "upto", 2**62)
+        since = _int_parameter(parameters, "since", 0)
+        upto = _int_parameter(parameters, "upto", 2**62)
         name = parameters.get("name", "")
         if _bool_parameter(parameters, "count"):
             total = max(self._index.count(own_namespace, since, upto, name) - skip, 0)
@@ -355,7 +357,8 @@ def _handler(server: FakeOpenWhisk) -> type[BaseHTTPRequestHandler]:
                 status = {"error": 500, "forbidden": 403, "busy": 429}[fault]
                 body = b'{"error":"There was an internal server error.","code":"0"}'
             elif fault == "html":
-                kind, body = "text/html", b"<!DOCTYPE html><html><body>Please log in</body></html>"
+                kind = "text/html"
+                body = b"<!DOCTYPE html><html><body>Please log in</body></html>"
             sent = body[: len(body) // 2] if fault == "half" else body
             self.close_connection = self.close_connection or fault in ("half", "hang")
             try:

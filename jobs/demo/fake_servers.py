@@ -61,7 +61,9 @@ def serve_json(handle: JsonHandler) -> Iterator[str]:
         thread.join()
 
 
-_NODES, _PODS, _SERVICES = api_paths.NODES.path(), api_paths.PODS.path(), api_paths.SERVICES.path()
+_NODES = api_paths.NODES.path()
+_PODS = api_paths.PODS.path()
+_SERVICES = api_paths.SERVICES.path()
 _NAMESPACES = api_paths.NAMESPACES.path()
 
 

@@ -117,7 +117,8 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
     if not recommendation.nodes:
         _write("  No node meets its requirements.")
         return
-    best, worst = recommendation.nodes[0], recommendation.nodes[-1]
+    best = recommendation.nodes[0]
+    worst = recommendation.nodes[-1]
     ranking = ", ".join(node.name for node in recommendation.nodes)
     _write(wrap_text(f"{best.name} (ranking: {ranking})", "  Best node:   "))
     as_victim = [
@@ -192,7 +193,8 @@ def _print_profiles(result: DemoResult) -> None:
 
 
 def _pair_row(pair: PairComparison, verbose: bool) -> list[str]:
-    learned, measured = pair.evidence, pair.measured
+    learned = pair.evidence
+    measured = pair.measured
     row = [learned.victim, learned.aggressor, _percent(learned.slowdown), _interval(learned.low, learned.high)]
     row.append("-" if measured is None else _percent(measured["slowdown"]))
     if verbose:

@@ -115,7 +115,8 @@ def _function_name(pod: Mapping[str, Any]) -> str:
 
 
 def _swapped_pod_name(pod: Mapping[str, Any], swaps: Mapping[str, str]) -> str:
-    name, function = str(pod["metadata"]["name"]), _function_name(pod)
+    name = str(pod["metadata"]["name"])
+    function = _function_name(pod)
     if function not in swaps:
         return name
     return name.removesuffix(function.replace("/", "-")) + swaps[function].replace("/", "-")

@@ -100,7 +100,8 @@ def is_consistent(pair: PairComparison) -> bool | None:
     Donner, Statistics in Medicine 27 (2008) 1693. A measured speed-up counts as zero, because the model only learns
     slowdowns.
     """
-    estimate, measurement = pair.evidence, pair.measured
+    estimate = pair.evidence
+    measurement = pair.measured
     if measurement is None or not math.isfinite(estimate.slowdown):
         return None
     learned = [math.log1p(value) for value in (estimate.slowdown, estimate.low, estimate.high)]

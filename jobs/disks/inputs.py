@@ -199,7 +199,8 @@ def _replica(
     for field, value in (("spec.volumeClaimTemplates", templates), ("spec.template.spec.volumes", volumes)):
         if not isinstance(value, list):
             raise BadInput(f"{file}: StatefulSet: {field}: expected a list")
-    volumes, claims = list(volumes), []
+    volumes = list(volumes)
+    claims = []
     for template in templates:
         if not isinstance(template, Mapping) or not isinstance(template.get("metadata"), Mapping):
             raise BadInput(f"{file}: StatefulSet {metadata['name']}: volumeClaimTemplates: metadata.name is missing")

@@ -72,7 +72,8 @@ class DiskPlanner:
     ) -> list[ReplicaPlan]:
         """Plan each replica of a workload, taking earlier ones into account. See `plan` for the arguments."""
         inventory = inputs.with_objects(self._inventory(cluster, workload.pod), [*workload.extra_objects, *objects])
-        pods, settings = (workload.pod, *workload.later_replicas), self._settings
+        pods = (workload.pod, *workload.later_replicas)
+        settings = self._settings
         return plan_replicas(pods, inventory, nodes, sequential=settings.sequential, symmetric=settings.symmetric)
 
     def volumes(self, pod: Mapping[str, Any], namespace: str, timeout: float) -> PodVolumes | None:

@@ -55,7 +55,8 @@ class ReservationController:
     ) -> None:
         self._api = api
         self._inventory = inventory
-        self._sequential, self._symmetric = sequential, symmetric
+        self._sequential = sequential
+        self._symmetric = symmetric
         self._dedicated_namespaces = dedicated_namespaces
         self._is_leader = is_leader
         self._grace = grace
@@ -182,7 +183,8 @@ class ReservationController:
             return Plan("REJECTED")
 
     def _reconcile_taints(self, inventory: Inventory) -> None:
-        now, unused_since = self._clock(), {}
+        now = self._clock()
+        unused_since = {}
         for change in automatic_taints.taint_changes(inventory):
             if change.action == "drop":
                 since = unused_since[change.capacity] = self._unused_since.get(change.capacity, now)

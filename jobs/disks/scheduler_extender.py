@@ -102,7 +102,8 @@ def prioritize_nodes(
         scores = plan_function(args.pod, names).scores
         interference_scores = interference(args.pod) if interference is not None else {}
     except BadInput:
-        scores, interference_scores = {}, {}
+        scores = {}
+        interference_scores = {}
     return [
         HostPriority(
             name, round((score + MAX_SCORE * interference_scores[name]) / 2) if name in interference_scores else score

@@ -140,7 +140,8 @@ def _check_owners(cluster: str, collect: Callable[[], Batch]) -> Finding:
     if not batch.failures:
         message = f"{batch.rows.num_rows if batch.rows is not None else 0} found{_describe_unreadable(batch)}"
         return Finding(cluster, "kubernetes", "list workloads", "ok", message)
-    failure, kinds = batch.failures[0], ", ".join(f"{kind}s" for kind in workloads.OWNER_PATHS)
+    failure = batch.failures[0]
+    kinds = ", ".join(f"{kind}s" for kind in workloads.OWNER_PATHS)
     fix = f"allow this account to list {kinds}" if failure.reason == "status_403" else suggest_fix(failure.reason)
     return Finding(cluster, "kubernetes", "list workloads", "failed", str(failure), fix)
 
@@ -303,7 +304,8 @@ def _check_openwhisk(
                 count_activations = partial(client.count, now - timedelta(hours=1), now)
                 before = clock()
                 count = _probe("openwhisk", source_settings.timeout, client.url, count_activations)
-                after, date = clock(), client.date
+                after = clock()
+                date = client.date
         except ColocationError as error:
             reason = error.reason if isinstance(error, SourceError) else ""
             if isinstance(error, SourceError) and not reason.startswith("status_4"):

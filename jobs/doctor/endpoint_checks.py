@@ -65,7 +65,8 @@ def check_node_metrics(cluster: str, collect: Callable[[], Batch]) -> Iterator[F
             finding = Finding(cluster, "prometheus", finding.check, "warning", message, PRESSURE_FIX)
         yield finding
     if batch.rejected:
-        first, fix = batch.rejected[0], "set prometheus.node_label to the label with the node name"
+        first = batch.rejected[0]
+        fix = "set prometheus.node_label to the label with the node name"
         yield Finding(cluster, "prometheus", "node labels", "warning", f"{first.what}: {first.why}", fix)
 
 

@@ -50,11 +50,14 @@ def check_signals(
     """
     if not settings.windows:
         return
-    options, since = build_query_options(settings), (now - _PERIOD).timestamp()
+    options = build_query_options(settings)
+    since = (now - _PERIOD).timestamp()
     survey = survey_server(source, since, now.timestamp(), options)
     grid = Grid.within(since, now.timestamp(), choose_window_length(0, survey.resolution_s, 0))
     sources: dict[str, str] = {}
-    unmatched, notes, tables = set[str](), set[str](), [WINDOWS.empty_table()]
+    unmatched = set[str]()
+    notes = set[str]()
+    tables = [WINDOWS.empty_table()]
     for part in collect_windows(source, grid, survey, options, KnownCluster(), {}):
         sources.update((workload, source.metric) for workload, source in part.latency_sources.items())
         notes |= part.notes
@@ -77,10 +80,8 @@ def check_signals(
     else:
         yield Finding(cluster, "prometheus", _LATENCY_CHECK, "warning", "no latency metric of any pod", _ADD_LATENCY)
     for name in sorted(unmatched):
-        message, fix = (
-            "its series name no running pod",
-            "add the labels namespace and pod in the scrape configuration",
-        )
+        message = "its series name no running pod"
+        fix = "add the labels namespace and pod in the scrape configuration"
         yield Finding(cluster, "prometheus", f"latency: {name}", "warning", message, fix)
     for note in sorted(notes):
         yield Finding(cluster, "prometheus", "series", "warning", note, "see docs/how-to/latency-metrics.md")
@@ -126,7 +127,8 @@ def give_verdicts(settings: Settings, findings: Sequence[Finding]) -> Iterator[F
 def _judge_cluster(cluster: ClusterSettings, findings: Sequence[Finding], stored: list[str]) -> Finding:
     passed = {(item.source, item.check): item.said for item in findings if item.verdict == "ok"}
     latency, pressure = (passed.get(("prometheus", check)) for check in (_LATENCY_CHECK, _PRESSURE_CHECK))
-    can, cannot = [], []
+    can = []
+    cannot = []
     if latency:
         can.append(f"which neighbours slow down services, from the latency metrics {latency}")
     if pressure:

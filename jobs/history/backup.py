@@ -28,7 +28,9 @@ from jobs.trial import trial_store
 from pipeline.errors import BadInput, CorruptFileError
 
 _FORMAT: Final = 2
-_MANIFEST, _DATABASE, _CONTROL = "manifest.json", "store.duckdb", "control.json"
+_MANIFEST = "manifest.json"
+_DATABASE = "store.duckdb"
+_CONTROL = "control.json"
 #: All files that an archive may contain. Nothing else is extracted.
 _MEMBER: Final = re.compile(
     r"manifest\.json|control\.json|store\.duckdb|store\.duckdb\.slices/\w+\.slice|spool/[\w.-]+\.jsonl"
@@ -123,12 +125,14 @@ def restore_backup(
     Raises:
         BadInput: If the archive is damaged, is not a backup, or has another format.
     """
-    store, control = Store(settings.path, settings.deadline), ControlStore(settings.control, settings.deadline)
+    store = Store(settings.path, settings.deadline)
+    control = ControlStore(settings.control, settings.deadline)
     for path in (settings.path, settings.control, settings.snapshot):
         path.parent.mkdir(parents=True, exist_ok=True)
     with _work_directory(settings) as directory:
         manifest = _extract(source, name, directory)
-        restored, dump = Store(directory / _DATABASE, settings.deadline), (directory / _CONTROL).read_bytes()
+        restored = Store(directory / _DATABASE, settings.deadline)
+        dump = (directory / _CONTROL).read_bytes()
         restored_control = ControlStore(directory / "control.sqlite")
         try:
             restored.read(lambda con: None)  # migrates an older schema and rejects a newer one

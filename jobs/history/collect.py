@@ -159,10 +159,13 @@ def plan_retries(
     for gap in open_gaps:
         if gap.since > before:
             break
-        tried, since, until = gap.last_tried, gap.since - overlap, min(gap.until, before)
+        tried = gap.last_tried
+        since = gap.since - overlap
+        until = min(gap.until, before)
         if ranges and since <= ranges[-1][1].until and until - ranges[-1][1].since <= slice_:
             earlier, merged = ranges.pop()
-            tried, since = min(tried, earlier), merged.since
+            tried = min(tried, earlier)
+            since = merged.since
         ranges.append((tried, Period(since, until)))
     return [
         window
@@ -217,14 +220,18 @@ class _SourceReport:
 
     def __init__(self, skip_reason: str) -> None:
         self.rows = self.duplicates = self.rejected = 0
-        self.outcome, self.reason, self.message = "ok", "", skip_reason
+        self.outcome = "ok"
+        self.reason = ""
+        self.message = skip_reason
 
     def add_batch(self, batch: Batch, *, last: bool) -> None:
         # Early windows may predate the server's data, so an empty result counts only in the last window.
         failures = [failure for failure in batch.failures if last or failure.reason != "empty"]
         self.rejected += len(batch.rejected)
         if failures:
-            self.outcome, self.reason, self.message = "partial", failures[0].reason, str(failures[0])
+            self.outcome = "partial"
+            self.reason = failures[0].reason
+            self.message = str(failures[0])
         elif batch.rejected and not self.message:
             self.message = f"{batch.rejected[0].what}: {batch.rejected[0].why}"
 
@@ -240,7 +247,9 @@ class _SourceReport:
             self.outcome = "partial"
 
     def add_failure(self, reason: str, message: str) -> None:
-        self.outcome, self.reason, self.message = "partial" if self.rows else "failed", reason, message
+        self.outcome = "partial" if self.rows else "failed"
+        self.reason = reason
+        self.message = message
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,7 +352,8 @@ def _record_runs(store: Store, outcomes: Sequence[CollectionResult], started: da
         status = (
             "ok" if not unsuccessful else "failed" if all(part.outcome == "failed" for part in parts) else "partial"
         )
-        rows, rejected = sum(part.rows for part in parts), sum(part.refused for part in parts)
+        rows = sum(part.rows for part in parts)
+        rejected = sum(part.refused for part in parts)
         reason, message = (unsuccessful[0].reason, unsuccessful[0].message) if unsuccessful else ("", "")
         runs.append(queries.JobRun(cluster, source, started, finished, rows, rejected, status, reason, message))
 

@@ -112,7 +112,8 @@ def import_files(
             )
             raise BadInput(f"{file}: {problem}")
     at = now()
-    steps, done = len(files) + 1, count(1)
+    steps = len(files) + 1
+    done = count(1)
     parsed = IMPORT_KINDS[kind](files, at, lambda _: progress(next(done), steps))
     store = store or Store(settings.store.path, settings.store.deadline)
     results = [
@@ -162,7 +163,9 @@ def _find_rejected_records(batch: Batch) -> tuple[Rejection, ...]:
 
 def _parse_activations(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
     """Parse any mix of OpenWhisk JSON files and CSV or Parquet tables."""
-    records, imported, notes = list[Path](), list[tuple[pa.Table, tuple[str, ...]]](), list[str]()
+    records = list[Path]()
+    imported = list[tuple[pa.Table, tuple[str, ...]]]()
+    notes = list[str]()
     for file in files:
         if openwhisk_validation.looks_like_json(file):
             last = openwhisk_validation.validate_records(file)
@@ -202,7 +205,8 @@ def _parse_windows(files: Sequence[Path], at: datetime, done: Callable[[Path], N
 
 def _parse_placements(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
     """Parse pod placements. The batch is not a complete list, so stored pods that it lacks keep running."""
-    imported, notes = list[table_conversion.ImportedTable](), list[str]()
+    imported = list[table_conversion.ImportedTable]()
+    notes = list[str]()
     for file in files:
         imported.append(table_conversion.read_placements(file))
         last = pc.max(imported[-1][0]["start"].cast(pa.int64())).as_py()
@@ -221,7 +225,8 @@ def _parse_placements(files: Sequence[Path], at: datetime, done: Callable[[Path]
 
 def _parse_invoker_logs(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
     """Parse the output of ``kubectl logs``. What cannot be used is counted, and left to the joint assignment."""
-    tables, notes = [], []
+    tables = []
+    notes = []
     for file in files:
         log = InvokerLog()
         try:
@@ -277,7 +282,8 @@ def _parse_nodes(files: Sequence[Path], at: datetime, done: Callable[[Path], Non
     rows: dict[str, tuple[object, ...]] = {}
     rejected: list[Rejection] = []
     for file in files:
-        valid, invalid = dict[str, tuple[object, ...]](), list[Rejection]()
+        valid = dict[str, tuple[object, ...]]()
+        invalid = list[Rejection]()
         for number, mapping in enumerate(_read_node_objects(file), 1):
             try:
                 row = nodes.node_row(node_from_mapping(mapping), at)

@@ -125,9 +125,11 @@ def _export_day(
     temporary.parent.mkdir(exist_ok=True)
     if day is None:
         temporary.mkdir()
-        target, options = temporary / "data_0.parquet", ""
+        target = temporary / "data_0.parquet"
+        options = ""
     else:
-        target, options = temporary, ", PARTITION_BY (node)"
+        target = temporary
+        options = ", PARTITION_BY (node)"
     try:
         con.execute(
             f"COPY (FROM exported ORDER BY {order}) TO {_sql_literal(target)}"

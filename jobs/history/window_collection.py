@@ -104,13 +104,20 @@ class _ScheduledCollector:
         objects: workloads.ClusterObjects,
         functions: FunctionIndex,
     ) -> None:
-        self._settings, self._cluster, self._prometheus, self._store = settings, cluster, prometheus, store
-        self._source, self._objects, self._functions = source, objects, functions
+        self._settings = settings
+        self._cluster = cluster
+        self._prometheus = prometheus
+        self._store = store
+        self._source = source
+        self._objects = objects
+        self._functions = functions
         self._options = replace(build_query_options(prometheus), memory_pressure=True)
 
     def __call__(self, window: Period, _spool: Path) -> Batch:
-        store, cluster = self._store, self._cluster
-        since, until = window.since - SCRAPE_DELAY, window.until - SCRAPE_DELAY
+        store = self._store
+        cluster = self._cluster
+        since = window.since - SCRAPE_DELAY
+        until = window.until - SCRAPE_DELAY
         survey = survey_server(self._source, (since - _LONGEST_WINDOW).timestamp(), until.timestamp(), self._options)
         if not survey.peak_pods:
             failure = PermanentError("prometheus", "empty", f"{_EMPTY}; check that cAdvisor's metrics are scraped")
@@ -138,7 +145,9 @@ class _ScheduledCollector:
             [since.timestamp() // seconds * seconds, *(end for length, end in ends.items() if length != seconds)]
         )
 
-        tables, unmatched, notes = [WINDOWS.empty_table()], set[str](), set[str]()
+        tables = [WINDOWS.empty_table()]
+        unmatched = set[str]()
+        notes = set[str]()
         known = replace(known, functions=self._functions)
         grid = Grid.within(start, until.timestamp(), seconds)
         for part in collect_windows(self._source, grid, survey, self._options, known, sources):
@@ -178,7 +187,8 @@ class _ScheduledCollector:
 
     def _find_gaps(self, rows: pa.Table, grid: Grid, window: Period) -> tuple[Gap, ...]:
         """Find the whole five-minute periods in which all pods, or some running pods, have no CPU usage."""
-        step, seconds = _LONGEST_WINDOW, int(_LONGEST_WINDOW.total_seconds())
+        step = _LONGEST_WINDOW
+        seconds = int(_LONGEST_WINDOW.total_seconds())
         periods = Grid.within(grid.start, grid.end, seconds)
         if not periods:
             return ()

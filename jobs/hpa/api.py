@@ -102,7 +102,8 @@ def _create_level_routes(
 ) -> list[ControllerRouterHandler]:
     """Create the routes to create, list, get, replace and delete one type of API resource, such as projects."""
     level = LEVELS[name]
-    collection_path, item_path = _route_path(collection_template(name)), _route_path(item_template(name))
+    collection_path = _route_path(collection_template(name))
+    item_path = _route_path(item_template(name))
     item_type: Any = IntentWithConsumers if name == "intent" else level.schema
     noun = f"{'an' if level.title[0] in 'aeiouH' else 'a'} {level.title}"
 

@@ -59,7 +59,8 @@ def read_intents(paths: Sequence[Path]) -> IntentFiles:
         item = f"{validation.collection_template(name).format_map(params)}/{LEVELS[name].item_name(body)}"
         if item in items:
             raise BadInput(f"{source}: metadata.name: {item} is already defined in {from_file[item]}")
-        items[item], from_file[item] = body, source
+        items[item] = body
+        from_file[item] = source
     for item, body in items.items():
         _check_parent(item, body, items, from_file[item])
     return IntentFiles(model.build_intents(sorted(items.items())), ignored)
@@ -187,10 +188,12 @@ def to_builtins(value: Any) -> Any:
 
 def _detect_indent(text: str) -> tuple[int, int, int]:
     """Detect the (mapping, sequence, dash offset) indentation of a YAML text."""
-    mapping, dash = 0, -1
+    mapping = 0
+    dash = -1
     opening: int | None = None  # indentation of the previous line, if it opens a block
     for line in text.splitlines():
-        depth, content = len(line) - len(line.lstrip(" ")), line.strip()
+        depth = len(line) - len(line.lstrip(" "))
+        content = line.strip()
         if not content or content.startswith("#"):
             continue
         if opening is not None and depth >= opening:

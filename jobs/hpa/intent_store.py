@@ -41,7 +41,8 @@ class IntentStore:
         """Validate and store a new resource of the hardware intent API, such as a project, and return its body."""
         level = LEVELS[level_name]
         body = level.validate(document)
-        collection, parent = collection_template(level_name).format_map(params), _parent_path(level_name, params)
+        collection = collection_template(level_name).format_map(params)
+        parent = _parent_path(level_name, params)
         path = f"{collection}/{level.item_name(body)}"
 
         def transaction(con: sqlite3.Connection) -> None:
@@ -57,7 +58,8 @@ class IntentStore:
         level = LEVELS[level_name]
         body = level.validate(document)
         path = item_template(level_name).format_map(params)
-        body_name, path_name = level.item_name(body), "/".join(params[part] for part in level.path_params)
+        body_name = level.item_name(body)
+        path_name = "/".join(params[part] for part in level.path_params)
         if body_name != path_name:
             raise BadInput(f"metadata.name: {body_name} does not match {path_name} in the URL path")
 
@@ -90,7 +92,8 @@ class IntentStore:
 
     def list_items(self, level_name: str, params: PathParams) -> list[Any]:
         """Return all resources in one collection of the hardware intent API, sorted by name."""
-        collection, parent = collection_template(level_name).format_map(params), _parent_path(level_name, params)
+        collection = collection_template(level_name).format_map(params)
+        parent = _parent_path(level_name, params)
 
         def transaction(con: sqlite3.Connection) -> list[Any]:
             control_store.require_item(con, parent)
@@ -170,11 +173,13 @@ class IntentWatcher:
         """Rebuild the index if the intents or the served cluster changed. A missing database is not created."""
         if not self._path.exists():
             return
-        version, cluster = self._control.read(control_store.count_changes), self._served_cluster()
+        version = self._control.read(control_store.count_changes)
+        cluster = self._served_cluster()
         if version == self.current.version and cluster == self._cluster:
             return
         version, items = self._control.read(
             lambda con: (control_store.count_changes(con), control_store.list_descendants(con, ""))
         )
         intents = model.build_intents((item.path, item.body) for item in items)
-        self.current, self._cluster = build_index(intents, cluster, version), cluster
+        self.current = build_index(intents, cluster, version)
+        self._cluster = cluster

@@ -68,7 +68,8 @@ def render_fragment(findings: Findings, plots: Plots, limit: int) -> str:
 
 def _findings(findings: Findings, plots: Plots, limit: int, level: int) -> Element:
     """Build all sections. `level` is the level of their headings."""
-    names, heading = shorten_names(findings), f"h{level}"
+    names = shorten_names(findings)
+    heading = f"h{level}"
     shown = findings.findings[:limit]
     neighbours: dict[str, list[Neighbours]] = {}
     for group in findings.neighbours:
@@ -80,10 +81,8 @@ def _findings(findings: Findings, plots: Plots, limit: int, level: int) -> Eleme
         summary, lines = wording.describe_breakdown(findings.breakdown, names)
         parts += [element("p", "", summary), build_table("Why the service was slow", ("Cause", "Effect"), lines)]
     if findings.baseline:
-        title, outcomes = (
-            wording.describe_comparison(findings.baseline),
-            wording.list_outcomes(findings.baseline, names),
-        )
+        title = wording.describe_comparison(findings.baseline)
+        outcomes = wording.list_outcomes(findings.baseline, names)
         table = build_table(title, wording.OUTCOME_HEADERS, outcomes[:MAX_ROWS], len(outcomes))
         parts += [element(heading, "part", title), table]
     if findings.plan:
@@ -183,7 +182,8 @@ def _ranking(shown: Sequence[Finding], total: int, names: Names) -> Iterator[Ele
         for finding in shown
     ]
     headers = ("#Rank", "Victim", "Aggressor", "#Slowdown", "90 % interval", "#Tail", "#Time lost")
-    top, rest = rows[:_TOP_ROWS], rows[_TOP_ROWS:]
+    top = rows[:_TOP_ROWS]
+    rest = rows[_TOP_ROWS:]
     yield build_table("Noisy neighbours, ranked by the latency that they cost", headers, top, 0 if rest else total)
     if rest:
         summary = f"Findings {len(top) + 1} to {len(rows)}" + (f" of {total:,}" if total > len(rows) else "")

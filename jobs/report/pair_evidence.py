@@ -225,7 +225,8 @@ def _read_model_details(con: DuckDBPyConnection, cluster: str, model: str, pair:
     if not matching:
         return {}
     [saved] = matching
-    victim_filter, pair_filter = {"function": pair["victim"]}, {name: pair[name] for name in ("victim", "aggressor")}
+    victim_filter = {"function": pair["victim"]}
+    pair_filter = {name: pair[name] for name in ("victim", "aggressor")}
 
     def read_rows(name: str, filters: Mapping[str, str]) -> list[dict[str, Any]]:
         records: list[dict[str, Any]] = models.read_table(con, saved, name, filters).to_pylist()

@@ -34,7 +34,8 @@ Values = Sequence[float | None]
 
 def render_plot(plot: PairPlot, victim: str, aggressor: str) -> Element:
     """Return a figure with a legend, the signal by usage, and the timeline."""
-    signal, usage = _SIGNAL_NAMES[plot.signal], _USAGE_NAMES.get(plot.resource, "usage")
+    signal = _SIGNAL_NAMES[plot.signal]
+    usage = _USAGE_NAMES.get(plot.resource, "usage")
     has_elsewhere = any(value is not None for value in plot.timeline.elsewhere)
     legend = element(
         "figcaption",
@@ -58,11 +59,13 @@ def render_gain_plot(history: Sequence[GainPoint]) -> Element:
     Args:
         history: At least one point, oldest first.
     """
-    top, height = _SIGNAL_PANEL[0], sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
+    top = _SIGNAL_PANEL[0]
+    height = sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
     points = [(point.at.timestamp(), point.gain) for point in history]
     if points[0][0] == points[-1][0]:  # A band needs a width.
         points = [(points[-1][0] - 60, points[-1][1]), points[-1]]
-    first, last = points[0][0], points[-1][0]
+    first = points[0][0]
+    last = points[-1][0]
     ticks = _gain_ticks(history)
 
     def to_y(gain: float) -> float:
@@ -113,12 +116,14 @@ def _gain_ticks(history: Sequence[GainPoint]) -> list[float]:
 
 
 def _usage_chart(plot: PairPlot, description: str) -> Element:
-    top, height = _SIGNAL_PANEL[0], sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
+    top = _SIGNAL_PANEL[0]
+    height = sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
     widest = _axis_maximum([[level.usage for level in plot.levels]])
     highest = _axis_maximum([[value] for level in plot.levels for value in (*level.together, *level.elsewhere)])
     parts = []
     for share in (0, 0.5, 1):
-        x, y = f"{100 * share:g}%", round(top + height * (1 - share))
+        x = f"{100 * share:g}%"
+        y = round(top + height * (1 - share))
         parts += [
             element("line", "grid", x1=0, x2="100%", y1=y, y2=y),
             element("text", "value", _signal_format(plot.signal)(share * highest) if share else "0", x=-6, y=y + 4),
@@ -155,7 +160,8 @@ def _signal_format(signal: str) -> Callable[[float], str]:
 
 def _timeline_chart(plot: PairPlot, description: str) -> Element:
     series = plot.timeline
-    first, last = series.times[0], series.times[-1]
+    first = series.times[0]
+    last = series.times[-1]
     signals = {"elsewhere": series.elsewhere, "together": series.together}
     return element(
         "svg",
@@ -179,7 +185,8 @@ def _busy_bands(series: Series) -> Iterator[Element]:
     margin = _WIDTH / len(busy) / 2
     for run in _runs(series, busy, 1.0, 1):
         left, right = (100 * x / _WIDTH for x in (max(0.0, run[0][0] - margin), min(_WIDTH, run[-1][0] + margin)))
-        top, height = _SIGNAL_PANEL[0], sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
+        top = _SIGNAL_PANEL[0]
+        height = sum(_USAGE_PANEL) - _SIGNAL_PANEL[0]
         yield element("rect", "busy", x=f"{left:.1f}%", width=f"{right - left:.1f}%", y=top, height=height)
 
 
@@ -212,7 +219,8 @@ def _panel(
 
 def _runs(series: Series, values: Values, maximum: float, height: int) -> Iterator[list[tuple[float, float]]]:
     """Yield the coordinates of each stretch of consecutive values. Values above the axis are drawn at its top."""
-    first, span = series.times[0], series.times[-1] - series.times[0]
+    first = series.times[0]
+    span = series.times[-1] - series.times[0]
     run: list[tuple[float, float]] = []
     previous = first
     for time, value in zip(series.times, values, strict=True):
@@ -261,7 +269,8 @@ def _time_axis(first: float, last: float) -> Iterator[Element]:
     step = next((step for step in _TIME_STEPS_S if span / step <= _MAX_TIME_LABELS), days)
     for number, seconds in enumerate(range(math.ceil(first / step) * step, math.floor(last) + 1, step)):
         at = datetime.fromtimestamp(seconds, UTC)
-        day, clock = f"{at:%b} {at.day}", f"{at:%H:%M:%S}" if step < 60 else f"{at:%H:%M}"
+        day = f"{at:%b} {at.day}"
+        clock = f"{at:%H:%M:%S}" if step < 60 else f"{at:%H:%M}"
         label = day if seconds % 86_400 == 0 else f"{day} {clock}" if number == 0 else clock
         x = f"{100 * (seconds - first) / span:.2f}%"
         yield element("line", "grid", x1=x, x2=x, y1=_SIGNAL_PANEL[0], y2=sum(_USAGE_PANEL) + 4)

@@ -51,7 +51,8 @@ def evaluate_manifest(
     """
     manifest = source.manifest if isinstance(source, PodInput) else source
     record = objects.pod_from_mapping(manifest.pod)
-    labels, prefix = policy.function_labels, policy.label_prefix
+    labels = policy.function_labels
+    prefix = policy.label_prefix
     view = load_view(
         snapshot, cluster, at, function_labels=labels, label_prefix=prefix, overwritten=policy.overwrites_labels
     )

@@ -18,7 +18,8 @@ from jobs.report import wording
 from jobs.runtime.json_conversion import escape_unprintable
 
 DEFAULT_LIMIT: Final = 10
-_MIN_WIDTH, _MAX_WIDTH = 72, 100
+_MIN_WIDTH = 72
+_MAX_WIDTH = 100
 _MAX_NAMES: Final = 5
 #: A longer command is left to --patches and the other formats.
 _MAX_COMMAND_LENGTH: Final = 160
@@ -152,7 +153,8 @@ def _other_causes(causes: Sequence[Finding], names: Names, limit: int) -> list[t
         by_cause.setdefault(finding.cause, []).append(finding)
     rows: list[tuple[str, str]] = []
     for cause, group in by_cause.items():
-        label, shown = cause.replace("_", " ").replace("cpu", "CPU"), max(1, limit // 3)
+        label = cause.replace("_", " ").replace("cpu", "CPU")
+        shown = max(1, limit // 3)
         entries = [
             (f"{wording.format_slowdown(finding)}: " if finding.slowdown else "")
             + wording.describe_other_cause(finding, names)

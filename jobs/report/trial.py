@@ -22,7 +22,8 @@ def format_trial_status(status: TrialStatus, now: datetime) -> str:
 
 
 def _paragraphs(status: TrialStatus, now: datetime) -> Iterator[list[str]]:
-    trial, result = status.trial, status.result
+    trial = status.trial
+    result = status.result
     yield [
         wrap_text(trial_wording.format_title(trial)),
         wrap_text(trial_wording.describe_setup(trial)),

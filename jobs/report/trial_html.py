@@ -32,7 +32,8 @@ def _trials(statuses: Iterable[TrialStatus], now: datetime, level: int) -> Eleme
 
 
 def _card(status: TrialStatus, now: datetime, level: int) -> Iterator[Element]:
-    trial, result = status.trial, status.result
+    trial = status.trial
+    result = status.result
     yield element(f"h{level}", "", trial_wording.format_title(trial))
     yield element("p", "quiet", trial_wording.describe_setup(trial))
     if trial.state == "halted":

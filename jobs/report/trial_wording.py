@@ -68,7 +68,8 @@ def describe_halt(trial: Trial) -> str:
 
 def describe_verdict(status: TrialStatus) -> str:
     """State the verdict in one sentence, without claiming more than the trial's design can show."""
-    trial, result = status.trial, status.result
+    trial = status.trial
+    result = status.result
     if result is None or result.verdict == "none":
         return "No verdict yet." if trial.state == "running" else "No verdict."
     if result.verdict == "pending":
@@ -104,7 +105,8 @@ def describe_comparison(trial: Trial) -> str:
 
 def list_facts(status: TrialStatus, now: datetime) -> Iterator[tuple[str, str]]:
     """Yield the measurements of a trial as pairs of a label and a text."""
-    trial, result = status.trial, status.result
+    trial = status.trial
+    result = status.result
     if result is not None:
         if result.gain is not None:
             unit = "period" if trial.design == "switchback" else "pod"
@@ -130,7 +132,8 @@ def list_facts(status: TrialStatus, now: datetime) -> Iterator[tuple[str, str]]:
 
 def build_arm_table(trial: Trial, result: TrialResult) -> TextTable:
     """Build the table of the size and the cost of each arm."""
-    advised, held_out = _describe_arm(result.advised), _describe_arm(result.held_out)
+    advised = _describe_arm(result.advised)
+    held_out = _describe_arm(result.held_out)
     note = "Nodes used grows with the size of an arm, so a hold-out cannot show whether advice needs more."
     if trial.design == "switchback":
         note = "Nodes used is the mean number of nodes in use during the arm's periods."
@@ -140,7 +143,8 @@ def build_arm_table(trial: Trial, result: TrialResult) -> TextTable:
 
 def build_history_table(trial: Trial, result: TrialResult) -> TextTable:
     """Build a short table of the gain over time. It includes the first and the latest estimate."""
-    last, steps = len(result.history) - 1, _MAX_HISTORY_ROWS - 1
+    last = len(result.history) - 1
+    steps = _MAX_HISTORY_ROWS - 1
     indices = sorted({round(last * step / steps) for step in range(steps + 1)}) if result.history else []
     rows: list[tuple[str, ...]] = [
         (

@@ -182,7 +182,8 @@ def format_interval(finding: Finding) -> str:
 
 def format_period(since: datetime, until: datetime) -> str:
     """Format a period in UTC, with its length."""
-    since, until = since.astimezone(UTC), until.astimezone(UTC)
+    since = since.astimezone(UTC)
+    until = until.astimezone(UTC)
     end = f"{until:%H:%M}" if since.date() == until.date() else format_minute(until)
     return f"{format_minute(since)} to {end} UTC ({format_duration((until - since).total_seconds())})"
 

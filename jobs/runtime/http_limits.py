@@ -162,7 +162,8 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def on_message_complete(self) -> None:
         """Stop the request timeout, because the whole request has arrived."""
-        self._request_started, self._buffered = None, 0
+        self._request_started = None
+        self._buffered = 0
         super().on_message_complete()
 
     def send_400_response(self, msg: str) -> None:
@@ -180,7 +181,8 @@ class BoundedProtocol(HttpToolsProtocol):
     def _check_incomplete_request(self, size: int) -> None:
         if self._counted_headers is not self.headers:
             # Skip the first read, because part of it may belong to the previous request.
-            self._counted_headers, self._received = self.headers, 0
+            self._counted_headers = self.headers
+            self._received = 0
         else:
             self._received += size
         if self._headers_complete:

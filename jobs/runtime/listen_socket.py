@@ -8,7 +8,8 @@ from typing import Final
 from jobs.config import ServeSettings
 from pipeline.errors import BadInput
 
-_TLS_PORT, _PLAIN_PORT = 8443, 8080
+_TLS_PORT = 8443
+_PLAIN_PORT = 8080
 _BACKLOG: Final = 2048
 
 

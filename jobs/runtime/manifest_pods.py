@@ -32,7 +32,8 @@ class Manifest:
 
 def find_template_path(document: Mapping[str, Any]) -> tuple[str, ...] | None:
     """Return the key path of a workload's pod template, or None if the object is not a workload."""
-    group, kind = str(document.get("apiVersion")).partition("/")[0], str(document.get("kind"))
+    group = str(document.get("apiVersion")).partition("/")[0]
+    kind = str(document.get("kind"))
     return ("spec", "template") if (group, kind) in _CUSTOM_WORKLOADS else POD_TEMPLATE_PATHS.get(kind)
 
 
@@ -79,7 +80,8 @@ def _extract_pods(file: Path, document: object) -> Iterator[Manifest]:
         for item in document["items"]:
             yield from _extract_pods(file, item)
         return
-    spec, request = document.get("spec"), document.get("request")
+    spec = document.get("spec")
+    request = document.get("request")
     if kind is None and isinstance(spec, Mapping) and isinstance(spec.get("containers"), list):
         kind = "Pod"  # The API server omits the kind of list items.
     if kind == "AdmissionReview" and isinstance(request, Mapping):
@@ -101,7 +103,8 @@ def _extract_pods(file: Path, document: object) -> Iterator[Manifest]:
 def _build_manifest(
     file: Path, document: Mapping[str, Any], kind: str, path: tuple[str, ...], pod: Mapping[str, Any]
 ) -> Manifest:
-    outer, inner = document.get("metadata") or {}, pod.get("metadata") or {}
+    outer = document.get("metadata") or {}
+    inner = pod.get("metadata") or {}
     for where, metadata in (("metadata", outer), ("template.metadata", inner)):
         if not isinstance(metadata, Mapping):
             raise BadInput(f"{file}: {where}: not a mapping")

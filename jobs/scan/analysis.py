@@ -84,7 +84,9 @@ def run_scan(
 
 
 def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) -> ScanResult:
-    store, cluster, notes = history.store, history.cluster, list(history.notes)
+    store = history.store
+    cluster = history.cluster
+    notes = list(history.notes)
     length = history.until - history.since
     newest = store.read(lambda con: window_queries.choose_period(con, cluster, history.until, length, _MAX_WINDOWS))
     if newest is None:
@@ -111,7 +113,8 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
         namespace = workload.partition("/")[0]
         return history.workload in (None, workload) and (not options.namespaces or namespace in options.namespaces)
 
-    pairs, workloads = to_frame(analysis.pairs), to_frame(analysis.workload_assessments)
+    pairs = to_frame(analysis.pairs)
+    workloads = to_frame(analysis.workload_assessments)
     findings = build_findings(
         pairs,
         workloads,
@@ -129,7 +132,8 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
 
 def _fit_days(history: ScanHistory, processes: bool, progress: Progress) -> list[SliceEstimates]:
     """Return the estimates of each day, from the cache if its windows have not changed."""
-    store, cluster = history.store, history.cluster
+    store = history.store
+    cluster = history.cluster
     plan = store.read(
         lambda con: window_slices.plan_slices(con, cluster, history.until, sliding=True, day_start=history.day_start)
     )

@@ -48,9 +48,11 @@ def add_coverage(findings: Findings, history: ScanHistory, assessments: pd.DataF
     ]
     step = max(_list_steps(sorted(services), not_assessed, history), key=lambda step: step[0])
     share = float(assessed["requests"].sum() / requests) if requests else None
-    steps, notes = [step[1]] if step[0] else [], history.store.read(lambda con: _check_length(con, history, services))
+    steps = [step[1]] if step[0] else []
+    notes = history.store.read(lambda con: _check_length(con, history, services))
     if not findings.findings:
-        steps, notes = notes + steps, []
+        steps = notes + steps
+        notes = []
     return msgspec.structs.replace(
         findings,
         coverage=Coverage(len(services), len(assessed), share, " ".join(steps)),

@@ -80,8 +80,10 @@ def list_candidates(list_objects: ListObjects) -> Iterator[Candidate]:
             service = msgspec.json.decode(item, type=_Service)
         except JSON_ERRORS:
             continue
-        meta, ports = service.metadata, (service.spec or _Spec()).ports
-        name, labels = meta.name or "", meta.labels or {}
+        meta = service.metadata
+        ports = (service.spec or _Spec()).ports
+        name = meta.name or ""
+        labels = meta.labels or {}
         if not ports or _OTHER_COMPONENTS.search(name):
             continue
         names = (name, labels.get("app.kubernetes.io/name", ""), labels.get("app", ""))

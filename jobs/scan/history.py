@@ -217,8 +217,10 @@ def open_history(
     now = now or datetime.now(UTC)
     queries = _validate(options)
     end = min(options.until or now, now - SCRAPE_DELAY)
-    since, until = min(options.until or now, now).timestamp() - round(options.days * 86_400), end.timestamp()
-    headers, notes = _parse_headers(options), list[str]()
+    since = min(options.until or now, now).timestamp() - round(options.days * 86_400)
+    until = end.timestamp()
+    headers = _parse_headers(options)
+    notes = list[str]()
     if options.url is None:
         try:
             kubernetes = _connect_kubernetes(options)
@@ -247,7 +249,8 @@ def open_history(
     identity = (_CACHE_VERSION, client.url, options.username, sorted(headers.items()), queries, options.workload)
     key = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
     with closing(client), _lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
-        view, workload = _read_cluster(options, now), None
+        view = _read_cluster(options, now)
+        workload = None
         survey_period = lru_cache(partial(survey_server, client, options=queries))
         try:
             if options.workload is not None:
@@ -276,7 +279,9 @@ def _locate(
     source: MetricsSource, name: str, survey: Survey, queries: QueryOptions, view: _ClusterView
 ) -> tuple[str, QueryOptions]:
     """Return a workload's full name and the options that select its nodes. Raises `BadInput` if it is unknown."""
-    grid, wanted, known = Grid.within(survey.since, survey.until, 60), name.lower(), KnownCluster(view.objects)
+    grid = Grid.within(survey.since, survey.until, 60)
+    wanted = name.lower()
+    known = KnownCluster(view.objects)
     located = locate_workloads(source, grid, survey, queries, known, wanted.partition("/")[0])
     matches = [key for key in sorted(located) if wanted in (key, "/".join(key.split("/")[::2]))]
     if len(matches) == 1:
@@ -426,7 +431,10 @@ class _Cache:
         now: datetime,
     ) -> None:
         self._survey_period = survey_period
-        self._directory, self._source, self._queries, self._now = directory, source, queries, now
+        self._directory = directory
+        self._source = source
+        self._queries = queries
+        self._now = now
         self._store = Store(directory / "history.duckdb")
         self._state_file = directory / "state.json"
         self._state = _CacheState(0, 0, 0, 0, 0.0)
@@ -451,7 +459,8 @@ class _Cache:
         seconds = choose_window_length(survey.pod_seconds, survey.resolution_s, survey.samples_per_pod_second)
         grid = Grid.within(since, until, seconds)
         self._state = _CacheState(seconds, grid.start, grid.start, survey.resolution_s, survey.samples_per_pod_second)
-        self._state.nodes, self._state.day_start_s = self._queries.nodes, grid.start % 86_400
+        self._state.nodes = self._queries.nodes
+        self._state.day_start_s = grid.start % 86_400
         return [(grid, survey)]
 
     def confirm_guesses(self, objects: workloads.ClusterObjects) -> bool:
@@ -471,7 +480,8 @@ class _Cache:
         listed = {name: pod.workload.key for name, pod in objects.pods.items()}
         owners = map_guesses_to_owners(self._confirmed | listed)
         for pod, guess in cached.items():
-            name, current = "/".join(pod), objects.pods.get(pod)
+            name = "/".join(pod)
+            current = objects.pods.get(pod)
             is_wrong = guess != current.workload.key if current else guess in owners and guess not in existing
             if name in state.guessed_pods and is_wrong:
                 return False
@@ -515,17 +525,16 @@ class _Cache:
 
     def fill(self, grids: Sequence[tuple[Grid, Survey]], view: _ClusterView, progress: Progress) -> None:
         """Read the missing parts. An interrupted scan resumes after the last part that was stored."""
-        state, store = self._state, self._store
+        state = self._state
+        store = self._store
         if view.nodes is not None:
             self._ingest(view.nodes)
         known = store.read(lambda con: read_known_cluster(con, CLUSTER, to_datetime(state.since), view.objects))
         known = replace(known, pod_workloads={**self._confirmed, **known.pod_workloads})
         sources = store.read(lambda con: collected_windows.read_latency_sources(con, CLUSTER))
         complete_until = (self._now.timestamp() - _LATE_SAMPLES_S) // state.window_s * state.window_s
-        done, total = (
-            0,
-            sum(part.end - part.start for grid, survey in grids for part in survey.split_for_queries(grid)),
-        )
+        done = 0
+        total = sum(part.end - part.start for grid, survey in grids for part in survey.split_for_queries(grid))
         progress(done, total)
         for grid, survey in grids:
             state.timers |= _find_timers(self._source, survey, self._queries.match)
@@ -557,7 +566,8 @@ class _Cache:
             current_nodes = {pod.node for pod in view.objects.pods.values()}
             if summary.nodes.isdisjoint(current_nodes):
                 view = _ClusterView(problem="the kubeconfig leads to a cluster with other pods and nodes")
-        first, last = summary.first or since, summary.last or until
+        first = summary.first or since
+        last = summary.last or until
         notes = list(_list_notes(summary, self._state, view, (since, until), namespaces))
         absent = [family.name for family in self._queries.families if family.name not in self._state.found_families]
         sources = self._store.read(lambda con: collected_windows.read_latency_sources(con, CLUSTER))
@@ -635,7 +645,8 @@ def _summarise(con: DuckDBPyConnection) -> _Summary:
     rows = con.execute(
         "SELECT pod, workload, node, max(requests) > 0 FROM windows GROUP BY ALL ORDER BY ALL"
     ).fetchall()
-    pods, node_names = {pod: workload for pod, workload, *_ in rows}, frozenset(node for _, _, node, _ in rows)
+    pods = {pod: workload for pod, workload, *_ in rows}
+    node_names = frozenset(node for _, _, node, _ in rows)
     serving = frozenset(workload for _, workload, _, has_requests in rows if has_requests)
     return _Summary(windows, periods, first, last, has_pressure, has_disk, pods, node_names, serving)
 
@@ -662,7 +673,8 @@ def _list_notes(
         yield f"No latency metric was found. {consequence} Name a histogram of your own with --latency-metric."
     for family in sorted(state.unmatched_families):
         yield f"The latency metric {family} was not used, because its series have no labels that name a running pod."
-    observed, requested = summary.periods * state.window_s, period[1] - period[0]
+    observed = summary.periods * state.window_s
+    requested = period[1] - period[0]
     if observed < 0.9 * requested - 2 * state.window_s:
         yield (
             f"Prometheus has data for {_format_span(observed)} of the {_format_span(requested)} requested. Small or"

@@ -36,7 +36,9 @@ def add_remedies(findings: Findings, windows: pa.Table, history: ScanHistory, ba
     Raises:
         BadInput: If the baseline belongs to another cluster, or is not older than the end of the period.
     """
-    findings, cluster, notes = add_measurements(replace(findings, source=history.source), windows), None, []
+    findings = add_measurements(replace(findings, source=history.source), windows)
+    cluster = None
+    notes = []
     if findings.findings or findings.other_causes or baseline:
         try:
             cluster = Cluster.load(history.read_state())

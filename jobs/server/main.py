@@ -240,7 +240,8 @@ class Worker:
         ]
 
     def _feature_routers(self, advisor: Advisor, counters: ServerCounters) -> list[Router]:
-        disks, cache = self._settings.disks, self.disk_cache
+        disks = self._settings.disks
+        cache = self.disk_cache
         reserving_planner = None
         if cache is not None and disks.reserve:
             reserving_planner = ReservingPlanner(cache.client, cache.inventory_for, symmetric=disks.symmetric)
@@ -271,7 +272,8 @@ class Worker:
         return watched + self._host_jobs.changes + self.assumed_pods.changes
 
     def _watch_statuses(self) -> list[WatchStatus]:
-        now, cluster = time.time(), self._served.name
+        now = time.time()
+        cluster = self._served.name
         return [
             WatchStatus(cluster, resource, None if age is None else now - age, cache.list_counts[resource], use=use)
             for use, cache in (("answers", self.cluster_cache), ("disks", self.disk_cache))

@@ -27,7 +27,8 @@ def owned_labels(job: str) -> dict[str, str]:
 
 def owner_reference(owner: Mapping[str, Any], kind: str) -> Json:
     """Return the owner reference that makes Kubernetes delete an object together with `owner`."""
-    name, uid = owner["metadata"]["name"], owner["metadata"]["uid"]
+    name = owner["metadata"]["name"]
+    uid = owner["metadata"]["uid"]
     return {"apiVersion": API_VERSION, "kind": kind, "name": name, "uid": uid, "controller": True}
 
 
@@ -112,7 +113,8 @@ def put_object(client: KubernetesClient, resource: Resource, manifest: Json) -> 
 
 def _put_once(client: KubernetesClient, resource: Resource, manifest: Json) -> Json:
     desired = msgspec.json.decode(msgspec.json.encode(manifest))
-    namespace, name = desired["metadata"]["namespace"], desired["metadata"]["name"]
+    namespace = desired["metadata"]["namespace"]
+    name = desired["metadata"]["name"]
     existing = get_object(client, resource, namespace, name)
     if existing is None:
         return write_object(client, "POST", resource.path(namespace), desired)

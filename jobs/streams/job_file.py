@@ -96,7 +96,8 @@ def parse_host_constraints(document: Mapping[str, Any], source: str) -> Job:
 
 def parse_resource(resource: Mapping[str, Any]) -> JobDefinition:
     """Parse a Job resource. Its spec cannot override its name or namespace."""
-    name, namespace = resource["metadata"]["name"], resource["metadata"]["namespace"]
+    name = resource["metadata"]["name"]
+    namespace = resource["metadata"]["namespace"]
     return parse_definition({**resource["spec"], "job": name, "namespace": namespace}, f"job {name}")
 
 

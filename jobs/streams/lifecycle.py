@@ -158,7 +158,8 @@ def submit(
 
 def _record_rejection(client: KubernetesClient, job: Json, problems: list[Conflict], now: datetime) -> None:
     """Create a ``SubmissionFailed`` Event about a Job resource, which need not exist."""
-    metadata, timestamp = job["metadata"], now.strftime("%Y-%m-%dT%H:%M:%SZ")
+    metadata = job["metadata"]
+    timestamp = now.strftime("%Y-%m-%dT%H:%M:%SZ")
     text = "; ".join(f"{problem.conflict}: {problem.message}" for problem in problems)
     identity = {key: metadata[key] for key in ("name", "namespace", "uid") if key in metadata}
     event = {
@@ -285,7 +286,8 @@ def _launch_pods(
     options: Options,
 ) -> int:
     """Give each PE the planned manifest, launch those without a usable pod, and return their number."""
-    job, manifests = definition.job, evaluation.pods_by_pe
+    job = definition.job
+    manifests = evaluation.pods_by_pe
     assert evaluation.plan is not None
     order = [int(pe) for pe in evaluation.plan.creation_order]
     elements = processing_elements.list_elements(client, job.namespace, job.name)
@@ -347,7 +349,8 @@ def reconcile(
 def _reconcile_job(client: KubernetesClient, resource: Json, options: Options) -> Iterator[ReconcileResult]:
     """Yield the result of reconciling a job, or nothing if it has been cancelled."""
     definition = parse_resource(resource)
-    name, namespace = definition.job.name, definition.job.namespace
+    name = definition.job.name
+    namespace = definition.job.namespace
     if definition.problems:
         raise BadInput(definition.problems[0].message)
     if get_object(client, api_paths.STREAM_JOBS, namespace, name) is None:

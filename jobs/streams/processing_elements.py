@@ -137,7 +137,9 @@ def launch(client: KubernetesClient, element: Element) -> None:
         BadInput: If the stored manifest, which a tenant can edit, is not that of a restricted pod.
     """
     assert element.manifest is not None
-    manifest, count, resource = restrict_pod(element.manifest), element.launch + 1, element.resource
+    manifest = restrict_pod(element.manifest)
+    count = element.launch + 1
+    resource = element.resource
     metadata = manifest["metadata"]
     metadata["name"] += "" if count == 1 else f"-r{count}"
     metadata["namespace"] = resource["metadata"]["namespace"]

@@ -55,7 +55,9 @@ class JobStatus:
 
 def read_status(client: KubernetesClient, resource: Mapping[str, Any], now: datetime) -> JobStatus:
     """Read the state of the job that a Job resource describes, from its PEs, pods, nodes, regions and Lease."""
-    name, namespace, spec = resource["metadata"]["name"], resource["metadata"]["namespace"], resource["spec"]
+    name = resource["metadata"]["name"]
+    namespace = resource["metadata"]["namespace"]
+    spec = resource["spec"]
     selector = f"{kubernetes_resources.JOB_LABEL}={name}"
     elements = list_elements(client, namespace, name)
     regions = list_objects(client, api_paths.REGIONS, namespace, label_selector=selector)
@@ -89,7 +91,9 @@ def _describe_pe(pe: int, element: Element | None, ready: Mapping[str, bool], *,
     if pod is None:
         return PeStatus(pe, launch=element.launch, why="its pod is missing; run colocate streams reconcile")
     status = pod.get("status") or {}
-    node, phase, why = pod["spec"].get("nodeName", ""), status.get("phase", "Pending"), ""
+    node = pod["spec"].get("nodeName", "")
+    phase = status.get("phase", "Pending")
+    why = ""
     waiting = [
         state["waiting"].get("reason", "waiting")
         for container in status.get("containerStatuses") or ()
@@ -120,7 +124,8 @@ def _operator_problem(client: KubernetesClient, job: str, namespace: str, now: d
 
 
 def _describe_region(resource: Mapping[str, Any], pes: Mapping[int, PeStatus], operator_problem: str) -> RegionStatus:
-    spec, status = resource["spec"], resource.get("status") or {}
+    spec = resource["spec"]
+    status = resource.get("status") or {}
     state = status.get("state", "")
     unhealthy = [f"PE {pe}: {pes[pe].why}" for pe in spec["pesInRegion"] if pes[pe].why]
     reasons = [*filter(None, [operator_problem]), *unhealthy[:_MAX_LISTED_PES]]

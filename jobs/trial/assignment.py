@@ -49,10 +49,12 @@ def period_number(trial: Trial, at: datetime) -> int:
 def draw_enrolment(stored: StoredTrial, request_uid: str, at: datetime) -> Enrolment:
     """Draw the arm of a pod: from its admission request in a hold-out, or from the time in a switchback."""
     trial = stored.trial
-    share, unit = trial.holdout_share, request_uid
+    share = trial.holdout_share
+    unit = request_uid
     if trial.design == "switchback":
         period = period_number(trial, at)
-        share, unit = next((earlier for earlier, end in stored.earlier_shares if period < end), share), str(period)
+        share = next((earlier for earlier, end in stored.earlier_shares if period < end), share)
+        unit = str(period)
     uniform = int.from_bytes(_keyed_hash(stored, "arm", unit)[:8]) / 2**64
     return Enrolment(trial.id, request_uid, "held-out" if uniform < share else "advised", share)
 

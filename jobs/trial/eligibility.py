@@ -73,7 +73,8 @@ def check_eligibility(settings: Settings, trial: Trial, now: datetime) -> Eligib
 
 def _check_scope(settings: Settings, snapshot: Snapshot, trial: Trial) -> Eligibility:
     tables = select_cluster(snapshot, trial.cluster)
-    workloads, pairs = read_workloads(tables), _list_confident_pairs(tables["pairs"], settings)
+    workloads = read_workloads(tables)
+    pairs = _list_confident_pairs(tables["pairs"], settings)
     function_namespaces = _find_function_namespaces(tables["placements"])
 
     def namespaces_of(name: str) -> Collection[str]:

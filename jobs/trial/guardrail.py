@@ -69,7 +69,8 @@ def _analyze(settings: Settings, store: Store, control: ControlStore, trial: Tri
     from featurestore.trial.analysis import analyze_trial, find_harmed_namespaces
     from jobs.trial.eligibility import check_eligibility
 
-    api_settings, prefix = _find_api_settings(settings, trial), settings.advice.label_prefix
+    api_settings = _find_api_settings(settings, trial)
+    prefix = settings.advice.label_prefix
     analyze = partial(analyze_trial, store, trial, now, label_prefix=prefix, confirmed_only=api_settings is not None)
     try:
         if api_settings is not None and trial.state != "halted":
@@ -121,7 +122,8 @@ def _halt_namespace(store: Store, control: ControlStore, trial: Trial, namespace
 
 def _is_final(status: TrialStatus) -> bool:
     """Return whether the result includes the last enrolled pod. A later analysis would only lose expired data."""
-    trial, result = status.trial, status.result
+    trial = status.trial
+    result = status.result
     if trial.ended is None or result is None:
         return False
     return (result.at - trial.ended - MAX_SCHEDULING_DELAY).total_seconds() > trial.follow_up_s

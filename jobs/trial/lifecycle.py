@@ -200,7 +200,8 @@ def _require_same_design(
 
 
 def _change_share(stored: StoredTrial, share: float, now: datetime) -> StoredTrial:
-    trial, earlier_shares = stored.trial, stored.earlier_shares
+    trial = stored.trial
+    earlier_shares = stored.earlier_shares
     if trial.design == "switchback" and share != trial.holdout_share:
         earlier_shares += ((trial.holdout_share, period_number(trial, now + _REPLICATION_TIME) + 1),)
     return structs.replace(stored, trial=structs.replace(trial, holdout_share=share), earlier_shares=earlier_shares)

@@ -87,7 +87,8 @@ class HttpWatchStream:
     """A `WatchStream` over an HTTP response. Iterating raises `TemporaryError` if the watch fails."""
 
     def __init__(self, response: urllib3.BaseHTTPResponse, target: str) -> None:
-        self._response, self._target = response, target
+        self._response = response
+        self._target = target
         self._closed = False
 
     def __iter__(self) -> Iterator[WatchEvent]:
@@ -179,7 +180,8 @@ class KubernetesClient:
         attempts: int = MAX_ATTEMPTS,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        self._kubeconfig, self._context = kubeconfig, context
+        self._kubeconfig = kubeconfig
+        self._context = context
         self._page_size = page
         self._timeout = timeout.total_seconds()
         self._retry = retry_request(self._timeout, attempts, sleep)
@@ -371,7 +373,8 @@ class KubernetesClient:
 
     def _read_error_body(self, response: urllib3.BaseHTTPResponse) -> bytes:
         """Read as much of an error response as the time and size limits allow."""
-        deadline, body = time.monotonic() + self._timeout, b""
+        deadline = time.monotonic() + self._timeout
+        body = b""
         while (
             len(body) < _MAX_ERROR_BYTES and time.monotonic() < deadline and (chunk := response.read1(_CHUNK_BYTES))
         ):
@@ -382,7 +385,8 @@ class KubernetesClient:
         self, response: urllib3.BaseHTTPResponse, path: str, credentials: dict[str, str]
     ) -> SourceError:
         """Build the error for a failure status, including the server's redacted message."""
-        body, detail = b"", ""
+        body = b""
+        detail = ""
         with suppress(transport.HTTPError, OSError, *JSON_ERRORS):
             body = self._read_error_body(response)
             detail = _STATUS_DECODER.decode(body).message or ""
@@ -424,7 +428,9 @@ def _limit_depth(body: bytes) -> bytes:
             if body.startswith(b"{"):
                 msgspec.json.decode(b"[" * _SPARE_DEPTH + body + b"]" * _SPARE_DEPTH, type=msgspec.Raw)
         return body
-    parts, start, depth = [], 0, 0
+    parts = []
+    start = 0
+    depth = 0
     for token in _STRING_OR_BRACKET.finditer(body):
         if token[0] in b"[{":
             if depth == _MAX_DEPTH:

@@ -42,8 +42,12 @@ class Lease:
         seconds: float = 15.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._api, self._namespace, self._name, self._identity = api, namespace, name, identity
-        self._seconds, self._clock = seconds, clock
+        self._api = api
+        self._namespace = namespace
+        self._name = name
+        self._identity = identity
+        self._seconds = seconds
+        self._clock = clock
         self._valid_until = float("-inf")
         self._last_change: tuple[object, float] = (None, 0.0)
         self._stop = threading.Event()
@@ -95,7 +99,8 @@ class Lease:
                 self._create()
             else:
                 spec = lease["spec"]
-                holder, ours = spec.get("holderIdentity") or "", spec.get("holderIdentity") == self._identity
+                holder = spec.get("holderIdentity") or ""
+                ours = spec.get("holderIdentity") == self._identity
                 revision = (holder, spec.get("renewTime"), lease["metadata"].get("resourceVersion"))
                 if revision != self._last_change[0]:
                     self._last_change = revision, started

@@ -152,7 +152,8 @@ class OpenWhiskClient:
         page falls within one millisecond. Only an empty page ends the download, because a server may return fewer
         records than requested.
         """
-        first, upto = _ceil_epoch_ms(since), _ceil_epoch_ms(until) - 1
+        first = _ceil_epoch_ms(since)
+        upto = _ceil_epoch_ms(until) - 1
         skip = 0
         previous_ids: set[str] = set()
         while upto >= first:
@@ -160,7 +161,8 @@ class OpenWhiskClient:
             if not headers:
                 if not skip:
                     return
-                upto, skip = upto - 1, 0
+                upto = upto - 1
+                skip = 0
                 continue
             starts = [header.start for header in headers if header.start is not None]
             if not starts:

@@ -202,7 +202,8 @@ class PrometheusClient:
         """Query a closed range, and halve the size of the requests whenever their size makes them fail."""
 
         def query(steps: int) -> list[Series]:
-            last, seconds = start + (steps - 1) * step, str(int(step.total_seconds()))
+            last = start + (steps - 1) * step
+            seconds = str(int(step.total_seconds()))
             return self._run_query(lambda: self._connect.custom_query_range(promql, start, last, seconds))
 
         while start <= end:
@@ -213,7 +214,8 @@ class PrometheusClient:
                 if steps == 1 or error.reason not in _SPLIT_REASONS:
                     raise
                 yield from self._retry_if_asked(query, 1)
-                self._max_steps[promql], steps = steps // 2, 1
+                self._max_steps[promql] = steps // 2
+                steps = 1
             start += steps * step
 
     def instant(self, promql: str, at: datetime | None = None) -> list[Series]:
@@ -243,7 +245,8 @@ class PrometheusClient:
 
     def pop_rejections(self) -> tuple[Rejection, ...]:
         """Return and clear the list of unsupported time series (native histograms) that queries have skipped."""
-        rejections, self._rejections = tuple(self._rejections), []
+        rejections = tuple(self._rejections)
+        self._rejections = []
         return rejections
 
     def close(self) -> None:
@@ -427,7 +430,8 @@ def _build_series(labelled: Sequence[Mapping[str, str]], sampled: Sequence[Seque
     """Build the series as slices of one array of times and one of values, which is faster for many short series."""
     times = np.array([float(time) for samples in sampled for time, _ in samples])
     values = np.array([float(value) for samples in sampled for _, value in samples])
-    series, first = [], 0
+    series = []
+    first = 0
     for labels, samples in zip(labelled, sampled, strict=True):
         last = first + len(samples)
         series.append(Series(labels, times[first:last], values[first:last]))
@@ -471,7 +475,8 @@ def _merge_group(labels: Mapping[str, str], members: list[tuple[list[str], Serie
     values = np.concatenate([member.values for _, member in members])
     preference = np.concatenate([np.full(len(member.times), ranks[tuple(rank)]) for rank, member in members])
     order = np.lexsort((preference, ~np.isfinite(values), times))
-    times, values = times[order], values[order]
+    times = times[order]
+    values = values[order]
     first = np.ones(len(times), dtype=np.bool_)
     first[1:] = times[1:] != times[:-1]
     return Series(labels, times[first], values[first])

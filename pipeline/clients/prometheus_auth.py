@@ -51,13 +51,17 @@ class Credentials(requests.auth.AuthBase):
         user: tuple[str, str] | None,
         cloud: CloudAuth | None,
     ) -> None:
-        self._url, self._token, self._token_file, self._file_token = url, token, token_file, ""
+        self._url = url
+        self._token = token
+        self._token_file = token_file
+        self._file_token = ""
         self._basic = requests.auth.HTTPBasicAuth(*(part.encode() for part in user)) if user else None
         self._is_anonymous = not (token or token_file or user or cloud)
         if self._is_anonymous:
             host = urlsplit(url).hostname or ""
             cloud = next((name for name, pattern in _CLOUD_HOSTS.items() if pattern.fullmatch(host)), None)
-        self._cloud, self._sign = cloud, None if cloud is None else _SIGNERS[cloud](url)
+        self._cloud = cloud
+        self._sign = None if cloud is None else _SIGNERS[cloud](url)
 
     def __call__(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
         """Add the credentials to a request. Raises `PermanentError` if they cannot be obtained."""
@@ -129,7 +133,8 @@ def _sign_for_aws(url: str) -> _Signer:
         _import_extra(f"botocore.{name}", "aws", url, "SigV4 signatures")
         for name in ("session", "auth", "awsrequest")
     )
-    session, host = sessions.Session(), _AWS_HOST.fullmatch(urlsplit(url).hostname or "")
+    session = sessions.Session()
+    host = _AWS_HOST.fullmatch(urlsplit(url).hostname or "")
 
     def sign(request: requests.PreparedRequest) -> None:
         region = host[1] if host else os.environ.get("AWS_REGION") or session.get_config_variable("region")

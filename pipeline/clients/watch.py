@@ -128,12 +128,18 @@ class Watcher:
         clock: Callable[[], float] = time.monotonic,
         jitter: Callable[[], float] = random.random,
     ) -> None:
-        self._source, self._path = source, path
-        self._on_replace, self._on_event, self._on_error = on_replace, on_event, on_error
-        self._label_selector, self._field_selector = label_selector, field_selector
-        self._seconds, self._backoff = seconds, backoff
+        self._source = source
+        self._path = path
+        self._on_replace = on_replace
+        self._on_event = on_event
+        self._on_error = on_error
+        self._label_selector = label_selector
+        self._field_selector = field_selector
+        self._seconds = seconds
+        self._backoff = backoff
         self._stop = stop or threading.Event()
-        self._clock, self._jitter = clock, jitter
+        self._clock = clock
+        self._jitter = jitter
         self._lock = threading.Lock()
         self._current: WatchStream | None = None
         self._last_contact: float | None = None
@@ -192,7 +198,8 @@ class Watcher:
 
     def _watch(self) -> None:
         """Watch until the server ends the request. An immediate end without events counts as a failure."""
-        started, received_event = self._clock(), False
+        started = self._clock()
+        received_event = False
         stream = self._source.watch(
             self._path,
             self._version,
@@ -312,8 +319,11 @@ class WatchCache(Watcher, Generic[K, T]):
         self.changes = 0
         self.list_count = 0
         self.absent = False
-        self._decode, self._key, self._on_object = decode, key, on_object
-        self._optional, self._track_keys = optional, track_keys
+        self._decode = decode
+        self._key = key
+        self._on_object = on_object
+        self._optional = optional
+        self._track_keys = track_keys
         # None stands for all keys. A deque, because one thread appends while another one takes.
         self._changed_keys: deque[K | None] = deque()
 

@@ -48,7 +48,8 @@ def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects) -> Cl
     controllers: dict[str, msgspec.Raw] = {}
     for kind, path in OWNER_PATHS.items():
         for meta, raw in list_optional(path):
-            namespace, name = meta.namespace or "", meta.name or ""
+            namespace = meta.namespace or ""
+            name = meta.name or ""
             workload = identify_workload(namespace, name, meta.labels or {}, kind, name, objects.owners)
             if workload.kind == kind:
                 controllers[workload.key] = raw

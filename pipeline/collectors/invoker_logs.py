@@ -74,9 +74,12 @@ def collect(
         message = f"no running pod in namespace {namespace} has a container named {_CONTAINER}"
         raise PermanentError("kubernetes", "no_invokers", f"{message}; check openwhisk.invoker_namespace")
 
-    tables, failures, incomplete = [], list[SourceError](), []
+    tables = []
+    failures = list[SourceError]()
+    incomplete = []
     for pod in invokers:
-        name, log_path = pod.metadata.name, api_paths.PODS.path(namespace, pod.metadata.name, "log")
+        name = pod.metadata.name
+        log_path = api_paths.PODS.path(namespace, pod.metadata.name, "log")
         try:
             head = InvokerLog()
             head.read(_split(get(log_path, container=_CONTAINER, limitBytes=str(_HEAD_BYTES))))

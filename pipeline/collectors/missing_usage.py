@@ -75,7 +75,8 @@ def find_empty_steps(rows: pa.Table, window: Period, step: timedelta) -> list[in
 
 def list_cpu_samples(windows: pa.Table, period: Period, step: timedelta) -> pa.Table:
     """Return the `pod` of each window with CPU usage, and the end of its step (`at`) if that lies in the period."""
-    rows, step_us = windows.filter(pc.is_valid(windows["cpu_cores"])), step // timedelta(microseconds=1)
+    rows = windows.filter(pc.is_valid(windows["cpu_cores"]))
+    step_us = step // timedelta(microseconds=1)
     ends = (rows["time"].cast(pa.int64()).to_numpy() // step_us + 1) * step_us
     samples = pa.table({"pod": rows["pod"], "at": pa.array(ends, TIME)})
     return samples.filter(np.isin(ends // 1_000_000, list_steps(period, step)))

@@ -151,7 +151,8 @@ def resolve_addresses(query: RangeQuery, history: Sequence[NodeAddress], node_la
         if host in names or host not in holders:
             yield series
             return
-        owner, shared = np.full(len(series.times), "", object), np.zeros(len(series.times), bool)
+        owner = np.full(len(series.times), "", object)
+        shared = np.zeros(len(series.times), bool)
         current = np.zeros(len(series.times), bool)
         for entry in holders[host]:  # an end is only an upper bound, so a later holder takes precedence
             held = series.times > (entry.since.timestamp() if entry.since else -np.inf)

@@ -161,7 +161,8 @@ def read_objects(
     def add_owner(kind: str, item: msgspec.Raw) -> None:
         owner = api_structs.decode(_OWNER_DECODER, kind, item)
         meta = owner.metadata
-        namespace, name = meta.namespace or "", meta.name or ""
+        namespace = meta.namespace or ""
+        name = meta.name or ""
         if kind in ("ReplicaSet", "Job"):
             controller = next((entry for entry in meta.owner_references or () if entry.controller), None)
             owners[Workload(namespace, kind, name)] = (

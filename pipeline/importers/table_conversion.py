@@ -262,7 +262,8 @@ def _bool_column(raw: RawTable, name: str) -> pa.ChunkedArray | pa.Array:
     if pa.types.is_boolean(column.type):
         return column
     text = pc.utf8_lower(_cast(raw, name, column, pa.string()))
-    true, false = pa.array(["true", "1"]), pa.array(["false", "0"])
+    true = pa.array(["true", "1"])
+    false = pa.array(["false", "0"])
     raw.reject_rows(name, _to_mask(pc.invert(pc.is_in(text, pc.unique(pa.concat_arrays([true, false])))), False)
                & ~_null_mask(text), "is neither true nor false")  # fmt: skip
     return pc.if_else(pc.is_null(text), pa.scalar(None, pa.bool_()), pc.is_in(text, true))
@@ -301,7 +302,8 @@ def _check_year_range(raw: RawTable, name: str, times: pa.ChunkedArray | pa.Arra
     """Reject timestamps outside the range of `datetime`. Nanosecond timestamps are always inside it."""
     if times.type.unit == "ns":
         return
-    second, ticks = _UNITS_PER_SECOND[times.type.unit], times.cast(pa.int64())
+    second = _UNITS_PER_SECOND[times.type.unit]
+    ticks = times.cast(pa.int64())
     outside = pc.or_(
         pc.less(ticks, _MIN_EPOCH_MS * second // 1000),
         pc.greater_equal(ticks, (_MAX_EPOCH_MS + 1) * second // 1000),

@@ -190,7 +190,8 @@ def _find_unclosed_quote(file: Path) -> int | None:
             return None
     with file.open(encoding="utf-8-sig", newline="") as content:
         csv.field_size_limit(sys.maxsize)
-        lines, first_line = csv.reader(content, strict=True), 1
+        lines = csv.reader(content, strict=True)
+        first_line = 1
         while True:
             try:
                 next(lines)
@@ -225,7 +226,8 @@ def _line_number(file: Path, row: int) -> int:
         csv.field_size_limit(sys.maxsize)
         lines = csv.reader(content)
         next(lines)  # the names of the columns
-        first_line, rows = lines.line_num + 1, 0
+        first_line = lines.line_num + 1
+        rows = 0
         for values in lines:
             if rows == row and values:
                 break

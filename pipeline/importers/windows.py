@@ -95,9 +95,11 @@ def _infer_lengths(pod: _Ints, time: _Ints) -> _Ints | None:
     """Return the window length of each pod code in the unit of `time`, or None if all rows have the same time."""
     n_pods = int(pod.max()) + 1
     order = np.lexsort((time, pod))
-    pod, spacing = pod[order], np.diff(time[order])
+    pod = pod[order]
+    spacing = np.diff(time[order])
     within_pod = (pod[1:] == pod[:-1]) & (spacing > 0)
-    pod, spacing = pod[1:][within_pod], spacing[within_pod]
+    pod = pod[1:][within_pod]
+    spacing = spacing[within_pod]
     if not len(spacing):
         between_pods = np.diff(np.unique(time))
         return np.full(n_pods, between_pods.min()) if len(between_pods) else None

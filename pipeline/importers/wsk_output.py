@@ -37,8 +37,10 @@ def read_wsk_records(file: Path) -> Iterator[tuple[int, str]]:
     Raises:
         BadInput: If a record is truncated or the file has none.
     """
-    text, decoder = _decode(file.read_bytes()), json.JSONDecoder()
-    position, line = 0, 1
+    text = _decode(file.read_bytes())
+    decoder = json.JSONDecoder()
+    position = 0
+    line = 1
     while match := _RECORD_START.search(text, position):
         start = match.end() - 1
         line += text.count("\n", position, start)

@@ -32,7 +32,8 @@ class ScheduledPod(NamedTuple):
     @classmethod
     def parse(cls, raw: bytes | msgspec.Raw) -> "ScheduledPod":
         """Parse a pod from JSON. Raises `BadInput` if it is malformed."""
-        record, affinity = parse_pod(raw), api_structs.decode(_AFFINITY_DECODER, "pod", raw).spec.affinity
+        record = parse_pod(raw)
+        affinity = api_structs.decode(_AFFINITY_DECODER, "pod", raw).spec.affinity
         return cls(record, tuple(parse_preferred_affinity(affinity or {}, record.namespace, record.labels)), raw)
 
 

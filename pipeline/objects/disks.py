@@ -219,7 +219,8 @@ def _storage_class(meta: _Fields, spec: _Fields, parsed: _Object) -> StorageClas
 
 
 def _pod(meta: _Fields, spec: _Fields, parsed: _Object) -> DiskPod:
-    name, namespace = meta.string("name"), meta.string("namespace") or "default"
+    name = meta.string("name")
+    namespace = meta.string("namespace") or "default"
     claims: list[str] = []
     templates: list[Claim] = []
     for volume in spec.children("volumes"):

@@ -102,7 +102,8 @@ class InvokerLog:
                 self.unknown_lines += bool(line.strip())
                 continue
             self.recognized_lines += 1
-            self.first_time, self.last_time = self.first_time or time, time
+            self.first_time = self.first_time or time
+            self.last_time = time
             if _HEALTH_CHECK in line:
                 continue
             if start := _START.match(line, header.end()):

@@ -62,7 +62,8 @@ def _with_resizes(status: PodStatus) -> _ContainerAmounts:
     )
 
     def held(where: str, container: Container) -> dict[str, float]:
-        requests, reported = _container_requests(where, container), by_name.get(container.name)
+        requests = _container_requests(where, container)
+        reported = by_name.get(container.name)
         is_resizable = where == "spec.containers" or container.restart_policy == "Always"
         if reported is None or reported.resources is None or not is_resizable:
             return requests

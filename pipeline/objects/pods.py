@@ -31,7 +31,8 @@ def _to_record(pod: api_structs.WirePod) -> Pod:
     meta = pod.metadata or api_structs.Meta()
     spec = pod.spec or api_structs.PodSpec()
     status = pod.status or api_structs.PodStatus()
-    namespace, name = meta.namespace or "", meta.name or meta.generate_name or ""
+    namespace = meta.namespace or ""
+    name = meta.name or meta.generate_name or ""
     try:
         requests = total_requests(spec, status)
         limits = total_limits(spec)

@@ -74,7 +74,8 @@ def parse_region(raw: msgspec.Raw | bytes) -> Region:
         resource: Any = _DECODER.decode(raw)
     except JSON_ERRORS as error:
         raise BadInput(str(error).split("\n")[0]) from None
-    meta, spec = resource.metadata, resource.spec
+    meta = resource.metadata
+    spec = resource.spec
     job = (meta.labels or {}).get(_JOB_LABEL) or meta.name.rpartition("-cr")[0]
     return Region(
         meta.namespace,

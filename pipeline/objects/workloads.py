@@ -116,7 +116,8 @@ def group_runs(workload: Workload) -> Workload:
         return workload
     if kind.lower() == "pod":
         if spark := _SPARK_POD.fullmatch(name):
-            kind, name = "SparkApplication", spark[1]
+            kind = "SparkApplication"
+            name = spark[1]
         name = _RANDOM_SUFFIX.sub("", _RUN_ID.sub("", name))
     return Workload(namespace, kind, _RUN_ID.sub("", name))
 
@@ -157,9 +158,11 @@ def identify_workload(
     if owner_kind == "Node":  # a static pod
         return Workload(namespace, "Pod", name)
     if not is_valid_owner(owner_kind, owner_name):
-        owner_kind, owner_name = "Pod", name.rstrip("-")
+        owner_kind = "Pod"
+        owner_name = name.rstrip("-")
     elif owner_kind == "Pod" and owner_name.endswith("-driver") and "-exec-" in name:
-        owner_kind, owner_name = "SparkApplication", owner_name.removesuffix("-driver")
+        owner_kind = "SparkApplication"
+        owner_name = owner_name.removesuffix("-driver")
     workload = Workload(namespace, owner_kind, owner_name)
     for _ in range(_MAX_OWNER_DEPTH):
         if workload.kind in _TOP_KINDS:

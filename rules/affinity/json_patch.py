@@ -24,7 +24,8 @@ def apply_patch(document: Any, operations: Iterable[Mapping[str, Any]]) -> Any:
 
 
 def _apply(parent: Any, keys: list[str], operation: Mapping[str, Any]) -> Any:
-    result, is_list = parent.copy(), isinstance(parent, list)
+    result = parent.copy()
+    is_list = isinstance(parent, list)
     key = (len(parent) if keys[0] == "-" else int(keys[0])) if is_list else keys[0]
     if len(keys) > 1:
         result[key] = _apply(parent[key], keys[1:], operation)

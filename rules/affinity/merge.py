@@ -115,8 +115,10 @@ def merge_into_pod(
 
     `raw` inserts the terms as pre-encoded JSON. This is faster, but the result can only be encoded.
     """
-    metadata, spec = _copy_field(pod, "metadata"), _copy_field(pod, "spec")
-    annotations, labels = _copy_field(metadata, "annotations"), _copy_field(metadata, "labels")
+    metadata = _copy_field(pod, "metadata")
+    spec = _copy_field(pod, "spec")
+    annotations = _copy_field(metadata, "annotations")
+    labels = _copy_field(metadata, "labels")
     earlier = frozenset(str(annotations.get(f"{prefix}/applied", "")).split(",")) - {""}
     affinity, fingerprints = _merge_affinity(_copy_field(spec, "affinity"), added, earlier, raw)
     for entries, changes in ((labels, added.labels), (annotations, added.annotations)):

@@ -71,7 +71,8 @@ def describe_prefixes(
     """
     keys, codes = nodes.memo.get_or_compute("kinds", lambda: _category_labels(nodes))
     for size, separates in zip(sizes, _sample_separating_labels(codes, ordered, sizes), strict=True):
-        wanted, rest = ordered[:size], ordered[size:]
+        wanted = ordered[:size]
+        rest = ordered[size:]
         if not size:
             yield size, None
             continue
@@ -88,7 +89,8 @@ def cover_with_labels(nodes: Nodes, wanted: Mask, rest: Mask) -> tuple[list[tupl
         One alternative per chosen label, and a mask of the wanted nodes that none of them matches.
     """
     alternatives: list[tuple[Expression, ...]] = []
-    uncovered, outside = wanted, np.flatnonzero(rest)
+    uncovered = wanted
+    outside = np.flatnonzero(rest)
     keys, _ = nodes.memo.get_or_compute("kinds", lambda: _category_labels(nodes))
     while uncovered.any() and len(alternatives) < _MAX_COVER_LABELS:
         best: tuple[int, Expression, Mask] | None = None
@@ -139,7 +141,8 @@ def _sample_separating_labels(codes: Ids, ordered: Numbers, sizes: Sequence[int]
     samples = codes.take(ordered.take(positions), axis=1).tolist()
     start = 0
     for size in sizes:
-        middle, end = start + _SAMPLE_SIZE, start + _SAMPLE_SIZE * (2 if size < len(ordered) else 1)
+        middle = start + _SAMPLE_SIZE
+        end = start + _SAMPLE_SIZE * (2 if size < len(ordered) else 1)
         yield [set(row[start:middle]).isdisjoint(row[middle:end]) for row in samples]
         start = end
 

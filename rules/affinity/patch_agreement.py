@@ -60,7 +60,8 @@ class Agreement:
 
 def sum_pod_weights(terms: Iterable[ResolvedTerm], request: Request, view: View) -> Floats:
     """Sum the preferred `PodTerm` weights over each node's pods, shape (n_nodes,). Anti-affinity is negative."""
-    weights, groups = np.zeros(len(view.nodes)), view.pods.groups
+    weights = np.zeros(len(view.nodes))
+    groups = view.pods.groups
     for term in dict.fromkeys(term for term in terms if isinstance(term, PodTerm)):
         if term.weight is not None:
             counts = groups.count_by_node(groups.index.select(_to_selection(term, request)), len(weights))
@@ -75,7 +76,8 @@ def pod_terms_suffice(combined: Combined, pod_weights: Floats) -> bool:
     The scheduler evaluates pod terms against the live cluster. In a burst, node terms would then only draw pods to
     nodes that other new pods have already filled.
     """
-    by_pods, scores = pod_weights.take(combined.order), combined.sorted_scores
+    by_pods = pod_weights.take(combined.order)
+    scores = combined.sorted_scores
     return bool(scores[0] - scores[by_pods == by_pods.max()].min() < _MIN_LEAD_IN_BURST)
 
 
@@ -100,7 +102,8 @@ def reconcile(
         may_name_nodes: Whether a term for a single node may be added.
         may_override: Whether that term may change the scheduler's choice. It must not defeat a user's preference.
     """
-    order, scores = combined.order, combined.sorted_scores
+    order = combined.order
+    scores = combined.sorted_scores
     by_pods = pod_weights.take(order)
     if not node_terms and by_pods[0] == by_pods.max():
         return Agreement(combined, ranking)  # The ranking's own terms never give a worse node more.
@@ -170,11 +173,14 @@ def _promote(combined: Combined, position: int) -> Combined:
     """Rank one node first, and lower the scores of the nodes that it passes to just below its own."""
     if not position:
         return combined
-    order, scores = combined.order.copy(), combined.scores.copy()
-    promoted, passed = combined.order[position], combined.order[:position]
+    order = combined.order.copy()
+    scores = combined.scores.copy()
+    promoted = combined.order[position]
+    passed = combined.order[:position]
     scores[passed] = scores[promoted]
     scores[promoted] += 1.0
-    order[0], order[1 : position + 1] = promoted, passed
+    order[0] = promoted
+    order[1 : position + 1] = passed
     return replace(combined, order=order, scores=scores, sorted_scores=scores.take(order))
 
 

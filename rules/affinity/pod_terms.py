@@ -44,7 +44,8 @@ def harms_to_weights(harms: Mapping[K, float]) -> dict[K, int]:
     weight, lowest_harm = 0, 0.0  # The last weight, and the lowest harm that has it.
     for key, harm in sorted(harms.items(), key=lambda item: item[1]):
         if round(scale * harm) > weight or harm >= DISTINCT_HARM_RATIO * lowest_harm:
-            weight, lowest_harm = max(round(scale * harm), weight + 1), harm
+            weight = max(round(scale * harm), weight + 1)
+            lowest_harm = harm
         weights[key] = min(weight, _MAX_WEIGHT)
     return weights
 
@@ -121,7 +122,8 @@ def anti_affinity_terms(
     names = sorted(set(functions))
     if not names:
         return ()
-    key, bare = policy.key("function"), bare_action_values(names) if split_bare else ()
+    key = policy.key("function")
+    bare = bare_action_values(names) if split_bare else ()
     full = tuple(item for item in function_label_values(names) if item not in bare)
     selected = [(Expression(key, "In", values), *extra_expressions) for values in (full, bare) if values]
     openwhisk = _openwhisk_selectors(names, policy, None if weight is None else function_exists)

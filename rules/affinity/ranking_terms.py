@@ -97,12 +97,14 @@ def encode_ranking(nodes: Nodes, combined: Combined, policy: Policy) -> Ranking:
         else 1
     )
     terms: list[tuple[PreferredNodeTerm, ...]] = []
-    below, top = float(scores[-1]), best
+    below = float(scores[-1])
+    top = best
     for size, alternatives in _select_tiers(tiers, scores, len(nodes), budget):
         threshold = float(scores[size - 1])
         weight = min(100, max(_MIN_WEIGHT, round((threshold - below) / PERCENT)))
         terms.insert(0, tuple(PreferredNodeTerm(weight, expressions) for expressions in alternatives))
-        below, top = threshold, best[: max(size, min_top)]
+        below = threshold
+        top = best[: max(size, min_top)]
     return Ranking(tuple(terms), top)
 
 
@@ -139,23 +141,26 @@ def _select_tiers(tiers: Collection[_Tier], scores: Scores, nodes: int, budget: 
     A tier's gain is its mean score above the overall mean, times the probability that the scheduler samples one of
     its nodes.
     """
-    sampled, mean = count_scored_nodes(nodes) / max(nodes, 1), np.add.reduce(scores) / len(scores)
+    sampled = count_scored_nodes(nodes) / max(nodes, 1)
+    mean = np.add.reduce(scores) / len(scores)
     gain = {size: (np.add.reduce(scores[:size]) / size - mean) * (1.0 - (1.0 - sampled) ** size) for size, _ in tiers}
     selected: list[_Tier] = []
-    terms, min_gain = (
-        _MAX_TERMS,
+    terms = _MAX_TERMS
+    min_gain = (
         _MIN_RELATIVE_GAIN * max(gain.values(), default=0.0)
         if count_scored_nodes(nodes) > _MANY_SCORED_NODES
-        else 0.0,
+        else 0.0
     )
     for tier in sorted(tiers, key=lambda tier: (-gain[tier[0]], tier[0])):
-        cost, count = _cost(tier[1]), len(tier[1])
+        cost = _cost(tier[1])
+        count = len(tier[1])
         if gain[tier[0]] < min_gain:
             continue
         one_value = not selected and not tier[1][0][0].field and cost <= _LABEL_COST + 1
         if count <= terms and (cost <= budget or one_value):
             selected.append(tier)
-            budget, terms = budget - cost, terms - count
+            budget = budget - cost
+            terms = terms - count
     return sorted(selected, key=lambda tier: -tier[0])
 
 

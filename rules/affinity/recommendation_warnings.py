@@ -110,7 +110,8 @@ def detect_autoscalers(
     node_labels: Iterable[str], taints: Iterable[str], pod_labels: Iterable[Mapping[str, str]]
 ) -> tuple[str, ...]:
     """Return the node autoscalers that the keys of node labels, the keys of taints or the pods' labels reveal."""
-    label_keys, taint_keys = tuple(node_labels), frozenset(taints)
+    label_keys = tuple(node_labels)
+    taint_keys = frozenset(taints)
     apps = {labels[key] for labels in pod_labels for key in _APP_LABELS if key in labels}
     return tuple(
         name
@@ -122,7 +123,8 @@ def detect_autoscalers(
 
 
 def _autoscalers(view: View) -> tuple[str, ...]:
-    groups, nodes = view.pods.groups.index, view.nodes
+    groups = view.pods.groups.index
+    nodes = view.nodes
     taints = frozenset(taint.key for taints in nodes.taints for taint in taints)
     return groups.memo.get_or_compute(
         ("autoscalers", tuple(nodes.labels), taints), lambda: detect_autoscalers(nodes.labels, taints, groups.labels)

@@ -143,7 +143,8 @@ def _parse_types(annotations: Mapping[str, str], key: str) -> dict[str, Strength
     for token in _split_entries(annotations, key):
         name, _, suffix = token.rpartition("-")
         if token == "dedicated" and "dedicated" in valid_types:
-            name, suffix = "dedicated", "required"
+            name = "dedicated"
+            suffix = "required"
         if name not in valid_types or suffix not in ("required", "preferred"):
             accepted = ", ".join(f"{type_name}-required|preferred" for type_name in valid_types)
             raise BadInput(
@@ -179,7 +180,8 @@ def _parse_label(token: str, default_namespace: str) -> PodLabel:
     """Parse `key[=value][:namespace]`, splitting at the last colon and the first equals sign."""
     label, colon, namespace = token.rpartition(":")
     if not colon:
-        label, namespace = token, default_namespace
+        label = token
+        namespace = default_namespace
     key, equals, value = label.partition("=")
     prefix, slash, name = key.rpartition("/")
     legal = (

@@ -83,7 +83,8 @@ def fit_volumes(offer: Offer, requests: tuple[CapacityRequest, ...], budget: Sea
     active = offer.feasible.copy()
     reasons: dict[int, str] = {}
     for i, need in allocation_order(requests):
-        candidates, shared = offer.candidates[i], is_volume_group(requests[i].storage_class)
+        candidates = offer.candidates[i]
+        shared = is_volume_group(requests[i].storage_class)
         remaining = offer.allowed[candidates.capacity] & active[candidates.node]
         free = _remaining_bytes(offer, used, full, candidates.capacity, shared)
         nodes, indices = offer.first_by_node(candidates, remaining & (free >= need))
@@ -196,7 +197,8 @@ def _depth_first_search(
     shared = [is_volume_group(request.storage_class) for request in requests]
     needs = [allocated_size(request.size, request.storage_class) for request in requests]
     universal = set.intersection(*map(set, lists))
-    used, full = [0] * len(free_space), [False] * len(free_space)
+    used = [0] * len(free_space)
+    full = [False] * len(free_space)
     chosen: dict[int, int] = {}
     failed: set[object] = set()
     attempts = 0

@@ -182,13 +182,16 @@ def initial_offer(names: tuple[str, ...], plan_request: PlanRequest) -> Offer:
 def _free_bytes(plan_request: PlanRequest, columns: CapacityColumns) -> tuple[Int64s, Int64s]:
     """Return each drive's free bytes in a volume group and as a whole drive, ignoring the pod's reservation."""
     reserved = plan_request.inventory.capacities_by_reservation.get(plan_request.reservation, ())
-    shared, whole = columns.shared_bytes, columns.whole_bytes
+    shared = columns.shared_bytes
+    whole = columns.whole_bytes
     if reserved:
-        shared, whole = shared.copy(), whole.copy()
+        shared = shared.copy()
+        whole = whole.copy()
         for name in reserved:
             index = columns.index.get(name)
             if index is not None:
-                capacity, booked = columns.capacities[index], plan_request.inventory.bookings[name]
+                capacity = columns.capacities[index]
+                booked = plan_request.inventory.bookings[name]
                 shared[index] = free_bytes(capacity, booked, shared=True, ignoring=plan_request.reservation)
                 whole[index] = free_bytes(capacity, booked, shared=False, ignoring=plan_request.reservation)
     return shared, whole

@@ -34,7 +34,8 @@ def filter_suspended(offer: Offer, plan_request: PlanRequest) -> Offer:
 
 def filter_foreign_dedicated(offer: Offer, plan_request: PlanRequest) -> Offer:
     """Remove drives dedicated to other applications. This applies to pods without annotations too."""
-    capacities, tolerated = offer.columns.capacities, plan_request.affinities.tolerations
+    capacities = offer.columns.capacities
+    tolerated = plan_request.affinities.tolerations
 
     def foreign(taint: str) -> bool:
         return bool(taint) and not (taint in tolerated or taints.matches_pod(taint, plan_request.pod))
@@ -103,7 +104,8 @@ def _exclude(offer: Offer, exclusions: Mapping[str, str], strength: str) -> Offe
 def filter_pod_bound(offer: Offer, plan_request: PlanRequest) -> Offer:
     """Choose, on each node, the first drive that can hold all of the pod's volumes, including bound ones."""
     strength = plan_request.affinities.pod_bound
-    requests, bound = plan_request.volumes.requests, plan_request.volumes.bound
+    requests = plan_request.volumes.requests
+    bound = plan_request.volumes.bound
     if not strength or not requests or len(requests) + len(bound) < 2:
         return offer
     name = f"pod-bound-{strength}"

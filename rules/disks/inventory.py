@@ -167,7 +167,8 @@ def build_inventory(objects: DiskObjects) -> Inventory:
     }
 
     def free_space(name: str) -> tuple[int, int]:
-        capacity, booked = by_name[name], bookings.get(name, ())
+        capacity = by_name[name]
+        booked = bookings.get(name, ())
         return free_bytes(capacity, booked, shared=True), free_bytes(capacity, booked, shared=False)
 
     by_reservation: dict[str, list[str]] = {}

@@ -146,7 +146,8 @@ def _blocking_reservations(plan_request: PlanRequest) -> Iterator[str]:
 def _plan_on_nodes(plan_request: PlanRequest, names: tuple[str, ...], max_attempts: int) -> Plan:
     """Fit the volumes on each node, dropping more of the pod's preferred disk rules until they fit."""
     requests = plan_request.volumes.requests
-    initial, budget = initial_offer(names, plan_request), SearchBudget(max_attempts)
+    initial = initial_offer(names, plan_request)
+    budget = SearchBudget(max_attempts)
     assignment = np.full((len(requests), len(names)), -1, dtype=np.int64)
     dropped: dict[int, tuple[str, ...]] = {}
     denied: dict[str, dict[str, str]] = {}
@@ -192,7 +193,8 @@ def _build_plan(
     denied: Mapping[str, Mapping[str, str]],
     failed: Mapping[str, str],
 ) -> Plan:
-    names, columns = offer.node_names, offer.columns
+    names = offer.node_names
+    columns = offer.columns
     keys = [request.name for request in plan_request.volumes.requests]
     fitting = sorted(dropped)
     capacity_names = columns.names[assignment[:, fitting]].T.tolist()

@@ -48,7 +48,8 @@ def plan_replicas(
 
 def _assume_reserved(inventory: Inventory, pod: DiskPod, replica: ReplicaPlan) -> Inventory:
     """Return the inventory with a pod, its reservation on one node, and the taints of its dedicated drives."""
-    chosen, objects = replica.plan.plan[replica.node], inventory.objects
+    chosen = replica.plan.plan[replica.node]
+    objects = inventory.objects
     requests = volume_requests(pod, inventory).requests
     if not requests:
         return inventory

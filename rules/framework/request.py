@@ -249,7 +249,8 @@ def _rebase_namespace(terms: tuple[PodSelection, ...], declared: str, actual: st
 
 
 def _workflow_constraints(identity: Identity, cluster: str) -> Constraints:
-    workflow, action = identity.workflow, identity.action
+    workflow = identity.workflow
+    action = identity.action
     if workflow is None:
         return Constraints()
     other_cluster = "" if workflow.cluster == cluster else workflow.cluster
@@ -320,7 +321,9 @@ def _is_pinned(spec: Mapping[str, Any]) -> bool:
 
 def _find_invalid_values(annotations: Labels, identity: Identity, policy: Policy) -> Iterator[str]:
     """Yield a warning for each invalid mode, goal, importance or action name."""
-    mode_key, workflow, action = policy.key("mode"), identity.workflow, identity.action
+    mode_key = policy.key("mode")
+    workflow = identity.workflow
+    action = identity.action
     if (mode := annotations.get(mode_key)) is not None and mode not in MODES:
         yield f"annotation {mode_key}: unknown mode {quote_truncated(mode)} is ignored; use one of {', '.join(MODES)}"
     if workflow is None:

@@ -153,7 +153,8 @@ class SharedResults:
 def combine_shared(results: Iterable[RuleResult], size: int) -> SharedResults:
     """Precompute the combined filters and scores of rules whose result is the same for many pods."""
     shared = tuple(results)
-    allowed, scores = np.ones(size, dtype=np.bool_), np.zeros(size)
+    allowed = np.ones(size, dtype=np.bool_)
+    scores = np.zeros(size)
     for result in shared:
         if result.hard:
             _apply_filter(allowed, result.candidates)
@@ -171,10 +172,12 @@ def combine(
     `remaining` candidates. `shared` holds further results, from `combine_shared`.
     """
     shared = shared or combine_shared((), size)
-    allowed, changed = shared.allowed, False
+    allowed = shared.allowed
+    changed = False
     filters = [result for result in results if result.candidates is not None and len(result.candidates) < size]
     if any(result.hard for result in filters):
-        allowed, changed = allowed.copy(), True
+        allowed = allowed.copy()
+        changed = True
         for result in filters:
             if result.hard:
                 _apply_filter(allowed, result.candidates)
@@ -189,7 +192,8 @@ def combine(
         narrowed = allowed.copy()
         _apply_filter(narrowed, result.candidates)
         if not is_empty and np.count_nonzero(narrowed) >= remaining:
-            allowed, changed = narrowed, True
+            allowed = narrowed
+            changed = True
         elif len(result.candidates) < size:
             relaxed.append(result.rule)
     groups = _group_scores(results)

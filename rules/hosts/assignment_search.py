@@ -90,7 +90,9 @@ def match_distinct_nodes(domains: Sequence[NodeSet]) -> tuple[dict[int, int], fr
     occupied: NodeSet = 0
     for start in range(len(domains)):
         predecessor: dict[int, int] = {}
-        seen, queue, end = 0, [start], -1
+        seen = 0
+        queue = [start]
+        end = -1
         reached = [start]
         while queue and end < 0:
             domain = queue.pop()
@@ -211,7 +213,8 @@ def find_placement(
     )
     if isinstance(solution, str):
         return place_greedily(units, allowed)
-    placement, rivals = dict(zip(variable, solution, strict=True)), separation_sets(units)
+    placement = dict(zip(variable, solution, strict=True))
+    rivals = separation_sets(units)
     for number in reversed(easy):
         occupied = {placement[rival] for rival in iter_nodes(rivals[number]) if rival in placement}
         placement[number] = next(node for node in iter_nodes(allowed[number]) if node not in occupied)

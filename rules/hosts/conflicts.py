@@ -90,10 +90,8 @@ def pool_conflicts(
             nodes = 0
             for pool in pools:
                 nodes |= candidates[pool.name]
-            names, users = (
-                ", ".join(pool.name for pool in pools),
-                [pe for pool in pools for pe in pool_users.get(pool.name, ())],
-            )
+            names = ", ".join(pool.name for pool in pools)
+            users = [pe for pool in pools for pe in pool_users.get(pool.name, ())]
             message = f"exclusive pools {names} together need more than the {nodes.bit_count()} eligible nodes"
             yield make_conflict("pool-too-small", users, (), message)
 

@@ -55,7 +55,8 @@ def explain_infeasible(units: Sequence[Unit], slots: PoolSlots, solve: Solver) -
 
 def _shrink(items: Sequence[T], still_fails: Callable[[Sequence[T]], bool]) -> list[T]:
     """Remove ever smaller runs of items for as long as the rest fails (delta debugging, Zeller 2002)."""
-    remaining, size = list(items), len(items)
+    remaining = list(items)
+    size = len(items)
     while size:
         size = (size + 1) // 2
         start = 0
@@ -72,10 +73,12 @@ def _shrink(items: Sequence[T], still_fails: Callable[[Sequence[T]], bool]) -> l
 
 def _smallest_crowded_clique(units: Sequence[Unit]) -> list[Unit]:
     """Search greedily for units that all avoid each other and outnumber their nodes, the simplest kind of cause."""
-    by_number, rivals = {unit.number: unit for unit in units}, separation_sets(units)
+    by_number = {unit.number: unit for unit in units}
+    rivals = separation_sets(units)
     smallest: list[Unit] = []
     for unit in units:
-        clique, candidates = [unit], rivals[unit.number]
+        clique = [unit]
+        candidates = rivals[unit.number]
         while candidates and len(clique) <= unit.nodes.bit_count():
             _, best = max(((rivals[other] & candidates).bit_count(), other) for other in iter_nodes(candidates))
             clique.append(by_number[best])

@@ -66,7 +66,8 @@ def isolation_value(operator: str) -> str:
     digit, so a `_` at either end is padded with `u`, and a `.` or `-` with `d`.
     """
     value = _INVALID_VALUE_CHARS.sub("-", operator.replace("::", "."))[:_MAX_VALUE_LENGTH]
-    first, last = _END_PADDING.get(value[:1], ""), _END_PADDING.get(value[-1:], "")
+    first = _END_PADDING.get(value[:1], "")
+    last = _END_PADDING.get(value[-1:], "")
     return f"{first}{value[: _MAX_VALUE_LENGTH - len(first) - len(last)]}{last}"
 
 

@@ -204,7 +204,8 @@ def group_by_shared_token(tokens: Iterable[Iterable[str]]) -> list[list[int]]:
     for index, item_tokens in enumerate(tokens):
         parent.append(index)
         for token in item_tokens:
-            other, current = root(first.setdefault(token, index)), root(index)
+            other = root(first.setdefault(token, index))
+            current = root(index)
             parent[max(other, current)] = min(other, current)
     groups: dict[int, list[int]] = {}
     for index in range(len(parent)):

@@ -158,7 +158,8 @@ class Cluster:
 
     def why_unusable(self, index: int, template: Mapping[str, Any]) -> str:
         """Explain briefly why a pod template cannot run on a node."""
-        node, spec = self.records[index], template.get("spec") or {}
+        node = self.records[index]
+        spec = template.get("spec") or {}
         tolerations = tuple(spec.get("tolerations") or ())
         if not node.ready:
             return "it is not Ready"

@@ -213,7 +213,8 @@ def release_actions(job: str, nodes: Iterable[Node]) -> list[NodeAction]:
     """Return the actions that remove all of a job's labels and taints from the nodes."""
     actions = []
     for record in sorted(nodes, key=lambda node: node.name):
-        stale, tainted = tuple(_member_labels(record, job)), _has_exclusive_taint(record, job)
+        stale = tuple(_member_labels(record, job))
+        tainted = _has_exclusive_taint(record, job)
         if stale or tainted:
             actions.append(NodeAction(record.name, stale_labels=stale, remove_taint=tainted))
     return actions

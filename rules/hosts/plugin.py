@@ -25,7 +25,8 @@ def apply_host_constraints(request: Request, view: View, policy: Policy) -> Advi
     if rules.node:
         mask &= np.array([name == rules.node for name in view.nodes.names], dtype=np.bool_)
     count = int(np.count_nonzero(mask))
-    pe, job = rules.labels.get(label_keys.PE_LABEL, ""), rules.labels.get(label_keys.JOB_LABEL, "")
+    pe = rules.labels.get(label_keys.PE_LABEL, "")
+    job = rules.labels.get(label_keys.JOB_LABEL, "")
     sentence = f"PE {pe} of stream job {job}: its host constraints admit {count} of {len(view.nodes)} nodes"
     return Advice(
         "hosts",

@@ -57,7 +57,8 @@ def _uses_group_label(job: Job, unit: Unit) -> bool:
 
 def build_manifest(job: Job, pe: Pe, rules: PodRules) -> Json:
     """Return the manifest of one pod of a stream job: its template plus the planned labels and affinity."""
-    metadata, spec = dict(pe.template.get("metadata") or {}), dict(pe.template.get("spec") or {})
+    metadata = dict(pe.template.get("metadata") or {})
+    spec = dict(pe.template.get("spec") or {})
     metadata.setdefault("name", pod_name(job.name, pe.id))
     metadata["namespace"] = job.namespace
     metadata["labels"] = {"app": "streams", **(metadata.get("labels") or {})}
@@ -110,7 +111,8 @@ def _shorter_term(cluster: Cluster, nodes: NodeSet, excluded: NodeSet) -> Requir
 def _rules_for_pe(
     job: Job, cluster: Cluster, unit: Unit, position: int, labels: Mapping[str, str], avoided: Sequence[str]
 ) -> PodRules:
-    pe, hosts = unit.pes[position], unit.hosts_by_pe[position]
+    pe = unit.pes[position]
+    hosts = unit.hosts_by_pe[position]
     node = next((cluster.names[_single_node(target)] for target in hosts if target.pinned), "")
     exclusive = any(job.pools[name].exclusive for name in unit.pools)
     return PodRules(

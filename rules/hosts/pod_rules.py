@@ -71,5 +71,6 @@ def rules_for_pod(host_rules: HostRules, namespace: str, labels: Labels) -> PodR
     job = labels.get(JOB_LABEL)
     if job is None or not host_rules:
         return None
-    job_rules, pe = host_rules.get((namespace, job), {}), labels.get(PE_LABEL, "")
+    job_rules = host_rules.get((namespace, job), {})
+    pe = labels.get(PE_LABEL, "")
     return job_rules.get(pe.removeprefix(f"{job}-")) or job_rules.get(pe)

@@ -17,7 +17,8 @@ _TOKEN: Final = re.compile(
 )
 _ESCAPE: Final = re.compile(r"\\(u[0-9A-Fa-f]{4}|.)", re.DOTALL)
 _ESCAPES: Final = {"n": "\n", "t": "\t", "r": "\r", "b": "\b", "f": "\f", "a": "\a", "v": "\v", "0": "\0"}
-_OPEN, _CLOSE = "([{", ")]}"
+_OPEN = "([{"
+_CLOSE = ")]}"
 #: Limits the time that one request can take; parsing a mebibyte takes seconds.
 _MAX_SOURCE_LENGTH: Final = 1024 * 1024
 
@@ -78,7 +79,8 @@ class Cursor:
 
     def skip_balanced(self, opening: str, closing: str) -> None:
         """Skip from the opening bracket, which must come next, past its matching closing bracket."""
-        start, depth = self.expect(opening), 1
+        start = self.expect(opening)
+        depth = 1
         while depth:
             if self.next.kind == "end":
                 self.fail(f"{opening!r} is not closed", start)
@@ -100,9 +102,11 @@ class Cursor:
 
     def _scan(self, text: str) -> list[Token]:
         tokens: list[Token] = []
-        line, line_start = 1, 0
+        line = 1
+        line_start = 0
         for match in _TOKEN.finditer(text):
-            kind, value = str(match.lastgroup), match[0]
+            kind = str(match.lastgroup)
+            value = match[0]
             token = Token(kind, value, line, match.start() - line_start + 1)
             if kind == "open":
                 self.fail("a string is not closed" if value == '"' else "a comment is not closed", token)
@@ -111,7 +115,8 @@ class Cursor:
             if kind != "space":
                 tokens.append(token)
             if breaks := value.count("\n"):
-                line, line_start = line + breaks, match.start() + value.rindex("\n") + 1
+                line = line + breaks
+                line_start = match.start() + value.rindex("\n") + 1
         return [*tokens, Token("end", "", line, len(text) - line_start + 1)]
 
     def _unescape(self, token: Token) -> str:

@@ -22,7 +22,9 @@ from rules.hpa.fleet_capacity import Fleet, Index, Int64s, select_clusters
 
 #: Largest problem that is solved exactly: the product of (replicas + 1) over all items.
 MAX_STATES: Final = 1024
-NO, YES, UNDECIDED = 0, 1, -1
+NO = 0
+YES = 1
+UNDECIDED = -1
 #: Up to this many replicas are placed one at a time.
 _FEW_REPLICAS: Final = 8
 _GOLDEN_RATIO: Final = 0.618033988749895
@@ -96,7 +98,8 @@ def _pack_largest_first(fleet: Fleet, items: Sequence[PackItem], included: Mask,
     def relative_size(index: int) -> float:
         return -sum(amount / largest[name] for name, amount in items[index].demand.items())
 
-    packer, fits = BestFitPacker(fleet, items), among
+    packer = BestFitPacker(fleet, items)
+    fits = among
     for index in sorted(range(len(items)), key=relative_size):
         selected = included[index]
         fits = fits & (packer.put(items[index], selected & fits) | ~selected)
@@ -172,7 +175,8 @@ class BestFitPacker:
         """Place all groups of pods, or none, on each selected cluster. Return the clusters on which they fit."""
         if not selected.any():
             return selected
-        free, slack = {name: amount.copy() for name, amount in self.free.items()}, self._slack.copy()
+        free = {name: amount.copy() for name, amount in self.free.items()}
+        slack = self._slack.copy()
         fits = selected
         for item in items:
             fits = self.put(item, fits)
@@ -199,7 +203,8 @@ class BestFitPacker:
                     rows = rows[copies[rows] > 0]
             return fits
         order = rows[np.lexsort((self._slack[rows], fleet.cluster_of[rows]))]
-        cluster, capacity = fleet.cluster_of[order], copies[order].astype(np.int64)
+        cluster = fleet.cluster_of[order]
+        capacity = copies[order].astype(np.int64)
         before = np.cumsum(capacity) - capacity
         first = np.searchsorted(cluster, np.arange(len(fleet)))
         before -= before[np.minimum(first, len(before) - 1)][cluster]

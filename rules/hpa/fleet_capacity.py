@@ -194,7 +194,8 @@ def _requested_by_node(snapshot: Snapshot, nodes: pa.Table) -> dict[str, Int64s]
             np.bincount(node_row[on_listed_node], requests[on_listed_node], len(nodes)), _MAX_AMOUNT
         ).astype(np.int64)
     for name, (rows, amount) in read_other_requests(pods["other_requests"]).items():
-        node_rows, valid = node_row[rows], on_listed_node[rows]
+        node_rows = node_row[rows]
+        valid = on_listed_node[rows]
         totals[name] = np.minimum(np.bincount(node_rows[valid], amount[valid], len(nodes)), _MAX_AMOUNT).astype(
             np.int64
         )

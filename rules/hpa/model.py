@@ -112,7 +112,8 @@ class Intents:
 def build_requirement(body: Mapping[str, Any]) -> Requirement:
     """Convert the validated API body of a resource or node label requirement to a `Requirement`."""
     spec = body["spec"]
-    name, units = spec["name"], spec.get("units")
+    name = spec["name"]
+    units = spec.get("units")
     need: Allocatable | Label
     if spec["allocatable"]:
         request, limit = (

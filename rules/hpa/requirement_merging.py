@@ -48,7 +48,8 @@ def merge_requirements(requirements: Iterable[ConsumerRequirement]) -> PodRequir
             amount = max(request, need.request)
             resources[need.resource] = (amount, amount)
             continue
-        request, limit = max(request, need.request), _min_limit(limit, need.limit)
+        request = max(request, need.request)
+        limit = _min_limit(limit, need.limit)
         if limit is not None and request > limit:
             raise Contradiction(
                 f"{consumer.kind} {consumer.object}: container {consumer.container}: {need.resource}: "

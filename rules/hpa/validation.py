@@ -155,7 +155,8 @@ def _check_allocatable(spec: RequirementSpec) -> None:
         for field, raw in (("requests", spec.requests), ("limits", spec.limits))
         if raw is not None
     }
-    request, limit = parsed.get("requests"), parsed.get("limits")
+    request = parsed.get("requests")
+    limit = parsed.get("limits")
     if page_size and any(amount % page_size for amount in parsed.values()):
         raise BadInput(f"spec.{next(iter(parsed))}: not a whole number of pages of {spec.name}")
     if request is None or limit is None:

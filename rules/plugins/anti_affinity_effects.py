@@ -34,7 +34,8 @@ def allowed_nodes(
 
 def leaves_node_for(function: int, request: Request, view: View, policy: Policy) -> bool:
     """Return whether later pods of a function still have a node after this pod, which rejects them, is placed."""
-    nodes, name = view.nodes, view.functions.names[function]
+    nodes = view.nodes
+    name = view.functions.names[function]
     labels = dict(zip(policy.function_labels, (namespace_of(name), action_of(name)), strict=True))
     labels[policy.key("function")] = label_value(name)
     # Admitted pods of the same function probably carry the same terms.
@@ -59,7 +60,8 @@ def _select(term: PodTerm, namespace: str, index: GroupIndex) -> Mask:
 
     There can be as many groups as pods, so only those with one of these values are tested.
     """
-    key, values = term.expressions[0].key, frozenset(term.expressions[0].values)
+    key = term.expressions[0].key
+    values = frozenset(term.expressions[0].values)
     requirements = tuple(Requirement(entry.key, entry.operator, entry.values) for entry in term.expressions)
     selection = PodSelection(requirements, term.topology_key, (namespace,), () if term.all_namespaces else None)
 

@@ -70,7 +70,8 @@ def get_pairs(view: View, function: int) -> FunctionPairs:
 
 def _collect_pairs(view: View, function: int) -> FunctionPairs:
     pairs = view.pairs
-    as_victim, as_aggressor = pairs.rows_as_victim(function), pairs.rows_as_aggressor(function)
+    as_victim = pairs.rows_as_victim(function)
+    as_aggressor = pairs.rows_as_aggressor(function)
     as_victim = as_victim[pairs.usable[as_victim]]
     as_aggressor = as_aggressor[(pairs.victim[as_aggressor] != function) & pairs.usable[as_aggressor]]
     rows = np.concatenate((as_victim, as_aggressor))
@@ -101,14 +102,17 @@ def _find_co_runners(view: View, pairs: FunctionPairs) -> CoRunners:
     victim_count = sum(counts[: pairs.victim_count])
     if not pairs.all_types:
         applies = _matches_node_type(view, pairs, pair, node)
-        node, concurrency, pair = node[applies], concurrency[applies], pair[applies]
+        node = node[applies]
+        concurrency = concurrency[applies]
+        pair = pair[applies]
         victim_count = int(np.count_nonzero(applies[:victim_count]))
     return CoRunners(node=node, concurrency=concurrency, pair=pair, victim_count=victim_count)
 
 
 def _matches_node_type(view: View, pairs: FunctionPairs, pair: Ints, node: Ints) -> Mask:
     """Return a mask of the entries whose pair applies to their node's type."""
-    pair_type, node_type = view.pairs.type_of[pairs.rows], view.nodes.type_of[node]
+    pair_type = view.pairs.type_of[pairs.rows]
+    node_type = view.nodes.type_of[node]
     # The other function can be both victim and aggressor, so the key includes the direction.
     key = (2 * pairs.other + (np.arange(len(pair_type)) < pairs.victim_count)) * len(view.nodes.types)
     specific = pair_type >= 0

@@ -119,7 +119,8 @@ def score_interference(request: Request, view: View, policy: Policy) -> Advice:
         return empty_advice(NAME)
 
     preferred = _useful_terms(profile.terms, view, policy)
-    terms, candidates = preferred, None
+    terms = preferred
+    candidates = None
     if excluded := _functions_to_exclude(request, view, profile.pairs, policy):
         names_by_restriction: dict[tuple[Expression, ...], list[str]] = defaultdict(list)
         for other in excluded:
@@ -188,7 +189,8 @@ def fallback_labels(view: View, policy: Policy) -> frozenset[Label]:
     These are OpenWhisk's action label on a pod without the advisor's label, such as a former prewarm pod, and the
     advisor's label with a bare action, on a pod whose OpenWhisk namespace was unknown at admission.
     """
-    action_key, function_key = policy.function_labels[1], policy.key("function")
+    action_key = policy.function_labels[1]
+    function_key = policy.key("function")
 
     def extract(labels: Labels) -> Label | None:
         value = labels.get(function_key)
@@ -240,7 +242,8 @@ def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
     Estimates for a node type that the cluster no longer has are excluded. The minimum number of overlaps counts
     activations, so it does not apply to estimates from time windows.
     """
-    table, rows = view.pairs, pairs.rows
+    table = view.pairs
+    rows = pairs.rows
     confident: Mask = (
         (table.probability[rows] >= policy.probability)
         & (table.slowdown[rows] >= policy.min_slowdown)
@@ -252,8 +255,10 @@ def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
 
 def _duration_ratios(view: View, pairs: FunctionPairs, function: int) -> Floats:
     """Return the function's median duration divided by the victim's for each slowdown estimate, or 1 if unknown."""
-    ratios, as_aggressor = np.ones(len(pairs.rows)), slice(pairs.victim_count, None)
-    duration, victim_durations = view.functions.p50[function], view.functions.p50[pairs.other[as_aggressor]]
+    ratios = np.ones(len(pairs.rows))
+    as_aggressor = slice(pairs.victim_count, None)
+    duration = view.functions.p50[function]
+    victim_durations = view.functions.p50[pairs.other[as_aggressor]]
     if duration > 0:
         np.divide(duration, victim_durations, out=ratios[as_aggressor], where=victim_durations > 0)
     return ratios
@@ -285,7 +290,8 @@ def _explain_unselectable(other: int, request: Request, view: View, policy: Poli
     """Return why no term can select the pods of a function or workload, or an empty string if one can."""
     if not view.functions.is_workload[other]:
         return ""
-    name, namespace = view.functions.names[other], request.pod.namespace
+    name = view.functions.names[other]
+    namespace = request.pod.namespace
     if name not in view.snapshot.workloads.selectors:
         return explain_missing_selector(name)
     # Whoever commits a static patch can review the namespaces that it names.
@@ -322,7 +328,8 @@ def _preferred_terms(
     terms: list[tuple[EncodedTerm, frozenset[Label]]] = []
     functions: dict[tuple[int, tuple[Expression, ...]], list[str]] = defaultdict(list)
     for other, weight in sorted(weights.items(), key=lambda item: -item[1]):
-        name, restriction = view.functions.names[other], _trial_restriction(other, request, view, policy)
+        name = view.functions.names[other]
+        restriction = _trial_restriction(other, request, view, policy)
         if view.functions.is_workload[other]:
             term = workload_term(name, view.snapshot.workloads.selectors[name], request.pod.namespace, weight, policy)
             terms.append((_restrict(term, restriction).encoded, frozenset()))
@@ -377,7 +384,8 @@ def _term_labels(term: PodTerm, bare_actions: tuple[str, ...], policy: Policy) -
     The result is empty if the term selects full function names (``namespace/action``), or action names that were
     hashed and so look like full names.
     """
-    action_key, function_key = policy.function_labels[1], policy.key("function")
+    action_key = policy.function_labels[1]
+    function_key = policy.key("function")
     for expression in term.expressions:
         selects_bare = expression.key == function_key and expression.values == bare_actions
         if expression.key == action_key or (selects_bare and not any(map(is_hashed, bare_actions))):
@@ -408,7 +416,8 @@ def _scores(function: int, view: View, profile: InterferenceProfile) -> SparseSc
     by_type = get_node_type_factors(function, view)
     by_node = by_type.take(view.nodes.type_of.take(nodes)) * (1.0 + cost.take(nodes))
     scores = grades_to_scores("interference", 1.0 / np.concatenate((by_type, by_node)))
-    type_scores, node_scores = scores[: len(by_type)], scores[len(by_type) :]
+    type_scores = scores[: len(by_type)]
+    node_scores = scores[len(by_type) :]
     if len(set(type_scores.tolist())) == 1:
         return SparseScores(float(type_scores[0]), nodes, node_scores)
     return SparseScores(type_scores, nodes, node_scores, view.nodes.type_of)
@@ -440,7 +449,8 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
     suffered: dict[int, list[_Contribution]] = defaultdict(list)
     caused: dict[int, list[_Contribution]] = defaultdict(list)
     for entry in np.flatnonzero(np.isin(co_runners.node, nodes)).tolist():
-        pair, concurrency = co_runners.pair[entry], co_runners.concurrency[entry]
+        pair = co_runners.pair[entry]
+        concurrency = co_runners.concurrency[entry]
         contribution = _Contribution(
             slowdown=float(concurrency * profile.pairs.cost[pair]),
             cost=float(concurrency * profile.weighted_cost[pair]),
@@ -453,11 +463,13 @@ def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes
         (suffered, lambda slowdown: f"co-runners would slow it by {format_slowdown(slowdown)}"),
         (caused, lambda slowdown: f"would slow its co-runners by {format_slowdown(slowdown)} in total"),
     ):
-        totals, notes = np.full(len(nodes), np.nan), [""] * len(nodes)
+        totals = np.full(len(nodes), np.nan)
+        notes = [""] * len(nodes)
         for position, contributions in direction.items():
             total = sum(part.slowdown for part in contributions)
             if max(total, sum(part.cost for part in contributions)) >= _NEGLIGIBLE:
-                totals[position], notes[position] = total, _name_main_contributor(contributions, view)
+                totals[position] = total
+                notes[position] = _name_main_contributor(contributions, view)
         yield NodeMetric(describe, totals, notes)
 
 

@@ -226,21 +226,25 @@ def _estimate_current(function: int, baseline: LatencyEstimates, view: View) -> 
         return baseline
     nodes = np.unique(np.concatenate((baseline.nodes, slowed, matched.astype(np.intp))))
     node_types = view.nodes.type_of[nodes]
-    estimates, sources = baseline.by_type[node_types], baseline.type_source[node_types]
+    estimates = baseline.by_type[node_types]
+    sources = baseline.type_source[node_types]
     errors = baseline.type_error[node_types]
 
     positions = np.searchsorted(nodes, baseline.nodes)
-    estimates[positions], sources[positions] = baseline.by_node, baseline.node_source
+    estimates[positions] = baseline.by_node
+    sources[positions] = baseline.node_source
     errors[positions] = baseline.node_error
 
     positions = np.searchsorted(nodes, slowed)
     unslowed = estimates[positions]
     if (overall := view.functions.p50[function]) > 0:
         unslowed[np.isnan(unslowed)] = overall
-    estimates[positions], sources[positions] = unslowed * (1.0 + slowdowns), _PREDICTED
+    estimates[positions] = unslowed * (1.0 + slowdowns)
+    sources[positions] = _PREDICTED
 
     positions = np.searchsorted(nodes, matched)
-    estimates[positions], sources[positions] = table.p50[rows][matches], match_sources
+    estimates[positions] = table.p50[rows][matches]
+    sources[positions] = match_sources
     errors[positions] = [_standard_error(baseline.spread, n) for n in table.activations[rows][matches].tolist()]
     return replace(baseline, nodes=nodes, by_node=estimates, node_source=sources, node_error=errors)
 
@@ -262,17 +266,16 @@ def _match_co_runner_sets(rows: slice, view: View) -> tuple[Ids, Ints, Sources]:
     The result also has that median's position among `rows`, and whether it was measured on the node or on its type.
     """
     table = view.latency.by_co_runners
-    node, node_type, co_runner_set, p50 = (
-        table.node[rows],
-        table.type_of[rows],
-        table.co_runner_set[rows],
-        table.p50[rows],
-    )
+    node = table.node[rows]
+    node_type = table.type_of[rows]
+    co_runner_set = table.co_runner_set[rows]
+    p50 = table.p50[rows]
     usable = (co_runner_set != NO_CO_RUNNERS) & (p50 > 0)
 
     per_node = np.flatnonzero(usable & (node >= 0))
     per_node = per_node[view.pods.co_runner_sets[node[per_node]] == co_runner_set[per_node]]
-    nodes, positions = [node[per_node]], [per_node]
+    nodes = [node[per_node]]
+    positions = [per_node]
     sources = [np.full(len(per_node), _CO_RUNNERS_ON_NODE, dtype=np.int8)]
 
     per_type = np.flatnonzero(usable & (node < 0))

@@ -46,7 +46,8 @@ def score_most_free(request: Request, view: View, policy: Policy) -> Advice:
 
 
 def _most_free(nodes: Nodes) -> Advice:
-    grades, metrics = np.zeros(len(nodes)), []
+    grades = np.zeros(len(nodes))
+    metrics = []
     for resource, describe, unit in _RESOURCE_FORMATS:
         free = np.maximum(nodes.free.get(resource, np.zeros(len(nodes))), 0.0)
         maximum = float(free.max(initial=0.0))

@@ -98,7 +98,8 @@ def _pod_count_metric(pod_counts: Floats) -> NodeMetric:
 
 def _isolation_terms(request: Request, policy: Policy) -> tuple[Term, ...]:
     """Return preferred anti-affinity to all pods with the advisor's function label, or else OpenWhisk's."""
-    function_key, action_key = policy.key("function"), policy.function_labels[1]
+    function_key = policy.key("function")
+    action_key = policy.function_labels[1]
     all_namespaces = request.pod.namespace in policy.across_namespaces
     selectors = (
         (Expression(function_key, "Exists"),),

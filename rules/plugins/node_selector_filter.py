@@ -20,7 +20,8 @@ NAME = "own"
 def filter_node_affinity(request: Request, view: View, policy: Policy) -> Advice:
     """Allow the nodes that the pod's own node constraints match. Those constraints stay in the pod unchanged."""
     nodes = view.nodes
-    selector, affinity = request.pod.spec.get("nodeSelector") or {}, request.pod.affinity.get("nodeAffinity") or {}
+    selector = request.pod.spec.get("nodeSelector") or {}
+    affinity = request.pod.affinity.get("nodeAffinity") or {}
     if not selector and not affinity:
         return empty_advice(NAME)
     key = (NAME, msgspec.json.encode((selector, affinity)))

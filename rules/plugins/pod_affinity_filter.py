@@ -122,7 +122,9 @@ def _groups_rejecting(namespace: str, labels: Labels, index: GroupIndex) -> dict
 
 
 def _spread_mask(request: Request, labels: Labels, view: View, policy: Policy) -> Mask:
-    pod, nodes, groups = request.pod, view.nodes, view.pods.groups
+    pod = request.pod
+    nodes = view.nodes
+    groups = view.pods.groups
     allowed = np.ones(len(nodes), dtype=np.bool_)
     if not pod.spread:
         return allowed

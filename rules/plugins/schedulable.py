@@ -24,7 +24,8 @@ CORDONED = Taint("node.kubernetes.io/unschedulable", "NoSchedule")
 
 def filter_schedulable(request: Request, view: View, policy: Policy) -> Advice:
     """Allow the nodes whose state lets the scheduler place the pod on them."""
-    nodes, tolerations = view.nodes, request.pod.tolerations
+    nodes = view.nodes
+    tolerations = request.pod.tolerations
     return nodes.memo.get_or_compute((NAME, msgspec.json.encode(tolerations)), lambda: _evaluate(nodes, tolerations))
 
 
@@ -64,7 +65,8 @@ def _tolerates(toleration: Mapping[str, object], taint: Taint) -> bool:
 
     See https://kubernetes.io/docs/concepts/scheduling-eviction/taint-and-toleration/.
     """
-    key, operator = toleration.get("key") or "", toleration.get("operator") or "Equal"
+    key = toleration.get("key") or ""
+    operator = toleration.get("operator") or "Equal"
     if toleration.get("effect") not in (None, "", taint.effect) or (key and key != taint.key):
         return False
     if operator == "Exists":

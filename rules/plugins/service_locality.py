@@ -21,10 +21,12 @@ def prefer_service_locality(request: Request, view: View, policy: Policy) -> Adv
 
     A Service is ignored if it is unknown, has no selector, or is in a namespace that the pod's terms may not match.
     """
-    services, pod_namespace = request.constraints.services, request.pod.namespace
+    services = request.constraints.services
+    pod_namespace = request.pod.namespace
     if not services:
         return empty_advice(NAME)
-    grades, penalties = np.zeros(len(view.nodes)), np.zeros(len(view.nodes))
+    grades = np.zeros(len(view.nodes))
+    penalties = np.zeros(len(view.nodes))
     terms: list[Term] = []
     messages = []
     for service in services:

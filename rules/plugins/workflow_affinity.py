@@ -28,7 +28,8 @@ _MAX_WEIGHT = 100
 
 def apply_workflow_groups(request: Request, view: View, policy: Policy) -> Advice:
     """Place the pod with, or away from, the functions that its workflow's annotations name."""
-    groups, function = request.constraints.groups, request.identity.name
+    groups = request.constraints.groups
+    function = request.identity.name
     if not groups or not function:
         return empty_advice(NAME)
     allowed = np.ones(len(view.nodes), dtype=np.bool_)

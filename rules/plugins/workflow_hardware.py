@@ -116,7 +116,8 @@ def prefer_hardware(request: Request, view: View, policy: Policy) -> Advice:
 def match_resources(nodes: Nodes, resources: Mapping[str, Scalar], policy: Policy) -> Iterator[ResourceMatch]:
     """Find the nodes that have each piece of hardware that a workflow asks for, ordered by hardware name."""
     for key in sorted(resources):
-        label, value = _label_key(key, policy), _normalize(resources[key])
+        label = _label_key(key, policy)
+        value = _normalize(resources[key])
         compute = partial(_match_resource, nodes, key, label, value)
         yield nodes.memo.get_or_compute(("hardware", label, repr(value)), compute)
 

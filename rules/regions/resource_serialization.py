@@ -18,7 +18,8 @@ _MAX_INTEGER = 2**53
 #: Status fields whose minimum is not 0.
 _STATUS_MINIMUMS = {"last_completed_drain": -1, "last_completed_reset": -1}
 
-GROUP, VERSION = "streams.ibm.com", "v1"
+GROUP = "streams.ibm.com"
+VERSION = "v1"
 API_VERSION = f"{GROUP}/{VERSION}"
 REGION_KIND = "ConsistentRegion"
 OPERATOR_KIND = "ConsistentRegionOperator"
@@ -77,7 +78,8 @@ def _parse_status(value: Mapping[str, Any], where: str) -> RegionStatus:
         if isinstance(number, int):
             _check_range(number, _STATUS_MINIMUMS.get(field.name, 0), f"{where}.{field.encode_name}")
     if status.last_completed_seq_id >= status.current_seq_id:
-        completed, current = status.last_completed_seq_id, status.current_seq_id
+        completed = status.last_completed_seq_id
+        current = status.current_seq_id
         raise BadInput(f"{where}.lastCompletedSeqID: {completed} must be less than currentSeqID ({current})")
     return status
 

@@ -28,9 +28,13 @@ from rules.regions.model import Mark, Region, RegionSpec, RegionStatus, State
 from rules.regions.transition_actions import Action
 from rules.regions.transition_guards import Guard
 
-STARTED, PROCESSING, UNHEALTHY = State.STARTED, State.PROCESSING, State.UNHEALTHY
-DRAINING, RESETTING = State.DRAINING, State.RESETTING
-MAX, PENDING = State.MAXIMUM_RESET_ATTEMPTS_REACHED, State.CHECKPOINT_PENDING
+STARTED = State.STARTED
+PROCESSING = State.PROCESSING
+UNHEALTHY = State.UNHEALTHY
+DRAINING = State.DRAINING
+RESETTING = State.RESETTING
+MAX = State.MAXIMUM_RESET_ATTEMPTS_REACHED
+PENDING = State.CHECKPOINT_PENDING
 
 _ACTIVE_STATES = (PROCESSING, DRAINING, PENDING, RESETTING)
 _RESET_STATES = (RESETTING, MAX)
@@ -171,7 +175,8 @@ def update_spec(region: Region, spec: RegionSpec) -> tuple[Region, Report | None
     replay = None
     if marks and all(mark in _REQUIRED_MARKS.get(status.state, ()) for mark in marks.values()):
         pe = next(iter(marks))
-        replay, marks[pe] = _report_for_mark(status, pe, marks[pe]), Mark.NONE
+        replay = _report_for_mark(status, pe, marks[pe])
+        marks[pe] = Mark.NONE
     return Region(spec, msgspec.structs.replace(status, pe_to_completion=marks)), replay
 
 

@@ -26,5 +26,6 @@ def predict_wait(victim: Demand, aggressor: Demand) -> float:
     cores = max(1.0, 2 * victim.usage)  # A service is assumed to spread so that no core is more than half full.
     weight = max(victim.request, _MIN_WEIGHT_CORES) / cores
     rival = max(aggressor.request, _MIN_WEIGHT_CORES) / max(1.0, aggressor.usage)
-    load, speed = victim.usage / cores, weight / (weight + rival)
+    load = victim.usage / cores
+    speed = weight / (weight + rival)
     return max((1 - load) / max(speed - load, _MIN_SPARE_SPEED) - 1, 1e-9)  # Callers divide by it.

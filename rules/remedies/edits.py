@@ -153,7 +153,8 @@ def keep_apart(cluster: Cluster | None, workload: str, others: Collection[str]) 
                 raise
         else:
             break
-    (before, _), (after, _) = cluster.count_spread(workload), result.count_spread(workload)
+    (before, _) = cluster.count_spread(workload)
+    (after, _) = result.count_spread(workload)
     notes = (f"The replicas of {workload} will run on {after} nodes instead of {before}.",) * (after < before)
     template = {"spec": {"affinity": {"podAntiAffinity": {PREFERRED: terms}}}}
     return Edit(cluster, notes=notes).then(_finish(result, workload, summary, template, ""))
@@ -175,7 +176,8 @@ def _roll_out(cluster: Cluster, workload: str, pod: Json, avoid: Collection[str]
 
     # A plain restart can cost some spread too, which is not the fault of a request or limit.
     restarted = [] if avoid else cluster.roll_out(workload, cluster.next_pod(workload) or pod) or []
-    (nodes, zones), (new_nodes, new_zones) = count_spread([cluster, *restarted]), count_spread(results)
+    (nodes, zones) = count_spread([cluster, *restarted])
+    (new_nodes, new_zones) = count_spread(results)
     if not is_batch(workload) and (new_nodes < _MIN_SPREAD * nodes or new_zones < zones):
         domains = "zones" if new_nodes >= _MIN_SPREAD * nodes else "nodes"
         raise Blocked(f"the replicas of {workload} would be spread over too few {domains}")
@@ -184,7 +186,8 @@ def _roll_out(cluster: Cluster, workload: str, pod: Json, avoid: Collection[str]
 
 def _finish(cluster: Cluster | None, workload: str, summary: str, template: Json | None, command: str) -> Edit:
     """Describe a change to the pod template. If no patch would last, say where to make the change instead."""
-    kind, controller = kind_of(workload), cluster.controller(workload) if cluster else {}
+    kind = kind_of(workload)
+    controller = cluster.controller(workload) if cluster else {}
     owner = next((each for each in controller.get("metadata", {}).get("ownerReferences") or ()), None)
     notes = tuple(_list_rollout_warnings(cluster, workload)) if cluster else ()
     patch = None
@@ -192,7 +195,8 @@ def _finish(cluster: Cluster | None, workload: str, summary: str, template: Json
         place = "whatever creates its pods"
         if owner and is_valid_owner(owner["kind"], owner["name"]):
             place = f"its owner, {owner['kind']} {owner['name']}"
-        summary, command = f"{summary}; set it in {place}", ""
+        summary = f"{summary}; set it in {place}"
+        command = ""
     elif template is not None:
         namespace, _, name = workload.split("/")
         target = {"apiVersion": _API_VERSIONS[kind], "kind": kind, "metadata": {"name": name, "namespace": namespace}}
@@ -204,7 +208,8 @@ def _finish(cluster: Cluster | None, workload: str, summary: str, template: Json
 
 
 def _list_rollout_warnings(cluster: Cluster, workload: str) -> Iterator[str]:
-    spec, pods = cluster.controller(workload).get("spec", {}), len(cluster.nodes_of(workload))
+    spec = cluster.controller(workload).get("spec", {})
+    pods = len(cluster.nodes_of(workload))
     strategy = spec.get("updateStrategy") or {}
     if strategy.get("type") == "OnDelete":
         yield f"{workload} has the update strategy OnDelete, so delete its pods one by one."
@@ -265,7 +270,8 @@ def _check_policies(cluster: Cluster, workload: str, containers: Mapping[str, Cp
     for name, item in _list_ranges(cluster, workload):
         lowest, highest, ratio = (_cores(item.get(key)) for key in ("min", "max", "maxLimitRequestRatio"))
         for cpu in {"Container": list(containers.values()), "Pod": [after]}.get(item["type"], ()):
-            request, limit = cpu["requests"], cpu.get("limits", 0.0)
+            request = cpu["requests"]
+            limit = cpu.get("limits", 0.0)
             if request < lowest or 0 < highest < round(max(request, limit), 3) or 0 < ratio * request < limit:
                 raise Blocked(f"the LimitRange {name} forbids the new value for {workload}")
     pods = len(cluster.nodes_of(workload))
@@ -295,10 +301,13 @@ def _convert_autoscalers(cluster: Cluster, workload: str, pod: Json) -> Edit:
     if workload in cluster.converted:
         return Edit(cluster)
     cluster = replace(cluster, converted=cluster.converted | {workload})
-    namespace, edit = workload.partition("/")[0], Edit(cluster)
+    namespace = workload.partition("/")[0]
+    edit = Edit(cluster)
     for autoscaler in _list_autoscalers(cluster, workload):
-        spec, meta = autoscaler["spec"], autoscaler["metadata"]
-        metrics, summary = [], ""
+        spec = autoscaler["spec"]
+        meta = autoscaler["metadata"]
+        metrics = []
+        summary = ""
         for metric in spec.get("metrics") or ():
             key = "containerResource" if "containerResource" in metric else "resource"
             source = metric.get(key) or {}

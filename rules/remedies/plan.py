@@ -168,7 +168,9 @@ class _Planner:
     """Holds the cluster, the requests and the unresolved findings as the actions so far leave them."""
 
     def __init__(self, findings: Findings, cluster: Cluster | None) -> None:
-        self.findings, self.cluster, self.names = findings, cluster, shorten_names(findings)
+        self.findings = findings
+        self.cluster = cluster
+        self.names = shorten_names(findings)
         #: The request of a whole pod, by the workload and the request that the metrics show for that pod.
         self.pod_requests: dict[tuple[str, float], float] = {}
         self.drained: set[str] = set()
@@ -210,7 +212,9 @@ class _Planner:
 
     def _apply(self, step: _Step) -> Action:
         """Continue from the result of a step, and describe it."""
-        option, resolved, reserved = step.option, step.resolved, 0.0
+        option = step.option
+        resolved = step.resolved
+        reserved = 0.0
         self.cluster, self.open = option.edit.cluster, [each for each in self.open if each not in resolved]
         self.drained |= {each.node for each in resolved if option.kind == "drain_node" and not option.is_by_hand}
         for name, request in option.requests.items():
@@ -247,7 +251,8 @@ class _Planner:
 
     def _is_remedied(self, finding: Finding) -> bool:
         """Return whether the workloads have changed since the finding was measured, in a way that resolves it."""
-        victim, aggressor = finding.victim, finding.aggressor
+        victim = finding.victim
+        aggressor = finding.aggressor
         if self.cluster and any(map(self.cluster.is_deleted, (victim, aggressor))):
             return True
         if self.cluster and finding.cause in ("slow_node", "slow_replica"):
@@ -287,7 +292,8 @@ class _Planner:
 
     def _predict_share(self, finding: Finding, requests: Mapping[str, float]) -> float:
         """Return the share of a slowdown that the current requests remove if some are replaced by `requests`."""
-        victim, aggressor = self.usage.get(finding.victim), self.usage.get(finding.aggressor)
+        victim = self.usage.get(finding.victim)
+        aggressor = self.usage.get(finding.aggressor)
         if not victim or not aggressor or not finding.contention or victim is aggressor:
             return 0.0
         if victim.request_cores is None or aggressor.request_cores is None:
@@ -356,10 +362,12 @@ class _Planner:
             if self._predict_share(each, {each.victim: 1e3}) and each.victim not in self.harmful
         ]
         for target in _TARGET_SHARES:
-            edit, requests = Edit(self.cluster), dict[str, float]()
+            edit = Edit(self.cluster)
+            requests = dict[str, float]()
             for finding in waiting:
                 usage = self.usage[finding.victim]
-                old, wanted = usage.request_cores or 0.0, target * _wait_share(finding)
+                old = usage.request_cores or 0.0
+                wanted = target * _wait_share(finding)
                 values = [value for value in _VALUES if old < value <= max(1, 4 * usage.busy_cores)]
                 enough = [
                     value for value in values if self._predict_share(finding, {usage.workload: value}) >= wanted
@@ -369,7 +377,8 @@ class _Planner:
                         self._check_spare_cpu(requests | {usage.workload: new})
                         step = set_cpu(edit.cluster, usage.workload, "requests", old, new)
                         self._check_room_for_runs(step.cluster)
-                        edit, requests[usage.workload] = edit.then(step), new
+                        edit = edit.then(step)
+                        requests[usage.workload] = new
             if requests:
                 low, high = (format_cores(pick(requests.values())) for pick in (min, max))
                 amount = low if low == high else f"between {low} and {high}"
@@ -397,7 +406,8 @@ class _Planner:
         for finding in self.findings.findings if changed and self.cluster else ():
             usage = self.usage.get(finding.aggressor)
             if changed and self.cluster and usage and finding.contention and is_batch(usage.workload):
-                busy, index = changed.nodes_of(usage.workload), changed.view.nodes.index
+                busy = changed.nodes_of(usage.workload)
+                index = changed.view.nodes.index
                 before, after = (
                     sum(
                         node in busy or each.view.nodes.free["cpu"][index[node]] >= (usage.request_cores or 0.0)
@@ -410,7 +420,8 @@ class _Planner:
                     raise Blocked(f"the nodes would have no room left for the runs of {usage.workload}")
 
     def _move_victims(self, aggressor: str, group: Sequence[Finding]) -> Iterator[_Option]:
-        edit, shares = Edit(self.cluster), dict[int, float]()
+        edit = Edit(self.cluster)
+        shares = dict[int, float]()
         for finding in group:
             # A victim must not be moved next to another of its aggressors.
             pairs = [
@@ -452,7 +463,8 @@ class _Planner:
 
     def _isolate(self, aggressor: str, group: Sequence[Finding]) -> Iterator[_Option]:
         """Yield the last resort, which needs nothing of the cluster as it is."""
-        name, edit = self.names[aggressor], Edit(self.cluster)
+        name = self.names[aggressor]
+        edit = Edit(self.cluster)
         shares = {each.rank or 0: _share_on_node(each) for each in group}
         if any(kind_of(each) == "DaemonSet" for each in (aggressor, *(finding.victim for finding in group))):
             title = (
@@ -473,7 +485,8 @@ class _Planner:
         return _Step(option, group, option.shares[0], reason, list(self.rejections.values()))
 
     def _raise_limit(self, finding: Finding) -> tuple[_Option, str]:
-        name, usage = self.names[finding.victim], self.usage.get(finding.victim)
+        name = self.names[finding.victim]
+        usage = self.usage.get(finding.victim)
         reason = (
             f"Its latency changes by up to {format_change(finding.slowdown)} while its limit throttles it. Clients"
             " can gain more than predicted, because an application's timer misses the wait before its handler."
@@ -492,7 +505,8 @@ class _Planner:
         ), reason
 
     def _drain(self, finding: Finding) -> tuple[_Option, str]:
-        node, notes = finding.node, ["The command stops at pods with local data or without a controller."]
+        node = finding.node
+        notes = ["The command stops at pods with local data or without a controller."]
         command = shlex.join(("kubectl", "drain", node, "--ignore-daemonsets")) if is_valid_name(node) else ""
         if self.cluster:
             nodes = self.cluster.view.nodes
@@ -503,7 +517,8 @@ class _Planner:
             # The free amount of all usable nodes must cover the leaving nodes' requests and their own free amount.
             for key in ("cpu", "memory"):
                 if nodes.free[key][is_usable].sum() < nodes.allocatable[key][leaving].sum():
-                    command, notes = "", ["The other nodes have no room for its pods, so add a node first."]
+                    command = ""
+                    notes = ["The other nodes have no room for its pods, so add a node first."]
         edit = Edit(self.cluster, (Change(node, "drain", command),), notes=tuple(notes))
         reason = "No pod explains its slowness. Look for CPU steal or a process outside pods."
         return _Option(
@@ -511,11 +526,13 @@ class _Planner:
         ), reason
 
     def _correct_requests(self, group: Sequence[Finding]) -> tuple[_Option, str]:
-        edit, requests = Edit(self.cluster), dict[str, float]()
+        edit = Edit(self.cluster)
+        requests = dict[str, float]()
         workloads = list(dict.fromkeys(name for each in group for name in each.underrequested if name in self.usage))
         for name in sorted(workloads, key=lambda name: name not in self.findings.latency_metrics):
             usage = self.usage[name]
-            old, new = usage.request_cores or 0.0, _round_up(usage.busy_cores)
+            old = usage.request_cores or 0.0
+            new = _round_up(usage.busy_cores)
             with self._trying(f"Request of {name} not raised"):
                 if name in self.harmful:
                     raise Blocked("it is a noisy neighbour, and more CPU weight would make its victims slower")

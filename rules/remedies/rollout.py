@@ -189,7 +189,8 @@ def _label_run(workload: str, pod: Json) -> Json:
 
 
 def _filter(view: View, pod: ScheduledPod, filters: Sequence[Callable[[Request, View, Policy], Advice]]) -> Mask:
-    manifest, record = msgspec.json.decode(pod.raw), pod.record
+    manifest = msgspec.json.decode(pod.raw)
+    record = pod.record
     request = parse_request(manifest, record, view, namespace=record.namespace, cluster="", policy=_POLICY)
     results = (rule(request, view, _POLICY).candidates for rule in filters)
     masks = [np.ones(len(view.nodes), bool), *(result.mask() for result in results if result is not None)]
@@ -208,9 +209,13 @@ class _Rollout:
     def __init__(
         self, cluster: Cluster, workload: str, pod: Json, avoid: Collection[str], variant: tuple[int, bool]
     ) -> None:
-        self.cluster, self.workload, self.manifest = cluster, workload, pod
+        self.cluster = cluster
+        self.workload = workload
+        self.manifest = pod
         self.termination, self.bad_first = variant
-        self.view, self.kind, self.avoids_itself = cluster.view, kind_of(workload), workload in avoid
+        self.view = cluster.view
+        self.kind = kind_of(workload)
+        self.avoids_itself = workload in avoid
         parsed = ScheduledPod.parse(msgspec.json.encode(_label_run(workload, pod)))
         hard_spread = tuple(map(_ignore_terminating, parsed.record.spread))
         self.pod = parsed._replace(record=structs.replace(parsed.record, spread=hard_spread))
@@ -295,15 +300,19 @@ class _Rollout:
         return True
 
     def _count_terms(self, running: ScheduledPod, sign: int) -> None:
-        new, node = self.pod.record, self.view.nodes.index.get(running.record.node)
+        new = self.pod.record
+        node = self.view.nodes.index.get(running.record.node)
         for weight, term in running.preferences:
             if node is not None and matches_pod(term, new.namespace, new.labels):
                 self.attraction[term.topology_key][node] += sign * weight
 
     def _score(self, feasible: Mask) -> Floats:
         """Return the weighted sum of the plugins' scores for each node. It is meaningless where `feasible` is not."""
-        nodes, groups, record = self.view.nodes, self.view.pods.groups, self.pod.record
-        by_pods, by_node = np.zeros(len(nodes)), np.zeros(len(nodes))
+        nodes = self.view.nodes
+        groups = self.view.pods.groups
+        record = self.pod.record
+        by_pods = np.zeros(len(nodes))
+        by_node = np.zeros(len(nodes))
         for key, weights in self.attraction.items():
             by_pods += nodes.sum_by_domain(key, weights)
         for weight, term in self.pod.preferences:
@@ -332,7 +341,8 @@ class _Rollout:
     @cached_property
     def _soft_spread(self) -> list[SpreadConstraint]:
         """The pod's preferred topology spread constraints or, if it has no constraint, the scheduler's defaults."""
-        labels, declared = self.pod.record.labels, self.manifest["spec"].get("topologySpreadConstraints")
+        labels = self.pod.record.labels
+        declared = self.manifest["spec"].get("topologySpreadConstraints")
         soft = [each for each in declared or () if each.get("whenUnsatisfiable") == "ScheduleAnyway"]
         if not declared and self.kind in ("Deployment", "StatefulSet", "ReplicaSet"):
             selector = {"labelSelector": {"matchLabels": labels}}
@@ -343,7 +353,8 @@ class _Rollout:
         return list(map(_ignore_terminating, parse_spread_constraints(wire, labels)))
 
     def _score_spread(self, feasible: Mask) -> Floats:
-        nodes, groups = self.view.nodes, self.view.pods.groups
+        nodes = self.view.nodes
+        groups = self.view.pods.groups
         cost = np.zeros(len(nodes))
         for spread in self._soft_spread:
             selected = groups.index.select_in_namespace(spread.requirements, self.pod.record.namespace)

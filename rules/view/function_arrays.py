@@ -18,7 +18,9 @@ from rules.view.memo import Memo
 RESOURCES: Final = ("cpu", "memory", "network", "disk")
 LEVELS: Final = ("low", "medium", "high")
 
-HIGH, MEDIUM, LOW = 3, 2, 1
+HIGH = 3
+MEDIUM = 2
+LOW = 1
 IMPORTANCE: Final = {"high": HIGH, "medium": MEDIUM, "low": LOW}
 
 #: The optimization goal that asks for low interference.
@@ -200,7 +202,8 @@ def _importance_columns(
     size: int, by_action: Mapping[str, tuple[int, ...]], workflows: Iterable[Workflow]
 ) -> tuple[npt.NDArray[np.int8], Mask]:
     """Return each function's declared importance, and whether it may get required anti-affinity."""
-    importance, strict = np.full(size, MEDIUM, dtype=np.int8), np.zeros(size, dtype=np.bool_)
+    importance = np.full(size, MEDIUM, dtype=np.int8)
+    strict = np.zeros(size, dtype=np.bool_)
     for workflow in workflows:
         for action in workflow.actions:
             matches = by_action.get(action_of(action.name), ())
@@ -291,7 +294,8 @@ def shrink_baselines(
     types_per_function = np.bincount(function, minlength=n_functions)
     mean = np.bincount(function, log_baseline, n_functions) / np.maximum(types_per_function, 1)
     typical = _median_by_type(type_of, log_baseline - mean[function], types_per_function[function] > 1, n_types)
-    residual, weight = log_baseline - typical[type_of], np.maximum(activations, 1.0)
+    residual = log_baseline - typical[type_of]
+    weight = np.maximum(activations, 1.0)
     total_weight = np.maximum(np.bincount(function, weight, n_functions), 1.0)
     centre = np.bincount(function, residual * weight, n_functions) / total_weight
     return Baselines(
@@ -307,7 +311,8 @@ def _median_by_type(type_of: Ids, values: Floats, selected: Mask, n_types: int) 
     order = np.lexsort((values, type_of))
     order = order[selected[order]]
     bounds = np.searchsorted(type_of[order], np.arange(n_types + 1))
-    first, count = bounds[:-1], np.diff(bounds)
+    first = bounds[:-1]
+    count = np.diff(bounds)
     medians = np.zeros(n_types)
     present = count > 0
     low, high = (order[first[present] + offset] for offset in ((count[present] - 1) // 2, count[present] // 2))
@@ -404,7 +409,8 @@ class Pairs:
         A pair that probably interferes has its estimated slowdown if it does, and none otherwise. Any other pair has
         its estimated slowdown if it does not interfere, and at least `typical_slowdown` if it does.
         """
-        slowdown, probability = np.maximum(self.slowdown[rows], 0.0), self.probability[rows]
+        slowdown = np.maximum(self.slowdown[rows], 0.0)
+        probability = self.probability[rows]
         probable = probability >= _INTERFERENCE_PROBABILITY
         if_interfering = np.where(probable, slowdown, np.maximum(slowdown, self.typical_slowdown))
         return if_interfering * probability + np.where(probable, 0.0, slowdown) * (1.0 - probability)

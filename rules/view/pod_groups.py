@@ -293,7 +293,8 @@ def _compact(groups: PodGroups) -> PodGroups:
     count = np.bincount(inverse, groups.count, len(cells)).astype(np.int32)
     group, node = np.divmod(cells[count > 0], width)
     remaining, renumbered = np.unique(group, return_inverse=True)
-    old, old_ids = groups.index, remaining.tolist()
+    old = groups.index
+    old_ids = remaining.tolist()
     anti_affinity = tuple(old.anti_affinity[old_id] for old_id in old_ids)
     index = GroupIndex(
         namespaces=tuple(old.namespaces[old_id] for old_id in old_ids),

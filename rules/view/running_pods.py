@@ -124,7 +124,8 @@ class Concurrency:
         """Return the concurrency measurements of one function, as a table in which it has index 0."""
         first = last = 0
         if function + 1 < len(self.start):
-            first, last = int(self.start[function]), int(self.start[function + 1])
+            first = int(self.start[function])
+            last = int(self.start[function + 1])
         start = np.array([0, last - first])
         return Concurrency(start, self.node[first:last], self.running[first:last], self.pods[first:last])
 
@@ -151,7 +152,8 @@ class RunningPods:
             return self.changed[function]
         if function + 1 >= len(self.start):
             return _NO_PODS
-        rows, entries = slice(int(self.start[function]), int(self.start[function + 1])), self.entries
+        rows = slice(int(self.start[function]), int(self.start[function + 1]))
+        entries = self.entries
         return FunctionPods(entries.node[rows], entries.pods[rows], entries.new_pods[rows], entries.concurrency[rows])
 
     def for_functions(self, functions: Ints) -> tuple[list[int], Ints, Floats]:
@@ -264,7 +266,8 @@ def _estimate_concurrency(
     function's mean, or `IDLE_CONCURRENCY` if none of the function's older pods was measured. A new pod gets its
     function's mean over all nodes, including nodes that the function has left.
     """
-    old_pods, n_functions = pods - new_pods, int(function.max(initial=-1)) + 1
+    old_pods = pods - new_pods
+    n_functions = int(function.max(initial=-1)) + 1
     measured_function = np.repeat(np.arange(len(measured.start) - 1), np.diff(measured.start))
 
     def sum_by_function(rows: Mask | slice, weights: Floats | None = None) -> Floats:
@@ -272,7 +275,8 @@ def _estimate_concurrency(
         return np.bincount(measured_function[rows], selected, n_functions)[:n_functions].astype(np.float64)
 
     # Find the measurement of each entry that has older pods.
-    measured_keys, keys = measured_function * n_nodes + measured.node, function * n_nodes + node
+    measured_keys = measured_function * n_nodes + measured.node
+    keys = function * n_nodes + node
     position = np.minimum(np.searchsorted(measured_keys, keys), max(len(measured_keys) - 1, 0))
     matched = measured_keys[position] == keys if len(measured_keys) else np.zeros(len(keys), dtype=np.bool_)
     matched &= old_pods > 0

@@ -128,8 +128,10 @@ def fill_placement_workloads(table: pa.Table, workloads: Workloads) -> pa.Table:
     """Set the function of each remaining pod in the snapshot's table of pods to its workload, if that is known."""
     if not workloads.names:
         return table
-    missing, names = _is_empty(table["function"]), sorted(workloads.names)
-    functions, workload = table["function"].cast(pa.string()).to_numpy(), _lookup(table["workload"], names)
+    missing = _is_empty(table["function"])
+    names = sorted(workloads.names)
+    functions = table["function"].cast(pa.string()).to_numpy()
+    workload = _lookup(table["workload"], names)
     named = missing & (workload >= 0)
     functions[named] = np.array(names, dtype=np.object_)[workload[named]]
     unnamed = np.flatnonzero(missing & _is_empty(table["workload"]))
@@ -146,7 +148,8 @@ def read_workloads(tables: Mapping[str, pa.Table]) -> Workloads:
     The Kubernetes API lists most of them. Imported ones are recognized by the kind in their name, or because they
     have estimates from time windows and no activations.
     """
-    pairs, profiles = tables["pairs"], tables["functions"]
+    pairs = tables["pairs"]
+    profiles = tables["functions"]
 
     def members(rows: pa.Table) -> set[str]:
         return set(unique_strings(rows["victim"], rows["aggressor"]).to_pylist())
@@ -222,7 +225,8 @@ def read_concurrency(table: pa.Table, nodes: Sequence[str], functions: Sequence[
     """Return the measured concurrency by function and node, or None if the snapshot has no measurements."""
     if not len(table):
         return None
-    node, function = _lookup(table["node"], nodes), _lookup(table["function"], functions)
+    node = _lookup(table["node"], nodes)
+    function = _lookup(table["function"], functions)
     rows = np.flatnonzero((node >= 0) & (function >= 0))
     order = rows[np.lexsort((node[rows], function[rows]))]
     start = _first_rows(function[order], len(functions))
@@ -248,8 +252,10 @@ def read_functions(tables: Mapping[str, pa.Table], workflows: Iterable[Workflow]
         levels[profiled, column] = _lookup(table[resource], LEVELS)[rows]
     dominant = np.full(len(names), -1, dtype=np.int8)
     dominant[profiled] = _lookup(table["dominant"], RESOURCES)[rows]
-    activations, p50 = np.zeros(len(names), dtype=np.int64), np.full(len(names), np.nan)
-    activations[profiled], p50[profiled] = to_ints(table["activations"], 0)[rows], to_floats(table["p50_ms"])[rows]
+    activations = np.zeros(len(names), dtype=np.int64)
+    p50 = np.full(len(names), np.nan)
+    activations[profiled] = to_ints(table["activations"], 0)[rows]
+    p50[profiled] = to_floats(table["p50_ms"])[rows]
     return index_functions(
         names,
         name_index=FunctionIndex(name for name in names if name not in workloads.names),
@@ -273,7 +279,8 @@ def read_latency_tables(tables: Mapping[str, pa.Table], functions: Sequence[str]
 
 
 def _read_medians(table: pa.Table, functions: Sequence[str], nodes: Nodes) -> Latencies:
-    function, node = _lookup(table["function"], functions), _lookup(table["node"], nodes.names)
+    function = _lookup(table["function"], functions)
+    node = _lookup(table["node"], nodes.names)
     order = _sort_by_function(function, _is_empty(table["node"]) | (node >= 0))
     return Latencies(
         start=_first_rows(function[order], len(functions)),
@@ -286,7 +293,8 @@ def _read_medians(table: pa.Table, functions: Sequence[str], nodes: Nodes) -> La
 
 
 def _read_co_runner_medians(table: pa.Table, functions: Sequence[str], nodes: Nodes) -> CoRunnerLatencies:
-    function, node = _lookup(table["function"], functions), _lookup(table["node"], nodes.names)
+    function = _lookup(table["function"], functions)
+    node = _lookup(table["node"], nodes.names)
     node_type = _lookup(table["node_type"], nodes.types)
     order = _sort_by_function(function, np.where(_is_empty(table["node"]), node_type >= 0, node >= 0))
     return CoRunnerLatencies(
@@ -301,10 +309,12 @@ def _read_co_runner_medians(table: pa.Table, functions: Sequence[str], nodes: No
 
 def _read_baselines(table: pa.Table, medians: Latencies, functions: Sequence[str], nodes: Nodes) -> Baselines:
     n_types = len(nodes.types)
-    function, node_type = _lookup(table["function"], functions), _lookup(table["node_type"], nodes.types)
+    function = _lookup(table["function"], functions)
+    node_type = _lookup(table["node_type"], nodes.types)
     baseline_ms = to_floats(table["baseline_ms"])
     order = _sort_by_function(function, (node_type >= 0) & (baseline_ms > 0))
-    function, node_type = function[order], node_type[order]
+    function = function[order]
+    node_type = node_type[order]
 
     # Weight each baseline by the activations of its function on its node type.
     median_function = np.repeat(np.arange(len(functions)), np.diff(medians.start))
@@ -319,14 +329,17 @@ def _read_baselines(table: pa.Table, medians: Latencies, functions: Sequence[str
 
 def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
     """Index the pairs by victim and by aggressor. Call `with_node_types` before using the node types."""
-    victim, aggressor = _lookup(table["victim"], functions), _lookup(table["aggressor"], functions)
+    victim = _lookup(table["victim"], functions)
+    aggressor = _lookup(table["aggressor"], functions)
     order = np.lexsort((aggressor, victim))
-    victim, aggressor = victim[order], aggressor[order]
+    victim = victim[order]
+    aggressor = aggressor[order]
     type_names, type_name = _factorize(table["node_type"])
     statuses, status_of = _factorize(table["status"])
     status_of = status_of[order]
     signals, signal_of = _factorize(table["signal"])
-    slowdown, probability = to_floats(table["slowdown"])[order], to_floats(table["probability"])[order]
+    slowdown = to_floats(table["slowdown"])[order]
+    probability = to_floats(table["probability"])[order]
     usable_status = np.array([status in _USABLE_STATUSES for status in statuses])[status_of]
     by_aggressor = np.argsort(aggressor, kind="stable")
     return Pairs(

@@ -123,7 +123,8 @@ def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step
     `requests` holds the activations that started within `span`, the result of `block_range`. Each must have at least
     one candidate. `step_us` is the interval between CPU samples.
     """
-    busy, rng = estimate_busy_time(requests.start, requests.end, pods, span, step_us), np.random.default_rng(seed)
+    busy = estimate_busy_time(requests.start, requests.end, pods, span, step_us)
+    rng = np.random.default_rng(seed)
     if np.count_nonzero(requests.candidates) > _MAX_CANDIDATES * len(requests.start):
         return _draw_by_busy_time(requests, busy, rng)
     replay = _prepare_replay(requests, pods, busy, span[0])
@@ -146,8 +147,11 @@ def draw_assignments(requests: Requests, pods: Pods, span: tuple[int, int], step
 
 def _prepare_replay(requests: Requests, pods: Pods, busy: BusyTime, span_start: int) -> Replay:
     """Convert times to seconds since the first interval, and index the activations and their candidates."""
-    origin, step_us = busy.edges[0], busy.edges[1] - busy.edges[0]
-    start, end, step = (requests.start - origin) / 1e6, (requests.end - origin) / 1e6, step_us / 1e6
+    origin = busy.edges[0]
+    step_us = busy.edges[1] - busy.edges[0]
+    start = (requests.start - origin) / 1e6
+    end = (requests.end - origin) / 1e6
+    step = step_us / 1e6
     interval = (requests.start - origin) // step_us
     length = np.minimum(end, (interval + 1) * step) - start
     row, pod = np.nonzero(requests.candidates)
@@ -176,7 +180,9 @@ def _balance_shares(row: Ints, pod: Ints, interval: Ints, length: Floats, target
 
     This is iterative proportional fitting. The filter uses the shares to anticipate the rest of an interval.
     """
-    cell, share, wanted = interval[row] * target.shape[1] + pod, np.ones(len(row)), target.ravel()
+    cell = interval[row] * target.shape[1] + pod
+    share = np.ones(len(row))
+    wanted = target.ravel()
     for _ in range(8):
         share /= np.bincount(row, share)[row]
         assigned = np.bincount(cell, share * length[row], len(wanted))
@@ -188,7 +194,8 @@ def _run_filter(replay: Replay, busy: BusyTime, hypothesis: _Hypothesis, rng: np
     until = np.tile(replay.until, (_PARTICLES, 1))
     if not hypothesis.is_exact:
         until += rng.choice(_END_ERRORS_S, until.shape) * rng.random(until.shape)
-    choices, seed = np.empty((len(replay.start), _PARTICLES), np.int32), int(rng.integers(1 << 31))
+    choices = np.empty((len(replay.start), _PARTICLES), np.int32)
+    seed = int(rng.integers(1 << 31))
     log_likelihood = joint_assignment_jit.filter_particles(
         replay, hypothesis.rule, hypothesis.is_exact, until, _draw_order(busy, rng), seed, choices
     )
@@ -216,7 +223,8 @@ def _combine_runs(replay: Replay, runs: list[_Run], n_draws: int) -> Ids:
     kernel = _RUN_WEIGHT + _NEARBY_WEIGHT * np.exp(-distance_s / _NEARBY_S)
     scores = np.column_stack([np.convolve(kernel, run.log_likelihood, "valid") for run in runs])
     weights = special.softmax(scores, axis=1)
-    pods, draws = np.stack([run.pods for run in runs], axis=1), np.empty((len(replay.start), n_draws), np.int32)
+    pods = np.stack([run.pods for run in runs], axis=1)
+    draws = np.empty((len(replay.start), n_draws), np.int32)
     for interval, weight in enumerate(weights):
         rows = slice(*replay.first_in_interval[interval : interval + 2])
         run = np.searchsorted(np.cumsum(weight), (np.arange(n_draws) + 0.5) / max(n_draws, 1))
@@ -230,11 +238,13 @@ def _draw_random_choices(replay: Replay, pod_of: Ids, n_draws: int, rng: np.rand
     A few draws would represent the probabilities poorly. These are therefore estimated first, and each draw then
     favours the pods that an activation has had too rarely so far (herding).
     """
-    row, pod = np.repeat(np.arange(len(pod_of)), np.diff(replay.first_candidate)), replay.candidate
+    row = np.repeat(np.arange(len(pod_of)), np.diff(replay.first_candidate))
+    pod = replay.candidate
     too_early = replay.since[pod] - replay.start[row]
     misfit_s = np.where(replay.cold[row], np.abs(too_early), np.maximum(too_early, 0.0))
     misfit_s += np.maximum(replay.end[row] - replay.until[pod], 0.0)
-    fit, weight = 1.0 / (1.0 + 3.0 * misfit_s) ** 2, np.zeros((len(pod_of), len(replay.since)))
+    fit = 1.0 / (1.0 + 3.0 * misfit_s) ** 2
+    weight = np.zeros((len(pod_of), len(replay.since)))
     overlapping = np.less.outer(replay.since, replay.until)
     pairs = np.argwhere(np.triu(overlapping & overlapping.T, 1))
     n_pairs = int(np.ceil(len(pairs) * _PARTNERS * len(pod_of) / len(pod)))
@@ -248,7 +258,8 @@ def _draw_random_choices(replay: Replay, pod_of: Ids, n_draws: int, rng: np.rand
     for _ in range(_BURN_IN):
         sweep()
     n_sweeps = _SWEEPS * n_draws // N_DRAWS
-    probability, deficit = sum(sweep() / n_sweeps for _ in range(n_sweeps)), np.zeros(len(pod))
+    probability = sum(sweep() / n_sweeps for _ in range(n_sweeps))
+    deficit = np.zeros(len(pod))
     draws = np.empty((len(pod_of), n_draws), np.int32)
     for draw in range(n_draws):
         weight[row, pod] = fit * np.exp(_HERDING * deficit)

@@ -71,11 +71,16 @@ def _weigh_candidates(
     replay: Replay, rule: int, i: int, order: Floats, free_at: Floats, until: Floats, prior: Floats
 ) -> None:
     """Fill `prior` with the probability that the rule sends activation i to each candidate, for each particle."""
-    first, n_candidates = replay.first_candidate[i], replay.first_candidate[i + 1] - replay.first_candidate[i]
-    start, end, cold = replay.start[i], replay.end[i], replay.cold[i]
+    first = replay.first_candidate[i]
+    n_candidates = replay.first_candidate[i + 1] - replay.first_candidate[i]
+    start = replay.start[i]
+    end = replay.end[i]
+    cold = replay.cold[i]
     departure = 1.0 if rule == RANDOM else _DEPARTURE
     for particle in range(len(prior)):
-        n_idle, favorite, highest_rank = 0, -1, -np.inf
+        n_idle = 0
+        favorite = -1
+        highest_rank = -np.inf
         for k in range(n_candidates):
             pod = replay.candidate[first + k]
             if free_at[particle, pod] > start + ROUNDING_S and not replay.concurrent:
@@ -96,7 +101,8 @@ def _weigh_candidates(
                     rank = free_at[particle, pod] if rule < OLDEST else -replay.since[pod]
                     rank = -rank if rule in (LEAST_RECENT, NEWEST) else rank
                 if rank > highest_rank:
-                    favorite, highest_rank = k, rank
+                    favorite = k
+                    highest_rank = rank
         for k in range(n_candidates):
             if prior[particle, k] < 0.0:
                 by_rule = departure / n_idle + (1.0 - departure) * (k == favorite)
@@ -110,7 +116,9 @@ def _weigh_candidates(
 @jit
 def _resample(weight: Floats, parent: Ids, free_at: Floats, load: Floats) -> None:
     """Replace the particles by a systematic sample, and record the parent of each. The weights have mean 1."""
-    source, cumulative, offset = 0, weight[0], np.random.random()
+    source = 0
+    cumulative = weight[0]
+    offset = np.random.random()
     for particle in range(len(weight)):
         while cumulative < particle + offset and source < len(weight) - 1:
             source += 1
@@ -149,18 +157,24 @@ def filter_particles(
     """
     np.random.seed(seed)
     n_particles, n_pods = until.shape
-    free_at, load, prior = np.empty(until.shape), np.empty(until.shape), np.empty(until.shape)
-    parents, weight = np.empty(choices.shape, np.int32), np.empty(n_particles)
-    gap, variance = np.empty(n_pods), np.empty(n_pods)
+    free_at = np.empty(until.shape)
+    load = np.empty(until.shape)
+    prior = np.empty(until.shape)
+    parents = np.empty(choices.shape, np.int32)
+    weight = np.empty(n_particles)
+    gap = np.empty(n_pods)
+    variance = np.empty(n_pods)
     for particle in range(n_particles):
         weight[particle] = 1.0
         for pod in range(n_pods):
             free_at[particle, pod] = -np.inf if replay.is_new[pod] else -np.random.random()
-    dispersion, log_likelihood = 1.0 if rule == RANDOM else _RUN_LENGTH, np.zeros(len(replay.target))
+    dispersion = 1.0 if rule == RANDOM else _RUN_LENGTH
+    log_likelihood = np.zeros(len(replay.target))
     jitter = 0.0 if is_exact else 2.0 * _JITTER_S
 
     for interval in range(len(replay.target)):
-        first, stop = replay.first_in_interval[interval], replay.first_in_interval[interval + 1]
+        first = replay.first_in_interval[interval]
+        stop = replay.first_in_interval[interval + 1]
         if first == stop:
             continue
         # `gap` is the target minus the expected busy time of the remaining activations.
@@ -177,11 +191,15 @@ def filter_particles(
             weight[particle] += 1e-200
 
         for i in range(first, stop):
-            offset, length = replay.first_candidate[i], replay.length[i]
-            n_candidates, total, squares = replay.first_candidate[i + 1] - offset, 0.0, 0.0
+            offset = replay.first_candidate[i]
+            length = replay.length[i]
+            n_candidates = replay.first_candidate[i + 1] - offset
+            total = 0.0
+            squares = 0.0
             _weigh_candidates(replay, rule, i, order[interval], free_at, until, prior)
             for k in range(n_candidates):
-                pod, expected = replay.candidate[offset + k], replay.share[offset + k] * length
+                pod = replay.candidate[offset + k]
+                expected = replay.share[offset + k] * length
                 remaining = max(variance[pod] - dispersion * expected * length, replay.variance[interval, pod])
                 for particle in range(n_particles):
                     before = gap[pod] - load[particle, pod]
@@ -189,10 +207,12 @@ def filter_particles(
                     weight[particle] *= if_skipped / _likelihood(before, variance[pod])
                     prior[particle, k] *= _likelihood(before + expected - length, remaining) / if_skipped
                     prior[particle, k] += prior[particle, k - 1] if k else 0.0
-                gap[pod], variance[pod] = gap[pod] + expected, remaining
+                gap[pod] = gap[pod] + expected
+                variance[pod] = remaining
             for particle in range(n_particles):
                 cumulative = prior[particle, n_candidates - 1]
-                threshold, k = cumulative * np.random.random(), 0
+                threshold = cumulative * np.random.random()
+                k = 0
                 while k < n_candidates - 1 and prior[particle, k] < threshold:
                     k += 1
                 choices[i, particle] = pod = replay.candidate[offset + k]
@@ -211,7 +231,8 @@ def filter_particles(
                 _resample(weight, parents[i], free_at, load)
 
     # Replace the choices by those of each surviving particle's ancestors.
-    ancestor, traced = np.arange(n_particles), np.empty(n_particles, np.int32)
+    ancestor = np.arange(n_particles)
+    traced = np.empty(n_particles, np.int32)
     for i in range(len(choices) - 1, -1, -1):
         for particle in range(n_particles):
             ancestor[particle] = parents[i, ancestor[particle]]
@@ -243,22 +264,34 @@ def swap_chains(replay: Replay, weight: Floats, pairs: Ints, seed: int, pod_of: 
         pod_of: The pod of each activation, which is updated in place.
     """
     np.random.seed(seed)
-    start, end, step, target, variance = replay.start, replay.end, replay.step, replay.target, replay.variance
+    start = replay.start
+    end = replay.end
+    step = replay.step
+    target = replay.target
+    variance = replay.variance
     n_intervals, n_pods = target.shape
-    load, moved, members = np.zeros((n_pods, n_intervals)), np.zeros(n_intervals), np.empty(len(start), np.int64)
+    load = np.zeros((n_pods, n_intervals))
+    moved = np.zeros(n_intervals)
+    members = np.empty(len(start), np.int64)
     for i in range(len(start)):
         _add_busy_time(start[i], end[i], step, 1.0, load[pod_of[i]])
     for pair in range(len(pairs)):
-        a, b, n_members, stop = pairs[pair, 0], pairs[pair, 1], 0, 0
+        a = pairs[pair, 0]
+        b = pairs[pair, 1]
+        n_members = 0
+        stop = 0
         for i in range(len(start)):
             members[n_members] = i
             n_members += (pod_of[i] == a) | (pod_of[i] == b)
         while stop < n_members:
-            first, chain_end, odds = stop, -np.inf, 1.0
+            first = stop
+            chain_end = -np.inf
+            odds = 1.0
             while stop == first or (
                 stop < n_members and start[members[stop]] < chain_end - ROUNDING_S and not replay.concurrent
             ):
-                i, stop = members[stop], stop + 1
+                i = members[stop]
+                stop = stop + 1
                 chain_end = max(chain_end, end[i])
                 odds *= weight[i, a + b - pod_of[i]] / weight[i, pod_of[i]]
                 _add_busy_time(start[i], end[i], step, 1.0 if pod_of[i] == a else -1.0, moved)

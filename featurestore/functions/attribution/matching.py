@@ -153,7 +153,8 @@ def list_nodes(attributed: pa.Table) -> pa.ChunkedArray:
 
 def find_most_frequent(draws: Ids) -> tuple[Ids, Floats]:
     """Return the most frequent value in each row of draws, and its share of the row."""
-    ordered, position = np.sort(draws, axis=1), np.arange(draws.shape[1], dtype=np.int8)
+    ordered = np.sort(draws, axis=1)
+    position = np.arange(draws.shape[1], dtype=np.int8)
     run_start = np.maximum.accumulate(position * (np.diff(ordered, axis=1, prepend=-2) != 0), axis=1)
     run_length = position - run_start + 1
     return ordered[np.arange(len(draws)), run_length.argmax(axis=1)], run_length.max(axis=1) / draws.shape[1]
@@ -203,7 +204,8 @@ def _attribute_chunk(activations: pa.Table, pods: _PodIndex, skew_us: int) -> tu
     composite = to_mask(activations["composite"])
     recorded_node = to_codes(cast_null_to_string(activations["node"]), pods.nodes)
     recorded_pod = to_codes(cast_null_to_string(activations["pod"]), pods.names)
-    recorded_node[composite], recorded_pod[composite] = -1, -1
+    recorded_node[composite] = -1
+    recorded_pod[composite] = -1
     needs_node = ~composite & (recorded_node < 0)
     if not needs_node.any():
         return recorded_node, recorded_pod, np.where(composite, -1, GIVEN), np.full(len(composite), -1)
@@ -232,7 +234,8 @@ def _match_pods(group: Ids, pod_group: Ids, times: tuple[Ints, Ints, Ints], pods
     Both are codes of either a function or a pod name. An activation whose `group` is -1 stays unmatched.
     """
     start, ready, end = times
-    n_rows, n_pods = len(group), len(pod_group)
+    n_rows = len(group)
+    n_pods = len(pod_group)
     matches = Matches(np.full(n_rows, NONE), np.full(n_rows, -1), np.full(n_rows, -1), np.zeros(n_rows, np.int64))
     if not (group >= 0).any():
         return matches
@@ -256,7 +259,8 @@ def _sort_by_group_and_time(group: Ids, time: Ints) -> tuple[Ints, Ints]:
 
 def _read_times(activations: pa.Table) -> tuple[Ints, Ints, Ints]:
     """Return when each activation started, finished initialising and ended. One without an end has no duration."""
-    start, end = to_micros(activations["start"]), to_micros(activations["end"])
+    start = to_micros(activations["start"])
+    end = to_micros(activations["end"])
     end = np.where(end == OPEN_END, start, np.maximum(start, end))
     if "init_ms" not in activations.column_names:
         return start, start, end
@@ -273,8 +277,12 @@ class _JointAssigner:
     def __init__(
         self, activations: pa.Table, pods: _PodIndex, node: Ids, pod: Ids, method: Ids, skew_us: int, step_us: int
     ) -> None:
-        self._pods, self._skew_us, self._step_us = pods, skew_us, step_us
-        self._node, self._pod, self._method = node, pod, method
+        self._pods = pods
+        self._skew_us = skew_us
+        self._step_us = step_us
+        self._node = node
+        self._pod = pod
+        self._method = method
         self._start, self._ready, self._end = _read_times(activations)
         self._function = np.where(method >= 0, to_codes(activations["function"], pods.functions), -1)
         has_limit = "concurrency" in activations.column_names
@@ -299,16 +307,21 @@ class _JointAssigner:
 
     def _assign_block(self, function: int, block: int, rows: Ints) -> tuple[Ints, Ids]:
         """Return the ambiguous activations that started in a block, and the draws of their pods."""
-        span, lifetimes = joint_assignment.block_range(block, self._step_us), self._pods.lifetimes
+        span = joint_assignment.block_range(block, self._step_us)
+        lifetimes = self._pods.lifetimes
         rows = rows[slice(*np.searchsorted(self._start[rows], span))]
         alive = (lifetimes.started < span[1]) & (lifetimes.ended > span[0])
         pods = np.flatnonzero((self._pods.function == function) & alive).astype(np.int32)
         cold_starts = self._start[rows][self._ready[rows] > self._start[rows]]
         offset = joint_assignment.estimate_clock_offset(cold_starts, lifetimes.labelled[pods])
-        since, until = lifetimes.labelled[pods] - offset, np.minimum(lifetimes.ended[pods], OPEN_END // 2) - offset
+        since = lifetimes.labelled[pods] - offset
+        until = np.minimum(lifetimes.ended[pods], OPEN_END // 2) - offset
         candidates = self._find_candidates(rows, pods, since, until)
-        rows, candidates = rows[candidates.any(axis=1)], candidates[candidates.any(axis=1)]
-        start, end, cold = self._start[rows], self._end[rows], self._ready[rows] > self._start[rows]
+        rows = rows[candidates.any(axis=1)]
+        candidates = candidates[candidates.any(axis=1)]
+        start = self._start[rows]
+        end = self._end[rows]
+        cold = self._ready[rows] > self._start[rows]
         wanted = (self._method[rows] == AMBIGUOUS) & (start // ASSIGNMENT_BLOCK_US == block)
         if not wanted.any():
             return rows[:0], np.zeros((0, joint_assignment.N_DRAWS), np.int32)
@@ -323,7 +336,8 @@ class _JointAssigner:
 
     def _find_candidates(self, rows: Ints, pods: Ids, since: Ints, until: Ints) -> Mask:
         """Return which pods may have served each activation, shape (len(rows), len(pods))."""
-        node, margin = self._pods.lifetimes.node[pods], max(self._skew_us, _LIFETIME_MARGIN_US)
+        node = self._pods.lifetimes.node[pods]
+        margin = max(self._skew_us, _LIFETIME_MARGIN_US)
         candidates: Mask = (since <= self._ready[rows, None] + margin) & (until > self._start[rows, None] - margin)
         is_recorded = self._method[rows, None] == GIVEN
         for recorded, codes in ((self._node[rows, None], node), (self._pod[rows, None], self._pods.name[pods])):

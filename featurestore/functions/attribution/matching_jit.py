@@ -100,7 +100,9 @@ def match_group(
             continue
 
         matches.skew[i] = min_skew
-        best, one_pod, one_node = candidates[0], n_candidates == 1, True
+        best = candidates[0]
+        one_pod = n_candidates == 1
+        one_node = True
         for position in range(n_candidates):
             one_node = one_node and pods.node[candidates[position]] == pods.node[best]
         matches.method[i] = EXACT if one_pod else NODE if one_node else AMBIGUOUS

@@ -73,7 +73,8 @@ def estimate_busy_time(start: Ints, end: Ints, pods: Pods, span: tuple[int, int]
     running = np.searchsorted(np.sort(start - origin), times, "right")
     running -= np.searchsorted(np.sort(end - origin), times, "right")
     integral = np.concatenate([[0.0], np.cumsum(running[:-1] * (np.diff(times) / 1e6))])
-    busy, mean_duration = np.diff(np.interp(edges - origin, times, integral)), float(np.mean(end - start)) / 1e6
+    busy = np.diff(np.interp(edges - origin, times, integral))
+    mean_duration = float(np.mean(end - start)) / 1e6
 
     fits = []
     for lag in (0, step_us):
@@ -121,7 +122,9 @@ def _fit(cpu_time: Floats, alive: Floats, busy: Floats, mean_duration: float) ->
     unknown = _Fit(np.full(cpu_time.shape, np.nan), np.ones(cpu_time.shape))
     if not busy[complete].any():
         return unknown
-    total, busy, lifetime = np.nansum(cpu_time[complete], axis=1), busy[complete], alive[complete].sum(axis=1)
+    total = np.nansum(cpu_time[complete], axis=1)
+    busy = busy[complete]
+    lifetime = alive[complete].sum(axis=1)
     idle_cores = optimize.nnls(np.column_stack([busy, lifetime]), total)[0][1] if len(busy) > 3 else 0.0
     idle_cores = min(idle_cores, float(np.quantile(cpu_time[is_measured] / alive[is_measured], 0.1)))
     cores = (total.sum() - idle_cores * lifetime.sum()) / busy.sum()

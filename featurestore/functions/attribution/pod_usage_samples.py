@@ -32,10 +32,12 @@ class PodSamples(NamedTuple):
 
 def join_usage_to_pods(placements: pa.Table, usage: pa.Table) -> tuple[Ints, Ints]:
     """Join samples and placements on namespace and pod name, and return the matching (usage, placement) rows."""
-    names, namespaces = unique_strings(placements["pod"]), unique_strings(placements["namespace"])
+    names = unique_strings(placements["pod"])
+    namespaces = unique_strings(placements["namespace"])
     if usage.num_rows == 0 or len(names) == 0:
         return np.empty(0, np.int64), np.empty(0, np.int64)
-    name, namespace = to_codes(usage["name"], names), to_codes(usage["namespace"], namespaces)
+    name = to_codes(usage["name"], names)
+    namespace = to_codes(usage["namespace"], namespaces)
     rows = np.flatnonzero((name >= 0) & (namespace >= 0))
     sample_key = namespace[rows].astype(np.int64) * len(names) + name[rows]
     pod_key = to_codes(placements["namespace"], namespaces).astype(np.int64) * len(names)
@@ -63,12 +65,17 @@ def build_pod_samples(placements: pa.Table, usage: pa.Table | None, step: int) -
     alive = (time > to_micros(placements["started"].cast(TIME))[pod]) & (time <= last_sample[pod])
     # A step in which a name passed to a new pod mixes the usage of both, so neither gets it.
     alive &= np.bincount(row[alive], minlength=usage.num_rows)[row] == 1
-    row, pod, time = row[alive], pod[alive], time[alive]
+    row = row[alive]
+    pod = pod[alive]
+    time = time[alive]
 
     order = np.lexsort((row, time, pod))
-    pod, time, value = pod[order], time[order], to_floats(usage["value"])[row[order]]
+    pod = pod[order]
+    time = time[order]
+    value = to_floats(usage["value"])[row[order]]
     first = np.flatnonzero((np.diff(pod, prepend=-1) != 0) | (np.diff(time, prepend=0) != 0))
-    pod, time = pod[first], time[first]
+    pod = pod[first]
+    time = time[first]
     value = np.add.reduceat(value, first) if len(first) else value
 
     begin = time - step

@@ -105,17 +105,21 @@ def build_activations(
     """
     has_pod = ~to_mask(activations["composite"])
     if not has_pod.all():
-        activations, attributed = activations.filter(pa.array(has_pod)), attributed.filter(pa.array(has_pod))
+        activations = activations.filter(pa.array(has_pod))
+        attributed = attributed.filter(pa.array(has_pod))
     function_names = unique_strings(activations["function"])
     node_names = unique_strings(list_nodes(attributed), specs["node"])
     type_names = unique_strings(specs["node_type"], activations["node_type"])
     pod_names = unique_strings(attributed["pod"])
 
-    start, end = to_micros(activations["start"]), to_micros(activations["end"])
-    function, node = to_codes(activations["function"], function_names), to_codes(attributed["node"], node_names)
+    start = to_micros(activations["start"])
+    end = to_micros(activations["end"])
+    function = to_codes(activations["function"], function_names)
+    node = to_codes(attributed["node"], node_names)
     if (node_draws := read_node_draws(attributed, node_names)) is not None:
         node = find_most_frequent(node_draws)[0]
-    node_type, type_draws = to_codes(activations["node_type"], type_names), None
+    node_type = to_codes(activations["node_type"], type_names)
+    type_draws = None
     untyped = node_type < 0
     if untyped.any():
         node_type[untyped] = _node_type_at(node[untyped], start[untyped], specs, node_names, type_names)

@@ -82,7 +82,8 @@ def sweep_concurrency(events: ClusterEvents, query: ConcurrencyQuery) -> tuple[F
     value_offsets = np.concatenate([[0], np.cumsum(np.diff(query.offsets)[query.victim])])
     row_of_activation = np.full(len(events.function), -1, np.int32)
     row_of_activation[query.activation] = np.arange(n_rows)
-    total, per_function = np.empty(n_rows), np.empty(value_offsets[-1], np.float32)
+    total = np.empty(n_rows)
+    per_function = np.empty(value_offsets[-1], np.float32)
     sweep_events(
         events.time,
         events.kind,

@@ -79,7 +79,8 @@ def sweep_events(
             else:
                 length = now - slots[slot]
                 total[row] = (total_running * now + total_intercept - slots[slot + 1]) / length
-                means, scale = per_function[value_offsets[row] :], 1.0 / length
+                means = per_function[value_offsets[row] :]
+                scale = 1.0 / length
                 for k in range(len(own_columns)):
                     means[k] = (running[own_columns[k]] * now + intercept[own_columns[k]] - at_start[k]) * scale
                 slots[slot] = free_slot[owner]

@@ -81,7 +81,9 @@ def compute_exposure(activations: Activations, threads: int = 1) -> Exposure:
 
 def _sweep(activations: Activations, node: Ids, threads: int) -> Exposure:
     sweep = partial(sweep_exposure, functions=len(activations.functions), threads=threads)
-    start, end, function = activations.start, activations.end, activations.function
+    start = activations.start
+    end = activations.end
+    function = activations.function
     if node.min(initial=0) >= 0:
         return sweep(node, start, end, function)
     placed = np.flatnonzero(node >= 0).astype(np.int32)
@@ -193,13 +195,15 @@ def _batch(
     designs: Iterable[tuple[VictimDesign, Ints]], min_overlaps: float, max_values: int
 ) -> Iterator[list[_PendingDesign]]:
     """Group design matrices so that a batch needs at most `max_values` concurrency values, or has only one matrix."""
-    batch, n_values = list[_PendingDesign](), 0
+    batch = list[_PendingDesign]()
+    n_values = 0
     for design, rows in designs:
         overlaps = np.bincount(design.indices, design.values)
         columns = np.flatnonzero((overlaps >= min_overlaps) & (overlaps > 0))
         if batch and n_values + len(rows) * len(columns) > max_values:
             yield batch
-            batch, n_values = [], 0
+            batch = []
+            n_values = 0
         batch.append(_PendingDesign(design, rows, columns))
         n_values += len(rows) * len(columns)
     if batch:
@@ -235,9 +239,12 @@ def _sample_after_start(activations: Activations, usage: pa.Table, metric: str, 
     samples = usage.filter(pc.equal(usage["metric"], metric))
     if samples.num_rows == 0 or len(activations) == 0:
         return None
-    pod, time = to_codes(samples["name"], activations.pods), to_micros(samples["at"])
+    pod = to_codes(samples["name"], activations.pods)
+    time = to_micros(samples["at"])
     order = np.lexsort((time, pod))
-    pod, time, value = pod[order], time[order], to_floats(samples["value"])[order]
+    pod = pod[order]
+    time = time[order]
+    value = to_floats(samples["value"])[order]
     start = activations.start
     row = np.minimum(search_in_groups(pod, time, activations.pod, start, "right"), len(pod) - 1)
     same_pod = (pod[row] == activations.pod) & (activations.pod >= 0)

@@ -149,7 +149,8 @@ def _index_type(functions: int) -> type[np.uint16 | np.int32]:
 def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Ints, functions: int) -> Exposure:
     """Compute the overlaps between the activations of one node. All arrays contain only that node's activations."""
     start, end = start - start.min(), end - start.min()
-    lasting, instant = np.flatnonzero(end > start), np.flatnonzero(end <= start)
+    lasting = np.flatnonzero(end > start)
+    instant = np.flatnonzero(end <= start)
 
     # The sort is stable, so at equal times ends come first, then starts, then activations of zero length.
     time = np.concatenate([end[lasting], start[lasting], start[instant]])
@@ -168,7 +169,9 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Int
     indptr = np.zeros(len(members) + 1, np.int64)
     capacity = _ENTRIES_PER_ROW * len(members)
     while True:
-        indices, values, end_counts = np.empty(capacity, np.int32), np.empty(capacity), np.empty(capacity, np.uint16)
+        indices = np.empty(capacity, np.int32)
+        values = np.empty(capacity)
+        end_counts = np.empty(capacity, np.uint16)
         if exposure_jit.sweep_node(
             *events,
             breakpoints,
@@ -199,7 +202,8 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Int
 
 def _concatenate(parts: deque[Exposure], functions: int) -> Exposure:
     """Stack the nodes' exposures, releasing each part once copied so that the matrix is never in memory twice."""
-    n_rows, n_entries = sum(len(part.rows) for part in parts), sum(len(part.values) for part in parts)
+    n_rows = sum(len(part.rows) for part in parts)
+    n_entries = sum(len(part.values) for part in parts)
     stacked = Exposure(
         rows=np.empty(n_rows, np.int32),
         indptr=np.zeros(n_rows + 1, np.int64),
@@ -210,11 +214,13 @@ def _concatenate(parts: deque[Exposure], functions: int) -> Exposure:
     row = entry = 0
     while parts:
         part = parts.popleft()
-        rows, entries = slice(row, row + len(part.rows)), slice(entry, entry + len(part.values))
+        rows = slice(row, row + len(part.rows))
+        entries = slice(entry, entry + len(part.values))
         stacked.rows[rows] = part.rows
         stacked.indptr[1:][rows] = entry + part.indptr[1:]
         stacked.indices[entries] = part.indices
         stacked.values[entries] = part.values
         stacked.end_counts[entries] = part.end_counts
-        row, entry = rows.stop, entries.stop
+        row = rows.stop
+        entry = entries.stop
     return stacked

@@ -19,7 +19,9 @@ def _integral_at(breakpoints: Ints, oldest: int, newest: int, time: int) -> int:
     `breakpoints` records this total each time one of them started or ended. The search goes backwards from the newest
     record in growing steps, because most requested times are recent.
     """
-    low, high, stride = newest, newest + 1, 1
+    low = newest
+    high = newest + 1
+    stride = 1
     while breakpoints[low, TIME] > time:
         high = low
         low = low - stride if low - stride > oldest else oldest
@@ -78,10 +80,12 @@ def sweep_node(
     Returns:
         False if the output arrays are too short.
     """
-    front, divider = len(oldest), len(oldest) + 1
+    front = len(oldest)
+    divider = len(oldest) + 1
     row = entry = 0
     for event in range(len(time)):
-        now, own = time[event], function[event]
+        now = time[event]
+        own = function[event]
         if step[event] != 0:
             last = newest[own]
             count = breakpoints[last, RUNNING]

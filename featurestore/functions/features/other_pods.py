@@ -106,11 +106,14 @@ def build_other_pods(
         functions: The names that function codes refer to. They include the workloads.
         nodes: The names that node codes refer to.
     """
-    workload, node = to_codes(windows["workload"], pa.array(list(busy_usage))), to_codes(windows["node"], nodes)
-    pod, time = to_codes(windows["pod"], unique_strings(windows["pod"])), to_micros(windows["time"])
+    workload = to_codes(windows["workload"], pa.array(list(busy_usage)))
+    node = to_codes(windows["node"], nodes)
+    pod = to_codes(windows["pod"], unique_strings(windows["pod"]))
+    time = to_micros(windows["time"])
     rows = np.flatnonzero((workload >= 0) & (node >= 0))
     rows = rows[np.lexsort((time[rows], pod[rows]))]
-    start, end = time[rows], time[rows] + np.rint(to_floats(windows["seconds"])[rows] * 1e6).astype(np.int64)
+    start = time[rows]
+    end = time[rows] + np.rint(to_floats(windows["seconds"])[rows] * 1e6).astype(np.int64)
 
     scale = np.array(list(busy_usage.values()))[workload[rows]]
     usage = np.column_stack([to_floats(windows[name])[rows] for name in _MIN_BUSY_USAGE])

@@ -62,7 +62,9 @@ def find_related_by_timing(function: Ids, start: Ints, end: Ints) -> RelatedPair
         end: End times.
     """
     order, offsets = group_by_code(function)
-    counts, related, calls = np.diff(offsets), set[tuple[int, int]](), set[tuple[int, int]]()
+    counts = np.diff(offsets)
+    related = set[tuple[int, int]]()
+    calls = set[tuple[int, int]]()
     branches: dict[int, set[int]] = {}
     concurrency = float((end - start).sum()) / max(int(np.ptp(start)), 1) if len(start) else 0.0
     budget = _STARTS_PER_ACTIVATION * max(len(start), 100_000) / max(concurrency * len(counts), 1.0)
@@ -78,11 +80,13 @@ def find_related_by_timing(function: Ids, start: Ints, end: Ints) -> RelatedPair
         period = int(np.median(np.diff(start[rows])))
         rows = rows[np.linspace(0, len(rows) - 1, min(len(rows), sample_size)).astype(np.int64)]
         min_excess = _MIN_SHARE * np.minimum(counts, counts[code]) * len(rows) / counts[code]
-        inside, together = (start[rows], end[rows]), (start[rows] - _LAG_US, start[rows] + _LAG_US)
+        inside = (start[rows], end[rows])
+        together = (start[rows] - _LAG_US, start[rows] + _LAG_US)
         for window in (inside, together, (end[rows], end[rows] + _LAG_US)):
             since, until = window
             length = np.maximum(until - since, _LAG_US)
-            observed, chance = count_starts(since, until), np.zeros(len(counts))
+            observed = count_starts(since, until)
+            chance = np.zeros(len(counts))
             # A function is related to itself only by a fan-out. Each activation also counts its own start.
             observed[code] = observed[code] - len(rows) if window is together else 0.0
             for shift in (length, -length, np.maximum(length, period)):

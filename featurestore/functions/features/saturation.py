@@ -37,7 +37,8 @@ _MIN_RESPONSE = 0.9
 _SLOWDOWN_SD, _LOG_SIZE_SD = 0.2, 0.4
 #: The response to one co-runner has the shape that this slowdown would give.
 _TYPICAL_SLOWDOWN = 0.5
-_ITERATIONS, _MAX_STEP = 6, 0.3
+_ITERATIONS = 6
+_MAX_STEP = 0.3
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +65,8 @@ class NodeCapacity:
         Each row gives a function's mean number of running activations on a node. Their number is assumed to vary as
         in a Poisson distribution, and the total demand is approximated by a normal distribution.
         """
-        share, own_share = self.shares(function, node_type), np.zeros(node.max(initial=-1) + 1)
+        share = self.shares(function, node_type)
+        own_share = np.zeros(node.max(initial=-1) + 1)
         own_share[node] = 1.0 / self.capacity[node_type]
         excess = np.bincount(node, running * share) + own_share - 1.0
         spread = np.sqrt(np.bincount(node, running * share**2)) + 1e-9
@@ -99,7 +101,8 @@ def measure_saturation(node: Ids, start: Ints, end: Ints, share: Floats) -> Floa
     saturation = np.zeros((len(node), 2))
     for rows, load in _iter_loads(node, start, end, share):
         lost = load.with_values(1.0 - 1.0 / np.maximum(load.values, 1.0))
-        rate, final_rate = 1.0 - lost.mean(start[rows], end[rows]), 1.0 - lost.before(end[rows])
+        rate = 1.0 - lost.mean(start[rows], end[rows])
+        final_rate = 1.0 - lost.before(end[rows])
         saturation[rows] = np.column_stack([-np.log(rate), 1.0 - final_rate / rate])
     return saturation
 
@@ -121,12 +124,14 @@ def fit_capacity(executions: Executions, n_functions: int, n_types: int) -> Node
     if not victims:
         return None
     peak = 1.0 + np.quantile(matrix.sum(axis=1).imag, 0.99)
-    best, best_score = None, _MIN_RESPONSE_SE
+    best = None
+    best_score = _MIN_RESPONSE_SE
     for capacity in _CAPACITIES[peak > _CAPACITIES]:
         candidate = NodeCapacity(np.ones(n_functions), np.full(n_types + 1, capacity))
         [[information]], [score] = _pool(victims, *_measure(sample, candidate).T[:, :, None])
         if score > max(_MIN_START_RESPONSE * information, best_score * np.sqrt(information)):
-            best, best_score = replace(candidate, response=score / information), score / np.sqrt(information)
+            best = replace(candidate, response=score / information)
+            best_score = score / np.sqrt(information)
     if best is None:
         return None
     fit = _refine(best, sample, victims)
@@ -174,7 +179,8 @@ def _build_victims(sample: Executions, exposure: sparse.csr_array) -> list[_Vict
     victims = []
     for code in frequent[counts[frequent] >= _MIN_VICTIM_ROWS].tolist():
         rows = np.flatnonzero(usable & (sample.function == code))
-        own_exposure, response = exposure[rows], np.log(sample.execution[rows])
+        own_exposure = exposure[rows]
+        response = np.log(sample.execution[rows])
         columns = np.flatnonzero(own_exposure.sum(axis=0).real >= 2.0)
         types = sample.node_type[rows, None] == np.unique(sample.node_type[rows])
         # Slowdowns that add up make the log duration concave in the load and in each exposure. Capacities and demands
@@ -198,11 +204,13 @@ def _pool(victims: list[_Victim], columns: Floats, change: Floats) -> tuple[Floa
     `columns` has one row per activation of the sample. `change` holds the derivatives of the first columns by the log
     duration, for the correction that `featurestore.functions.regression.end_correction` explains.
     """
-    information, score = np.zeros((columns.shape[1],) * 2), np.zeros(columns.shape[1])
+    information = np.zeros((columns.shape[1],) * 2)
+    score = np.zeros(columns.shape[1])
     for victim in victims:
         own = columns[victim.rows]
         coefficients = victim.cholesky.solve(victim.regressors.T @ own)
-        remainder, variance = own - victim.regressors @ coefficients, victim.residual.var()
+        remainder = own - victim.regressors @ coefficients
+        variance = victim.residual.var()
         information += own.T @ remainder / variance
         score += victim.residual @ own / variance
         score[: change.shape[1]] -= change[victim.rows].sum(axis=0) - (victim.total_change @ coefficients)[0]
@@ -212,7 +220,8 @@ def _pool(victims: list[_Victim], columns: Floats, change: Floats) -> tuple[Floa
 def _refine(fit: NodeCapacity, sample: Executions, victims: list[_Victim]) -> NodeCapacity:
     """Improve the demands of the frequent functions and the capacity of each node type by Gauss-Newton steps."""
     codes = np.array([victim.code for victim in victims])
-    initial_capacity, n_types = fit.capacity, len(fit.capacity)
+    initial_capacity = fit.capacity
+    n_types = len(fit.capacity)
     has_type = np.eye(n_types)[sample.node_type]
     penalty = np.append(0.0, np.full(len(codes) + n_types, _LOG_SIZE_SD**-2))
     for _ in range(_ITERATIONS):
@@ -239,8 +248,11 @@ def _differentiate(sample: Executions, fit: NodeCapacity, log_factor: Floats) ->
     It is the function's share of the load, integrated over the time in which the node was full. That integral is an
     exposure, measured with a clock that runs only while the node is full.
     """
-    n, n_functions = len(sample.node), len(fit.demand)
-    start, end, weight = np.zeros(n, np.int64), np.zeros(n, np.int64), np.zeros(n)
+    n = len(sample.node)
+    n_functions = len(fit.demand)
+    start = np.zeros(n, np.int64)
+    end = np.zeros(n, np.int64)
+    weight = np.zeros(n)
     for rows, load in _iter_loads(
         sample.node, sample.start, sample.end, fit.shares(sample.function, sample.node_type)
     ):

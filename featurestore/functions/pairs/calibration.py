@@ -88,7 +88,8 @@ def clipped_logit(probability: Floats) -> Floats:
 def estimate_share(log_ratio: Floats) -> float:
     """Estimate the share of interfering pairs by maximum likelihood, from each pair's log likelihood ratio."""
     excess = np.expm1(np.clip(log_ratio, -_MAX_LOG_RATIO, _MAX_LOG_RATIO))
-    low, high = 0.0, 1.0
+    low = 0.0
+    high = 1.0
     for _ in range(50):  # The log likelihood is concave, so bisect on the sign of its derivative.
         middle = (low + high) / 2
         if np.sum(excess / (1.0 + middle * excess)) > 0:
@@ -106,13 +107,16 @@ def calibrate(probability: Floats, log_ratio: Floats) -> Calibration:
     does not favour another one.
     """
     valid = np.isfinite(probability) & np.isfinite(log_ratio)
-    probability, log_ratio = probability[valid], log_ratio[valid]
+    probability = probability[valid]
+    log_ratio = log_ratio[valid]
     bin_of_pair = np.minimum((probability * BINS).astype(np.int64), BINS - 1)
     pairs = np.bincount(bin_of_pair, minlength=BINS).astype(np.float64)
-    predicted, observed = np.full(BINS, np.nan), np.full(BINS, np.nan)
+    predicted = np.full(BINS, np.nan)
+    observed = np.full(BINS, np.nan)
     for index in np.flatnonzero(pairs):
         members = bin_of_pair == index
-        predicted[index], observed[index] = probability[members].mean(), estimate_share(log_ratio[members])
+        predicted[index] = probability[members].mean()
+        observed[index] = estimate_share(log_ratio[members])
     intercept, slope = _fit_correction(probability, log_ratio) if len(probability) >= MIN_PAIRS else (0.0, 1.0)
     return Calibration(pairs, predicted, observed, intercept, slope)
 
@@ -121,10 +125,12 @@ def _fit_correction(probability: Floats, log_ratio: Floats) -> tuple[float, floa
     """Return the maximum a posteriori intercept and slope, found by EM with one Newton step per iteration."""
     features = np.stack([np.ones(len(probability)), clipped_logit(probability)], axis=1)
     log_ratio = np.clip(log_ratio, -_MAX_LOG_RATIO, _MAX_LOG_RATIO)
-    theta, prior_precision = _PRIOR_MEAN, 1.0 / _PRIOR_SD**2
+    theta = _PRIOR_MEAN
+    prior_precision = 1.0 / _PRIOR_SD**2
     for _ in range(50):
         score = features @ theta
-        fitted, label = special.expit(score), special.expit(score + log_ratio)
+        fitted = special.expit(score)
+        label = special.expit(score + log_ratio)
         weight = np.maximum(fitted * (1 - fitted), 1e-4)
         gradient = features.T @ (label - fitted) - prior_precision * (theta - _PRIOR_MEAN)
         hessian = (features * weight[:, None]).T @ features + np.diag(prior_precision)

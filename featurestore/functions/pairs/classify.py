@@ -159,11 +159,15 @@ def classify_pairs(
     """
     options = options or EstimatorOptions()
     posterior = fit_posterior(fits, options, prior, cached)
-    pairs, mixture, estimate, error = posterior.pairs, posterior.mixture, posterior.estimate, posterior.error
+    pairs = posterior.pairs
+    mixture = posterior.mixture
+    estimate = posterior.estimate
+    error = posterior.error
     if prior is not None:
         pairs, rows = _add_predicted_pairs(pairs, prior)
         estimate, error = np.full((2, len(pairs.victim)), np.nan)
-        estimate[rows], error[rows] = posterior.estimate, posterior.error
+        estimate[rows] = posterior.estimate
+        error[rows] = posterior.error
     has_enough_data = pairs.overlaps >= options.min_overlaps
 
     # The calibration is applied to the prior, so that the probability and the interval stay consistent.
@@ -254,13 +258,15 @@ def _weigh_tail_effects(fits: Sequence[SparseFit], pairs: PairEstimates) -> tupl
     The prior probability is the share of pairs with such an effect, which is estimated by EM. The second result uses
     the higher prior for upper bounds.
     """
-    tail, keys = np.zeros((len(pairs.victim), 4)), _pair_keys(pairs.victim, pairs.aggressor)
+    tail = np.zeros((len(pairs.victim), 4))
+    keys = _pair_keys(pairs.victim, pairs.aggressor)
     examined = [fit for fit in fits if len(fit.tail.aggressors)]
     if not examined:
         return tail, tail
     values = np.concatenate([fit.tail.values for fit in examined])
     with_effect, without = _TAIL_PRIOR_PAIRS
-    n_pairs, share = max(sum(len(fit.columns) for fit in fits), len(values)), 0.05
+    n_pairs = max(sum(len(fit.columns) for fit in fits), len(values))
+    share = 0.05
     for _ in range(30):
         probability = special.expit(special.logit(share) + values[:, 0])
         share = (probability.sum() + with_effect) / (n_pairs + with_effect + without)
@@ -268,7 +274,8 @@ def _weigh_tail_effects(fits: Sequence[SparseFit], pairs: PairEstimates) -> tupl
     examined_keys = np.concatenate([_pair_keys(fit.victim, fit.tail.aggressors) for fit in examined])
     _, rows, sources = np.intersect1d(keys, examined_keys, assume_unique=True, return_indices=True)
     tail[rows] = values[sources]
-    cautious, odds = tail.copy(), np.interp(share, _TAIL_CAUTION_SHARES, _TAIL_CAUTION) * tail[:, 0]
+    cautious = tail.copy()
+    odds = np.interp(share, _TAIL_CAUTION_SHARES, _TAIL_CAUTION) * tail[:, 0]
     cautious[:, 0] = odds / (odds + 1.0 - tail[:, 0])
     return tail, cautious
 
@@ -286,14 +293,16 @@ def _predict_unmeasured(
     rows = np.flatnonzero(np.isfinite(pairs.estimate) & (pairs.overlaps >= options.min_overlaps))
     if not len(unmeasured):
         return
-    levels, no_data = np.linspace(0.0, 1.0, 101), np.full(101, np.nan)
+    levels = np.linspace(0.0, 1.0, 101)
+    no_data = np.full(101, np.nan)
     prior_median = np.interp(pair_prior[rows], levels, summarize_posterior(mixture, no_data, no_data, levels, 0.9)[1])
     n_functions = 1 + int(max(pairs.victim.max(), pairs.aggressor.max()))
     # The raw estimates are used, because shrinkage would make every prediction too low.
     measured = (pairs.victim[rows], pairs.aggressor[rows], pairs.estimate[rows], pairs.error[rows])
     is_dense = summary[0, rows].sum() >= _MIN_DENSE_SHARE * len(rows)
     if is_dense and (model := fit_size_model(*measured, np.log1p(prior_median), n_functions)) is not None:
-        victim, aggressor = pairs.victim[unmeasured], pairs.aggressor[unmeasured]
+        victim = pairs.victim[unmeasured]
+        aggressor = pairs.aggressor[unmeasured]
         summary[:, unmeasured] = model.summarize(victim, aggressor, options.min_effect, options.interval)
     knots = [0.0, _UNSEEN_COMPRESSED_FROM]
     summary[0, unmeasured] = np.interp(summary[0, unmeasured], [*knots, 1.0], [*knots, _UNSEEN_MAX_PROBABILITY])
@@ -305,7 +314,8 @@ def _add_predicted_pairs(pairs: PairEstimates, prior: PairPredictions) -> tuple[
     Return the sorted table and the new positions of the original rows.
     """
     victim, aggressor = prior.pairs()
-    estimated_keys, predicted_keys = _pair_keys(pairs.victim, pairs.aggressor), _pair_keys(victim, aggressor)
+    estimated_keys = _pair_keys(pairs.victim, pairs.aggressor)
+    predicted_keys = _pair_keys(victim, aggressor)
     is_new = ~np.isin(predicted_keys, estimated_keys)
     order = np.argsort(np.concatenate([estimated_keys, predicted_keys[is_new]]), kind="stable")
     new_rows = {"victim": victim[is_new], "aggressor": aggressor[is_new], "overlaps": 0.0, "activations": 0}

@@ -204,13 +204,16 @@ def fit_mixture(
         error_scale: Factor on the standard errors. It is estimated if it is None.
     """
     usable = np.isfinite(estimate) & np.isfinite(error) & (error > 0) & (error < 1.0)
-    estimate, error, prior = estimate[usable], error[usable], prior[usable]
+    estimate = estimate[usable]
+    error = error[usable]
+    prior = prior[usable]
     null_basis, interfering_basis = basis_masses(min_effect)
     null_counts, interfering_counts = _pseudo_counts()
     null_weights = null_counts / null_counts.sum()
     interfering_weights = interfering_counts / interfering_counts.sum()
     relative_odds = np.exp(special.logit(np.clip(prior, 1e-4, 1 - 1e-4)) - special.logit(TYPICAL_SHARE))
-    share, scale = TYPICAL_SHARE, error_scale or 1.0
+    share = TYPICAL_SHARE
+    scale = error_scale or 1.0
 
     def current() -> Mixture:
         return Mixture(null_weights @ null_basis, interfering_weights @ interfering_basis, share, scale)
@@ -225,7 +228,8 @@ def fit_mixture(
         for _ in range(_EM_ITERATIONS):
             # E step.
             probability = share * relative_odds / (share * relative_odds + 1 - share)
-            null, interfering = null_weights @ by_null_basis, interfering_weights @ by_interfering_basis
+            null = null_weights @ by_null_basis
+            interfering = interfering_weights @ by_interfering_basis
             marginal = np.maximum(probability * interfering + (1 - probability) * null, 1e-300)
             # M step for the weights, and one Newton step for the log odds of the share.
             null_weights = null_weights * (by_null_basis @ ((1 - probability) / marginal)) + null_counts
@@ -258,7 +262,8 @@ def summarize_posterior(
         The probability of interfering, the median slowdown, and the lower and upper end of the interval.
     """
     levels = np.clip([0.5, (1 - interval) / 2, (1 + interval) / 2], 1e-9, 1 - 1e-9)
-    probability, quantiles = np.empty(len(estimate)), np.empty((len(levels), len(estimate)))
+    probability = np.empty(len(estimate))
+    quantiles = np.empty((len(levels), len(estimate)))
     for rows in _batches(len(estimate)):
         masses = grid_likelihood(estimate[rows], error[rows] * mixture.error_scale) * mixture.prior_masses(
             prior[rows]
@@ -266,7 +271,8 @@ def summarize_posterior(
         masses /= masses.sum(axis=1, keepdims=True)
         if tail is not None:
             _add_tail_effects(masses, tail[rows])
-        cumulative, pairs = np.cumsum(masses, axis=1), np.arange(len(masses))
+        cumulative = np.cumsum(masses, axis=1)
+        pairs = np.arange(len(masses))
         probability[rows] = np.minimum(masses.sum(axis=1, where=mixture.interfering > 0), 1.0)
         for row, level in enumerate(levels):
             cell = np.argmax(cumulative >= level, axis=1)

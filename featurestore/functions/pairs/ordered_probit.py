@@ -65,7 +65,8 @@ def class_edges(mean: float, sd: float, n_classes: int) -> Floats:
 
 def latent_moments(mean: Floats, variance: Floats, edges: Floats, likelihoods: Floats) -> tuple[Floats, Floats]:
     """Return the posterior mean and variance of each latent score, given its likelihood of each class."""
-    mean, sd = mean[:, None], np.sqrt(variance)[:, None]
+    mean = mean[:, None]
+    sd = np.sqrt(variance)[:, None]
     z = (edges - mean) / sd
     density = np.exp(-0.5 * z**2) / np.sqrt(2 * np.pi)
     # In the upper tail, use the survival function to avoid subtracting two numbers close to one.
@@ -94,11 +95,15 @@ def fit_ordered_probit(
     matrix = _SplitMatrix(features)
     prior_intercept = float(special.ndtri(share)) * _INITIAL_SD
     group_variance = prior_sd**2
-    theta, covariance = np.zeros(n_features), np.zeros((n_features, n_features))
+    theta = np.zeros(n_features)
+    covariance = np.zeros((n_features, n_features))
     # Each pair's likelihood is approximated by a normal "site". Its shift is its precision times its mean.
-    site_precision, site_shift = np.full(n_pairs, 1e-6), np.zeros(n_pairs)
-    loo_mean, loo_variance = np.full(n_pairs, prior_intercept), np.full(n_pairs, _INITIAL_SD**2 - 1.0)
-    harm_mean, harm_sd = prior_intercept, _INITIAL_SD
+    site_precision = np.full(n_pairs, 1e-6)
+    site_shift = np.zeros(n_pairs)
+    loo_mean = np.full(n_pairs, prior_intercept)
+    loo_variance = np.full(n_pairs, _INITIAL_SD**2 - 1.0)
+    harm_mean = prior_intercept
+    harm_sd = _INITIAL_SD
     for iteration in range(_ITERATIONS):
         if iteration:
             prior_precision = np.concatenate([[_INTERCEPT_PRECISION], 1.0 / group_variance[group]])
@@ -110,7 +115,8 @@ def fit_ordered_probit(
             loo_variance = 1.0 / np.maximum(1.0 / variance - site_precision, 1e-3 / variance)
             loo_mean = (features @ theta / variance - site_shift) * loo_variance
             group_variance = _update_group_variances(theta, covariance, group, group_variance, prior_sd)
-            harm_mean, harm_sd = float(loo_mean.mean()), float(np.sqrt(1.0 + loo_mean.var() + loo_variance.mean()))
+            harm_mean = float(loo_mean.mean())
+            harm_sd = float(np.sqrt(1.0 + loo_mean.var() + loo_variance.mean()))
         edges = class_edges(harm_mean, harm_sd, likelihoods.shape[1] - 1)
         latent_mean, latent_variance = latent_moments(loo_mean, 1.0 + loo_variance, edges, likelihoods)
         gain = loo_variance / (1.0 + loo_variance)
@@ -149,12 +155,14 @@ class _SplitMatrix:
         # The sparse entries again, with every row padded with zeros to the same length.
         lengths = np.diff(self._sparse.indptr)
         filled = np.arange(lengths.max(initial=0)) < lengths[:, None]
-        self._indices, self._values = np.zeros(filled.shape, np.int64), np.zeros(filled.shape)
+        self._indices = np.zeros(filled.shape, np.int64)
+        self._values = np.zeros(filled.shape)
         self._indices[filled], self._values[filled] = self._sparse.indices, self._sparse.data
 
     def gram(self, weight: Floats) -> Floats:
         """Return X' diag(weight) X."""
-        dense, weighted = self._dense_columns, self._dense * weight[:, None]
+        dense = self._dense_columns
+        weighted = self._dense * weight[:, None]
         gram: Floats = (self._sparse.T @ (sparse.diags_array(weight) @ self._sparse)).toarray()
         gram[:, dense] = self._sparse.T @ weighted
         gram[dense, :] = gram[:, dense].T

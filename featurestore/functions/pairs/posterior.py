@@ -123,7 +123,8 @@ def fit_posterior(
     # The mixture is never fitted to the raw estimates. If something slows down every activation that has co-runners,
     # harmless pairs look alike slowed, and the fit would conclude that nearly all pairs interfere. Marginalising
     # under the default mixture first removes the error that a victim's pairs have in common.
-    mixture, error_scale = default_mixture(options.min_effect), None
+    mixture = default_mixture(options.min_effect)
+    error_scale = None
     for stride in (_sample_stride(pairs, options), 1):
         estimate, error = _marginalize_all(corrected, mixture.rescale_prior(probability), mixture, options, stride)
         usable = np.where(has_enough_data, estimate, np.nan)
@@ -144,7 +145,8 @@ def compute_evidence(
     """
     posterior = fit_posterior(fits, options or EstimatorOptions(), prior, cached)
     rows = np.flatnonzero(np.isfinite(posterior.estimate))
-    estimate, error = posterior.estimate[rows], posterior.error[rows]
+    estimate = posterior.estimate[rows]
+    error = posterior.error[rows]
     evidence = PairEvidence(
         functions=posterior.corrected_fits[0].functions if fits else 0,
         victim=posterior.pairs.victim[rows],
@@ -171,7 +173,8 @@ def calibrate_split_half(
     if not any(fit.halves for fit in fits):
         return None
     posterior = fit_posterior(fits, options, prior, cached)
-    mixture, stride = posterior.mixture, _sample_stride(posterior.pairs, options)
+    mixture = posterior.mixture
+    stride = _sample_stride(posterior.pairs, options)
     probability = mixture.rescale_prior(posterior.prior_probability)
     ratios = np.full((2, len(probability)), np.nan)
     for half in (0, 1):
@@ -197,7 +200,8 @@ def exclude_aggressors(fit: SparseFit, aggressors: Collection[int]) -> SparseFit
 
     is_confounded = np.diag(marginal(fit.precision)) < _MIN_OWN_PRECISION * np.diag(fit.precision)[keep]
     aggressors = [*aggressors, *fit.columns[keep][is_confounded]]
-    is_excluded, keep = np.isin(fit.co_runners, aggressors), ~np.isin(fit.columns, aggressors)
+    is_excluded = np.isin(fit.co_runners, aggressors)
+    keep = ~np.isin(fit.columns, aggressors)
     has_tail = ~np.isin(fit.tail.aggressors, aggressors)
     return replace(
         fit,
@@ -243,7 +247,8 @@ def marginalize(estimate: Floats, precision: Floats, prior: Floats, common_sd: f
     # The conditional errors are lower bounds of the marginal ones, which saves an inversion in the usual case.
     if is_implausible_speedup(estimate, 1.0 / np.sqrt(np.maximum(np.diag(precision), 1e-12))).any():
         covariance = invert_positive_definite(precision)
-        mean, error = estimate.copy(), np.sqrt(np.diag(covariance))
+        mean = estimate.copy()
+        error = np.sqrt(np.diag(covariance))
         plausible = ~is_implausible_speedup(estimate, error)
         if not plausible.all():
             sub_precision = invert_positive_definite(covariance[np.ix_(plausible, plausible)])
@@ -266,12 +271,15 @@ def _expectation_propagation(precision: Floats, shift: Floats, prior: Floats) ->
     Each prior is approximated by a normal "site". The cavity of a slowdown is its posterior without its own site.
     """
     mean, variance = _grid_moments(prior)
-    site_precision, site_shift = 1.0 / variance, mean / variance
-    cavity_mean, cavity_precision = np.zeros(len(shift)), np.ones(len(shift))
+    site_precision = 1.0 / variance
+    site_shift = mean / variance
+    cavity_mean = np.zeros(len(shift))
+    cavity_precision = np.ones(len(shift))
     for iteration in range(_EP_MAX_ITERATIONS):
         covariance = Cholesky(precision, site_precision).inverse()
         variance = np.maximum(covariance.diagonal(), 1e-12)
-        previous_mean, previous_precision = cavity_mean, cavity_precision
+        previous_mean = cavity_mean
+        previous_precision = cavity_precision
         cavity_precision = np.maximum(1.0 / variance - site_precision, 1e-6)
         cavity_mean = (covariance @ (shift + site_shift) / variance - site_shift) / cavity_precision
         change = np.maximum(
@@ -315,7 +323,8 @@ def _marginalize_all(
 
     `half` selects the data from the even (0) or odd (1) time intervals, or all data (None).
     """
-    estimate, error = np.full(len(prior), np.nan), np.full(len(prior), np.nan)
+    estimate = np.full(len(prior), np.nan)
+    error = np.full(len(prior), np.nan)
     first_row = 0
     for fit in fits:
         if fit.victim % stride == 0 and len(fit.columns) and (half is None or fit.halves):

@@ -21,7 +21,8 @@ from featurestore.array_types import Floats, Ints
 
 #: With fewer measured pairs, nothing is predicted.
 _MIN_PAIRS = 30
-_FOLDS, _ITERATIONS = 8, 12
+_FOLDS = 8
+_ITERATIONS = 12
 #: Each effect is shrunk as if this many average pairs had also been measured.
 _PRIOR_PAIRS = 0.3
 #: Estimates are weighted as if the model's own error had this standard deviation.
@@ -42,7 +43,8 @@ class SizeModel:
 
     def predict(self, victim: Ints, aggressor: Ints) -> Floats:
         """Return the expected log(1 + slowdown) of each pair."""
-        row, column = self.victim_effect[victim], self.aggressor_effect[aggressor]
+        row = self.victim_effect[victim]
+        column = self.aggressor_effect[aggressor]
         return self.mean + row + column + self.product * row * column
 
     def summarize(self, victim: Ints, aggressor: Ints, min_effect: float, interval: float) -> Floats:
@@ -69,7 +71,8 @@ def fit_size_model(
     if len(estimate) < _MIN_PAIRS:
         return None
     weight = 1.0 / (1.0 + (error / _MODEL_SD) ** 2)
-    fold, predicted = np.random.default_rng(0).permutation(len(estimate)) % _FOLDS, np.empty(len(estimate))
+    fold = np.random.default_rng(0).permutation(len(estimate)) % _FOLDS
+    predicted = np.empty(len(estimate))
     for held_out in (fold == index for index in range(_FOLDS)):
         model = _fit_effects(victim, aggressor, estimate, weight * ~held_out, n_functions)
         predicted[held_out] = np.maximum(model.predict(victim[held_out], aggressor[held_out]), 0.0)
@@ -83,7 +86,8 @@ def fit_size_model(
 
 def _fit_effects(victim: Ints, aggressor: Ints, estimate: Floats, weight: Floats, n_functions: int) -> SizeModel:
     """Fit the coefficients by alternating weighted ridge regressions."""
-    mean, product = float(np.average(estimate, weights=weight)), 0.0
+    mean = float(np.average(estimate, weights=weight))
+    product = 0.0
     row, column = np.zeros((2, n_functions))
     ridge = _PRIOR_PAIRS * weight.mean()
 
@@ -96,7 +100,8 @@ def _fit_effects(victim: Ints, aggressor: Ints, estimate: Floats, weight: Floats
     for _ in range(_ITERATIONS):
         row = fit_side(victim, column[aggressor])
         column = fit_side(aggressor, row[victim])
-        term, rest = row[victim] * column[aggressor], estimate - row[victim] - column[aggressor]
+        term = row[victim] * column[aggressor]
+        rest = estimate - row[victim] - column[aggressor]
         # A product of sensitivity and pressure gives k = 1 / mean, and a sum gives about k = -1.
         slope = (weight * term) @ (rest - mean) / ((weight * term) @ term + 1e-12)
         product = float(np.clip(slope, -1.0, 1.0 / max(mean, 0.01)))

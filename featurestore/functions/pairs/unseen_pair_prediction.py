@@ -81,10 +81,8 @@ def predict_pairs(
     # From here on, pairs are cells of victim-by-aggressor matrices.
     cells = (position[evidence.victim[rows]], position[evidence.aggressor[rows]])
     weight, log_odds = np.zeros((2, len(functions), len(functions)))
-    weight[cells], log_odds[cells] = (
-        evidence.weight[rows],
-        evidence.log_odds[rows].clip(-_MAX_LOG_ODDS, _MAX_LOG_ODDS),
-    )
+    weight[cells] = evidence.weight[rows]
+    log_odds[cells] = evidence.log_odds[rows].clip(-_MAX_LOG_ODDS, _MAX_LOG_ODDS)
     observed = np.zeros(weight.shape, bool)
     observed[cells] = True
     if evidence.class_likelihoods is None:
@@ -124,8 +122,10 @@ class _PairFeatures:
         The columns are an intercept, one-hot function indicators, resource profiles and their products, in the order
         of `_GROUP_SD`.
         """
-        own, other = self.resources[victim], self.resources[aggressor]
-        victim_effect, aggressor_effect = self._one_hot(self.effect[victim]), self._one_hot(self.effect[aggressor])
+        own = self.resources[victim]
+        other = self.resources[aggressor]
+        victim_effect = self._one_hot(self.effect[victim])
+        aggressor_effect = self._one_hot(self.effect[aggressor])
         slopes = [victim_effect.multiply(resource[:, None]).tocsr() for resource in other.T]
         products = (own[:, :, None] * other[:, None, :]).reshape(len(victim), -1)
         profiles = np.concatenate([own, other, own * other, products], axis=1)
@@ -134,7 +134,8 @@ class _PairFeatures:
 
     def groups(self) -> Ints:
         """Return the index into `_GROUP_SD` of each column except the intercept."""
-        effects, resources = self.n_effects, self.resources.shape[1]
+        effects = self.n_effects
+        resources = self.resources.shape[1]
         sizes = [effects, effects, effects * resources, resources, resources, resources, resources**2]
         return np.repeat(np.arange(len(sizes)), sizes)
 
@@ -184,13 +185,15 @@ def _predict_trees(label: Floats, weight: Floats, observed: Mask, resources: Flo
     """Return each pair's out-of-bag probability. A pair that is in every tree keeps the probit log odds `score`."""
     n_functions = len(label)
     victim, aggressor = np.divmod(np.arange(n_functions**2), n_functions)
-    own, other = resources[victim], resources[aggressor]
+    own = resources[victim]
+    other = resources[aggressor]
     features = np.concatenate([own, other, own * other, score.reshape(-1, 1)], axis=1).astype(np.float32)
     rows = np.flatnonzero(observed.ravel())
     # With `n_jobs`, scikit-learn's threads race on the warning filters, and can then print a warning for every tree.
     forest = ExtraTreesRegressor(100, min_samples_leaf=8, max_features=0.5, bootstrap=True, random_state=0)
     forest.fit(features[rows], label.ravel()[rows], sample_weight=weight.ravel()[rows])
-    total, n_trees = np.zeros(len(features)), np.zeros(len(features))
+    total = np.zeros(len(features))
+    n_trees = np.zeros(len(features))
     for tree, bag in zip(forest.estimators_, forest.estimators_samples_, strict=True):
         out_of_bag = np.ones(len(features), bool)
         out_of_bag[rows[bag]] = False

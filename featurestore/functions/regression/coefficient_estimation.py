@@ -101,7 +101,8 @@ def _is_stable(result: SolverResult) -> bool:
 
 def _shrink(slowdown: Floats, se: Floats) -> Floats:
     """Shrink slowdowns towards zero on the log scale, by the non-negative garrote."""
-    log_slowdown, threshold = np.log1p(np.maximum(slowdown, 1e-9)), _LINEARIZATION_SE * se / (1.0 + slowdown)
+    log_slowdown = np.log1p(np.maximum(slowdown, 1e-9))
+    threshold = _LINEARIZATION_SE * se / (1.0 + slowdown)
     return np.expm1(np.maximum(log_slowdown - threshold**2 / log_slowdown, 0.0))
 
 
@@ -116,7 +117,8 @@ def _estimate_uncertainty(
     noise = shrunk_scale(float(psi @ psi), result.null_scale, result.degrees_of_freedom)
     dispersion = noise**2 / max(float(inlier.mean()), 0.1)
     penalty = result.scale**2 * result.prior_precision
-    terms, coefficients = result.terms, result.coefficients
+    terms = result.terms
+    coefficients = result.coefficients
     correction = problem.end_correction if result.correction_weight > 0.0 else None
 
     # The derivative of psi is zero for outliers, so only inliers enter the Gram matrices.

@@ -118,7 +118,8 @@ def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_block
             concurrency is unknown or if all rows are from one node.
         n_blocks: Number of time blocks into which the window is divided.
     """
-    start, cold = design.start[rows], design.cold[rows]
+    start = design.start[rows]
+    cold = design.cold[rows]
     node_types, type_index = rank_codes(design.node_type[rows])
     nodes, node_index = rank_codes(design.node[rows])
     position = (start - start.min()) / max(float(np.ptp(start)), 1.0)
@@ -287,13 +288,15 @@ def _node_columns(design: VictimDesign, rows: Ints, node_index: Ints, category: 
     Neither uses the activation itself or any that overlaps it. Its own load would absorb the slowdowns that the
     regression estimates, and overlapping activations depend on its duration, the response.
     """
-    start, end = design.start[rows], design.end[rows]
+    start = design.start[rows]
+    end = design.end[rows]
     log_duration = log_durations(design, rows)
     excess = log_duration - np.bincount(category, log_duration)[category] / np.bincount(category)[category]
     limit = _SLOWNESS_CLIP_SD * np.sqrt(np.mean(excess**2))
     excess = np.clip(excess, -limit, limit)
 
-    by_start, by_end = np.argsort(start, kind="stable"), np.argsort(end, kind="stable")
+    by_start = np.argsort(start, kind="stable")
+    by_end = np.argsort(end, kind="stable")
     previous, earlier = _scan_earlier(start, end, node_index, by_start, by_end, excess)
     # Reversing time turns the later activations into earlier ones.
     following, later = _scan_earlier(-end, -start, node_index, by_end[::-1].copy(), by_start[::-1].copy(), excess)
@@ -317,7 +320,8 @@ def _scan_earlier(
     start: Floats, end: Floats, node: Ints, by_start: Ints, by_end: Ints, value: Floats
 ) -> tuple[Ints, Floats]:
     """Run `scan_earlier_activations`, and return the previous activations and the decaying sums of `value`."""
-    previous, sums = np.empty(len(start), np.int64), np.zeros((len(start), 4))
+    previous = np.empty(len(start), np.int64)
+    sums = np.zeros((len(start), 4))
     latest_on_node = np.full(node.max() + 1, -1)
     scan_earlier_activations(
         start, end, node, by_start, by_end, value, _SLOWNESS_DECAY_S, latest_on_node, previous, sums

@@ -39,7 +39,8 @@ def scan_earlier_activations(
         while n_ended < len(by_end) and end[by_end[n_ended]] <= start[row] and by_end[n_ended] != row:
             ended = by_end[n_ended]
             latest = latest_on_node[node[ended]]
-            sums[ended, 2], sums[ended, 3] = value[ended], 1.0
+            sums[ended, 2] = value[ended]
+            sums[ended, 3] = 1.0
             if latest >= 0:
                 decay = math.exp((end[latest] - end[ended]) / decay_s)
                 sums[ended, 2] += decay * sums[latest, 2]

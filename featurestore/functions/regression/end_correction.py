@@ -75,7 +75,8 @@ class EndCorrection:
 
     def group_scores(self, terms: SlowdownTerms, groups: csr_array) -> Floats:
         """Return `score` per group, shape (n_groups, q + m). `groups` is an indicator matrix, shape (n, n_groups)."""
-        exposures, exposure = self.exposures, self.exposures.matrix.data
+        exposures = self.exposures
+        exposure = self.exposures.matrix.data
         # Derivatives with respect to log time.
         d_exposure = self.end_counts - exposure
         scaled = terms.correction**2 * d_exposure / terms.factor[exposures.entry_rows]
@@ -108,7 +109,8 @@ def build_end_correction(
     """
     if design.end_counts is None or exposures.end_counts is None:
         return None
-    load, changes = covariates.cluster_load, dict[str, Floats]()
+    load = covariates.cluster_load
+    changes = dict[str, Floats]()
     if load is not None and CLUSTER_LOAD in covariates.groups:
         change = sum_design_rows(design, design.end_counts - design.values)[rows]
         root_change = change / (2.0 * np.sqrt(np.maximum(load, 1.0)))

@@ -119,7 +119,8 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
 
     It stops when every step is small relative to its standard error, or after `options.iterations`.
     """
-    n, q = len(problem.log_duration), problem.covariates.n_columns
+    n = len(problem.log_duration)
+    q = problem.covariates.n_columns
     is_slowdown = np.arange(q + problem.exposures.matrix.shape[1]) >= q
     prior_precision = np.where(is_slowdown, options.prior_sd**-2.0, _FIXED_PRECISION)
     is_fixed = ~is_slowdown
@@ -128,9 +129,11 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
         is_fixed[effect.columns] = False
 
     current = _evaluate(problem, _fit_fixed_effects(problem, is_fixed), options)
-    residual, relative_noise = current.residual, np.ones(n)
+    residual = current.residual
+    relative_noise = np.ones(n)
     scale = null_scale = _robust_scale(residual)
-    degrees_of_freedom, correction_weight = float(n), 0.0
+    degrees_of_freedom = float(n)
+    correction_weight = 0.0
 
     for iteration in range(1, options.iterations + 1):
         weight = huber_weights(residual, options.huber * scale)
@@ -254,7 +257,8 @@ def _line_search(
     problem: RegressionProblem, current: _Iterate, step: Floats, objective: _Objective, options: EstimatorOptions
 ) -> _Iterate:
     """Halve the step until the objective does not increase, or until the shortest length is reached."""
-    q, initial_value = problem.covariates.n_columns, objective(current)
+    q = problem.covariates.n_columns
+    initial_value = objective(current)
     for length in _STEP_LENGTHS:
         coefficients = current.coefficients + length * step
         coefficients[q:] = np.maximum(coefficients[q:], MIN_SLOWDOWN)

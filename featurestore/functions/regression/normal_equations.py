@@ -93,7 +93,8 @@ def compute_gram(covariates: CovariateMatrix, jacobian: csr_array, weight: Float
     """Return the Gram matrix ``[X, J].T @ diag(weight) @ [X, J]``, shape (p, p)."""
     q = covariates.n_columns
     gram = np.empty((q + jacobian.shape[1],) * 2)
-    gram[:q, :q], gram[q:, q:] = covariates.gram(weight), weighted_product(jacobian, jacobian, weight)
+    gram[:q, :q] = covariates.gram(weight)
+    gram[q:, q:] = weighted_product(jacobian, jacobian, weight)
     gram[q:, :q] = gram.T[q:, :q] = covariates.cross(jacobian, weight)
     return gram
 
@@ -120,5 +121,6 @@ def _transpose_dot(matrix: csr_array, values: Floats) -> Floats:
 
 def _csr_arrays(matrix: csr_array) -> tuple[Indices, Indices, Floats]:
     """Return a CSR matrix's indptr, indices and data, with the types that the Numba kernels are compiled for."""
-    indptr, indices = np.asarray(matrix.indptr, np.int64), np.asarray(matrix.indices, np.int64)
+    indptr = np.asarray(matrix.indptr, np.int64)
+    indices = np.asarray(matrix.indices, np.int64)
     return indptr.view(np.uint64), indices.view(np.uint64), matrix.data

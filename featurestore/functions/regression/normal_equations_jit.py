@@ -29,7 +29,8 @@ def add_sparse_product(
     for row in range(len(weight)):
         if weight[row] != 0.0:
             for i in range(a_indptr[row], a_indptr[row + 1]):
-                target, scaled = a_indices[i], weight[row] * a_data[i]
+                target = a_indices[i]
+                scaled = weight[row] * a_data[i]
                 for j in range(b_indptr[row], b_indptr[row + 1]):
                     out[target, b_indices[j]] += scaled * b_data[j]
 
@@ -42,6 +43,7 @@ def add_dense_product(
     for row in range(len(weight)):
         if weight[row] != 0.0:
             for i in range(a_indptr[row], a_indptr[row + 1]):
-                target, scaled = a_indices[i], weight[row] * a_data[i]
+                target = a_indices[i]
+                scaled = weight[row] * a_data[i]
                 for column in range(b.shape[1]):
                     out[target, column] += scaled * b[row, column]

@@ -70,14 +70,17 @@ def _reverse_pairs(fits: Sequence[SparseFit]) -> tuple[Ints, Floats]:
     n_functions = max(fit.functions for fit in fits)
     victim = np.repeat([fit.victim for fit in fits], [len(fit.columns) for fit in fits])
     aggressor = np.concatenate([fit.columns for fit in fits])
-    noise, median_duration = np.zeros(n_functions), np.zeros(n_functions)
+    noise = np.zeros(n_functions)
+    median_duration = np.zeros(n_functions)
     for fit in fits:
         baseline = float(np.exp(np.mean(np.log(list(fit.baselines.values()))))) if fit.baselines else np.nan
         if np.isfinite(fit.noise) and np.isfinite(baseline):
-            noise[fit.victim], median_duration[fit.victim] = fit.noise, baseline
+            noise[fit.victim] = fit.noise
+            median_duration[fit.victim] = baseline
     aggressor_duration = median_duration[aggressor] * np.exp(noise[aggressor] ** 2 / 2)
     duration_ratio = np.minimum(1.0, median_duration[victim] / np.maximum(aggressor_duration, 1e-9))
-    key, reverse_key = victim * n_functions + aggressor, aggressor * n_functions + victim
+    key = victim * n_functions + aggressor
+    reverse_key = aggressor * n_functions + victim
     order = np.argsort(key, kind="stable")
     index = order[np.minimum(np.searchsorted(key, reverse_key, sorter=order), len(key) - 1)]
     return np.where(key[index] == reverse_key, index, -1), noise[victim] ** 2 / 2 * duration_ratio
@@ -92,7 +95,8 @@ def _shrunk_effect(log_slowdown: Floats, log_se: Floats) -> Floats:
 def _subtract_bias(fit: SparseFit, positions: Ints, bias: Floats, log_se: Floats) -> SparseFit:
     bias_sd = np.where(_RELATIVE_BIAS_SD * bias > _NEGLIGIBLE_FRACTION * log_se, _RELATIVE_BIAS_SD * bias, 0.0)
     log_slowdown = fit.log_slowdown - bias
-    slowdown, se = fit.slowdown.copy(), fit.se.copy()
+    slowdown = fit.slowdown.copy()
+    se = fit.se.copy()
     slowdown[positions] = np.where(np.isfinite(slowdown[positions]), np.expm1(log_slowdown), np.nan)
     se[positions] = np.hypot(log_se, bias_sd) * np.exp(log_slowdown)
     return replace(

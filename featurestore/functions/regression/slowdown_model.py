@@ -102,13 +102,16 @@ def select_exposures(design: VictimDesign, rows: Ints, aggressors: Ints, *, pool
 
     `pool_others` adds a last column with the total exposure to all other functions, if that varies.
     """
-    n, m = len(rows), len(aggressors)
+    n = len(rows)
+    m = len(aggressors)
     entry_rows = _positions(rows, len(design.execution)).repeat(np.diff(design.indptr))
     entry_columns = _positions(aggressors, design.functions)[design.indices]
     selected: Mask = (entry_rows >= 0) & (entry_columns >= 0)
     all_counts = np.zeros(len(design.values)) if design.end_counts is None else design.end_counts.astype(np.float64)
-    row, column = entry_rows[selected], entry_columns[selected]
-    exposure, end_counts = design.values[selected], all_counts[selected]
+    row = entry_rows[selected]
+    column = entry_columns[selected]
+    exposure = design.values[selected]
+    end_counts = all_counts[selected]
 
     if pool_others:
         others = np.flatnonzero((entry_rows >= 0) & (entry_columns < 0))
@@ -117,7 +120,8 @@ def select_exposures(design: VictimDesign, rows: Ints, aggressors: Ints, *, pool
             exposed = np.flatnonzero(pooled)
             row_ends = np.searchsorted(row, exposed, side="right")
             pooled_counts = _sum_by_index(entry_rows[others], all_counts[others], n)
-            row, column = np.insert(row, row_ends, exposed), np.insert(column, row_ends, m)
+            row = np.insert(row, row_ends, exposed)
+            column = np.insert(column, row_ends, m)
             exposure = np.insert(exposure, row_ends, pooled[exposed])
             end_counts = np.insert(end_counts, row_ends, pooled_counts[exposed])
             m += 1

@@ -64,7 +64,8 @@ def find_tail_effects(
         return TailEffects()
     rows = np.linspace(0, len(residual) - 1, min(len(residual), _MAX_ROWS)).astype(np.int64)
     entries = exposures.with_entries(np.arange(exposures.matrix.nnz))[rows][:, : len(aggressors)].tocsc()
-    exposure, end_counts = exposures.matrix.data[entries.data, None], exposures.end_counts[entries.data, None]
+    exposure = exposures.matrix.data[entries.data, None]
+    end_counts = exposures.end_counts[entries.data, None]
     relative = _SLOWDOWNS / factor[rows][entries.indices, None]
     covered = _estimate_coverage(entries, exposure[:, 0], end_counts[:, 0])[:, None]
     added = relative * exposure / (1.0 + _SLOWDOWNS * exposure * (1.0 / covered - 1.0))
@@ -108,7 +109,8 @@ def _estimate_coverage(entries: csc_array, exposure: Floats, end_counts: Floats)
     """
     column = np.repeat(np.arange(entries.shape[1]), np.diff(entries.indptr))
     highest = np.minimum(exposure, 1.0)
-    gap, missing = highest + np.expm1(-exposure), highest - np.minimum(end_counts, 1.0)
+    gap = highest + np.expm1(-exposure)
+    missing = highest - np.minimum(end_counts, 1.0)
     weight = np.bincount(column, gap * missing) / (np.bincount(column, gap**2) + 1.0)
     covered: Floats = np.maximum(highest - np.clip(weight, 0.0, 1.0)[column] * gap, 1e-12)
     return covered
@@ -156,7 +158,9 @@ class _Search:
         by_selected = ratio(every, total, at_end)[:, None]
         offsets = self.entries.indptr[columns.start : columns.stop + 1]
         part = slice(offsets[0], offsets[-1])
-        rows, added, added_at_end = self.entries.indices[part], self.added[part], self.added_at_end[part]
+        rows = self.entries.indices[part]
+        added = self.added[part]
+        added_at_end = self.added_at_end[part]
         n = len(rows)
         by_column = csr_array((np.ones(n), np.arange(n), offsets - offsets[0]), (len(columns), n))
 

@@ -146,8 +146,10 @@ def _with_estimates(
     fit: VictimFit, estimate: RegressionEstimate, aggressors: Ints, covariates: Covariates, options: EstimatorOptions
 ) -> VictimFit:
     """Return a copy of `fit` with the regression's results, except the pooled coefficient of rare co-runners."""
-    m, q = len(aggressors), len(estimate.beta)
-    point, inflation = estimate.point[:m], estimate.inflation[:m]
+    m = len(aggressors)
+    q = len(estimate.beta)
+    point = estimate.point[:m]
+    inflation = estimate.inflation[:m]
 
     def to_log(slowdown: Floats) -> Floats:
         return np.log1p(point) + (slowdown[:m] - point) / (1.0 + point)

@@ -43,7 +43,8 @@ class ClusterTraits:
 
 def find_traits(activations: Activations, other_pods: pa.Table) -> ClusterTraits:
     """Find the functions that timing relates, the nodes' capacity, and the other workloads that may be aggressors."""
-    names, node_types = activations.functions.to_pylist(), activations.node_types.to_pylist()
+    names = activations.functions.to_pylist()
+    node_types = activations.node_types.to_pylist()
     by_timing = find_related_by_timing(activations.function, activations.start, activations.end)
     related, calls = (
         frozenset((names[a], names[b]) for a, b in codes) for codes in (by_timing.pairs, by_timing.calls)
@@ -69,7 +70,8 @@ def add_declared(
     traits: ClusterTraits, functions: Sequence[str], workflows: pa.Table, lineage: pa.Table
 ) -> ClusterTraits:
     """Return the traits with the pairs that Workflow resources or the recorded lineage relate."""
-    pairs, calls = find_related_by_declaration(workflows, functions), set()
+    pairs = find_related_by_declaration(workflows, functions)
+    calls = set()
     for link in lineage.to_pylist():
         pairs |= {(link["first"], link["second"]), (link["second"], link["first"])}
         if link["is_call"]:
@@ -105,13 +107,15 @@ def estimate_full_nodes(traits: ClusterTraits, concurrency: pa.Table, latencies:
         concurrency: The model's table of mean concurrency by node and function in the last hour.
         latencies: The model's latency table, which gives the type of each node.
     """
-    functions, nodes = unique_strings(concurrency["function"]), unique_strings(concurrency["node"])
+    functions = unique_strings(concurrency["function"])
+    nodes = unique_strings(concurrency["node"])
     node_types = unique_strings(latencies["node_type"])
     if (capacity := _to_capacity(traits, functions, node_types)) is None:
         return {}
     type_of_node = np.full(len(nodes) + 1, -1, np.int32)
     type_of_node[to_codes(latencies["node"], nodes)] = to_codes(latencies["node_type"], node_types)
-    node, function = to_codes(concurrency["node"], nodes), to_codes(concurrency["function"], functions)
+    node = to_codes(concurrency["node"], nodes)
+    function = to_codes(concurrency["function"], functions)
     slowdown = capacity.expected_slowdown(node, function, type_of_node[node], to_floats(concurrency["running"]))
     by_node: Iterable[tuple[str, float]] = zip(nodes.to_pylist(), slowdown.tolist(), strict=True)
     return {name: round(value, 3) for name, value in by_node if value >= _MIN_REPORTED_SLOWDOWN}

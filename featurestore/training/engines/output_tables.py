@@ -83,7 +83,8 @@ def build_latency_table(activations: Activations) -> pa.Table:
     Times are in milliseconds and exclude initialization. A row with an empty node covers the whole node type.
     """
     successful = activations.is_training_row & np.isfinite(activations.execution)
-    function, node_type = activations.function[successful], activations.node_type[successful]
+    function = activations.function[successful]
+    node_type = activations.node_type[successful]
     milliseconds = activations.execution[successful] * 1000
     tables = []
     for node in (np.full(len(node_type), -1, np.int8), activations.node[successful]):
@@ -120,8 +121,10 @@ def build_co_runner_table(activations: Activations, exposure: Exposure) -> pa.Ta
     selected = _maybe_frequent(eligible[exposure.rows], set_ids)
     set_hashes, set_ids = factorize(set_ids[selected])
     rows = exposure.rows[selected]
-    function, node_type = activations.function[rows], activations.node_type[rows]
-    parts, milliseconds = [], activations.execution[rows] * 1000
+    function = activations.function[rows]
+    node_type = activations.node_type[rows]
+    parts = []
+    milliseconds = activations.execution[rows] * 1000
     for node in (np.full(len(rows), -1, np.int8), activations.node[rows]):
         present, group = factorize_rows(function, node_type, node, set_ids)
         count = np.bincount(group, minlength=len(present))
@@ -213,10 +216,8 @@ def _mean_pod_counts(
     """
     began = to_micros(pc.coalesce(placements["function_from"], placements["started"]))
     lifetime = np.minimum(to_micros(placements["ended"]), until) - np.maximum(began, first)
-    node, function = (
-        to_codes(placements["node"], activations.nodes),
-        to_codes(placements["function"], activations.functions),
-    )
+    node = to_codes(placements["node"], activations.nodes)
+    function = to_codes(placements["function"], activations.functions)
     selected = np.flatnonzero((node >= 0) & (function >= 0) & (lifetime > 0))
     # ascending, because `present` is sorted
     cell = present[:, 0].astype(np.int64) * len(activations.functions) + present[:, 1]
@@ -233,10 +234,8 @@ def build_pair_table(table: PairTable, evidence: Evidence, first: int | None, la
     A pair's period covers the slices in which it met. If it never met, the period is that of all training rows:
     from `first` to `last`, in epoch microseconds.
     """
-    names, period = (
-        pa.array(evidence.functions, pa.string()),
-        np.tile([first or 0, last or 0], (len(table.status), 1)),
-    )
+    names = pa.array(evidence.functions, pa.string())
+    period = np.tile([first or 0, last or 0], (len(table.status), 1))
     if evidence.fits:  # The pairs that overlapped are in the same order in the pair table and in the fits.
         overlapped = np.concatenate([fit.effective_overlaps > 0 for fit in evidence.fits])
         period[table.effective_overlaps > 0] = np.concatenate(evidence.periods)[overlapped]
@@ -332,12 +331,14 @@ def build_function_table(
 def build_function_stats(activations: Activations, in_slice: Mask) -> pa.Table:
     """Return the counts and latency quantiles of a slice's activations, by function and node type."""
     totals = np.bincount(activations.function[in_slice], minlength=len(activations.functions))
-    names, type_names = activations.functions.to_pylist(), ["", *activations.node_types.to_pylist()]
+    names = activations.functions.to_pylist()
+    type_names = ["", *activations.node_types.to_pylist()]
     stats: dict[tuple[int, int], Sequence[float | None]] = {
         (code, 0): (totals[code], None, None) for code in np.flatnonzero(totals).tolist()
     }
     success = activations.is_training_row & np.isfinite(activations.execution)
-    function, milliseconds = activations.function[success], activations.execution[success] * 1000
+    function = activations.function[success]
+    milliseconds = activations.execution[success] * 1000
     for type_codes in (np.zeros(len(function), np.int8), activations.node_type[success] + 1):
         present, group = factorize_rows(function, type_codes)
         levels = grouped_quantiles(group, milliseconds, len(present), _QUANTILES)

@@ -157,7 +157,8 @@ def _fit_victims(
         processes=size >= _MIN_ACTIVATIONS_FOR_PROCESSES,
         pool=processes if size >= _MIN_ACTIVATIONS_FOR_PROCESSES else None,
     )
-    fits, comparisons = [], []
+    fits = []
+    comparisons = []
     for fit, comparison in results:
         fits.append(fit)
         comparisons.append(comparison)
@@ -168,7 +169,8 @@ def _fit_victims(
 def _collect_evidence(
     activations: Activations, fits: Sequence[SparseFit], span: Sequence[int], data: TrainingData
 ) -> Evidence:
-    names, rows = activations.functions.to_pylist(), activations.is_training_row
+    names = activations.functions.to_pylist()
+    rows = activations.is_training_row
     versions: dict[str, list[str]] = {}
     for function, version in factorize_rows(activations.function[rows], activations.version[rows])[0].tolist():
         versions.setdefault(names[function], []).append(activations.versions[version])

@@ -84,11 +84,13 @@ def pool_slices(old: SliceSummary, new: SliceSummary, options: EstimatorOptions)
 def _average_tables(old: pa.Table, new: pa.Table, keys: Sequence[str]) -> pa.Table:
     """Merge the rows with equal keys. Means are weighted by ``activations`` and ignore missing values."""
     rows = decode_dictionaries(pa.concat_tables([old, new]))
-    weight, terms = to_floats(rows["activations"]), {}
+    weight = to_floats(rows["activations"])
+    terms = {}
     means = [name for name in rows.column_names if name not in (*keys, *_SUMS)]
     for name in means:
         values = to_floats(rows[name])
-        terms[name], terms[f"{name} weight"] = np.nan_to_num(values) * weight, np.isfinite(values) * weight
+        terms[name] = np.nan_to_num(values) * weight
+        terms[f"{name} weight"] = np.isfinite(values) * weight
     terms |= {name: rows[name] for name in _SUMS if name in rows.column_names}
     groups = pa.table({**{name: rows[name] for name in keys}, **terms}).group_by(keys, use_threads=False)
     sums = groups.aggregate([(name, "sum") for name in terms])
@@ -101,9 +103,12 @@ def _average_tables(old: pa.Table, new: pa.Table, keys: Sequence[str]) -> pa.Tab
 
 def build_model(summary: SliceSummary, declarations: Declarations, options: EstimatorOptions) -> TrainingResult:
     """Decide which pairs interfere, predict those that never met, and rate each function's resource usage."""
-    evidence, tables = summary.evidence, {**output_tables.empty_slice_tables(), **summary.tables}
-    names, fits = evidence.functions, evidence.fits
-    functions, node_types = pa.array(names, pa.string()), pa.array(evidence.node_types, pa.string())
+    evidence = summary.evidence
+    tables = {**output_tables.empty_slice_tables(), **summary.tables}
+    names = evidence.functions
+    fits = evidence.fits
+    functions = pa.array(names, pa.string())
+    node_types = pa.array(evidence.node_types, pa.string())
     traits = add_declared(summary.traits, names, declarations.workflows, declarations.lineage)
     stats = {
         (row["function"], row["node_type"]): (row["activations"], row["p50_ms"], row["p95_ms"])
@@ -177,6 +182,7 @@ def _profile_matrix(functions: pa.Array, measured: function_profiles.Profiles, d
     for column, name in enumerate(function_profiles.AMOUNTS):
         matrix[code[code >= 0], column] = to_floats(declared[name])[code >= 0]
     all_types = measured.node_type < 0
-    medians, rows = measured.p50[all_types], measured.function[all_types]
+    medians = measured.p50[all_types]
+    rows = measured.function[all_types]
     matrix[rows] = np.where(np.isfinite(medians), medians, matrix[rows])
     return matrix

@@ -67,7 +67,8 @@ class SparkEngine:
 
     def map_slices(self, fit: Callable[[pa.Table], Fit], windows: Iterable[pa.Table]) -> Iterator[Fit]:
         """Fit each slice in its own task. The driver holds the windows of one slice per core at a time."""
-        context, remaining = self.session.sparkContext, iter(windows)
+        context = self.session.sparkContext
+        remaining = iter(windows)
         while batch := list(islice(remaining, context.defaultParallelism)):
             yield from context.parallelize(batch, len(batch)).map(fit).collect()
 

@@ -67,7 +67,8 @@ class ExportReader:
     def _read(self, name: str, time: str = "", span: Period | None = None) -> pa.Table:
         """Read a whole table, or its rows whose column `time` lies in `span`."""
         with self._open(name) as (file_system, directory):
-            days, inside = file_system.get_file_info(fs.FileSelector(directory, allow_not_found=True)), None
+            days = file_system.get_file_info(fs.FileSelector(directory, allow_not_found=True))
+            inside = None
             if span is not None:
                 first, last = (format_partition("day", at.date().isoformat()) for at in (span.since, span.until))
                 days = [day for day in days if first <= day.base_name <= last]

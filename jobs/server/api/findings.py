@@ -61,7 +61,8 @@ def create_router(
     cache: dict[str, _Entry] = {}
 
     def load(query: Mapping[str, str]) -> tuple[str, _Entry]:
-        snapshot, name = get_snapshot(), query.get("cluster")
+        snapshot = get_snapshot()
+        name = query.get("cluster")
         if name is not None:
             require_known_cluster(name, configured_clusters, snapshot.clusters)
         cluster = resolve_cluster(snapshot, name)

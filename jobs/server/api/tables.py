@@ -18,7 +18,8 @@ from jobs.runtime.filter_validation import parse_count
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
 from jobs.runtime.status_files import with_latest_regions
 
-DEFAULT_LIMIT, MAX_LIMIT = 1000, 100_000
+DEFAULT_LIMIT = 1000
+MAX_LIMIT = 100_000
 
 PAGING_PARAMETERS: Final = {
     "format": "Response format; the default is json",

@@ -51,7 +51,8 @@ def create_router(
         sync_to_thread=True,
     )
     def get_view(request: HttpRequest) -> TrialsView:
-        cluster, statuses = read_query(request).get("cluster"), get_statuses()
+        cluster = read_query(request).get("cluster")
+        statuses = get_statuses()
         halted = [status.trial for status in statuses if status.trial.state == "halted"]
         if cluster is not None:
             require_known_cluster(cluster, configured_clusters, get_snapshot().clusters)

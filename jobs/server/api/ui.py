@@ -42,8 +42,10 @@ _STATIC_HEADERS: Final = {
     "Cache-Control": "no-cache",
 }
 
-_DEFAULT_HEAT_MAP_SIZE, _MAX_HEAT_MAP_SIZE = 20, 100
-_DEFAULT_NODES, _MAX_NODES = 50, 1000
+_DEFAULT_HEAT_MAP_SIZE = 20
+_MAX_HEAT_MAP_SIZE = 100
+_DEFAULT_NODES = 50
+_MAX_NODES = 1000
 _MAX_SEARCH_LENGTH: Final = 256
 _MAX_CACHED_HEAT_MAPS: Final = 32
 _EXPLAIN_QUEUE_TIMEOUT_S: Final = 10.0
@@ -147,9 +149,11 @@ def create_data_router(
         sync_to_thread=True,
     )
     def get_loads(request: HttpRequest) -> Page:
-        query, snapshot = read_query(request), get_snapshot()
+        query = read_query(request)
+        snapshot = get_snapshot()
         cluster = read_cluster(query, snapshot)
-        limit, offset = parse_count(query, "limit", _DEFAULT_NODES, _MAX_NODES), parse_count(query, "offset", 0)
+        limit = parse_count(query, "limit", _DEFAULT_NODES, _MAX_NODES)
+        offset = parse_count(query, "offset", 0)
         total, rows = list_node_loads(snapshot, cluster, _read_search(query), limit, offset)
         return Page(snapshot.version, total, rows)
 
@@ -160,7 +164,8 @@ def create_data_router(
         sync_to_thread=True,
     )
     def get_heat_map(request: HttpRequest) -> HeatMap:
-        query, snapshot = read_query(request), get_snapshot()
+        query = read_query(request)
+        snapshot = get_snapshot()
         size = parse_count(query, "size", _DEFAULT_HEAT_MAP_SIZE, _MAX_HEAT_MAP_SIZE)
         return heat_maps.get(snapshot, read_cluster(query, snapshot), _read_search(query), size)
 
@@ -172,7 +177,8 @@ def create_data_router(
         sync_to_thread=True,
     )
     def get_evidence(request: HttpRequest) -> Page:
-        query, snapshot = read_query(request), get_snapshot()
+        query = read_query(request)
+        snapshot = get_snapshot()
         for name in ("victim", "aggressor"):
             if name not in query:
                 raise BadInput(f"{name}: parameter is required")

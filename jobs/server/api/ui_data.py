@@ -154,10 +154,12 @@ def list_node_loads(
         ["has_pods", "running", "pods", "function"], ascending=[False, False, False, True]
     )
     by_node = {key: group[["function", "pods", "running"]] for key, group in functions.groupby(keys)}
-    pod_counts, rows = pods.merge(page[keys]).groupby(keys).size().to_dict(), to_records(page)
+    pod_counts = pods.merge(page[keys]).groupby(keys).size().to_dict()
+    rows = to_records(page)
     for row in rows:
         entries = by_node.get(key := (row["cluster"], row["node"]), pd.DataFrame())
-        row["pods_now"], row["functions_total"] = pod_counts.get(key, 0), len(entries)
+        row["pods_now"] = pod_counts.get(key, 0)
+        row["functions_total"] = len(entries)
         row["functions"] = entries.head(MAX_FUNCTIONS_PER_NODE).to_dict("records")
     return len(nodes), rows
 
@@ -198,7 +200,8 @@ def build_sources_report(
         )
         for entry in health
     ]
-    age, is_readable = max(timedelta(0), now - snapshot.created), snapshot.created != NEVER
+    age = max(timedelta(0), now - snapshot.created)
+    is_readable = snapshot.created != NEVER
     return Sources(
         snapshot=snapshot.version,
         created=snapshot.created.astimezone(UTC) if is_readable else None,

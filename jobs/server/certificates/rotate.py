@@ -11,7 +11,8 @@ from typing import Final
 
 from jobs.server.certificates.issue import KeyPair, dns_names, is_signed_by, issue_ca, issue_server_certificate
 
-CA_LIFETIME, SERVER_LIFETIME = timedelta(days=5 * 365), timedelta(days=90)
+CA_LIFETIME = timedelta(days=5 * 365)
+SERVER_LIFETIME = timedelta(days=90)
 #: A certificate is renewed when less than this fraction of its lifetime remains.
 RENEWAL_THRESHOLD: Final = 1 / 3
 #: Time between trusting a new CA and using it. Mounted Secrets take minutes to update.

@@ -67,8 +67,10 @@ class CertificateController:
         admission_token = self._ensure_tokens()["admission"].decode().strip()
         if self._config.tokens_only:
             return self._update_webhook(b"", admission_token)
-        ca_name, tls_name = f"{self._config.prefix}-ca", f"{self._config.prefix}-tls"
-        ca, tls = self._read_secret(ca_name), self._read_secret(tls_name)
+        ca_name = f"{self._config.prefix}-ca"
+        tls_name = f"{self._config.prefix}-tls"
+        ca = self._read_secret(ca_name)
+        tls = self._read_secret(tls_name)
         current = CertificateSet(
             _key_pair_from_data(ca, "tls"),
             _key_pair_from_data(ca, "next"),
@@ -111,10 +113,12 @@ class CertificateController:
                 raise
             _log.warning("webhook configuration does not exist yet", name=name)
             return False
-        encoded, path = base64.b64encode(bundle).decode(), f"/mutate/{admission_token}"
+        encoded = base64.b64encode(bundle).decode()
+        path = f"/mutate/{admission_token}"
         changes: list[dict[str, Any]] = []
         for number, webhook in enumerate(configuration.get("webhooks") or ()):
-            pointer, target = f"/webhooks/{number}", webhook["clientConfig"]
+            pointer = f"/webhooks/{number}"
+            target = webhook["clientConfig"]
             outdated = {"caBundle": encoded} if bundle and target.get("caBundle") != encoded else {}
             if "service" in target and target["service"].get("path") != path:
                 outdated["service/path"] = path
@@ -169,7 +173,8 @@ _VERSION_KEY: Final = ":version"
 
 
 def _key_pair_from_data(data: Mapping[str, bytes], name: str) -> KeyPair | None:
-    certificate, key = data.get(f"{name}.crt", b""), data.get(f"{name}.key", b"")
+    certificate = data.get(f"{name}.crt", b"")
+    key = data.get(f"{name}.key", b"")
     return KeyPair(certificate, key) if certificate and key else None
 
 

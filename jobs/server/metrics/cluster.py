@@ -93,7 +93,8 @@ def disk_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     reservations: Counter[tuple[str, ...]] = Counter()
     table = snapshot["disks"].select(["cluster", "kind", "document"])
     for row in iter_rows(table.filter(pc.is_in(table["kind"].cast("string"), value_set=_DISK_KINDS))):
-        cluster, kind = row["cluster"], row["kind"]
+        cluster = row["cluster"]
+        kind = row["kind"]
         record = _decoder.decode(row["document"])
         if kind == "Drive":
             drives[cluster, record.type, record.health] += 1

@@ -67,7 +67,8 @@ class MetricsExporter:
         families = snapshot_families(snapshot, self._limit)
         if self._snapshot is not None:
             families = self._throttle(families)
-        self._snapshot_text, self._snapshot = compress(render_families(families), 1), snapshot
+        self._snapshot_text = compress(render_families(families), 1)
+        self._snapshot = snapshot
 
     def render(self) -> bytes:
         """Return all metrics."""

@@ -220,7 +220,9 @@ class StateLoader(Generic[V]):
         if new_file:
             # Load the file again later. Until then, cluster changes are applied to the previous snapshot.
             self.unreadable = True
-            self._earliest_reload, self._last_signature, self._last_cluster_changes = retry_at, (), -1
+            self._earliest_reload = retry_at
+            self._last_signature = ()
+            self._last_cluster_changes = -1
         else:
             self._earliest_update = retry_at
         _log.error(f"cannot build the view; {self._describe_fallback()}", error=f"{type(error).__name__}: {error}")

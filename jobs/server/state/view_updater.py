@@ -73,7 +73,9 @@ class ViewUpdater:
         else:
             view = apply_changes(previous, at, self._collect_changes(cache, changed, assumed))
         fallback_labels(view, self._policy)  # Memoise this scan of all pods here, so that no request waits for it.
-        self._view, self._node_changes, self._assumed = view, node_changes, assumed
+        self._view = view
+        self._node_changes = node_changes
+        self._assumed = assumed
         return view
 
     def _current_index(self, snapshot: Snapshot, cluster: str, cache: ClusterCache | None) -> SnapshotIndex:
@@ -83,7 +85,8 @@ class ViewUpdater:
         """
         workflow_changes = cache.workflow_changes if cache is not None else -1
         if self._snapshot_index is None or snapshot is not self._snapshot:
-            self._snapshot_index, self._snapshot = self._index_snapshot(snapshot, cluster), snapshot
+            self._snapshot_index = self._index_snapshot(snapshot, cluster)
+            self._snapshot = snapshot
         elif self._index is not None and workflow_changes == self._workflow_changes:
             return self._index
         workflows = cache.workflows() if cache is not None else None
@@ -120,9 +123,11 @@ class ViewUpdater:
     def _collect_changes(
         self, cache: ClusterCache | None, changed_uids: Iterable[str], assumed: dict[str, AssumedPod]
     ) -> Changes:
-        added, removed = [], []
+        added = []
+        removed = []
         for uid in changed_uids:
-            old, new = self._pods.get(uid), cache.pod(uid) if cache is not None else None
+            old = self._pods.get(uid)
+            new = cache.pod(uid) if cache is not None else None
             if old is new:
                 continue
             if old is not None:

@@ -47,7 +47,8 @@ class HistoryWatch:
 
     def __init__(self, cluster: str, source: WatchSource, batcher: Batcher, wake_writer: Callable[[], None]) -> None:
         """Create the watch. `wake_writer` is called when pending changes should be written immediately."""
-        self.cluster, self.batcher = cluster, batcher
+        self.cluster = cluster
+        self.batcher = batcher
         self.watcher = Watcher(
             source,
             batcher.path,
@@ -109,7 +110,8 @@ class HistoryWatch:
         """After a progress report is saved, subtract its rows from the watch's counters and schedule the next one."""
         self._rows -= run.rows
         self._rejected -= run.refused
-        self._last_recorded_at, self._next_record_at = run.finished, run.finished + RUN_RECORD_INTERVAL
+        self._last_recorded_at = run.finished
+        self._next_record_at = run.finished + RUN_RECORD_INTERVAL
 
     def status(self) -> WatchStatus:
         """Return the watch's status for the metrics."""
@@ -186,7 +188,8 @@ class HistoryWatches:
     ) -> None:
         """Create a pod and a node watch per cluster. `after_record` is called after each job run log update."""
         self._store = Store(store.path, min(_STORE_TIMEOUT, store.deadline))
-        self._status_writer, self._after_record = status_writer, after_record
+        self._status_writer = status_writer
+        self._after_record = after_record
         self._writer = PeriodicTask("watches", interval, self._write_changes, run_on_close=True)
         self._pods: dict[str, PodBatcher] = {}
         self._watches: list[HistoryWatch] = []

@@ -46,8 +46,10 @@ class Republisher:
         self._thread.close()
 
     def _run(self) -> None:
-        store, path = self._settings.store.path, self._settings.store.snapshot
-        signature, checked = file_signature([path]), self._checked
+        store = self._settings.store.path
+        path = self._settings.store.snapshot
+        signature = file_signature([path])
+        checked = self._checked
         self._checked = signature
         if signature == checked or not store.exists() or not path.exists():
             return

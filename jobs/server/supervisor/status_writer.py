@@ -32,14 +32,16 @@ class StatusWriter:
         """Record that a job has started."""
         with self._lock:
             job = self._status.jobs[name]
-            job.running, job.last_start = True, self._now()
+            job.running = True
+            job.last_start = self._now()
             self._write()
 
     def job_ended(self, name: str, outcome: str, seconds: float) -> None:
         """Record the outcome and duration of a job run."""
         with self._lock:
             job = self._status.jobs[name]
-            job.running, job.last_seconds = False, seconds
+            job.running = False
+            job.last_seconds = seconds
             job.runs[outcome] = job.runs.get(outcome, 0) + 1
             if outcome == "ok":
                 job.last_success = self._now()
@@ -87,7 +89,8 @@ class StatusWriter:
         """Update the number of damaged files that were kept, by kind, and the kinds that need a manual restore."""
         with self._lock:
             if (kept, unusable) != (self._status.damaged_files, self._status.unusable_files):
-                self._status.damaged_files, self._status.unusable_files = kept, unusable
+                self._status.damaged_files = kept
+                self._status.unusable_files = unusable
                 self._write()
 
     def set_watches(self, watches: list[status_files.WatchStatus]) -> None:

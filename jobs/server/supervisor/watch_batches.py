@@ -103,7 +103,8 @@ class PodBatcher:
 
     def __init__(self, function_labels: tuple[str, str], limit: int = MAX_PENDING) -> None:
         self.functions = FunctionIndex()
-        self._labels, self._limit = function_labels, limit
+        self._labels = function_labels
+        self._limit = limit
         self._lock = Lock()
         self._seen: dict[str, tuple[bool, int]] = {}
         self._before_list: dict[str, Row] = {}
@@ -121,7 +122,8 @@ class PodBatcher:
                 _merge_row(self._before_list, row)
             if len(self._before_list) > self._limit:
                 self._before_list.clear()
-            self._list, self._changed = _PodList(rows, rejected, at), {}
+            self._list = _PodList(rows, rejected, at)
+            self._changed = {}
             self._seen = {str(row[0]): _summary(row) for row in rows}
             self._rejected += len(rejected)
 
@@ -150,7 +152,9 @@ class PodBatcher:
                 self._seen[pod.uid] = summary
             _merge_row(self._changed, row)
             if len(self._changed) > self._limit:
-                self._before_list, self._list, self._changed = {}, None, {}
+                self._before_list = {}
+                self._list = None
+                self._changed = {}
                 raise BacklogOverflowError(f"more than {self._limit} pods have unwritten changes; listing again")
 
     def take(self) -> list[TimedBatch]:
@@ -159,8 +163,12 @@ class PodBatcher:
         The batches are in time order: watch events before the latest list request, its result, and later events.
         """
         with self._lock:
-            before, listed, changed = self._before_list, self._list, self._changed
-            self._before_list, self._list, self._changed = {}, None, {}
+            before = self._before_list
+            listed = self._list
+            changed = self._changed
+            self._before_list = {}
+            self._list = None
+            self._changed = {}
         parts = [_pod_changes(before)] if before else []
         if listed is not None:
             rows = rows_to_table(PLACEMENTS, listed.rows)
@@ -174,7 +182,8 @@ class PodBatcher:
     def take_rejected_count(self) -> int:
         """Return the number of malformed pods since the last call."""
         with self._lock:
-            count, self._rejected = self._rejected, 0
+            count = self._rejected
+            self._rejected = 0
         return count
 
     def _reject(self, error: BadInput) -> None:
@@ -239,7 +248,8 @@ class NodeBatcher:
         with self._lock:
             self._rows = {node.name: nodes.node_row(node, at) for node in parsed}
             self._malformed = {rejection.what.rpartition("/")[2]: rejection for rejection in rejected}
-            self._changed, self._full_list_at = set(), at
+            self._changed = set()
+            self._full_list_at = at
             self._rejected += len(rejected)
 
     def event(self, kind: str, raw: msgspec.Raw, at: datetime) -> None:
@@ -266,8 +276,10 @@ class NodeBatcher:
         After a deletion, all nodes are returned, because the store detects deleted nodes only from a complete list.
         """
         with self._lock:
-            changed, full_list_at = self._changed, self._full_list_at
-            self._changed, self._full_list_at = set(), None
+            changed = self._changed
+            full_list_at = self._full_list_at
+            self._changed = set()
+            self._full_list_at = None
             if full_list_at is None:
                 rows = [self._rows[name] for name in changed]
             else:
@@ -285,7 +297,8 @@ class NodeBatcher:
     def take_rejected_count(self) -> int:
         """Return the number of malformed nodes since the last call."""
         with self._lock:
-            count, self._rejected = self._rejected, 0
+            count = self._rejected
+            self._rejected = 0
         return count
 
     def _remove(self, name: str, at: datetime) -> None:

@@ -126,7 +126,8 @@ class Advisor:
         if is_stale(view, self.policy, self._now()):
             return {}
         namespace = str((pod.get("metadata") or {}).get("namespace") or "default")
-        request, trials = self._parse_request(pod, namespace, view), self.trials()
+        request = self._parse_request(pod, namespace, view)
+        trials = self.trials()
         held_out = trials.has_trial(view.cluster) and request.pod.labels.get(self.policy.key(ARM_LABEL)) == "held-out"
         if held_out or trials.is_unreadable or trials.halted(view.cluster, namespace) is not None:
             return {}

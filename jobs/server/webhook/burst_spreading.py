@@ -41,7 +41,9 @@ class BurstSpreader:
     def current_view(self, loaded: View, at: datetime) -> View:
         """Return the view for the next pod: the loaded one, with later assumed pods, and marked during a burst."""
         if loaded is not self._loaded:
-            self._loaded, self._updated, self._uncounted = loaded, None, {}
+            self._loaded = loaded
+            self._updated = None
+            self._uncounted = {}
         while self._patch_times and at - self._patch_times[0] > _BURST_WINDOW:
             self._patch_times.popleft()
         view = self._updated or loaded

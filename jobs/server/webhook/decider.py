@@ -112,7 +112,8 @@ class Decider:
 
     def _compute_mark(self, pod: dict[str, Any], review: AdmissionRequest, epoch_s: int) -> tuple[str, str, str]:
         """Return the parts of a pod's mark. The order of fields and any existing mark are ignored."""
-        key, metadata = self._advisor.policy.key, pod.get("metadata") or {}
+        key = self._advisor.policy.key
+        metadata = pod.get("metadata") or {}
         annotations = {**(metadata.get("annotations") or {}), key(MARK_ANNOTATION): ""}
         content = {**pod, "metadata": {**metadata, "annotations": annotations}}
         decision = (review.namespace, annotations.get(key("decision")))

@@ -31,7 +31,8 @@ STORE_TIMEOUT = timedelta(seconds=3)
 _MAX_CACHED_QUERIES: Final = 16
 _MAX_CACHED_ROWS: Final = 1000
 
-_MAX_PENDING_BYTES, _MAX_RECENT_BYTES = 32 << 20, 4 << 20
+_MAX_PENDING_BYTES = 32 << 20
+_MAX_RECENT_BYTES = 4 << 20
 
 #: Bytes of decisions that a worker records per namespace and day. Beyond the first quota it omits their documents,
 #: and beyond the second it drops them.
@@ -75,9 +76,11 @@ class DecisionQueue:
 
     def __call__(self, result: AdmissionResult) -> bool:
         """Enqueue a decision without blocking. Return False if its namespace has used up its quota."""
-        decision, key = result.decision, next(self._keys)
+        decision = result.decision
+        key = next(self._keys)
         if decision.at.date() != self._day:
-            self._day, self._used_bytes = decision.at.date(), Counter()
+            self._day = decision.at.date()
+            self._used_bytes = Counter()
         namespace = decision.namespace
         if namespace not in self._used_bytes and (
             len(self._used_bytes) >= _MAX_QUOTAS or not self._namespace_exists(namespace)

@@ -49,10 +49,12 @@ def plan_trial(
     at: datetime,
 ) -> TrialPlan:
     """Return how the trials affect a new pod. Only a valid signature counts as an arm, never the pod's labels."""
-    cluster, pod = request.cluster, request.pod
+    cluster = request.cluster
+    pod = request.pod
     if not trials.has_trial(cluster) and not trials.is_unreadable:
         return TrialPlan(NO_TRIAL)
-    namespace, annotations = review.namespace, pod.annotations
+    namespace = review.namespace
+    annotations = pod.annotations
     mode_annotation = annotations.get(policy.key("mode"))
     observes = request.mode == "observe"
     stored = trials.in_effect(cluster, namespace)
@@ -61,7 +63,8 @@ def plan_trial(
         role = NO_TRIAL if observes else TrialRole(halted=True, removes_marks=True, is_unknown=trials.is_unreadable)
         return TrialPlan(role)
 
-    user, phase = review.user_info and review.user_info.username, (pod.manifest.get("status") or {}).get("phase")
+    user = review.user_info and review.user_info.username
+    phase = (pod.manifest.get("status") or {}).get("phase")
     origin = PodOrigin(namespace, pod.name, user or "", phase or "", bool(review.dry_run))
     if signature := annotations.get(policy.key(SIGNATURE_ANNOTATION)):
         for candidate in trials.covering(cluster, namespace):

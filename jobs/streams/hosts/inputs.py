@@ -121,7 +121,8 @@ def _parse_node(manifest: Mapping[str, Any]) -> HostNode:
     if "Ready" not in record.conditions:
         record = structs.replace(record, ready=True)
     api_node = api_structs.convert(api_structs.WireNode, "node", manifest)
-    status, meta = api_node.status or api_structs.NodeStatus(), api_node.metadata or api_structs.Meta()
+    status = api_node.status or api_structs.NodeStatus()
+    meta = api_node.metadata or api_structs.Meta()
     addresses = tuple(entry.address for entry in status.addresses or () if entry.address)
     return HostNode(record, addresses, api_structs.to_utc(meta.creation_timestamp))
 

@@ -138,7 +138,8 @@ class HostJobs:
         return HostConstraints(document["pods"], document["nodes"], not request.dry_run)
 
     def _save(self, plan: Plan) -> None:
-        job, key = plan.job, f"{self._cluster}/{plan.job.name}"
+        job = plan.job
+        key = f"{self._cluster}/{plan.job.name}"
         rules = {str(pe): rules for pe, rules in plan.rules.items()}
         body = msgspec.to_builtins(_StoredJob(self._cluster, job.name, job.namespace, rules))
 

@@ -51,7 +51,8 @@ class _Pod(msgspec.Struct):
     status: _PodStatus | None = None
 
 
-_ELEMENT_DECODER, _POD_DECODER = msgspec.json.Decoder(_Element), msgspec.json.Decoder(_Pod)
+_ELEMENT_DECODER = msgspec.json.Decoder(_Element)
+_POD_DECODER = msgspec.json.Decoder(_Pod)
 _DECODE_ERRORS: tuple[type[Exception], ...] = (*JSON_ERRORS, ValueError)
 _CONNECTIVITIES = {member.value: member for member in Connectivity}
 
@@ -63,7 +64,8 @@ class HealthWatch:
     """
 
     def __init__(self, job: str, changed: Callable[[int], None]) -> None:
-        self._job, self._on_change = job, changed
+        self._job = job
+        self._on_change = changed
         self._elements: dict[int, ProcessingElement] = {}
         self._names: dict[str, int] = {}
         self._pods: dict[int, dict[str, PePod]] = {}
@@ -108,7 +110,8 @@ class HealthWatch:
             if (pod := _parse_pod(raw, self._job)) is not None:
                 pods.setdefault(pod[1].pe, {})[pod[0]] = pod[1]
         with self._lock:
-            before, self._pods = self._pods, pods
+            before = self._pods
+            self._pods = pods
             pes = [pe for pe in before.keys() | pods.keys() if before.get(pe) != pods.get(pe)]
             elements = [self._elements.get(pe) for pe in pes]
         self._notify_regions(elements)

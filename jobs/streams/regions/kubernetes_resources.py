@@ -20,7 +20,8 @@ from rules.regions.resource_serialization import (
 
 #: Labels on a job's regions, processing elements and pods.
 JOB_LABEL, GENERATION_LABEL, REGION_LABEL = "streams.ibm.com/job", "streams.ibm.com/generation", "streams.ibm.com/cr"
-PE_LABEL, LAUNCH_COUNT_LABEL = "streams.ibm.com/pe", "streams.ibm.com/launch-count"
+PE_LABEL = "streams.ibm.com/pe"
+LAUNCH_COUNT_LABEL = "streams.ibm.com/launch-count"
 
 
 def region_name(job: str, index: int) -> str:
@@ -126,7 +127,9 @@ class JobResources:
     """Reads and writes the custom resources of one job."""
 
     def __init__(self, api: KubernetesApi, namespace: str, job: str) -> None:
-        self._api, self._namespace, self._job = api, namespace, job
+        self._api = api
+        self._namespace = namespace
+        self._job = job
 
     def read_region(self, name: str) -> RegionResource:
         """Read a region's resource."""
@@ -154,7 +157,8 @@ class JobResources:
             where = f"job {self._job} in namespace {self._namespace}"
             message = f"{where} has no {OPERATOR_KIND}; run colocate streams submit first"
             raise PermanentError(error.source, error.reason, message) from None
-        spec, status = body.get("spec") or {}, body.get("status") or {}
+        spec = body.get("spec") or {}
+        status = body.get("status") or {}
         regions = spec.get("numRegions")
         if not isinstance(regions, int) or regions < 0:
             raise BadInput(f"{OPERATOR_KIND} {operator_name(self._job)}: spec.numRegions: {regions!r} is invalid")

@@ -96,7 +96,8 @@ class OperatorMetrics(Collector):
     def __init__(
         self, statuses: Callable[[], Mapping[int, RegionStatus]], counts: Callable[[], Mapping[str, int]]
     ) -> None:
-        self._statuses, self._counts = statuses, counts
+        self._statuses = statuses
+        self._counts = counts
         self._registry = CollectorRegistry()
         self._registry.register(self)
         ProcessCollector(registry=self._registry)

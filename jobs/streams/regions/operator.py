@@ -185,7 +185,8 @@ class Operator:
 
     def _lead(self, job_resources: JobResources, operator_resource: OperatorResource, lease: Lease) -> bool:
         options = self.options
-        work_queue, notifications = WorkQueue(), NotificationStore()
+        work_queue = WorkQueue()
+        notifications = NotificationStore()
         health_watch = HealthWatch(options.job, work_queue.put_recheck)
         addresses = AddressResolver(options.address, options.notify_port, options.job, options.namespace)
         notifier = Notifier(notifications, addresses)

@@ -36,7 +36,8 @@ HASH_ANNOTATION = "colocation.internal/manifest"
 #: The chart creates this service account in each namespace of ``streams.namespaces``.
 SERVICE_ACCOUNT = "colocation-regions"
 
-REST_PORT, METRICS_PORT = 10000, 9696
+REST_PORT = 10000
+METRICS_PORT = 9696
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,10 +58,12 @@ class OperatorSpec:
 
 def parse_operator_spec(resource: Mapping[str, Any]) -> OperatorSpec:
     """Parse a ConsistentRegionOperator, or raise `BadInput` if it is invalid."""
-    meta, spec = resource.get("metadata"), resource.get("spec")
+    meta = resource.get("metadata")
+    spec = resource.get("spec")
     if not isinstance(meta, Mapping) or not isinstance(spec, Mapping):
         raise BadInput(f"{OPERATOR_KIND}: metadata or spec is missing")
-    job, regions = spec.get("jobName"), spec.get("numRegions")
+    job = spec.get("jobName")
+    regions = spec.get("numRegions")
     if not isinstance(job, str) or not job or not isinstance(regions, int):
         raise BadInput(f"{OPERATOR_KIND} {meta.get('name')}: spec.jobName or spec.numRegions: missing")
     kubernetes_resources.validate_job_name(job, f"{OPERATOR_KIND} {meta.get('name')}: spec.jobName")
@@ -177,7 +180,9 @@ class OperatorManager:
     """Manages the region operators of one namespace. Several instances may run at the same time."""
 
     def __init__(self, name: str, settings: KubernetesSettings, namespace: str, image: str) -> None:
-        self._name, self._namespace, self._image = name, namespace, image
+        self._name = name
+        self._namespace = namespace
+        self._image = image
         self._client_lock = threading.Lock()
         self._settings = settings
         self._client: KubernetesClient | None = None
@@ -234,8 +239,10 @@ class OperatorManager:
                 _log.error("API server rejected a region operator's object", cluster=self._name, error=str(error))
 
     def _create_or_update(self, resource: api_paths.Resource, body: dict[str, Any]) -> None:
-        client, name = self._connect(), body["metadata"]["name"]
-        path, existing = resource.path(self._namespace, name), get_object(client, resource, self._namespace, name)
+        client = self._connect()
+        name = body["metadata"]["name"]
+        path = resource.path(self._namespace, name)
+        existing = get_object(client, resource, self._namespace, name)
         if existing is None:
             write_object(client, "POST", resource.path(self._namespace), body)
             _log.info("object created", cluster=self._name, path=path)

@@ -74,8 +74,10 @@ class AddressResolver:
     """
 
     def __init__(self, template: str, port: int, job: str, namespace: str) -> None:
-        self._template, self._port = template, port
-        self._job, self._namespace = job, namespace
+        self._template = template
+        self._port = port
+        self._job = job
+        self._namespace = namespace
         self._resolved: dict[int, tuple[float, Address]] = {}
 
     def resolve(self, pe: int, now: float) -> Address:
@@ -104,7 +106,9 @@ class Notifier:
         addresses: AddressResolver,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._notifications, self._addresses, self._clock = notifications, addresses, clock
+        self._notifications = notifications
+        self._addresses = addresses
+        self._clock = clock
         self._pending: dict[int, None] = {}
         self._condition = threading.Condition()
         self._closing = threading.Event()
@@ -140,7 +144,8 @@ class Notifier:
                     self._condition.wait()
                 if self._closing.is_set():
                     return
-                pes, self._pending = self._pending, {}
+                pes = self._pending
+                self._pending = {}
             for pe in pes:
                 if self._closing.is_set():
                     return

@@ -88,15 +88,16 @@ class Reconciler:
         clock: Callable[[], float] = time.monotonic,
         now: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     ) -> None:
-        self._queue, self._status_writer, self._notifications, self._notifier = (
-            work_queue,
-            RegionStatusWriter(resources),
-            notifications,
-            notifier,
-        )
-        self._health, self._is_leader = health, is_leader
-        self._expected, self._restarted = expected, restarted
-        self._clock, self._now = clock, now
+        self._queue = work_queue
+        self._status_writer = RegionStatusWriter(resources)
+        self._notifications = notifications
+        self._notifier = notifier
+        self._health = health
+        self._is_leader = is_leader
+        self._expected = expected
+        self._restarted = restarted
+        self._clock = clock
+        self._now = now
         self._entries: dict[int, RegionEntry] = {}
         self._deadlines: Deadlines[tuple[str, int], Timer | None] = Deadlines()
         self._early_items: list[QueueItem] = []
@@ -259,8 +260,12 @@ class Reconciler:
 
     def _apply_effects(self, entry: RegionEntry, outcome: Outcome) -> None:
         """Notify the processing elements and update the timers after a region's new status has been saved."""
-        region, before, index = outcome.region, entry.written, entry.index
-        entry.region, entry.written, entry.pending = region, region.status, None
+        region = outcome.region
+        before = entry.written
+        index = entry.index
+        entry.region = region
+        entry.written = region.status
+        entry.pending = None
         if outcome.clear_notifications:
             self._notifications.clear(index)
         if before is not None and region.status.current_timer_seq_id != before.current_timer_seq_id:
@@ -284,7 +289,8 @@ class Reconciler:
             changed = event.resources
             deleted = [entry for entry in self._entries.values() if entry.name not in event.names]
         elif isinstance(event, RegionChanged):
-            changed, deleted = (event.resource,), []
+            changed = (event.resource,)
+            deleted = []
         else:
             deleted = [entry for entry in self._entries.values() if entry.name == event.name]
         for entry in deleted:
@@ -294,7 +300,8 @@ class Reconciler:
         self._start_if_ready()
 
     def _add_or_update(self, resource: RegionResource) -> None:
-        spec, status = resource.region.spec, resource.region.status
+        spec = resource.region.spec
+        status = resource.region.status
         entry = self._entries.get(spec.region_index)
         if entry is not None and entry.name != resource.name:
             _log.error(
@@ -348,7 +355,8 @@ class Reconciler:
         _log.info("all regions loaded", regions=len(self._entries), restarted=self._restarted)
         for entry in list(self._entries.values()):
             self._submit(entry, None)
-        early, self._early_items = self._early_items, []
+        early = self._early_items
+        self._early_items = []
         for item in early:
             self._call_safely(self._handle, item)
 

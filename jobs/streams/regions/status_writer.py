@@ -58,7 +58,8 @@ class RegionEntry:
     def observe(self, version: str, status: RegionStatus) -> None:
         """Remember the region's status as read from Kubernetes, unless one with a newer resourceVersion is known."""
         if not _is_older(version, self.observed_version):
-            self.observed, self.observed_version = status, version
+            self.observed = status
+            self.observed_version = version
 
     def defer(self, event: Event | None) -> None:
         """Queue an event until the region's status has been written to the API server.
@@ -162,7 +163,8 @@ class RegionStatusWriter:
         if status != entry.written and (entry.written is not None or current.has_status):
             _log.warning("region status was changed externally; resetting it as after a restart", region=entry.index)
             region = restart_region(current.region)
-            entry.restarted, entry.written = True, status
+            entry.restarted = True
+            entry.written = status
             entry.pending = Outcome(region, clear_notifications=True)
             entry.defer(None)
         return None

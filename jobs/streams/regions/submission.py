@@ -122,7 +122,8 @@ def apply_regions(
     client: KubernetesClient, owner: Mapping[str, Any], regions: Mapping[int, RegionSpec], options: Mapping[str, str]
 ) -> None:
     """Create, update and delete the region resources of a Job resource. Regions that remain keep their status."""
-    job, namespace = owner["metadata"]["name"], owner["metadata"]["namespace"]
+    job = owner["metadata"]["name"]
+    namespace = owner["metadata"]["namespace"]
     labels = {kubernetes_resources.GENERATION_LABEL: str(owner["metadata"].get("generation", 1))}
     by_name = {kubernetes_resources.region_name(job, index): region for index, region in sorted(regions.items())}
     for name, region in by_name.items():

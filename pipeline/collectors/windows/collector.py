@@ -154,7 +154,8 @@ def locate_workloads(
     Returns:
         For each workload, `options` limited to the nodes on which it ran.
     """
-    nodes, hosts = defaultdict[str, set[str]](set), defaultdict[str, set[tuple[str, str]]](set)
+    nodes = defaultdict[str, set[str]](set)
+    hosts = defaultdict[str, set[tuple[str, str]]](set)
     cpu = build_selector(metrics.CPU, options.match, 'pod!=""', namespace and match_any("namespace", [namespace]))
     promql = f"count by ({join_labels((*ORIGIN_LABELS, *options.node_labels))}) ({cpu})"
     for part in survey.split_for_queries(grid):
@@ -271,7 +272,8 @@ def _read_steal(
     reader: WindowReader, options: QueryOptions, history: PodHistory, hosts: Mapping[str, str]
 ) -> dict[str, Floats]:
     """Read the share of each node's CPU time that the hypervisor took."""
-    by, rates = (*options.node_labels, *ORIGIN_LABELS), WindowValues()
+    by = (*options.node_labels, *ORIGIN_LABELS)
+    rates = WindowValues()
     selector = build_selector(metrics.NODE_CPU, options.match, 'mode="steal"')
     if reader.interval_s:
         with skip_if_refused(metrics.NODE_CPU, history.notes):
@@ -365,15 +367,18 @@ def _build_table(
     steal: Mapping[str, Floats],
 ) -> pa.Table:
     """Build one row for each pod and window in which its usage or latency was measured."""
-    missing, limits = np.full(len(grid), np.nan), history.read_cpu_limits()
+    missing = np.full(len(grid), np.nan)
+    limits = history.read_cpu_limits()
     subjects: list[tuple[str, ...]] = []
-    positions, blocks = [], []
+    positions = []
+    blocks = []
     for pod in sorted(usage.keys() | latency.keys()):
         by_node = usage.get(pod) or {history.find_node(pod): {}}
         node_index = _assign_nodes(list(by_node.values()), len(grid))
         request, limit = limits.get(pod, (np.nan, np.nan))
         for index, (node, columns) in enumerate(by_node.items()):
-            measured, facts = {**columns, **latency.get(pod, {})}, nodes.get(node, NodeFacts())
+            measured = {**columns, **latency.get(pod, {})}
+            facts = nodes.get(node, NodeFacts())
             rows = np.flatnonzero((node_index == index) & np.isfinite(list(measured.values())).any(axis=0))
             constants = {"cpu_request_cores": request, "cpu_limit_cores": limit, "node_cpu_cores": facts.cpu_cores}
             measured |= {column: np.full(len(grid), value) for column, value in constants.items()}
@@ -383,7 +388,8 @@ def _build_table(
             blocks.append(np.stack([measured.get(column, missing)[rows] for column in WINDOW_MEASUREMENTS]))
     if not subjects:
         return WINDOWS.empty_table()
-    position, values = np.concatenate(positions), np.concatenate(blocks, axis=1)
+    position = np.concatenate(positions)
+    values = np.concatenate(blocks, axis=1)
     subject = pa.array(np.repeat(np.arange(len(subjects)), [len(rows) for rows in positions]))
     arrays = {
         "time": pa.array((grid.start + position.astype(np.int64) * grid.seconds) * 1_000_000, TIME),

@@ -132,13 +132,15 @@ class WindowReader:
 
     def read_expression(self, promql: str, match: str) -> WindowValues:
         """Evaluate a user's query at the end of each window. ``$step`` covers at least four samples."""
-        step, matchers = max(self.grid.seconds, 4 * self.interval_s), match.strip(", ")
+        step = max(self.grid.seconds, 4 * self.interval_s)
+        matchers = match.strip(", ")
         promql = promql.replace("$step", f"{step}s").replace("$match", f"{matchers}," if matchers else "")
         return self._query_windows(promql, steps_ahead=1)
 
     def _range(self, *, subquery: bool = False) -> str:
         """Return a range that is centred on the window that starts `_steps_ahead` steps before the evaluation."""
-        seconds, padding = self.grid.seconds, self.interval_s + 1
+        seconds = self.grid.seconds
+        padding = self.interval_s + 1
         # The steps of a subquery see samples that are half an interval old on average.
         overhang = padding if subquery else padding // 2
         resolution = f":{self.interval_s}s" if subquery else ""
@@ -172,9 +174,11 @@ class WindowReader:
         max_gap = max(_MIN_GAP_S, 3 * self.interval_s)
         span = self.grid.end - self.grid.start + 2 * max_gap
         if counter.is_selector and not counter.function:
-            promql, lag = f"{counter.promql}[{span}s]", 0.0
+            promql = f"{counter.promql}[{span}s]"
+            lag = 0.0
         else:
-            promql, lag = f"{counter.function}({counter.promql})[{span}s:{self.interval_s}s]", self.interval_s / 2
+            promql = f"{counter.function}({counter.promql})[{span}s:{self.interval_s}s]"
+            lag = self.interval_s / 2
         for series in self.source.instant(promql, to_datetime(self.grid.end + max_gap)):
             shifted = Series(series.labels, series.times - lag, series.values)
             if self.counts_from_start:
@@ -187,7 +191,8 @@ def _add_origin(series: Series, grid: Grid) -> Series:
 
     A counter counts as new if it appears within the grid and at least doubles by its second sample.
     """
-    times, values = series.times, series.values
+    times = series.times
+    values = series.values
     if len(times) < 2 or times[0] <= grid.start or not times[0] % grid.seconds or values[1] < 2 * values[0]:
         return series
     return Series(series.labels, np.r_[times[0] - times[0] % grid.seconds, times], np.r_[0.0, values])
@@ -214,12 +219,15 @@ def interpolate_rates(series: Series, grid: Grid, max_gap_s: float) -> Floats:
         The rate in the observed part of each window, shape (n_windows,). It is NaN if less than half was observed.
     """
     finite = np.isfinite(series.values)
-    times, values = series.times[finite], series.values[finite]
+    times = series.times[finite]
+    values = series.values[finite]
     reordered = np.flatnonzero((values[1:] < values[:-1]) & (values[1:] >= _REORDERED_SHARE * values[:-1])) + 1
-    times, values = np.delete(times, reordered), np.delete(values, reordered)
+    times = np.delete(times, reordered)
+    values = np.delete(values, reordered)
     if len(times) < 2:
         return np.full(len(grid), np.nan)
-    durations, increases = np.diff(times), np.diff(values)
+    durations = np.diff(times)
+    increases = np.diff(values)
     increases = np.where(values[1:] < _REORDERED_SHARE * values[:-1], values[1:], increases).clip(min=0)
     observed = durations <= max_gap_s
     boundaries = np.arange(grid.start, grid.end + 1, grid.seconds)

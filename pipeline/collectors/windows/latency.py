@@ -86,13 +86,11 @@ class LatencyReader:
         history: PodHistory,
         running: Collection[PodName],
     ) -> None:
-        self._source, self._grid, self._options, self._history, self._running = (
-            source,
-            grid,
-            options,
-            history,
-            running,
-        )
+        self._source = source
+        self._grid = grid
+        self._options = options
+        self._history = history
+        self._running = running
         self._namespaces = defaultdict[str, list[str]](list)
         for namespace, name in running:
             self._namespaces[name].append(namespace)
@@ -117,7 +115,8 @@ class LatencyReader:
         self.unmatched -= {scrape.signal.family.name for scrapes in candidates.values() for scrape in scrapes}
         chosen = {name: _choose_scrapes(scrapes, previous.get(name)) for name, scrapes in candidates.items()}
         for workload, scrapes in chosen.items():
-            family, before = replace(scrapes[0].signal.family, unit_s=scrapes[0].unit_s), previous.get(workload)
+            family = replace(scrapes[0].signal.family, unit_s=scrapes[0].unit_s)
+            before = previous.get(workload)
             self.sources[workload] = before if before and before.metric == family.name else LatencySource(family.name)
             self.notes.update(
                 filter(None, [describe_unit_problem(family), "" if scrapes[0].is_own else _RELAYED_NOTE])
@@ -154,9 +153,11 @@ class LatencyReader:
 
     def _find_milliseconds(self, signal: LatencySignal, match: str) -> set[LabelKey]:
         """Return the series of a histogram without a unit whose boundaries reach 1,000, with none below 0.1."""
-        metric, grid = f"{signal.family.metric}_bucket", self._grid
+        metric = f"{signal.family.metric}_bucket"
+        grid = self._grid
         if signal.has_buckets and signal.family.lacks_unit:
-            by, span_s = join_labels(self._list_group_labels(signal)), grid.end - grid.start + 2 * MARGIN_S
+            by = join_labels(self._list_group_labels(signal))
+            span_s = grid.end - grid.start + 2 * MARGIN_S
             match = join_matchers(match, signal.family.matchers)
             promql = " unless ".join(
                 f"count by ({by}) (last_over_time({build_selector(metric, match, le)}[{span_s}s]))"
@@ -169,7 +170,9 @@ class LatencyReader:
 
     def _split_matchers(self, signal: LatencySignal) -> list[str]:
         """Return the matchers of each query. If only a few nodes are read, they list the pods of those."""
-        match, pods, size = self._options.match, sorted(self._namespaces), 2 * _MAX_LISTED
+        match = self._options.match
+        pods = sorted(self._namespaces)
+        size = 2 * _MAX_LISTED
         if not (self._options.nodes and signal.names_pod_directly and len(pods) <= 10 * size):
             return [match]
         return [join_matchers(match, match_any("pod", pods[at : at + size])) for at in range(0, len(pods), size)]
@@ -181,7 +184,8 @@ class LatencyReader:
         in_milliseconds = self._find_milliseconds(signal, match)
         for key in sorted(counts.keys() & totals.keys()):
             unit_s = 1e-3 if key in in_milliseconds else family.unit_s
-            requests, latency = counts[key], totals[key] * unit_s
+            requests = counts[key]
+            latency = totals[key] * unit_s
             missing = ~(np.isfinite(requests) & np.isfinite(latency))
             latency[requests == 0] = 0.0
             requests[missing] = latency[missing] = np.nan
@@ -251,7 +255,8 @@ class LatencyReader:
 
 def choose_slow_bucket(buckets: Mapping[str, float]) -> str | None:
     """Return the lowest boundary nearest to the 95th to 99th percentile, given cumulative counts by ``le``."""
-    total, distances = buckets.get("+Inf", 0.0), []
+    total = buckets.get("+Inf", 0.0)
+    distances = []
     if not _MIN_THRESHOLD_REQUESTS <= total < math.inf:
         return None
     for boundary, count in buckets.items():

@@ -103,7 +103,11 @@ class PodHistory:
     def __init__(
         self, source: MetricsSource, grid: Grid, survey: Survey, options: QueryOptions, known: KnownCluster
     ) -> None:
-        self._source, self._grid, self._survey, self._options, self._known = source, grid, survey, options, known
+        self._source = source
+        self._grid = grid
+        self._survey = survey
+        self._options = options
+        self._known = known
         self._span_s = grid.end - grid.start + 2 * MARGIN_S
         self.targets = ScrapeTargets(
             source, options.match, grid.end + MARGIN_S, self._span_s, options.monitoring_namespaces
@@ -140,7 +144,8 @@ class PodHistory:
     def find_workload(self, pod: PodName) -> str:
         """Return the name of a pod's function or workload."""
         namespace, name = pod
-        current, stored = self._known.objects.pods.get(pod), self._known.pod_workloads.get(pod)
+        current = self._known.objects.pods.get(pod)
+        stored = self._known.pod_workloads.get(pod)
         workload = current.workload if current else self._owned.get(pod)
         if workload is None or workload.kind == "Pod":  # the pods of functions have no owner
             function = (current.function if current else None) or self._known.functions.function_for_pod(name)
@@ -339,7 +344,8 @@ class PodHistory:
         """Return the facts about each node from the API, or else from its series. See `name_node` for `hosts`."""
         nodes = dict(self._known.nodes)
         types = {facts.instance_type: facts.node_type for facts in nodes.values() if facts.instance_type}
-        instance_type, zone = "label_node_kubernetes_io_instance_type", "label_topology_kubernetes_io_zone"
+        instance_type = "label_node_kubernetes_io_instance_type"
+        zone = "label_topology_kubernetes_io_zone"
         by = ("exported_node", *self._options.node_labels)
         for labels, _ in self._query_cluster("kube_node_labels", (*by, instance_type, zone)):
             name = labels.get(instance_type, "")
@@ -361,7 +367,8 @@ class PodHistory:
         """Place each pod that moved on the node that kube-state-metrics reported last before the end of a window."""
         grid = self._grid
         names = sorted({name for (_, name), nodes in self._nodes.items() if len(nodes) > 1})
-        first, step = grid.start + grid.seconds, timedelta(seconds=grid.seconds)
+        first = grid.start + grid.seconds
+        step = timedelta(seconds=grid.seconds)
         reported = defaultdict[PodName, dict[str, Floats]](dict)
         for start in range(0, len(names), _PODS_PER_QUERY):
             chunk = names[start : start + _PODS_PER_QUERY]
@@ -372,7 +379,8 @@ class PodHistory:
             times = " or ".join(f"timestamp({selector})" for selector in selectors)
             promql = f"max by ({join_labels((*IDENTITY_LABELS, *ORIGIN_LABELS, self._node_label))}) ({times})"
             for series in self._source(promql, to_datetime(first), to_datetime(grid.end), step):
-                pod, node = pod_from_labels(series.labels), series.labels.get(self._node_label, "")
+                pod = pod_from_labels(series.labels)
+                node = series.labels.get(self._node_label, "")
                 if pod and node in self._nodes.get(pod, ()) and self.targets.is_monitoring(series.labels, pod[0]):
                     latest = reported[pod].setdefault(node, np.zeros(len(grid)))
                     index = np.rint((series.times - first) / grid.seconds).astype(np.intp).clip(0, len(grid) - 1)
@@ -391,7 +399,8 @@ class PodHistory:
                 for kind in [labels.get("workload_type", "")]
                 if is_valid_name(labels.get("workload", ""))  # older rules write <none> for a bare ReplicaSet
             }
-        by, controller = ("owner_kind", "owner_name"), 'owner_is_controller!="false"'
+        by = ("owner_kind", "owner_name")
+        controller = 'owner_is_controller!="false"'
         owners = dict(self._known.objects.owners)
         for metric, kind, label in (
             ("kube_replicaset_owner", "ReplicaSet", "replicaset"),
@@ -451,5 +460,6 @@ def _pod_from_instance(labels: Labels, running: Mapping[str, Sequence[str]]) -> 
 
 def _owner(labels: Labels) -> tuple[str, str]:
     """Return the owner's kind and name. Older versions of kube-state-metrics write ``<none>`` for no owner."""
-    kind, name = labels.get("owner_kind", ""), labels.get("owner_name", "")
+    kind = labels.get("owner_kind", "")
+    name = labels.get("owner_name", "")
     return (kind, name) if is_valid_name(kind.lower()) and is_valid_name(name) else ("", "")

@@ -138,7 +138,10 @@ class NodeSeriesFilter:
     """
 
     def __init__(self, source: MetricsSource, match: str, hosts: Collection[str], trusted: Collection[str]) -> None:
-        self._source, self._match, self._hosts, self._trusted = source, match, hosts, trusted
+        self._source = source
+        self._match = match
+        self._hosts = hosts
+        self._trusted = trusted
         self.rejected: set[Rejection] = set()
 
     def __call__(self, promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]:
@@ -164,7 +167,8 @@ def check_single_cluster(
     kube-state-metrics, of which a cluster has one, reports several of its values.
     """
     cpu = build_selector(cpu_metric, match, 'pod!=""', 'exported_pod=""')
-    votes, examples = Counter[str](), dict[str, list[str]]()
+    votes = Counter[str]()
+    examples = dict[str, list[str]]()
     for at, targets in probes.items():
         rows = [
             series.labels

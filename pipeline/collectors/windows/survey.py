@@ -217,7 +217,8 @@ def choose_window_length(pod_seconds: float, resolution_s: float, samples_per_po
         samples_per_pod_second: See `Survey.samples_per_pod_second`.
     """
     for seconds in WINDOW_LENGTHS_S:
-        rows, samples = pod_seconds / seconds, pod_seconds * samples_per_pod_second
+        rows = pod_seconds / seconds
+        samples = pod_seconds * samples_per_pod_second
         if seconds < MIN_SERVER_WINDOW_S:
             affordable = rows <= _MAX_SHORT_ROWS and samples <= _MAX_SHORT_SAMPLES
         else:
@@ -245,7 +246,8 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
     is_count = np.isfinite(counts[0].times) & (counts[0].values > 0) & (counts[0].values < 1e9) if counts else None
     if is_count is None or not is_count.any():
         return Survey(since, since)
-    times, pods = counts[0].times[is_count], counts[0].values[is_count]
+    times = counts[0].times[is_count]
+    pods = counts[0].values[is_count]
     # The last step can be up to five minutes after the last sample, when only cAdvisor's series are still visible.
     positions = np.linspace(0, len(times) - 1, min(len(times), _MAX_PROBES - 1)).round().astype(int)
     probes = sorted({min(float(at), until) for at in (*times[positions], *times[-2:-1])})
@@ -266,7 +268,9 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
     wanted = [name for name in dict.fromkeys(wanted) if name in names]
     series: dict[str, int] = {}
     last_seen: dict[str, float] = {}
-    per_container, per_pod, namespaces = set[str](), set[str](), defaultdict[str, set[str]](set)
+    per_container = set[str]()
+    per_pod = set[str]()
+    namespaces = defaultdict[str, set[str]](set)
     for at in probes:
         totals = defaultdict[str, int](int)
         for name, labels, count in (
@@ -277,11 +281,13 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
             (per_pod if labels.get("container", "") in ("", "POD") else per_container).add(name)
             namespaces[name].add(labels.get("namespace", ""))
         for name, total in totals.items():
-            series[name], last_seen[name] = max(total, series.get(name, 0)), at
+            series[name] = max(total, series.get(name, 0))
+            last_seen[name] = at
 
     usage = Counter(build_selector(CPU, match, 'pod!=""'))
     interval_s = _measure_intervals(source, usage, last_seen.get(CPU, until)).get("", _DEFAULT_INTERVAL_S)
-    signals, timers_in = [], defaultdict[str, int](int)
+    signals = []
+    timers_in = defaultdict[str, int](int)
     for family in families:
         exposing = namespaces[family.count_series]
         if family.tier > Tier.KNOWN and exposing and min(timers_in[n] for n in exposing) >= _MAX_TIMERS_PER_NAMESPACE:
@@ -328,7 +334,8 @@ def _exclude_impostors(
     source: MetricsSource, metrics: Sequence[str], match: str, probes: Mapping[float, ScrapeTargets]
 ) -> str:
     """Return matchers that keep tenants' series of these metrics from shaping the survey and filling responses."""
-    forged, genuine = defaultdict[tuple[str, str], float](float), set[tuple[str, str]]()
+    forged = defaultdict[tuple[str, str], float](float)
+    genuine = set[tuple[str, str]]()
     for at, targets in probes.items():
         for _, labels, count in query_by_name(source, "count", ("job", "instance"), metrics, match, at):
             address = ("instance", labels.get("instance", ""))
@@ -446,12 +453,14 @@ def _find_signal(
         dotted = sorted({label for labels, _ in sample for label in labels if quote_label(label) != label})
         if dotted and not _query_number(source, 'count by ("http.route") (vector(1))', at, optional=True):
             # The server stores such labels, but its query language cannot quote them.
-            sample, dotted = [({k: v for k, v in row.items() if k not in dotted}, value) for row, value in sample], []
+            sample = [({k: v for k, v in row.items() if k not in dotted}, value) for row, value in sample]
+            dotted = []
         pod_labels += tuple(label for label in dotted if label.replace(".", "_") in IDENTITY_LABELS)
         if family.tier is not Tier.CUSTOM:
             if (refined := refine_by_labels(family, sample)) is None:
                 return None
-            family, count = refined, refined.build_counters(match)[0]
+            family = refined
+            count = refined.build_counters(match)[0]
     by = (*pod_labels, *IDENTITY_LABELS, "exported_instance", "job", "instance")
     targets = _query_values(source, f"count by ({join_labels(by)}) ({count.function}({count.promql}))", at)
     # Series that were pushed name their pod in target_info. Those of kubelets and the API server have a namespace.
