@@ -1,9 +1,23 @@
 """The parts of the findings that the reports show: why a service was slow, the plan, and the check of a fix."""
 
 from datetime import datetime
+from enum import StrEnum
 from typing import Any
 
 import msgspec
+
+
+class Cause(StrEnum):
+    """Why a workload is slow. `featurestore.findings.records` has a record for each cause."""
+
+    NEIGHBOUR = "neighbour"
+    SLOW_NODE = "slow_node"
+    OVERCOMMITTED_NODE = "overcommitted_node"
+    SLOW_REPLICA = "slow_replica"
+    CPU_LIMIT = "cpu_limit"
+    OWN_LOAD = "own_load"
+    SHARED_BACKEND = "shared_backend"
+    SHARED_CAUSE = "shared_cause"
 
 
 class Suspect(msgspec.Struct, frozen=True):
@@ -115,12 +129,17 @@ class Change(msgspec.Struct, frozen=True):
         summary: What changes. If there is no command, it also says where to make the change.
         command: The shell command that applies it, or "".
         patch: The same change as a strategic merge patch for Kustomize, or None.
+        undo: The command or the instruction that reverts it.
+        manager: What would revert a command, such as "the Helm release shop/web", or "". Such a change has a patch
+            to put there, and no command.
     """
 
     target: str
     summary: str
     command: str = ""
     patch: dict[str, Any] | None = None
+    undo: str = ""
+    manager: str = ""
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True):
@@ -136,12 +155,14 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         victims: The workloads that gain.
         findings: The ranks of the noisy neighbours that it resolves.
         gain_s_per_day: The time lost that it is expected to recover, or None if that is unknown.
-        gain_share: That time as a share of what its findings cost.
+        gain_share: That time as a share of what its findings cost, or None if no share is predicted.
         cost: What it costs.
         reserved_cores: The change in the CPU that the cluster reserves.
         restarts: The workloads whose pods restart.
         changes: The changes, in the order in which to apply them.
-        notes: Warnings, and why another remedy was rejected.
+        try_first: An in-place resize of one pod, which tests the remedy without a restart.
+        notes: Warnings.
+        rejected: Why other remedies were not chosen.
     """
 
     rank: int = 0
@@ -156,7 +177,9 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     reserved_cores: float = 0.0
     restarts: list[str] = []
     changes: list[Change] = []
+    try_first: Change | None = None
     notes: list[str] = []
+    rejected: list[str] = []
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -170,7 +193,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         high: Upper end of that interval.
     """
 
-    cause: str
+    cause: Cause
     victim: str
     aggressor: str
     node: str
@@ -181,9 +204,28 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     high: float | None = None
 
 
+class SideEffect(msgspec.Struct, frozen=True):
+    """What happened to another workload since an earlier scan.
+
+    Attributes:
+        workload: An aggressor, or a service that became slower.
+        measure: What was compared.
+        before: Its value in the earlier scan.
+        after: Its value since then.
+        description: The change in one sentence, without the workload's name.
+    """
+
+    workload: str
+    measure: str
+    before: float
+    after: float
+    description: str
+
+
 class Comparison(msgspec.Struct, frozen=True):
     """The result of ``scan --baseline``: the end of the earlier scan, its findings, and the ranks of the new ones."""
 
     since: datetime
     outcomes: list[Outcome]
     new_findings: list[int]
+    side_effects: list[SideEffect] = []

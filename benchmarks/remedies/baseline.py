@@ -18,6 +18,7 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings.comparison import compare_scans
 from featurestore.findings.measurements import add_measurements
 from featurestore.findings.ranking import build_findings
+from featurestore.findings.records import CpuLimit
 from featurestore.services.analysis import analyze_windows
 
 CLUSTERS, _SEED = 30, 500
@@ -40,7 +41,8 @@ def run(scale: float) -> list[Figure]:
         )
         before = add_measurements(msgspec.structs.replace(findings, until=until), earlier)
         before = msgspec.structs.replace(
-            before, other_causes=[each for each in before.other_causes if each.reference]
+            before,
+            other_causes=[each for each in before.other_causes if isinstance(each, CpuLimit) and each.reference],
         )
         cases = {
             "nothing changed, after 1 h": history.windows.filter(pc.field("time") < until + timedelta(hours=1)),

@@ -41,7 +41,7 @@ from benchmarks.placement.cluster import find_disposable_cluster
 from benchmarks.remedies import client
 from benchmarks.reporting import Figure
 from featurestore.finding_records import Action
-from featurestore.findings.ranking import Findings
+from featurestore.findings.records import Findings
 from jobs.history.window_collection import SCRAPE_DELAY
 from jobs.report.terminal import render_summary
 from tools.service_recorder import pods

@@ -17,7 +17,11 @@ from msgspec.structs import replace
 
 from featurestore.finding_records import Comparison, Outcome, Reference
 from featurestore.findings.measurements import EXPOSED, MIN_WINDOWS, QUIET, History, estimate_mean
-from featurestore.findings.ranking import Finding, Findings, format_change
+from featurestore.findings.ranking import format_change
+from featurestore.findings.records import (
+    Finding,
+    Findings,
+)
 
 #: Returns whether a scheduling rule keeps a victim and an aggressor apart, or None if that is unknown.
 IsKeptApart = Callable[[str, str], bool | None]
@@ -39,18 +43,20 @@ def compare_scans(
     assert before.until is not None
     rename = partial(_find_current_name, set(windows["workload"].unique().to_pylist()))
     earlier = [
-        replace(each, victim=rename(each.victim), aggressor=rename(each.aggressor))
+        replace(each, **{key: rename(getattr(each, key)) for key in ("victim", "aggressor") if hasattr(each, key)})
         for each in (*before.findings, *before.other_causes)
     ]
-    history = History(windows, {name for each in earlier for name in (each.victim, each.aggressor)})
+    history = History(windows, {name for each in earlier for name in (each.subject.victim, each.subject.aggressor)})
     outcomes = [
         _check_latency(finding, finding.reference, history, before.until, is_kept_apart)
-        if finding.reference and not finding.is_tail_only
+        if getattr(finding, "reference", None) and not getattr(finding, "is_tail_only", False)
         else _check_recurrence(finding, after, before.until)
         for finding in earlier
     ]
-    known = {(finding.victim, finding.aggressor) for finding in earlier[: len(before.findings)]}
-    new = [finding.rank or 0 for finding in after.findings if (finding.victim, finding.aggressor) not in known]
+    known = {(finding.victim, finding.subject.aggressor) for finding in earlier[: len(before.findings)]}
+    new = [
+        finding.rank or 0 for finding in after.findings if (finding.victim, finding.subject.aggressor) not in known
+    ]
     return Comparison(before.until, outcomes, new)
 
 
@@ -69,7 +75,7 @@ def _find_current_name(current: Collection[str], workload: str) -> str:
 
 
 def _identify(finding: Finding) -> dict[str, str]:
-    return {"cause": finding.cause, "victim": finding.victim, "aggressor": finding.aggressor, "node": finding.node}
+    return finding.subject._asdict()
 
 
 def _conclude(finding: Finding, verdict: str, reason: str, change: tuple[float, float] | None = None) -> Outcome:
@@ -82,7 +88,10 @@ def _check_recurrence(finding: Finding, after: Findings, since: datetime) -> Out
     """Judge a finding that the mean latency cannot check by whether the new scan reports it too."""
     again = [each for each in (*after.findings, *after.other_causes) if _identify(each) == _identify(finding)]
     is_later = after.since is not None and after.since >= since
-    if any(is_later or any(start >= since or end > since for start, end in each.periods) for each in again):
+    if any(
+        is_later or any(start >= since or end > since for start, end in getattr(each, "periods", ()))
+        for each in again
+    ):
         return _conclude(finding, "still_there", "It was found again after the earlier scan.")
     if finding.cause == "slow_node" and after.nodes and finding.node not in after.nodes:
         return _conclude(finding, "fixed", "The node no longer runs any pod.")
@@ -96,22 +105,24 @@ def _check_latency(
 ) -> Outcome:
     conclude = partial(_conclude, finding)
     busy_level = reference.busy_level
-    aggressor = history.rows(finding.aggressor)
+    aggressor = history.rows(finding.subject.aggressor)
     if len(aggressor) and finding.resource in ("", "cpu"):
         busy_level = float(np.fmin(busy_level, aggressor["cpu_limit_cores"].iloc[-1]))
-    changes = [time for name in (finding.victim, finding.aggressor) if (time := history.find_last_change(name))]
+    changes = [
+        time for name in (finding.victim, finding.subject.aggressor) if (time := history.find_last_change(name))
+    ]
     rows = history.measure_exposure(finding, busy_level).query("time >= @since")
     rows = rows[rows["time"] > max(changes)] if changes else rows
     load = rows["log_rate"] - np.log(reference.request_rate)
     rows = rows.assign(
         load=load, excess=rows["log_latency"] - np.log(reference.latency_s) - reference.load_slope * load
     )
-    active = rows[rows["is_active"] if finding.aggressor else load >= np.log(EXPOSED)]
+    active = rows[rows["is_active"] if finding.subject.aggressor else load >= np.log(EXPOSED)]
     exposed = rows[rows["exposure"] >= EXPOSED]
     spared = active[active["time"] > exposed["time"].max()] if len(exposed) else active
 
-    if finding.aggressor:
-        is_deliberate = is_kept_apart(finding.victim, finding.aggressor)
+    if finding.subject.aggressor:
+        is_deliberate = is_kept_apart(finding.victim, finding.subject.aggressor)
         placements = aggressor.loc[aggressor["time"].isin(spared["time"]), "pod"].nunique()
     else:
         old = reference.limit_cores
@@ -123,18 +134,24 @@ def _check_latency(
     compared = spared if has_ended else exposed
     if not (level := estimate_mean(compared["excess"], compared["time"])):
         if active["time"].nunique() < MIN_WINDOWS:
-            cause = "The aggressor has not been busy" if finding.aggressor else "The load has not been as high"
+            cause = (
+                "The aggressor has not been busy" if finding.subject.aggressor else "The load has not been as high"
+            )
             return conclude("too_early", f"{cause} for long enough since the earlier scan or the last change.")
-        lack = "they have hardly met, but no rule is known to" if finding.aggressor else "the limit is the same, but"
-        rest = "keep them apart" if finding.aggressor else "it was hardly throttled"
+        lack = (
+            "they have hardly met, but no rule is known to"
+            if finding.subject.aggressor
+            else "the limit is the same, but"
+        )
+        rest = "keep them apart" if finding.subject.aggressor else "it was hardly throttled"
         return conclude("too_early", f"Since the earlier scan, {lack} {rest}.")
     change = (level[0], float(np.hypot(level[1], reference.margin)))
     if compared["load"].mean() < np.log(_MIN_LOAD):
         return conclude("too_early", "The victim's load has been too low for a comparison.")
-    state = "They still share a node" if finding.aggressor else "It is still throttled"
+    state = "They still share a node" if finding.subject.aggressor else "It is still throttled"
     if has_ended:
-        state = "They run apart" if finding.aggressor else "It is no longer throttled"
-        state += " (no rule could be checked)" if is_deliberate is None and finding.aggressor else ""
+        state = "They run apart" if finding.subject.aggressor else "It is no longer throttled"
+        state += " (no rule could be checked)" if is_deliberate is None and finding.subject.aggressor else ""
     verdict, remaining = _judge(finding.slowdown or 0.0, change, None if has_ended else rows, level)
     findings = {
         "fixed": f"the slowdown was {format_change(finding.slowdown)} and is now {format_change(remaining)}",

@@ -18,7 +18,13 @@ from scipy import stats
 
 from featurestore.arrow_conversion import decode_dictionaries, to_frame
 from featurestore.finding_records import Contention, CpuUsage, Reference
-from featurestore.findings.ranking import RESOURCE_NAMES, Finding, Findings, format_change
+from featurestore.findings.ranking import RESOURCE_NAMES, format_change
+from featurestore.findings.records import (
+    CpuLimit,
+    Finding,
+    Findings,
+    OvercommittedNode,
+)
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.services.panel import HEAVY_USAGE, is_plausible_latency
 from pipeline.schemas import WINDOWS
@@ -71,7 +77,7 @@ class History:
         They also get `log_latency`, `log_rate` and, for a neighbour, whether the cause `is_active`.
         """
         rows = self.rows(finding.victim)
-        if finding.signal == "latency":
+        if isinstance(finding, CpuLimit) or finding.signal == "latency":
             rows = rows[is_plausible_latency(rows["requests"].to_numpy(), rows["latency_sum_s"].to_numpy())]
         requests = rows["requests"].where(rows["requests"] > 0)
         rows = rows.assign(
@@ -116,11 +122,13 @@ def add_measurements(findings: Findings, windows: pa.Table) -> Findings:
     everything = (*findings.findings, *findings.other_causes)
     crowded = [each.node for each in everything if each.cause == "overcommitted_node"]
     guests = decode_dictionaries(windows.filter(pc.is_in(windows["node"], pa.array(crowded, pa.string()))))
-    names = {name for each in everything for name in (each.victim, each.aggressor) if name}
+    names = {name for each in everything for name in (each.subject.victim, each.subject.aggressor) if name}
     history = History(windows, names | set(guests["workload"].unique().to_pylist()))
     others = [_measure(finding, history) for finding in findings.other_causes]
     others.sort(key=lambda finding: -(finding.latency_cost_s_per_day or 0))
-    names.update(name for finding in others for name in finding.underrequested)
+    names.update(
+        name for finding in others if isinstance(finding, OvercommittedNode) for name in finding.underrequested
+    )
     return replace(
         findings,
         findings=[_measure(finding, history) for finding in findings.findings],
@@ -178,12 +186,14 @@ def _measure(finding: Finding, history: History) -> Finding:
 
 
 def _measure_reference(finding: Finding, rows: pd.DataFrame, exposed: pd.DataFrame, busy: float) -> Reference | None:
-    if finding.signal != "latency" or not (level := estimate_mean(exposed["log_latency"], exposed["time"])):
+    if getattr(finding, "signal", "latency") != "latency" or not (
+        level := estimate_mean(exposed["log_latency"], exposed["time"])
+    ):
         return None
     design = np.column_stack([rows["log_rate"], rows["exposure"].clip(upper=1), np.ones(len(rows))])
     slope = np.linalg.lstsq(design, rows["log_latency"].to_numpy(), rcond=None)[0][0]
     log_rate = exposed["log_rate"].mean()
-    active = rows[rows["is_active"] if finding.aggressor else rows["log_rate"] >= log_rate + np.log(EXPOSED)]
+    active = rows[rows["is_active"] if finding.subject.aggressor else rows["log_rate"] >= log_rate + np.log(EXPOSED)]
     return Reference(
         busy_level=busy,
         exposed_share=min(exposed["time"].nunique() / active["time"].nunique(), 1.0),

@@ -9,7 +9,9 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import to_floats, to_ints
 from featurestore.findings.pair_plots import Activations, PairPlot, build_activation_plot, build_plot
-from featurestore.findings.ranking import Finding
+from featurestore.findings.records import (
+    NoisyNeighbour,
+)
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
 from pipeline.records import Period
@@ -78,7 +80,11 @@ FROM (
 
 
 def build_plots(
-    store: Store, cluster: str, period: Period, workloads: Sequence[Finding], functions: Sequence[Finding] = ()
+    store: Store,
+    cluster: str,
+    period: Period,
+    workloads: Sequence[NoisyNeighbour],
+    functions: Sequence[NoisyNeighbour] = (),
 ) -> dict[tuple[str, str], PairPlot]:
     """Return the plots of findings by victim and aggressor. Findings with too little stored history get none.
 
@@ -98,7 +104,9 @@ def build_plots(
     return {(finding.victim, finding.aggressor): plot for finding, plot in plots if plot is not None}
 
 
-def _plot_windows(read: _Read, findings: Sequence[Finding]) -> Iterator[tuple[Finding, PairPlot | None]]:
+def _plot_windows(
+    read: _Read, findings: Sequence[NoisyNeighbour]
+) -> Iterator[tuple[NoisyNeighbour, PairPlot | None]]:
     if not findings:
         return
     findings = [
@@ -112,7 +120,9 @@ def _plot_windows(read: _Read, findings: Sequence[Finding]) -> Iterator[tuple[Fi
         yield finding, build_plot(finding.signal, finding.resource or "cpu", *(each[first:last] for each in columns))
 
 
-def _plot_functions(read: _Read, findings: Sequence[Finding]) -> Iterator[tuple[Finding, PairPlot | None]]:
+def _plot_functions(
+    read: _Read, findings: Sequence[NoisyNeighbour]
+) -> Iterator[tuple[NoisyNeighbour, PairPlot | None]]:
     if not findings:
         return
     names = sorted({name for finding in findings for name in (finding.victim, finding.aggressor)})

@@ -15,9 +15,24 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.arrow_conversion import to_frame, to_records
-from featurestore.finding_records import Action, Breakdown, Comparison, Contention, CpuUsage, Reference
+from featurestore.finding_records import Cause
 from featurestore.findings.pair_plots import PairPlot
-from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT, describe_usable_share
+from featurestore.findings.records import (
+    CpuLimit,
+    Findings,
+    Neighbours,
+    NoisyNeighbour,
+    NotAssessed,
+    OtherCause,
+    OvercommittedNode,
+    OwnCause,
+    OwnLoad,
+    SharedBackend,
+    SharedCause,
+    SlowNode,
+    SlowReplica,
+)
+from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS, describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
 from pipeline.objects.workloads import is_batch
 
@@ -47,164 +62,7 @@ _EXPLANATIONS: Final = {
     **WINDOW_EXPLANATIONS,
 }
 
-#: The slowdowns that a workload causes itself.
-OWN_CAUSES: Final = ("cpu_limit", "own_load", "shared_backend")
 RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
-
-
-class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """One reason why a workload is slow. Slowdowns are fractions: 0.25 means 25 % more latency.
-
-    Attributes:
-        rank: Position among the noisy neighbours, from 1. None for other causes.
-        cause: ``neighbour``, or one for which no neighbour is to blame: ``slow_node``, ``overcommitted_node``,
-            ``slow_replica``, ``cpu_limit``, ``own_load``, ``shared_backend`` or ``shared_cause``.
-        victim: The workload that is slow, or "" for a node, which has `victims`.
-        aggressor: The noisy neighbour, or "" for other causes.
-        slowdown: Slowdown next to one busy pod of the aggressor, or one running activation of a function. For a
-            workload's own causes, it is the slowdown in the worst periods, and for a node the mean in its `periods`.
-        at_least: Whether the aggressor's bursts are too short for the windows, so that the true slowdown is larger.
-        low: Lower end of the 90 % interval.
-        high: Upper end of the 90 % interval.
-        probability: Probability that the slowdown exceeds the minimum effect.
-        baseline_latency_s: The mean latency of the affected replicas without their noisy neighbours.
-        slow_request_increase: Like `slowdown`, for the share of slow requests. None without a histogram.
-        affected_share: Share of the victim's requests that ran next to the busy aggressor.
-        latency_cost_s_per_day: Extra latency, summed over the victim's requests of one day.
-        last_met: When the two last shared a node; for functions, the end of that slice of time. A finding remains
-            after they have been separated.
-        signal: What was measured on the victim: ``latency``, or ``cpu_pressure``, which is weaker evidence.
-        resource: The aggressor's usage that explains the slowdown: ``cpu``, ``network``, ``disk`` or "".
-        remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
-        related: For the cause ``shared_cause``, the workload whose activity coincides.
-        node: For the causes of a node or replica, its name.
-        victims: The workloads that a node slowed down.
-        periods: Start and end of each time in which it did.
-        detail: What is different about the node, as a phrase.
-        underrequested: The workloads that exceeded their CPU requests most on an overcommitted node.
-        contention: How the aggressor slows the victim down. Only a scan has it.
-        reference: The measurements with which ``scan --baseline`` compares.
-    """
-
-    rank: int | None = None
-    cause: str
-    victim: str
-    aggressor: str = ""
-    slowdown: float | None
-    at_least: bool = False
-    low: float | None = None
-    high: float | None = None
-    probability: float | None = None
-    baseline_latency_s: float | None = None
-    slow_request_increase: float | None = None
-    affected_share: float | None = None
-    latency_cost_s_per_day: float | None = None
-    last_met: datetime | None = None
-    signal: str = "latency"
-    resource: str = ""
-    remote_slowdown: float | None = None
-    related: str = ""
-    node: str = ""
-    victims: list[str] = []
-    periods: list[tuple[datetime, datetime]] = []
-    detail: str = ""
-    underrequested: list[str] = []
-    contention: Contention | None = None
-    reference: Reference | None = None
-
-    @property
-    def is_tail_only(self) -> bool:
-        """Whether the aggressor adds slow requests but hardly changes the mean latency."""
-        return (self.slowdown or 0.0) < WINDOW_MIN_EFFECT and (self.slow_request_increase or 0.0) > 0
-
-
-class Neighbours(msgspec.Struct, frozen=True):
-    """The neighbours of a victim that are not findings and have the same verdict for the same reason.
-
-    The verdict is ``cleared``, ``suspected``, ``related`` (one calls the other) or ``unknown``. `reason` is a code,
-    and `explanation` its meaning.
-    """
-
-    victim: str
-    verdict: str
-    reason: str
-    explanation: str
-    workloads: list[str]
-
-
-class NotAssessed(msgspec.Struct, frozen=True):
-    """A workload that could not be assessed as a victim. It can still be named as an aggressor.
-
-    `candidates` are timers that it exposes, but that were not recognised as the latency of its requests.
-    """
-
-    workload: str
-    reason: str
-    explanation: str
-    candidates: list[str] = []
-
-
-class Coverage(msgspec.Struct, frozen=True):
-    """How much of a cluster was assessed.
-
-    Attributes:
-        services: Number of workloads that have a latency metric or keep running.
-        assessed_services: Number of those that were assessed by their latency.
-        request_share: Their share of the requests that any metric counted, or None if there were none.
-        next_step: What would raise the number of assessed services most, or "". If nothing was found in a history
-            that is too short, it says that first.
-    """
-
-    services: int
-    assessed_services: int
-    request_share: float | None
-    next_step: str
-
-
-class Findings(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that a model says about one cluster.
-
-    Attributes:
-        since: Start of the analysed period, or None without data.
-        until: End of that period.
-        workloads: Number of workloads and functions.
-        assessed: Number of those that were assessed as victims.
-        coverage: The same for services and requests. Only a scan has it.
-        plan: What to do, by descending gain. `rules.remedies.plan` adds it.
-        baseline: The answer to ``scan --baseline``.
-        findings: The noisy neighbours, by descending latency cost. Those from CPU pressure come last.
-        other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
-        cpu_usage: Usage, request and limit of the workloads that are involved in any of these. Only a scan has it.
-        neighbours: The verdicts on all other pairs that shared a node.
-        not_assessed: The workloads that could not be assessed, services first.
-        latency_metrics: The metric that a scan used for each workload.
-        notes: Missing data and limitations, in sentences.
-        breakdown: The answer to ``scan --workload``.
-        source: The Prometheus server that a scan read, without credentials.
-        nodes: The nodes at the end of the period, if they are known.
-    """
-
-    since: datetime | None = None
-    until: datetime | None = None
-    workloads: int = 0
-    assessed: int = 0
-    coverage: Coverage | None = None
-    plan: list[Action] = []
-    baseline: Comparison | None = None
-    findings: list[Finding] = []
-    other_causes: list[Finding] = []
-    cpu_usage: list[CpuUsage] = []
-    neighbours: list[Neighbours] = []
-    not_assessed: list[NotAssessed] = []
-    latency_metrics: dict[str, str] = {}
-    notes: list[str] = []
-    breakdown: Breakdown | None = None
-    source: str = ""
-    nodes: list[str] = []
-
-    def count_pairs(self, verdict: str) -> int:
-        """Return the number of pairs that have a verdict of `Neighbours`."""
-        return sum(len(group.workloads) for group in self.neighbours if group.verdict == verdict)
 
 
 def build_findings(
@@ -241,7 +99,8 @@ def build_findings(
         assessed=len(workloads) - len(skipped),
         findings=rank_neighbours(pairs),
         other_causes=sorted(
-            other_causes, key=lambda each: (-(each.latency_cost_s_per_day or 0), -(each.slowdown or 0), each.victim)
+            other_causes,
+            key=lambda each: (-(each.latency_cost_s_per_day or 0), -(each.slowdown or 0), each.subject.victim),
         ),
         neighbours=_group_neighbours(pairs[~pairs["victim"].isin(skipped["workload"])]),
         not_assessed=[NotAssessed(name, code, _explain(code)) for name, code in skipped.itertuples(index=False)],
@@ -295,7 +154,7 @@ def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     )
 
 
-def rank_neighbours(pairs: pd.DataFrame) -> list[Finding]:
+def rank_neighbours(pairs: pd.DataFrame) -> list[NoisyNeighbour]:
     """Return the noisy neighbours among the pairs of `build_findings`, in the order of `Findings.findings`."""
     pairs = pairs[_is_finding(pairs)]
     ranked = pairs.assign(is_weak=pairs["signal"].eq("cpu_pressure")).sort_values(
@@ -319,8 +178,10 @@ def shorten_names(findings: Findings) -> dict[str, str]:
     names |= {usage.workload for usage in findings.cpu_usage}
     for outcome in findings.baseline.outcomes if findings.baseline else ():
         names |= {outcome.victim, outcome.aggressor}
-    for finding in (*findings.findings, *findings.other_causes):
-        names |= {finding.victim, finding.aggressor, finding.related, *finding.victims}
+    for finding in findings.all_causes:
+        names |= {finding.subject.aggressor, *finding.victims}
+        if isinstance(finding, SharedCause):
+            names.add(finding.related)
     for group in findings.neighbours:
         names |= {group.victim, *group.workloads}
     if findings.breakdown:
@@ -380,10 +241,9 @@ def _is_finding(pairs: pd.DataFrame) -> "pd.Series[bool]":
     return pairs["status"].eq("observed") & (pairs["probability"] >= MIN_PROBABILITY) & pairs["slowdown"].notna()
 
 
-def _describe_neighbour(rank: int, row: Mapping[str, Any]) -> Finding:
-    return Finding(
+def _describe_neighbour(rank: int, row: Mapping[str, Any]) -> NoisyNeighbour:
+    return NoisyNeighbour(
         rank=rank,
-        cause="neighbour",
         signal=row["signal"] or "latency",
         resource=row["resource"] or "",
         remote_slowdown=row["remote_slowdown"] if (row["remote_slowdown"] or 0.0) >= MIN_REMOTE_SLOWDOWN else None,
@@ -394,26 +254,40 @@ def _describe_neighbour(rank: int, row: Mapping[str, Any]) -> Finding:
     )
 
 
-def _list_node_causes(node_causes: pa.Table, is_reported: Callable[[str], bool]) -> Iterator[Finding]:
+def _list_node_causes(node_causes: pa.Table, is_reported: Callable[[str], bool]) -> Iterator[OtherCause]:
     for row in node_causes.select(NODE_CAUSES.names).to_pylist():
-        if victims := [name for name in row["victims"] if is_reported(name)]:
-            periods = [tuple(datetime.fromtimestamp(time, UTC) for time in period) for period in row["periods"]]
-            victim = victims[0] if row["cause"] == "slow_replica" else ""
-            yield Finding(**row | {"victims": victims, "periods": periods}, victim=victim)
+        row["victims"] = list(filter(is_reported, row["victims"]))
+        if not row["victims"]:
+            continue
+        row["periods"] = [(_to_time(start), _to_time(end)) for start, end in row["periods"]]
+        match row.pop("cause"):
+            case Cause.SLOW_REPLICA:
+                yield SlowReplica(victim=row["victims"][0], **row)
+            case Cause.SLOW_NODE:
+                yield SlowNode(**row)
+            case Cause.OVERCOMMITTED_NODE:
+                yield OvercommittedNode(**row)
 
 
-def _list_own_causes(workloads: pd.DataFrame) -> Iterator[Finding]:
-    for cause in OWN_CAUSES:
-        for row in to_records(workloads.dropna(subset=f"{cause}_slowdown")):
-            slowdown = row[f"{cause}_slowdown"]
-            yield Finding(cause=cause, victim=row["workload"], slowdown=slowdown)
+def _to_time(epoch_s: float) -> datetime:
+    return datetime.fromtimestamp(epoch_s, UTC)
 
 
-def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[Finding]:
+def _list_own_causes(workloads: pd.DataFrame) -> Iterator[OtherCause]:
+    records: dict[str, type[OwnCause]] = {
+        "cpu_limit_slowdown": CpuLimit,
+        "own_load_slowdown": OwnLoad,
+        "shared_backend_slowdown": SharedBackend,
+    }
+    for column, record in records.items():
+        for row in to_records(workloads.dropna(subset=column)):
+            yield record(victim=row["workload"], slowdown=row[column])
+
+
+def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[OtherCause]:
     """Yield the pairs whose latency and usage rise together whether or not they share a node."""
     for row in to_records(pairs[pairs["status"].eq("shared_cause")]):
-        yield Finding(
-            cause="shared_cause",
+        yield SharedCause(
             victim=row["victim"],
             related=row["aggressor"],
             slowdown=row["remote_slowdown"],

@@ -7,7 +7,8 @@ from collections.abc import Collection, Sequence
 from datetime import datetime
 from pathlib import Path
 
-from featurestore.findings.ranking import Findings, shorten_names
+from featurestore.findings.ranking import shorten_names
+from featurestore.findings.records import Findings
 from featurestore.profiles.function_profiles import RESOURCES
 from jobs.demo.recording import Recording
 from jobs.demo.replay_environment import CLUSTER

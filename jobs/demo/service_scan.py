@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from featurestore.findings.ranking import Finding
+from featurestore.findings.records import (
+    NoisyNeighbour,
+)
 from jobs.demo.fake_servers import JsonHandler, list_handler, serve_json, write_kubeconfig
 from jobs.scan.analysis import ScanResult, run_scan
 from jobs.scan.history import ScanOptions
@@ -91,7 +93,7 @@ def scan_recording(recording: ServiceRecording, prometheus: JsonHandler | None =
         return run_scan(options)
 
 
-def count_scan_detections(recording: ServiceRecording, findings: list[Finding]) -> tuple[int, int, int, int]:
+def count_scan_detections(recording: ServiceRecording, findings: list[NoisyNeighbour]) -> tuple[int, int, int, int]:
     """Count the findings among the pairs that the direct measurement shows to be harmful or harmless.
 
     Returns:

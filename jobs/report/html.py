@@ -9,7 +9,14 @@ from xml.etree.ElementTree import Element
 
 from featurestore.finding_records import Action
 from featurestore.findings.pair_plots import PairPlot
-from featurestore.findings.ranking import Finding, Findings, Neighbours, format_change, shorten_names
+from featurestore.findings.ranking import format_change, shorten_names
+from featurestore.findings.records import (
+    Finding,
+    Findings,
+    Neighbours,
+    NoisyNeighbour,
+    SharedCause,
+)
 from jobs.report import wording
 from jobs.report.markup import element, to_html
 from jobs.report.plots import render_plot
@@ -205,9 +212,9 @@ def _interval_bar(finding: Finding, scale: float) -> Element:
 
 
 def _badges(finding: Finding) -> Iterator[Element]:
-    if finding.signal == "cpu_pressure":
+    if isinstance(finding, NoisyNeighbour | SharedCause) and finding.signal == "cpu_pressure":
         yield element("span", "badge", "weaker evidence")
-    if finding.remote_slowdown is not None:
+    if isinstance(finding, NoisyNeighbour) and finding.remote_slowdown is not None:
         yield element("span", "badge", "crosses nodes")
 
 

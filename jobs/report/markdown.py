@@ -3,7 +3,8 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from featurestore.findings.ranking import Findings, shorten_names
+from featurestore.findings.ranking import shorten_names
+from featurestore.findings.records import Findings
 from jobs.report import wording
 from jobs.runtime.json_conversion import escape_unprintable
 
@@ -40,7 +41,7 @@ def _blocks(findings: Findings, limit: int) -> Iterator[str]:
         yield "### Evidence"
     yield from _table(("#", "Victim", "Aggressor", "Slowdown", "90 % interval", "Time lost"), pairs)
     yield from _table(wording.USAGE_HEADERS, wording.list_usage(findings, names)[:limit])
-    victims = {each.victim for each in (*findings.findings[:limit], *findings.other_causes[:limit])}
+    victims = {each.subject.victim for each in (*findings.findings[:limit], *findings.other_causes[:limit])}
     metrics = [(names[name], metric) for name, metric in findings.latency_metrics.items() if name in victims]
     yield from _table(("Victim", "Latency metric"), metrics)
     if findings.notes:

@@ -13,7 +13,11 @@ from rich.table import Table
 from rich.text import Text
 
 from featurestore.finding_records import Action
-from featurestore.findings.ranking import Finding, Findings, format_change, shorten_names
+from featurestore.findings.ranking import format_change, shorten_names
+from featurestore.findings.records import (
+    Finding,
+    Findings,
+)
 from jobs.report import wording
 from jobs.runtime.json_conversion import escape_unprintable
 

@@ -6,7 +6,16 @@ from datetime import UTC, datetime
 from typing import Final
 
 from featurestore.finding_records import Action, Breakdown, Comparison
-from featurestore.findings.ranking import MIN_PROBABILITY, OWN_CAUSES, Finding, Findings, format_change, format_cores
+from featurestore.findings.ranking import MIN_PROBABILITY, format_change, format_cores
+from featurestore.findings.records import (
+    Finding,
+    Findings,
+    NodeFinding,
+    NoisyNeighbour,
+    OwnCause,
+    SharedCause,
+    SlowReplica,
+)
 from pipeline.objects.workloads import is_batch
 from pipeline.timestamp_format import format_minute
 
@@ -49,8 +58,10 @@ def format_duration(seconds: float) -> str:
 
 def format_slowdown(finding: Finding) -> str:
     """Format a slowdown, with a qualifier if it is a bound. A workload's own causes refer to its worst periods."""
-    is_own = finding.cause in OWN_CAUSES
-    return ("up to " if is_own else "≥ " if finding.at_least else "") + format_change(finding.slowdown)
+    is_own = isinstance(finding, OwnCause)
+    return (
+        "up to " if is_own else "≥ " if isinstance(finding, NoisyNeighbour) and finding.at_least else ""
+    ) + format_change(finding.slowdown)
 
 
 def format_latency_change(finding: Finding) -> str:
@@ -63,10 +74,10 @@ def format_latency_change(finding: Finding) -> str:
 
 def describe_other_cause(finding: Finding, names: Mapping[str, str]) -> str:
     """Say where and when a cause other than a neighbour was seen."""
-    if not finding.node:
-        return names[finding.victim] + (f" with {names[finding.related]}" if finding.related else "")
+    if not isinstance(finding, NodeFinding):
+        return names[finding.victim] + (f" with {names[finding.related]}" if isinstance(finding, SharedCause) else "")
     detail = f"; {finding.detail}" if finding.detail else ""
-    if finding.victim:
+    if isinstance(finding, SlowReplica):
         return f"{names[finding.victim]} on {finding.node}{detail}"
     total = format_duration(sum((end - start).total_seconds() for start, end in finding.periods))
     longest = format_period(*max(finding.periods, key=lambda period: period[1] - period[0]))
@@ -165,7 +176,11 @@ def list_outcomes(comparison: Comparison, names: Mapping[str, str]) -> list[tupl
 def format_cost(finding: Finding) -> str:
     """Format the latency that a finding costs per day."""
     cost = finding.latency_cost_s_per_day
-    return "-" if cost is None or finding.signal != "latency" else f"{format_duration(max(cost, 0.0))}/day"
+    return (
+        "-"
+        if cost is None or (isinstance(finding, NoisyNeighbour) and finding.signal != "latency")
+        else f"{format_duration(max(cost, 0.0))}/day"
+    )
 
 
 def format_share(share: float | None) -> str:

@@ -13,7 +13,8 @@ import pyarrow as pa
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.plot_queries import MAX_PLOTS, build_plots
-from featurestore.findings.ranking import Findings, build_findings
+from featurestore.findings.ranking import build_findings
+from featurestore.findings.records import Findings
 from featurestore.numeric.parallel_map import map_ordered
 from featurestore.services.analysis import analyze_windows, pool_slices
 from featurestore.services.breakdown import Question

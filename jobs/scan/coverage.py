@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 from duckdb import DuckDBPyConnection
 
-from featurestore.findings.ranking import Coverage, Findings, NotAssessed
+from featurestore.findings.records import Coverage, Findings, NotAssessed
 from jobs.report.wording import count_noun, format_duration
 from jobs.scan.history import ScanHistory
 from pipeline.objects.workloads import is_batch

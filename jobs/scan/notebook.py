@@ -2,13 +2,12 @@
 
 from typing import Any, NamedTuple
 
-import msgspec
 import pandas as pd
 
 from featurestore.arrow_conversion import to_frame
-from featurestore.findings.ranking import Finding
 from jobs.scan.analysis import run_scan
 from jobs.scan.history import ScanOptions
+from jobs.scan.output_files import CSV_COLUMNS, list_csv_rows
 
 
 class ScanTables(NamedTuple):
@@ -37,6 +36,5 @@ def scan(url: str | None = None, **options: Any) -> ScanTables:
         SourceError: If a query fails.
     """
     result = run_scan(ScanOptions(url=url, **options))
-    rows = [*result.findings.findings, *result.findings.other_causes]
-    findings = pd.DataFrame([msgspec.structs.asdict(row) for row in rows], columns=list(Finding.__struct_fields__))
+    findings = pd.DataFrame(list_csv_rows(result.findings), columns=list(CSV_COLUMNS))
     return ScanTables(findings, to_frame(result.windows), result.findings.notes)

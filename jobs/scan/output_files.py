@@ -10,16 +10,40 @@ from typing import Final, NamedTuple
 import yaml
 
 from featurestore.finding_records import Action
-from featurestore.findings.ranking import Finding, Findings
+from featurestore.findings.records import (
+    Findings,
+    NoisyNeighbour,
+)
 from jobs.report.html import render_report
 from jobs.runtime.json_conversion import escape_unprintable, to_jsonable
 from jobs.scan.analysis import ScanResult
 from pipeline.errors import BadInput
 from pipeline.file_io import atomic_write
 
-_NESTED_FIELDS: Final = ("victims", "periods", "underrequested", "contention", "reference")
 #: The columns of ``scan -o csv``. `action` is the title of the action that resolves a noisy neighbour.
-CSV_COLUMNS: Final = (*(name for name in Finding.__struct_fields__ if name not in _NESTED_FIELDS), "action")
+CSV_COLUMNS: Final = (
+    "rank",
+    "cause",
+    "victim",
+    "aggressor",
+    "slowdown",
+    "at_least",
+    "low",
+    "high",
+    "probability",
+    "baseline_latency_s",
+    "slow_request_increase",
+    "affected_share",
+    "latency_cost_s_per_day",
+    "last_met",
+    "signal",
+    "resource",
+    "remote_slowdown",
+    "related",
+    "node",
+    "detail",
+    "action",
+)
 _MAX_STEM_LENGTH: Final = 160
 
 
@@ -51,10 +75,13 @@ def write_html(document: str, path: Path) -> None:
 
 
 def list_csv_rows(findings: Findings) -> Iterator[dict[str, object]]:
-    """Yield the `CSV_COLUMNS` of each noisy neighbour and other cause."""
-    for finding in (*findings.findings, *findings.other_causes):
-        title = next((action.title for action in findings.plan if finding.rank in action.findings), "")
-        yield {name: getattr(finding, name, title) for name in CSV_COLUMNS}
+    """Yield the `CSV_COLUMNS` of each noisy neighbour and other cause. Those that a cause lacks are None."""
+    titles = {rank: action.title for action in reversed(findings.plan) for rank in action.findings}
+    for finding in findings.all_causes:
+        row: dict[str, object] = {name: getattr(finding, name, None) for name in CSV_COLUMNS}
+        if isinstance(finding, NoisyNeighbour):
+            row["action"] = titles.get(finding.rank)
+        yield row
 
 
 def write_patches(plan: Sequence[Action], directory: Path) -> WrittenPatches:

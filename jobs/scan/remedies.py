@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from featurestore.findings.comparison import compare_scans
 from featurestore.findings.measurements import add_measurements
-from featurestore.findings.ranking import Findings
+from featurestore.findings.records import Findings
 from jobs.scan.history import ScanHistory
 from pipeline.errors import JSON_ERRORS, BadInput, ColocationError
 from rules.remedies.plan import add_plan

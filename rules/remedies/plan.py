@@ -13,13 +13,11 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from featurestore.finding_records import Action, Change, CpuUsage
-from featurestore.findings.ranking import (
-    RESOURCE_NAMES,
+from featurestore.findings.ranking import RESOURCE_NAMES, format_change, format_cores, shorten_names
+from featurestore.findings.records import (
     Finding,
     Findings,
-    format_change,
-    format_cores,
-    shorten_names,
+    NoisyNeighbour,
 )
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
@@ -109,7 +107,7 @@ class _Option(NamedTuple):
     requests: Mapping[str, float] = {}
 
     def share_of(self, finding: Finding) -> float:
-        share = self.shares.get(finding.rank or 0, 0.0)
+        share = self.shares.get(getattr(finding, "rank", 0), 0.0)
         return share if share >= _MIN_SHARE else 0.0
 
     @property
@@ -145,7 +143,9 @@ def _weigh(finding: Finding) -> float:
 
 
 def _lost_s(finding: Finding) -> float:
-    return max(finding.latency_cost_s_per_day or 0.0, 0.0) if finding.signal == "latency" else 0.0
+    return (
+        max(finding.latency_cost_s_per_day or 0.0, 0.0) if getattr(finding, "signal", "latency") == "latency" else 0.0
+    )
 
 
 def _share_on_node(finding: Finding) -> float:
@@ -157,7 +157,7 @@ def _wait_share(finding: Finding) -> float:
 
 
 def _list_victims(findings: Iterable[Finding]) -> list[str]:
-    return list(dict.fromkeys(name for each in findings for name in each.victims or [each.victim]))
+    return list(dict.fromkeys(name for each in findings for name in each.victims))
 
 
 def _round_up(cores: float) -> float:
@@ -183,7 +183,7 @@ class _Planner:
         self.open = [
             each
             for each in (*findings.findings, *findings.other_causes)
-            if (each.cause, each.victim, each.aggressor, each.node) not in fixed and not self._is_remedied(each)
+            if each.subject not in fixed and not self._is_remedied(each)
         ]
         self.notes: list[str] = []
         if remedied := len(findings.findings) + len(findings.other_causes) - len(self.open):
@@ -195,14 +195,14 @@ class _Planner:
             groups: dict[tuple[str, str], list[Finding]] = {}
             for each in self.open:
                 is_joint = each.cause in (*_ADVICE, "overcommitted_node")
-                subject = "" if is_joint else each.aggressor or each.node or each.victim
+                subject = "" if is_joint else each.subject.aggressor or each.subject.node or each.victim
                 groups.setdefault((each.cause, subject), []).append(each)
             best: _Step | None = None
             for group in sorted(groups.values(), key=lambda group: -sum(map(_weigh, group))):
                 if best and best.gain >= sum(map(_weigh, group)):
                     break
                 self.rejections = {}
-                step = self._plan_neighbour(group) if group[0].aggressor else self._plan_other(group)
+                step = self._plan_neighbour(group) if group[0].subject.aggressor else self._plan_other(group)
                 best = step if not best or step.gain > best.gain else best
             if best is None:
                 return
@@ -225,7 +225,7 @@ class _Planner:
             title=option.title,
             reason=step.reason,
             victims=_list_victims(resolved),
-            findings=[each.rank for each in resolved if each.rank],
+            findings=[each.rank for each in resolved if isinstance(each, NoisyNeighbour)],
             gain_s_per_day=(step.share or 0.0) * sum(map(_lost_s, resolved)) or None,
             gain_share=step.share,
             cost=f"Reserves {format_cores(reserved)} more CPU in total." if reserved > 0 else option.cost,
@@ -251,8 +251,8 @@ class _Planner:
 
     def _is_remedied(self, finding: Finding) -> bool:
         """Return whether the workloads have changed since the finding was measured, in a way that resolves it."""
-        victim = finding.victim
-        aggressor = finding.aggressor
+        victim = finding.subject.victim
+        aggressor = finding.subject.aggressor
         if self.cluster and any(map(self.cluster.is_deleted, (victim, aggressor))):
             return True
         if self.cluster and finding.cause in ("slow_node", "slow_replica"):
@@ -262,7 +262,7 @@ class _Planner:
             total = next(each.limit_cores or 0.0 for each in self.findings.cpu_usage if each.workload == victim)
             limit = self.usage[victim].limit_cores or 1e9
             return max(limit, total) - (finding.reference.limit_cores or 1e9) > limit / 3
-        if self._predict_share(finding, {}) >= _RESOLVED_SHARE * _wait_share(finding) > 0:
+        if aggressor and self._predict_share(finding, {}) >= _RESOLVED_SHARE * _wait_share(finding) > 0:
             return True
         if not aggressor or not self.cluster or is_batch(aggressor):
             return False
@@ -427,8 +427,8 @@ class _Planner:
             pairs = [
                 each
                 for each in self.open
-                if each.victim == finding.victim
-                and each.aggressor
+                if isinstance(each, NoisyNeighbour)
+                and each.victim == finding.victim
                 and (each is finding or kind_of(each.aggressor) != "DaemonSet")
             ]
             with self._trying("Not separated"):
@@ -439,7 +439,9 @@ class _Planner:
                 shares |= {each.rank or 0: _share_on_node(each) for each in pairs}
         if shares:
             victims = [change.target for change in edit.changes]
-            others = [each.aggressor for each in self.open if each.rank in shares]
+            others = [
+                each.aggressor for each in self.open if isinstance(each, NoisyNeighbour) and each.rank in shares
+            ]
             title = f"Keep {self._list(victims)} off the nodes of {self._list(others)}."
             title = f"Spread the replicas of {self._list(victims)}." if set(others) == set(victims) else title
             yield _Option("separate", title, shares, edit, "The scheduler has fewer nodes to choose from.")

@@ -6,7 +6,10 @@ from typing import Any
 import msgspec
 
 from featurestore.finding_records import Contention, CpuUsage
-from featurestore.findings.ranking import Finding, Findings
+from featurestore.findings.records import (
+    Findings,
+    NoisyNeighbour,
+)
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.collectors.workloads import read_objects
 from pipeline.records import Listing
@@ -83,10 +86,10 @@ def build_findings(
     """Return findings in which each victim, at 0.16 cores, loses 1,000 s a day to an aggressor at 0.8 cores on n1."""
     share = {"cpu_wait": 1.0, "other": 0.0, "unknown": 0.5}[kind]
     contention = Contention(kind=kind, wait_share=share, evidence="", nodes=["n1"], requests_cores=(request, request))
-    common: Json = {"cause": "neighbour", "slowdown": 1.0, "latency_cost_s_per_day": 1000.0, "resource": "cpu"}
+    common: Json = {"slowdown": 1.0, "latency_cost_s_per_day": 1000.0, "resource": "cpu"}
     return Findings(
         findings=[
-            Finding(rank=rank, victim=victim, aggressor=aggressor, contention=contention, **common)
+            NoisyNeighbour(rank=rank, victim=victim, aggressor=aggressor, contention=contention, **common)
             for rank, victim in enumerate(victims, 1)
         ],
         cpu_usage=[*(usage(victim, 0.16, request) for victim in victims), usage(aggressor, 0.8, request)],

@@ -7,7 +7,7 @@ from typing import Any
 
 import typer
 
-from featurestore.findings.ranking import Findings
+from featurestore.findings.records import Findings
 from featurestore.training.report import TrainingReport
 from featurestore.trial_records import Trial, TrialResult, TrialStatus
 from jobs.cli import export, trial

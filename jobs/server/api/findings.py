@@ -7,7 +7,8 @@ from typing import Final, NamedTuple
 import msgspec
 from litestar import Router, get
 
-from featurestore.findings.ranking import Findings, read_findings, read_plots
+from featurestore.findings.ranking import read_findings, read_plots
+from featurestore.findings.records import Findings
 from featurestore.snapshot import Snapshot
 from jobs.config.client_factories import require_known_cluster
 from jobs.report.html import MAX_ROWS, Plots, render_fragment

@@ -9,11 +9,14 @@ import pytest
 from featurestore.finding_records import Outcome
 from featurestore.findings.comparison import compare_scans
 from featurestore.findings.measurements import add_measurements
-from featurestore.findings.ranking import Finding, Findings
+from featurestore.findings.records import (
+    Findings,
+    NoisyNeighbour,
+)
 from tests.support.history import BEGIN
 from tests.support.pod_windows import CART, REPORT, SLOWDOWN, simulate_windows
 
-FINDING = Finding(rank=1, cause="neighbour", victim=CART, aggressor=REPORT, slowdown=SLOWDOWN, resource="cpu")
+FINDING = NoisyNeighbour(rank=1, victim=CART, aggressor=REPORT, slowdown=SLOWDOWN, resource="cpu")
 FINDINGS = Findings(findings=[FINDING], since=BEGIN, until=BEGIN + timedelta(hours=6))
 BEFORE = add_measurements(FINDINGS, simulate_windows(6))
 
@@ -55,9 +58,7 @@ def test_running_apart_by_chance_is_no_fix(is_kept_apart: bool | None, verdict: 
 
 
 def test_new_findings_are_those_that_the_baseline_lacks() -> None:
-    after = Findings(
-        findings=[FINDING, Finding(rank=2, cause="neighbour", victim=REPORT, aggressor=CART, slowdown=1)]
-    )
+    after = Findings(findings=[FINDING, NoisyNeighbour(rank=2, victim=REPORT, aggressor=CART, slowdown=1)])
     assert compare_scans(BEFORE, after, simulate_windows(1, day=1)).new_findings == [2]
 
 

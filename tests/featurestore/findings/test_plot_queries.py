@@ -8,7 +8,9 @@ from typing import Any
 import pyarrow as pa
 
 from featurestore.findings.plot_queries import build_plots
-from featurestore.findings.ranking import Finding
+from featurestore.findings.records import (
+    NoisyNeighbour,
+)
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from pipeline.records import Batch, Period
@@ -38,10 +40,10 @@ def store_rows(tmp_path: Path, windows: Sequence[tuple[Any, ...]]) -> Store:
 
 def test_series_of_a_worked_example(tmp_path: Path) -> None:
     store = store_rows(tmp_path, ROWS)
-    common = {"cause": "neighbour", "victim": "v", "slowdown": 1.0}
+    common = {"rank": 1, "victim": "v", "slowdown": 1.0}
     findings = [
-        Finding(aggressor="a", resource="disk", **common),
-        Finding(aggressor="v", signal="cpu_pressure", **common),
+        NoisyNeighbour(aggressor="a", resource="disk", **common),
+        NoisyNeighbour(aggressor="v", signal="cpu_pressure", **common),
     ]
     plots = build_plots(store, "c", Period(START, START + timedelta(hours=1)), findings)
     series = plots["v", "a"].timeline
@@ -55,9 +57,7 @@ def test_leaves_out_the_windows_in_which_another_aggressor_is_busy(tmp_path: Pat
     for minute, (a, b) in enumerate([(0, 0), (1, 0), (0, 1), (1, 1)]):
         rows.append((minute, "v1", "n1", 1, 1.0 + a + 4 * b, None, None))
         rows += [(minute, pod, "n1", None, None, None, usage) for pod, usage in (("a1", a), ("b1", b))]
-    findings = [
-        Finding(cause="neighbour", victim="v", aggressor=name, slowdown=1.0, resource="disk") for name in "ab"
-    ]
+    findings = [NoisyNeighbour(rank=1, victim="v", aggressor=name, slowdown=1.0, resource="disk") for name in "ab"]
     plots = build_plots(store_rows(tmp_path, rows), "c", Period(START, START + timedelta(hours=1)), findings)
     assert plots["v", "a"].timeline.together == [1, 2, None, None]
     assert plots["v", "a"].timeline.usage == [0, 1, 0, 1]

@@ -4,7 +4,8 @@ from datetime import timedelta
 
 import pytest
 
-from featurestore.findings.ranking import NO_CALLS_NOTE, Findings, read_findings, shorten_names
+from featurestore.findings.ranking import NO_CALLS_NOTE, read_findings, shorten_names
+from featurestore.findings.records import Findings
 from rules.remedies.plan import add_plan
 from tests.support.sample_findings import (
     BACKUP,
@@ -40,11 +41,11 @@ def test_neighbours_are_ranked_by_cost_with_cpu_pressure_last() -> None:
 
 
 def test_other_causes_blame_no_neighbour() -> None:
-    assert [(each.victim, each.cause, each.aggressor, each.related) for each in FINDINGS.other_causes] == [
-        (CART, "cpu_limit", "", ""),
-        (CART, "shared_cause", "", CACHE),
-        (WEB, "own_load", "", ""),
-        (CART, "shared_backend", "", ""),
+    assert [(each.victim, each.cause) for each in FINDINGS.other_causes] == [
+        (CART, "cpu_limit"),
+        (CART, "shared_cause"),
+        (WEB, "own_load"),
+        (CART, "shared_backend"),
     ]
 
 

@@ -1,6 +1,7 @@
 """The terminal summary is complete, fits 100 columns and stays short."""
 
-from featurestore.findings.ranking import Findings, Neighbours, read_findings
+from featurestore.findings.ranking import read_findings
+from featurestore.findings.records import Findings, Neighbours
 from jobs.report.terminal import render_summary
 from rules.remedies.plan import add_plan
 from tests.support.sample_findings import UNTIL, assessment, build_snapshot, pair

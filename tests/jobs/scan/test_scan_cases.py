@@ -22,7 +22,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from featurestore.findings.ranking import Findings
+from featurestore.findings.records import Findings
 from jobs.report.html import render_report
 from jobs.report.terminal import render_summary
 from jobs.scan import history as scan_history

@@ -4,7 +4,13 @@ import pytest
 from msgspec.structs import replace
 
 from featurestore.finding_records import Action, Reference
-from featurestore.findings.ranking import Finding, Findings
+from featurestore.findings.records import (
+    CpuLimit,
+    Finding,
+    Findings,
+    OvercommittedNode,
+    SlowNode,
+)
 from rules.remedies.cpu_weights import Demand, predict_wait
 from rules.remedies.edits import Blocked, keep_apart, set_cpu
 from rules.remedies.plan import add_plan
@@ -135,14 +141,14 @@ def test_remedy_that_is_in_place_is_not_recommended_again() -> None:
 
 
 def test_own_limit_is_raised_without_raising_the_implicit_request() -> None:
-    finding = Finding(cause="cpu_limit", victim=WEB, slowdown=1.0, latency_cost_s_per_day=100.0)
+    finding = CpuLimit(victim=WEB, slowdown=1.0, latency_cost_s_per_day=100.0)
     cluster = build_cluster(TWO, workload(WEB, TWO, container(request=None, limit="200m")))
     action = first_action(Findings(other_causes=[finding], cpu_usage=[usage(WEB, 0.15)]), cluster)
     assert commands(action)[0].endswith("-c app --requests=cpu=200m --limits=cpu=1")
 
 
 def test_requests_on_an_overcommitted_node_are_raised_for_services_first() -> None:
-    finding = Finding(cause="overcommitted_node", victim="", slowdown=0.3, node="n1", underrequested=[HOG, WEB])
+    finding = OvercommittedNode(slowdown=0.3, node="n1", underrequested=[HOG, WEB])
     findings = replace(build_findings(), findings=[], other_causes=[finding])
     action = first_action(findings, build_cluster(TWO, SPREAD_WEB, SERVER))
     assert [(change.target, change.command.rpartition("=")[2]) for change in action.changes] == [
@@ -153,7 +159,7 @@ def test_requests_on_an_overcommitted_node_are_raised_for_services_first() -> No
 
 @pytest.mark.parametrize(("other", "command"), [("4", "kubectl drain n1 --ignore-daemonsets"), ("150m", "")])
 def test_slow_node_is_drained_only_if_its_pods_fit_elsewhere(other: str, command: str) -> None:
-    findings = Findings(other_causes=[Finding(cause="slow_node", victim="", slowdown=0.3, node="n1", victims=[WEB])])
+    findings = Findings(other_causes=[SlowNode(slowdown=0.3, node="n1", victims=[WEB])])
     assert commands(first_action(findings, build_cluster({"n1": "4", "n2": other}, SPREAD_WEB))) == [command]
 
 
@@ -205,7 +211,9 @@ def autoscaler(**spec: int) -> list[dict]:
 
 
 def node_finding(cause: str, node: str, *underrequested: str) -> Finding:
-    return Finding(cause=cause, victim="", victims=[WEB], slowdown=0.3, node=node, underrequested=[*underrequested])
+    if cause == "slow_node":
+        return SlowNode(victims=[WEB], slowdown=0.3, node=node)
+    return OvercommittedNode(victims=[WEB], slowdown=0.3, node=node, underrequested=[*underrequested])
 
 
 def test_autoscaler_target_counts_native_sidecars() -> None:
@@ -291,6 +299,6 @@ def test_native_sidecar_that_the_metrics_omit_is_no_remedy() -> None:
 
 def test_limit_next_to_a_large_sidecar_is_not_raised_twice() -> None:
     reference = Reference(**dict.fromkeys(Reference.__struct_fields__, 1.0) | {"limit_cores": 2.2})
-    finding = Finding(cause="cpu_limit", victim=WEB, slowdown=1.0, reference=reference)
+    finding = CpuLimit(victim=WEB, slowdown=1.0, reference=reference)
     cluster = build_cluster(TWO, workload(WEB, TWO, container(limit="1"), container("proxy", limit="2")))
     assert add_plan(Findings(other_causes=[finding], cpu_usage=[usage(WEB, 0.15, limit=3)]), cluster).plan == []

@@ -1,0 +1,287 @@
+"""The records of the findings: one for each cause of a slowdown, and `Findings`, which holds those of a cluster.
+
+Slowdowns are fractions: 0.25 means 25 % more latency. In JSON, the field ``cause`` tells the records apart.
+"""
+
+from datetime import datetime
+from typing import NamedTuple
+
+import msgspec
+
+from featurestore.finding_records import Action, Breakdown, Cause, Comparison, Contention, CpuUsage, Reference
+from featurestore.schemas import WINDOW_MIN_EFFECT
+
+
+class Subject(NamedTuple):
+    """What identifies a finding from one scan to the next. Names that do not apply to its cause are empty."""
+
+    cause: Cause
+    victim: str = ""
+    aggressor: str = ""
+    node: str = ""
+
+
+class _Slowdown(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
+    """What all causes have.
+
+    Attributes:
+        slowdown: The rise in the mean latency. Each record says under which conditions.
+        latency_cost_s_per_day: Extra latency, summed over the victims' requests of one day, if it is known.
+    """
+
+    slowdown: float | None
+    latency_cost_s_per_day: float | None = None
+
+    @property
+    def cause(self) -> Cause:
+        """The kind of this record."""
+        return Cause(str(self.__struct_config__.tag))
+
+
+class WorkloadFinding(_Slowdown, frozen=True, kw_only=True):
+    """A slowdown of one workload, the `victim`."""
+
+    victim: str
+
+    @property
+    def victims(self) -> list[str]:
+        """The victim, in the form in which a `NodeFinding` has its victims."""
+        return [self.victim]
+
+    @property
+    def subject(self) -> Subject:
+        """What identifies this finding."""
+        return Subject(self.cause, self.victim)
+
+
+class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGHBOUR.value):
+    """An aggressor that slows a victim down on a shared node.
+
+    Attributes:
+        rank: Position among the noisy neighbours, from 1.
+        aggressor: The workload or function that causes the slowdown.
+        slowdown: Slowdown next to one busy pod of the aggressor, or one running activation of a function.
+        at_least: Whether the aggressor's bursts are too short for the windows, so that the true slowdown is larger.
+        low: Lower end of the 90 % interval.
+        high: Upper end of the 90 % interval.
+        probability: Probability that the slowdown exceeds the minimum effect.
+        baseline_latency_s: The mean latency of the affected replicas without their noisy neighbours.
+        slow_request_increase: Like `slowdown`, for the share of slow requests. None without a histogram.
+        affected_share: Share of the victim's requests that ran next to the busy aggressor.
+        last_met: When the two last shared a node; for functions, the end of that slice of time. A finding remains
+            after they have been separated.
+        signal: What was measured on the victim: ``latency``, or ``cpu_pressure``, which is weaker evidence.
+        resource: The aggressor's usage that explains the slowdown: ``cpu``, ``network``, ``disk`` or "".
+        remote_slowdown: Slowdown of the victim's replicas on other nodes, which moving them does not remove.
+        contention: How the aggressor slows the victim down, if the windows show it.
+        reference: The measurements with which ``scan --baseline`` compares.
+    """
+
+    rank: int
+    aggressor: str
+    slowdown: float
+    at_least: bool = False
+    low: float | None = None
+    high: float | None = None
+    probability: float | None = None
+    baseline_latency_s: float | None = None
+    slow_request_increase: float | None = None
+    affected_share: float | None = None
+    last_met: datetime | None = None
+    signal: str = "latency"
+    resource: str = ""
+    remote_slowdown: float | None = None
+    contention: Contention | None = None
+    reference: Reference | None = None
+
+    @property
+    def subject(self) -> Subject:
+        """What identifies this finding."""
+        return Subject(self.cause, self.victim, self.aggressor)
+
+    @property
+    def is_tail_only(self) -> bool:
+        """Whether the aggressor adds slow requests but hardly changes the mean latency."""
+        adds_slow_requests = (self.slow_request_increase or 0.0) > 0
+        return adds_slow_requests and self.slowdown < WINDOW_MIN_EFFECT
+
+
+class CpuLimit(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.CPU_LIMIT.value):
+    """A workload that its own CPU limit throttles. The slowdown is that of its worst periods.
+
+    Attributes:
+        reference: The measurements with which ``scan --baseline`` compares.
+    """
+
+    reference: Reference | None = None
+
+
+class OwnLoad(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.OWN_LOAD.value):
+    """A workload whose latency rises with its request rate. The slowdown is that of its worst periods."""
+
+
+class SharedBackend(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.SHARED_BACKEND.value):
+    """A workload whose latency rises on all nodes at once. The slowdown is that of its worst periods."""
+
+
+class SharedCause(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.SHARED_CAUSE.value):
+    """A workload that is slow while another one is busy, whether or not they share a node.
+
+    Attributes:
+        related: The workload whose activity coincides.
+        signal: As for a `NoisyNeighbour`.
+    """
+
+    related: str
+    signal: str = "latency"
+
+
+class NodeFinding(_Slowdown, frozen=True, kw_only=True):
+    """A slowdown on one node for which no single neighbour is to blame. It is the mean in the `periods`.
+
+    Attributes:
+        node: The node's name.
+        victims: The workloads that were slow on it.
+        periods: Start and end of each time in which they were.
+        detail: What is different about the node, as a phrase.
+    """
+
+    node: str
+    victims: list[str] = []
+    periods: list[tuple[datetime, datetime]] = []
+    detail: str = ""
+
+    @property
+    def subject(self) -> Subject:
+        """What identifies this finding."""
+        return Subject(self.cause, node=self.node)
+
+
+class SlowNode(NodeFinding, frozen=True, kw_only=True, tag=Cause.SLOW_NODE.value):
+    """A node on which workloads are slow although its pods do not fill it."""
+
+
+class OvercommittedNode(NodeFinding, frozen=True, kw_only=True, tag=Cause.OVERCOMMITTED_NODE.value):
+    """A node that many pods fill together.
+
+    Attributes:
+        underrequested: The workloads that exceeded their CPU requests most.
+    """
+
+    underrequested: list[str] = []
+
+
+class SlowReplica(NodeFinding, frozen=True, kw_only=True, tag=Cause.SLOW_REPLICA.value):
+    """A replica of the `victim` that is always slower than the others.
+
+    If their node type explains several slow replicas, `node` has all their nodes, separated by commas.
+    """
+
+    victim: str
+
+    @property
+    def subject(self) -> Subject:
+        """What identifies this finding."""
+        return Subject(self.cause, self.victim, node=self.node)
+
+
+#: A slowdown that a workload causes itself.
+OwnCause = CpuLimit | OwnLoad | SharedBackend
+#: A slowdown for which no neighbour is to blame.
+OtherCause = OwnCause | SharedCause | SlowNode | OvercommittedNode | SlowReplica
+#: One reason why a workload is slow.
+Finding = NoisyNeighbour | OtherCause
+
+
+class Neighbours(msgspec.Struct, frozen=True):
+    """The neighbours of a victim that are not findings and have the same verdict for the same reason.
+
+    The verdict is ``cleared``, ``suspected``, ``related`` (one calls the other) or ``unknown``. `reason` is a code,
+    and `explanation` its meaning.
+    """
+
+    victim: str
+    verdict: str
+    reason: str
+    explanation: str
+    workloads: list[str]
+
+
+class NotAssessed(msgspec.Struct, frozen=True):
+    """A workload that could not be assessed as a victim. It can still be named as an aggressor.
+
+    `candidates` are timers that it exposes, but that were not recognised as the latency of its requests.
+    """
+
+    workload: str
+    reason: str
+    explanation: str
+    candidates: list[str] = []
+
+
+class Coverage(msgspec.Struct, frozen=True):
+    """How much of a cluster was assessed.
+
+    Attributes:
+        services: Number of workloads that have a latency metric or keep running.
+        assessed_services: Number of those that were assessed by their latency.
+        request_share: Their share of the requests that any metric counted, or None if there were none.
+        next_step: What would raise the number of assessed services most, or "". If nothing was found in a history
+            that is too short, it says that first.
+    """
+
+    services: int
+    assessed_services: int
+    request_share: float | None
+    next_step: str
+
+
+class Findings(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that a model says about one cluster.
+
+    Attributes:
+        since: Start of the analysed period, or None without data.
+        until: End of that period.
+        workloads: Number of workloads and functions.
+        assessed: Number of those that were assessed as victims.
+        coverage: The same for services and requests. Only a scan has it.
+        plan: What to do, by descending gain. `rules.remedies.plan` adds it.
+        baseline: The answer to ``scan --baseline``.
+        findings: The noisy neighbours, by descending latency cost. Those from CPU pressure come last.
+        other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
+        cpu_usage: Usage, request and limit of the workloads that are involved in any of these. Only a scan has it.
+        neighbours: The verdicts on all other pairs that shared a node.
+        not_assessed: The workloads that could not be assessed, services first.
+        latency_metrics: The metric that a scan used for each workload.
+        notes: Missing data and limitations, in sentences.
+        breakdown: The answer to ``scan --workload``.
+        source: The Prometheus server that a scan read, without credentials.
+        nodes: The nodes at the end of the period, if they are known.
+    """
+
+    since: datetime | None = None
+    until: datetime | None = None
+    workloads: int = 0
+    assessed: int = 0
+    coverage: Coverage | None = None
+    plan: list[Action] = []
+    baseline: Comparison | None = None
+    findings: list[NoisyNeighbour] = []
+    other_causes: list[OtherCause] = []
+    cpu_usage: list[CpuUsage] = []
+    neighbours: list[Neighbours] = []
+    not_assessed: list[NotAssessed] = []
+    latency_metrics: dict[str, str] = {}
+    notes: list[str] = []
+    breakdown: Breakdown | None = None
+    source: str = ""
+    nodes: list[str] = []
+
+    @property
+    def all_causes(self) -> list[Finding]:
+        """The noisy neighbours, followed by the other causes."""
+        return [*self.findings, *self.other_causes]
+
+    def count_pairs(self, verdict: str) -> int:
+        """Return the number of pairs that have a verdict of `Neighbours`."""
+        return sum(len(group.workloads) for group in self.neighbours if group.verdict == verdict)
