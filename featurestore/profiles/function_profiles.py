@@ -22,6 +22,7 @@ from featurestore.functions.attribution.pod_usage_samples import join_usage_to_p
 from featurestore.functions.features.activation_arrays import Activations
 from featurestore.functions.features.concurrency import build_integrals
 from pipeline.records import Workflow
+from pipeline.workload_names import WorkloadName
 
 RESOURCES = ("cpu", "memory", "network", "disk")
 AMOUNTS = ("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s")
@@ -151,7 +152,7 @@ def read_declared_levels(workflows: pa.Table, functions: Iterable[str]) -> dict[
     """
     by_action: dict[str, list[str]] = {}
     for name in functions:
-        by_action.setdefault(name.rpartition("/")[2], []).append(name)
+        by_action.setdefault(WorkloadName.parse(name).name, []).append(name)
     declared: dict[str, dict[str, str]] = {}
     for document in workflows["document"].to_pylist():
         for action in msgspec.json.decode(document, type=Workflow).actions:

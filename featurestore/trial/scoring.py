@@ -24,6 +24,7 @@ from featurestore.trial.latency_queries import Coverage, Source
 from featurestore.trial.scores import LatencySeries, list_reference_lags, score_period, score_pods
 from featurestore.trial_records import ENROLMENT_LABEL, Trial
 from pipeline.records import Period
+from pipeline.workload_names import WorkloadName
 
 NOT_STARTED: Final = "not seen on a node"
 NO_SIGNAL: Final = "no latency signal"
@@ -253,7 +254,7 @@ class PeriodRescorer:
         selected = {
             workload: value
             for workload, value in log_latency.items()
-            if (self._namespaces.get(workload, workload.partition("/")[0]) == namespace) == inside
+            if (self._namespaces.get(workload, WorkloadName.parse(workload).namespace) == namespace) == inside
         }
         return score_period(selected, pods, references)
 

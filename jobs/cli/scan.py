@@ -133,7 +133,7 @@ def scan(
     from jobs.runtime import logs
     from jobs.scan import output_files
     from jobs.scan.analysis import run_scan
-    from jobs.scan.history import ScanOptions
+    from jobs.scan.options import ScanOptions
 
     if not command.find_root().params.get("verbose"):
         logs.configure(logs.LEVELS["error"])  # Retries and slow transactions in the private cache need no action.

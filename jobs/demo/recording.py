@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline.errors import BadInput
+from pipeline.workload_names import WorkloadName
 
 DIRECTORY = Path(__file__).parent / "recording"
 
@@ -45,7 +46,7 @@ class Recording:
     @property
     def namespaces(self) -> list[str]:
         """The OpenWhisk namespaces of the recorded functions."""
-        return sorted({name.split("/")[0] for name in self.manifest["functions"]})
+        return sorted({WorkloadName.parse(name).namespace for name in self.manifest["functions"]})
 
     def nodes_running(self, function: str) -> set[str]:
         """Return the nodes on which a pod of the function runs when the recording ends."""
@@ -126,7 +127,7 @@ def _swap_in_pod(pod: dict[str, Any], swaps: Mapping[str, str], renamed: Mapping
     function = _function_name(pod)
     if function not in swaps:
         return pod
-    namespace, action = swaps[function].split("/")
+    namespace, _, action = WorkloadName.parse(swaps[function])
     name = renamed[pod["metadata"]["name"]]
     labels = {"name": name, "openwhisk/namespace": namespace, "openwhisk/action": action}
     metadata = {**pod["metadata"], "name": name, "labels": {**pod["metadata"]["labels"], **labels}}
@@ -137,7 +138,7 @@ def _swap_in_activation(record: dict[str, Any], swaps: Mapping[str, str]) -> dic
     function = f"{record['namespace']}/{record['name']}"
     if function not in swaps:
         return record
-    namespace, action = swaps[function].split("/")
+    namespace, _, action = WorkloadName.parse(swaps[function])
     annotations = [
         {**annotation, "value": swaps[function]} if annotation["key"] == "path" else annotation
         for annotation in record["annotations"]

@@ -16,7 +16,7 @@ from featurestore.findings.records import (
 )
 from jobs.demo.fake_servers import JsonHandler, list_handler, serve_json, write_kubeconfig
 from jobs.scan.analysis import ScanResult, run_scan
-from jobs.scan.history import ScanOptions
+from jobs.scan.options import ScanOptions
 from pipeline.clients import api_paths
 from pipeline.collectors.workloads import OWNER_PATHS
 

@@ -10,6 +10,7 @@ import pyarrow as pa
 from jobs.doctor.finding import Finding, suggest_fix
 from pipeline.collectors.missing_usage import RunningPod, find_pods_without_usage, list_cpu_samples
 from pipeline.records import Batch, Period
+from pipeline.workload_names import WorkloadName
 
 #: An idle action container uses less CPU than this.
 _BUSY_CORES: Final = 0.005
@@ -68,7 +69,7 @@ def check_activations(cluster: str, namespace: str, count: int, seen: Observatio
     pods = {
         f"{pod['namespace']}/{pod['pod']}"
         for pod in seen.running_pods()
-        if pod["function"] and namespace in ("_", pod["function"].partition("/")[0])
+        if pod["function"] and namespace in ("_", WorkloadName.parse(pod["function"]).namespace)
     }
     cpu = [
         row for row in seen.rows("windows", "pod", "cpu_cores") if row["pod"] in pods and row["cpu_cores"] is not None

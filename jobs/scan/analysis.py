@@ -21,8 +21,10 @@ from featurestore.services.breakdown import Question
 from featurestore.services.slices import SliceEstimates
 from featurestore.store import queries, window_queries
 from featurestore.training import window_slices
+from jobs.scan.cache import Progress
 from jobs.scan.coverage import add_coverage
-from jobs.scan.history import MAX_DAYS, Progress, ScanHistory, ScanOptions, open_history
+from jobs.scan.history import ScanHistory, open_history
+from jobs.scan.options import MAX_DAYS, ScanOptions
 from jobs.scan.remedies import add_remedies, read_baseline
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput

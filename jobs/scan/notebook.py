@@ -6,7 +6,7 @@ import pandas as pd
 
 from featurestore.arrow_conversion import to_frame
 from jobs.scan.analysis import run_scan
-from jobs.scan.history import ScanOptions
+from jobs.scan.options import ScanOptions
 from jobs.scan.output_files import CSV_COLUMNS, list_csv_rows
 
 
@@ -29,7 +29,7 @@ def scan(url: str | None = None, **options: Any) -> ScanTables:
 
     Args:
         url: Address of Prometheus. By default, it is found in the cluster of the kubeconfig.
-        **options: Further fields of `jobs.scan.history.ScanOptions`, such as ``days=1``.
+        **options: Further fields of `jobs.scan.options.ScanOptions`, such as ``days=1``.
 
     Raises:
         BadInput: If an option is invalid, Prometheus cannot be found, or the cache cannot be written.

@@ -21,6 +21,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from pipeline.schemas import LOGGED_PODS
+from pipeline.workload_names import WorkloadName
 
 # `kubectl logs` may put the pod's name and a timestamp in front of a line.
 _HEADER = re.compile(
@@ -109,7 +110,9 @@ class InvokerLog:
             if start := _START.match(line, header.end()):
                 self._add_start(header["transaction"], _Start(start["id"], time, start["action"], start["container"]))
             elif send := _SEND.match(line, header.end()):
-                self._add_send(header["transaction"], time, send["action"].rpartition("/")[2], send["container"])
+                self._add_send(
+                    header["transaction"], time, WorkloadName.parse(send["action"]).name, send["container"]
+                )
 
     def _add_start(self, transaction: str, start: _Start) -> None:
         # An activation starts again if its first container failed.
@@ -122,7 +125,7 @@ class InvokerLog:
 
     def _add_send(self, transaction: str, time: datetime, action: str, container: str) -> None:
         waiting = self._waiting.get(transaction, [])
-        same_action = [start for start in waiting if (start.action or action).rpartition("/")[2] == action]
+        same_action = [start for start in waiting if WorkloadName.parse(start.action or action).name == action]
         matches = [start for start in same_action if start.container == container][:1] or [
             start for start in same_action if start.container is None
         ]

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from pipeline.records import Labels, Pod
+from pipeline.workload_names import WorkloadName
 
 KNATIVE_SERVICE_LABEL: Final = "serving.knative.dev/service"
 
@@ -124,14 +125,14 @@ def group_runs(workload: Workload) -> Workload:
 
 def group_run_names(workload: str) -> str:
     """Apply `group_runs` to an imported name, if it has the form ``namespace/kind/name`` and the kind of a run."""
-    parts = workload.split("/")
-    return group_runs(Workload(*parts)).key if len(parts) == 3 and _RUN_KIND.fullmatch(parts[1]) else workload
+    parts = WorkloadName.parse(workload)
+    return group_runs(Workload(*parts)).key if _RUN_KIND.fullmatch(parts.kind) else workload
 
 
 def is_batch(workload: str) -> bool:
     """Return whether a name of the form ``namespace/kind/name`` has the kind of work that finishes."""
-    parts = workload.split("/")
-    return len(parts) == 3 and (parts[1] == "cronjob" or _RUN_KIND.fullmatch(parts[1]) is not None)
+    kind = WorkloadName.parse(workload).kind
+    return kind == "cronjob" or _RUN_KIND.fullmatch(kind) is not None
 
 
 def identify_workload(

@@ -7,6 +7,7 @@ from typing import Any, Final, Literal
 from msgspec import structs
 
 from pipeline.records import Action, Labels, Pod, PodSelection, SpreadConstraint, Workflow
+from pipeline.workload_names import WorkloadName
 from rules.framework.function_identity import Identity, identify
 from rules.framework.pod_schema import validate_pod_schema
 from rules.framework.scheduler_model import find_unmodelled_constraints
@@ -180,7 +181,7 @@ class Request:
         A label mapped to None is removed from the pod, so that the pod's author cannot forge it.
         """
         function = self.identity.name if self.identity.is_function else ""
-        workflow = self.identity.workflow_name.rpartition("/")[2]
+        workflow = WorkloadName.parse(self.identity.workflow_name).name
         identity_labels = {
             policy.key(key): label_value(name) if name and self.add_labels else None
             for key, name in (("function", function), ("workflow", workflow))

@@ -10,6 +10,7 @@ second one might never be satisfied, so the rule adds a preferred term with the 
 import numpy as np
 
 from featurestore.array_types import Mask
+from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import anti_affinity_terms, function_label_values, openwhisk_affinity_terms
 from rules.framework.advice import Advice, Expression, PodTerm, Reason, Term, empty_advice
 from rules.framework.request import Request
@@ -103,7 +104,7 @@ def _nodes_with_functions(functions: list[str], view: View, policy: Policy) -> M
 
 
 def _same_workflow(request: Request, policy: Policy) -> Expression:
-    name = request.identity.workflow_name.rpartition("/")[2]
+    name = WorkloadName.parse(request.identity.workflow_name).name
     return Expression(policy.key("workflow"), "In", (label_value(name),))
 
 

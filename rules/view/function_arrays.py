@@ -13,6 +13,7 @@ from featurestore.array_types import Floats, Hashes, Ids, Ints, Mask
 from featurestore.co_runner_hashes import hash_functions
 from pipeline.function_names import FunctionIndex, mangle, normalize_key
 from pipeline.records import Action, Workflow
+from pipeline.workload_names import WorkloadName
 from rules.view.memo import Memo
 
 RESOURCES: Final = ("cpu", "memory", "network", "disk")
@@ -50,12 +51,12 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 def action_of(function: str) -> str:
     """Return the action of ``namespace/[package/]action``."""
-    return function.rpartition("/")[2]
+    return WorkloadName.parse(function).name
 
 
 def namespace_of(function: str) -> str:
     """Return the OpenWhisk namespace of ``namespace/[package/]action``, or an empty string for a bare action."""
-    return function.partition("/")[0] if "/" in function else ""
+    return WorkloadName.parse(function).namespace
 
 
 def group_indices(keys: Iterable[str | None]) -> dict[str, tuple[int, ...]]:

@@ -13,6 +13,7 @@ import msgspec
 from pipeline.objects import api_structs
 from pipeline.objects.workloads import Workload, identify_workload
 from pipeline.records import Labels, Requirement
+from pipeline.workload_names import WorkloadName
 from rules.view.labels import is_valid_label_value
 from rules.view.pod_groups import matches_requirement
 
@@ -66,8 +67,10 @@ class LabelSelector:
 
 def parse_workload_name(name: str) -> Workload | None:
     """Split ``namespace/kind/name``. Return None for another form. An unusual kind stays in lower case."""
-    parts = name.split("/")
-    return Workload(parts[0], KINDS.get(parts[1], parts[1]), parts[2]) if len(parts) == 3 else None
+    parts = WorkloadName.parse(name)
+    if not parts.kind:
+        return None
+    return Workload(parts.namespace, KINDS.get(parts.kind, parts.kind), parts.name)
 
 
 class Workloads:
@@ -84,7 +87,7 @@ class Workloads:
         self._by_label: dict[tuple[str, str, str], list[str]] = {}
         for name, selector in selectors.items():
             if selector.labels:
-                self._by_label.setdefault((name.partition("/")[0], *selector.labels[0]), []).append(name)
+                self._by_label.setdefault((WorkloadName.parse(name).namespace, *selector.labels[0]), []).append(name)
 
     def find(self, namespace: str, pod: str, labels: Labels, owner_kind: str = "", owner_name: str = "") -> str:
         """Return the known workload of a pod, or an empty string.
@@ -102,6 +105,6 @@ class Workloads:
             candidate
             for key, value in labels.items()
             for candidate in self._by_label.get((namespace, key, value), ())
-            if candidate.split("/")[1] not in excluded_kinds and self.selectors[candidate].matches(labels)
+            if WorkloadName.parse(candidate).kind not in excluded_kinds and self.selectors[candidate].matches(labels)
         ]
         return matches[0] if len(matches) == 1 else ""

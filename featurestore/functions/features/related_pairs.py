@@ -19,6 +19,7 @@ from featurestore.array_types import Floats, Ids, Ints
 from featurestore.functions.types import RelatedPairs
 from featurestore.numeric.grouping import group_by_code
 from pipeline.records import Workflow
+from pipeline.workload_names import WorkloadName
 
 #: A start counts as simultaneous with an event, or as following it, if it is this close, in microseconds.
 _LAG_US = 200_000
@@ -40,7 +41,7 @@ def find_related_by_declaration(workflows: pa.Table, functions: Iterable[str]) -
     """
     by_action: dict[str, list[str]] = {}
     for name in functions:
-        by_action.setdefault(name.rpartition("/")[2], []).append(name)
+        by_action.setdefault(WorkloadName.parse(name).name, []).append(name)
     related = set()
     for document in workflows["document"].to_pylist():
         actions = {action.name for action in msgspec.json.decode(document, type=Workflow).actions}
@@ -50,7 +51,7 @@ def find_related_by_declaration(workflows: pa.Table, functions: Iterable[str]) -
 
 
 def _namespace(function: str) -> str:
-    return function.partition("/")[0] if "/" in function else ""
+    return WorkloadName.parse(function).namespace
 
 
 def find_related_by_timing(function: Ids, start: Ints, end: Ints) -> RelatedPairs:

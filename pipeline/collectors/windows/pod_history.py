@@ -38,6 +38,7 @@ from pipeline.objects.workloads import (
 from pipeline.promql import build_selector, join_labels, join_matchers, match_any
 from pipeline.records import Labels, NodeAddress, NodeFacts
 from pipeline.source_interfaces import MetricsSource
+from pipeline.workload_names import WorkloadName
 
 #: Labels that identify a process that reports through OpenTelemetry. Prometheus adds the prefix ``exported_`` when it
 #: scrapes a collector without ``honor_labels``.
@@ -169,7 +170,7 @@ class PodHistory:
 
     def _may_claim(self, namespace: str, name: str) -> bool:
         """Return False if a pod's labels have invented a function that looks like another namespace's workload."""
-        claimed = name.partition("/")[0]
+        claimed = WorkloadName.parse(name).namespace
         return claimed == namespace or claimed not in self._namespaces or name in self._known.functions
 
     def find_node(self, pod: PodName) -> str:
@@ -298,10 +299,10 @@ class PodHistory:
         unconfirmed: dict[tuple[str, str], set[str]] = {}
         for caller, callee, labels in claims:
             if caller and callee and caller != callee:
-                parties = {caller.partition("/")[0], callee.partition("/")[0]}
+                parties = {WorkloadName.parse(caller).namespace, WorkloadName.parse(callee).namespace}
                 if witnesses := self.targets.find_witnesses(labels, parties):
-                    if (caller.partition("/")[0], callee) in clients:
-                        witnesses.add(callee.partition("/")[0])
+                    if (WorkloadName.parse(caller).namespace, callee) in clients:
+                        witnesses.add(WorkloadName.parse(callee).namespace)
                     unconfirmed[caller, callee] = unconfirmed.get((caller, callee), parties) - witnesses
         if any(unconfirmed.values()):
             self.notes.add(

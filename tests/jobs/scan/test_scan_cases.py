@@ -27,7 +27,9 @@ from jobs.report.html import render_report
 from jobs.report.terminal import render_summary
 from jobs.scan import history as scan_history
 from jobs.scan.analysis import ScanResult, run_scan
-from jobs.scan.history import ScanOptions, open_history
+from jobs.scan.connection import ClusterView
+from jobs.scan.history import open_history
+from jobs.scan.options import ScanOptions
 from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.workloads import ClusterObjects, CurrentPod
 from pipeline.errors import BadInput, PermanentError
@@ -333,8 +335,8 @@ def _let_the_api_list(monkeypatch: pytest.MonkeyPatch, case: str, runs: slice) -
         ("batch", run.name): CurrentPod(identify_workload("batch", run.name, {}, *run.owner.split("/")), run.node)
         for run in draw_runs(*DELETED_RUNS[case][:2])[runs]
     }
-    view = scan_history._ClusterView(ClusterObjects({pod.workload: None for pod in pods.values()}, pods=pods))
-    monkeypatch.setattr(scan_history, "_read_cluster", lambda *_: view)
+    view = ClusterView(ClusterObjects({pod.workload: None for pod in pods.values()}, pods=pods))
+    monkeypatch.setattr(scan_history, "read_cluster", lambda *_: view)
 
 
 @pytest.mark.parametrize("case", DELETED_RUNS)

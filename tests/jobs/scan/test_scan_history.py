@@ -17,7 +17,8 @@ from featurestore.store.database import Store
 from jobs import config
 from jobs.doctor import check_runner
 from jobs.history import collect
-from jobs.scan.history import ScanHistory, ScanOptions, open_history
+from jobs.scan.history import ScanHistory, open_history
+from jobs.scan.options import ScanOptions
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.workloads import read_objects
 from pipeline.errors import BadInput

@@ -1,0 +1,29 @@
+"""The parts of a workload's name."""
+
+from typing import NamedTuple, Self
+
+
+class WorkloadName(NamedTuple):
+    """A name of the form ``namespace/kind/name``, ``namespace/name`` or ``name``. Missing parts are empty.
+
+    Collectors write the kind in lower case. For an OpenWhisk function, the package takes the place of the kind.
+    """
+
+    namespace: str
+    kind: str
+    name: str
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Split a name. Any text is accepted, because imported workloads can have any name."""
+        prefix, _, name = text.rpartition("/")
+        namespace, _, kind = prefix.partition("/")
+        return cls(namespace, kind, name)
+
+    @property
+    def without_kind(self) -> str:
+        """The short spelling, such as ``shop/checkout``."""
+        return str(self._replace(kind=""))
+
+    def __str__(self) -> str:
+        return "/".join(part for part in self if part)
