@@ -1,6 +1,6 @@
 """The ``scan`` command."""
 
-from enum import Enum, StrEnum
+from enum import Enum
 from pathlib import Path
 from typing import Annotated
 
@@ -8,7 +8,6 @@ import typer
 
 from jobs.cli.common import (
     EXIT_NEGATIVE,
-    EXIT_OK,
     EXIT_PARTIAL,
     parse_time,
     progress_bar,
@@ -16,21 +15,13 @@ from jobs.cli.common import (
     track_progress,
     warn,
 )
-from jobs.cli.output import Format, render_document, render_rows
+from jobs.cli.findings_output import FindingsFormat, FindingsOutput, Html, Patches, Rows, Verbose, write_result
 
 
 class _Cloud(Enum):
     sigv4 = "sigv4"
     google = "google"
     azure = "azure"
-
-
-class _Format(StrEnum):
-    table = "table"
-    json = "json"
-    yaml = "yaml"
-    csv = "csv"
-    markdown = "markdown"
 
 
 def register(app: typer.Typer) -> None:
@@ -60,20 +51,17 @@ def scan(
             "--namespace", "-n", metavar="NS", help="report only victims in this namespace; may be repeated"
         ),
     ] = None,
-    html: Annotated[
-        Path | None, typer.Option("--html", metavar="FILE", help="write a self-contained report with plots")
-    ] = None,
-    patches: Annotated[
-        Path | None, typer.Option("--patches", metavar="DIR", help="write the plan as Kustomize patches")
-    ] = None,
+    html: Html = None,
+    patches: Patches = None,
     baseline: Annotated[
         Path | None, typer.Option("--baseline", metavar="FILE", help="check the findings of an earlier -o json")
     ] = None,
     fail_on_new: Annotated[
         bool, typer.Option("--fail-on-new", help="exit with 1 if a noisy neighbour is not in the baseline")
     ] = False,
-    limit: Annotated[int, typer.Option("--limit", min=1, help="number of findings in the table")] = 10,
-    output: Annotated[_Format, typer.Option("--output", "-o", help="output format")] = _Format.table,
+    limit: Rows = None,
+    verbose: Verbose = False,
+    output: FindingsOutput = FindingsFormat.table,
     kubeconfig: Annotated[
         Path | None, typer.Option("--kubeconfig", metavar="FILE", help="default: $KUBECONFIG, or ~/.kube/config")
     ] = None,
@@ -123,13 +111,12 @@ def scan(
     """Find noisy neighbours in Prometheus's history.
 
     The command finds the workloads that slow each other down, and ranks the remedies by the time that they recover.
-    It also lists the workloads that it could not assess. It only reads the cluster, and ignores the settings file.
+    It prints a summary; --verbose adds the evidence and the workloads that it could not assess. It only reads the
+    cluster, and ignores the settings file.
 
     Findings change the exit code only with --fail-on-new. It is 3 if Prometheus is unavailable, if --patches could
     not write a patch for a change in the plan, or if --fail-on-new could assess no workload.
     """
-    from jobs.report.markdown import render_markdown
-    from jobs.report.terminal import render_summary
     from jobs.runtime import logs
     from jobs.scan import output_files
     from jobs.scan.analysis import run_scan
@@ -167,38 +154,12 @@ def scan(
     with progress_bar() as bar:
         result = run_scan(options, lambda task, unit: track_progress(bar, task, unit), warn)
     findings = result.findings
-
-    # The files come first, because a reader such as `head` may close standard output.
-    if html is not None:
-        output_files.write_report(result, html)
-    written = None if patches is None else output_files.write_patches(findings.plan, patches)
-
-    if output is _Format.table:
-        typer.echo(render_summary(findings, limit), nl=False)
-    elif output is _Format.markdown:
-        typer.echo(render_markdown(findings, limit), nl=False)
-    elif output is _Format.csv:
-        typer.echo(render_rows(output_files.CSV_COLUMNS, output_files.list_csv_rows(findings), Format.csv), nl=False)
-        if findings.not_assessed:
-            warn(f"{len(findings.not_assessed):,} of {findings.workloads:,} workloads were not assessed; see -o json")
-        for note in filter(None, [findings.coverage.next_step if findings.coverage else "", *findings.notes]):
-            warn(note)
-    else:
-        typer.echo(render_document(findings, Format(output.value)), nl=False)
-
-    if output is _Format.table and (html or patches or findings.plan):
-        report("")
-    if html is not None:
-        report(f"Wrote the report to {html}.")
-    if written is not None:
-        report(f"Wrote {len(written.files):,} {'patch' if len(written.files) == 1 else 'patches'} to {patches}.")
-        for problem in written.problems:
-            warn(problem)
-    if output is _Format.table and findings.plan and html is None and baseline is None:
-        report("Add --html report.html for plots. To check a fix later, save -o json now and pass it to --baseline.")
+    exit_code = write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose)
+    if output is FindingsFormat.table and findings.plan and baseline is None:
+        report("To check a fix later, save -o json now and pass it to --baseline.")
     if fail_on_new and not findings.assessed:
         warn("--fail-on-new: no workload could be assessed, so nothing was checked")
         raise typer.Exit(EXIT_PARTIAL)
     if fail_on_new and (findings.baseline.new_findings if findings.baseline else findings.findings):
         raise typer.Exit(EXIT_NEGATIVE)
-    raise typer.Exit(EXIT_PARTIAL if written is not None and written.problems else EXIT_OK)
+    raise typer.Exit(exit_code)

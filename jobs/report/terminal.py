@@ -1,199 +1,165 @@
-"""Render findings as a short summary for a terminal of 100 columns."""
+"""Render the outline of the findings for a terminal. Other destinations get 100 columns and no colours."""
 
+import dataclasses
 import io
+import math
 import shutil
 import sys
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
+from collections.abc import Iterator
+from typing import Any, Final
 
+import msgspec
+import rich.table
 from rich.console import Console, RenderableType
 from rich.padding import Padding
-from rich.table import Table
 from rich.text import Text
 
-from featurestore.finding_records import Action
-from featurestore.findings.ranking import format_change, shorten_names
-from featurestore.findings.records import (
-    Finding,
-    Findings,
-)
-from jobs.report import wording
+from featurestore.findings.records import Findings
+from jobs.report.blocks import Block, Command, Item, Outline, Paragraph, Patch, Ranking, Step, Table
+from jobs.report.outline import Extent, outline_report, outline_summary
+from jobs.report.plan_outline import Detail
 from jobs.runtime.json_conversion import escape_unprintable
 
 DEFAULT_LIMIT: Final = 10
-_MIN_WIDTH = 72
-_MAX_WIDTH = 100
-_MAX_NAMES: Final = 5
-#: A longer command is left to --patches and the other formats.
-_MAX_COMMAND_LENGTH: Final = 160
+#: This leaves three of 50 lines for the messages of the command.
+_MAX_SUMMARY_LINES: Final = 47
+_MIN_WIDTH: Final = 72
+_MAX_WIDTH: Final = 100
+_LABEL_WIDTH: Final = 9
 #: Stands for a space until the text is wrapped, because Rich also breaks lines at a no-break space.
 _UNBREAKABLE_SPACE: Final = "\ue000"
 
-Names = Mapping[str, str]
+#: Changes to the smallest `Extent`, the most useful first. The summary takes each one that still fits.
+_ADDITIONS: Final[tuple[dict[str, Any], ...]] = (
+    {"aggressors": 3},
+    {"first_action": Detail.GAIN_AND_COST},
+    {"aggressors": 5},
+    {"first_action": Detail.CHANGES},
+    {"second_action": Detail.GAIN_AND_COST},
+    {"third_action": Detail.GAIN_AND_COST},
+    {"aggressors": DEFAULT_LIMIT},
+    {"notes": 1},
+    {"other_causes": 3},
+    {"first_action": Detail.REASON},
+    {"second_action": Detail.CHANGES},
+    {"third_action": Detail.CHANGES},
+    {"notes": 3},
+    {"second_action": Detail.REASON},
+    {"third_action": Detail.REASON},
+    {"other_causes": DEFAULT_LIMIT},
+    {"notes": DEFAULT_LIMIT},
+)
 
 
-def render_summary(findings: Findings, limit: int = DEFAULT_LIMIT) -> str:
-    """Render the findings, with at most `limit` entries per section. Only a terminal gets colours."""
-    is_terminal = sys.stdout.isatty()
-    width = min(_MAX_WIDTH, max(_MIN_WIDTH, shutil.get_terminal_size().columns)) if is_terminal else _MAX_WIDTH
+def render_summary(findings: Findings, limit: int | None = None) -> str:
+    """Render the summary. It fits on one screen, unless a `limit` on rows, a baseline or a breakdown adds to it."""
+    width = _choose_width()
+    extent = _choose_extent(findings, width)
+    if limit is not None:
+        extent = dataclasses.replace(extent, aggressors=limit, other_causes=limit)
+    outline = outline_summary(findings, extent, limit or DEFAULT_LIMIT)
+    return _render(outline, width, has_colours=sys.stdout.isatty())
+
+
+def render_details(findings: Findings, limit: int = DEFAULT_LIMIT) -> str:
+    """Render the whole report, with at most `limit` rows in a table."""
+    outline = outline_report(findings, limit, limit)
+    return _render(outline, _choose_width(), has_colours=sys.stdout.isatty())
+
+
+def _choose_width() -> int:
+    if not sys.stdout.isatty():
+        return _MAX_WIDTH
+    columns = shutil.get_terminal_size().columns
+    return min(max(columns, _MIN_WIDTH), _MAX_WIDTH)
+
+
+def _choose_extent(findings: Findings, width: int) -> Extent:
+    findings = msgspec.structs.replace(findings, baseline=None, breakdown=None)
+    extent = Extent()
+    for addition in _ADDITIONS:
+        larger = dataclasses.replace(extent, **addition)
+        outline = outline_summary(findings, larger, DEFAULT_LIMIT)
+        if _measure_height(outline, width) <= _MAX_SUMMARY_LINES:
+            extent = larger
+    return extent
+
+
+def _measure_height(outline: Outline, width: int) -> int:
+    """Count the lines on the screen, where a long command takes several."""
+    lines = _render(outline, width, has_colours=False).splitlines()
+    return sum(math.ceil(len(line) / width) or 1 for line in lines)
+
+
+def _render(outline: Outline, width: int, *, has_colours: bool) -> str:
     buffer = io.StringIO()
-    console = Console(file=buffer, width=width, force_terminal=is_terminal)
-    for part in _sections(findings, limit):
-        console.print(part, soft_wrap=isinstance(part, Text) and bool(part.no_wrap))
-    return "".join(f"{line.rstrip()}\n" for line in buffer.getvalue().replace(_UNBREAKABLE_SPACE, " ").splitlines())
+    console = Console(file=buffer, width=width, force_terminal=has_colours, force_jupyter=False)
+    for part in _render_sections(outline):
+        is_code = isinstance(part, Text) and part.no_wrap
+        console.print(part, soft_wrap=is_code)
+    text = buffer.getvalue().replace(_UNBREAKABLE_SPACE, " ")
+    return "".join(f"{line.rstrip()}\n" for line in text.splitlines())
 
 
-def _sections(findings: Findings, limit: int) -> Iterator[RenderableType]:
-    names = shorten_names(findings)
-    yield _text(wording.describe_result(findings), "bold")
-    if findings.since is not None and findings.until is not None and findings.workloads:
-        assessed = f"{findings.assessed:,} of {wording.count_noun(findings.workloads, 'workload')}"
-        yield _text(f"Assessed {assessed}, {wording.format_period(findings.since, findings.until)}.", "dim")
-    if coverage := wording.describe_coverage(findings):
-        yield _text(coverage)
-    if findings.breakdown:
-        summary, lines = wording.describe_breakdown(findings.breakdown, names)
-        yield from _section(summary, lines or [("", "No time was lost.")])
-    if findings.baseline:
-        outcomes = wording.list_outcomes(findings.baseline, names)
-        lines = [(verdict, f"{subject}: {result}") for verdict, subject, result in outcomes[:limit]]
-        if len(outcomes) > limit:
-            lines.append(("", f"... and {len(outcomes) - limit:,} more; use --limit to see them."))
-        yield from _section(wording.describe_comparison(findings.baseline), lines or [("", "It had no findings.")])
-    yield from _plan(findings.plan, names, max(limit // 2, 1))
-    if shown := findings.findings[:limit]:
-        yield Padding(_text("Evidence", "bold"), (1, 0, 0, 0))
-        yield _ranking(shown, names)
-        if (omitted := len(findings.findings) - limit) > 0:
-            yield _text(f"... and {omitted:,} more; use --limit, --html or -o csv to see them.", "dim")
-        yield Padding(_text(wording.COLUMN_HELP, "dim"), (1, 0, 0, 0))
-    if usage := wording.list_usage(findings, names)[:limit]:
-        table = Table(*wording.USAGE_HEADERS, box=None, pad_edge=False, header_style="bold")
-        for row in usage:
-            table.add_row(*map(_text, row))
-        yield Padding(table, (1, 0, 0, 0), expand=False)
-    yield from _section("Slow for other reasons", _other_causes(findings.other_causes, names, limit))
-    yield from _section("Other neighbours", _neighbours(findings, names))
-    not_assessed = [
-        (f"{len(group):,}", f"{wording.capitalize(why)}: {_join(group, names)}")
-        for why, group in wording.group_not_assessed(findings)
-    ]
-    yield from _section("Not assessed as victims", not_assessed)
-    candidates = [
-        (names[each.workload], ", ".join(each.candidates)) for each in findings.not_assessed if each.candidates
-    ]
-    yield from _section("Candidates for --latency-metric", candidates[:limit])
-    metrics = [
-        (f"{len(group):,}", f"{metric}: {_join(group, names)}")
-        for metric, group in wording.group_latency_metrics(findings)
-    ]
-    omitted_metrics = [("", "... and more; use --limit, --html or -o json to see them.")] * (len(metrics) > limit)
-    yield from _section("Latency metrics used", metrics[:limit] + omitted_metrics)
-    yield from _section("Missing data and limitations", [("-", note) for note in findings.notes])
+def _render_sections(outline: Outline) -> Iterator[RenderableType]:
+    yield _text(outline.headline, "bold")
+    for position, section in enumerate(outline.sections):
+        if position or section.title:
+            yield ""
+        if section.title:
+            yield _text(section.title, "bold underline")
+        for block in section.blocks:
+            yield from _render_block(block)
+
+
+def _render_block(block: Block) -> Iterator[RenderableType]:
+    match block:
+        case Paragraph():
+            yield _text(block.text, "dim" if block.is_quiet else "")
+        case Item():
+            yield _render_item(block)
+        case Command():
+            yield _code(f"   $ {block.text}")
+        case Patch():
+            yield from (_code(f"     {line}") for line in block.lines)
+        case Table():
+            yield _render_table(block)
+            if block.omission:
+                yield _text(block.omission, "dim")
+        case Step():
+            if block.rank > 1:
+                yield ""
+            yield _text(f"{block.rank}. {block.title}", "bold")
+            for child in block.blocks:
+                yield from _render_block(child)
+
+
+def _render_item(item: Item) -> RenderableType:
+    label = item.label.ljust(_LABEL_WIDTH) if item.label else "-"
+    grid = rich.table.Table.grid(padding=(0, 1))
+    grid.add_column(no_wrap=True)
+    grid.add_column(overflow="fold")
+    grid.add_row(_text(label, "cyan"), _text(item.text))
+    return Padding.indent(grid, 3)
+
+
+def _render_table(table: Table) -> RenderableType:
+    is_crowded = isinstance(table, Ranking)
+    grid = rich.table.Table(box=None, pad_edge=False, collapse_padding=is_crowded, header_style="bold")
+    for header in table.headers:
+        if header.startswith("#"):
+            grid.add_column(header.removeprefix("#"), justify="right", no_wrap=True)
+        else:
+            grid.add_column(header, overflow="fold")
+    for row in table.rows:
+        grid.add_row(*map(_text, row))
+    return grid
 
 
 def _text(text: str, style: str = "") -> Text:
-    return Text(escape_unprintable(text).replace(" %", f"{_UNBREAKABLE_SPACE}%"), style, overflow="fold")
+    printable = escape_unprintable(text)
+    return Text(printable.replace(" %", f"{_UNBREAKABLE_SPACE}%"), style, overflow="fold")
 
 
-def _join(workloads: Sequence[str], names: Names) -> str:
-    return wording.join_names([names[name] for name in workloads], _MAX_NAMES)
-
-
-def _section(title: str, rows: Sequence[tuple[str, str]]) -> Iterator[RenderableType]:
-    """Yield a heading and rows of a label and wrapped text, or nothing if there are no rows."""
-    if rows:
-        grid = Table.grid(padding=(0, 2))
-        grid.add_column(max_width=30, overflow="fold")
-        grid.add_column(overflow="fold")
-        for label, text in rows:
-            grid.add_row(_text(label, "cyan"), _text(text))
-        yield Padding(_text(title, "bold"), (1, 0, 0, 0))
-        yield Padding(grid, (0, 0, 0, 2))
-
-
-def _ranking(shown: Sequence[Finding], names: Names) -> Table:
-    table = Table(box=None, pad_edge=False, collapse_padding=True, header_style="bold")
-    has_tail = any(finding.slow_request_increase is not None for finding in shown)
-    table.add_column("#", justify="right", no_wrap=True)
-    for header in ("Victim", "Aggressor"):
-        table.add_column(header, overflow="fold")
-    for header in ("Slowdown", "90 % interval", "Latency", *(["Tail"] if has_tail else []), "Time lost"):
-        table.add_column(header, justify="right", no_wrap=True)
-    for finding in shown:
-        table.add_row(
-            str(finding.rank),
-            _text(names[finding.victim]),
-            _text(names[finding.aggressor]),
-            _text(wording.format_slowdown(finding), "bold red" if (finding.slowdown or 0.0) >= 0.25 else "yellow"),
-            wording.format_interval(finding),
-            wording.format_latency_change(finding),
-            *([format_change(finding.slow_request_increase)] if has_tail else []),
-            wording.format_cost(finding) if finding.signal == "latency" else "CPU pressure",
-        )
-    return table
-
-
-def _plan(plan: Sequence[Action], names: Names, limit: int) -> Iterator[RenderableType]:
-    """Yield the first `limit` actions. Commands are not wrapped, so that they can be copied."""
-    for action in plan[:limit]:
-        yield from _section(f"{action.rank}. {action.title}", wording.describe_action(action, names))
-        commands = [change.command for change in action.changes if change.command]
-        if len(commands) > 2 * limit or any(len(command) > _MAX_COMMAND_LENGTH for command in commands):
-            yield _text("  Get the patches with --patches DIR, or the commands with -o markdown.", "dim")
-        else:
-            yield from (Text(f"  $ {escape_unprintable(command)}", "green", no_wrap=True) for command in commands)
-    if len(plan) > limit:
-        yield _text(
-            f"... and {wording.count_noun(len(plan) - limit, 'more action')}; see --html or -o markdown.", "dim"
-        )
-
-
-def _other_causes(causes: Sequence[Finding], names: Names, limit: int) -> list[tuple[str, str]]:
-    """Return the first entries of each cause."""
-    by_cause: dict[str, list[Finding]] = {}
-    for finding in causes:
-        by_cause.setdefault(finding.cause, []).append(finding)
-    rows: list[tuple[str, str]] = []
-    for cause, group in by_cause.items():
-        label = cause.replace("_", " ").replace("cpu", "CPU")
-        shown = max(1, limit // 3)
-        entries = [
-            (f"{wording.format_slowdown(finding)}: " if finding.slowdown else "")
-            + wording.describe_other_cause(finding, names)
-            + (f"; {wording.format_cost(finding)} lost" if finding.latency_cost_s_per_day else "")
-            for finding in group[:shown]
-        ]
-        entries += [f"... and {len(group) - shown:,} more."] * (len(group) > shown)
-        rows += zip([label, *[""] * (len(entries) - 1)], entries, strict=True)
-    return rows
-
-
-def _neighbours(findings: Findings, names: Names) -> list[tuple[str, str]]:
-    rows = []
-    suspects = [
-        f"{names[name]} may slow down {names[group.victim]}"
-        for group in findings.neighbours
-        if group.verdict == "suspected"
-        for name in group.workloads
-    ]
-    if suspects:
-        rows.append(("suspected", f"{wording.join_names(suspects, 2)}. This could be a coincidence."))
-    if cleared := findings.count_pairs("cleared"):
-        doubtful = {finding.aggressor for finding in findings.findings}
-        candidates: set[str] = set()
-        for group in findings.neighbours:
-            (candidates if group.verdict == "cleared" else doubtful).update(group.workloads)
-        harmless = sorted(candidates - doubtful)
-        everywhere = f" Harmless to every assessed neighbour: {_join(harmless, names)}." if harmless else ""
-        ruled_out = "a rise of the mean latency above 5 % is ruled out"
-        rows.append(("cleared", f"{wording.count_noun(cleared, 'pair')}: {ruled_out}.{everywhere}"))
-    counts: Counter[tuple[str, str]] = Counter()
-    for group in findings.neighbours:
-        if group.verdict in ("related", "unknown"):
-            counts[group.verdict, group.explanation] += len(group.workloads)
-    for (verdict, why), count in sorted(counts.items(), key=lambda item: (item[0][0], -item[1])):
-        label = "" if verdict in dict(rows) else verdict
-        rows.append((label, f"{wording.count_noun(count, 'pair')}: {why}."))
-    return rows
+def _code(line: str) -> Text:
+    return Text(escape_unprintable(line), "green", no_wrap=True)

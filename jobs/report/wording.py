@@ -1,23 +1,26 @@
 """Phrases and number formats that the terminal summary and the HTML and Markdown reports share."""
 
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from featurestore.finding_records import Action, Breakdown, Comparison
-from featurestore.findings.ranking import MIN_PROBABILITY, format_change, format_cores
+from featurestore.finding_records import Breakdown, Comparison, Suspect
+from featurestore.findings.ranking import MIN_PROBABILITY, format_change
 from featurestore.findings.records import (
+    Coverage,
     Finding,
     Findings,
-    NodeFinding,
     NoisyNeighbour,
+    OtherCause,
     OwnCause,
     SharedCause,
     SlowReplica,
 )
-from pipeline.objects.workloads import is_batch
 from pipeline.timestamp_format import format_minute
+
+#: The short name of each workload.
+Names = Mapping[str, str]
 
 CAUSES: Final = {
     "neighbours": "noisy neighbours",
@@ -31,16 +34,7 @@ CAUSES: Final = {
     "unexplained": "unexplained",
 }
 
-COLUMN_HELP: Final = (
-    "Slowdown is the rise in the victim's mean latency next to one busy pod of the aggressor (≥ if the bursts are too"
-    " short to measure fully), and Tail the rise in its slow requests. Time lost adds up the extra latency of all its"
-    " requests."
-)
-
-USAGE_HEADERS: Final = ("Workload", "Pods", "Mean CPU", "Busy CPU", "Request", "Limit")
-OUTCOME_HEADERS: Final = ("Verdict", "Finding", "Result")
-_VERDICTS: Final = {"still_there": "still there", "fixed": "fixed", "too_early": "too early to tell"}
-_MAX_CHANGES: Final = 4
+OUTCOMES: Final = {"still_there": "still there", "fixed": "fixed", "too_early": "too early to tell"}
 
 
 def count_noun(count: int, noun: str) -> str:
@@ -56,143 +50,121 @@ def format_duration(seconds: float) -> str:
     return f"{_two_digits(seconds / 86_400)} d"
 
 
+def format_daily(seconds: float) -> str:
+    """Format a time that is lost or gained each day: "2.1 h/day"."""
+    return f"{format_duration(seconds)}/day"
+
+
 def format_slowdown(finding: Finding) -> str:
     """Format a slowdown, with a qualifier if it is a bound. A workload's own causes refer to its worst periods."""
-    is_own = isinstance(finding, OwnCause)
-    return (
-        "up to " if is_own else "≥ " if isinstance(finding, NoisyNeighbour) and finding.at_least else ""
-    ) + format_change(finding.slowdown)
+    change = format_change(finding.slowdown)
+    if isinstance(finding, OwnCause):
+        return f"up to {change}"
+    if isinstance(finding, NoisyNeighbour) and finding.at_least:
+        return f"≥ {change}"
+    return change
 
 
-def format_latency_change(finding: Finding) -> str:
+def format_harm(finding: NoisyNeighbour) -> str:
+    """Format the slowdown, or the rise in slow requests if the mean latency hardly changes."""
+    if finding.is_tail_only:
+        return f"{format_change(finding.slow_request_increase)} slow requests"
+    return format_slowdown(finding)
+
+
+def format_latency_change(finding: NoisyNeighbour) -> str:
     """Format the mean latency without and with the aggressor: "40 → 60 ms"."""
-    if not finding.baseline_latency_s or finding.slowdown is None:
+    baseline_s = finding.baseline_latency_s
+    if not baseline_s:
         return "-"
-    before, after = (format_duration(finding.baseline_latency_s * factor) for factor in (1, 1 + finding.slowdown))
-    return f"{before.removesuffix(' ' + after.split()[1])} → {after}"
+    after = format_duration(baseline_s * (1 + finding.slowdown))
+    _, unit = after.split()
+    before = format_duration(baseline_s).removesuffix(f" {unit}")
+    return f"{before} → {after}"
 
 
-def describe_other_cause(finding: Finding, names: Mapping[str, str]) -> str:
+def describe_other_cause(finding: OtherCause, names: Names) -> str:
     """Say where and when a cause other than a neighbour was seen."""
-    if not isinstance(finding, NodeFinding):
-        return names[finding.victim] + (f" with {names[finding.related]}" if isinstance(finding, SharedCause) else "")
-    detail = f"; {finding.detail}" if finding.detail else ""
+    if isinstance(finding, OwnCause):
+        return names[finding.victim]
+    if isinstance(finding, SharedCause):
+        return f"{names[finding.victim]} with {names[finding.related]}"
     if isinstance(finding, SlowReplica):
-        return f"{names[finding.victim]} on {finding.node}{detail}"
-    total = format_duration(sum((end - start).total_seconds() for start, end in finding.periods))
-    longest = format_period(*max(finding.periods, key=lambda period: period[1] - period[0]))
-    when = longest if len(finding.periods) == 1 else f"{total} in {len(finding.periods)} periods, longest {longest}"
-    return f"{finding.node}, {when}{detail}"
+        place = f"{names[finding.victim]} on {finding.node}"
+    else:
+        place = f"{finding.node}, {_describe_periods(finding.periods)}"
+    if finding.detail:
+        place += f"; {finding.detail}"
+    return place
 
 
-def describe_breakdown(breakdown: Breakdown, names: Mapping[str, str]) -> tuple[str, list[tuple[str, str]]]:
-    """Return a sentence on how slow a service was, and labelled lines on the causes and the suspects."""
-    reference = "in the fastest quarter of the time" if breakdown.since is None else "before"
-    since = "" if breakdown.since is None else f" from {format_minute(breakdown.since.astimezone(UTC))} UTC on"
-    summary = (
-        f"{names[breakdown.workload]} took {format_duration(breakdown.mean_latency_s)} per request{since}, against"
-        f" {format_duration(breakdown.usual_latency_s)} {reference}"
-        f" ({format_change(breakdown.mean_latency_s / breakdown.usual_latency_s - 1)})."
-    )
-    total = sum(breakdown.lost_s.values())
-    lines = [
-        (capitalize(CAUSES[cause]), f"{format_duration(lost_s)} lost ({format_share(lost_s / total)})")
-        for cause, lost_s in sorted(breakdown.lost_s.items(), key=lambda item: -item[1])
-        if lost_s > 0.01 * total
-    ]
-    for rank, suspect in enumerate(breakdown.suspects, 1):
-        is_proven = (suspect.probability or 0.0) >= MIN_PROBABILITY
-        evidence = "It is a noisy neighbour of this service." if is_proven else "One coincidence is not proof."
-        cost = f", which explains {format_duration(suspect.lost_s)}" if suspect.lost_s else ""
-        lines.append((f"Suspect {rank}", f"{names[suspect.workload]} was busier on {suspect.node}{cost}. {evidence}"))
-    return summary, lines
+def _describe_periods(periods: Sequence[tuple[datetime, datetime]]) -> str:
+    lengths_s = [(end - start).total_seconds() for start, end in periods]
+    start, end = periods[lengths_s.index(max(lengths_s))]
+    longest = format_period(start, end)
+    if len(periods) == 1:
+        return longest
+    total = format_duration(sum(lengths_s))
+    return f"{total} in {len(periods)} periods, longest {longest}"
 
 
-def describe_action(action: Action, names: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Return labelled lines on an action: its gain, reason, cost, changes that its title omits, and warnings."""
-    gain = ""
-    if action.gain_share is not None:
-        ranks = f"the loss in finding{'s' * (len(action.findings) > 1)} {_format_ranks(action.findings)}"
-        time = f"{format_duration(action.gain_s_per_day)}/day, " if action.gain_s_per_day else ""
-        gain = f"About {time}{format_share(action.gain_share)} of {ranks if action.findings else 'this slowdown'}."
-    restarts = join_names([names[name] for name in action.restarts], _MAX_CHANGES)
-    restarts = (
-        f"Restarts {restarts}."
-        if restarts
-        else "Applies from the next run." * bool(action.findings and action.changes)
-    )
-    changes = [f"{names.get(each.target, each.target)}: {each.summary}" for each in action.changes]
-    is_in_title = len(changes) == 1 and bool(action.changes[0].command)
-    lines = [
-        ("Gain", gain),
-        ("Why", action.reason),
-        ("Cost", f"{action.cost} {restarts}".strip()),
-        ("Changes", "" if is_in_title else join_names(changes, _MAX_CHANGES, "; ")),
-        *(("Note", note) for note in action.notes),
-    ]
-    return [(label, text) for label, text in lines if text]
+def describe_breakdown(breakdown: Breakdown, names: Names) -> str:
+    """Say how slow a service was."""
+    mean = format_duration(breakdown.mean_latency_s)
+    usual = format_duration(breakdown.usual_latency_s)
+    change = format_change(breakdown.mean_latency_s / breakdown.usual_latency_s - 1)
+    latency = f"{names[breakdown.workload]} took {mean} per request"
+    if breakdown.since is None:
+        return f"{latency}, against {usual} in the fastest quarter of the time ({change})."
+    start = format_minute(breakdown.since.astimezone(UTC))
+    return f"{latency} from {start} UTC on, against {usual} before ({change})."
 
 
-def list_usage(findings: Findings, names: Mapping[str, str]) -> list[tuple[str, ...]]:
-    """Return the rows for `USAGE_HEADERS`, starting with the workloads that exceed their requests most."""
-    return [
-        (
-            *(
-                names[usage.workload],
-                f"{usage.pods:,}",
-                format_cores(usage.mean_cores),
-                format_cores(usage.busy_cores),
-            ),
-            "unknown"
-            if usage.request_cores is None
-            else format_cores(usage.request_cores)
-            if usage.request_cores
-            else "none",
-            format_cores(usage.limit_cores) if usage.limit_cores else "-",
-        )
-        for usage in sorted(findings.cpu_usage, key=lambda usage: (usage.request_cores or 0.0) - usage.busy_cores)
-    ]
+def describe_suspect(suspect: Suspect, names: Names) -> str:
+    """Say what points to a neighbour that was busier while a service was slow."""
+    text = f"{names[suspect.workload]} was busier on {suspect.node}"
+    if suspect.lost_s:
+        text += f", which explains {format_duration(suspect.lost_s)}"
+    if (suspect.probability or 0.0) >= MIN_PROBABILITY:
+        return f"{text}. It is a noisy neighbour of this service."
+    return f"{text}. One coincidence is not proof."
 
 
 def describe_comparison(comparison: Comparison) -> str:
     """Count the verdicts on an earlier scan's findings, and the new findings."""
-    verdicts = [outcome.verdict for outcome in comparison.outcomes]
-    counts = [f"{verdicts.count(code):,} {text}" for code, text in _VERDICTS.items() if code in verdicts]
-    new = f"new: {_format_ranks(comparison.new_findings)}" if comparison.new_findings else "none new"
-    return f"Findings since {format_minute(comparison.since.astimezone(UTC))} UTC: {', '.join([*counts, new])}"
-
-
-def list_outcomes(comparison: Comparison, names: Mapping[str, str]) -> list[tuple[str, str, str]]:
-    """Return the rows for `OUTCOME_HEADERS`, in the order of the earlier scan."""
-    rows = []
-    for each in comparison.outcomes:
-        cause = f"next to {names[each.aggressor]}" if each.aggressor else f"({CAUSES.get(each.cause, each.cause)})"
-        interval = f"90 % interval {format_change(each.low)} to {format_change(each.high)}"
-        change = "" if each.change is None else f"Latency {format_change(each.change)} ({interval}). "
-        rows.append((_VERDICTS[each.verdict], f"{names[each.victim] or each.node} {cause}", change + each.reason))
-    return rows
+    counts = Counter[str](outcome.verdict for outcome in comparison.outcomes)
+    parts = [f"{counts[code]:,} {text}" for code, text in OUTCOMES.items() if code in counts]
+    new = len(comparison.new_findings) or "none"
+    parts.append(f"{new} new")
+    start = format_minute(comparison.since.astimezone(UTC))
+    return f"Findings since {start} UTC: {', '.join(parts)}"
 
 
 def format_cost(finding: Finding) -> str:
-    """Format the latency that a finding costs per day."""
-    cost = finding.latency_cost_s_per_day
-    return (
-        "-"
-        if cost is None or (isinstance(finding, NoisyNeighbour) and finding.signal != "latency")
-        else f"{format_duration(max(cost, 0.0))}/day"
-    )
+    """Format the latency that a finding costs per day, or name the weaker signal that stands in for latency."""
+    if isinstance(finding, NoisyNeighbour | SharedCause) and finding.signal == "cpu_pressure":
+        return "CPU pressure"
+    if finding.latency_cost_s_per_day is None:
+        return "-"
+    return format_daily(max(finding.latency_cost_s_per_day, 0.0))
 
 
 def format_share(share: float | None) -> str:
     """Format a share of requests in whole percent."""
-    return "-" if share is None else "<1 %" if 0 < share < 0.005 else f"{100 * share:.0f} %"
+    if share is None:
+        return "-"
+    if 0 < share < 0.005:
+        return "<1 %"
+    return f"{100 * share:.0f} %"
 
 
-def format_interval(finding: Finding) -> str:
+def format_interval(finding: NoisyNeighbour) -> str:
     """Format the 90 % interval of a slowdown: "60 to 95 %"."""
     if finding.low is None or finding.high is None:
         return "-"
-    return f"{round(100 * finding.low):,} to {round(100 * finding.high):,} %"
+    low = round(100 * finding.low)
+    high = round(100 * finding.high)
+    return f"{low:,} to {high:,} %"
 
 
 def format_period(since: datetime, until: datetime) -> str:
@@ -221,36 +193,37 @@ def describe_result(findings: Findings) -> str:
     return f"No victim of a noisy neighbour was found {assessed}{caveat}."
 
 
-def describe_coverage(findings: Findings) -> str:
-    """Say which share of the services and requests was assessed, and how to raise it. Empty if that is not known."""
-    if (coverage := findings.coverage) is None or not coverage.services:
-        return ""
-    services = f"{coverage.assessed_services:,} of {count_noun(coverage.services, 'service')}"
-    share = coverage.request_share
-    requests = "" if share is None else f", with {format_share(share)} of the measured requests"
-    return f"Latency was assessed for {services}{requests}. {coverage.next_step}".strip()
+def describe_scope(findings: Findings) -> str:
+    """Say how many workloads were assessed, and in which period."""
+    workloads = count_noun(findings.workloads, "workload")
+    text = f"Assessed {findings.assessed:,} of {workloads}"
+    if findings.since and findings.until:
+        text += f", {format_period(findings.since, findings.until)}"
+    return f"{text}."
 
 
-def group_latency_metrics(findings: Findings) -> list[tuple[str, list[str]]]:
-    """Return each latency metric with the workloads for which it was used, the most frequent first."""
-    groups = defaultdict(list)
-    for workload, metric in findings.latency_metrics.items():
-        groups[metric].append(workload)
-    return sorted(groups.items(), key=lambda group: -len(group[1]))
+def describe_coverage(coverage: Coverage) -> str:
+    """Say which share of the services and requests was assessed, and how to raise it."""
+    services = count_noun(coverage.services, "service")
+    text = f"Latency was assessed for {coverage.assessed_services:,} of {services}"
+    if coverage.request_share is not None:
+        text += f", with {format_share(coverage.request_share)} of the measured requests"
+    return f"{text}. {coverage.next_step}".strip()
 
 
-def group_not_assessed(findings: Findings) -> list[tuple[str, list[str]]]:
-    """Return each explanation of why workloads were not assessed with their names, those of services first."""
-    groups = defaultdict(list)
-    for entry in findings.not_assessed:
-        groups[entry.explanation].append(entry.workload)
-    return sorted(groups.items(), key=lambda group: (is_batch(group[1][0]), -len(group[1])))
-
-
-def join_names(names: list[str], limit: int, separator: str = ", ") -> str:
+def join_names(names: Sequence[str], limit: int, separator: str = ", ") -> str:
     """Join at most `limit` names, and count the rest."""
-    rest = f" and {len(names) - limit:,} more" if len(names) > limit else ""
-    return separator.join(names[:limit]) + rest
+    text = separator.join(names[:limit])
+    omitted = len(names) - limit
+    if omitted > 0:
+        text += f" and {omitted:,} more"
+    return text
+
+
+def join_workloads(workloads: Sequence[str], names: Names, limit: int) -> str:
+    """Apply `join_names` to the short names of workloads."""
+    short_names = [names.get(workload, workload) for workload in workloads]
+    return join_names(short_names, limit)
 
 
 def capitalize(text: str) -> str:
@@ -258,13 +231,17 @@ def capitalize(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
-def _format_ranks(ranks: Sequence[int]) -> str:
-    """Format ascending ranks with ranges: "1-3, 5"."""
-    starts = [rank for rank in ranks if rank - 1 not in ranks]
-    ends = [rank for rank in ranks if rank + 1 not in ranks]
-    return ", ".join(
-        str(start) if start == end else f"{start}-{end}" for start, end in zip(starts, ends, strict=True)
-    )
+def format_ranks(ranks: Sequence[int]) -> str:
+    """Format ranks with ranges: "1-3, 5"."""
+    ranges = []
+    for first in sorted(ranks):
+        if first - 1 in ranks:
+            continue
+        last = first
+        while last + 1 in ranks:
+            last += 1
+        ranges.append(str(first) if first == last else f"{first}-{last}")
+    return ", ".join(ranges)
 
 
 def _two_digits(value: float) -> str:

@@ -29,8 +29,8 @@ def test_report_shows_ranking_and_plots_in_every_medium(chromium: Browser, tmp_p
     url = write_report(tmp_path)
     with open_tab(chromium, url, color_scheme="light") as tab:
         page = tab.page
-        first = ["1", "shop/web", "batch/encode", "+30 %", "24 to 38 %", "-", "2.1 h/day"]
-        assert tab.texts("tbody tr")[0] == first
+        first = ["1", "shop/web", "batch/encode", "+30 %", "24 to 38 %", "20 → 26 ms", "2.1 h/day"]
+        assert tab.texts(".ranking tbody tr")[0] == first
         expect(page.locator(".plan .title").first).to_have_text("Keep shop/web off the nodes of batch/encode.")
         # The sample's latency is 26 ms in a burst and at most 21 ms elsewhere, on an axis that ends at 30 ms.
         chart = page.locator("#finding-1 .chart").last

@@ -92,7 +92,7 @@ def test_page_opens_with_the_most_costly_findings_and_their_plots(demo: Demo, ta
     stored = rows(demo, "SELECT victim, aggressor, slowdown FROM pairs JOIN models USING (cluster, model)"
                         " WHERE active AND status = 'observed' AND probability >= 0.9")  # fmt: skip
     slowdowns = {(victim, aggressor): f"+{round(100 * slowdown)} %" for victim, aggressor, slowdown in stored}
-    shown = tab.texts("#findings .scroll:first-of-type tbody tr")[:5]
+    shown = tab.texts("#findings .ranking tbody tr")[:5]
     assert [row[0] for row in shown] == list("12345")
     assert [row[3] for row in shown] == [slowdowns[row[1], row[2]] for row in shown]
     expect(page.locator("#findings .finding .plot")).to_have_count(5)

@@ -1,6 +1,7 @@
 """A scan of the recorded services agrees with the slowdowns that were measured directly."""
 
 import gzip
+import sys
 from datetime import timedelta
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 
 from jobs.demo import service_scan
 from jobs.demo.service_scan import ServiceRecording
+from jobs.report.terminal import render_summary
 from jobs.scan import notebook
 from jobs.scan.analysis import ScanResult
 from tests.support.prometheus import needs_prometheus, start_prometheus
@@ -48,6 +50,16 @@ def test_plan_starts_with_one_change_to_the_worst_aggressor(result: ScanResult) 
 
     assert action.kind != "lower_request"
     assert [change.target for change in action.changes] == ["batch/deployment/archiver"]
+
+
+@pytest.mark.parametrize("columns", ["80", "100"])
+def test_summary_fits_50_lines(result: ScanResult, columns: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", columns)
+    text = render_summary(result.findings)
+
+    assert len(text.splitlines()) < 50
+    assert all(finding.aggressor.rpartition("/")[2] in text for finding in result.findings.findings)
 
 
 @needs_prometheus

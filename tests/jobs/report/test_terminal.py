@@ -1,37 +1,66 @@
 """The terminal summary is complete, fits 100 columns and stays short."""
 
+import sys
+
+import pytest
+from msgspec.structs import replace
+from rich.text import Text
+
+from featurestore.finding_records import Action, Change
 from featurestore.findings.ranking import read_findings
-from featurestore.findings.records import Findings, Neighbours
-from jobs.report.terminal import render_summary
-from rules.remedies.plan import add_plan
-from tests.support.sample_findings import UNTIL, assessment, build_snapshot, pair
-from tests.support.snapshots import snapshot
+from featurestore.findings.records import Findings, Neighbours, NoisyNeighbour, OwnLoad
+from jobs.report.terminal import render_details, render_summary
+from tests.support.sample_findings import build_snapshot
 
 
 def test_row_shows_slowdown_interval_latency_and_cost() -> None:
-    lines = [" ".join(line.split()) for line in render_summary(read_findings(build_snapshot(), "c1")).splitlines()]
+    lines = [" ".join(line.split()) for line in render_details(read_findings(build_snapshot(), "c1")).splitlines()]
     assert "1 shop/web batch/encode +30 % 24 to 38 % 20 → 26 ms 2.1 h/day" in lines
     assert "3 shop/cache ops/logs +90 % 72 to 112 % - CPU pressure" in lines
 
 
-def test_large_cluster_with_long_names_stays_short_and_narrow() -> None:
-    names = [f"a-namespace-with-a-long-name/deployment/a-service-with-a-long-name-{number}" for number in range(300)]
+def test_summary_adds_up_the_time_that_an_aggressor_costs() -> None:
+    costs = [("a", "hog", 50.0), ("a", "batch", 40.0), ("b", "batch", 30.0)]
     pairs = [
-        pair(victim, other, 0.5, row % 100 / 99) for row, victim in enumerate(names[:150]) for other in names[-20:]
+        NoisyNeighbour(rank=rank, victim=victim, aggressor=aggressor, slowdown=0.2, latency_cost_s_per_day=cost)
+        for rank, (victim, aggressor, cost) in enumerate(costs, 1)
     ]
-    assessments = [
-        assessment(name, "no_latency_signal" if row >= 150 else "", own_load_slowdown=0.2)
-        for row, name in enumerate(names)
+    text = " ".join(render_summary(Findings(findings=pairs)).split())
+    assert "batch a +20 %, b +20 % 70 s/day hog a +20 % 50 s/day" in text
+
+
+@pytest.mark.parametrize("columns", [80, 100])
+def test_summary_of_1000_workloads_fits_50_lines_with_whole_actions(
+    columns: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", str(columns))
+    names = [f"a-long-namespace/deployment/a-service-with-a-long-name-{number}" for number in range(1000)]
+    commands = [f"kubectl patch {name} {'--flag value ' * 9}--last" for name in names[:14]]
+    changes = [Change("target", "summary", command) for command in commands]
+    first = Action(rank=1, kind="separate", title="Do it. " * 20, reason="", victims=[], changes=changes[:2])
+    findings = Findings(
+        workloads=1000,
+        findings=[
+            NoisyNeighbour(rank=rank, victim=name, aggressor=names[rank % 40], slowdown=0.5)
+            for rank, name in enumerate(names[:200], 1)
+        ],
+        other_causes=[OwnLoad(victim=name, slowdown=0.2) for name in names[:30]],
+        neighbours=[Neighbours(names[0], "suspected", "likely", "", names)],
+        plan=[first, *(replace(first, rank=rank, changes=changes[2:]) for rank in range(2, 11))],
+        notes=["Something is missing. " * 12] * 6,
+    )
+    lines = Text.from_ansi(render_summary(findings)).plain.splitlines()
+    assert len(lines) <= 47
+    assert [line for line in lines if "kubectl" in line or len(line) > columns] == [
+        f"   $ {command}" for command in commands[:2]
     ]
-    model = snapshot(UNTIL, {"pairs": pairs, "window_pairs": pairs, "workload_assessments": assessments})
-    text = render_summary(add_plan(read_findings(model, "c1")))
-    assert max(map(len, text.splitlines())) <= 100
-    assert len(text.splitlines()) <= 110
-    assert "and 190 more" in text
+    assert sum("12 changes" in line for line in lines) == 2
+    assert "7 more actions, 1,000 suspected pairs" in " ".join(map(str.strip, lines))
 
 
 def test_names_cannot_control_the_terminal() -> None:
-    text = render_summary(add_plan(read_findings(build_snapshot(web="\x1b[2J[bold]x\n"), "c1")))
+    text = render_details(read_findings(build_snapshot(web="\x1b[2J[bold]x\n"), "c1"))
     assert "\x1b" not in text
     assert "\\x1b[2J[bold]x\\n" in text
 

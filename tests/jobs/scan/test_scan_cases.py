@@ -24,7 +24,7 @@ import pytest
 
 from featurestore.findings.records import Findings
 from jobs.report.html import render_report
-from jobs.report.terminal import render_summary
+from jobs.report.terminal import render_details
 from jobs.scan import history as scan_history
 from jobs.scan.analysis import ScanResult, run_scan
 from jobs.scan.connection import ClusterView
@@ -252,7 +252,7 @@ def test_basic_authentication(prometheus: str, scan: Scan, tmp_path: Path) -> No
         result = scan("plain", url=f"{url}/api/prom", **login)
     _assert_one_finding(result.findings)
     assert result.findings.latency_metrics == {CART: HTTP, WEB: HTTP}
-    outputs = [render_summary(result.findings), render_report(result.findings, result.plots, result.source)]
+    outputs = [render_details(result.findings), render_report(result.findings, result.plots, result.source)]
     assert all(HTTP in output and "stand-in" not in output for output in outputs)
     assert not any(b"stand-in" in path.read_bytes() for path in (tmp_path / "cache").glob("*/*"))
 

@@ -1,0 +1,96 @@
+"""The blocks that an outline consists of. They hold plain text, which each renderer escapes."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from featurestore.findings.records import NoisyNeighbour
+
+
+@dataclass(frozen=True)
+class Paragraph:
+    """Running text. It is quiet if it only helps to read the rest."""
+
+    text: str
+    is_quiet: bool = False
+
+
+@dataclass(frozen=True)
+class Item:
+    """An entry of a list, with an optional label."""
+
+    label: str
+    text: str
+
+
+@dataclass(frozen=True)
+class Command:
+    """A shell command. It is never wrapped, so that it can be copied."""
+
+    text: str
+
+
+@dataclass(frozen=True)
+class Patch:
+    """The lines of a YAML document."""
+
+    lines: Sequence[str]
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table of text.
+
+    Attributes:
+        label: What it shows, for a screen reader.
+        headers: The columns. Those that start with "#" are numeric.
+        rows: The rows to show.
+        total: The number of rows, including those that were left out.
+        is_collapsed: Whether a page shows only the label until the reader opens it.
+    """
+
+    label: str
+    headers: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    total: int
+    is_collapsed: bool = False
+
+    @property
+    def omission(self) -> str:
+        """A sentence on the rows that were left out, or ""."""
+        omitted = self.total - len(self.rows)
+        return f"... and {omitted:,} more; use --limit or -o json to see them." if omitted else ""
+
+
+@dataclass(frozen=True)
+class Ranking(Table):
+    """The table of noisy neighbours. It has the finding of each row, so that a page can add plots."""
+
+    findings: Sequence[NoisyNeighbour] = ()
+
+
+@dataclass(frozen=True)
+class Step:
+    """An action of the plan."""
+
+    rank: int
+    title: str
+    blocks: Sequence["Block"]
+
+
+Block = Paragraph | Item | Command | Patch | Table | Step
+
+
+@dataclass(frozen=True)
+class Section:
+    """Blocks under a heading, which may be empty."""
+
+    title: str
+    blocks: Sequence[Block]
+
+
+@dataclass(frozen=True)
+class Outline:
+    """A report: its result in one sentence, and its sections."""
+
+    headline: str
+    sections: Sequence[Section]
