@@ -8,12 +8,15 @@ from dashboards.panels import Query, heat_map_panel, merge_replicas, stat_panel,
 _CLUSTER = 'cluster=~"$cluster"'
 _VICTIMS = f'{_CLUSTER}, victim=~"($namespace)(/.*)?", victim=~"$function"'
 _OBSERVED, _PREDICTED = ', status="observed"', ', status="predicted"'
+_FOUND = ', verdict="found"'
 _DRIFT = merge_replicas(f'abs(colocation_function_drift{{{_CLUSTER}, function=~"$function"}})', "cluster", "function")
 _PAIR = "{{victim}} slowed by {{aggressor}}"
 
 
-def _pair_gauge(name: str) -> str:
-    return merge_replicas(f"colocation_pair_{name}{{{_VICTIMS}}}", "cluster", "victim", "aggressor", "status")
+def _pair_gauge(name: str, matchers: str = "") -> str:
+    return merge_replicas(
+        f"colocation_pair_{name}{{{_VICTIMS}{matchers}}}", "cluster", "victim", "aggressor", "status", "verdict"
+    )
 
 
 def _pairs(matchers: str = "") -> str:
@@ -47,11 +50,8 @@ def interference() -> Dashboard:
         ),
         stat_panel(
             "Interfering pairs",
-            "Exported pairs with a slowdown of at least 5 % and a probability of at least 0.9.",
-            Query(
-                f"count({_pair_gauge('slowdown_ratio')} >= 0.05"
-                f" and {_pair_gauge('interference_probability_ratio')} >= 0.9) or vector(0)"
-            ),
+            "Exported pairs whose verdict is found.",
+            Query(f"count({_pair_gauge('slowdown_ratio', _FOUND)}) or vector(0)"),
         ),
         stat_panel(
             "Largest drift",

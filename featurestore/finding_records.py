@@ -6,6 +6,8 @@ from typing import Any
 
 import msgspec
 
+from featurestore.verdicts import Verdict
+
 
 class Cause(StrEnum):
     """Why a workload is slow. `featurestore.findings.records` has a record for each cause."""
@@ -29,6 +31,7 @@ class Suspect(msgspec.Struct, frozen=True):
         usage_rise: That rise, as a multiple of one busy pod's usage.
         lost_s: The request seconds that its estimated slowdown explains, or 0 if it has only coincided.
         probability: Probability that it slows the service down, from all of the data. None if that is unknown.
+        verdict: The verdict on the pair, from all of the data.
     """
 
     workload: str
@@ -36,6 +39,7 @@ class Suspect(msgspec.Struct, frozen=True):
     usage_rise: float
     lost_s: float
     probability: float | None
+    verdict: Verdict
 
 
 class Breakdown(msgspec.Struct, frozen=True, kw_only=True):

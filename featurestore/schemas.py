@@ -17,10 +17,6 @@ _STRING = pa.string()
 _NUMBER = pa.float64()
 _FLAG = pa.bool_()
 
-PAIR_STATUSES = OBSERVED, PREDICTED, UNKNOWN, SHARED_CAUSE, RELATED = (
-    "observed", "predicted", "unknown", "shared_cause", "related"
-)  # fmt: skip
-
 #: Ways to find the node of an activation. `featurestore.functions.attribution.matching` defines each method.
 ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given", "logged")
 EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN, LOGGED = range(7)
@@ -62,7 +58,6 @@ WINDOW_PAIRS = make_schema(
     baseline_latency_s=_NUMBER,  # the mean latency of the exposed replicas without any neighbour's effect
     slow_request_increase=_NUMBER,  # like the slowdown, for the share of slow requests; null if they are not counted
     at_least=_FLAG,  # the aggressor's bursts are too short for the windows, so the slowdown in a burst is larger
-    note=_STRING,  # why the pair is unknown or related: a key of `WINDOW_EXPLANATIONS`, or ''
 )
 
 #: The window estimator's result for each pair. `activations` is the number of windows that the pair shared.
@@ -71,13 +66,15 @@ WINDOW_ESTIMATES = pa.unify_schemas(
         WINDOW_PAIRS,
         make_schema(
             status=_STRING,
+            verdict=_STRING,
+            reason=_STRING,
             **dict.fromkeys(("slowdown", "low", "high", "probability", "effective_overlaps"), _NUMBER),
             activations=pa.int64(),
         ),
     ]
 )
 
-#: The window estimator's verdict on each workload. The three slowdowns are no neighbour's fault, and are null unless
+#: The window estimator's result for each workload. The three slowdowns are no neighbour's fault, and are null unless
 #: the evidence is clear.
 WORKLOAD_ASSESSMENTS = make_schema(
     workload=_STRING,
@@ -111,18 +108,11 @@ WORKLOAD_PROFILES = make_schema(
     **dict.fromkeys(("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s"), _NUMBER),
 )
 
-#: Explanations of the codes in the `note` of `WINDOW_PAIRS` and the `reason` of `WORKLOAD_ASSESSMENTS`.
+#: Explanations of the codes in the `reason` of `WORKLOAD_ASSESSMENTS`.
 WINDOW_EXPLANATIONS: Mapping[str, str] = {
     "no_latency_signal": "it reports neither request latency nor CPU pressure",
     "too_little_history": "it has too little history",
     "no_neighbours": "it never shared a node with another workload",
-    "steady_usage": "the neighbour's usage hardly changes, and replicas with and without it do not differ clearly",
-    "usage_too_small": "its usage follows the victim's latency, but as measured it is too small to be the cause",
-    "levels_disagree": "the victim is slower next to it, but does not react when its usage changes",
-    "low_usage": "the neighbour uses hardly any CPU, network or disk",
-    "too_little_evidence": "the two shared a node too briefly, or the neighbour's usage changed too little",
-    "too_many_neighbours": "the workload had so many neighbours that only the busiest ones were estimated",
-    "calls": "one of the two calls the other, so their latency and usage are linked wherever they run",
 }
 
 #: The tables that are saved with a model to explain its pairs. Columns are in the store's order.

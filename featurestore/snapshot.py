@@ -122,6 +122,8 @@ TABLES: Mapping[str, pa.Schema] = {
         period_end=TIME,
         slowdown_p95=pa.float64(),  # Slowdown of the 95th percentile. Null if it was not estimated.
         signal=_TEXT,  # For estimates from windows, latency or cpu_pressure. Null for those from activations.
+        verdict=_TEXT,  # See `featurestore.verdicts` for this column, the reason and the status.
+        reason=_TEXT,
     ),
     "window_pairs": make_schema(  # The columns of `featurestore.schemas.WINDOW_PAIRS` that findings need.
         cluster=_TEXT,
@@ -135,7 +137,6 @@ TABLES: Mapping[str, pa.Schema] = {
         slow_request_increase=pa.float64(),
         at_least=pa.bool_(),
         last_met=TIME,
-        note=_TEXT,
     ),
     "workload_assessments": make_schema(  # Likewise for `featurestore.schemas.WORKLOAD_ASSESSMENTS`.
         cluster=_TEXT,

@@ -1,7 +1,7 @@
 """Measure accuracy under the conditions of real OpenWhisk clusters: ``python -m benchmarks real_functions``.
 
 Each history goes through ``colocate import``, ``colocate learn`` and ``colocate interference -o csv``. A pair is
-flagged at probability 0.9, and a flag is false if the true slowdown is below 5 %. Recall, bias and coverage refer to
+flagged if it is found, and a flag is false if the true slowdown is below 5 %. Recall, bias and coverage refer to
 the pairs with a true slowdown of at least 10 % and 30 effective overlaps.
 
 The baseline column is the result that was reported before the model handled these conditions. It was measured with
@@ -23,6 +23,7 @@ from pyarrow import csv
 from benchmarks.interference.metrics import Bools, Floats
 from benchmarks.reporting import Figure
 from benchmarks.simulation.openwhisk import Conditions, History, simulate
+from featurestore.verdicts import Verdict
 from jobs.cli.main import main
 
 #: Tuning used the seeds 1 to 9.
@@ -61,6 +62,7 @@ class Outcome:
     """A history, and the reported values of its pairs in the shape of `History.slowdown`, NaN where unknown."""
 
     history: History
+    flagged: Bools
     probability: Floats
     slowdown: Floats
     low: Floats
@@ -70,16 +72,13 @@ class Outcome:
     def from_pairs(cls, history: History, pairs: pa.Table) -> "Outcome":
         """Arrange the rows of a pair table as matrices."""
         values = np.full((4, *history.slowdown.shape), np.nan)
+        flagged = np.zeros(history.slowdown.shape, bool)
         for row in pairs.to_pylist():
             if (victim := history.names.index(row["victim"])) < len(history.slowdown):
                 cells = [row[name] for name in ("probability", "slowdown", "low", "high")]
                 values[:, victim, history.names.index(row["aggressor"])] = np.array(cells, float)
-        return cls(history, *values)
-
-    @property
-    def flagged(self) -> Bools:
-        """The pairs that are reported with confidence."""
-        return self.probability >= 0.9
+                flagged[victim, history.names.index(row["aggressor"])] = row["verdict"] == Verdict.FOUND
+        return cls(history, flagged, *values)
 
     @property
     def findable(self) -> Bools:
@@ -118,8 +117,8 @@ def _flags(outcome: Outcome) -> float:
     return float(outcome.flagged.sum())
 
 
-def _unseen_confidence(outcome: Outcome) -> float:
-    return float(np.nanmax(outcome.probability[outcome.history.overlaps == 0]))
+def _unseen_flags(outcome: Outcome) -> float:
+    return float(np.sum(outcome.flagged[outcome.history.overlaps == 0]))
 
 
 def _unseen_error_ratio(outcome: Outcome) -> float:
@@ -144,7 +143,7 @@ METRICS: Mapping[str, Callable[[Outcome], float]] = {
     "relative bias at 30 times": _largest_bias,
     "pairs flagged": _flags,
     "error relative to row plus column": _unseen_error_ratio,
-    "highest probability": _unseen_confidence,
+    "unseen pairs flagged": _unseen_flags,
 }
 
 
@@ -203,7 +202,7 @@ ROWS = (
     Row("no interference", "pairs flagged", 2.5, at_most=1.0),
     Row("large slowdowns", "relative bias at 30 times", -0.40, -0.15, 0.15),
     Row("never met", "error relative to row plus column", 1.63, at_most=1.0),
-    Row("never met", "highest probability", at_most=0.899),
+    Row("never met", "unseen pairs flagged", at_most=0.0),
     *(Row(name, metric) for name in ("all together", "all together, no logs") for metric in ("precision", "recall")),
 )
 

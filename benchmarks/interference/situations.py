@@ -1,7 +1,4 @@
-"""How often the window model is right in the situations of `benchmarks.simulation.situations`.
-
-A pair is *found* at a probability of 0.9, *suspected* at 0.5, and *cleared* at 0.1.
-"""
+"""How often the window model is right in the situations of `benchmarks.simulation.situations`."""
 
 from datetime import UTC, datetime
 
@@ -13,6 +10,7 @@ from benchmarks.reporting import Figure
 from benchmarks.simulation.situations import SITUATIONS, START_S, WINDOW_S, Situation, simulate_situation
 from featurestore.services.analysis import analyze_windows
 from featurestore.services.breakdown import Question
+from featurestore.verdicts import Verdict
 
 _FIRST_SEED = 101
 
@@ -46,20 +44,20 @@ def run(scale: float = 1.0) -> list[Figure]:
 
 def _count(truth: Situation) -> dict[str, float]:
     analysis = analyze_windows(truth.windows)
-    probability = analysis.pairs.to_pandas().set_index(["victim", "aggressor"])["probability"]
+    verdict = analysis.pairs.to_pandas().set_index(["victim", "aggressor"])["verdict"]
     is_true, is_target = (
-        probability.index.isin(list(pairs)) if pairs else False for pairs in (truth.slowdowns, truth.targets)
+        verdict.index.isin(list(pairs)) if pairs else False for pairs in (truth.slowdowns, truth.targets)
     )
     causes = analysis.node_causes.to_pandas().query("cause != 'slow_replica'")
     causes = causes[~causes["node"].isin(truth.borderline_nodes)]
     return {
         "true": len(truth.slowdowns),
         "targets": len(truth.targets),
-        "found": (is_target & (probability >= 0.9)).sum(),
-        "named": (is_target & (probability >= 0.5)).sum(),
-        "cleared": (is_true & (probability <= 0.1)).sum(),
-        "false": (~is_true & (probability >= 0.9)).sum(),
-        "false_suspects": (~is_true & probability.between(0.5, 0.9, "left")).sum(),
+        "found": (is_target & (verdict == Verdict.FOUND)).sum(),
+        "named": (is_target & verdict.isin([Verdict.FOUND, Verdict.SUSPECTED])).sum(),
+        "cleared": (is_true & (verdict == Verdict.CLEARED)).sum(),
+        "false": (~is_true & (verdict == Verdict.FOUND)).sum(),
+        "false_suspects": (~is_true & (verdict == Verdict.SUSPECTED)).sum(),
         "nodes": len(truth.nodes),
         "reported_nodes": len(causes),
         "right_nodes": causes["node"].map(truth.nodes).eq(causes["cause"]).sum(),

@@ -1,6 +1,6 @@
 """What cutting a history into slices costs in accuracy: ``python -m benchmarks slices``.
 
-The same simulated history is trained as one slice (the baseline) and as about five. Recall at probability 0.9 and the
+The same simulated history is trained as one slice (the baseline) and as about five. Recall of found pairs and the
 coverage of the 90 % intervals refer to the pairs with a true slowdown of at least 10 % and 30 effective overlaps.
 """
 
@@ -23,6 +23,7 @@ from featurestore.arrow_conversion import to_codes, to_floats
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
+from featurestore.verdicts import Verdict
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history.learn import run_training
 from pipeline.records import Batch
@@ -115,7 +116,7 @@ def _measure(rows: pa.Table, names: Sequence[str], slowdown: Floats) -> list[lis
 
 def _score(pairs: pa.Table, names: pa.Array, slowdown: Floats) -> list[float]:
     truth = slowdown[to_codes(pairs["victim"], names), to_codes(pairs["aggressor"], names)]
-    flagged = to_floats(pairs["probability"]) >= 0.9
+    flagged = np.array(pairs["verdict"].to_pylist()) == Verdict.FOUND
     findable = (truth >= 0.1) & (to_floats(pairs["effective_overlaps"]) >= 30)
     covered = (to_floats(pairs["low"]) <= truth) & (truth <= to_floats(pairs["high"]))
     shares = ((truth >= 0.05)[flagged], flagged[findable], covered[findable])

@@ -10,6 +10,7 @@ from scipy import special
 from featurestore.services.exposure import Activity
 from featurestore.services.panel import Panel, build_panel
 from featurestore.services.prior import MIN_EFFECT
+from featurestore.verdict_rules import PairChecks, decide
 
 BASELINES = ("correlation", "top CPU user", "with and without")
 _COLUMNS = ["method", "victim", "aggressor", "slowdown", "low", "high", "probability"]
@@ -25,7 +26,9 @@ def estimate_baselines(windows: pa.Table) -> pd.DataFrame:
     - *with and without* compares the mean log latency next to the neighbour with that in the other windows.
     """
     panel = build_panel(windows)
-    return pd.DataFrame(list(_estimate(panel)) if panel else [], columns=_COLUMNS)
+    pairs = pd.DataFrame(list(_estimate(panel)) if panel else [], columns=_COLUMNS)
+    reasons = decide(PairChecks(probability=pairs["probability"].to_numpy(np.float64)))
+    return pairs.assign(verdict=[reason.verdict for reason in reasons])
 
 
 def _estimate(panel: Panel) -> Iterator[tuple[str, str, str, float, float, float, float]]:

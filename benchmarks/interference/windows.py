@@ -5,7 +5,7 @@
 ``truth.csv``. The latter has the columns `victim`, `aggressor` and `slowdown`, and optionally `shared_minutes`. Pairs
 that it does not list are harmless.
 
-A pair is *reported* at a probability of 0.9, and a report is right if the true slowdown is at least 5 %. A pair has
+A pair is *reported* if its verdict is found, and a report is right if the true slowdown is at least 5 %. A pair has
 *to be found* if its slowdown is at least 10 % and it shared a node for an hour, or for half of a shorter history.
 """
 
@@ -26,6 +26,7 @@ import pyarrow as pa
 from benchmarks.interference.window_baselines import BASELINES, estimate_baselines
 from benchmarks.reporting import Figure, format_table
 from benchmarks.simulation.services import Scenario, simulate_services
+from featurestore.verdicts import Verdict
 
 MODEL = "window model"
 _FALSE_ALARMS = "False alarms per cluster without interference"
@@ -85,7 +86,7 @@ def _run_commands(windows: Path) -> pd.DataFrame:
         for arguments in (["import", "windows", str(windows)], ["learn"], ["interference", "-o", "csv"]):
             command = [sys.executable, "-m", "jobs.cli", *arguments, "--cluster", "benchmark"]
             output = subprocess.check_output(command, cwd=directory, env=environment, text=True)
-    columns = ["victim", "aggressor", "slowdown", "low", "high", "probability"]
+    columns = ["victim", "aggressor", "slowdown", "low", "high", "verdict"]
     return pd.read_csv(io.StringIO(output), usecols=columns).assign(method=MODEL)
 
 
@@ -106,7 +107,7 @@ def build_figures(clusters: Sequence[pd.DataFrame]) -> list[Figure]:
 
 def score_pairs(pairs: pd.DataFrame) -> dict[str, float]:
     """Compute the figures in `GOALS` from one method's pairs. A figure without any cases is NaN."""
-    pairs = pairs.assign(reported=pairs["probability"] >= 0.9, real=pairs["true"] >= 0.05)
+    pairs = pairs.assign(reported=pairs["verdict"] == Verdict.FOUND, real=pairs["true"] >= 0.05)
     has_interference = pairs.groupby("cluster")["real"].transform("any")
     false_alarms = pairs[~has_interference].groupby("cluster")["reported"].sum().mean()
     pairs = pairs[has_interference]

@@ -38,6 +38,7 @@ from benchmarks.serving.scenario import CLUSTER, build_table, function_name, wri
 from featurestore.array_types import Floats, Ints
 from featurestore.registry.snapshot_file import write_snapshot
 from featurestore.snapshot import Snapshot, empty_snapshot
+from featurestore.verdicts import Verdict
 from jobs.server.certificates.issue import issue_ca, issue_server_certificate
 from rules.view.policy_settings import Policy
 
@@ -172,6 +173,7 @@ def build_model(scenario: Scenario) -> Snapshot:
         "pairs": build_table(
             "pairs", count, cluster=[CLUSTER] * count, victim=victims, aggressor=aggressors, node_type=[""] * count,
             status=["observed"] * count, slowdown=estimate, low=0.92 * estimate, high=1.08 * estimate,
+            verdict=np.where(estimate > 0.05, Verdict.FOUND, Verdict.CLEARED).tolist(),
             probability=np.where(estimate > 0.05, 0.99, 0.01), effective_overlaps=[500.0] * count,
         ),
     }  # fmt: skip

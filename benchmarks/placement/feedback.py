@@ -10,6 +10,7 @@ from benchmarks.reporting import Figure
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import build_designs, learn_pair_table, naive_ratio
 from featurestore.functions.pairs.classify import PairTable
+from featurestore.verdicts import Verdict
 
 #: A lightly loaded cluster, so that placement has a choice of nodes.
 SCENARIO = cluster.ScenarioConfig(activations=20_000, busy=1.2)
@@ -113,7 +114,7 @@ def measure_stability(seeds: Sequence[int], rounds: int = 4) -> Figure:
         functions, advised = scenario.setting.functions, cluster.with_advised_placement(scenario)
         history = cluster.run(scenario)
         table = learn_pair_table(history, scenario.node_type, functions, scenario.profile)
-        confident = scenario.interferes[table.victim, table.aggressor] & (np.nan_to_num(table.probability) >= 0.9)
+        confident = scenario.interferes[table.victim, table.aggressor] & (np.array(table.verdict) == Verdict.FOUND)
         initial_overlaps = table.effective_overlaps
         for number in range(1, rounds + 1):
             before = table.effective_overlaps

@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from featurestore.registry import snapshot_file
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
+from featurestore.verdicts import Reason, Verdict
 
 CLUSTER = "bench"
 #: The UID in review templates. The client replaces it in every request.
@@ -98,6 +99,8 @@ def build_snapshot(nodes: int, pods: int, functions: int, pairs: int, seed: int 
             "pairs", pairs, cluster=[CLUSTER] * pairs, victim=[names[n] for n in victim],
             aggressor=[names[n] for n in aggressor], node_type=[""] * pairs, status=["observed"] * pairs,
             slowdown=slowdown, low=slowdown - 0.02, high=slowdown + 0.02,
+            verdict=np.where(slowdown > 0.08, Verdict.FOUND, Verdict.CLEARED).tolist(),
+            reason=np.where(slowdown > 0.08, Reason.CLEAR_EFFECT, Reason.UNLIKELY).tolist(),
             probability=np.where(slowdown > 0.08, 0.99, 0.1), effective_overlaps=[100.0] * pairs,
             activations=[1000] * pairs, period_start=[now] * pairs, period_end=[now] * pairs,
         ),

@@ -8,7 +8,7 @@ import numpy as np
 
 from featurestore.array_types import Floats
 from featurestore.functions.estimator import InterferenceModel
-from featurestore.functions.pairs.classify import UNKNOWN, PairTable
+from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.types import (
     EstimatorOptions,
     PairEvidence,
@@ -17,6 +17,7 @@ from featurestore.functions.types import (
     VictimFit,
     to_sparse_fit,
 )
+from featurestore.verdicts import Reason
 
 
 def estimate_pairs(
@@ -32,13 +33,13 @@ def to_dense(table: PairTable, functions: int) -> PairTable:
     rows = table.victim * functions + table.aggressor
     defaults = {"effective_overlaps": 0.0, "activations": 0, "discovered": False}
     columns: dict[str, Any] = {}
-    for name in (field.name for field in fields(table) if field.name not in ("victim", "aggressor", "status")):
+    for name in (field.name for field in fields(table) if field.name not in ("victim", "aggressor", "reason")):
         if (values := getattr(table, name)) is not None:
             columns[name] = np.full(len(victim), defaults.get(name, np.nan), values.dtype)
             columns[name][rows] = values
-    status = np.full(len(victim), UNKNOWN, object)
-    status[rows] = table.status
-    return PairTable(victim, aggressor, status.tolist(), **columns)
+    reason = np.array([Reason.TOO_FEW_OVERLAPS] * len(victim), object)
+    reason[rows] = table.reason
+    return PairTable(victim, aggressor, reason.tolist(), **columns)
 
 
 def to_evidence(log_odds: Floats, weight: Floats) -> PairEvidence:

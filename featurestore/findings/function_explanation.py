@@ -15,11 +15,9 @@ import pyarrow as pa
 
 from featurestore.arrow_conversion import TEXT, TIME, from_codes, to_codes, to_micros, unique_strings
 from featurestore.functions.pairs.systematic_error import SYSTEMATIC_ERROR, Z_90, evidence_factor_to_halve
+from featurestore.verdicts import PairStatus, Reason, Verdict
 
 Row = Mapping[str, Any]
-
-#: A pair whose probability of interfering lies between these values is reported as undecided.
-UNDECIDED = (0.1, 0.9)
 
 #: Per node: the first and last start of the victim's activations that overlapped with the aggressor, and their count.
 OVERLAP_SCHEMA = pa.schema([("node", TEXT), ("from", TIME), ("to", TIME), ("runs", pa.int64())])
@@ -91,22 +89,17 @@ def format_slowdown(slowdown: float) -> str:
     return format_percent(slowdown, sign=True)
 
 
-def format_verdict(pair: Row, min_effect: float) -> str:
-    """State in one sentence whether the aggressor slows down the victim."""
-    victim, aggressor, status, probability = (pair[name] for name in ("victim", "aggressor", "status", "probability"))
-    if status == "shared_cause":
-        return f"{aggressor} is not the cause of the slowdown of {victim}"
-    if status == "related":
-        return f"{victim} and {aggressor} work on the same requests, so neither is blamed"
-    if status == "unknown" or probability is None:
-        return f"it is not known whether {aggressor} slows down {victim}"
-    probably = "" if status == "observed" else "probably "
-    effect = f"{victim} by more than {format_percent(min_effect)}"
-    if probability >= UNDECIDED[1]:
-        return f"{aggressor} {probably}slows down {effect}"
-    if probability <= UNDECIDED[0]:
-        return f"{aggressor} {probably}does not slow down {effect}"
-    return f"it is undecided whether {aggressor} slows down {effect}"
+def format_verdict(pair: Row) -> str:
+    """State a pair's stored verdict and its reason in one sentence."""
+    victim = pair["victim"]
+    aggressor = pair["aggressor"]
+    claims = {
+        Verdict.FOUND: f"{aggressor} slows down {victim}",
+        Verdict.SUSPECTED: f"{aggressor} is suspected of slowing down {victim}",
+        Verdict.CLEARED: f"{aggressor} is cleared of slowing down {victim}",
+        Verdict.UNKNOWN: f"it is not known whether {aggressor} slows down {victim}",
+    }
+    return f"{claims[pair['verdict']]}: {Reason(pair['reason']).explanation}"
 
 
 def explain_pair(facts: PairFacts) -> dict[str, Any]:
@@ -121,7 +114,7 @@ def explain_pair(facts: PairFacts) -> dict[str, Any]:
         by_node_type[node["node_type"]] = by_node_type.get(node["node_type"], 0) + node["runs"]
     return {
         **pair,
-        "verdict": format_verdict(pair, facts.min_effect),
+        "summary": format_verdict(pair),
         "meaning": _describe_estimate(facts),
         "model": dict(facts.model),
         "evidence": {
@@ -161,12 +154,12 @@ def describe_missing_data(facts: PairFacts) -> Iterator[str]:
             f"about {math.ceil(shortfall):,} more effective overlaps are needed for a direct estimate"
             f"{_describe_wait(pair, shortfall)}"
         )
-    elif pair["status"] == "unknown" and facts.evidence.get("estimate") is not None:
+    elif pair["reason"] == Reason.IMPLAUSIBLE_SPEEDUP:
         yield (
             f"{victim} appears much faster when co-located with {aggressor}, which interference cannot cause: one may"
             " trigger the other, or both may start together; activations that overlap by chance are needed"
         )
-    elif pair["status"] == "unknown" and not facts.fit.get("reason"):
+    elif pair["reason"] == Reason.INSEPARABLE:
         yield (
             f"{victim} overlapped with {aggressor} only when other functions also ran; overlaps with {aggressor}"
             " alone are needed to separate their effects"
@@ -174,7 +167,7 @@ def describe_missing_data(facts: PairFacts) -> Iterator[str]:
     else:
         if pair["low"] is not None and pair["high"] > pair["low"]:
             yield _describe_narrowing(pair, overlaps)
-        if pair["probability"] is not None and UNDECIDED[0] < pair["probability"] < UNDECIDED[1]:
+        if pair["reason"] in (Reason.LIKELY, Reason.INCONCLUSIVE):
             yield f"undecided: the slowdown may be below or above {format_percent(facts.min_effect)}"
     if not facts.fit.get("reason") and pair["activations"] == (_victim_activations(facts) or 0) > 0:
         yield f"{victim} never ran without {aggressor}, so the estimate relies on how much the overlaps varied"
@@ -224,7 +217,7 @@ def _is_testable(facts: PairFacts) -> bool:
     """
     estimate, error = (float(facts.evidence.get(name) or 0.0) for name in ("estimate", "error"))
     has_enough_data = float(facts.pair["effective_overlaps"] or 0.0) >= facts.min_overlaps
-    return has_enough_data and facts.pair["status"] != "unknown" and estimate >= -_SIGNIFICANT_Z * error
+    return has_enough_data and facts.pair["status"] != PairStatus.UNKNOWN and estimate >= -_SIGNIFICANT_Z * error
 
 
 def _victim_activations(facts: PairFacts) -> int | None:
@@ -243,12 +236,12 @@ def _describe_estimate(facts: PairFacts) -> str:
     victim = pair["victim"]
     aggressor = pair["aggressor"]
     status = pair["status"]
-    if status == "related":
+    if status == PairStatus.RELATED:
         return (
             f"{victim} and {aggressor} belong to one workflow, or {victim} waits for a function that {aggressor}"
             " slows down; their durations rise together, which is no evidence of interference"
         )
-    if status == "unknown" or pair["slowdown"] is None:
+    if status == PairStatus.UNKNOWN or pair["slowdown"] is None:
         return f"it is not known whether {aggressor} slows down {victim}"
     cause = (
         f"one pod of {aggressor} is busy" if facts.aggressor_is_workload else f"one activation of {aggressor} runs"
@@ -260,10 +253,10 @@ def _describe_estimate(facts: PairFacts) -> str:
     )
     if (p95 := pair.get("slowdown_p95")) is not None and p95 != pair["slowdown"]:
         estimate += f"; only some activations suffer, and the 95th percentile changes by {format_slowdown(p95)}"
-    if status == "predicted":
+    if status == PairStatus.PREDICTED:
         frequency = "rarely" if pair["activations"] else "never"
         return f"predicted from similar functions, because the two {frequency} ran together: {estimate}"
-    if status == "shared_cause":
+    if status == PairStatus.SHARED_CAUSE:
         return f"{victim} is also slow while {aggressor} runs on other nodes, so they share a cause ({estimate})"
     return estimate
 

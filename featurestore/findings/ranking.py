@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
-import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -34,14 +33,9 @@ from featurestore.findings.records import (
 )
 from featurestore.schemas import NODE_CAUSES, WINDOW_EXPLANATIONS, describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
+from featurestore.verdicts import PairStatus, Reason, Signal, Verdict
 from pipeline.objects.workloads import is_batch
 
-#: A pair is a finding if its probability of interfering is at least this.
-MIN_PROBABILITY: Final = 0.9
-#: Below `MIN_PROBABILITY`, a neighbour is suspected from this probability upwards.
-_SUSPECTED_FROM: Final = 0.5
-#: A neighbour is cleared up to this probability.
-_CLEARED_UP_TO: Final = 0.1
 #: Smaller slowdowns on other nodes are not mentioned.
 MIN_REMOTE_SLOWDOWN: Final = 0.05
 _DAY_S: Final = 86_400.0
@@ -52,15 +46,6 @@ NO_CALLS_NOTE: Final = (
     "No service mesh metrics show which workloads call each other. A workload that waits for a busy callee on its"
     " node looks like that callee's victim, so check whether a victim calls its aggressor before you separate them."
 )
-
-_EXPLANATIONS: Final = {
-    "no_effect": "a rise of the mean latency by more than 5 % is ruled out",
-    "likely": "a slowdown is more likely than not, but the evidence could be a coincidence",
-    "inconclusive": "the data neither shows nor rules out a slowdown",
-    "too_few_overlaps": "the two rarely ran together",
-    "cpu_pressure_only": "it does not raise the victim's CPU pressure, but other harm would only show in latency",
-    **WINDOW_EXPLANATIONS,
-}
 
 RESOURCE_NAMES: Final = {"cpu": "CPU", "network": "network", "disk": "disk"}
 
@@ -92,8 +77,8 @@ def build_findings(
         *_list_own_causes(workloads),
         *_list_shared_causes(pairs),
     ]
-    knows_calls = knows_calls or bool(pairs["status"].eq("related").any())
-    needs_calls = (_is_finding(pairs) & pairs["signal"].eq("latency")).any()
+    knows_calls = knows_calls or bool(pairs["status"].eq(PairStatus.RELATED).any())
+    needs_calls = (_is_finding(pairs) & pairs["signal"].eq(Signal.LATENCY)).any()
     return Findings(
         workloads=len(workloads),
         assessed=len(workloads) - len(skipped),
@@ -157,7 +142,7 @@ def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
 def rank_neighbours(pairs: pd.DataFrame) -> list[NoisyNeighbour]:
     """Return the noisy neighbours among the pairs of `build_findings`, in the order of `Findings.findings`."""
     pairs = pairs[_is_finding(pairs)]
-    ranked = pairs.assign(is_weak=pairs["signal"].eq("cpu_pressure")).sort_values(
+    ranked = pairs.assign(is_weak=pairs["signal"].eq(Signal.CPU_PRESSURE)).sort_values(
         ["is_weak", "latency_cost_s_per_day", "slowdown", "victim", "aggressor"],
         ascending=[True, False, False, True, True],
     )
@@ -215,7 +200,7 @@ def _kind(workload: str) -> str:
 
 
 def _explain(code: str) -> str:
-    return _EXPLANATIONS.get(code, code.replace("_", " "))
+    return WINDOW_EXPLANATIONS.get(code, code.replace("_", " "))
 
 
 def _select_cluster(snapshot: Snapshot, name: str, cluster: str) -> pa.Table:
@@ -238,7 +223,7 @@ def _profile_functions(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
 
 
 def _is_finding(pairs: pd.DataFrame) -> "pd.Series[bool]":
-    return pairs["status"].eq("observed") & (pairs["probability"] >= MIN_PROBABILITY) & pairs["slowdown"].notna()
+    return pairs["verdict"] == Verdict.FOUND
 
 
 def _describe_neighbour(rank: int, row: Mapping[str, Any]) -> NoisyNeighbour:
@@ -286,7 +271,7 @@ def _list_own_causes(workloads: pd.DataFrame) -> Iterator[OtherCause]:
 
 def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[OtherCause]:
     """Yield the pairs whose latency and usage rise together whether or not they share a node."""
-    for row in to_records(pairs[pairs["status"].eq("shared_cause")]):
+    for row in to_records(pairs[pairs["status"].eq(PairStatus.SHARED_CAUSE)]):
         yield SharedCause(
             victim=row["victim"],
             related=row["aggressor"],
@@ -297,21 +282,9 @@ def _list_shared_causes(pairs: pd.DataFrame) -> Iterator[OtherCause]:
 
 def _group_neighbours(pairs: pd.DataFrame) -> list[Neighbours]:
     """Group the pairs that shared a node and are not findings by victim, verdict and reason."""
-    pairs = pairs[(pairs["activations"] > 0) & pairs["status"].ne("shared_cause") & ~_is_finding(pairs)]
-    probability = pairs["probability"].where(pairs["status"].eq("observed"))
-    is_harmless = probability <= _CLEARED_UP_TO
-    cases = {  # The first case that holds is the reason.
-        "calls": pairs["status"].eq("related"),
-        "cpu_pressure_only": is_harmless & pairs["signal"].eq("cpu_pressure"),
-        "no_effect": is_harmless,
-        "likely": probability >= _SUSPECTED_FROM,
-        "inconclusive": probability.notna(),
-    }
-    note = pairs["note"].fillna("").replace("", "too_few_overlaps").to_numpy(str)
-    pairs = pairs.assign(reason=np.select(list(cases.values()), list(cases), note))
-    groups = pairs.sort_values("aggressor").groupby(["victim", "reason"], as_index=False)["aggressor"].agg(list)
-    verdicts = {"no_effect": "cleared", "likely": "suspected", "calls": "related"}
+    pairs = pairs[(pairs["activations"] > 0) & pairs["status"].ne(PairStatus.SHARED_CAUSE) & ~_is_finding(pairs)]
+    groups = pairs.sort_values("aggressor").groupby(["victim", "reason", "verdict"], as_index=False)
     return [
-        Neighbours(victim, verdicts.get(reason, "unknown"), reason, _explain(reason), aggressors)
-        for victim, reason, aggressors in groups.to_numpy()
+        Neighbours(victim, Verdict(verdict), Reason(reason), Reason(reason).explanation, aggressors)
+        for victim, reason, verdict, aggressors in groups["aggressor"].agg(list).to_numpy()
     ]

@@ -10,6 +10,7 @@ import msgspec
 
 from featurestore.finding_records import Action, Breakdown, Cause, Comparison, Contention, CpuUsage, Reference
 from featurestore.schemas import WINDOW_MIN_EFFECT
+from featurestore.verdicts import Reason, Verdict
 
 
 class Subject(NamedTuple):
@@ -196,13 +197,12 @@ Finding = NoisyNeighbour | OtherCause
 class Neighbours(msgspec.Struct, frozen=True):
     """The neighbours of a victim that are not findings and have the same verdict for the same reason.
 
-    The verdict is ``cleared``, ``suspected``, ``related`` (one calls the other) or ``unknown``. `reason` is a code,
-    and `explanation` its meaning.
+    `explanation` is the meaning of `reason`.
     """
 
     victim: str
-    verdict: str
-    reason: str
+    verdict: Verdict
+    reason: Reason
     explanation: str
     workloads: list[str]
 

@@ -7,9 +7,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from featurestore.findings.function_explanation import UNDECIDED, Row, format_percent, format_slowdown, format_verdict
+from featurestore.findings.function_explanation import Row, format_percent, format_slowdown, format_verdict
 from featurestore.findings.ranking import MIN_REMOTE_SLOWDOWN, RESOURCE_NAMES
 from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
+from featurestore.verdicts import PairStatus, Reason, Signal, Verdict
 
 #: The slowdowns that are no neighbour's fault: for each column, a name for the cause and what to do about it. They
 #: refer to the worst tenth of a workload's windows.
@@ -47,13 +48,13 @@ class WindowPairFacts:
 def explain_window_pair(facts: WindowPairFacts) -> dict[str, Any]:
     """Build the document that explains one estimate from windows.
 
-    It has the same keys as the result of `pair_explanation.explain_pair`, and in addition ``windows``: the stored
+    It has the same keys as the result of `function_explanation.explain_pair`, and in addition ``windows``: the stored
     details, the sentences ``observations`` about the data, and the sentences ``advice``.
     """
     pair = facts.pair
     return {
         **pair,
-        "verdict": format_verdict(pair, WINDOW_MIN_EFFECT),
+        "summary": format_verdict(pair),
         "meaning": _describe_estimate(facts),
         "model": dict(facts.model),
         "evidence": {
@@ -84,11 +85,11 @@ def describe_workload(workload: Row) -> str:
     if not workload["assessed"]:
         return f"not assessed: {explain_code(workload['reason'])}" if workload["reason"] else ""
     notes = [f"up to {format_slowdown(size)} from {cause}: {advice}" for size, cause, advice in _own_causes(workload)]
-    return "; ".join([*notes, *(["weaker evidence"] if workload["signal"] == "cpu_pressure" else [])])
+    return "; ".join([*notes, *(["weaker evidence"] if workload["signal"] == Signal.CPU_PRESSURE else [])])
 
 
 def explain_code(code: str) -> str:
-    """Return the explanation of a reason or note code, or the code itself if it has none."""
+    """Return the explanation of a workload's reason code, or the code itself if it has none."""
     return WINDOW_EXPLANATIONS.get(code, code)
 
 
@@ -100,22 +101,27 @@ def _describe_estimate(facts: WindowPairFacts) -> str:
     pair = facts.pair
     victim = pair["victim"]
     aggressor = pair["aggressor"]
-    if pair["status"] == "related":
+    if pair["status"] == PairStatus.RELATED:
         return (
             f"{victim} can be slow while {aggressor} is busy because they work on the same requests, so this is not"
             " counted as interference"
         )
-    if pair["status"] == "unknown" or pair["slowdown"] is None:
+    if pair["reason"] == Reason.SHARED_CAUSE:
+        return f"{victim} is also slow while {aggressor} is busy on other nodes, so they share a cause"
+    if pair["reason"] == Reason.BUSY_EVERYWHERE:
+        return f"all replicas of {victim} slow down by {format_slowdown(pair['slowdown'])} while {aggressor} is busy"
+    if pair["slowdown"] is None:
         return f"there is no estimate, which does not mean that {aggressor} is harmless"
-    uses_pressure = pair["signal"] == "cpu_pressure"
+    uses_pressure = pair["signal"] == Signal.CPU_PRESSURE
     subject = f"the time that {victim} needs for its work" if uses_pressure else f"the mean latency of {victim}"
+    effect = f"the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)}"
+    if facts.details.get("slow_request_increase") is not None:
+        effect += " or, if that is better supported, that slow requests rise by a quarter"
     estimate = (
         f"{subject} changes by {format_slowdown(pair['slowdown'])} while one busy pod of {aggressor} runs on its node"
         f" (90 % interval {format_slowdown(pair['low'])} to {format_slowdown(pair['high'])}); the probability that"
-        f" the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)} is {pair['probability']:.2f}"
+        f" {effect} is {pair['probability']:.2f}"
     )
-    if pair["status"] == "shared_cause":
-        return f"{victim} is also slow while {aggressor} is busy on other nodes, so they share a cause ({estimate})"
     return f"{estimate}; this is {WEAKER_EVIDENCE}" if uses_pressure else estimate
 
 
@@ -133,7 +139,7 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
             f"{victim} served {workload['requests']:,.0f} requests with a mean latency of"
             f" {_format_duration(workload['mean_latency_s'])}"
         )
-    if pair["status"] != "observed" or pair["slowdown"] is None:
+    if pair["status"] != PairStatus.OBSERVED or pair["probability"] is None:
         return
     yield f"a pod counts as busy at the 90th percentile of the usage of {aggressor}"
     if (workload.get("replicas") or 0) > 1:
@@ -142,9 +148,9 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
         return
     if resource := RESOURCE_NAMES.get(details.get("resource") or ""):
         yield f"the slowdown follows the {resource} usage of {aggressor} most closely"
-    if pair["signal"] != "cpu_pressure" and details.get("affected_share") is not None:
+    if pair["signal"] != Signal.CPU_PRESSURE and details.get("affected_share") is not None:
         yield f"{format_percent(details['affected_share'])} of the requests ran next to the busy aggressor"
-    if pair["signal"] != "cpu_pressure" and (cost := details.get("latency_cost_s_per_day")):
+    if pair["signal"] != Signal.CPU_PRESSURE and (cost := details.get("latency_cost_s_per_day")):
         yield f"this adds {_format_duration(cost)} of waiting per day, summed over all requests"
 
 
@@ -174,17 +180,15 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
     aggressor = pair["aggressor"]
     if workload.get("reason") and not workload["assessed"]:
         yield f"{victim} was not assessed: {explain_code(workload['reason'])}"
-    elif note := facts.details.get("note"):
-        yield explain_code(note)
     elif victim == aggressor and not pair["activations"]:
         yield "the effect of a workload on its own replicas was not estimated"
     elif not pair["activations"]:
         yield "the two did not share a node while both were measured"
-    if pair["status"] != "observed" or pair["probability"] is None:
+    if pair["status"] != PairStatus.OBSERVED or pair["probability"] is None:
         return
-    if UNDECIDED[0] < pair["probability"] < UNDECIDED[1]:
+    if pair["reason"] in (Reason.LIKELY, Reason.INCONCLUSIVE):
         yield f"more time together would show whether the slowdown exceeds {format_percent(WINDOW_MIN_EFFECT)}"
-    if pair["signal"] == "cpu_pressure":
+    if pair["signal"] == Signal.CPU_PRESSURE:
         yield f"CPU pressure shows only competition for CPU time; export a request latency metric from {victim}"
     if workload.get("replicas") == 1:
         yield f"{victim} has one replica; a second one on another node would give a direct comparison"
@@ -196,7 +200,7 @@ def _describe_missing_data(facts: WindowPairFacts) -> Iterator[str]:
 
 
 def _interferes(pair: Row) -> bool:
-    return bool(pair["status"] == "observed" and (pair["probability"] or 0.0) >= UNDECIDED[1])
+    return bool(pair["verdict"] == Verdict.FOUND)
 
 
 def _format_duration(seconds: float) -> str:

@@ -12,7 +12,6 @@ from typing import Protocol, Self, TypeVar
 from featurestore.array_types import Floats, Mask
 from featurestore.functions.pairs.calibration import parse_calibration
 from featurestore.functions.pairs.classify import (
-    OBSERVED,
     PairTable,
     classify_pairs,
     fit_pair_prior,
@@ -28,6 +27,7 @@ from featurestore.functions.types import (
     VictimDesign,
     to_sparse_fit,
 )
+from featurestore.verdicts import PairStatus
 
 Design_contra = TypeVar("Design_contra", contravariant=True)
 Fit_co = TypeVar("Fit_co", covariant=True)
@@ -93,6 +93,6 @@ class InterferenceModel:
 
     def predict(self) -> PairTable:
         """Return the estimated slowdown, interval, probability and status of each (victim, aggressor) pair."""
-        correction = parse_calibration(self.calibration_.get(OBSERVED))
+        correction = parse_calibration(self.calibration_.get(PairStatus.OBSERVED))
         posterior = self._posterior
         return classify_pairs(posterior.fits, self.options, self.prior_, correction, posterior, self.related)

@@ -34,7 +34,7 @@ _COPY_SUFFIX: Final = ".copy"
 _STALE_TEMP_FILE_S: Final = 3600.0
 
 #: The last byte is the version of the format.
-_MAGIC: Final = b"COLOSNP3"
+_MAGIC: Final = b"COLOSNP4"
 #: Bytes before the header.
 _PREAMBLE_BYTES: Final = 24
 _ALIGN = 64

@@ -9,8 +9,9 @@ import pandas as pd
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.finding_records import Breakdown, Suspect
 from featurestore.services.cluster_fit import ClusterFit
-from featurestore.services.signals import LATENCY
-from featurestore.services.types import CPU_LIMIT, LIKELY, OVERCOMMITTED, OWN_LOAD, RESOURCES, SHARED_BACKEND
+from featurestore.services.pair_table import BLAMED
+from featurestore.services.types import CPU_LIMIT, OVERCOMMITTED, OWN_LOAD, RESOURCES, SHARED_BACKEND
+from featurestore.verdicts import PairStatus, Signal, Verdict
 
 #: A neighbour without an estimate is a suspect if its activity rose this much, and this closely with the latency.
 _MIN_RISE, _MIN_CORRELATION = 0.2, 0.2
@@ -32,7 +33,7 @@ def explain_latency(cluster: ClusterFit, pairs: pd.DataFrame, question: Question
     """
     panel = cluster.panel
     code = panel.workloads.index(question.workload) if question.workload in panel.workloads else -1
-    if code not in cluster.fits or (signal := cluster.candidates[code][0]) is None or signal.name != LATENCY:
+    if code not in cluster.fits or (signal := cluster.candidates[code][0]) is None or signal.name != Signal.LATENCY:
         return None
     rows = signal.rows
     requests = panel.requests[rows].astype(np.float64)
@@ -85,6 +86,7 @@ def explain_latency(cluster: ClusterFit, pairs: pd.DataFrame, question: Question
                 row["rise"],
                 row["lost_s"],
                 None if np.isnan(row["probability"]) else row["probability"],
+                Verdict(row["verdict"]),
             )
             for name, row in ranked.head(_MAX_SUSPECTS).iterrows()
         ],
@@ -105,7 +107,7 @@ def _estimate_neighbours(
     own = pairs[pairs["victim"] == panel.workloads[panel.workload[rows[0]]]].set_index("aggressor").reindex(names)
     by_resource = nearby.to_dense(np.arange(len(names)))
     resource = own["resource"].map({name: index for index, name in enumerate(RESOURCES)}).fillna(0).to_numpy(np.int64)
-    is_likely = (own["probability"] >= LIKELY).to_numpy()
+    is_likely = own["verdict"].isin(BLAMED).to_numpy()
     activity = pd.DataFrame(
         np.where(is_likely, by_resource[:, np.arange(len(names)), resource], by_resource.max(axis=2)), columns=names
     )
@@ -129,8 +131,9 @@ def _estimate_neighbours(
     weight = np.sqrt(np.nan_to_num(panel.busy_usage[nearby.workload, 0], nan=1.0).clip(0.01, 1.0))
     evidence = {
         "probability": own["probability"],
+        "verdict": own["verdict"].fillna(Verdict.UNKNOWN),
         "node": [panel.nodes[code] for code in rise.idxmax()],
         "rise": rise.max(),
         "score": correlation.where(correlation > _MIN_CORRELATION, 0.0) * weight,
     }
-    return effects, pd.DataFrame(evidence)[own["status"].ne("related")]
+    return effects, pd.DataFrame(evidence)[own["status"].ne(PairStatus.RELATED)]

@@ -12,8 +12,9 @@ from featurestore.services.exposure import Activity
 from featurestore.services.panel import Panel
 from featurestore.services.regression import add_other_slowdowns, fit_window_victim
 from featurestore.services.shared_slowness import SharedSlowness
-from featurestore.services.signals import LATENCY, SLOW_REQUESTS, Signal, choose_signal, read_slow_requests
+from featurestore.services.signals import SignalRows, choose_signal, read_slow_requests
 from featurestore.services.types import NEIGHBOURS, OVERCOMMITTED, POD_SD, WindowDesign, WindowFit, WindowOptions
+from featurestore.verdicts import Signal
 
 #: If only one victim is of interest, the others serve as controls, and are adjusted for this many neighbours.
 _CONTROL_NEIGHBOURS = 12
@@ -48,7 +49,7 @@ class ClusterFit:
         self.activity = Activity(panel)
         self.candidates = [choose_signal(panel, code, options) for code in range(len(panel.workloads))]
         self.signals = {code: signal for code, (signal, enough) in enumerate(self.candidates) if signal and enough}
-        self._services = [code for code, signal in self.signals.items() if signal.name == LATENCY]
+        self._services = [code for code, signal in self.signals.items() if signal.name == Signal.LATENCY]
         self.slow_nodes = self._crowding = np.zeros((len(panel.nodes), panel.n_windows))
         self._pod_sd = POD_SD
         if self._services:
@@ -73,7 +74,7 @@ class ClusterFit:
             progress(done, len(self.signals) + len(wanted))
             signal = self.signals[code]
             first = self.first_fits[code]
-            if signal.name == LATENCY and (tail := read_slow_requests(panel, signal)):
+            if signal.name == Signal.LATENCY and (tail := read_slow_requests(panel, signal)):
                 self.tail_fits[code] = self._fit(self._build_design(tail, shared))
             if first.is_quiet and len(first.residual) == len(signal.rows):
                 peers = shared.find_peers(code, [])[np.unique(quiet[code].window)]
@@ -101,13 +102,13 @@ class ClusterFit:
     def _fit(self, design: WindowDesign) -> WindowFit:
         return fit_window_victim(design, may_be_quiet=self.panel.workloads[design.victim] != self._victim)
 
-    def _build_design(self, signal: Signal, shared: SharedSlowness | None = None) -> WindowDesign:
+    def _build_design(self, signal: SignalRows, shared: SharedSlowness | None = None) -> WindowDesign:
         is_wanted = self._victim in (None, self.panel.workloads[self.panel.workload[signal.rows[0]]])
         options = self._options if is_wanted else replace(self._options, max_neighbours=_CONTROL_NEIGHBOURS)
         design, overlaps = build_design(self.panel, self.activity, signal, self._crowding, options, shared)
-        if signal.name != SLOW_REQUESTS:
+        if signal.name != Signal.SLOW_REQUESTS:
             self.overlaps[design.victim] = overlaps
-        return replace(design, pod_sd=self._pod_sd) if signal.name == LATENCY else design
+        return replace(design, pod_sd=self._pod_sd) if signal.name == Signal.LATENCY else design
 
     def _exclude_slow_nodes(self, shared: SharedSlowness) -> None:
         unexplained = {}

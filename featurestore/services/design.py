@@ -8,7 +8,7 @@ from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.services.exposure import Activity, NodeExposure
 from featurestore.services.panel import HEAVY_USAGE, Panel
 from featurestore.services.shared_slowness import SharedSlowness
-from featurestore.services.signals import CPU_PRESSURE, Signal
+from featurestore.services.signals import SignalRows
 from featurestore.services.types import (
     BUSY_ACTIVITY,
     CPU_LIMIT,
@@ -22,6 +22,7 @@ from featurestore.services.types import (
     WindowDesign,
     WindowOptions,
 )
+from featurestore.verdicts import Signal
 
 #: An exposure is steady if it varies less than this within the victim's pods, in multiples of the busy usage.
 _MIN_VARIATION = 0.08
@@ -69,7 +70,7 @@ class Overlaps:
 def build_design(
     panel: Panel,
     activity: Activity,
-    signal: Signal,
+    signal: SignalRows,
     crowding: Floats,
     options: WindowOptions,
     shared: SharedSlowness | None = None,
@@ -153,7 +154,7 @@ def _find_varying(exposure: Singles, pod: Ints, shared_windows: Ints) -> Mask:
     return varies
 
 
-def _summarize_overlaps(panel: Panel, activity: Activity, signal: Signal, nearby: NodeExposure) -> Overlaps:
+def _summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nearby: NodeExposure) -> Overlaps:
     # There is one entry for each neighbour and each row next to it, in that order.
     pods = nearby.pods
     row = pods.indices
@@ -167,7 +168,7 @@ def _summarize_overlaps(panel: Panel, activity: Activity, signal: Signal, nearby
     def total(values: Floats | Singles | Mask) -> Floats:
         return np.add.reduceat(values, first, dtype=np.float64)
 
-    work = (panel.presence if signal.name == CPU_PRESSURE else panel.requests)[signal.rows].astype(np.float64)
+    work = (panel.presence if signal.name == Signal.CPU_PRESSURE else panel.requests)[signal.rows].astype(np.float64)
     is_busy = mean_activity >= BUSY_ACTIVITY
     continues = np.roll(is_busy, 1) & (np.diff(row, prepend=-2) == 1) & (np.diff(neighbour, prepend=-1) == 0)
     has_met = np.zeros((len(windows), len(panel.nodes)), bool)

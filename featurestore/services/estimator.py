@@ -1,4 +1,4 @@
-"""Turn the pooled evidence on each pair into an estimate and a verdict.
+"""Turn the pooled evidence on each pair into an estimate, and check how far it can be trusted.
 
 The changes (see `comparisons`) decide whether a neighbour is an aggressor. The levels, within and between pods,
 correct the size, must agree before a neighbour is cleared, and are the only evidence on a steady neighbour.
@@ -17,7 +17,11 @@ from featurestore.services.design import estimate_misalignment
 from featurestore.services.posterior import SlowdownPosterior, spread_prior, update_prior
 from featurestore.services.prior import default_prior, fit_prior, largest_slowdown, sizing_prior
 from featurestore.services.slices import read_resources
-from featurestore.services.types import CLEARED, FOUND, LIKELY, RESOURCES, Neighbours, WindowOptions
+from featurestore.services.types import Neighbours, WindowOptions
+from featurestore.verdicts import THRESHOLDS
+
+#: The columns that hold a slowdown and its interval.
+SIZES = ["slowdown", "low", "high"]
 
 #: Pairs whose posteriors are in memory at a time.
 _BATCH = 500
@@ -25,21 +29,12 @@ _BATCH = 500
 _MIN_RELATIVE_ERROR = 0.15
 #: The usual time between two samples of a counter. Longer windows are hardly blurred.
 _SAMPLING_S = 30.0
-#: A pair with a larger standard error is unknown, unless it is found or its slowdown exceeds that error.
-_MAX_ERROR = 0.2
-#: The highest probability that the levels alone can give, unless many nodes confirm them with the second one.
-_SUSPECTED, _CONFIRMED = 0.85, 0.99
-#: A pair is cleared only if the levels would have shown the first slowdown, and if its own data excludes the second
-#: with 95 % confidence. The prior alone, which says that most neighbours are harmless, must clear nobody.
-_VISIBLE_SLOWDOWN, _EXCLUDED_SLOWDOWN = 0.25, 0.1
 #: Changes say little about a neighbour that was busy in fewer separate periods.
 _MIN_EPISODES = 3.0
 #: The levels give the size if they exceed the changes by this factor, for the median pair or clearly for this one.
 _ATTENUATION = 1.25
-#: A light user has less than this `Neighbours.usage`, and a much heavier one this many times as much.
-_LIGHT_USAGE, _MUCH_HEAVIER = 0.5, 4.0
-
-_SIZES = ["slowdown", "low", "high"]
+#: The 95th percentile of the standard normal distribution.
+_Z_95 = 1.645
 
 
 def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptions) -> pd.DataFrame:
@@ -52,101 +47,120 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
         options: Hyperparameters.
 
     Returns:
-        A table with the same index. The columns `slowdown`, `low`, `high` and `probability` are no verdict if `note`
-        is set. `resource` is the index in `RESOURCES` of the usage that explains the slowdown best. `is_steady` says
-        whether that usage is steady, and `reacts` whether the victim follows its changes.
+        A table with the same index. It has `SIZES`, and the fields of `PairChecks` that depend on the estimate.
+        `resource` is the index in `RESOURCES` of the usage that explains the slowdown best, and `reacts` says
+        whether the victim follows the changes of that usage.
     """
-    victim, aggressor = np.split(
-        pd.factorize(pd.concat([evidence["victim"], evidence["aggressor"]]), sort=True)[0], 2
-    )
-    usable, varies, usage = (read_resources(evidence, name) for name in ("usable", "varies", "usage"))
-    neighbours = Neighbours(workload=aggressor, usable=usable > 0, varies=varies > 0, usage=usage)
-    traits = evidence[["burst_windows", "has_contrast", "peak_slowdown"]].assign(
-        max_slowdown=largest_slowdown(usage),
-        is_steady=varies.sum(axis=1) == 0,
-        blurred_windows=min(_SAMPLING_S / window_s, 1) ** 2 / 2,
-    )
-    batches = [slice(first, first + _BATCH) for first in range(0, len(evidence), _BATCH)]
+    names = pd.concat([evidence["victim"], evidence["aggressor"]])
+    codes, _ = pd.factorize(names, sort=True)
+    victim, aggressor = np.split(codes, 2)
+    usable = read_resources(evidence, "usable") > 0
+    varies = read_resources(evidence, "varies") > 0
+    usage = read_resources(evidence, "usage")
+    neighbours = Neighbours(workload=aggressor, usable=usable, varies=varies, usage=usage)
+    is_steady = ~varies.any(axis=1)
     relative_error = max(estimate_misalignment(window_s), _MIN_RELATIVE_ERROR)
 
-    def update(comparison: str, prior: Floats) -> Iterator[SlowdownPosterior]:
-        information, shift = (read_resources(evidence, f"{comparison}_{name}") for name in ("information", "shift"))
-        for rows in batches:
-            yield update_prior(spread_prior(prior[rows]), information[rows], shift[rows], neighbours.usable[rows])
-
     def summarize(comparison: str, prior: Floats) -> pd.DataFrame:
-        columns = [
-            (*each.summarize(options.interval, relative_error), each.probability, each.mean.argmax(axis=1))
-            for each in update(comparison, prior)
-        ]
-        table = pd.DataFrame(np.hstack(columns).T, evidence.index, [*_SIZES, "probability", "resource"])
-        information = np.maximum(read_resources(evidence, f"{comparison}_information") * usable, 1e-6)
-        best = np.arange(len(table)), information.argmax(axis=1)
-        error = information[best] ** -0.5
-        shift = read_resources(evidence, f"{comparison}_shift")[best]
-        upper_bound = shift * error**2 + 1.645 * error
-        return table.assign(error=error, upper_bound=upper_bound, blocks=evidence[f"{comparison}_blocks"])
+        return _summarize(evidence, comparison, prior, options.interval, relative_error)
 
     default = default_prior(neighbours)
-    likelihood = np.concatenate([each.class_likelihood for each in update("changes", default)])
-    changes = summarize("changes", fit_prior(victim, neighbours, likelihood))
-    is_likely = ((changes["probability"] >= LIKELY) & ~traits["is_steady"]).to_numpy()
-    levels = summarize("levels", sizing_prior(neighbours, changes["resource"].to_numpy(np.int64), is_likely))
-    pods = summarize("pods", default)
-    is_stronger = ~is_likely & (pods["probability"] > levels["probability"].clip(lower=LIKELY))
-    return _judge(changes, levels.mask(traits["is_steady"] | is_stronger, pods, axis=0), traits)
+    likelihoods = [batch.class_likelihood for batch in _update_in_batches(evidence, "changes", default)]
+    learned_prior = fit_prior(victim, neighbours, np.concatenate(likelihoods))
+    changes = summarize("changes", learned_prior)
+    reacts = changes["probability"].ge(THRESHOLDS.likely) & ~is_steady
+
+    resource = changes["resource"].to_numpy(np.int64)
+    within_pods = summarize("levels", sizing_prior(neighbours, resource, reacts.to_numpy()))
+    between_pods = summarize("pods", default)
+    pods_show_more = between_pods["probability"] > within_pods["probability"].clip(lower=THRESHOLDS.likely)
+    uses_pods = (pods_show_more & ~reacts) | is_steady
+    levels = within_pods.mask(uses_pods, between_pods, axis=0)
+    return combine_comparisons(changes, levels, evidence.assign(is_steady=is_steady, reacts=reacts), window_s)
 
 
-def doubt_light_users(pairs: pd.DataFrame, evidence: pd.DataFrame) -> "pd.Series[float]":
-    """Return the probabilities of `estimate_pairs`, lowered for the neighbours that may only react to their victim.
+def combine_comparisons(
+    changes: pd.DataFrame, levels: pd.DataFrame, evidence: pd.DataFrame, window_s: float
+) -> pd.DataFrame:
+    """Return the table of `estimate_pairs`, given two summaries and the evidence with `is_steady` and `reacts`."""
+    is_steady = evidence["is_steady"]
+    reacts = evidence["reacts"]
+    has_episodes = ~is_steady & (evidence["changes_blocks"] >= _MIN_EPISODES)
+    changes_refute = has_episodes & (changes["probability"] <= THRESHOLDS.unlikely)
+    required_of_levels = np.where(changes_refute, THRESHOLDS.found_from_levels, THRESHOLDS.likely)
+    only_levels_show = ~reacts & (levels["probability"] >= required_of_levels)
+    is_from_levels = is_steady | only_levels_show
+    chosen = changes.mask(is_from_levels, levels, axis=0)
 
-    Timing cannot tell an aggressor from a log shipper that works harder next to a slow pod. A light user is therefore
-    only suspected if it acts through the CPU, and its victim tolerates a much heavier user of that.
-    """
-    cpu = evidence["usage_cpu"]
-    tolerated = cpu.where(pairs["probability"] <= CLEARED).groupby(evidence["victim"]).transform("max")
-    is_light = np.fmax.reduce(read_resources(evidence, "usage"), axis=1) < _LIGHT_USAGE
-    is_doubtful = pairs["resource"].eq(RESOURCES.index("cpu")) & is_light & (_MUCH_HEAVIER * cpu < tolerated)
-    return pairs["probability"].clip(upper=np.where(is_doubtful, _SUSPECTED, 1.0))
+    is_attenuated = _find_attenuated(changes, levels, reacts)
+    sizes = chosen[SIZES].mask(is_attenuated, levels[SIZES], axis=0)
+    pairs = _correct_for_sampling(sizes, evidence, window_s)
+
+    levels_suspect = levels["probability"] >= THRESHOLDS.likely
+    levels_are_precise = 2 * levels["error"] < THRESHOLDS.visible_slowdown
+    is_bounded = chosen["upper_bound"] < THRESHOLDS.excluded_slowdown
+    pairs["probability"] = chosen["probability"]
+    pairs["resource"] = chosen["resource"]
+    pairs["reacts"] = reacts
+    pairs["is_steady"] = is_steady
+    pairs["has_contrast"] = evidence["has_contrast"]
+    pairs["is_from_levels"] = is_from_levels
+    pairs["levels_agree"] = reacts & (levels["slowdown"] > 2 * levels["error"])
+    pairs["levels_disagree"] = changes_refute & levels_suspect
+    pairs["is_noisy"] = chosen["error"] > THRESHOLDS.max_error
+    pairs["exceeds_error"] = pairs["slowdown"] > chosen["error"]
+    pairs["exceeds_usage"] = pairs["slowdown"] > largest_slowdown(read_resources(evidence, "usage"))
+    pairs["excludes_harm"] = is_bounded & levels_are_precise & ~levels_suspect
+    return pairs
 
 
-def _judge(changes: pd.DataFrame, levels: pd.DataFrame, traits: pd.DataFrame) -> pd.DataFrame:
-    """Combine the evidence on each pair into the table of `estimate_pairs`."""
-    is_steady = traits["is_steady"]
-    is_likely = (changes["probability"] >= LIKELY) & ~is_steady
-    is_refuted = ~is_steady & (changes["blocks"] >= _MIN_EPISODES) & (changes["probability"] <= CLEARED)
-    is_suspected = ~is_likely & (levels["probability"] >= np.where(is_refuted, _CONFIRMED, LIKELY))
+def _update_in_batches(evidence: pd.DataFrame, comparison: str, prior: Floats) -> Iterator[SlowdownPosterior]:
+    information = read_resources(evidence, f"{comparison}_information")
+    shift = read_resources(evidence, f"{comparison}_shift")
+    usable = read_resources(evidence, "usable") > 0
+    for first in range(0, len(evidence), _BATCH):
+        rows = slice(first, first + _BATCH)
+        yield update_prior(spread_prior(prior[rows]), information[rows], shift[rows], usable[rows])
 
-    pairs = changes.mask(is_steady | is_suspected, levels, axis=0)
-    is_confirmed = is_steady & traits["has_contrast"] & (pairs["probability"] >= _CONFIRMED)
-    pairs.loc[is_suspected & ~is_confirmed, "probability"] = pairs["probability"].clip(upper=_SUSPECTED)
-    # The two fits share their data, so clear levels only double the odds.
-    agree = is_likely & (levels["slowdown"] > 2 * levels["error"])
-    pairs.loc[agree, "probability"] = 2 * changes["probability"] / (1 + changes["probability"])
 
+def _summarize(
+    evidence: pd.DataFrame, comparison: str, prior: Floats, interval: float, relative_error: float
+) -> pd.DataFrame:
+    """Summarise one comparison's posterior, and add the standard `error` and the `upper_bound` without a prior."""
+    batches = []
+    for posterior in _update_in_batches(evidence, comparison, prior):
+        sizes = posterior.summarize(interval, relative_error)
+        batch = pd.DataFrame(sizes.T, columns=SIZES)
+        batch["probability"] = posterior.probability
+        batch["resource"] = posterior.mean.argmax(axis=1)
+        batches.append(batch)
+    summary = pd.concat(batches).set_axis(evidence.index)
+
+    information = read_resources(evidence, f"{comparison}_information")
+    information = np.maximum(information * read_resources(evidence, "usable"), 1e-6)
+    shift = read_resources(evidence, f"{comparison}_shift")
+    best_measured = np.arange(len(summary)), information.argmax(axis=1)
+    error = information[best_measured] ** -0.5
+    estimate = shift[best_measured] * error**2
+    return summary.assign(error=error, upper_bound=estimate + _Z_95 * error)
+
+
+def _find_attenuated(changes: pd.DataFrame, levels: pd.DataFrame, reacts: "pd.Series[bool]") -> "pd.Series[bool]":
+    """Flag the likely aggressors whose slowdown the changes underestimate."""
     ratio = levels["slowdown"] / changes["slowdown"]
-    is_attenuated = ratio[is_likely & (changes["probability"] >= FOUND)].median() > _ATTENUATION
-    is_larger = ratio > 1 if is_attenuated else levels["low"] > _ATTENUATION * changes["slowdown"]
-    pairs[_SIZES] = pairs[_SIZES].mask(is_likely & is_larger, levels[_SIZES], axis=0)
-    # Up to one window of each burst is blurred by the sampling of usage and latency.
-    pairs["slowdown"] *= 1 + traits["blurred_windows"] / traits["burst_windows"]
-    # On a full node, usage says little about the harm, and a fitted line can exceed all that was observed.
-    peak = traits["peak_slowdown"].where(traits["peak_slowdown"] > pairs["low"])
-    pairs["slowdown"] = pairs["slowdown"].clip(upper=peak)
-    pairs["high"] *= 1 + 1 / traits["burst_windows"]
+    is_clear = reacts & (changes["probability"] >= THRESHOLDS.found)
+    if ratio[is_clear].median() > _ATTENUATION:
+        return reacts & (ratio > 1)
+    return reacts & (levels["low"] > _ATTENUATION * changes["slowdown"])
 
-    is_visible = (levels["error"] < _VISIBLE_SLOWDOWN / 2) & (levels["probability"] < LIKELY)
-    # A steady neighbour is never cleared, because the replicas without it may have an aggressor of their own.
-    is_visible &= (pairs["upper_bound"] < _EXCLUDED_SLOWDOWN) & ~is_steady
-    is_harmless = pairs["probability"] <= CLEARED
-    is_harmful = pairs["probability"] >= LIKELY
-    is_supported = (pairs["probability"] >= FOUND) | (is_harmful & (pairs["slowdown"] > pairs["error"]))
-    is_undecided = ((pairs["error"] > _MAX_ERROR) & ~is_supported) | (is_harmless & ~is_visible)
-    reasons = {  # The first that holds is the note.
-        "usage_too_small": is_harmful & (pairs["slowdown"] > traits["max_slowdown"]),
-        "steady_usage": is_undecided & is_steady,
-        "levels_disagree": is_undecided & is_refuted & (levels["probability"] >= LIKELY),
-        "too_little_evidence": is_undecided,
-    }
-    pairs["note"] = np.select(list(reasons.values()), list(reasons), "")
-    return pairs[[*_SIZES, "probability", "resource", "note"]].assign(is_steady=is_steady, reacts=is_likely)
+
+def _correct_for_sampling(sizes: pd.DataFrame, evidence: pd.DataFrame, window_s: float) -> pd.DataFrame:
+    """Raise the sizes, because the sampling of usage and latency blurs up to one window of each burst."""
+    burst_windows = evidence["burst_windows"]
+    blurred_windows = min(_SAMPLING_S / window_s, 1) ** 2 / 2
+    slowdown = sizes["slowdown"] * (1 + blurred_windows / burst_windows)
+    high = sizes["high"] * (1 + 1 / burst_windows)
+    # On a full node, usage says little about the harm, and a fitted line can exceed all that was observed.
+    peak = evidence["peak_slowdown"]
+    credible_peak = peak.where(peak > sizes["low"])
+    return sizes.assign(slowdown=slowdown.clip(upper=credible_peak), high=high)

@@ -17,7 +17,7 @@ from scipy import ndimage, optimize
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.services.exposure import Activity
 from featurestore.services.panel import Panel
-from featurestore.services.signals import Signal
+from featurestore.services.signals import SignalRows
 from featurestore.services.types import POD_SD
 
 #: A node is reported from this slowness on, if it lasts for this many seconds and this many windows.
@@ -38,7 +38,7 @@ _MAX_NAMES = 3
 _DAY_S = 86_400
 
 
-def compare_with_peers(panel: Panel, signals: Iterable[Signal]) -> pd.DataFrame:
+def compare_with_peers(panel: Panel, signals: Iterable[SignalRows]) -> pd.DataFrame:
     """Compare each row of the latency signals with the other replicas in its window.
 
     Returns:

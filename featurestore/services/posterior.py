@@ -17,7 +17,8 @@ from featurestore.array_types import Floats, Mask
 from featurestore.functions.pairs.mixture import GRID
 from featurestore.numeric.linalg import Cholesky
 from featurestore.services.prior import CLASS_MASSES, MIN_EFFECT, largest_slowdown
-from featurestore.services.types import LIKELY, RESOURCES, Evidence, Likelihood, Neighbours
+from featurestore.services.types import RESOURCES, Evidence, Likelihood, Neighbours
+from featurestore.verdicts import THRESHOLDS
 
 _ITERATIONS = 8
 _DAMPING = 0.6
@@ -72,7 +73,7 @@ class SlowdownPosterior:
         The slowdown is the median or, for a likely aggressor, the median given that it is one. `relative_error` is
         the standard deviation of an additional error in its log.
         """
-        middle = np.where(self.probability >= LIKELY, 1 - self.probability / 2, 0.5)[:, None]
+        middle = np.where(self.probability >= THRESHOLDS.likely, 1 - self.probability / 2, 0.5)[:, None]
         levels = (middle, (1 - interval) / 2, (1 + interval) / 2)
         log_grid = np.log(GRID + 1e-3)
         blur = np.exp(-0.5 * ((log_grid[:, None] - log_grid) / relative_error) ** 2) * np.gradient(log_grid)

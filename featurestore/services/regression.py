@@ -34,7 +34,6 @@ from featurestore.services.screening import Screening, screen_neighbours, screen
 from featurestore.services.types import (
     BUSY_ACTIVITY,
     CPU_LIMIT,
-    LIKELY,
     NEIGHBOURS,
     OWN_LOAD,
     RESOURCES,
@@ -44,6 +43,7 @@ from featurestore.services.types import (
     WindowDesign,
     WindowFit,
 )
+from featurestore.verdicts import THRESHOLDS
 
 _MAX_ITERATIONS = 8
 #: The iterations stop when the fitted log latency changes by less than this, as a root mean square.
@@ -141,7 +141,7 @@ def _fit_jointly(design: WindowDesign) -> _Effects:
     levels = pods = changes = _iterate(
         design, varying, estimators, prior, start if design.start is None else design.start
     )
-    is_likely = (changes.posterior.probability >= LIKELY) & neighbours.varies.any(axis=1)
+    is_likely = (changes.posterior.probability >= THRESHOLDS.likely) & neighbours.varies.any(axis=1)
     if design.needs_levels or is_likely.any():
         sizing = sizing_prior(neighbours, changes.slowdown.argmax(axis=1), is_likely)
         levels = _iterate(design, varying, [each.estimate_levels for each in plain], sizing, changes.slowdown)
@@ -152,7 +152,7 @@ def _fit_jointly(design: WindowDesign) -> _Effects:
     sizes = levels.slowdown * is_likely[:, None]
     if design.needs_levels:
         pods = _fit_pods(replace(design, response=residual), exposure * ~is_likely.repeat(len(RESOURCES))[usable])
-        sizes += pods.slowdown * ((pods.posterior.probability >= LIKELY) & ~is_likely)[:, None]
+        sizes += pods.slowdown * ((pods.posterior.probability >= THRESHOLDS.likely) & ~is_likely)[:, None]
 
     # Move the covariates' effects to the final slowdowns, and add the uncertainty of these.
     over_time = changes.estimates[0]

@@ -8,13 +8,10 @@ from scipy import optimize
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.services.panel import Panel
 from featurestore.services.types import WindowOptions
+from featurestore.verdicts import Signal
 
-LATENCY = "latency"
-SLOW_REQUESTS = "slow_requests"
-CPU_PRESSURE = "cpu_pressure"
-
-#: The share of slow requests rises this many times as much as the response of `SLOW_REQUESTS`. With that scale, the
-#: smallest slowdown that counts, 5 %, means a quarter more slow requests.
+#: The share of slow requests rises this many times as much as their response. With that scale, the smallest slowdown
+#: that counts, 5 %, means a quarter more slow requests.
 TAIL_SCALE = 5.0
 
 #: A single window whose latency is off by this factor is a measurement error, such as a counter reset.
@@ -28,27 +25,27 @@ _MIN_PRESSURE = 1e-4
 
 
 @dataclass(frozen=True, slots=True)
-class Signal:
+class SignalRows:
     """The response of one victim's regression.
 
     Attributes:
-        name: `LATENCY`, `SLOW_REQUESTS` or `CPU_PRESSURE`.
+        name: What was measured.
         rows: The panel rows that have a response, ascending, shape (n,).
         response: Log of the mean latency, or log of the factor by which waiting stretches the CPU time, shape (n,).
         noise: Relative variance of its measurement noise, shape (n,).
     """
 
-    name: str
+    name: Signal
     rows: Ints
     response: Floats
     noise: Floats
 
-    def select(self, kept: Mask) -> "Signal":
+    def select(self, kept: Mask) -> "SignalRows":
         """Return the signal with only some of its rows."""
-        return Signal(self.name, self.rows[kept], self.response[kept], self.noise[kept])
+        return SignalRows(self.name, self.rows[kept], self.response[kept], self.noise[kept])
 
 
-def choose_signal(panel: Panel, workload: int, options: WindowOptions) -> tuple[Signal | None, bool]:
+def choose_signal(panel: Panel, workload: int, options: WindowOptions) -> tuple[SignalRows | None, bool]:
     """Return a workload's best signal, or None if it has none, and whether there is enough of it for a fit."""
     rows = panel.rows_of(workload)
     signals = [signal for signal in (_read_latency(panel, rows), _read_pressure(panel, rows)) if signal]
@@ -60,7 +57,7 @@ def choose_signal(panel: Panel, workload: int, options: WindowOptions) -> tuple[
     return (signals[0] if signals else None), False
 
 
-def read_slow_requests(panel: Panel, latency: Signal) -> Signal | None:
+def read_slow_requests(panel: Panel, latency: SignalRows) -> SignalRows | None:
     """Return the share of slow requests in the rows of a latency signal, or None if there are too few of them."""
     latency = latency.select(np.isfinite(panel.slow_requests[latency.rows]))
     slow, requests = (values[latency.rows].astype(np.float64) for values in (panel.slow_requests, panel.requests))
@@ -68,10 +65,10 @@ def read_slow_requests(panel: Panel, latency: Signal) -> Signal | None:
         return None
     share = np.minimum(slow / requests, 1.0)
     usual = np.average(np.minimum(share, np.quantile(share, 0.75) or 1.0), weights=requests)
-    return Signal(SLOW_REQUESTS, latency.rows, np.log(share / usual + TAIL_SCALE - 1), latency.noise)
+    return SignalRows(Signal.SLOW_REQUESTS, latency.rows, np.log(share / usual + TAIL_SCALE - 1), latency.noise)
 
 
-def _read_latency(panel: Panel, rows: Ints) -> Signal | None:
+def _read_latency(panel: Panel, rows: Ints) -> SignalRows | None:
     if not len(rows) or not panel.total_requests[panel.workload[rows[0]]]:
         return None
     rows = rows[panel.requests[rows] > 0]
@@ -79,7 +76,7 @@ def _read_latency(panel: Panel, rows: Ints) -> Signal | None:
     requests = panel.requests[rows].astype(np.float64)
     typical = np.median(requests) if len(rows) else 1.0
     # Half of the noise is assumed to be sampling noise, which falls with the number of requests.
-    return Signal(LATENCY, rows, np.log(panel.latency_sum[rows] / requests), (1 + typical / requests) / 2)
+    return SignalRows(Signal.LATENCY, rows, np.log(panel.latency_sum[rows] / requests), (1 + typical / requests) / 2)
 
 
 def _is_spike(log_latency: Floats) -> Mask:
@@ -90,7 +87,7 @@ def _is_spike(log_latency: Floats) -> Mask:
     return is_spike
 
 
-def _read_pressure(panel: Panel, rows: Ints) -> Signal | None:
+def _read_pressure(panel: Panel, rows: Ints) -> SignalRows | None:
     """Convert CPU pressure into a slowdown: a task that waits w seconds per CPU second takes 1 + w times as long."""
     rows = rows[np.isfinite(panel.pressure[rows]) & (panel.usage[rows, 0] >= _MIN_CPU_CORES)]
     if not len(rows) or panel.pressure[rows].max() < _MIN_PRESSURE:
@@ -102,10 +99,10 @@ def _read_pressure(panel: Panel, rows: Ints) -> Signal | None:
     own_waiting = throttled * optimize.nnls(np.column_stack([running, throttled]), waiting)[0][1]
     stretch = np.maximum(1 + (waiting - own_waiting) / running, 0.5)
     noise = (1 + np.median(running) / running) / 2 * (1 + (own_waiting / running / 0.1) ** 2)
-    return Signal(CPU_PRESSURE, rows, np.log(stretch), noise / np.median(noise))
+    return SignalRows(Signal.CPU_PRESSURE, rows, np.log(stretch), noise / np.median(noise))
 
 
-def _limit_rows(panel: Panel, signal: Signal, max_rows: int) -> Signal:
+def _limit_rows(panel: Panel, signal: SignalRows, max_rows: int) -> SignalRows:
     """Keep the rows on as many nodes as fit into `max_rows`, and at least those on two nodes."""
     node = panel.node[signal.rows]
     nodes, counts = np.unique(node, return_counts=True)

@@ -18,7 +18,6 @@ from featurestore.arrow_conversion import from_frame
 from featurestore.schemas import NODE_CAUSES
 from featurestore.services.cluster_fit import ClusterFit
 from featurestore.services.comparisons import penalize_coincidence
-from featurestore.services.signals import CPU_PRESSURE, LATENCY, SLOW_REQUESTS
 from featurestore.services.types import (
     CPU_LIMIT,
     CURVATURE,
@@ -28,6 +27,7 @@ from featurestore.services.types import (
     Evidence,
     WindowFit,
 )
+from featurestore.verdicts import Signal
 
 COMPARISONS = ("changes", "levels", "pods")
 KEY = ["victim", "aggressor", "signal"]
@@ -60,7 +60,7 @@ def read_resources(evidence: pd.DataFrame, name: str) -> Floats:
 def summarize_slice(cluster: ClusterFit) -> SliceEstimates:
     """Convert the regressions of one slice to tables."""
     parts = [_describe_fit(cluster, fit, cluster.signals[code].name) for code, fit in cluster.fits.items()]
-    parts += [_describe_fit(cluster, fit, SLOW_REQUESTS) for fit in cluster.tail_fits.values()]
+    parts += [_describe_fit(cluster, fit, Signal.SLOW_REQUESTS) for fit in cluster.tail_fits.values()]
     evidence = _to_frame({name: np.concatenate([part[name] for part in parts]) for name in parts[0]} if parts else {})
     workloads = pd.DataFrame([_describe_workload(cluster, code) for code in range(len(cluster.panel.workloads))])
     return SliceEstimates(evidence, workloads, pd.DataFrame(cluster.describe_nodes(), columns=NODE_CAUSES.names))
@@ -121,7 +121,7 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str,
 def _measure_work(cluster: ClusterFit, code: int) -> float:
     panel = cluster.panel
     signal = cluster.signals[code]
-    return float((panel.presence if signal.name == CPU_PRESSURE else panel.requests)[signal.rows].sum())
+    return float((panel.presence if signal.name == Signal.CPU_PRESSURE else panel.requests)[signal.rows].sum())
 
 
 def _describe_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
@@ -221,7 +221,7 @@ def pool_evidence(rows: pd.DataFrame) -> pd.DataFrame:
 def pool_workloads(slices: Sequence[SliceEstimates]) -> pd.DataFrame:
     """Return the totals of each workload by name, over the slices in which it has its best signal."""
     rows = pd.concat([part.workloads for part in slices], ignore_index=True)
-    preference = rows["signal"].map({LATENCY: 2, CPU_PRESSURE: 1, "": 0})
+    preference = rows["signal"].map({Signal.LATENCY: 2, Signal.CPU_PRESSURE: 1, "": 0})
     preference += 3 * rows["reason"].map({"": 2, "no_neighbours": 1}).fillna(0)
     is_best = preference == preference.groupby(rows["workload"]).transform("max")
     best = rows[is_best].groupby("workload")

@@ -27,8 +27,6 @@ POD_SD = 0.12
 #: The measured usage may be wrong by this share in each window.
 USAGE_ERROR = 0.12
 
-#: A neighbour is cleared up to the first probability, a likely aggressor from the second, and found from the third.
-CLEARED, LIKELY, FOUND = 0.1, 0.5, 0.9
 
 #: Groups of covariates whose effect is reported, because it explains slowness that is no neighbour's fault.
 CPU_LIMIT, OWN_LOAD, SHARED_BACKEND = "cpu_limit", "own_load", "shared_backend"

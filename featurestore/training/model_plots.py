@@ -7,12 +7,13 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.findings.plot_queries import MAX_FUNCTION_PLOTS, MAX_PLOTS, build_plots
-from featurestore.findings.ranking import MIN_PROBABILITY, join_pair_details, rank_neighbours
+from featurestore.findings.ranking import join_pair_details, rank_neighbours
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.snapshot import iter_rows
 from featurestore.store.database import Store
 from featurestore.store.queries import query_arrow
+from featurestore.verdicts import Verdict
 from pipeline.records import Period
 
 
@@ -39,8 +40,8 @@ def save_plots(store: Store, model: Model) -> None:
 
 
 def _read_finding_tables(con: DuckDBPyConnection, model: Model) -> dict[str, pa.Table]:
-    query = "SELECT * FROM pairs WHERE cluster = ? AND model = ? AND status = 'observed' AND probability >= ?"
+    query = "SELECT * FROM pairs WHERE cluster = ? AND model = ? AND verdict = ?"
     return {
-        "pairs": query_arrow(con, query, [model.cluster, model.model, MIN_PROBABILITY]),
+        "pairs": query_arrow(con, query, [model.cluster, model.model, Verdict.FOUND.value]),
         **{name: models.read_table(con, model, name) for name in ("window_pairs", "functions", "baselines")},
     }

@@ -11,6 +11,7 @@ from featurestore.schemas import describe_usable_share
 from featurestore.training.acceptance import HeldBack
 from featurestore.training.engines.base import TrainingResult
 from featurestore.training.window_training import WINDOWS_METRIC
+from featurestore.verdicts import PairStatus
 from pipeline.timestamp_format import format_minute
 
 #: The usable share of the activations is mentioned if it is lower than this.
@@ -115,7 +116,7 @@ def _describe_window_problems(windows: Mapping[str, Any], pairs: Mapping[str, in
     """Describe what limits the estimates from latency and usage windows, given their entry in the model's metrics."""
     if not windows:
         return
-    if pairs.get("observed"):
+    if pairs.get(PairStatus.OBSERVED):
         return
     if windows["assessed"]:
         yield "no pair of workloads can be estimated yet; colocate interference VICTIM AGGRESSOR says what is missing"
@@ -135,7 +136,7 @@ def _describe_data_problem(result: TrainingResult) -> str:
         return "no successful activation could be placed on a node, so interference cannot be estimated"
     if metrics["functions"] < 2:
         return "the window contains only one function, so only self-interference can be estimated"
-    if not metrics["pairs"].get("observed"):
+    if not metrics["pairs"].get(PairStatus.OBSERVED):
         unfitted = metrics.get("unfitted", {})
         if sum(unfitted.values()) >= metrics["functions"]:
             reasons = ", ".join(f"{count} {reason}" for reason, count in sorted(unfitted.items()))

@@ -28,6 +28,7 @@ from featurestore.training.config import TrainingConfig, to_micros
 from featurestore.training.engines.base import Engine, Progress, TrainingResult
 from featurestore.training.engines.output_tables import table_schema
 from featurestore.training.slicing import compute_fingerprint
+from featurestore.verdicts import PairStatus
 
 #: Key of the window estimator's entries in a model's metrics.
 WINDOWS_METRIC = "windows"
@@ -157,7 +158,7 @@ def combine_results(result: TrainingResult, windows: WindowResult) -> TrainingRe
 
 
 def _estimated(pairs: pa.Table) -> pa.Table:
-    return pairs.filter(pc.not_equal(pairs["status"].cast(pa.string()), "unknown"))
+    return pairs.filter(pc.not_equal(pairs["status"].cast(pa.string()), PairStatus.UNKNOWN))
 
 
 def _without_pairs(rows: pa.Table, others: pa.Table) -> pa.Table:

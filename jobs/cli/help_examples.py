@@ -41,7 +41,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
     "interference": (
         "interference",
         "interference --status observed -o csv",
-        "interference --min-slowdown 0.1 --min-probability 0.9",
+        "interference --verdict found --min-slowdown 0.1",
         "interference guest/resize guest/train",
     ),
     "workloads": (

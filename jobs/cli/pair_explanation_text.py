@@ -24,11 +24,11 @@ _COVARIATE_LABELS = {
 def render_explanation(explanation: Explanation) -> str:
     """Render a result of `explain_pair` or `explain_window_pair`, with the conclusion first."""
     node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
-    heading = f"Effect of {explanation['aggressor']} on {explanation['victim']}{node_type}: {explanation['status']}"
+    heading = f"Effect of {explanation['aggressor']} on {explanation['victim']}{node_type}: {explanation['verdict']}"
     windows = explanation.get("windows")
     sections = [
         escape_unprintable(heading),
-        wrap_text(f"Result: {explanation['verdict']}.") + "\n" + wrap_text(f"Meaning: {explanation['meaning']}."),
+        wrap_text(f"Result: {explanation['summary']}.") + "\n" + wrap_text(f"Meaning: {explanation['meaning']}."),
         _section("Evidence", windows["observations"] if windows else _describe_evidence(explanation)),
         _section("What to do", windows["advice"] if windows else ()),
         _render_nodes(explanation),
@@ -94,8 +94,8 @@ def _describe_checks(explanation: Explanation) -> Iterator[str]:
 def _describe_reverse(pair: Mapping[str, Any] | None) -> str:
     if pair is None:
         return ""
-    text = f"Reverse effect of {pair['aggressor']} on {pair['victim']}: {pair['status']}"
-    if pair["slowdown"] is not None:
+    text = f"Reverse effect of {pair['aggressor']} on {pair['victim']}: {pair['verdict']}"
+    if pair["low"] is not None:
         slowdown, low, high = (format_slowdown(pair[name]) for name in ("slowdown", "low", "high"))
         text += f", {slowdown} ({low} to {high}), probability {pair['probability']:.2f}"
     return wrap_text(f"{text}.")

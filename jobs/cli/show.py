@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from featurestore.verdicts import PairStatus, Signal, Verdict
 from jobs.cli.common import Cluster, Output, read_settings, read_snapshot, require_cluster, warn
 from jobs.cli.output import Format, render_document, render_rows
-from jobs.runtime.filter_validation import Dominant, Status
+from jobs.runtime.filter_validation import Dominant
 from jobs.runtime.text_wrapping import wrap_text
 from pipeline.errors import BadInput
 from pipeline.timestamp_format import format_minute
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from featurestore.snapshot import Snapshot
 
 #: Columns that the table of pairs shows only with ``--wide``.
-_WIDE_COLUMNS = ["effective_overlaps", "activations", "period_start", "period_end"]
+_WIDE_COLUMNS = ["reason", "effective_overlaps", "activations", "period_start", "period_end"]
 _PAIRS_LEGEND = (
     "slowdown: extra latency of the victim while the aggressor is busy on its node.\nlow, high: its 90 % interval."
 )
@@ -49,14 +50,15 @@ def interference(
     context: typer.Context,
     victim: Annotated[str | None, typer.Argument(help="only this victim, the workload that is slowed down")] = None,
     aggressor: Annotated[str | None, typer.Argument(help="only this aggressor, the workload that causes it")] = None,
-    status: Annotated[Status | None, typer.Option(help="only pairs with this status")] = None,
+    verdict: Annotated[Verdict | None, typer.Option(help="only pairs with this verdict")] = None,
+    status: Annotated[PairStatus | None, typer.Option(help="only pairs with this status")] = None,
     node_type: Annotated[str | None, typer.Option(help="only this node type")] = None,
     min_slowdown: Annotated[float | None, typer.Option(help="minimum slowdown; 0.25 means +25 %")] = None,
     min_probability: Annotated[float | None, typer.Option(help="minimum probability of interference, 0 to 1")] = None,
     cluster: Cluster = None,
     limit: Limit = 100_000,
     wide: Annotated[
-        bool, typer.Option("--wide", help="add full names and the amount and period of the data")
+        bool, typer.Option("--wide", help="add full names, reasons, and the amount and period of the data")
     ] = False,
     output: Output = Format.table,
 ) -> None:
@@ -70,6 +72,7 @@ def interference(
     With both VICTIM and AGGRESSOR, the command explains the estimate for that pair, except in CSV format.
     """
     thresholds = {
+        "verdict": verdict,
         "status": status,
         "min_slowdown": None if min_slowdown is None else str(min_slowdown),
         "min_probability": None if min_probability is None else str(min_probability),
@@ -95,10 +98,10 @@ def _print_compact_pairs(pairs: "pa.Table", snapshot: "Snapshot") -> None:
     hidden = set(_WIDE_COLUMNS)
     if len(snapshot.clusters) <= 1:
         hidden.add("cluster")
-    if pairs["signal"].unique().to_pylist() == ["latency"]:
+    if pairs["signal"].unique().to_pylist() == [Signal.LATENCY]:
         hidden.add("signal")
     if _is_narrow_terminal():
-        hidden.add("slowdown_p95")
+        hidden.update(("slowdown_p95", "status"))
     columns = [column for column in pairs.column_names if column not in hidden]
     short = _short_names(snapshot)
     rows = (

@@ -93,8 +93,6 @@ def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> 
     return Policy(
         mode=mode or advice.mode,
         namespaces={} if mode else advice.namespaces,
-        probability=advice.probability,
-        min_overlaps=settings.learn.min_overlaps,
         min_slowdown=settings.learn.min_effect,
         label_prefix=advice.label_prefix,
         function_labels=(api_settings or KubernetesSettings()).function_labels,

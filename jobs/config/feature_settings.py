@@ -103,9 +103,6 @@ class AdviceSettings(SettingsGroup):
         description="observe: record only; prefer: add preferred rules; require: add required rules if confident",
     )
     namespaces: dict[str, Mode] = Field(default_factory=dict, description="mode overrides by namespace")
-    probability: float = Field(
-        0.9, gt=0, le=1, description="minimum probability of interference for acting on a pair"
-    )
     label_prefix: str = Field(
         "colocation.internal",
         pattern=DOMAIN_PATTERN,

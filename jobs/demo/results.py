@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from featurestore.snapshot import Snapshot
+from featurestore.verdicts import Verdict
 from jobs.demo.recording import Recording
 from jobs.history.collect import CollectionResult
 from rules.recommend import Recommendation
@@ -28,9 +29,7 @@ class PairComparison:
     measured: Mapping[str, Any] | None
 
 
-def compare_pairs(
-    snapshot: Snapshot, cluster: str, measured: Sequence[Mapping[str, Any]], policy: Policy
-) -> list[PairComparison]:
+def compare_pairs(snapshot: Snapshot, cluster: str, measured: Sequence[Mapping[str, Any]]) -> list[PairComparison]:
     """Match each function pair's learned slowdown with the directly measured one, strongest interference first.
 
     Only the cluster-wide estimates are used, not those for a single node type.
@@ -44,17 +43,8 @@ def compare_pairs(
         fields |= {name: float("nan") for name in ("slowdown", "low", "high", "probability") if row[name] is None}
         evidence = Evidence(**fields)
         pair = (evidence.victim, evidence.aggressor)
-        pairs.append(PairComparison(evidence, _passes_thresholds(evidence, policy), measurements.get(pair)))
+        pairs.append(PairComparison(evidence, row["verdict"] == Verdict.FOUND, measurements.get(pair)))
     return sorted(pairs, key=_sort_key)
-
-
-def _passes_thresholds(evidence: Evidence, policy: Policy) -> bool:
-    return (
-        evidence.status == "observed"
-        and evidence.probability >= policy.probability
-        and evidence.slowdown >= policy.min_slowdown
-        and evidence.effective_overlaps >= policy.min_overlaps
-    )
 
 
 def _sort_key(pair: PairComparison) -> tuple[bool, float, str, str]:

@@ -68,7 +68,7 @@ def run_pipeline(recording: Recording, settings: config.Settings) -> DemoResult:
     learn.run_training(settings, CLUSTER, now=lambda: now + timedelta(seconds=1))
     snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
     policy = client_factories.build_policy(settings, CLUSTER, mode="prefer")
-    pairs = compare_pairs(snapshot, CLUSTER, recording.measured, policy)
+    pairs = compare_pairs(snapshot, CLUSTER, recording.measured)
     strongest = strongest_pair(pairs)
     pod = new_pod(strongest.evidence.victim if strongest is not None else min(recording.manifest["functions"]))
     manifest = Manifest("Pod", pod["metadata"]["name"], "openwhisk", (), pod)

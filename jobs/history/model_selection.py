@@ -12,13 +12,14 @@ from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.database import Store
+from featurestore.verdicts import PairStatus
 from jobs.config import Settings
 from pipeline.errors import BadInput
 
 #: Value of ``--use`` that selects the newest model and lets later ones replace it.
 NEWEST = "newest"
 
-_PAIR_STATUSES = ("observed", "predicted", "unknown", "shared_cause", "related")
+_PAIR_STATUSES = tuple(status.value for status in PairStatus)
 
 #: Columns of the model list.
 COLUMNS = (

@@ -19,6 +19,7 @@ from featurestore.schemas import describe_usable_share
 from featurestore.snapshot import Snapshot
 from featurestore.store import activation_staging, queries, regions
 from featurestore.store.database import Store
+from featurestore.verdicts import PairStatus, Reason, Verdict
 from jobs.config import Settings
 from jobs.report.tables import TABLE_SPECS, select_rows
 from pipeline.errors import BadInput
@@ -56,7 +57,9 @@ def require_names(names: Sequence[str], existing: Mapping[str, Collection[str]],
 
 
 _UNKNOWN_PAIR: Mapping[str, Any] = {
-    "status": "unknown",
+    "status": PairStatus.UNKNOWN.value,
+    "verdict": Verdict.UNKNOWN.value,
+    "reason": Reason.TOO_FEW_OVERLAPS.value,
     "node_type": "",
     "effective_overlaps": 0.0,
     "activations": 0,

@@ -71,6 +71,7 @@ TABLE_SPECS: Mapping[str, TableSpec] = {
         "List pair estimates; a slowdown of 0.25 means 25 % longer next to one running activation or busy pod",
         (
             *("victim", "aggressor", "node_type", "status", "slowdown", "low", "high", "probability"),
+            *("verdict", "reason"),
             *("effective_overlaps", "activations", "period_start", "period_end", "slowdown_p95", "signal", "cluster"),
         ),
         {
@@ -79,6 +80,7 @@ TABLE_SPECS: Mapping[str, TableSpec] = {
             "aggressor": "aggressor",
             "node_type": "node_type",
             "status": "status",
+            "verdict": "verdict",
         },
         (("cluster", "ascending"), ("slowdown", "descending"), ("victim", "ascending"), ("aggressor", "ascending")),
         minimum_filters={"min_slowdown": "slowdown", "min_probability": "probability"},

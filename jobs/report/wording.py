@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from featurestore.finding_records import Breakdown, Comparison, Suspect
-from featurestore.findings.ranking import MIN_PROBABILITY, format_change
+from featurestore.findings.ranking import format_change
 from featurestore.findings.records import (
     Coverage,
     Finding,
@@ -17,6 +17,7 @@ from featurestore.findings.records import (
     SharedCause,
     SlowReplica,
 )
+from featurestore.verdicts import Verdict
 from pipeline.timestamp_format import format_minute
 
 #: The short name of each workload.
@@ -125,7 +126,7 @@ def describe_suspect(suspect: Suspect, names: Names) -> str:
     text = f"{names[suspect.workload]} was busier on {suspect.node}"
     if suspect.lost_s:
         text += f", which explains {format_duration(suspect.lost_s)}"
-    if (suspect.probability or 0.0) >= MIN_PROBABILITY:
+    if suspect.verdict == Verdict.FOUND:
         return f"{text}. It is a noisy neighbour of this service."
     return f"{text}. One coincidence is not proof."
 

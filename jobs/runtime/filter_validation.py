@@ -4,17 +4,18 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Final, Literal, get_args
 
+from featurestore.verdicts import PairStatus, Verdict
 from pipeline.errors import BadInput
 from rules.regions.model import State
 from rules.view.policy_settings import MODES
 
-Status = Literal["observed", "predicted", "unknown", "shared_cause", "related"]
 Dominant = Literal["cpu", "memory", "network", "disk", "mixed"]
 Outcome = Literal["patched", "unchanged", "skipped"]
 
 #: Valid values, by parameter name.
 ENUM_PARAMETERS: Final[Mapping[str, tuple[str, ...]]] = {
-    "status": get_args(Status),
+    "status": tuple(status.value for status in PairStatus),
+    "verdict": tuple(verdict.value for verdict in Verdict),
     "dominant": get_args(Dominant),
     "mode": MODES,
     "outcome": get_args(Outcome),

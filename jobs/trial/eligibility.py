@@ -5,7 +5,7 @@ A trial enrols only pods that would get learned terms. The checks here mirror th
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
@@ -16,6 +16,7 @@ import pyarrow.compute as pc
 from featurestore.registry import snapshot_file
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.trial_records import Trial
+from featurestore.verdicts import Verdict
 from jobs.config import Settings
 from pipeline.errors import ColocationError
 from pipeline.timestamp_format import format_minute
@@ -117,17 +118,10 @@ def _check_scope(settings: Settings, snapshot: Snapshot, trial: Trial) -> Eligib
 
 def _list_confident_pairs(pairs: pa.Table, settings: Settings) -> list[tuple[str, str]]:
     """Return the victim and the aggressor of each pair that is certain and large enough for anti-affinity."""
-    likely = pairs.filter(
-        (pc.field("probability") >= settings.advice.probability) & (pc.field("slowdown") >= settings.learn.min_effect)
-    )
-
-    def select() -> Iterator[tuple[str, str]]:
-        for row in iter_rows(likely, ("victim", "aggressor", "status", "signal", "effective_overlaps")):
-            has_evidence = row["signal"] or (row["effective_overlaps"] or 0) >= settings.learn.min_overlaps
-            if row["status"] == "predicted" or (row["status"] == "observed" and has_evidence):
-                yield row["victim"], row["aggressor"]
-
-    return list(select())
+    is_found = pc.field("verdict") == Verdict.FOUND.value
+    is_large = pc.field("slowdown") >= settings.learn.min_effect
+    rows = iter_rows(pairs.filter(is_found & is_large), ("victim", "aggressor"))
+    return [(row["victim"], row["aggressor"]) for row in rows]
 
 
 def _find_function_namespaces(placements: pa.Table) -> Mapping[str, set[str]]:
@@ -145,7 +139,7 @@ def _explain_no_victim(trial: Trial, elsewhere: Collection[str]) -> str:
     if trial.namespace and elsewhere:
         return f"{problem}; start the trial in a Kubernetes namespace that has victims: {_list_names(elsewhere)}"
     return (
-        f"{problem}; wait until colocate interference lists a pair with a probability of at least advice.probability,"
+        f"{problem}; wait until colocate interference lists a pair with the verdict found,"
         " and run colocate doctor to see whether data is missing"
     )
 

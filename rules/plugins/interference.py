@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from featurestore.array_types import Floats, Mask
+from featurestore.verdicts import Signal
 from pipeline.records import Labels
 from rules.affinity.pod_terms import (
     DISTINCT_HARM_RATIO,
@@ -237,18 +238,14 @@ def _build_profile(request: Request, view: View, policy: Policy) -> Interference
 
 
 def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
-    """Return a mask of the slowdown estimates that are certain and large enough to justify anti-affinity.
+    """Return a mask of the found pairs whose slowdown is large enough to justify anti-affinity.
 
-    Estimates for a node type that the cluster no longer has are excluded. The minimum number of overlaps counts
-    activations, so it does not apply to estimates from time windows.
+    Estimates for a node type that the cluster no longer has are excluded.
     """
     table = view.pairs
     rows = pairs.rows
     confident: Mask = (
-        (table.probability[rows] >= policy.probability)
-        & (table.slowdown[rows] >= policy.min_slowdown)
-        & (~table.observed[rows] | (table.signal_of[rows] > 0) | (table.overlaps[rows] >= policy.min_overlaps))
-        & (table.type_of[rows] != ABSENT_NODE_TYPE)
+        table.found[rows] & (table.slowdown[rows] >= policy.min_slowdown) & (table.type_of[rows] != ABSENT_NODE_TYPE)
     )
     return confident
 
@@ -267,7 +264,7 @@ def _duration_ratios(view: View, pairs: FunctionPairs, function: int) -> Floats:
 def _functions_to_exclude(request: Request, view: View, pairs: FunctionPairs, policy: Policy) -> list[int]:
     """Return the functions that the pod must avoid through required, not merely preferred, anti-affinity.
 
-    A required term applies on every node, so the slowdown must have been observed and must hold for all node types.
+    A required term applies on every node, so the slowdown must hold for all node types.
     It must not rest on CPU pressure. The victim must have declared the goal Performance and the importance High.
     The term also keeps later pods of the other function away, so a node must remain for them.
     """
@@ -275,8 +272,8 @@ def _functions_to_exclude(request: Request, view: View, pairs: FunctionPairs, po
         return []
     all_types = (view.pairs.type_of[pairs.rows] == ALL_NODE_TYPES) | (len(view.nodes.types) == 1)
     strict_victim = (np.arange(len(pairs.rows)) < pairs.victim_count) | view.functions.strict[pairs.other]
-    selected = _is_confident(view, pairs, policy) & view.pairs.observed[pairs.rows] & all_types & strict_victim
-    from_latency = np.array([signal != "cpu_pressure" for signal in view.pairs.signals])
+    selected = _is_confident(view, pairs, policy) & all_types & strict_victim
+    from_latency = np.array([signal != Signal.CPU_PRESSURE for signal in view.pairs.signals])
     selected &= from_latency[view.pairs.signal_of[pairs.rows]] & ~view.functions.is_workload[pairs.other]
     others = sorted(set(pairs.other[selected].tolist()))
     return [other for other in others if leaves_node_for(other, request, view, policy)]

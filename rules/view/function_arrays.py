@@ -357,7 +357,7 @@ class Pairs:
         period_start: Start of the training period in epoch microseconds, or `MISSING_TIME`.
         period_end: End of the training period, likewise.
         usable: Whether the pair is observed or predicted, with a finite slowdown and probability.
-        observed: Whether the two were seen on the same node.
+        found: Whether its verdict is found.
         victim_start: The first row of each victim.
         by_aggressor: The rows, ordered by aggressor.
         aggressor_start: The first position of each aggressor in `by_aggressor`.
@@ -382,7 +382,7 @@ class Pairs:
     period_start: Ints
     period_end: Ints
     usable: Mask
-    observed: Mask
+    found: Mask
     victim_start: Ints
     aggressor_start: Ints
     by_aggressor: Ids

@@ -17,9 +17,7 @@ class Policy:
     Attributes:
         mode: The default mode, which decides whether advice is only recorded or also written into pods.
         namespaces: Modes by namespace.
-        probability: Minimum probability that one function slows another for the pair to get an anti-affinity term.
-        min_overlaps: Minimum effective number of overlapping activations for an observed pair to produce a term.
-        min_slowdown: Minimum slowdown, as a fraction, for a pair to produce a term.
+        min_slowdown: Minimum slowdown, as a fraction, for a found pair to produce a term.
         topology_key: Topology key of the pod affinity terms.
         label_prefix: Prefix of the advisor's labels and annotations.
         function_labels: Keys of OpenWhisk's namespace and action labels.
@@ -34,8 +32,6 @@ class Policy:
 
     mode: Mode = "observe"
     namespaces: Mapping[str, Mode] = field(default_factory=lambda: MappingProxyType({}))
-    probability: float = 0.9
-    min_overlaps: float = 30.0
     min_slowdown: float = 0.05
     topology_key: str = "kubernetes.io/hostname"
     label_prefix: str = "colocation.internal"
@@ -51,7 +47,7 @@ class Policy:
     @property
     def pair_terms_key(self) -> tuple[object, ...]:
         """The settings that affect anti-affinity between interfering functions, for use in a cache key."""
-        limits = (self.probability, self.min_overlaps, self.min_slowdown, self.max_pairs)
+        limits = (self.min_slowdown, self.max_pairs)
         return (*limits, self.topology_key, self.label_prefix, *self.function_labels)
 
     def mode_of(self, namespace: str, annotation: str | None) -> Mode:

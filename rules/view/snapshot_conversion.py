@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_ints, unique_strings
 from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
+from featurestore.verdicts import PairStatus, Verdict
 from pipeline.function_names import FunctionIndex
 from pipeline.records import Node, PodSelection, Taint, Workflow
 from rules.view.function_arrays import (
@@ -46,7 +47,7 @@ _NODE_COLUMNS: Final = (
     *("gpu_count", "gpu_model", "disk_type", "network_bytes_per_s"),
 )
 _TERMINAL_PHASES: Final = ("Succeeded", "Failed")
-_USABLE_STATUSES: Final = ("observed", "predicted")
+_USABLE_STATUSES: Final = (PairStatus.OBSERVED, PairStatus.PREDICTED)
 
 
 def select_cluster(snapshot: Snapshot, cluster: str) -> dict[str, pa.Table]:
@@ -361,7 +362,7 @@ def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
         period_start=to_ints(table["period_start"], MISSING_TIME)[order],
         period_end=to_ints(table["period_end"], MISSING_TIME)[order],
         usable=usable_status & np.isfinite(slowdown) & np.isfinite(probability),
-        observed=np.array([status == "observed" for status in statuses])[status_of],
+        found=_lookup(table["verdict"], [Verdict.FOUND])[order] == 0,
         victim_start=_first_rows(victim, len(functions)),
         aggressor_start=_first_rows(aggressor[by_aggressor], len(functions)),
         by_aggressor=by_aggressor.astype(np.int32),

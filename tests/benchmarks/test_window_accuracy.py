@@ -15,14 +15,14 @@ from featurestore.services.analysis import analyze_windows
 def test_scores_of_a_worked_example() -> None:
     pairs = pd.DataFrame(
         [
-            (0, "a", 2, 0.50, 0.45, 0.99),  # Found, and the top culprit.
-            (0, "a", 2, 0.30, 0.10, 0.60),  # Missed, with an interval that is too low.
-            (0, "b", 1, 0.20, 0.20, 0.95),  # Found.
-            (0, "b", 1, 0.00, 0.40, 0.95),  # A false report, and the wrong top culprit.
-            (1, "a", 2, 0.00, 0.10, 0.92),  # A false alarm in a cluster without interference.
-            (2, "a", 2, 0.00, np.nan, np.nan),
+            (0, "a", 2, 0.50, 0.45, "found"),  # Found, and the top culprit.
+            (0, "a", 2, 0.30, 0.10, "suspected"),  # Missed, with an interval that is too low.
+            (0, "b", 1, 0.20, 0.20, "found"),  # Found.
+            (0, "b", 1, 0.00, 0.40, "found"),  # A false report, and the wrong top culprit.
+            (1, "a", 2, 0.00, 0.10, "found"),  # A false alarm in a cluster without interference.
+            (2, "a", 2, 0.00, np.nan, "unknown"),
         ],
-        columns=["cluster", "victim", "replicas", "true", "slowdown", "probability"],
+        columns=["cluster", "victim", "replicas", "true", "slowdown", "verdict"],
     )
     pairs = pairs.assign(low=pairs["slowdown"] - 0.1, high=pairs["slowdown"] + 0.1, to_find=pairs["true"] >= 0.1)
     assert list(score_pairs(pairs).values()) == pytest.approx([2 / 3, 2 / 3, 2 / 3, 1 / 2, 1 / 2, 2 / 3, 1 / 2])
@@ -41,4 +41,4 @@ def test_calls_daemon_sets_jobs_and_scale_to_zero_cause_no_false_alarms() -> Non
     scenario = Scenario(seed=4, duration_s=86_400, window_s=300, harmful_share=0.0)
     pairs = analyze_windows(simulate_services(scenario).windows).pairs.to_pandas()
     assert (pairs["probability"] < 0.1).sum() > 200
-    assert (pairs["probability"] >= 0.9).sum() == 0
+    assert (pairs["verdict"] == "found").sum() == 0

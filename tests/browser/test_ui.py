@@ -90,7 +90,7 @@ def test_page_opens_with_the_most_costly_findings_and_their_plots(demo: Demo, ta
     assert page.locator("main h2").first.inner_text() == "Findings"
     expect(page.locator("#findings-stale")).to_contain_text("Stale")
     stored = rows(demo, "SELECT victim, aggressor, slowdown FROM pairs JOIN models USING (cluster, model)"
-                        " WHERE active AND status = 'observed' AND probability >= 0.9")  # fmt: skip
+                        " WHERE active AND verdict = 'found'")  # fmt: skip
     slowdowns = {(victim, aggressor): f"+{round(100 * slowdown)} %" for victim, aggressor, slowdown in stored}
     shown = tab.texts("#findings .ranking tbody tr")[:5]
     assert [row[0] for row in shown] == list("12345")

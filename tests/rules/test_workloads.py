@@ -115,7 +115,6 @@ def test_related_and_unknown_pairs_give_no_terms(status):
     [
         ("guest/train", {"signal": "latency"}, True),
         ("guest/train", {"signal": "cpu_pressure"}, False),
-        ("guest/train", {"status": "predicted"}, False),
         (HOG, {}, False),
     ],
 )

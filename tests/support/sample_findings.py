@@ -23,7 +23,7 @@ def pair(
         "cluster": "c1", "victim": victim, "aggressor": aggressor, "node_type": "", "status": "observed",
         "slowdown": slowdown, "low": slowdown and 0.8 * slowdown, "high": slowdown and 1.25 * slowdown,
         "probability": probability, "activations": 500, "effective_overlaps": 100.0, "signal": "latency",
-        "resource": "cpu", "note": "", "period_start": UNTIL - timedelta(days=7), "period_end": UNTIL, **more,
+        "resource": "cpu", "period_start": UNTIL - timedelta(days=7), "period_end": UNTIL, **more,
     }  # fmt: skip
 
 
@@ -39,7 +39,7 @@ def build_snapshot(web: str = WEB, encode: str = ENCODE) -> Snapshot:
         pair(CACHE, LOGS, 0.9, 0.99, latency_cost_s_per_day=1e6, signal="cpu_pressure"),
         pair(web, LOGS, 0.0, 0.02),
         pair(web, BACKUP, 0.2, 0.89),
-        pair(web, CACHE, None, None, status="unknown", note="steady_usage"),
+        pair(web, CACHE, None, None, status="unknown", reason="steady_usage"),
         pair(web, CART, None, None, status="related"),
         pair(CART, CACHE, 0.01, 0.1, status="shared_cause", remote_slowdown=0.4),
         pair(CART, encode, 0.04, 0.3),

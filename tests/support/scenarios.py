@@ -17,6 +17,7 @@ from rules.recommend import Recommendation, recommend
 from rules.request_builder import build_request
 from rules.view.policy_settings import Mode, Policy
 from rules.view.view import AssumedPod, View, load_view
+from tests.support.snapshots import with_verdict
 
 NOW = datetime(2024, 5, 6, 12, 0, tzinfo=UTC)
 GIB = 2.0**30
@@ -255,11 +256,11 @@ def _levels(dominant: str) -> dict[str, str]:
 
 def _pair(victim: str, aggressor: str, fields: Mapping[str, Any]) -> dict[str, Any]:
     slowdown = fields["slowdown"]
-    return _row("pairs", **{
+    return _row("pairs", **with_verdict({
         "victim": victim, "aggressor": aggressor, "node_type": "", "status": "observed", "low": slowdown - 0.1,
         "high": slowdown + 0.1, "probability": 0.99, "effective_overlaps": 250.0, "activations": 4000,
         "period_start": NOW - timedelta(days=14), "period_end": NOW - timedelta(hours=1), **fields,
-    })  # fmt: skip
+    }))  # fmt: skip
 
 
 def pod(function: str = "", **fields: Any) -> dict[str, Any]:

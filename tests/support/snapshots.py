@@ -6,14 +6,35 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
 from featurestore.snapshot import TABLES, Snapshot
+from featurestore.verdict_rules import PairChecks, decide
+from featurestore.verdicts import Reason
+
+
+def with_verdict(pair: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete a row of the pair table with the verdict and reason that its other columns imply."""
+    status = pair.get("status")
+    checks = PairChecks(
+        probability=np.array([pair.get("probability")], float),
+        is_related=np.bool_(status == "related"),
+        has_shared_cause=np.bool_(status == "shared_cause"),
+        has_few_overlaps=np.bool_(status in ("unknown", "predicted")),
+        has_prediction=np.bool_(status == "predicted"),
+        excludes_harm=np.bool_(pair.get("signal") == "latency"),
+        is_from_cpu_pressure=np.bool_(pair.get("signal") == "cpu_pressure"),
+    )
+    reason = Reason(pair.get("reason") or decide(checks)[0])
+    return {**pair, "verdict": reason.verdict.value, "reason": reason.value}
 
 
 def table(name: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
     """Build a snapshot table from rows. Missing columns are null."""
     schema = TABLES[name]
+    if name == "pairs":
+        rows = [with_verdict(row) for row in rows]
     return pa.Table.from_pylist([{field: row.get(field) for field in schema.names} for row in rows], schema)
 
 

@@ -36,7 +36,7 @@ EXAMPLES = (
     ("Get a recommendation for a pod", "curl --data-binary @pod.yaml '{}/v1/recommendations?mode=require'"),
     (
         "List the pairs that very probably interfere, strongest first",
-        "curl '{}/v1/interference?status=observed&min_slowdown=0.1&min_probability=0.9&limit=20'",
+        "curl '{}/v1/interference?verdict=found&min_slowdown=0.1&limit=20'",
     ),
     ("List the aggressors of one function as CSV", "curl '{}/v1/interference?victim=guest/resize&format=csv'"),
     ("Explain the estimate for one pair", "curl '{}/v1/evidence?victim=guest/resize&aggressor=guest/train'"),

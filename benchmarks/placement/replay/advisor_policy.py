@@ -19,6 +19,7 @@ from benchmarks.placement.replay.scenario import Scenario
 from benchmarks.placement.replay.scheduling import Cluster, Measurement
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.snapshot import TABLES, Snapshot
+from featurestore.verdicts import Verdict
 from pipeline.records import Pod
 from rules.affinity.node_terms import HOSTNAME
 from rules.recommend import evaluate
@@ -258,6 +259,7 @@ def _with_true_slowdowns(scenario: Scenario) -> Snapshot:
         "node_type": pa.repeat("", len(victim)),
         "status": pa.repeat("observed", len(victim)),
         **{name: pa.array(load.slowdown) for name in ("slowdown", "low", "high")},
+        "verdict": pa.repeat(Verdict.FOUND.value, len(victim)),
         "probability": pa.array(np.ones(len(victim))),
         "effective_overlaps": pa.array(np.full(len(victim), np.inf)),
     }

@@ -35,9 +35,8 @@ from featurestore.functions.types import (
     VictimFit,
     is_implausible_speedup,
 )
-from featurestore.schemas import PAIR_STATUSES
-
-OBSERVED, PREDICTED, UNKNOWN, SHARED_CAUSE, RELATED = PAIR_STATUSES
+from featurestore.verdict_rules import PairChecks, decide
+from featurestore.verdicts import THRESHOLDS, PairStatus, Reason, Verdict
 
 #: Evidence and predictions improve each other, and have converged after this many rounds.
 PREDICTION_ROUNDS = 2
@@ -45,10 +44,6 @@ PREDICTION_ROUNDS = 2
 #: Added to the log odds of pairs with too little data. Weak effects look harmless in the evidence, so the estimated
 #: share of interfering pairs is too low. The value was tuned on simulated clusters.
 _UNSEEN_LOG_ODDS_BIAS = 0.2
-
-#: For a pair without measurements, probabilities above the first value are compressed to stay below the second. The
-#: default threshold for anti-affinity is 0.9.
-_UNSEEN_COMPRESSED_FROM, _UNSEEN_MAX_PROBABILITY = 0.8, 0.89
 
 #: A caller's slowdown is attributed to its callee if it is below this fraction of the callee's.
 _MAX_PASSED_ON = 0.8
@@ -76,7 +71,7 @@ class PairTable:
     Attributes:
         victim: Function code of the victim.
         aggressor: Function code of the aggressor.
-        status: `OBSERVED`, `PREDICTED`, `SHARED_CAUSE`, `RELATED` or `UNKNOWN`. The last two have NaN estimates.
+        reason: The rule that decided the verdict. Pairs whose status is unknown or related have NaN estimates.
         slowdown: Posterior median of the effect on the mean duration, as a fraction.
         low: Lower end of the credible interval.
         high: Upper end of the credible interval.
@@ -91,7 +86,7 @@ class PairTable:
 
     victim: Ints
     aggressor: Ints
-    status: list[str]
+    reason: list[Reason]
     slowdown: Floats
     low: Floats
     high: Floats
@@ -102,6 +97,16 @@ class PairTable:
     placebo: Floats
     placebo_se: Floats
     slowdown_p95: Floats | None = None
+
+    @property
+    def verdict(self) -> list[Verdict]:
+        """The verdict on each pair."""
+        return [reason.verdict for reason in self.reason]
+
+    @property
+    def status(self) -> list[PairStatus]:
+        """Where each pair's estimate comes from."""
+        return [reason.status for reason in self.reason]
 
 
 def fit_pair_prior(
@@ -131,11 +136,11 @@ def measure_calibration(
     """Return the calibration of the observed and of the predicted pairs as JSON values, each if it is measurable."""
     posterior = fit_posterior(fits, options, prior, cached)
     observed = calibrate_split_half(fits, options, prior, posterior)
-    by_status = {} if observed is None else {OBSERVED: observed.to_document()}
+    by_status = {} if observed is None else {PairStatus.OBSERVED.value: observed.to_document()}
     if prior is not None:
         evidence, _ = compute_evidence(fits, options, prior, posterior)
         predicted = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
-        by_status[PREDICTED] = predicted.to_document()
+        by_status[PairStatus.PREDICTED.value] = predicted.to_document()
     return by_status
 
 
@@ -147,7 +152,7 @@ def classify_pairs(
     cached: Posterior | None = None,
     related: RelatedPairs = NO_RELATED_PAIRS,
 ) -> PairTable:
-    """Compute the slowdown, probability and status of each pair that ran together or has a prediction.
+    """Compute the slowdown, probability and verdict of each pair that ran together or has a prediction.
 
     Args:
         fits: One fit per victim.
@@ -204,20 +209,25 @@ def classify_pairs(
     has_placebo_effect = benjamini_hochberg(special.ndtr(-placebo_z), options.placebo_level)
 
     is_observed = has_enough_data & np.isfinite(pairs.estimate)
-    is_predicted = np.isfinite(predicted_probabilities(pairs, prior))
-    status = np.select([is_observed, is_predicted], [OBSERVED, PREDICTED], default=UNKNOWN).astype(object)
-    status[is_observed & has_placebo_effect & ~discovered & (probability < 0.5)] = SHARED_CAUSE
-    # Aggressors that always ran together cannot be separated, and a prediction does not say which one is to blame.
-    fitted_victims = [fit.victim for fit in fits if not fit.reason]
-    status[has_enough_data & np.isin(pairs.victim, fitted_victims) & ~np.isfinite(pairs.estimate)] = UNKNOWN
-    status[has_enough_data & is_implausible_speedup(pairs.estimate, pairs.error)] = UNKNOWN
-    status[_find_related(pairs, related, probability, slowdown)] = RELATED
+    has_local_effect = discovered | (probability >= THRESHOLDS.likely)
+    is_victim_fitted = np.isin(pairs.victim, [fit.victim for fit in fits if not fit.reason])
+    checks = PairChecks(
+        probability=probability,
+        is_related=_find_related(pairs, related, probability, slowdown),
+        has_shared_cause=is_observed & has_placebo_effect & ~has_local_effect,
+        is_inseparable=has_enough_data & is_victim_fitted & ~is_observed,
+        is_implausible_speedup=has_enough_data & is_implausible_speedup(pairs.estimate, pairs.error),
+        has_few_overlaps=~is_observed,
+        has_prediction=np.isfinite(predicted_probabilities(pairs, prior)),
+    )
+    reasons = decide(checks)
+    is_withheld = np.array([reason.status in (PairStatus.UNKNOWN, PairStatus.RELATED) for reason in reasons], bool)
     for values in (probability, slowdown, low, high, slowdown_p95):
-        values[(status == UNKNOWN) | (status == RELATED)] = np.nan
+        values[is_withheld] = np.nan
     return PairTable(
         victim=pairs.victim,
         aggressor=pairs.aggressor,
-        status=status.tolist(),
+        reason=reasons,
         slowdown=slowdown,
         low=low,
         high=high,
@@ -244,7 +254,7 @@ def _find_related(pairs: PairEstimates, related: RelatedPairs, probability: Floa
     """
     keys = _pair_keys(pairs.victim, pairs.aggressor)
     is_related = np.isin(keys, [_pair_keys(*pair) for pair in related.pairs])
-    interferes = (probability >= 0.5) & np.isfinite(pairs.estimate) & ~is_related
+    interferes = (probability >= THRESHOLDS.likely) & np.isfinite(pairs.estimate) & ~is_related
     for caller, callee in related.calls:
         rows, sources = (np.flatnonzero(interferes & (pairs.victim == victim)) for victim in (caller, callee))
         _, row, source = np.intersect1d(pairs.aggressor[rows], pairs.aggressor[sources], return_indices=True)
@@ -304,8 +314,6 @@ def _predict_unmeasured(
         victim = pairs.victim[unmeasured]
         aggressor = pairs.aggressor[unmeasured]
         summary[:, unmeasured] = model.summarize(victim, aggressor, options.min_effect, options.interval)
-    knots = [0.0, _UNSEEN_COMPRESSED_FROM]
-    summary[0, unmeasured] = np.interp(summary[0, unmeasured], [*knots, 1.0], [*knots, _UNSEEN_MAX_PROBABILITY])
 
 
 def _add_predicted_pairs(pairs: PairEstimates, prior: PairPredictions) -> tuple[PairEstimates, Ints]:

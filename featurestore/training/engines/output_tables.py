@@ -27,12 +27,13 @@ from featurestore.co_runner_hashes import MIN_CONCURRENCY, hash_functions
 from featurestore.functions.diagnostic_tables import build_comparison_table
 from featurestore.functions.features.activation_arrays import Activations
 from featurestore.functions.features.exposure import Exposure
-from featurestore.functions.pairs.classify import UNKNOWN, PairTable
+from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.pooling import Evidence
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.profiles import function_profiles
 from featurestore.profiles.function_profiles import AMOUNTS, RESOURCES, Profiles
 from featurestore.snapshot import TABLES
+from featurestore.verdicts import PairStatus
 
 #: Period over which mean concurrency is measured, in microseconds.
 HOUR = 3_600_000_000
@@ -235,12 +236,12 @@ def build_pair_table(table: PairTable, evidence: Evidence, first: int | None, la
     from `first` to `last`, in epoch microseconds.
     """
     names = pa.array(evidence.functions, pa.string())
-    period = np.tile([first or 0, last or 0], (len(table.status), 1))
+    period = np.tile([first or 0, last or 0], (len(table.victim), 1))
     if evidence.fits:  # The pairs that overlapped are in the same order in the pair table and in the fits.
         overlapped = np.concatenate([fit.effective_overlaps > 0 for fit in evidence.fits])
         period[table.effective_overlaps > 0] = np.concatenate(evidence.periods)[overlapped]
     status = np.array(table.status, dtype=object)
-    selected = np.flatnonzero((status != UNKNOWN) | (table.effective_overlaps > 0))
+    selected = np.flatnonzero((status != PairStatus.UNKNOWN) | (table.effective_overlaps > 0))
     p95 = np.full(len(status), np.nan) if table.slowdown_p95 is None else table.slowdown_p95
     columns = {
         "victim": from_codes(table.victim[selected], names),
@@ -254,6 +255,8 @@ def build_pair_table(table: PairTable, evidence: Evidence, first: int | None, la
         "period_end": pa.array(period[selected, 1], TIME),
         "slowdown_p95": from_floats(p95[selected]),
         "signal": pa.nulls(len(selected), TEXT),
+        "verdict": pa.array(table.verdict, TEXT).take(selected),
+        "reason": pa.array(table.reason, TEXT).take(selected),
     }
     return pa.table(columns).cast(table_schema("pairs"))
 

@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 
 from featurestore.arrow_conversion import decode_dictionaries, to_frame, to_records
 from featurestore.snapshot import NEVER, Snapshot
+from featurestore.verdicts import PairStatus
 from jobs.report.tables import TABLE_SPECS
 from jobs.runtime.status_files import SourceHealth
 from jobs.server.api.tables import json_rows
@@ -75,7 +76,7 @@ class HeatMap(msgspec.Struct, frozen=True):
 
 
 #: Statuses of pairs that have a usable slowdown estimate.
-_ESTIMATED_STATUSES: Final = ("observed", "predicted", "shared_cause")
+_ESTIMATED_STATUSES: Final = (PairStatus.OBSERVED, PairStatus.PREDICTED, PairStatus.SHARED_CAUSE)
 
 
 def build_heat_map(snapshot: Snapshot, cluster: str | None, search: str, size: int) -> HeatMap:

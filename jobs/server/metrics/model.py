@@ -16,6 +16,7 @@ from prometheus_client.metrics_core import Metric
 
 from featurestore.schemas import ATTRIBUTION_METHODS, compute_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
+from featurestore.verdicts import PairStatus
 from jobs.server.metrics.gauge_builders import gauges_from_rows
 
 
@@ -113,8 +114,8 @@ def _model_info(snapshot: Snapshot) -> Metric:
     return family
 
 
-_ESTIMATED_STATUSES = pa.array(["observed", "predicted"])
-_PAIR_LABELS = ("cluster", "victim", "aggressor", "node_type", "status")
+_ESTIMATED_STATUSES = pa.array([PairStatus.OBSERVED, PairStatus.PREDICTED])
+_PAIR_LABELS = ("cluster", "victim", "aggressor", "node_type", "status", "verdict")
 _PAIR_GAUGES = (
     (
         "slowdown",

@@ -5,6 +5,7 @@ import datetime as dt
 import pytest
 
 from featurestore.findings.function_explanation import PairFacts, describe_missing_data, explain_pair, format_percent
+from tests.support.snapshots import with_verdict
 
 BEGIN = dt.datetime(2024, 5, 1, tzinfo=dt.UTC)
 PAIR = {
@@ -16,13 +17,19 @@ PAIR = {
     "low": 0.3,
     "high": 0.5,
     "probability": 0.99,
+    "verdict": "found",
+    "reason": "clear_effect",
     "effective_overlaps": 40.0,
     "activations": 90,
     "period_start": BEGIN,
     "period_end": BEGIN + dt.timedelta(days=4),
     "cluster": "c",
 }
-UNKNOWN = PAIR | {"status": "unknown"} | dict.fromkeys(("slowdown", "low", "high", "probability"))
+UNKNOWN = (
+    PAIR
+    | {"status": "unknown", "verdict": "unknown", "reason": "inseparable"}
+    | dict.fromkeys(("slowdown", "low", "high", "probability"))
+)
 
 
 def node_row(node, kind, days=3.0):
@@ -102,11 +109,11 @@ def test_each_kind_of_missing_data_is_reported(facts, sentence):
 
 
 def test_middling_probability_is_undecided():
-    assert any("undecided" in line for line in missing_data(PAIR | {"probability": 0.5, "low": 0.01}))
+    assert any("undecided" in line for line in missing_data(PAIR | {"reason": "likely", "low": 0.01}))
 
 
 def test_implausible_speedup_is_explained():
-    [sentence] = missing_data(UNKNOWN, fit={"reason": "", "runs": 200}, evidence={"estimate": -0.34, "error": 0.013})
+    [sentence] = missing_data(UNKNOWN | {"reason": "implausible_speedup"}, fit={"reason": "", "runs": 200})
     assert sentence.startswith("a appears much faster when co-located with b, which interference cannot cause: ")
 
 
@@ -144,22 +151,17 @@ def test_inseparable_aggressor_needs_overlaps_without_others():
 
 
 @pytest.mark.parametrize(
-    ("status", "probability", "expected"),
+    ("reason", "expected"),
     [
-        ("observed", 0.9, "b slows down a by more than 5 %"),
-        ("observed", 0.1, "b does not slow down a by more than 5 %"),
-        ("observed", 0.5, "it is undecided whether b slows down a by more than 5 %"),
-        ("predicted", 0.95, "b probably slows down a by more than 5 %"),
-        ("predicted", 0.02, "b probably does not slow down a by more than 5 %"),
-        ("shared_cause", 0.0, "b is not the cause of the slowdown of a"),
-        ("unknown", None, "it is not known whether b slows down a"),
+        ("clear_effect", "b slows down a:"),
+        ("likely", "b is suspected"),
+        ("unlikely", "b is cleared"),
+        ("predicted", "it is not known"),
     ],
 )
-def test_verdict_depends_on_status_and_probability(status, probability, expected):
-    pair = PAIR | {"status": status, "probability": probability}
-    if status == "unknown":
-        pair = UNKNOWN
-    assert explain_pair(PairFacts(pair, {}, 30.0, 0.05))["verdict"] == expected
+def test_summary_states_the_stored_verdict_whatever_the_probability(reason, expected):
+    pair = with_verdict(PAIR | {"reason": reason})
+    assert explain_pair(PairFacts(pair, {}, 30.0, 0.05))["summary"].startswith(expected)
 
 
 def test_significant_and_insignificant_placebo():

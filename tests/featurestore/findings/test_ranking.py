@@ -55,7 +55,7 @@ def test_only_latency_evidence_clears_a_neighbour() -> None:
         (WEB, LOGS): ("cleared", "no_effect"),
         (WEB, BACKUP): ("suspected", "likely"),
         (WEB, CACHE): ("unknown", "steady_usage"),
-        (WEB, CART): ("related", "calls"),
+        (WEB, CART): ("unknown", "calls"),
         (CART, ENCODE): ("unknown", "inconclusive"),
         (CACHE, ENCODE): ("unknown", "cpu_pressure_only"),
     }

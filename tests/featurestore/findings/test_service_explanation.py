@@ -1,6 +1,7 @@
 """Explanations of estimates from windows."""
 
 from featurestore.findings.service_explanation import WindowPairFacts, describe_workload, explain_window_pair
+from tests.support.snapshots import with_verdict
 
 PAIR = {"victim": "cart", "aggressor": "report", "status": "observed", "signal": "latency", "slowdown": 0.4,
         "low": 0.3, "high": 0.5, "probability": 0.99, "effective_overlaps": 50.0, "activations": 2160}  # fmt: skip
@@ -9,7 +10,9 @@ VICTIM = {"assessed": True, "reason": "", "signal": "latency", "replicas": 3, "w
 
 
 def explain(pair=(), details=(), victim=(), **others):
-    facts = WindowPairFacts(PAIR | dict(pair), {}, None, DETAILS | dict(details), VICTIM | dict(victim), **others)
+    facts = WindowPairFacts(
+        with_verdict(PAIR | dict(pair)), {}, None, DETAILS | dict(details), VICTIM | dict(victim), **others
+    )
     document = explain_window_pair(facts)
     return {**document, **{name: " | ".join(texts) for name, texts in (
         ("observations", document["windows"]["observations"]),
@@ -31,9 +34,20 @@ def test_cpu_pressure_is_labelled_as_weaker_evidence():
     assert "weaker evidence" not in explain()["meaning"]
 
 
+def test_only_latency_clears_and_only_what_was_excluded():
+    assert "above 10 % is ruled out" in explain({"probability": 0.01})["summary"]
+    assert explain({"probability": 0.01, "signal": "cpu_pressure"})["summary"].startswith("it is not known")
+
+
+def test_a_suspect_without_a_control_group_has_a_size_but_no_interval():
+    result = explain({"reason": "busy_everywhere", "low": None, "high": None, "probability": None})
+    assert "+40 %" in result["meaning"]
+    assert "suspected" in result["summary"]
+
+
 def test_related_and_harmless_pairs_get_no_advice_to_move():
     related = explain({"status": "related", "slowdown": None, "probability": None})
-    assert "neither is blamed" in related["verdict"]
+    assert "same requests" in related["summary"]
     assert related["advice"] == explain({"probability": 0.01})["advice"] == ""
 
 

@@ -4,8 +4,8 @@ import numpy as np
 
 from benchmarks.simulation.pair_matrices import to_dense
 from featurestore.functions.estimator import InterferenceModel
-from featurestore.functions.pairs.classify import OBSERVED, UNKNOWN
 from featurestore.functions.types import EstimatorOptions
+from featurestore.verdicts import PairStatus
 from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
 
 #: Victim by aggressor: function 1 slows down function 0 by 60 %.
@@ -24,14 +24,14 @@ def simulate(seed, truth=TRUTH, rows=(600, 600, 600)):
 
 def test_predict_finds_the_interfering_pair():
     pairs = to_dense(InterferenceModel().fit(simulate(1)).predict(), 3)
-    assert set(pairs.status) == {OBSERVED}
+    assert set(pairs.status) == {PairStatus.OBSERVED}
     np.testing.assert_allclose(pairs.slowdown, TRUTH.ravel(), atol=0.05)
     assert (pairs.probability > 0.9).tolist() == (TRUTH.ravel() > 0).tolist()
 
 
 def test_hyperparameters_apply():
     model = InterferenceModel(EstimatorOptions(min_overlaps=10_000)).fit(simulate(1))
-    assert set(model.predict().status) == {UNKNOWN}
+    assert set(model.predict().status) == {PairStatus.UNKNOWN}
 
 
 def test_no_functions_give_no_pairs():

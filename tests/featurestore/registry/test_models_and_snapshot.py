@@ -29,6 +29,8 @@ PAIR: dict[str, Any] = {
     "low": 0.4,
     "high": 0.6,
     "probability": 0.99,
+    "verdict": "found",
+    "reason": "clear_effect",
     "effective_overlaps": 120.5,
     "activations": 400,
     "period_start": NOON,

@@ -56,13 +56,13 @@ def analyze(*pods: pd.DataFrame, **arguments: Any) -> tuple[dict[str, Any], dict
     result = analyze_windows(to_table(*pods), **arguments)
     pairs = result.pairs.to_pylist()
     assessments = {row["workload"]: row for row in result.workload_assessments.to_pylist()}
-    codes = {pair["note"] for pair in pairs} | {row["reason"] for row in assessments.values()}
+    codes = {row["reason"] for row in assessments.values()}
     assert codes <= {"", *WINDOW_EXPLANATIONS}
     return {pair["aggressor"]: pair for pair in pairs if pair["victim"] == "web"}, assessments
 
 
 def blamed(pairs: dict[str, Any]) -> set[str]:
-    return {name for name, pair in pairs.items() if (pair["probability"] or 0) >= 0.5}
+    return {name for name, pair in pairs.items() if pair["verdict"] in ("found", "suspected")}
 
 
 def test_clears_the_neighbours_of_alike_replicas_without_a_joint_fit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,8 +102,8 @@ def test_a_steady_neighbour_of_few_replicas_is_only_suspected() -> None:
     stray_io = pod("idle", "a", cpu_cores=0.001, disk_bytes_per_s=1e3 * HOG)
     replicas = [service("web", node, 2.0 if node in "ab" else 1.0) for node in "abcdefgh"]
     pairs, _ = analyze(*replicas, *(pod("steady", node, cpu_cores=noise(5, 0.08)) for node in "ab"), stray_io)
-    assert 0.5 <= pairs["steady"]["probability"] < 0.9
-    assert (pairs["idle"]["status"], pairs["idle"]["note"]) == ("unknown", "low_usage")
+    assert pairs["steady"]["reason"] == "levels_only"
+    assert (pairs["idle"]["status"], pairs["idle"]["reason"]) == ("unknown", "low_usage")
 
 
 @pytest.mark.parametrize("types_differ", [False, True])
@@ -113,9 +113,9 @@ def test_many_replicas_confirm_a_steady_neighbour_unless_the_node_type_explains_
     pods = [*slow, *(each.assign(node_type="old" * types_differ) for each in steady)]
     pairs, _ = analyze(*pods, *(service("web", node) for node in "fghijk"))
     if types_differ:
-        assert pairs["steady"]["note"] == "steady_usage"
+        assert pairs["steady"]["reason"] == "steady_usage"
     else:
-        assert pairs["steady"]["probability"] >= 0.9
+        assert pairs["steady"]["reason"] == "many_nodes"
         assert pairs["steady"]["slowdown"] == pytest.approx(0.5, abs=0.08)
 
 
@@ -159,7 +159,7 @@ def test_an_overcommitted_node_is_reported_instead_of_its_small_pods() -> None:
 
 def test_a_pod_that_is_too_small_to_be_the_cause_is_not_blamed() -> None:
     pairs, _ = analyze(service("web", "a", 1 + 0.5 * HOG), pod("shipper", "a", cpu_cores=0.01 + 0.03 * HOG))
-    assert (pairs["shipper"]["status"], pairs["shipper"]["note"]) == ("unknown", "usage_too_small")
+    assert (pairs["shipper"]["status"], pairs["shipper"]["reason"]) == ("unknown", "usage_too_small")
 
 
 def test_finds_an_aggressor_that_only_adds_slow_requests() -> None:
@@ -201,7 +201,7 @@ def test_aggressors_on_one_schedule_that_together_reach_all_replicas_are_suspect
     hogs = [pod("east" if node in "ab" else "west", node, cpu_cores=HOG * noise(ord(node))) for node in "abcd"]
     pairs, _ = analyze(*replicas, *hogs, pod("innocent", "a", cpu_cores=INNOCENT))
     assert blamed(pairs) == {"east", "west"}
-    assert max(pair["probability"] for pair in pairs.values()) < 0.9
+    assert (pairs["east"]["reason"], pairs["east"]["probability"]) == ("busy_everywhere", None)
 
 
 def test_workloads_on_one_schedule_share_a_cause_if_replicas_elsewhere_are_as_slow() -> None:
@@ -293,7 +293,7 @@ def test_tolerates_counter_resets_gaps_duplicates_and_missing_usage() -> None:
 
 def test_neighbours_that_are_always_busy_together_are_unknown() -> None:
     pairs, _ = analyze(service("web", "a", 1 + 0.5 * HOG), *(pod(name, "a", cpu_cores=HOG) for name in "xy"))
-    assert [pair["note"] for pair in pairs.values()] == ["too_little_evidence"] * 2
+    assert [pair["reason"] for pair in pairs.values()] == ["too_little_evidence"] * 2
 
 
 @pytest.mark.parametrize(("burst_windows", "window_s"), [(1, 15), (400, 300)])
@@ -360,7 +360,8 @@ def test_a_light_user_is_only_suspected_if_a_heavy_one_does_no_harm(heavy_slowdo
     replicas = [service("web", "a", 1 + 0.3 * HOG + heavy_slowdown * INNOCENT), service("web", "b")]
     pairs, _ = analyze(*replicas, pod("light", "a", cpu_cores=0.2 * HOG), pod("heavy", "a", cpu_cores=2 * INNOCENT))
     assert "light" in blamed(pairs)
-    assert (pairs["light"]["probability"] >= 0.9) == is_found
+    assert (pairs["light"]["verdict"] == "found") == is_found
+    assert pairs["light"]["probability"] > 0.99
 
 
 def test_the_slowdown_does_not_exceed_what_the_exposed_replica_showed() -> None:
@@ -376,7 +377,7 @@ def test_one_short_burst_in_noisy_latency_is_too_little_to_clear_a_neighbour() -
     replicas = [service("web", node, noise(ord(node), 0.1)) for node in "abcd"]
     crowd = [pod(f"other-{number}", "b", cpu_cores=bursts(10 + number)) for number in range(10)]
     pairs, _ = analyze(*replicas, *crowd, pod("once", "a", cpu_cores=burst))
-    assert (pairs["once"]["status"], pairs["once"]["note"]) == ("unknown", "too_little_evidence")
+    assert (pairs["once"]["status"], pairs["once"]["reason"]) == ("unknown", "too_little_evidence")
 
 
 def test_an_aggressor_that_stopped_does_not_hide_the_loss_to_one_that_started() -> None:
@@ -393,4 +394,4 @@ def test_steady_aggressors_that_each_slow_half_of_the_replicas_are_not_cleared()
     nodes = "abcdefghijkl"
     steady = [pod(f"steady-{ord(node) % 2}", node, cpu_cores=2.0) for node in nodes]
     pairs, _ = analyze(*(service("web", node, 1.35) for node in nodes), *steady)
-    assert [pair["note"] for pair in pairs.values()] == ["steady_usage"] * 2
+    assert [pair["reason"] for pair in pairs.values()] == ["steady_usage"] * 2

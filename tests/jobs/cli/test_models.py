@@ -48,6 +48,7 @@ def save_model(store, number, *, cluster="c1", slowdown=0.5):
     """Save a model with one pair, trained in hour `number`."""
     pair = {
         "victim": "a", "aggressor": "b", "node_type": "", "status": "observed", "slowdown": slowdown, "low": 0.1,
+        "verdict": "found", "reason": "clear_effect",
         "high": 0.9, "probability": 1.0, "effective_overlaps": 50.0, "activations": 90, "period_start": NOW,
         "period_end": NOW,
     }  # fmt: skip

@@ -182,7 +182,8 @@ def test_known_function_may_have_no_matching_rows(config, capsys):
 
 
 COLUMNS = [
-    "victim", "aggressor", "node_type", "status", "slowdown", "low", "high", "probability", "effective_overlaps",
+    "victim", "aggressor", "node_type", "status", "slowdown", "low", "high", "probability", "verdict", "reason",
+    "effective_overlaps",
     "activations", "period_start", "period_end", "slowdown_p95", "signal", "cluster",
 ]  # fmt: skip
 
@@ -205,7 +206,7 @@ def test_csv_has_stable_columns_and_strongest_pair_first(config, capsys):
 def test_table_fits_terminal_and_wide_adds_columns(config, capsys, monkeypatch, options):
     file, _ = config
     assert headers(run_command(capsys, file, "interference", *options)) == [
-        "victim", "aggressor", "status", "slowdown", "low", "high", "probability", "slowdown_p95",
+        "victim", "aggressor", "status", "slowdown", "low", "high", "probability", "verdict", "slowdown_p95",
     ]  # fmt: skip
     wide = headers(run_command(capsys, file, "interference", *options, "--wide"))
     assert wide == [name for name in COLUMNS if name not in ("node_type", "signal")]  # empty columns

@@ -89,7 +89,7 @@ def test_pair_with_a_term_shows_its_evidence():
 
 @pytest.mark.parametrize(
     "below_threshold",
-    [{"probability": 0.89}, {"effective_overlaps": 29.0}, {"slowdown": 0.04}, {"status": "unknown"},
+    [{"probability": 0.89}, {"reason": "light_user"}, {"slowdown": 0.04}, {"status": "unknown"},
      {"status": "shared_cause"}, {"probability": None}, {"slowdown": float("nan")}],
     ids=lambda item: "_".join(item),
 )  # fmt: skip
@@ -99,7 +99,9 @@ def test_pair_below_a_threshold_gives_no_term(below_threshold):
     assert not any(reason.evidence for reason in recommendation.reasons)
 
 
-@pytest.mark.parametrize("limit", [{"probability": 0.9}, {"effective_overlaps": 30.0}, {"slowdown": 0.05}])
+@pytest.mark.parametrize(
+    "limit", [{"probability": 0.9}, {"probability": 0.85, "reason": "levels_agree"}, {"slowdown": 0.05}]
+)
 def test_pair_at_a_threshold_gives_a_term(limit):
     assert anti(replace(CONFIDENT, slowdowns=pair(**limit)).advise(workflow_pod("hello"), "require"), REQUIRED)
 
@@ -110,11 +112,11 @@ def test_unusable_pair_does_not_affect_the_ranking(status):
     assert ranked_names(scenario.advise(pod("hello"))) == ["A", "B"]
 
 
-def test_predicted_pair_is_never_required():
+def test_predicted_pair_only_affects_the_ranking():
     scenario = replace(CONFIDENT, slowdowns=pair(status="predicted", effective_overlaps=0.0))
     recommendation = scenario.advise(workflow_pod("hello"), "require")
     assert not anti(recommendation, REQUIRED)
-    assert anti(recommendation, PREFERRED)
+    assert not anti(recommendation, PREFERRED)
     assert ranked_names(recommendation) == ["B", "A"]
 
 
@@ -601,7 +603,7 @@ def test_large_cluster_omits_terms_on_unused_labels(bystanders, labels, keys):
     ],
 )
 def test_unused_labels_are_also_omitted_with_required_terms(labels, keys):
-    """The observed aggressor gets a required term, and the predicted one a preferred term."""
+    """One aggressor gets a required term, and the one with weaker evidence a preferred term."""
     advisor_label = {"colocation.internal/function": "bystander"}
     scenario = Scenario(
         [node("N0"), node("N1")],
@@ -611,8 +613,9 @@ def test_unused_labels_are_also_omitted_with_required_terms(labels, keys):
         ],
         slowdowns={
             ("hello", "costly"): {"slowdown": 0.9, "probability": 1.0},
-            ("hello", "typed"): {"slowdown": 0.9, "probability": 1.0, "status": "predicted"},
+            ("hello", "typed"): {"slowdown": 0.9, "probability": 1.0, "signal": "cpu_pressure"},
         },
+        functions=("hello", "costly", "typed"),
         workflows=[make_workflow(critical_action("hello"))],
     )
     recommendation = scenario.advise(workflow_pod("hello"), mode="require")

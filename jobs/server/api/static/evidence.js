@@ -28,6 +28,7 @@ function figures(explanation) {
   return h(
     "dl",
     {},
+    fact("Verdict", explanation.verdict),
     fact("Status", explanation.status.replace("_", " ")),
     fact("Slowdown", percent(explanation.slowdown, true)),
     fact("90% interval", interval(explanation.low, explanation.high)),
@@ -55,9 +56,9 @@ function formatEntries(pairs, format) {
 
 function reversePair(row) {
   if (!row) return null;
-  const pair = `${row.victim} with ${row.aggressor}: ${row.status.replace("_", " ")}`;
-  if (row.slowdown === null) return pair;
-  const probability = `probability ${(row.probability ?? 0).toFixed(2)}`;
+  const pair = `${row.victim} with ${row.aggressor}: ${row.verdict}`;
+  if (row.probability === null) return pair;
+  const probability = `probability ${row.probability.toFixed(2)}`;
   return `${pair}, slowdown ${percent(row.slowdown, true)} (${interval(row.low, row.high)}), ${probability}`;
 }
 
@@ -87,7 +88,7 @@ async function profiles(cluster, names, signal) {
 
 function renderExplanation(explanation) {
   return [
-    explanation.verdict ? h("p", { class: "meaning" }, sentence(`Summary: ${explanation.verdict}`)) : null,
+    explanation.summary ? h("p", { class: "meaning" }, sentence(`Summary: ${explanation.summary}`)) : null,
     h("p", { class: "meaning" }, sentence(explanation.meaning)),
     figures(explanation),
     section("Evidence", explanation.windows?.observations),

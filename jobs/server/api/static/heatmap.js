@@ -36,8 +36,7 @@ function cellLabel(victim, aggressor, cell) {
   if (!hasEstimate(cell)) return `${pair}: unknown, ${count(cell.effective_overlaps)} effective overlaps`;
   const status = cell.status.replace("_", " ");
   const range = interval(cell.low, cell.high);
-  const probability = `probability ${(cell.probability ?? 0).toFixed(2)}`;
-  return `${pair}: slowdown ${percent(cell.slowdown, true)}, 90% interval ${range}, ${status}, ${probability}`;
+  return `${pair}: slowdown ${percent(cell.slowdown, true)}, 90% interval ${range}, ${status}, verdict ${cell.verdict}`;
 }
 
 function focus(row, column) {

@@ -7,10 +7,10 @@ import pytest
 
 from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense, to_predictions
 from featurestore.functions.pairs import classify
-from featurestore.functions.pairs.classify import OBSERVED, PREDICTED, SHARED_CAUSE, UNKNOWN
 from featurestore.functions.pairs.posterior import fit_posterior
 from featurestore.functions.regression.victim_fit import fit_victim
 from featurestore.functions.types import EstimatorOptions, PairPredictions, VictimFit, to_sparse_fit
+from featurestore.verdicts import PairStatus
 from tests.support.strict_warnings import warnings_as_errors
 from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
 
@@ -64,12 +64,12 @@ def test_inseparable_aggressors_are_unknown_despite_a_prediction():
     ]
     table = classify_dense(fits, prior=to_predictions(np.full((3, 3), 0.95)))
     inseparable = row(table, 0, 1)
-    assert table.status[inseparable] == UNKNOWN
+    assert table.status[inseparable] == PairStatus.UNKNOWN
     assert np.isnan(
         [table.probability[inseparable], table.slowdown[inseparable], table.low[inseparable], table.high[inseparable]]
     ).all()
     for sparse_pair in (row(table, 0, 2), row(table, 0, 0), row(table, 1, 2), row(table, 2, 0)):
-        assert table.status[sparse_pair] == PREDICTED
+        assert table.status[sparse_pair] == PairStatus.PREDICTED
         assert table.probability[sparse_pair] > 0.5
 
 
@@ -81,18 +81,18 @@ def test_interfering_harmless_and_rarely_seen_pairs():
     ]
     table = classify_dense(fits)
     confident, harmless, sparse_pair = (row(table, 0, b) for b in range(3))
-    assert table.status[confident] == OBSERVED
+    assert table.status[confident] == PairStatus.OBSERVED
     assert table.probability[confident] > 0.99
     assert table.discovered[confident]
     assert table.low[confident] < 0.8 < table.high[confident]
-    assert table.status[harmless] == OBSERVED
+    assert table.status[harmless] == PairStatus.OBSERVED
     assert table.probability[harmless] < 0.05
     assert not table.discovered[harmless]
-    assert table.status[sparse_pair] == UNKNOWN
+    assert table.status[sparse_pair] == PairStatus.UNKNOWN
     assert np.isnan(
         [table.probability[sparse_pair], table.slowdown[sparse_pair], table.low[sparse_pair], table.high[sparse_pair]]
     ).all()
-    assert table.status[row(table, 2, 0)] == UNKNOWN
+    assert table.status[row(table, 2, 0)] == PairStatus.UNKNOWN
     assert table.effective_overlaps[sparse_pair] == 20
 
 
@@ -109,12 +109,12 @@ def test_prediction_applies_until_there_is_enough_data():
     fits = [make_fit(0, [0.0, NAN], [0.02, NAN], [300, 0]), make_fit(1, [NAN, NAN], [NAN, NAN], [0, 0])]
     prior = to_predictions(np.array([[0.9, 0.9], [0.05, NAN]]))
     table = classify_dense(fits, prior=prior)
-    assert table.status[row(table, 0, 1)] == PREDICTED
+    assert table.status[row(table, 0, 1)] == PairStatus.PREDICTED
     assert table.probability[row(table, 0, 1)] > 0.5
-    assert table.status[row(table, 1, 0)] == PREDICTED
+    assert table.status[row(table, 1, 0)] == PairStatus.PREDICTED
     assert table.probability[row(table, 1, 0)] < 0.2
-    assert table.status[row(table, 1, 1)] == UNKNOWN
-    assert table.status[row(table, 0, 0)] == OBSERVED
+    assert table.status[row(table, 1, 1)] == PairStatus.UNKNOWN
+    assert table.status[row(table, 0, 0)] == PairStatus.OBSERVED
     assert table.probability[row(table, 0, 0)] < 0.2
 
 
@@ -137,8 +137,8 @@ def test_an_effect_that_the_placebo_explains_is_a_shared_cause():
         make_fit(1, [0, 0], [0.04, 0.04], [99, 99]),
     ]
     table = classify_dense(fits)
-    assert table.status[row(table, 0, 0)] == SHARED_CAUSE
-    assert table.status[row(table, 0, 1)] == OBSERVED
+    assert table.status[row(table, 0, 0)] == PairStatus.SHARED_CAUSE
+    assert table.status[row(table, 0, 1)] == PairStatus.OBSERVED
 
 
 def test_bias_common_to_all_of_a_victims_estimates_is_not_interference():
@@ -179,10 +179,10 @@ def test_functions_that_ran_once_stay_unknown(profiles):
     with warnings_as_errors():
         victim_fits = [fit_victim(make_design(t, e, victim=v)) for t, e, v in fits]
         table = estimate_dense(victim_fits, profiles)
-    assert table.status[row(table, 0, 1)] == OBSERVED
+    assert table.status[row(table, 0, 1)] == PairStatus.OBSERVED
     assert table.probability[row(table, 0, 1)] > 0.95
     rare = (table.victim >= 4) | (table.aggressor >= 4)
-    assert {table.status[at] for at in np.flatnonzero(rare)} == {UNKNOWN}
+    assert {table.status[at] for at in np.flatnonzero(rare)} == {PairStatus.UNKNOWN}
     assert np.isnan(table.probability[rare]).all()
 
 
@@ -195,12 +195,12 @@ def test_collinear_aggressors_are_not_blamed_with_confidence():
     table = estimate_dense(fits)
     for aggressor in (1, 2):
         at = row(table, 0, aggressor)
-        assert table.status[at] == UNKNOWN or table.probability[at] < 0.9
+        assert table.status[at] == PairStatus.UNKNOWN or table.probability[at] < 0.9
 
 
 def test_too_few_overlaps_give_unknown():
     fits = [make_fit(0, [0.8], [0.05], [200])]
-    assert classify_dense(fits, replace(EstimatorOptions(), min_overlaps=500)).status == [UNKNOWN]
+    assert classify_dense(fits, replace(EstimatorOptions(), min_overlaps=500)).status == [PairStatus.UNKNOWN]
 
 
 def test_cached_posterior_is_reused_only_for_the_same_estimates():
@@ -265,7 +265,7 @@ def test_predicted_pairs_are_merged_in_order():
     np.testing.assert_array_equal(table.probability, dense_table.probability)
     assert table.status == dense_table.status
     for at in np.flatnonzero(table.effective_overlaps == 0):
-        assert table.status[at] == PREDICTED
+        assert table.status[at] == PairStatus.PREDICTED
 
 
 def test_predictions_can_be_restricted_to_some_functions():

@@ -52,7 +52,7 @@ def _rows(response: httpx.Response) -> list[dict[str, str]]:
 def test_interference_csv_columns(client: httpx.Client) -> None:
     response = client.get("/v1/interference?format=csv")
     assert response.text.splitlines()[0] == (
-        "victim,aggressor,node_type,status,slowdown,low,high,probability,effective_overlaps,activations,"
+        "victim,aggressor,node_type,status,slowdown,low,high,probability,verdict,reason,effective_overlaps,activations,"
         "period_start,period_end,slowdown_p95,signal,cluster"
     )
     strongest = _rows(response)[0]
@@ -84,6 +84,7 @@ def test_filters_are_combined(client: httpx.Client) -> None:
         ("min_slowdown=0.26", ["c"]),
         ("min_slowdown=-1", ["b", "c"]),  # An unknown slowdown never matches.
         ("min_probability=0.99", ["b", "c"]),
+        ("verdict=found", ["b", "c"]),
         ("min_probability=1", ["c"]),
         ("min_probability=.9&min_slowdown=.2&cluster=c1", ["b"]),
     ],

@@ -14,7 +14,14 @@ def test_a_pair_has_its_interval_probability_and_overlaps() -> None:
            "low": 0.25, "high": 0.75, "probability": 0.99, "effective_overlaps": 41.5}  # fmt: skip
     weak = row | {"aggressor": "b", "slowdown": 0.01}
     values = samples(pair_metrics(snapshot(AT, {"pairs": [weak, row]}), 1))
-    labels = {"cluster": "c1", "victim": "v", "aggressor": "a", "node_type": "", "status": "observed"}
+    labels = {
+        "cluster": "c1",
+        "victim": "v",
+        "aggressor": "a",
+        "node_type": "",
+        "status": "observed",
+        "verdict": "found",
+    }
     assert values == {
         key("pair_slowdown_ratio", **labels): 0.5,
         key("pair_slowdown_low_ratio", **labels): 0.25,

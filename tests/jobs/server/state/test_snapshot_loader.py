@@ -67,7 +67,7 @@ def _events(logs: Sequence[Mapping[str, Any]]) -> list[str]:
     return [line["event"] for line in logs if line["log_level"] == "error"]
 
 
-@pytest.mark.parametrize("content", [b"", b"COLOSNP3 followed by garbage", b"COLOSNP1 of an earlier version"])
+@pytest.mark.parametrize("content", [b"", b"COLOSNP4 followed by garbage", b"COLOSNP1 of an earlier version"])
 def test_corrupt_first_snapshot_is_logged_and_served_as_unreadable(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "snapshot"
     path.write_bytes(content)

@@ -1,0 +1,129 @@
+"""Decide the verdict on each pair, for both estimators.
+
+An estimator reports what it measured as `PairChecks`. The first rule in `decide` that applies gives the pair its
+`Reason`. `featurestore.services.comparisons` defines the terms *changes* and *levels*.
+"""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from featurestore.array_types import Floats, Mask
+from featurestore.verdicts import THRESHOLDS, Reason
+
+Flags = Mask | np.bool_
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PairChecks:
+    """What an estimator measured on n pairs. Arrays have shape (n,), and a check that it does not make is false.
+
+    Attributes:
+        probability: Posterior probability that the slowdown exceeds the minimum effect, or NaN.
+        is_related: The two call each other or belong to one workflow.
+        has_shared_cause: The victim is slow whenever the aggressor is busy, on whichever node.
+        is_inseparable: The aggressor always ran together with another function.
+        is_implausible_speedup: The victim appears much faster next to the aggressor.
+        has_few_overlaps: Two functions ran together too rarely for an estimate.
+        has_prediction: Similar functions predict the slowdown.
+        is_everywhere: The aggressor ran next to all replicas of the victim at once.
+        has_low_usage: The aggressor uses hardly any resource.
+        is_left_out: The aggressor was not part of the victim's regression.
+        exceeds_usage: The slowdown is larger than the aggressor's usage can cause.
+        is_light_user: The aggressor uses little CPU, and the victim tolerates a much heavier user.
+        is_steady: The aggressor's usage hardly changes.
+        has_contrast: The victim ran on many nodes with the aggressor, and on many without it.
+        is_from_levels: The probability comes from the levels, because the changes show nothing.
+        levels_agree: The levels clearly show the slowdown that the changes make likely.
+        levels_disagree: The levels make a slowdown likely that the changes refute.
+        is_noisy: The standard error exceeds `Thresholds.max_error`.
+        exceeds_error: The slowdown exceeds its standard error.
+        needs_exclusion: A low probability clears the pair only together with `excludes_harm`.
+        excludes_harm: The data meets `Thresholds.excluded_slowdown` and `Thresholds.visible_slowdown`.
+        is_from_cpu_pressure: The victim reports no latency.
+    """
+
+    probability: Floats
+    is_related: Flags = np.False_
+    has_shared_cause: Flags = np.False_
+    # The function model
+    is_inseparable: Flags = np.False_
+    is_implausible_speedup: Flags = np.False_
+    has_few_overlaps: Flags = np.False_
+    has_prediction: Flags = np.False_
+    # The window model
+    is_everywhere: Flags = np.False_
+    has_low_usage: Flags = np.False_
+    is_left_out: Flags = np.False_
+    exceeds_usage: Flags = np.False_
+    is_light_user: Flags = np.False_
+    is_steady: Flags = np.False_
+    has_contrast: Flags = np.False_
+    is_from_levels: Flags = np.False_
+    levels_agree: Flags = np.False_
+    levels_disagree: Flags = np.False_
+    is_noisy: Flags = np.False_
+    exceeds_error: Flags = np.False_
+    needs_exclusion: Flags = np.False_
+    excludes_harm: Flags = np.False_
+    is_from_cpu_pressure: Flags = np.False_
+
+
+def decide(pairs: PairChecks) -> list[Reason]:
+    """Return the reason for each pair's verdict.
+
+    Examples:
+        >>> reasons = decide(PairChecks(probability=np.array([0.95, 0.6, 0.3, 0.02])))
+        >>> [reason.verdict.value for reason in reasons]
+        ['found', 'suspected', 'unknown', 'cleared']
+    """
+    probability = pairs.probability
+    is_likely = probability >= THRESHOLDS.likely
+    is_unlikely = probability <= THRESHOLDS.unlikely
+
+    has_clear_effect = ~pairs.is_from_levels & (probability >= THRESHOLDS.found)
+    is_shown_twice = pairs.levels_agree & (probability >= THRESHOLDS.found_if_levels_agree)
+    is_shown_by_nodes = pairs.is_steady & pairs.has_contrast & (probability >= THRESHOLDS.found_from_levels)
+    is_convincing = has_clear_effect | is_shown_twice | is_shown_by_nodes
+
+    stands_out = is_likely & pairs.exceeds_error
+    is_too_noisy = pairs.is_noisy & ~stands_out
+    could_hide_harm = is_unlikely & pairs.needs_exclusion & ~pairs.excludes_harm
+    is_undecided = is_too_noisy | could_hide_harm
+
+    rules = {
+        # Something other than interference can explain the data.
+        Reason.CALLS: pairs.is_related,
+        Reason.INSEPARABLE: pairs.is_inseparable,
+        Reason.IMPLAUSIBLE_SPEEDUP: pairs.is_implausible_speedup,
+        Reason.BUSY_EVERYWHERE: pairs.has_shared_cause & pairs.is_everywhere & ~pairs.has_low_usage,
+        Reason.SHARED_CAUSE: pairs.has_shared_cause,
+        # The pair was not measured.
+        Reason.PREDICTED: pairs.has_few_overlaps & pairs.has_prediction,
+        Reason.TOO_FEW_OVERLAPS: pairs.has_few_overlaps,
+        Reason.LOW_USAGE: pairs.has_low_usage,
+        Reason.TOO_MANY_NEIGHBOURS: pairs.is_left_out,
+        # The neighbour may only react to the victim.
+        Reason.USAGE_TOO_SMALL: is_likely & pairs.exceeds_usage,
+        Reason.LIGHT_USER: is_convincing & pairs.is_light_user,
+        # The slowdown is found.
+        Reason.CLEAR_EFFECT: has_clear_effect,
+        Reason.LEVELS_AGREE: is_shown_twice,
+        Reason.MANY_NODES: is_shown_by_nodes,
+        # The data is too weak. Replicas without a steady neighbour may have an aggressor of their own, so they
+        # cannot clear it.
+        Reason.STEADY_USAGE: pairs.is_steady & (is_undecided | is_unlikely),
+        Reason.LEVELS_DISAGREE: is_undecided & pairs.levels_disagree,
+        Reason.TOO_LITTLE_EVIDENCE: is_undecided,
+        # A slowdown is suspected.
+        Reason.LEVELS_ONLY: is_likely & pairs.is_from_levels,
+        Reason.LIKELY: is_likely,
+        # No slowdown was seen.
+        Reason.CPU_PRESSURE_ONLY: is_unlikely & pairs.is_from_cpu_pressure,
+        Reason.NO_EFFECT: is_unlikely & pairs.excludes_harm,
+        Reason.UNLIKELY: is_unlikely,
+        Reason.INCONCLUSIVE: np.True_,
+    }
+    reasons = list(rules)
+    applies = np.broadcast_arrays(*rules.values())
+    return [reasons[first] for first in np.argmax(applies, axis=0)]

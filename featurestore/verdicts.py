@@ -1,0 +1,187 @@
+"""The verdicts on a pair of workloads, their reasons, and the thresholds behind them.
+
+`featurestore.verdict_rules` chooses a pair's reason, which implies its verdict and status. All three are stored in
+the pair table. Other code reads them there, and never derives a verdict from a probability.
+"""
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+
+class Verdict(StrEnum):
+    """Whether the aggressor slows down the victim. Unknown does not mean harmless."""
+
+    FOUND = "found"
+    SUSPECTED = "suspected"
+    CLEARED = "cleared"
+    UNKNOWN = "unknown"
+
+
+class PairStatus(StrEnum):
+    """Where a pair's estimate comes from. Unknown and related pairs have none."""
+
+    OBSERVED = "observed"
+    PREDICTED = "predicted"
+    UNKNOWN = "unknown"
+    SHARED_CAUSE = "shared_cause"
+    RELATED = "related"
+
+
+class Signal(StrEnum):
+    """What the window model measures on a victim."""
+
+    LATENCY = "latency"
+    SLOW_REQUESTS = "slow_requests"
+    CPU_PRESSURE = "cpu_pressure"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Thresholds:
+    """The limits that the rules apply. A probability is that of a slowdown above the minimum effect.
+
+    Attributes:
+        found: A pair is found from this probability on.
+        found_if_levels_agree: The same if a second comparison agrees. It shares the data of the first, so it only
+            halves the required odds, from 9 : 1 to 9 : 2.
+        found_from_levels: The probability from which levels count without, or against, the changes in usage.
+        likely: A pair is suspected from this probability on.
+        unlikely: A pair can be cleared up to this probability.
+        excluded_slowdown: The window model clears a pair only if its own data excludes this slowdown with 95 %
+            confidence. The prior alone, which says that most neighbours are harmless, must clear nobody.
+        visible_slowdown: In addition, this slowdown must exceed two standard errors of the levels.
+        max_error: With a larger standard error, a pair is unknown unless it is found or stands out from that error.
+    """
+
+    found: float = 0.9
+    found_if_levels_agree: float = 9 / 11
+    found_from_levels: float = 0.99
+    likely: float = 0.5
+    unlikely: float = 0.1
+    excluded_slowdown: float = 0.1
+    visible_slowdown: float = 0.25
+    max_error: float = 0.2
+
+
+THRESHOLDS: Final = Thresholds()
+
+
+class Reason(StrEnum):
+    """The name of the rule that decided a pair's verdict."""
+
+    CALLS = "calls"
+    INSEPARABLE = "inseparable"
+    IMPLAUSIBLE_SPEEDUP = "implausible_speedup"
+    BUSY_EVERYWHERE = "busy_everywhere"
+    SHARED_CAUSE = "shared_cause"
+    PREDICTED = "predicted"
+    TOO_FEW_OVERLAPS = "too_few_overlaps"
+    LOW_USAGE = "low_usage"
+    TOO_MANY_NEIGHBOURS = "too_many_neighbours"
+    USAGE_TOO_SMALL = "usage_too_small"
+    LIGHT_USER = "light_user"
+    CLEAR_EFFECT = "clear_effect"
+    LEVELS_AGREE = "levels_agree"
+    MANY_NODES = "many_nodes"
+    STEADY_USAGE = "steady_usage"
+    LEVELS_DISAGREE = "levels_disagree"
+    TOO_LITTLE_EVIDENCE = "too_little_evidence"
+    LEVELS_ONLY = "levels_only"
+    LIKELY = "likely"
+    CPU_PRESSURE_ONLY = "cpu_pressure_only"
+    NO_EFFECT = "no_effect"
+    UNLIKELY = "unlikely"
+    INCONCLUSIVE = "inconclusive"
+
+    @property
+    def verdict(self) -> Verdict:
+        """The verdict on a pair with this reason."""
+        return _MEANINGS[self].verdict
+
+    @property
+    def status(self) -> PairStatus:
+        """The status of a pair with this reason."""
+        return _MEANINGS[self].status
+
+    @property
+    def explanation(self) -> str:
+        """A clause for the user that says what the data showed."""
+        return _MEANINGS[self].explanation
+
+
+class _Meaning(NamedTuple):
+    verdict: Verdict
+    explanation: str
+    status: PairStatus = PairStatus.OBSERVED
+
+
+def _no_estimate(explanation: str) -> _Meaning:
+    return _Meaning(Verdict.UNKNOWN, explanation, PairStatus.UNKNOWN)
+
+
+_MEANINGS: Final = {
+    Reason.CLEAR_EFFECT: _Meaning(Verdict.FOUND, "the victim clearly becomes slower when the neighbour is busy"),
+    Reason.LEVELS_AGREE: _Meaning(
+        Verdict.FOUND, "both the changes and the level of the neighbour's usage show a slowdown"
+    ),
+    Reason.MANY_NODES: _Meaning(
+        Verdict.FOUND, "replicas on many nodes with the neighbour are slower than those on many nodes without it"
+    ),
+    Reason.BUSY_EVERYWHERE: _Meaning(
+        Verdict.SUSPECTED, "the neighbour is busy next to all replicas at once, so a shared cause would look the same"
+    ),
+    Reason.LIGHT_USER: _Meaning(
+        Verdict.SUSPECTED, "the victim tolerates a much heavier CPU user, so this neighbour may only react to it"
+    ),
+    Reason.LEVELS_ONLY: _Meaning(
+        Verdict.SUSPECTED, "the victim is slower next to the neighbour, but no change in its usage confirms the cause"
+    ),
+    Reason.LIKELY: _Meaning(
+        Verdict.SUSPECTED, "a slowdown is more likely than not, but the evidence could be a coincidence"
+    ),
+    Reason.NO_EFFECT: _Meaning(
+        Verdict.CLEARED,
+        f"a rise in mean latency above {100 * THRESHOLDS.excluded_slowdown:g} % is ruled out with 95 % confidence",
+    ),
+    Reason.UNLIKELY: _Meaning(Verdict.CLEARED, f"the probability of interference is at most {THRESHOLDS.unlikely}"),
+    Reason.INCONCLUSIVE: _Meaning(Verdict.UNKNOWN, "the data neither shows nor rules out a slowdown"),
+    Reason.CPU_PRESSURE_ONLY: _Meaning(
+        Verdict.UNKNOWN, "the victim's CPU pressure shows no effect, but other harm would only show in latency"
+    ),
+    Reason.CALLS: _Meaning(
+        Verdict.UNKNOWN,
+        "the two work on the same requests, so their latency and usage are linked wherever they run",
+        PairStatus.RELATED,
+    ),
+    Reason.SHARED_CAUSE: _Meaning(
+        Verdict.UNKNOWN, "the victim is also slow while the neighbour is busy on other nodes", PairStatus.SHARED_CAUSE
+    ),
+    Reason.PREDICTED: _Meaning(
+        Verdict.UNKNOWN,
+        "the two rarely or never ran together, so the estimate comes from similar functions",
+        PairStatus.PREDICTED,
+    ),
+    Reason.INSEPARABLE: _no_estimate(
+        "the neighbour only ran together with others, so their effects cannot be separated"
+    ),
+    Reason.IMPLAUSIBLE_SPEEDUP: _no_estimate(
+        "the victim appears much faster next to it, which interference cannot cause"
+    ),
+    Reason.TOO_FEW_OVERLAPS: _no_estimate("the two were rarely or never measured together"),
+    Reason.LOW_USAGE: _no_estimate("the neighbour uses hardly any CPU, network or disk"),
+    Reason.TOO_MANY_NEIGHBOURS: _no_estimate(
+        "the workload had so many neighbours that only the busiest ones were estimated"
+    ),
+    Reason.USAGE_TOO_SMALL: _no_estimate(
+        "its usage follows the victim's latency, but as measured it is too small to be the cause"
+    ),
+    Reason.STEADY_USAGE: _no_estimate(
+        "the neighbour's usage hardly changes, and replicas with and without it do not differ clearly"
+    ),
+    Reason.LEVELS_DISAGREE: _no_estimate(
+        "the victim is slower next to it, but does not react when its usage changes"
+    ),
+    Reason.TOO_LITTLE_EVIDENCE: _no_estimate(
+        "the two shared a node too briefly, or the neighbour's usage changed too little"
+    ),
+}

@@ -1,0 +1,87 @@
+"""The verdict rules, and the verdicts of models that were saved without them."""
+
+import duckdb
+import numpy as np
+import pytest
+
+from featurestore.store import migrations
+from featurestore.verdict_rules import PairChecks, decide
+from featurestore.verdicts import Reason
+
+CASES = [
+    (0.9, "", "found clear_effect"),
+    (0.9, "is_noisy is_everywhere has_prediction is_from_cpu_pressure", "found clear_effect"),
+    (0.899, "", "suspected likely"),
+    (0.5, "is_light_user", "suspected likely"),
+    (0.499, "exceeds_usage is_from_levels needs_exclusion is_steady levels_disagree", "unknown inconclusive"),
+    (0.101, "excludes_harm is_from_cpu_pressure", "unknown inconclusive"),
+    (0.1, "", "cleared unlikely"),
+    (0.1, "needs_exclusion excludes_harm", "cleared no_effect"),
+    (0.0, "needs_exclusion", "unknown too_little_evidence"),
+    (0.0, "needs_exclusion levels_disagree", "unknown levels_disagree"),
+    (0.0, "excludes_harm is_from_cpu_pressure", "unknown cpu_pressure_only"),
+    (0.0, "excludes_harm is_steady", "unknown steady_usage"),
+    (0.82, "levels_agree", "found levels_agree"),
+    (0.81, "levels_agree", "suspected likely"),
+    (0.99, "is_from_levels is_steady has_contrast", "found many_nodes"),
+    (0.98, "is_from_levels is_steady has_contrast", "suspected levels_only"),
+    (1.0, "is_from_levels is_steady", "suspected levels_only"),
+    (1.0, "is_from_levels has_contrast", "suspected levels_only"),
+    (0.7, "is_noisy", "unknown too_little_evidence"),
+    (0.7, "is_noisy is_steady", "unknown steady_usage"),
+    (0.7, "is_noisy exceeds_error", "suspected likely"),
+    (0.3, "is_noisy exceeds_error", "unknown too_little_evidence"),
+    (1.0, "is_light_user", "suspected light_user"),
+    (0.85, "is_light_user levels_agree", "suspected light_user"),
+    (1.0, "is_light_user exceeds_usage", "unknown usage_too_small"),
+    (1.0, "is_related has_shared_cause", "unknown calls"),
+    (0.0, "has_shared_cause is_everywhere", "suspected busy_everywhere"),
+    (np.nan, "has_shared_cause is_everywhere has_low_usage", "unknown shared_cause"),
+    (1.0, "has_few_overlaps has_prediction", "unknown predicted"),
+    (1.0, "has_few_overlaps has_prediction is_inseparable", "unknown inseparable"),
+    (0.0, "has_few_overlaps", "unknown too_few_overlaps"),
+    (0.0, "is_implausible_speedup", "unknown implausible_speedup"),
+    (np.nan, "is_left_out has_low_usage", "unknown low_usage"),
+    (np.nan, "is_left_out", "unknown too_many_neighbours"),
+]
+
+
+@pytest.mark.parametrize(("probability", "flags", "expected"), CASES)
+def test_the_first_rule_that_applies_decides(probability, flags, expected):
+    [reason] = decide(PairChecks(probability=np.array([probability]), **dict.fromkeys(flags.split(), np.True_)))
+    assert f"{reason.verdict} {reason}" == expected
+
+
+def test_each_reason_has_a_case():
+    assert {expected.split()[1] for _, _, expected in CASES} == set(Reason)
+
+
+def test_an_earlier_store_gets_the_verdicts_that_its_probabilities_encoded(tmp_path):
+    pairs = [  # The aggressor is named after the expected reason.
+        ("clear_effect", "observed", 0.9, None),
+        ("likely", "observed", 0.85, "latency"),
+        ("busy_everywhere", "observed", 0.5, "latency"),
+        ("inconclusive", "observed", 0.3, "latency"),
+        ("no_effect", "observed", 0.1, "latency"),
+        ("cpu_pressure_only", "observed", 0.1, "cpu_pressure"),
+        ("unlikely", "observed", 0.1, None),
+        ("predicted", "predicted", 0.95, None),
+        ("calls", "related", None, None),
+        ("steady_usage", "unknown", None, "latency"),
+    ]
+    path = tmp_path / "store.duckdb"
+    with duckdb.connect(path) as con:
+        con.execute(migrations.load_scripts()[0][1])
+        con.execute("CREATE TABLE schema_version AS SELECT 1 AS version, now() AS applied")
+        con.executemany(
+            "INSERT INTO pairs (model, cluster, victim, node_type, effective_overlaps, activations, aggressor,"
+            " status, probability, signal) VALUES ('m', 'c', 'v', '', 1, 1, ?, ?, ?, ?)",
+            pairs,
+        )
+        con.execute(
+            "INSERT INTO window_pairs (model, cluster, victim, aggressor, note)"
+            " VALUES ('m', 'c', 'v', 'steady_usage', 'steady_usage')"
+        )
+        migrations.migrate(con, path)
+        rows = con.execute("SELECT aggressor, reason, verdict FROM pairs").fetchall()
+    assert set(rows) == {(name, name, Reason(name).verdict) for name, *_ in pairs}
