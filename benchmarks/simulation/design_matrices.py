@@ -8,11 +8,13 @@ from threadpoolctl import threadpool_limits
 
 from benchmarks.simulation.cluster import Records
 from benchmarks.simulation.pair_matrices import estimate_pairs, to_dense
-from featurestore.functions.features.concurrency import ConcurrencyQuery, build_events, sweep_concurrency
+from featurestore.functions.features.concurrency import (
+    ClusterActivity,
+)
 from featurestore.functions.features.exposure import sweep_exposure
 from featurestore.functions.pairs.classify import PairTable
 from featurestore.functions.regression.victim_fit import fit_victim
-from featurestore.functions.types import ClusterConcurrency, EstimatorOptions, VictimDesign, VictimFit
+from featurestore.functions.types import EstimatorOptions, VictimDesign, VictimFit
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -44,12 +46,9 @@ def build_designs(
         function.astype(np.int32),
         functions=functions,
     )
-    events = build_events(
-        records.function.astype(np.int32),
-        np.round(records.start * 1e6).astype(np.int64),
-        np.round(records.end * 1e6).astype(np.int64),
-        functions,
-    )
+    start_us = np.round(records.start * 1e6).astype(np.int64)
+    end_us = np.round(records.end * 1e6).astype(np.int64)
+    activity = ClusterActivity(records.function.astype(np.int32), start_us, end_us)
     lengths = np.diff(exposure.indptr)
     designs = []
     victims = function[exposure.rows]
@@ -59,10 +58,6 @@ def build_designs(
         record_rows = located[exposure.rows[rows]]
         indices = exposure.indices[entries].astype(np.int64)
         columns = np.unique(indices)
-        query = ConcurrencyQuery(
-            record_rows, np.zeros(len(record_rows), np.int64), np.array([0, len(columns)]), columns
-        )
-        cluster_total, by_aggressor = sweep_concurrency(events, query)
         designs.append(
             VictimDesign(
                 victim=victim,
@@ -79,9 +74,7 @@ def build_designs(
                 end_counts=exposure.end_counts[entries],
                 throttled=records.throttled[record_rows],
                 version=records.version[record_rows],
-                concurrency=ClusterConcurrency(
-                    cluster_total, columns, by_aggressor.reshape(len(record_rows), len(columns))
-                ),
+                concurrency=activity.measure(start_us[record_rows], end_us[record_rows], columns),
             )
         )
     return designs

@@ -59,8 +59,8 @@ class StepFunction:
 
     def mean(self, start: Ints, end: Ints) -> Floats:
         """Return the mean over each interval, or 0 for an empty one."""
-        at_start, at_end = np.split(self.integral(np.concatenate([start, end])), 2)
-        mean: Floats = (at_end - at_start) / (np.maximum(end - start, 1) * _RESOLUTION)
+        area = self.integral(end) - self.integral(start)
+        mean: Floats = area / (np.maximum(end - start, 1) * _RESOLUTION)
         return mean
 
     def standard_deviation(self, since: int, until: int) -> float:

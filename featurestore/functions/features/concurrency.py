@@ -5,14 +5,13 @@ two share a cause and do not interfere.
 """
 
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
-from featurestore.array_types import Floats, Ids, Ints, Singles
-from featurestore.functions.features.concurrency_jit import END, PADDED_END, SHORT_END, START, sweep_events
+from featurestore.array_types import Floats, Ids, Ints
+from featurestore.functions.types import ClusterConcurrency
 from featurestore.numeric.grouping import group_by_code
+from featurestore.numeric.step_function import StepFunction
 
 #: Means are taken over at least this interval, which is the resolution of an activation record.
 MIN_DURATION_US = 1_000
@@ -20,89 +19,32 @@ MIN_DURATION_US = 1_000
 _YEAR_US = 31_536_000_000_000
 
 
-class ClusterEvents(NamedTuple):
-    """The starts and ends of all activations in a cluster, in order of time.
+class ClusterActivity:
+    """The number of running activations in a cluster over time, in total and for each function.
 
-    Attributes:
-        functions: Number of functions.
-        time: Time of each event in microseconds, shape (n_events,).
-        kind: Kind of each event, as defined in `concurrency_jit`.
-        activation: Activation of each event.
-        event_function: Function of each event.
-        function: Function of each activation, shape (n_activations,).
+    Args:
+        function: Function code of each activation, shape (n_activations,).
+        start: Start times in microseconds.
+        end: End times in microseconds. An end before the start is treated as zero length.
     """
 
-    functions: int
-    time: Ints
-    kind: npt.NDArray[np.int8]
-    activation: Ids
-    event_function: Ids
-    function: Ids
+    def __init__(self, function: Ids, start: Ints, end: Ints) -> None:
+        end = np.maximum(start, end)
+        self._total = StepFunction.from_intervals(start, end, np.ones(len(start)))
+        self._by_function: dict[int, StepFunction] = {}
+        order, offsets = group_by_code(function)
+        for code, rows in enumerate(np.split(order, offsets[1:-1])):
+            if len(rows):
+                self._by_function[code] = StepFunction.from_intervals(start[rows], end[rows], np.ones(len(rows)))
 
-
-class ConcurrencyQuery(NamedTuple):
-    """The activations to report on, and the functions whose cluster-wide concurrency each victim needs.
-
-    Attributes:
-        activation: Indices of the activations, in any order, shape (n_rows,).
-        victim: The victim that each of them belongs to, numbered within this query.
-        offsets: Victim ``v`` selects the functions ``columns[offsets[v]:offsets[v + 1]]``.
-        columns: Function codes.
-    """
-
-    activation: Ints
-    victim: Ints
-    offsets: Ints
-    columns: Ints
-
-
-def build_events(function: Ids, start: Ints, end: Ints, functions: int) -> ClusterEvents:
-    """Sort the starts and ends (microseconds) of activations into events. At equal times, starts come first."""
-    end = np.maximum(start, end)
-    is_short = end - start < MIN_DURATION_US
-    short = np.flatnonzero(is_short).astype(np.int32)
-    time = np.concatenate([start, end, start[short] + MIN_DURATION_US])
-    del end
-    order = np.argsort(time, kind="stable")
-    time = time[order]
-    kind = np.repeat(np.array([START, END, PADDED_END], np.int8), [len(start), len(start), len(short)])
-    kind[len(start) + short] = SHORT_END
-    rows = np.arange(len(start), dtype=np.int32)
-    activation = np.concatenate([rows, rows, short])[order]
-    return ClusterEvents(functions, time, kind[order], activation, function[activation], function)
-
-
-def sweep_concurrency(events: ClusterEvents, query: ConcurrencyQuery) -> tuple[Floats, Singles]:
-    """Compute the mean cluster-wide concurrency during each queried activation, including the activation itself.
-
-    Returns:
-        The mean of all functions together, shape (n_rows,), and the means of each row's columns, row after row.
-    """
-    n_rows = len(query.activation)
-    value_offsets = np.concatenate([[0], np.cumsum(np.diff(query.offsets)[query.victim])])
-    row_of_activation = np.full(len(events.function), -1, np.int32)
-    row_of_activation[query.activation] = np.arange(n_rows)
-    total = np.empty(n_rows)
-    per_function = np.empty(value_offsets[-1], np.float32)
-    sweep_events(
-        events.time,
-        events.kind,
-        events.event_function,
-        events.activation,
-        row_of_activation,
-        query.victim,
-        query.offsets,
-        query.columns.astype(np.uint32),
-        value_offsets,
-        running=np.zeros(events.functions, np.int64),
-        intercept=np.zeros(events.functions, np.int64),
-        slots=np.empty(len(per_function) + 2 * n_rows, np.int64),  # Untouched pages use no memory.
-        slot_of_row=np.empty(n_rows, np.int64),
-        free_slot=np.full(len(query.offsets) - 1, -1),
-        total=total,
-        per_function=per_function,
-    )
-    return total, per_function
+    def measure(self, start: Ints, end: Ints, columns: Ints) -> ClusterConcurrency:
+        """Return the mean concurrency during each interval, of all functions together and of those in `columns`."""
+        end = np.maximum(end, start + MIN_DURATION_US)
+        per_function = np.zeros((len(start), len(columns)), np.float32)
+        for index, code in enumerate(columns.tolist()):
+            if code in self._by_function:
+                per_function[:, index] = self._by_function[code].mean(start, end)
+        return ClusterConcurrency(self._total.mean(start, end), columns, per_function)
 
 
 @dataclass(frozen=True, slots=True)

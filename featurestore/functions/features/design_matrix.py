@@ -1,11 +1,8 @@
 """Build each victim's design matrix from its activations and their exposure (see `exposure`) to co-runners."""
 
-from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -15,37 +12,18 @@ from scipy import sparse
 from featurestore.array_types import Floats, Ids, Ints
 from featurestore.arrow_conversion import to_codes, to_floats, to_micros
 from featurestore.functions.features.activation_arrays import Activations
-from featurestore.functions.features.concurrency import (
-    ClusterEvents,
-    ConcurrencyQuery,
-    build_events,
-    sweep_concurrency,
-)
+from featurestore.functions.features.concurrency import ClusterActivity
 from featurestore.functions.features.exposure import Exposure, from_matrix, sweep_exposure, take_csr_rows, to_matrix
 from featurestore.functions.features.saturation import measure_saturation
-from featurestore.functions.types import ClusterConcurrency, VictimDesign
+from featurestore.functions.types import VictimDesign
 from featurestore.numeric.grouping import group_by_code, search_in_groups
 
-#: Victims are batched, because computing their concurrency takes one pass over all events. A batch holds up to this
-#: many values (4 bytes each), or this many values per activation if that is more.
-_BATCH_VALUES, _BATCH_VALUES_PER_ACTIVATION = 8_000_000, 6
 
-
-class _PendingDesign(NamedTuple):
-    """A design matrix, its activations (`rows`), and the functions whose cluster-wide concurrency it still lacks."""
-
-    design: VictimDesign
-    rows: Ints
-    columns: Ints
-
-
-def compute_exposure(activations: Activations, threads: int = 1) -> Exposure:
+def compute_exposure(activations: Activations) -> Exposure:
     """Compute each activation's exposure to each function and other workload on its node.
 
     If nodes are uncertain, the result is the expectation under their draws. Activations without any node are omitted.
     `Exposure.rows` indexes `activations`.
-
-    `threads` nodes are processed concurrently.
     """
     placed = np.flatnonzero(activations.node >= 0).astype(np.int32)
     draws = [(activations.node, activations.node_type)]
@@ -60,18 +38,18 @@ def compute_exposure(activations: Activations, threads: int = 1) -> Exposure:
             saturation += measure_saturation(node, activations.start, activations.end, share) / len(draws)
         saturation *= min(capacity.response, 1.0)
     if len(draws) == 1 and activations.other_pods is None:
-        exposure = _sweep(activations, activations.node, threads)
+        exposure = _sweep(activations, activations.node)
         return exposure if saturation is None else replace(exposure, saturation=saturation[exposure.rows])
 
     shape = (len(activations), len(activations.functions))
     total = sparse.csr_array(shape, dtype=np.complex128)
     for node, _ in draws:
-        total += to_matrix(_sweep(activations, node, threads), shape)
+        total += to_matrix(_sweep(activations, node), shape)
     if len(draws) > 1:
         # Functions are assigned independently, so any draw of one may be paired with any draw of another. Pairing
         # only equal draws would add noise to the exposures, which biases slowdowns towards zero.
         own = sparse.csr_array((np.ones(shape[0]), activations.function, np.arange(shape[0] + 1)), shape)
-        all_pairs = _sweep_all_pairs(activations, np.column_stack([node for node, _ in draws]), threads) / len(draws)
+        all_pairs = _sweep_all_pairs(activations, np.column_stack([node for node, _ in draws])) / len(draws)
         total = total * own + (all_pairs - all_pairs * own)
     for node, _ in draws:
         if activations.other_pods is not None:
@@ -79,8 +57,8 @@ def compute_exposure(activations: Activations, threads: int = 1) -> Exposure:
     return from_matrix(total / len(draws), placed, saturation)
 
 
-def _sweep(activations: Activations, node: Ids, threads: int) -> Exposure:
-    sweep = partial(sweep_exposure, functions=len(activations.functions), threads=threads)
+def _sweep(activations: Activations, node: Ids) -> Exposure:
+    sweep = partial(sweep_exposure, functions=len(activations.functions))
     start = activations.start
     end = activations.end
     function = activations.function
@@ -91,7 +69,7 @@ def _sweep(activations: Activations, node: Ids, threads: int) -> Exposure:
     return replace(exposure, rows=placed[exposure.rows])
 
 
-def _sweep_all_pairs(activations: Activations, draws: Ids, threads: int) -> sparse.csr_array:
+def _sweep_all_pairs(activations: Activations, draws: Ids) -> sparse.csr_array:
     """Sum the exposures over all pairs of a draw of the activation and a draw of its co-runners, as a `to_matrix`."""
     row, draw = np.nonzero(draws >= 0)
     counts = sparse.csr_array(
@@ -101,9 +79,7 @@ def _sweep_all_pairs(activations: Activations, draws: Ids, threads: int) -> spar
         values[counts.row] for values in (activations.start, activations.end, activations.function)
     )
     n_functions = len(activations.functions)
-    exposure = sweep_exposure(
-        counts.col, start, end, function, functions=n_functions, threads=threads, weight=counts.data
-    )
+    exposure = sweep_exposure(counts.col, start, end, function, functions=n_functions, weight=counts.data)
     weight = np.repeat(counts.data[exposure.rows], np.diff(exposure.indptr))
     weighted = replace(
         exposure,
@@ -130,26 +106,23 @@ def add_pressure_covariates(activations: Activations, usage: pa.Table, step: int
 def iter_designs(activations: Activations, exposure: Exposure, min_overlaps: float) -> Iterator[VictimDesign]:
     """Yield the design matrix of each function, in order of function code.
 
-    A background thread prepares the next batch of victims while the caller works on the current one.
-
     Args:
         activations: The activations. Only those with `is_training_row` set become rows.
         exposure: The result of `compute_exposure`.
         min_overlaps: Effective overlaps from which a co-runner gets a cluster-wide concurrency column.
     """
-    events = build_events(activations.function, activations.start, activations.end, len(activations.functions))
-    max_values = max(_BATCH_VALUES, _BATCH_VALUES_PER_ACTIVATION * len(activations))
-    batches = _batch(_iter_local_designs(activations, exposure), min_overlaps, max_values)
-
-    def prepare_batch() -> deque[VictimDesign]:
-        return deque(_add_concurrency(activations, events, next(batches, [])))
-
-    with ThreadPoolExecutor(1) as background:
-        next_batch = background.submit(prepare_batch)
-        while batch := next_batch.result():
-            next_batch = background.submit(prepare_batch)
-            while batch:
-                yield batch.popleft()
+    activity = ClusterActivity(activations.function, activations.start, activations.end)
+    pod_usage = {} if activations.other_pods is None else activations.other_pods.in_cluster
+    for design, rows in _iter_local_designs(activations, exposure):
+        start = activations.start[rows]
+        end = activations.end[rows]
+        overlaps = np.bincount(design.indices, design.values)
+        columns = np.flatnonzero((overlaps >= min_overlaps) & (overlaps > 0))
+        concurrency = activity.measure(start, end, columns)
+        for index, code in enumerate(columns.tolist()):
+            if code in pod_usage:
+                concurrency.per_function[:, index] = pod_usage[code].mean(start, end)
+        yield replace(design, concurrency=concurrency)
 
 
 def build_design(victim: int, activations: Activations, exposure: Exposure, rows: Ids) -> VictimDesign:
@@ -189,49 +162,6 @@ def _iter_local_designs(activations: Activations, exposure: Exposure) -> Iterato
     for victim in range(n_functions):
         rows = order[offsets[victim] : offsets[victim + 1]] if victim + 1 < len(offsets) else order[:0]
         yield build_design(victim, activations, exposure, exposure_row[rows]), rows.astype(np.int64)
-
-
-def _batch(
-    designs: Iterable[tuple[VictimDesign, Ints]], min_overlaps: float, max_values: int
-) -> Iterator[list[_PendingDesign]]:
-    """Group design matrices so that a batch needs at most `max_values` concurrency values, or has only one matrix."""
-    batch = list[_PendingDesign]()
-    n_values = 0
-    for design, rows in designs:
-        overlaps = np.bincount(design.indices, design.values)
-        columns = np.flatnonzero((overlaps >= min_overlaps) & (overlaps > 0))
-        if batch and n_values + len(rows) * len(columns) > max_values:
-            yield batch
-            batch = []
-            n_values = 0
-        batch.append(_PendingDesign(design, rows, columns))
-        n_values += len(rows) * len(columns)
-    if batch:
-        yield batch
-
-
-def _add_concurrency(
-    activations: Activations, events: ClusterEvents, batch: Sequence[_PendingDesign]
-) -> Iterator[VictimDesign]:
-    if not batch:
-        return
-    query = ConcurrencyQuery(
-        activation=np.concatenate([pending.rows for pending in batch]),
-        victim=np.repeat(np.arange(len(batch)), [len(pending.rows) for pending in batch]),
-        offsets=np.cumsum([0, *(len(pending.columns) for pending in batch)]),
-        columns=np.concatenate([pending.columns for pending in batch]),
-    )
-    total, per_function = sweep_concurrency(events, query)
-    levels = {} if activations.other_pods is None else activations.other_pods.in_cluster
-    for design, rows, columns in batch:
-        own_total, total = np.split(total, [len(rows)])
-        own_values, per_function = np.split(per_function, [len(rows) * len(columns)])
-        concurrency = ClusterConcurrency(own_total, columns, own_values.reshape(len(rows), len(columns)))
-        for index in np.flatnonzero(np.isin(columns, list(levels))):
-            concurrency.per_function[:, index] = levels[columns[index]].mean(
-                activations.start[rows], activations.end[rows]
-            )
-        yield replace(design, concurrency=concurrency)
 
 
 def _sample_after_start(activations: Activations, usage: pa.Table, metric: str, step: int) -> Floats | None:

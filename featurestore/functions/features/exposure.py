@@ -5,15 +5,15 @@ i ran. Let I_b(t) be the integral of the number of running activations of b. The
 
     E[i, b] = (I_b(end_i) - I_b(start_i)) / (end_i - start_i)
 
-minus one if b is the activation's own function. One sweep over a node's events computes all of its rows without
-comparing pairs of activations. The integrals are integer microseconds, so results do not depend on the input order.
+minus one if b is the activation's own function. The time for a node is proportional to its activations times its
+functions, and the memory to the result, however many activations run at once. The integrals are integer microseconds,
+so results do not depend on the input order.
 
 Intervals are half-open, so activations that only touch do not overlap. An activation of zero length counts the
 activations that run at that instant and adds to no other row. An end before the start is treated as zero length.
 """
 
 from collections import deque
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -21,13 +21,11 @@ import numpy as np
 from scipy import sparse
 
 from featurestore.array_types import OPEN_END, Counts, Floats, Ids, Ints
-from featurestore.functions.features import exposure_jit
 from featurestore.numeric.grouping import expand_ranges, group_by_code
 
 #: Longest supported time span in microseconds (36,000 years). Longer spans could overflow.
 _MAX_SPAN_US = 1 << 60
-#: First guess for the number of non-zero entries per row. Untouched pages of a buffer use no memory.
-_ENTRIES_PER_ROW = 32
+_MAX_END_COUNT = np.iinfo(np.uint16).max
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +57,6 @@ def sweep_exposure(
     *,
     functions: int,
     horizon: int | None = None,
-    threads: int = 1,
     weight: Ints | None = None,
 ) -> Exposure:
     """Compute each activation's exposure to each function.
@@ -71,7 +68,6 @@ def sweep_exposure(
         function: Function codes.
         functions: Number of functions.
         horizon: Time at which open activations are cut off. Defaults to the latest time in the input.
-        threads: Number of nodes to process concurrently. It does not affect the result.
         weight: How many times each activation counts as a co-runner. Defaults to once.
 
     Raises:
@@ -79,15 +75,16 @@ def sweep_exposure(
     """
     _validate(node, start, end, function, functions)
     end = _close_open_ends(start, end, horizon)
+    end = np.maximum(start, end)
+    if weight is None:
+        weight = np.ones(len(node), np.int64)
     order, offsets = group_by_code(node)
-
-    def sweep(members: Ids) -> Exposure:
-        weights = np.ones(len(members), np.int64) if weight is None else weight[members]
-        return _sweep_node(members, start[members], end[members], function[members], weights, functions)
-
-    nodes = [order[first:last] for first, last in pairwise(offsets) if first < last]
-    with ThreadPoolExecutor(threads, "exposure") as pool:
-        parts = deque(pool.map(sweep, nodes) if threads > 1 else map(sweep, nodes))
+    parts = deque[Exposure]()
+    for first, last in pairwise(offsets):
+        if first < last:
+            rows = order[first:last]
+            rows = rows[np.argsort(end[rows], kind="stable")]
+            parts.append(_sweep_node(rows, start[rows], end[rows], function[rows], weight[rows], functions))
     return _concatenate(parts, functions)
 
 
@@ -148,56 +145,43 @@ def _index_type(functions: int) -> type[np.uint16 | np.int32]:
 
 def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, weight: Ints, functions: int) -> Exposure:
     """Compute the overlaps between the activations of one node. All arrays contain only that node's activations."""
-    start, end = start - start.min(), end - start.min()
-    lasting = np.flatnonzero(end > start)
-    instant = np.flatnonzero(end <= start)
+    is_instant = end == start
+    weight = np.where(is_instant, 0, weight)
+    end = end + is_instant  # Nothing changes within a microsecond, so its mean is the count at that instant.
+    length = end - start
+    times, rank = np.unique(np.concatenate([start, end]), return_inverse=True)
+    start_rank, end_rank = np.split(rank, 2)
+    elapsed = np.diff(times, prepend=times[0])
 
-    # The sort is stable, so at equal times ends come first, then starts, then activations of zero length.
-    time = np.concatenate([end[lasting], start[lasting], start[instant]])
-    order = np.argsort(time, kind="stable")
-    activation = np.concatenate([lasting, lasting, instant])[order]
-    step = np.concatenate([-weight[lasting], weight[lasting], np.zeros_like(instant)])[order]
-    events = (time[order], step, function[activation].astype(np.int32, copy=False), start[activation])
+    columns = []
+    for code in np.unique(function):
+        own = np.flatnonzero(function == code)
+        running = _count_running(start_rank[own], end_rank[own], weight[own], len(times))
+        integral = np.cumsum(running * elapsed)
+        overlap = integral[end_rank] - integral[start_rank]
+        overlap[own] -= weight[own] * length[own]
+        exposed = np.flatnonzero(overlap > 0)
+        own_weight = np.where(function[exposed] == code, weight[exposed], 0)
+        others_at_end = running[end_rank[exposed]] - own_weight
+        columns.append((exposed, np.full(len(exposed), code), overlap[exposed] / length[exposed], others_at_end))
 
-    n_breakpoints = 1 + 2 * np.bincount(function[lasting], minlength=functions)
-    oldest = np.cumsum(n_breakpoints) - n_breakpoints
-    breakpoints = np.empty((n_breakpoints.sum(), 3), np.int64)
-    breakpoints[oldest] = -1, 0, 0
-    # At first the two sentinels point at each other, and every function points at itself.
-    links = np.append(np.arange(functions), [functions + 1, functions])
-
-    indptr = np.zeros(len(members) + 1, np.int64)
-    capacity = _ENTRIES_PER_ROW * len(members)
-    while True:
-        indices = np.empty(capacity, np.int32)
-        values = np.empty(capacity)
-        end_counts = np.empty(capacity, np.uint16)
-        if exposure_jit.sweep_node(
-            *events,
-            breakpoints,
-            oldest,
-            oldest.copy(),
-            links.copy(),
-            links.copy(),
-            indptr,
-            indices,
-            values,
-            end_counts,
-        ):
-            break
-        capacity *= 4
-
-    # The kernel's order within a row depends on earlier activations. Sorting makes later sums reproducible.
-    size = indptr[-1]
-    positions = sparse.csr_array((np.arange(size), indices[:size], indptr), shape=(len(members), functions))
-    positions.sort_indices()
+    row, column, values, end_counts = map(np.concatenate, zip(*columns, strict=True))
+    by_row = np.argsort(row, kind="stable")
     return Exposure(
-        rows=members[activation[step <= 0]],
-        indptr=indptr,
-        indices=positions.indices.astype(_index_type(functions)),
-        values=values[positions.data],
-        end_counts=end_counts[positions.data],
+        rows=members,
+        indptr=np.searchsorted(row[by_row], np.arange(len(members) + 1)),
+        indices=column[by_row].astype(_index_type(functions)),
+        values=values[by_row],
+        end_counts=np.minimum(end_counts[by_row], _MAX_END_COUNT).astype(np.uint16),
     )
+
+
+def _count_running(start_rank: Ints, end_rank: Ints, weight: Ints, n_times: int) -> Ints:
+    """Return the weight of the activations that run just before each of a node's distinct times."""
+    change = np.zeros(n_times + 1, np.int64)
+    np.add.at(change, start_rank + 1, weight)
+    np.subtract.at(change, end_rank + 1, weight)
+    return np.cumsum(change[:-1])
 
 
 def _concatenate(parts: deque[Exposure], functions: int) -> Exposure:

@@ -77,7 +77,7 @@ def fit_slice(
         in_slice = _started_in(activations.start, data)
         activations = replace(activations, is_training_row=activations.is_training_row & in_slice)
         last_start = int(activations.start.max(where=in_slice, initial=data.since))
-        exposure = compute_exposure(activations, options.threads)
+        exposure = compute_exposure(activations)
         pending = {
             "function_stats": pool.submit(output_tables.build_function_stats, activations, in_slice),
             "latencies": pool.submit(output_tables.build_latency_table, activations),

@@ -6,10 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from featurestore.functions.features.concurrency import (
-    ConcurrencyQuery,
-    build_events,
+    ClusterActivity,
     build_integrals,
-    sweep_concurrency,
 )
 from tests.support.concurrency import mean_concurrency
 
@@ -63,60 +61,40 @@ def test_integrals_match_pairwise_overlaps_in_any_order():
 
 
 @pytest.mark.parametrize("long", [0.05, 4.0, 500.0])  # one after the other, some at once, nearly all at once
-def test_sweep_matches_the_integrals(long):
-    """Activations are unordered, some have zero length, and two victims need different functions."""
+def test_activity_matches_the_integrals(long):
+    """Activations are unordered, and some have zero length."""
     rng = np.random.default_rng(9)
     function, start = rng.integers(0, 4, 500).astype(np.int32), np.round(rng.uniform(0, 200, 500), 2)
     end = start + np.where(rng.random(500) < 0.1, 0.0, np.round(rng.exponential(long, 500), 2))
     queried = rng.permutation(500)[:200]
-    victim, columns = (np.arange(200) >= 120).astype(np.int64), [np.array([1, 3]), np.array([0, 1, 2])]
+    columns = np.array([1, 3])
 
-    query = ConcurrencyQuery(queried, victim, np.array([0, 2, 5]), np.concatenate(columns))
-    total, per_function = sweep_concurrency(build_events(function, *micros(start, end), 4), query)
+    activity = ClusterActivity(function, *micros(start, end))
+    measured = activity.measure(*micros(start[queried], end[queried]), columns)
 
     integrals = build_integrals(function.astype(np.int64), start, end, 4)
-    np.testing.assert_allclose(
-        total, mean_concurrency(integrals, np.array([4]), start[queried], end[queried])[:, 0], rtol=1e-12, atol=0
-    )
-    for index, rows in ((0, queried[:120]), (1, queried[120:])):
-        means = (per_function[:240], per_function[240:])[index].reshape(len(rows), -1)
-        expected = mean_concurrency(integrals, columns[index], start[rows], end[rows]).astype(np.float32)
-        np.testing.assert_allclose(means, expected, rtol=1e-12, atol=0)
+    expected = mean_concurrency(integrals, np.arange(5), start[queried], end[queried])
+    np.testing.assert_allclose(measured.total, expected[:, 4], rtol=1e-12, atol=0)
+    np.testing.assert_array_equal(measured.per_function, expected[:, columns].astype(np.float32))
 
 
-def test_sweep_matches_a_hand_calculation():
+def test_activity_matches_a_hand_calculation():
     # The activations [2, 4] and [3, 8] average 0.7 during [0, 10]. With that activation itself, the total is 1.7.
-    times = micros(np.array([0.0, 2.0, 3.0]), np.array([10.0, 4.0, 8.0]))
-    events = build_events(np.array([0, 1, 1], np.int32), *times, 2)
-    query = ConcurrencyQuery(np.array([0, 1]), np.array([0, 0]), np.array([0, 1]), np.array([1]))
-    total, per_function = sweep_concurrency(events, query)
-    np.testing.assert_allclose(total, [1.7, 2.5])
-    np.testing.assert_array_equal(per_function, np.array([0.7, 1.5], np.float32))
+    start, end = micros(np.array([0.0, 2.0, 3.0]), np.array([10.0, 4.0, 8.0]))
+    measured = ClusterActivity(np.array([0, 1, 1], np.int32), start, end).measure(start[:2], end[:2], np.array([1]))
+    np.testing.assert_allclose(measured.total, [1.7, 2.5])
+    np.testing.assert_array_equal(measured.per_function.ravel(), np.array([0.7, 1.5], np.float32))
 
 
-def test_events_are_in_order_of_time_and_starts_come_first():
-    # The second activation takes 0.2 ms and is padded to 1 ms. The third ends before it starts.
-    start, end = np.array([1_000, 5_000, 9_000, 500]), np.array([5_000, 5_200, 0, 7_000])
-    events = build_events(np.array([0, 1, 0, 2], np.int32), start, end, 3)
-    assert events.time.tolist() == [500, 1_000, 5_000, 5_000, 5_200, 6_000, 7_000, 9_000, 9_000, 10_000]
-    assert events.activation.tolist() == [3, 0, 1, 0, 1, 1, 3, 2, 2, 2]
-    assert events.kind.tolist() == [0, 0, 0, 1, 3, 2, 1, 0, 3, 2]
-    assert events.event_function.tolist() == [2, 0, 1, 0, 1, 1, 2, 0, 0, 0]
-    assert len(build_events(np.zeros(0, np.int32), start[:0], end[:0], 3).time) == 0
-
-
-def test_sweep_keeps_microsecond_precision_over_years():
+def test_activity_keeps_microsecond_precision_over_years():
     """The integrals are far larger than the integers that a float represents exactly."""
     year, many = 31_536_000_000_000, 2_000
     start = np.concatenate([np.zeros(many, np.int64), [10 * year, 10 * year + 1_500]])
     end = np.concatenate([np.full(many, 11 * year), [10 * year + 2_000, 1 << 62]])  # the last has not ended
     function = np.concatenate([np.zeros(many, np.int32), np.array([1, 2], np.int32)])
-    total, per_function = sweep_concurrency(
-        build_events(function, start, end, 3),
-        ConcurrencyQuery(np.array([many]), np.zeros(1, np.int64), np.array([0, 2]), np.array([0, 2])),
-    )
-    np.testing.assert_allclose(per_function, [many, 0.25], rtol=1e-15)
-    np.testing.assert_allclose(total, [many + 1.25], rtol=1e-15)
+    measured = ClusterActivity(function, start, end).measure(start[[many]], end[[many]], np.array([0, 2]))
+    np.testing.assert_allclose(measured.per_function.ravel(), [many, 0.25], rtol=1e-15)
+    np.testing.assert_allclose(measured.total, [many + 1.25], rtol=1e-15)
 
 
 def test_many_open_activations_do_not_overflow():

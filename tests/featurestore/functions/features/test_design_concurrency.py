@@ -31,10 +31,7 @@ def runs():
     ).activations
 
 
-@pytest.mark.parametrize("values", [1, 10**9])  # one sweep per victim, or one for all
-def test_concurrency_matches_the_reference(runs, monkeypatch, values):
-    monkeypatch.setattr(design_matrix, "_BATCH_VALUES", values)
-    monkeypatch.setattr(design_matrix, "_BATCH_VALUES_PER_ACTIVATION", 0)
+def test_concurrency_matches_the_reference(runs):
     integrals = build_integrals(runs.function.astype(np.int64), runs.start / 1e6, runs.end / 1e6, len(runs.functions))
     n_fitted = 0
     for design in design_matrix.iter_designs(runs, design_matrix.compute_exposure(runs), MIN_OVERLAPS):

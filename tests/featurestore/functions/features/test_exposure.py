@@ -152,8 +152,7 @@ def test_input_order_does_not_matter(runs, data):
     assert (second == first[order]).all()
 
 
-def test_output_buffer_grows():
-    """With 200 functions that always overlap, rows are much longer than the initial capacity."""
+def test_many_functions_that_always_overlap():
     n, functions = 2_000, 200
     rng = np.random.default_rng(5)
     start = rng.integers(0, 50, n)
@@ -166,18 +165,14 @@ def test_output_buffer_grows():
     assert dense(exposure, functions) == pytest.approx(expected, abs=1e-9)
 
 
-@pytest.mark.parametrize("threads", [2, 3, 16])
-def test_threads_do_not_change_the_result(threads):
-    rng = np.random.default_rng(threads)
+def test_nodes_of_unequal_size_and_unused_node_codes():
+    rng = np.random.default_rng(2)
     n = 3000
     node = rng.choice(9, n, p=[0.5, 0, 0.2, 0.1, 0.05, 0.05, 0.05, 0.05, 0]).astype(np.int32)
     start = rng.integers(0, 1000, n) * SECOND
     end = start + rng.integers(0, 20, n) * SECOND
     function = rng.integers(0, 12, n).astype(np.int32)
-    single_threaded = sweep_exposure(node, start, end, function, functions=12)
-    exposure = sweep_exposure(node, start, end, function, functions=12, threads=threads)
-    for name in ("rows", "indptr", "indices", "values", "end_counts"):
-        np.testing.assert_array_equal(getattr(exposure, name), getattr(single_threaded, name))
+    exposure = sweep_exposure(node, start, end, function, functions=12)
     sample = rng.integers(0, n, 50)
     place = {row: at for at, row in enumerate(exposure.rows.tolist())}
     for i in sample.tolist():
