@@ -7,7 +7,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from typing import TypeVar
 
 from featurestore.numeric.linalg import single_threaded_blas
@@ -48,12 +48,29 @@ def map_ordered(
             yield pending.popleft().result()
 
 
-def create_pool(workers: int, *, processes: bool) -> Executor:
-    """Create a pool of threads or processes, which start with the first tasks."""
+@contextmanager
+def create_pool(workers: int, *, processes: bool) -> Iterator[Executor]:
+    """Open a pool of threads or processes, which start with the first tasks."""
     if not processes:
-        return ThreadPoolExecutor(workers)
+        with ThreadPoolExecutor(workers) as threads:
+            yield threads
+        return
     # Forking is unsafe, because DuckDB and Arrow have started threads.
-    return ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), initializer=_initialize_process)
+    context = multiprocessing.get_context("spawn")
+    with _safe_import_path(), ProcessPoolExecutor(workers, context, initializer=_initialize_process) as pool:
+        yield pool
+
+
+@contextmanager
+def _safe_import_path() -> Iterator[None]:
+    """Keep new processes from importing files in the working directory. Multiprocessing cannot pass ``-P``."""
+    was_set = bool(os.environ.get("PYTHONSAFEPATH"))
+    os.environ["PYTHONSAFEPATH"] = "1"
+    try:
+        yield
+    finally:
+        if not was_set:
+            os.environ.pop("PYTHONSAFEPATH", None)
 
 
 def _initialize_process() -> None:

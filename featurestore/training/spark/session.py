@@ -19,6 +19,8 @@ _SETTINGS = {
     "spark.ui.showConsoleProgress": "false",
     # The driver fetches the result of every slice.
     "spark.driver.maxResultSize": "0",
+    # Local workers must not import files in the working directory.
+    "spark.executorEnv.PYTHONSAFEPATH": "1",
     # Each task gets one core, so numerical libraries must not start threads of their own.
     **{f"spark.executorEnv.{name}": "1" for name in THREAD_VARIABLES},
 }

@@ -55,6 +55,7 @@ def start_child(
     logged = {"COLOCATE_LOGGED": "1"} if quiet else {}
     command = [
         sys.executable,
+        "-P",  # Otherwise a file in the working directory, such as jobs.py, would be imported.
         "-m",
         "jobs.server.supervisor.launcher",
         str(os.getpid()),
