@@ -15,6 +15,7 @@ from benchmarks.reporting import Figure
 from benchmarks.simulation import histories
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.history import importing, learn
+from jobs.runtime.heap import limit_heap_growth
 
 ACTIVATIONS_PER_DAY = 1_000_000
 #: History lengths in days.
@@ -78,6 +79,7 @@ def _settings(directory: Path, scale: float) -> Settings:
 
 def _train(directory: Path, scale: float, ends: list[datetime]) -> float:
     """Train at each of the times, and return the CPU seconds."""
+    limit_heap_growth()
     settings = _settings(directory, scale)
     for end in ends:
         started = total_cpu_seconds()

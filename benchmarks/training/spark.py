@@ -37,6 +37,7 @@ from featurestore.training.spark.driver import SparkEngine
 from featurestore.training.spark.session import open_session
 from jobs.history import learn
 from jobs.history.parquet_export import export_parquet
+from jobs.runtime.heap import limit_heap_growth
 
 MASTER = "local-cluster[2,1,4096]"
 #: The JVMs live for minutes and only pass bytes on, so their optimising compiler costs more than it saves.
@@ -147,6 +148,7 @@ def _train_locally(warm_up: Path, measured: Path) -> TrainingCost:
 
 
 def _train_on_spark(warm_up: Path, measured: Path) -> _SparkRun:
+    limit_heap_growth()
     config = "".join(f"{name} {value}\n" for name, value in SPARK_SETTINGS.items())
     (warm_up / "spark-defaults.conf").write_text(config)
     repository = str(Path(__file__).resolve().parents[2])

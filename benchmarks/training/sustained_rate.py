@@ -19,6 +19,7 @@ from featurestore.store.ingest import ingest
 from featurestore.training.report import TrainingReport
 from jobs.config import Settings, StoreSettings
 from jobs.history import learn
+from jobs.runtime.heap import limit_heap_growth
 from pipeline.records import Batch
 
 ACTIVATIONS_PER_SECOND, FUNCTIONS, NODES = 2_000, 10_000, 5_000
@@ -79,6 +80,7 @@ def _measure(size: float, quarters: Sequence[int]) -> Iterator[Figure]:
 
 def _train(settings: Settings, at: datetime) -> tuple[TrainingReport, float, float, float]:
     """Return the report, the wall and CPU seconds, and the peak memory in MiB."""
+    limit_heap_growth()
     wall_start, cpu_start = time.perf_counter(), time.process_time()
     report = learn.run_training(settings, "bench", now=lambda: at)
     return report, time.perf_counter() - wall_start, time.process_time() - cpu_start, peak_memory_mib()

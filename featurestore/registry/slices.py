@@ -1,22 +1,27 @@
-"""Store the summaries of slices of time, from which training pools a model.
+"""Store the summaries of slices of time, from which both estimators pool their results.
 
 The table ``slices`` lists them. Each summary is a file in a directory next to the database, because DuckDB rewrites
 large values whenever a row is added near them. A file is written before its row, so a crash leaves at most an unused
 file. Its content is a CRC-32 followed by MessagePack, which unlike pickle cannot run code from a backup.
 """
 
+import hashlib
+import io
 import os
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass
+from functools import cache
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
+from filelock import FileLock
 
 from featurestore.store import damaged_files
 from featurestore.store.database import Store
@@ -24,10 +29,12 @@ from pipeline.errors import BadInput, CorruptFileError
 from pipeline.file_io import atomic_write
 
 Summary = TypeVar("Summary")
+#: The data that a slice was fitted on.
+Source = Literal["activations", "windows"]
 
 SUFFIX: Final = ".slice"
 #: MessagePack extension types. Only the lower triangle of a symmetric matrix is stored.
-_ARRAY, _SYMMETRIC, _TABLE = range(3)
+_ARRAY, _SYMMETRIC, _TABLE, _FRAME = range(4)
 
 
 class DamagedSlice(CorruptFileError):
@@ -39,13 +46,14 @@ class Slice:
     """A part of a cluster's history that is fitted by itself. Times are epoch microseconds.
 
     Attributes:
-        since: The slice consists of the activations that started at or after this time.
+        since: The slice consists of the activations or windows that started at or after this time.
         until: End of the slice, exclusive.
         read_since: Start of the data that its fit reads.
         read_until: End of that data, exclusive.
-        rows: Number of activations in that data.
-        fingerprint: A digest of that data, the settings and the code version. It names the file.
-        merged: Whether this is the pooled evidence of several old slices.
+        rows: Number of activations or windows in that data.
+        fingerprint: A digest of that data, the settings and the code (`digest_code`). It names the file.
+        merged: Whether this is the pooled evidence of several old slices, whose period is never fitted again.
+        source: The kind of data. Each kind has its own sequence of slices.
     """
 
     since: int
@@ -55,26 +63,42 @@ class Slice:
     rows: int
     fingerprint: str = ""
     merged: bool = False
+    source: Source = "activations"
 
 
-def list_slices(con: DuckDBPyConnection, cluster: str) -> list[Slice]:
+@cache
+def digest_code(root: Path = Path(__file__).parents[2]) -> str:
+    """Return a digest of the estimators' source code, including all modules that the layers let them import."""
+    digest = hashlib.blake2b(digest_size=16)
+    for package in ("featurestore", "pipeline"):
+        for path in sorted((root / package).rglob("*.py")):
+            digest.update(path.read_bytes())
+    return digest.hexdigest()
+
+
+def list_slices(con: DuckDBPyConnection, cluster: str, source: Source = "activations") -> list[Slice]:
     """Return a cluster's stored slices in time order. They do not overlap."""
-    rows = con.execute("SELECT * EXCLUDE (cluster) FROM slices WHERE cluster = ? ORDER BY since", [cluster])
+    query = "SELECT * EXCLUDE (cluster) FROM slices WHERE cluster = ? AND source = ? ORDER BY since"
+    rows = con.execute(query, [cluster, source])
     return [Slice(*row) for row in rows.fetchall()]
 
 
-def save_slice(store: Store, cluster: str, part: Slice, summary: object) -> None:
+def save_slice(store: Store, cluster: str, part: Slice, summary: object, replaces: Sequence[Slice] = ()) -> None:
     """Store a slice's summary, which is a dataclass, in place of the slices that it overlaps. Requires `write_lock`.
 
-    A merged slice is replaced only by another one.
+    A merged slice is replaced only by another one. The slices in `replaces` are deleted in the same transaction.
     """
 
     def insert(con: DuckDBPyConnection) -> None:
-        overlapping = "FROM slices WHERE cluster = $cluster AND since < $until AND until > $since"
-        values = {"cluster": cluster, "since": part.since, "until": part.until}
+        overlapping = (
+            "FROM slices WHERE cluster = $cluster AND source = $source AND since < $until AND until > $since"
+        )
+        values = {"cluster": cluster, "source": part.source, "since": part.since, "until": part.until}
         if part.merged or not con.execute(f"{overlapping} AND merged", values).fetchall():
             con.execute(f"DELETE {overlapping}", values)
-            con.execute("INSERT INTO slices VALUES (?, ?, ?, ?, ?, ?, ?, ?)", [cluster, *astuple(part)])
+            for old in replaces:
+                con.execute("DELETE FROM slices WHERE fingerprint = ?", [old.fingerprint])
+            con.execute("INSERT INTO slices VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", [cluster, *astuple(part)])
 
     content = msgspec.msgpack.encode(summary, enc_hook=_encode)
     with atomic_write(_path(store, part.fingerprint), sync=True) as file:
@@ -99,11 +123,20 @@ def load_slice(store: Store, part: Slice, kind: type[Summary]) -> Summary:
         content = _read_verified(path)
         return msgspec.msgpack.decode(content, type=kind, ext_hook=_decode, dec_hook=lambda _, value: value)
     except (DamagedSlice, msgspec.DecodeError) as error:
-        problem = f"{path}: is missing or damaged; the slice is fitted again if its activations are still stored"
+        problem = f"{path}: is missing or damaged; the slice is fitted again if its {part.source} are still stored"
         with suppress(OSError):
             damaged_files.keep(path, problem)
         delete_slices(store, [part])
         raise DamagedSlice(problem) from error
+
+
+def is_intact(store: Store, part: Slice) -> bool:
+    """Return whether a slice's file exists and has the right checksum."""
+    try:
+        _read_verified(_path(store, part.fingerprint))
+    except DamagedSlice:
+        return False
+    return True
 
 
 def find_damaged_files(store: Store) -> list[DamagedSlice]:
@@ -127,11 +160,7 @@ def list_referenced_files(con: DuckDBPyConnection) -> set[str]:
 def lock_directory(store: Store) -> Iterator[None]:
     """Keep other processes from writing or deleting slices. This does not open the database."""
     store.slice_directory.mkdir(exist_ok=True)
-    with (store.slice_directory / ".lock").open("w") as lock:
-        with suppress(ImportError):  # Windows runs only scans, whose store is private
-            import fcntl
-
-            fcntl.flock(lock, fcntl.LOCK_EX)
+    with FileLock(store.slice_directory / ".lock"):
         yield
 
 
@@ -182,6 +211,8 @@ def _read_verified(path: Path) -> memoryview:
 def _encode(value: Any) -> object:
     if isinstance(value, np.generic):
         return value.item()
+    if isinstance(value, pd.DataFrame):
+        return msgspec.msgpack.Ext(_FRAME, value.to_parquet(compression="zstd", index=False))
     if isinstance(value, pa.Table):
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, value.schema, options=pa.ipc.IpcWriteOptions(compression="zstd")) as writer:
@@ -194,6 +225,8 @@ def _encode(value: Any) -> object:
 
 
 def _decode(code: int, content: memoryview) -> object:
+    if code == _FRAME:
+        return pd.read_parquet(io.BytesIO(content))
     if code == _TABLE:
         return pa.ipc.open_stream(bytes(content)).read_all()
     dtype, shape, raw = msgspec.msgpack.decode(content)

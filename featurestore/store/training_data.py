@@ -262,7 +262,7 @@ def _compact(table: pa.Table) -> pa.Table:
 
 def has_function_data(con: DuckDBPyConnection, cluster: str) -> bool:
     """Return whether a cluster has any input for the activation model: activations, drains, slices or profiles."""
-    tables = ("activations", "region_spans", "slices", "declared_profiles")
+    tables = ("activations", "region_spans", "(FROM slices WHERE source = 'activations')", "declared_profiles")
     [[exists]] = con.execute(
         "SELECT " + " OR ".join(f"EXISTS (FROM {table} WHERE cluster = $cluster)" for table in tables),
         {"cluster": cluster},

@@ -17,7 +17,7 @@ class TrainingConfig:
 
     Attributes:
         snapshot_path: Where the snapshot is published.
-        code_version: Product version. Slices that another version fitted are fitted again.
+        code_version: Product version, which is recorded with each model.
         period: Length of the history that profiles, latencies and the fit on windows cover.
         max_activations: Number of activations in one slice.
         clock_skew: Tolerated difference between the clocks of different machines.

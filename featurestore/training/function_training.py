@@ -4,8 +4,6 @@ Each slice is saved as soon as it is fitted, so an interrupted run loses at most
 pooled result, whatever the length of the history.
 """
 
-import ctypes
-import platform
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -58,7 +56,6 @@ def train_functions(
     Raises:
         BadInput: If the store or the directory of the slices cannot be written.
     """
-    _limit_heap_growth()
     options = config.engine_options()
     n_fitted = 0
     damage = list[str]()
@@ -78,7 +75,9 @@ def train_functions(
             slices.delete_slices(store, plan.obsolete)
             try:
                 stored = _merge_oldest(store, cluster, plan, declarations, config)
-                inputs = compute_fingerprint((stored, _describe(declarations), is_idle, config.period, options))
+                inputs = compute_fingerprint(
+                    (stored, _describe(declarations), is_idle, config.period, options, slices.digest_code())
+                )
                 is_current = previous is not None and previous.metrics.get("inputs") == inputs
                 if previous is not None and is_current and not n_fitted and not full:
                     return store.read(partial(_read_previous_result, model=previous, notes=late)), ""
@@ -100,13 +99,6 @@ def train_functions(
     else:
         reason = "the slices, the declarations or the concurrency in the last hour changed"
     return replace(result, metrics={**result.metrics, "inputs": inputs, "damage": damage + late}), reason
-
-
-def _limit_heap_growth() -> None:
-    """Make glibc return freed arrays to the system. By default, the heap of each past thread keeps up to 64 MiB."""
-    if platform.libc_ver()[0] == "glibc":
-        ctypes.CDLL(None).mallopt(-3, 4 << 20)  # M_MMAP_THRESHOLD
-        ctypes.CDLL(None).mallopt(-1, 8 << 20)  # M_TRIM_THRESHOLD
 
 
 def read_declarations(con: DuckDBPyConnection, cluster: str, period: Period) -> Declarations:

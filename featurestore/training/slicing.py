@@ -15,7 +15,7 @@ from functools import partial
 
 import numpy as np
 
-from featurestore.registry.slices import Slice, list_slices
+from featurestore.registry.slices import Slice, digest_code, list_slices
 from featurestore.store import training_data
 from featurestore.store.database import Store
 from featurestore.store.training_data import BUCKET_US, Histogram
@@ -64,7 +64,7 @@ def plan_slices(store: Store, cluster: str, now: datetime, config: TrainingConfi
         options = replace(options, estimation=options.estimation.for_pooling())
     for part in cuts:
         digest = store.read(partial(training_data.digest_period, cluster=cluster, span=read_range(part)))
-        inputs = (cluster, part, digest, config.code_version, options)
+        inputs = (cluster, part, digest, digest_code(), options)
         wanted.append(replace(part, fingerprint=compute_fingerprint(inputs)))
     return SlicePlan(
         to_fit=[part for part in wanted if full or part not in stored],

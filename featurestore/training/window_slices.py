@@ -4,25 +4,26 @@ The cuts and the fingerprints depend only on the stored windows, so late data an
 slices as a fresh fit. A slice has *expired* if retention has deleted some of its windows. It is never fitted again.
 """
 
-import hashlib
 import io
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import astuple, dataclass
-from datetime import UTC, datetime, timedelta
-from functools import partial
-from typing import TypeAlias
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from typing import NamedTuple, TypeAlias
 
 import pandas as pd
 import pyarrow as pa
+import structlog
 from duckdb import DuckDBPyConnection
 
+from featurestore.registry import slices
+from featurestore.registry.slices import Slice, digest_code
 from featurestore.services.analysis import fit_slice
 from featurestore.services.memory import find_suspects
 from featurestore.services.slices import KEY, SliceEstimates
 from featurestore.store import window_queries
 from featurestore.store.database import Store
-from pipeline.records import Period
-from pipeline.version import code_version
+from featurestore.training.config import MICROSECOND, to_micros
+from featurestore.training.slicing import compute_fingerprint, read_range
 
 #: Applies a picklable function to the windows of each slice and yields the results in order, like the built-in `map`.
 MapSlices: TypeAlias = Callable[
@@ -36,40 +37,28 @@ _MIN_HOURS = 6
 _ENOUGH_HOURS, _ENOUGH_DAYS, _ENOUGH_ROWS = 47, 3, 1_000_000
 #: Of the expired slices before the training period, this many are kept for each pair.
 _KEPT_SLICES = 14
-_EPOCH = datetime.fromtimestamp(0, UTC)
+_DAY_US = 86_400_000_000
 _PAIR = ["victim", "aggressor"]
 
-
-@dataclass(frozen=True, slots=True)
-class WindowSlice:
-    """A row of ``window_slices``. Its further columns hold the tables of `SliceEstimates` as Parquet.
-
-    Attributes:
-        first_day: The slice's first UTC day, counted from the epoch.
-        last_day: Its last day.
-        rows: Its number of windows.
-        fingerprint: A digest of the windows and the product's version.
-    """
-
-    first_day: int
-    last_day: int
-    rows: int
-    fingerprint: str
-
-    @property
-    def period(self) -> Period:
-        """The slice's whole days."""
-        return Period(_EPOCH + timedelta(self.first_day), _EPOCH + timedelta(self.last_day + 1))
+_log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class SlicePlan:
     """The slices that a cluster's windows call for, those of them that are not stored, and the expired ones."""
 
-    wanted: list[WindowSlice]
-    to_fit: list[WindowSlice]
-    expired: list[WindowSlice]
-    day_start: timedelta
+    wanted: list[Slice]
+    to_fit: list[Slice]
+    expired: list[Slice]
+
+
+class _Day(NamedTuple):
+    """The windows of one day, which begins at `since` in epoch microseconds."""
+
+    since: int
+    rows: int
+    hours: float
+    checksum: int
 
 
 def plan_slices(
@@ -85,96 +74,114 @@ def plan_slices(
     If the stored period is `sliding`, as in a scan's cache, no slice expires, and each is a single day, so that the
     cuts do not depend on where the period starts.
     """
-    query = "SELECT first_day, last_day, rows, fingerprint FROM window_slices WHERE cluster = ? ORDER BY first_day"
-    stored = [WindowSlice(*row) for row in con.execute(query, [cluster]).fetchall()]
-    days = window_queries.summarize_days(con, cluster, now, day_start)
-    expired = [
-        part
-        for part in stored
-        if not sliding
-        and part.period.until <= now
-        and sum(rows for day, rows, *_ in days if part.first_day <= day <= part.last_day) < part.rows
+    stored = slices.list_slices(con, cluster, "windows")
+    days = [
+        _Day(day * _DAY_US + day_start // MICROSECOND, rows, hours, checksum)
+        for day, rows, hours, checksum in window_queries.summarize_days(con, cluster, now, day_start)
     ]
-    wanted: list[WindowSlice] = []
-    slice_hours = 0.0
-    for day, rows, hours, checksum in days:
-        if any(part.first_day <= day <= part.last_day for part in expired):
+    expired = [] if sliding else [part for part in stored if _has_expired(part, days, now)]
+    groups: list[list[_Day]] = []
+    for day in days:
+        if any(part.since <= day.since < part.until for part in expired):
             continue
-        last = wanted[-1] if wanted and wanted[-1].last_day == day - 1 else None
-        is_complete = last and (
-            sliding
-            or slice_hours >= _ENOUGH_HOURS
-            or day - last.first_day >= _ENOUGH_DAYS
-            or last.rows >= _ENOUGH_ROWS
-        )
-        if not last or (
-            is_complete and (min(hours, slice_hours) >= _MIN_HOURS or day - last.first_day > _ENOUGH_DAYS)
-        ):
-            wanted.append(WindowSlice(day, day, 0, code_version()))
-            slice_hours = 0.0
-        part = wanted[-1]
-        slice_hours = slice_hours + hours
-        digest = hashlib.blake2b(f"{part.fingerprint} {checksum}".encode(), digest_size=8).hexdigest()
-        wanted[-1] = WindowSlice(part.first_day, day, part.rows + rows, digest)
-    return SlicePlan(wanted, [part for part in wanted if part not in stored], expired, day_start)
+        if groups and _continues(groups[-1], day, sliding=sliding):
+            groups[-1].append(day)
+        else:
+            groups.append([day])
+    wanted = []
+    for group in groups:
+        fingerprint = compute_fingerprint((cluster, group, digest_code()))
+        wanted.append(_span_days(group[0].since, group[-1].since, sum(day.rows for day in group), fingerprint))
+    return SlicePlan(wanted, [part for part in wanted if part not in stored], expired)
+
+
+def _has_expired(part: Slice, days: Sequence[_Day], now: datetime) -> bool:
+    remaining_rows = sum(day.rows for day in days if part.since <= day.since < part.until)
+    return part.until <= to_micros(now) and remaining_rows < part.rows
+
+
+def _continues(group: Sequence[_Day], day: _Day, *, sliding: bool) -> bool:
+    """Return whether a day belongs to the same slice as the days before it."""
+    if day.since != group[-1].since + _DAY_US or len(group) > _ENOUGH_DAYS:
+        return False
+    hours = sum(each.hours for each in group)
+    rows = sum(each.rows for each in group)
+    is_complete = sliding or hours >= _ENOUGH_HOURS or len(group) >= _ENOUGH_DAYS or rows >= _ENOUGH_ROWS
+    return not is_complete or min(hours, day.hours) < _MIN_HOURS
+
+
+def _span_days(first: int, last: int, rows: int, fingerprint: str) -> Slice:
+    until = last + _DAY_US
+    return Slice(first, until, first, until, rows, fingerprint, source="windows")
 
 
 def fit_slices(
     store: Store, cluster: str, plan: SlicePlan, map_slices: MapSlices, progress: Callable[[int, int], None]
 ) -> None:
-    """Fit the planned slices, store each as soon as it is done, and delete those that the plan does not name."""
-    periods = (Period(part.period.since + plan.day_start, part.period.until + plan.day_start) for part in plan.to_fit)
-    windows = (window_queries.read_windows(store, cluster, period) for period in periods)
-    progress(0, len(plan.to_fit))
-    for done, (part, estimates) in enumerate(zip(plan.to_fit, map_slices(fit_slice, windows), strict=True), 1):
-        empty = SliceEstimates(pd.DataFrame(), pd.DataFrame(), pd.DataFrame())
-        store.write(partial(_save, cluster=cluster, part=part, estimates=estimates or empty))
-        progress(done, len(plan.to_fit))
-    kept = [part.fingerprint for part in plan.wanted + plan.expired]
-    query = "DELETE FROM window_slices WHERE cluster = ? AND fingerprint NOT IN ?"
-    store.write(lambda con: con.execute(query, [cluster, kept]))
+    """Fit the planned and the damaged slices, store each when it is done, and delete those that are not planned."""
+    to_fit = [part for part in plan.wanted if part in plan.to_fit or not slices.is_intact(store, part)]
+    windows = (window_queries.read_windows(store, cluster, read_range(part)) for part in to_fit)
+    empty = SliceEstimates(pd.DataFrame(), pd.DataFrame(), pd.DataFrame())
+    progress(0, len(to_fit))
+    for done, (part, estimates) in enumerate(zip(to_fit, map_slices(fit_slice, windows), strict=True), 1):
+        with slices.write_lock(store):
+            slices.save_slice(store, cluster, part, estimates or empty)
+        progress(done, len(to_fit))
+    # Another run may have merged the expired slices meanwhile. The result has the start of one of them.
+    kept_starts = {part.since for part in plan.wanted + plan.expired}
+    with slices.write_lock(store):
+        stored = store.read(lambda con: slices.list_slices(con, cluster, "windows"))
+        slices.delete_slices(store, [part for part in stored if part.since not in kept_starts])
 
 
-def load_slices(store: Store, cluster: str, parts: Iterable[WindowSlice]) -> Iterator[SliceEstimates]:
-    """Read the estimates of stored slices. Those without usable windows are skipped."""
+def load_slices(store: Store, cluster: str, parts: Iterable[Slice]) -> Iterator[SliceEstimates]:
+    """Read the estimates of stored slices. Those that are damaged or have no usable windows are skipped.
 
-    def read(con: DuckDBPyConnection, part: WindowSlice) -> list[tuple[bytes, ...]]:
-        query = "SELECT evidence, workloads, node_causes FROM window_slices WHERE cluster = ? AND first_day = ?"
-        return con.execute(query, [cluster, part.first_day]).fetchall()
-
+    Requires `write_lock`, unless the store is private to this process.
+    """
     for part in parts:
-        for blobs in store.read(partial(read, part=part)):
-            estimates = SliceEstimates(*(pd.read_parquet(io.BytesIO(blob)) for blob in blobs))
-            if len(estimates.evidence) or len(estimates.workloads):
-                yield estimates
+        try:
+            estimates = slices.load_slice(store, part, SliceEstimates)
+        except slices.DamagedSlice as error:
+            _log.warning("slice skipped", cluster=cluster, error=str(error))
+            continue
+        if len(estimates.evidence) or len(estimates.workloads):
+            yield estimates
 
 
-def load_memory(store: Store, cluster: str, parts: Sequence[WindowSlice], plan: SlicePlan) -> list[pd.DataFrame]:
-    """Read the evidence on suspicious pairs from old slices, and merge the expired ones to bound their size."""
+def load_memory(store: Store, cluster: str, parts: Sequence[Slice], plan: SlicePlan) -> list[pd.DataFrame]:
+    """Read the evidence on suspicious pairs from old slices, and merge the expired ones to bound their size.
+
+    Requires `write_lock`.
+    """
     suspects: set[tuple[str, str]] = set()
     for estimates in load_slices(store, cluster, parts):
         suspects |= find_suspects(estimates.evidence) if len(estimates.evidence) else set()
 
-    def read(selected: Sequence[WindowSlice]) -> list[pd.DataFrame]:
+    def read(selected: Sequence[Slice]) -> list[pd.DataFrame]:
         tables = (estimates.evidence for estimates in load_slices(store, cluster, selected))
         return [table[table.set_index(_PAIR).index.isin(suspects)] for table in tables if len(table)]
 
-    expired = [part for part in parts if part in plan.expired]
-    if (old := read(expired)) and len(expired) > 1:
-        old = [pd.concat(old, ignore_index=True).groupby(KEY).tail(_KEPT_SLICES)]
-
-        def merge(con: DuckDBPyConnection) -> None:
-            first_days = [part.first_day for part in expired]
-            con.execute("DELETE FROM window_slices WHERE cluster = ? AND first_day IN ?", [cluster, first_days])
-            _save(con, cluster, expired[-1], SliceEstimates(old[0], pd.DataFrame(), pd.DataFrame()))
-
-        store.write(merge)
+    expired_starts = {part.since for part in plan.expired}
+    expired = [part for part in parts if part.since in expired_starts]
+    old = read(expired)
+    if old and len(expired) > 1:
+        evidence = pd.concat(old, ignore_index=True).groupby(KEY).tail(_KEPT_SLICES)
+        merged = replace(expired[-1], fingerprint=compute_fingerprint(expired))
+        estimates = SliceEstimates(evidence, pd.DataFrame(), pd.DataFrame())
+        slices.save_slice(store, cluster, merged, estimates, replaces=expired)
+        old = [evidence]
     return old + read([part for part in parts if part not in expired])
 
 
-def _save(con: DuckDBPyConnection, cluster: str, part: WindowSlice, estimates: SliceEstimates) -> None:
-    overlapping = "DELETE FROM window_slices WHERE cluster = ? AND first_day <= ? AND last_day >= ?"
-    con.execute(overlapping, [cluster, part.last_day, part.first_day])
-    tables = (estimates.evidence, estimates.workloads, estimates.node_causes)
-    blobs = [table.to_parquet(compression="zstd", index=False) for table in tables]
-    con.execute("INSERT INTO window_slices VALUES (?, ?, ?, ?, ?, ?, ?, ?)", [cluster, *astuple(part), *blobs])
+def migrate_slices(store: Store, cluster: str) -> None:
+    """Move the slices that schema 1 kept in the table ``window_slices``, because expired ones cannot be refitted."""
+    query = "SELECT * EXCLUDE (cluster) FROM window_slices WHERE cluster = ?"
+    with slices.write_lock(store):
+        old = store.read(lambda con: con.execute(query, [cluster]).fetchall())
+        for first_day, last_day, rows, digest, *blobs in old:
+            part = _span_days(first_day * _DAY_US, last_day * _DAY_US, rows, compute_fingerprint((cluster, digest)))
+            tables = [pd.read_parquet(io.BytesIO(blob)) for blob in blobs]
+            slices.save_slice(store, cluster, part, SliceEstimates(*tables))
+        if old:
+            store.write(lambda con: con.execute("DELETE FROM window_slices WHERE cluster = ?", [cluster]))

@@ -19,12 +19,13 @@ from featurestore.arrow_conversion import from_frame, to_frame
 from featurestore.profiles.workload_profiles import build_workload_profiles
 from featurestore.registry import models
 from featurestore.registry.models import Model
+from featurestore.registry.slices import digest_code, list_slices, write_lock
 from featurestore.schemas import DETAIL_TABLES, WINDOW_PAIRS
 from featurestore.services.analysis import pool_slices
 from featurestore.store import queries, window_queries
 from featurestore.store.database import Store
 from featurestore.training import window_slices
-from featurestore.training.config import TrainingConfig, to_micros
+from featurestore.training.config import TrainingConfig, from_micros, to_micros
 from featurestore.training.engines.base import Engine, Progress, TrainingResult
 from featurestore.training.engines.output_tables import table_schema
 from featurestore.training.slicing import compute_fingerprint
@@ -75,24 +76,27 @@ def train_windows(
     period = store.read(lambda con: window_queries.choose_period(con, cluster, now, config.period))
     if period is None:
         return WindowResult({}, {}, "the windows have expired" if before else "")
+    window_slices.migrate_slices(store, cluster)
     plan = store.read(lambda con: window_slices.plan_slices(con, cluster, now))
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
-    inputs = compute_fingerprint((plan.wanted, period, calls))
+    inputs = compute_fingerprint((plan.wanted, digest_code(), period, calls))
     if before and before["inputs"] == inputs and not full:
         return store.read(lambda con: read_previous_result(con, previous))
     plan = replace(plan, to_fit=plan.wanted) if full else plan
     window_slices.fit_slices(store, cluster, plan, engine.map_slices, progress)
 
-    parts = sorted(plan.expired + plan.wanted, key=lambda part: part.first_day)
-    recent = [part for part in parts if part.period.until > period.since]
-    earlier = window_slices.load_memory(store, cluster, parts[: -len(recent)], plan)
-    slices = [
-        estimates for estimates in window_slices.load_slices(store, cluster, recent) if len(estimates.workloads)
-    ]
+    with write_lock(store):
+        parts = store.read(lambda con: list_slices(con, cluster, "windows"))
+        recent = [part for part in parts if part.until > to_micros(period.since)]
+        earlier = window_slices.load_memory(store, cluster, parts[: -len(recent)], plan)
+        slices = [each for each in window_slices.load_slices(store, cluster, recent) if len(each.workloads)]
     analysis = pool_slices(slices, calls, earlier=earlier)
     pairs = to_frame(analysis.pairs).assign(period_start=period.since, period_end=period.until, node_type="")
     is_past = pairs["last_met"] < period.since
-    pairs.loc[is_past, "period_start"], pairs.loc[is_past, "period_end"] = parts[0].period.since, pairs["last_met"]
+    pairs.loc[is_past, "period_start"], pairs.loc[is_past, "period_end"] = (
+        from_micros(parts[0].since),
+        pairs["last_met"],
+    )
     tables = {
         "pairs": from_frame(pairs, table_schema("pairs")),
         "window_pairs": from_frame(pairs, WINDOW_PAIRS),

@@ -93,6 +93,7 @@ def learn(
     from featurestore.store.database import Store
     from jobs.config import client_factories
     from jobs.history import learn as learn_job
+    from jobs.runtime.heap import limit_heap_growth
 
     modes = (("--full", full), ("--list", list_models), ("--use", use is not None))
     if conflicts := [name for name, enabled in modes if enabled][1:]:
@@ -119,6 +120,7 @@ def learn(
     if use is not None:
         _select_model(settings, store, cluster or available, use, output)
         return
+    limit_heap_growth()
     outcomes = []
     with progress_bar() as bar:
         for name in cluster or available:

@@ -99,7 +99,8 @@ def lock_cache(root: Path, key: str) -> Iterator[Path]:
         directory.chmod(0o700)
         with FileLock(directory / _LOCK_FILE):
             for path in directory.iterdir():  # temporary files of a scan that was killed
-                if path.name.startswith(".") or path.suffix == ".tmp" or path.is_dir():
+                is_scratch_directory = path.is_dir() and path.suffix != ".slices"
+                if path.name.startswith(".") or path.suffix == ".tmp" or is_scratch_directory:
                     _delete(path)
             try:
                 yield directory

@@ -154,7 +154,7 @@ def _locate(
         raise BadInput(f"--workload: {name} does not name a workload; did you mean {owner}?")
     recent = Grid.within(max(survey.since, survey.until - 3600), survey.until, 60)
     keys = located or locate_workloads(source, recent, survey, queries, known, "")
-    spellings = {}
+    spellings: dict[str, str] = {}
     for key in keys:
         parts = WorkloadName.parse(key)
         spellings |= dict.fromkeys((key, parts.without_kind, parts.name), key)

@@ -10,11 +10,12 @@ import pyarrow.compute as pc
 import pytest
 
 from featurestore.findings.ranking import read_findings
+from featurestore.registry import slices
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.schemas import WINDOW_PAIRS
 from featurestore.store import collected_windows, window_queries
 from featurestore.store.database import Store
-from featurestore.training import window_slices
+from featurestore.training import slicing, window_slices
 from featurestore.training.engines.base import TrainingResult
 from featurestore.training.engines.output_tables import table_schema
 from featurestore.training.window_training import WindowResult, combine_results
@@ -230,3 +231,75 @@ def test_commands_find_the_noisy_neighbour_in_old_imported_windows(tmp_path, mon
     assert f'colocation_workload_cpu_used_cores{{cluster="shop",workload="{REPORT}"}} 3.0' in metrics
     assert 'colocation_workloads{cluster="shop",reason="no_latency_signal",signal=""} 2.0' in metrics
     assert f'colocation_pair_slowdown_ratio{{aggressor="{REPORT}"' in metrics
+
+
+@pytest.mark.parametrize("module", ["featurestore/services/prior.py", "pipeline/records.py"])
+def test_the_digest_follows_the_code_and_not_its_location(tmp_path, module):
+    for name, code in {"first": "A = 1", "copy": "A = 1", "changed": "A = 2"}.items():
+        (tmp_path / name / module).parent.mkdir(parents=True)
+        (tmp_path / name / module).write_text(code)
+    assert slices.digest_code(tmp_path / "first") == slices.digest_code(tmp_path / "copy")
+    assert slices.digest_code(tmp_path / "first") != slices.digest_code(tmp_path / "changed")
+
+
+def move_to_first_schema(store):
+    for part in store.read(lambda con: slices.list_slices(con, "c1", "windows")):
+        [estimates] = window_slices.load_slices(store, "c1", [part])
+        blobs = [table.to_parquet() for table in (estimates.evidence, estimates.workloads, estimates.node_causes)]
+        day = part.since // 86_400_000_000
+        row = ["c1", day, day, part.rows, f"old-{day}", *blobs]
+        store.write(lambda con, row=row: con.execute("INSERT INTO window_slices VALUES (?,?,?,?,?,?,?,?)", row))
+        with slices.write_lock(store):
+            slices.delete_slices(store, [part])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_first_schema", [False, True])
+def test_new_code_refits_stored_windows_and_keeps_expired_findings(settings, store, monkeypatch, is_first_schema):
+    at = BEGIN + 72 * HOUR
+    without_aggressor = simulate_windows(hours=8, seed=2, day=2).filter(pc.field("workload") != REPORT)
+    ingest_rows(store, "windows", pa.concat_tables([simulate_windows(hours=8), without_aggressor]), at)
+    train(settings, at)
+    store.write(lambda con: con.execute('DELETE FROM windows WHERE "time" < ?', [BEGIN + 24 * HOUR]))
+    if is_first_schema:
+        move_to_first_schema(store)
+    monkeypatch.setattr(window_slices, "digest_code", lambda: "new code")
+
+    train(settings, at + HOUR)
+
+    assert select(store, "SELECT reason FROM models ORDER BY created")[-1] == ("windows: fitted 1 of 2 slices",)
+    assert published_pairs(settings)[CART, REPORT]["slowdown"] == pytest.approx(SLOWDOWN, rel=0.2)
+    assert len(list(store.slice_directory.glob("*.slice"))) == 2
+
+
+@pytest.mark.slow
+def test_new_code_refits_stored_activations_and_keeps_expired_findings(settings, store, monkeypatch):
+    simulated = history.simulate_history(hours=12)
+    at = BEGIN + 12 * HOUR
+    history.ingest_placements(store, simulated)
+    ingest_rows(store, "activations", history.activations_ended_between(simulated, 0, 12), at)
+    train(settings, at)
+    learned = published_pairs(settings)["guest/f0", "guest/f1"]["slowdown"]
+
+    monkeypatch.setattr(slicing, "digest_code", lambda: "new code")
+    train(settings, at + minutes(1))
+    assert select(store, "SELECT reason FROM models ORDER BY created")[-1][0].endswith("fitted 1 of 1 slices")
+
+    store.write(lambda con: con.execute("DELETE FROM activations"))
+    monkeypatch.setattr(slicing, "digest_code", lambda: "newer code")
+    assert train(settings, at + minutes(2)).changed
+    assert select(store, "SELECT bool_and(active) FROM models") == [(True,)]
+    assert published_pairs(settings)["guest/f0", "guest/f1"]["slowdown"] == pytest.approx(learned)
+
+
+@pytest.mark.slow
+def test_a_damaged_slice_of_windows_is_fitted_again(settings, store):
+    at = BEGIN + 72 * HOUR
+    ingest_rows(store, "windows", simulate_windows(hours=8), at)
+    train(settings, at)
+    [file] = store.slice_directory.glob("*.slice")
+    content = file.read_bytes()
+    file.write_bytes(content[:-1])
+    ingest_rows(store, "windows", simulate_windows(hours=8, day=2), at)
+    train(settings, at + HOUR)
+    assert file.read_bytes() == content
