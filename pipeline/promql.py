@@ -29,7 +29,8 @@ class Counter(NamedTuple):
 def build_selector(metric: str, *matchers: str) -> str:
     """Build a series selector from a metric name and label matchers, ignoring empty matchers."""
     if metric and not _PLAIN_NAME.fullmatch(metric):
-        metric, matchers = "", (f"__name__={quote_string(metric)}", *matchers)
+        matchers = (f"__name__={quote_string(metric)}", *matchers)
+        metric = ""
     return f"{metric}{{{join_matchers(*matchers)}}}"
 
 

@@ -28,9 +28,11 @@ Key = TypeVar("Key")
 #: The floor of a pair that meets again, in log(1 + slowdown).
 _MIN_ERROR = 0.01
 #: The floor after a change is the larger of this value and this share of the estimate.
-_CHANGED_ERROR, _CHANGED_SHARE = 0.03, 0.25
+_CHANGED_ERROR = 0.03
+_CHANGED_SHARE = 0.25
 #: A contradiction needs a difference of this many standard errors, and this many effective overlaps in the new slice.
-_CONTRADICTION_SE, _CONTRADICTION_OVERLAPS = 3.0, 10.0
+_CONTRADICTION_SE = 3.0
+_CONTRADICTION_OVERLAPS = 10.0
 #: In a victim's baselines and noise, the older slices together count as at most this many activations.
 _MAX_OLD_ROWS = 1_000
 
@@ -172,7 +174,12 @@ def _pool_fits(old: SparseFit, new: SparseFit, is_changed: Mask, options: Estima
     placebo_weight = np.nan_to_num(np.maximum(expand("placebo_se"), 1e-9) ** -2.0)
     placebo_variance = 1.0 / np.where(placebo_weight.any(axis=0), placebo_weight.sum(axis=0), np.nan)
 
-    share = 1.0 if old.reason else 0.0 if new.reason else new.rows / (new.rows + min(old.rows, _MAX_OLD_ROWS))
+    if old.reason:
+        share = 1.0
+    elif new.reason:
+        share = 0.0
+    else:
+        share = new.rows / (new.rows + min(old.rows, _MAX_OLD_ROWS))
     main = new if share >= 0.5 else old
     return replace(
         main,

@@ -19,7 +19,8 @@ _MAX_SE_FRACTION = 0.5
 #: A Newton step from few rows can overshoot towards a slowdown of -1, where every standard error looks small.
 _MIN_INFORMATIVE = -0.9
 #: A speed-up is implausible if it exceeds both this fraction and this many standard errors.
-_MAX_SPEEDUP, _MAX_SPEEDUP_SE = 0.1, 5.0
+_MAX_SPEEDUP = 0.1
+_MAX_SPEEDUP_SE = 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

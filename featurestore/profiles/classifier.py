@@ -65,7 +65,7 @@ def classify_unmeasured(
 ) -> PredictedLevels:
     """Predict the levels and the dominant resource of unmeasured functions.
 
-    `features` comes from `build_function_features`, and `thresholds` from `resource_profiles.fit_level_thresholds`.
+    `features` comes from `build_function_features`, and `thresholds` from `function_profiles.fit_level_thresholds`.
     The `measured` profiles provide the labels, and the victims' `fits` the slowdowns.
     """
     n_functions = len(features)

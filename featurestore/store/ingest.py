@@ -255,7 +255,8 @@ def _deduplicate(con: DuckDBPyConnection) -> int:
 
 #: Approximate number of stored activations that one transaction scans, and the rows sampled per slice to find the
 #: slice boundaries. Scanning a long history at once would lock the file for too long.
-RECONCILE_SLICE_ROWS, _SAMPLES_PER_SLICE = 4_000_000, 8
+RECONCILE_SLICE_ROWS = 4_000_000
+_SAMPLES_PER_SLICE = 8
 _ALL_TIME = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
 _IN_SLICE = 'a.cluster = $cluster AND a."start" >= $since AND a."start" < $until'
 

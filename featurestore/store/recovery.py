@@ -65,7 +65,8 @@ def recover_log(path: Path) -> None:
         TemporaryError: If a writer has the database open.
         OSError: If the directory is not writable.
     """
-    path, log = path.resolve(), log_path(path)
+    log = log_path(path)
+    path = path.resolve()
     with exclude_writers(path):
         content = log.read_bytes()
     if not content or (problem := _find_log_damage(path, content)) is None:

@@ -11,7 +11,8 @@ from featurestore.registry import models
 from featurestore.registry.models import Model
 
 #: Reasons for holding a model back. They appear in run records and metrics.
-PINNED, EMPTY = "pinned", "empty"
+PINNED = "pinned"
+EMPTY = "empty"
 _USE_NEWEST_HINT = "run `colocate learn --use newest` to select the newest model"
 
 

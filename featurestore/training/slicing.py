@@ -28,7 +28,8 @@ _DAY = 24 * _HOUR
 #: A slice ends after this time. Longer slices serve rare functions better, but reveal a change later.
 _LENGTH = 3 * _DAY
 #: A slice with fewer activations continues, up to the second value.
-_MIN_ROWS, _MAX_LENGTH = 2_000, 14 * _DAY
+_MIN_ROWS = 2_000
+_MAX_LENGTH = 14 * _DAY
 #: A fit reads at least the hour before its slice, for attribution and concurrency. It reads up to `_LENGTH` to have
 #: this many activations, because a slice that has just begun is too small to reveal workflows and full nodes.
 _MIN_READ_ROWS = 30_000

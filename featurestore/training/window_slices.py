@@ -34,7 +34,9 @@ MapSlices: TypeAlias = Callable[
 _MIN_HOURS = 6
 #: A slice for training continues until it has this many hours, days or rows. Longer slices reveal smaller slowdowns,
 #: but a change later.
-_ENOUGH_HOURS, _ENOUGH_DAYS, _ENOUGH_ROWS = 47, 3, 1_000_000
+_ENOUGH_HOURS = 47
+_ENOUGH_DAYS = 3
+_ENOUGH_ROWS = 1_000_000
 #: Of the expired slices before the training period, this many are kept for each pair.
 _KEPT_SLICES = 14
 _DAY_US = 86_400_000_000

@@ -93,10 +93,8 @@ def train_windows(
     analysis = pool_slices(slices, calls, earlier=earlier)
     pairs = to_frame(analysis.pairs).assign(period_start=period.since, period_end=period.until, node_type="")
     is_past = pairs["last_met"] < period.since
-    pairs.loc[is_past, "period_start"], pairs.loc[is_past, "period_end"] = (
-        from_micros(parts[0].since),
-        pairs["last_met"],
-    )
+    pairs.loc[is_past, "period_start"] = from_micros(parts[0].since)
+    pairs.loc[is_past, "period_end"] = pairs["last_met"]
     tables = {
         "pairs": from_frame(pairs, table_schema("pairs")),
         "window_pairs": from_frame(pairs, WINDOW_PAIRS),

@@ -262,11 +262,10 @@ class PeriodRescorer:
 def _measure_period(con: DuckDBPyConnection, trial: Trial, span: Period) -> dict[str, object]:
     log_latency, pods, references = _read_period(con, trial, span)
     score = score_period(log_latency, pods, references)
-    return {
-        "score": None if isnan(score) else round(score, 6),
-        "cause": "" if not isnan(score) else NO_REFERENCE if log_latency else NO_SIGNAL,
-        "nodes": latency_queries.count_nodes_in_use(con, trial, span),
-    }
+    nodes = latency_queries.count_nodes_in_use(con, trial, span)
+    if isnan(score):
+        return {"score": None, "cause": NO_REFERENCE if log_latency else NO_SIGNAL, "nodes": nodes}
+    return {"score": round(score, 6), "cause": "", "nodes": nodes}
 
 
 def _save_pods(con: DuckDBPyConnection, pods: pa.Table) -> None:

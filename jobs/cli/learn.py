@@ -196,7 +196,11 @@ def _print_reports(outcomes: "list[TrainingReport]", output: Format) -> None:
     if output is Format.table:  # hide the kind of data that no cluster has
         has_windows = any(outcome.windows for outcome in outcomes)
         has_activations = any(outcome.activations for outcome in outcomes)
-        hidden = _WINDOW_COLUMNS if not has_windows else () if has_activations else _ACTIVATION_COLUMNS
+        hidden: tuple[str, ...] = ()
+        if not has_windows:
+            hidden = _WINDOW_COLUMNS
+        elif not has_activations:
+            hidden = _ACTIVATION_COLUMNS
         columns = tuple(name for name in columns if name not in hidden)
     thousands = "," if output is Format.table else ""
     rows = ({name: _format_counts(getattr(outcome, name), thousands) for name in columns} for outcome in outcomes)

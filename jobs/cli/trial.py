@@ -33,8 +33,22 @@ Namespace = Annotated[
 ]
 
 CSV_COLUMNS = (
-    *("id", "cluster", "namespace", "design", "holdout_share", "state", "started", "ended"),
-    *("verdict", "reason", "samples", "gain", "gain_low", "gain_high", "advised", "held_out"),
+    "id",
+    "cluster",
+    "namespace",
+    "design",
+    "holdout_share",
+    "state",
+    "started",
+    "ended",
+    "verdict",
+    "reason",
+    "samples",
+    "gain",
+    "gain_low",
+    "gain_high",
+    "advised",
+    "held_out",
 )
 
 

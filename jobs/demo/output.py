@@ -19,7 +19,8 @@ from jobs.report.terminal import render_summary
 from jobs.runtime.text_wrapping import wrap_text
 
 #: Number of interfering pairs in the table, by default and with ``--verbose``.
-_PAIRS, _VERBOSE_PAIRS = 2, 10
+_PAIRS = 2
+_VERBOSE_PAIRS = 10
 #: Number of findings of the scan in the table.
 _FINDINGS = 6
 

@@ -175,7 +175,13 @@ def _check_listing(cluster: str, name: str, check: Callable[[], Batch], signs: _
     count = batch.rows.num_rows if batch.rows is not None else 0
     message = f"{count} found{_describe_unreadable(batch)}"
     no_nodes = name == "nodes" and not count
-    verdict: Verdict = "failed" if no_nodes else "warning" if batch.rejected else "ok"
+    verdict: Verdict
+    if no_nodes:
+        verdict = "failed"
+    elif batch.rejected:
+        verdict = "warning"
+    else:
+        verdict = "ok"
     fix = "check that the kubeconfig points to the right cluster" if no_nodes else ""
     yield Finding(
         cluster,

@@ -72,8 +72,16 @@ def check_node_metrics(cluster: str, collect: Callable[[], Batch]) -> Iterator[F
 
 def describe_metric(cluster: str, scope: str, metric: str, count: int, *, required: bool) -> Finding:
     """Report how many nodes or pods have a metric. A missing one fails if it is required, or else warns."""
-    verdict: Verdict = "ok" if count else "failed" if required else "warning"
-    fix = "" if count else suggest_fix("empty") if required else _OPTIONAL_METRIC_FIX
+    verdict: Verdict
+    if count:
+        verdict = "ok"
+        fix = ""
+    elif required:
+        verdict = "failed"
+        fix = suggest_fix("empty")
+    else:
+        verdict = "warning"
+        fix = _OPTIONAL_METRIC_FIX
     return Finding(cluster, "prometheus", f"{scope}.{metric}", verdict, f"found for {count} {scope}s", fix)
 
 

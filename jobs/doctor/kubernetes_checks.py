@@ -101,8 +101,11 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
             *(
                 Permission(_CSI, name, _READ_VERBS)
                 for name in (
-                    *("availablecapacities", "availablecapacityreservations"),
-                    *("drives", "volumes", "logicalvolumegroups"),
+                    "availablecapacities",
+                    "availablecapacityreservations",
+                    "drives",
+                    "volumes",
+                    "logicalvolumegroups",
                 )
             ),
             Permission("", "persistentvolumeclaims", _READ_VERBS),

@@ -170,7 +170,13 @@ def _judge_cluster(cluster: ClusterSettings, findings: Sequence[Finding], stored
     else:
         step = "wait for colocate serve to train the first model, or run colocate collect and colocate learn"
     message = f"Can learn: {'; '.join(can) or 'nothing'}. Cannot learn: {'; '.join(cannot)}."
-    verdict: Verdict = "failed" if not can else "warning" if failure else "ok"
+    verdict: Verdict
+    if not can:
+        verdict = "failed"
+    elif failure:
+        verdict = "warning"
+    else:
+        verdict = "ok"
     return Finding(cluster.name, "learning", VERDICT_CHECK, verdict, message, step)
 
 

@@ -22,7 +22,8 @@ from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
 from pipeline.timestamp_format import format_minute
 
 #: A slice of 1,000 functions can take a part of the first; DuckDB's log alone can take the second.
-_LOW_DISK_BYTES, _CRITICAL_DISK_BYTES = 256 * 1024**2, 16 * 1024**2
+_LOW_DISK_BYTES = 256 * 1024**2
+_CRITICAL_DISK_BYTES = 16 * 1024**2
 
 
 def check_files(settings: Settings, now: datetime) -> Iterator[Finding]:

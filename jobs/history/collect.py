@@ -349,9 +349,12 @@ def _record_runs(store: Store, outcomes: Sequence[CollectionResult], started: da
     runs = []
     for (cluster, source), parts in by_source.items():
         unsuccessful = [part for part in parts if part.outcome != "ok"]
-        status = (
-            "ok" if not unsuccessful else "failed" if all(part.outcome == "failed" for part in parts) else "partial"
-        )
+        if not unsuccessful:
+            status = "ok"
+        elif all(part.outcome == "failed" for part in parts):
+            status = "failed"
+        else:
+            status = "partial"
         rows = sum(part.rows for part in parts)
         rejected = sum(part.refused for part in parts)
         reason, message = (unsuccessful[0].reason, unsuccessful[0].message) if unsuccessful else ("", "")

@@ -103,13 +103,12 @@ def import_files(
         raise BadInput(f"import {kind}: specify at least one file")
     for file in files:
         if not file.is_file():
-            problem = (
-                "is a directory; specify the files in it"
-                if file.is_dir()
-                else "is not a regular file"
-                if file.exists()
-                else "no such file"
-            )
+            if file.is_dir():
+                problem = "is a directory; specify the files in it"
+            elif file.exists():
+                problem = "is not a regular file"
+            else:
+                problem = "no such file"
             raise BadInput(f"{file}: {problem}")
     at = now()
     steps = len(files) + 1

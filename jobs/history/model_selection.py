@@ -23,20 +23,25 @@ _PAIR_STATUSES = tuple(status.value for status in PairStatus)
 
 #: Columns of the model list.
 COLUMNS = (
-    *("number", "model", "active", "created", "period_start", "period_end", "code_version", "reason"),
-    *(
-        "activations",
-        "training_rows",
-        "functions",
-        "observed",
-        "predicted",
-        "unknown",
-        "shared_cause",
-        "related",
-        "windows",
-        "workloads",
-        "cluster",
-    ),
+    "number",
+    "model",
+    "active",
+    "created",
+    "period_start",
+    "period_end",
+    "code_version",
+    "reason",
+    "activations",
+    "training_rows",
+    "functions",
+    "observed",
+    "predicted",
+    "unknown",
+    "shared_cause",
+    "related",
+    "windows",
+    "workloads",
+    "cluster",
 )
 
 #: The columns shown in a human-readable table.
@@ -75,9 +80,10 @@ def _model_row(model: Model) -> dict[str, Any]:
     pairs: Mapping[str, int] = model.metrics.get("pairs", {})
     windows: Mapping[str, int] = model.metrics.get("windows", {})
     metadata = {name: getattr(model, name) for name in COLUMNS if name in Model.__dataclass_fields__}
+    active = "yes" if model.active else ""
     return {
         **metadata,
-        "active": "pinned" if model.pinned else "yes" if model.active else "",
+        "active": "pinned" if model.pinned else active,
         **{name: model.metrics.get(name) for name in ("activations", "training_rows", "functions")},
         **{name: pairs.get(name, 0) for name in _PAIR_STATUSES},
         "windows": windows.get("rows"),

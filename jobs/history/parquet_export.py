@@ -30,7 +30,8 @@ from pipeline.records import Period
 
 #: Directories for the partition being written and the partition being replaced. Parquet readers ignore names that
 #: begin with a dot.
-_STAGING_DIRECTORY, _BACKUP_DIRECTORY = ".writing", ".before"
+_STAGING_DIRECTORY = ".writing"
+_BACKUP_DIRECTORY = ".before"
 
 
 #: Window for tables that are not partitioned by day.

@@ -80,7 +80,12 @@ def create_router(
         group_intents, clusters = intents.load_group(request.path_params)
         result = place_applications(group_intents, fleet_from_snapshot(get_snapshot(), clusters))
         for failure in result.unsatisfied:
-            on_rejection("hpa", "requirement" if failure.requirement else "room" if failure.consumer else "clusters")
+            if failure.requirement:
+                on_rejection("hpa", "requirement")
+            elif failure.consumer:
+                on_rejection("hpa", "room")
+            else:
+                on_rejection("hpa", "clusters")
         unplaced = {failure.app for failure in result.unsatisfied}
         candidates = {app: by_cluster for app, by_cluster in result.candidates().items() if app not in unplaced}
         scores = {app: by_cluster for app, by_cluster in result.scores().items() if app in candidates}

@@ -202,7 +202,8 @@ def _detect_indent(text: str) -> tuple[int, int, int]:
             elif depth > opening:
                 mapping = mapping or depth - opening
         opens = content.split(" #")[0].rstrip().endswith(":")
-        opening = (depth + 2 if content.startswith("- ") else depth) if opens else None
+        key_depth = depth + 2 if content.startswith("- ") else depth
+        opening = key_depth if opens else None
     dash = max(dash, 0)
     return mapping or 2, 2 + dash, dash
 

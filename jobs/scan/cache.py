@@ -199,7 +199,8 @@ class Cache:
     def _plan_extension(self, state: CacheState, since: float, until: float) -> list[tuple[Grid, Survey]] | None:
         """Return the parts before and after the cached period, or None if the cached windows are of no use."""
         wanted = Grid.within(since, until, state.window_s)
-        state.since, state.until = max(state.since, wanted.start), min(state.until, wanted.end)
+        state.since = max(state.since, wanted.start)
+        state.until = min(state.until, wanted.end)
         if state.since >= state.until or state.nodes != self._queries.nodes:
             return None
         kept = (CLUSTER, to_datetime(state.since), to_datetime(state.until))

@@ -30,7 +30,8 @@ _ATTRIBUTES: Final[dict[Right, dict[str, dict[str, str]]]] = {
 CACHE_TTL_S: Final = 30.0
 _MAX_CACHED: Final = 1024
 #: Anyone can cause a review, so reviews have their own threads and a short queue.
-_THREADS, _MAX_WAITING = 4, 128
+_THREADS = 4
+_MAX_WAITING = 128
 _MAX_TOKEN_BYTES: Final = 16 * 1024
 
 

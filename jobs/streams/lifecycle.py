@@ -360,9 +360,10 @@ def _reconcile_job(client: KubernetesClient, resource: Json, options: Options) -
         _release_nodes(client, name, namespace)
         return
     why = "; ".join(conflict.message for conflict in evaluation.conflicts)
-    yield ReconcileResult(
-        name, namespace, "refused" if why else "changed" if pods or nodes else "ok", pods, nodes, why
-    )
+    if why:
+        yield ReconcileResult(name, namespace, "refused", pods, nodes, why)
+    else:
+        yield ReconcileResult(name, namespace, "changed" if pods or nodes else "ok", pods, nodes, why)
 
 
 def cancel(client: KubernetesClient, name: str, namespace: str, grace_seconds: int) -> list[Removal]:

@@ -14,7 +14,14 @@ from rules.framework.advice import Json
 _POD_DEFAULTS: Final = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
 _CONTAINER_LISTS: Final = ("containers", "initContainers", "ephemeralContainers")
 _VOLUME_FIELDS: Final = {
-    *("name", "configMap", "csi", "downwardAPI", "emptyDir", "ephemeral", "persistentVolumeClaim", "projected"),
+    "name",
+    "configMap",
+    "csi",
+    "downwardAPI",
+    "emptyDir",
+    "ephemeral",
+    "persistentVolumeClaim",
+    "projected",
     "secret",
 }
 #: The allowed fields of a security context, each with a test of its value.

@@ -83,11 +83,10 @@ def find_certificate_problem(error: Exception) -> CertificateProblem | None:
     if match is None:
         return None
     detail = match[1].strip()
-    reason = (
-        "tls_expired"
-        if any(phrase in detail for phrase in _EXPIRED)
-        else "tls_name"
-        if "mismatch" in detail
-        else "tls"
-    )
+    if any(phrase in detail for phrase in _EXPIRED):
+        reason = "tls_expired"
+    elif "mismatch" in detail:
+        reason = "tls_name"
+    else:
+        reason = "tls"
     return CertificateProblem(reason, f"the certificate could not be verified: {detail}")

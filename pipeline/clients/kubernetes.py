@@ -38,7 +38,8 @@ _WATCH_GRACE_S = 10.0
 _MAX_ERROR_BYTES = 1 << 18
 
 #: A response that comes within the first number of levels of the recursion limit is cut off at the second.
-_SPARE_DEPTH, _MAX_DEPTH = 500, 100
+_SPARE_DEPTH = 500
+_MAX_DEPTH = 100
 _STRING_OR_BRACKET = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[\]{}]')
 
 

@@ -22,11 +22,13 @@ from pipeline.errors import JSON_ERRORS, SourceError
 _log = structlog.get_logger(__name__)
 
 #: Fractions of the lease duration: the renewal interval, the retry interval, and how long a renewal stays valid.
-_RENEW_FRACTION, _RETRY_FRACTION, _VALID_FRACTION = 0.25, 0.05, 0.7
+_RENEW_FRACTION = 0.25
+_RETRY_FRACTION = 0.05
+_VALID_FRACTION = 0.7
 
 
 class Lease:
-    """One candidate's handle on the Lease `name` under `path`, the API path of a namespace's leases.
+    """One candidate's handle on the Lease `name` in `namespace`.
 
     `identity` must be unique among running processes. `seconds` is the lease duration, and `clock` a monotonic clock
     in seconds.

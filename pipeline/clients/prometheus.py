@@ -417,7 +417,12 @@ def parse_series(result: Sequence[Any]) -> tuple[list[Series], list[Rejection]]:
         labels = {str(name): str(value) for name, value in item["metric"].items()}
         if "histogram" in item or "histograms" in item:
             rejections.append(Rejection(_format_labels(labels), "native histograms are not supported"))
-        samples = item["values"] if "values" in item else [item["value"]] if "value" in item else []
+        if "values" in item:
+            samples = item["values"]
+        elif "value" in item:
+            samples = [item["value"]]
+        else:
+            samples = []
         if samples:
             labelled.append(labels)
             sampled.append(samples)

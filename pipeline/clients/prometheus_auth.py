@@ -98,7 +98,8 @@ class Credentials(requests.auth.AuthBase):
         # A signing proxy has the same path as Amazon's service, so only the response tells them apart.
         is_amazon = "/workspaces/ws-" in self._url and "Missing Authentication Token" in str(error)
         if is_amazon and self._is_anonymous and self._cloud is None:
-            self._cloud, self._sign = "sigv4", _sign_for_aws(self._url)
+            self._sign = _sign_for_aws(self._url)
+            self._cloud = "sigv4"
             return True
         return self._token_file is not None  # another thread may have read the new token already
 

@@ -23,7 +23,8 @@ _CONTAINER = "invoker"
 #: Action pods carry this label, and there can be thousands of them.
 _NOT_ACTION_PODS = "user-action-pod!=true"
 #: Maximum size of one response, and the size that is enough to find the time of a log's first line.
-_PAGE_BYTES, _HEAD_BYTES = 32 << 20, 16 << 10
+_PAGE_BYTES = 32 << 20
+_HEAD_BYTES = 16 << 10
 #: An invoker writes its first line within this time after its pod was created.
 _STARTUP = timedelta(minutes=10)
 

@@ -60,7 +60,12 @@ def placement_row(
     started = pod.started or pod.created
     others = {name: amount for name, amount in pod.requests.items() if amount and name not in ("cpu", "memory")}
     # A pod that failed without any container or condition timestamp never ran, so it ends when it starts.
-    ended = (pod.ended or started) if pod.terminal else max(at, started) if deleted else None
+    if pod.terminal:
+        ended = pod.ended or started
+    elif deleted:
+        ended = max(at, started)
+    else:
+        ended = None
     return (
         pod.uid,
         pod.namespace,

@@ -34,7 +34,8 @@ _SCAN_CHUNK_BYTES = 1 << 18
 #: Control characters are rejected because they could inject terminal escape sequences.
 _CONTROL_CHARACTERS = r"[\x00-\x1f\x7f-\x{9f}]"
 #: Years 1 to 9999, in milliseconds since the epoch.
-_MIN_EPOCH_MS, _MAX_EPOCH_MS = -62_135_596_800_000, 253_402_300_799_999
+_MIN_EPOCH_MS = -62_135_596_800_000
+_MAX_EPOCH_MS = 253_402_300_799_999
 _UNITS_PER_SECOND = {"s": 1, "ms": 1000, "us": 1_000_000}
 
 

@@ -37,7 +37,13 @@ _RELEASE_LABELS: Final = frozenset({"app.kubernetes.io/version", "helm.sh/chart"
 _TOP_KINDS: Final = frozenset({"Deployment", "StatefulSet", "DaemonSet", "CronJob"})
 #: Objects of these kinds are not runs, and have a selector of their own.
 LONG_RUNNING_KINDS: Final = (
-    *("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "ReplicationController", "Service", "Rollout"),
+    "Deployment",
+    "StatefulSet",
+    "DaemonSet",
+    "ReplicaSet",
+    "ReplicationController",
+    "Service",
+    "Rollout",
 )
 _MAX_OWNER_DEPTH: Final = 8
 

@@ -26,7 +26,9 @@ def apply_patch(document: Any, operations: Iterable[Mapping[str, Any]]) -> Any:
 def _apply(parent: Any, keys: list[str], operation: Mapping[str, Any]) -> Any:
     result = parent.copy()
     is_list = isinstance(parent, list)
-    key = (len(parent) if keys[0] == "-" else int(keys[0])) if is_list else keys[0]
+    key: str | int = keys[0]
+    if is_list:
+        key = len(parent) if key == "-" else int(key)
     if len(keys) > 1:
         result[key] = _apply(parent[key], keys[1:], operation)
     elif operation["op"] == "remove":

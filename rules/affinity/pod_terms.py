@@ -41,7 +41,8 @@ def harms_to_weights(harms: Mapping[K, float]) -> dict[K, int]:
     """
     scale = _MAX_WEIGHT / max((_MAX_WEIGHT / _WEIGHT_PER_HARM, *harms.values()))
     weights: dict[K, int] = {}
-    weight, lowest_harm = 0, 0.0  # The last weight, and the lowest harm that has it.
+    weight = 0
+    lowest_harm = 0.0  # The lowest harm that has the last weight.
     for key, harm in sorted(harms.items(), key=lambda item: item[1]):
         if round(scale * harm) > weight or harm >= DISTINCT_HARM_RATIO * lowest_harm:
             weight = max(round(scale * harm), weight + 1)

@@ -271,7 +271,11 @@ def _workflow_constraints(identity: Identity, cluster: str) -> Constraints:
 
 def _parse_names(value: object) -> list[str]:
     """Parse a list of names or a comma-separated string."""
-    items = value.split(",") if isinstance(value, str) else value if isinstance(value, (list, tuple)) else ()
+    items = []
+    if isinstance(value, str):
+        items = value.split(",")
+    elif isinstance(value, (list, tuple)):
+        items = list(value)
     return [name for item in items if (name := str(item).strip())]
 
 

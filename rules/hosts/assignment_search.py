@@ -112,7 +112,8 @@ def match_distinct_nodes(domains: Sequence[NodeSet]) -> tuple[dict[int, int], fr
         while end >= 0:
             domain = predecessor[end]
             previous = assignment.get(domain, -1)
-            owner[end], assignment[domain] = domain, end
+            owner[end] = domain
+            assignment[domain] = end
             end = previous
     return assignment, frozenset()
 

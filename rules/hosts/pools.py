@@ -37,9 +37,7 @@ def members_from_labels(job: Job, cluster: Cluster) -> PoolMembers:
     members_by_pool: dict[str, Sequence[str | None]] = {}
     for pool in sized_pools(job):
         slots: list[str | None] = [None] * (pool.size or 0)
-        index_by_key = {
-            key: index for index in range(len(slots)) for key in [label_keys.member_key(job.name, pool.name, index)]
-        }
+        index_by_key = {label_keys.member_key(job.name, pool.name, index): index for index in range(len(slots))}
         pool_key = label_keys.member_key(job.name, pool.name)
         members = [node for node in cluster.records if node.labels.get(pool_key) == job.name]
         unindexed = []

@@ -172,14 +172,14 @@ def build_intents(items: Iterable[tuple[str, Mapping[str, Any]]]) -> Intents:
             case "requirement", "resource-requirements":
                 requirements[path.rsplit("/", 2)[0]].append(build_requirement(body))
     group_paths = {path: path.rsplit("/", 2)[0] for path in apps}
+    consumers = []
+    for path, body in sorted(consumer_bodies.items()):
+        intent_path = path.rsplit("/", 2)[0]
+        consumers.append(build_consumer(body, apps[intent_path], requirements[path], intent_path))
     return Intents(
         groups={group: groups.get(group, Group(group)) for group in sorted({*groups, *group_paths.values()})},
         apps=tuple(sorted({(group_paths[path], app) for path, app in apps.items()})),
-        consumers=tuple(
-            build_consumer(body, apps[intent_path], requirements[path], intent_path)
-            for path, body in sorted(consumer_bodies.items())
-            for intent_path in (path.rsplit("/", 2)[0],)
-        ),
+        consumers=tuple(consumers),
     )
 
 

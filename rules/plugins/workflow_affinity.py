@@ -113,7 +113,12 @@ def _affinity_terms(
 ) -> tuple[PodTerm, ...]:
     values = function_label_values([request.identity.name, *members])
     expressions = (Expression(policy.key("function"), "In", values), _same_workflow(request, policy))
-    weight = None if _is_enforced(group, request) else _MAX_WEIGHT if group.required else _WEIGHT
+    if _is_enforced(group, request):
+        weight = None
+    elif group.required:
+        weight = _MAX_WEIGHT
+    else:
+        weight = _WEIGHT
     all_namespaces = request.pod.namespace in policy.across_namespaces
     return (
         PodTerm(False, expressions, policy.topology_key, weight, all_namespaces),

@@ -8,7 +8,8 @@ T = TypeVar("T")
 #: Enough for two results for each of 10,000 functions. When the memo is full, a new result replaces the newest one.
 _MAX_SIZE: Final = 24_000
 #: Keys can quote a pod, so their size is limited too: that of one key, and that of all keys of a memo.
-_MAX_KEY_BYTES, _MAX_TOTAL_KEY_BYTES = 16 << 10, 8 << 20
+_MAX_KEY_BYTES = 16 << 10
+_MAX_TOTAL_KEY_BYTES = 8 << 20
 
 
 class Memo:

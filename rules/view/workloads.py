@@ -21,8 +21,16 @@ from rules.view.pod_groups import matches_requirement
 KINDS: Final[Mapping[str, str]] = {
     kind.lower(): kind
     for kind in (
-        *("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "ReplicationController", "Job", "CronJob", "Pod"),
-        *("Service", "Rollout"),  # Knative and Argo Rollouts
+        "Deployment",
+        "StatefulSet",
+        "DaemonSet",
+        "ReplicaSet",
+        "ReplicationController",
+        "Job",
+        "CronJob",
+        "Pod",
+        "Service",  # Knative
+        "Rollout",  # Argo Rollouts
     )
 }
 

@@ -43,18 +43,26 @@ _MAX_EXCESS_SHARE = 0.1
 
 #: The clock offset is at most this large. The cold starts that reveal it, of which this many are examined, agree
 #: within the spread.
-_MAX_OFFSET_US, _MAX_COLD_STARTS, _OFFSET_SPREAD_US = 120_000_000, 200, 2_000_000
+_MAX_OFFSET_US = 120_000_000
+_MAX_COLD_STARTS = 200
+_OFFSET_SPREAD_US = 2_000_000
 
 #: Particles per run of the filter, additional runs of the likely hypotheses, and assignments to keep from each run.
-_PARTICLES, _REPEATS, _PATHS = 32, 10, 4
+_PARTICLES = 32
+_REPEATS = 10
+_PATHS = 4
 #: If times are inexact, a pod's true end differs from the recorded one by up to one of these numbers of seconds.
 _END_ERRORS_S = (-30.0, -8.0, -1.0, 1.0, 8.0)
 #: The filter's log likelihoods are noisy, so they are scaled down: when hypotheses are compared, and when runs are
 #: compared in one interval. The second comparison uses all intervals, and gives nearby ones additional weight.
-_HYPOTHESIS_WEIGHT, _RUN_WEIGHT, _NEARBY_WEIGHT, _NEARBY_S = 0.5, 0.05, 0.2, 300.0
+_HYPOTHESIS_WEIGHT = 0.5
+_RUN_WEIGHT = 0.05
+_NEARBY_WEIGHT = 0.2
+_NEARBY_S = 300.0
 
 #: Gibbs sweeps that are discarded, and sweeps that estimate the probabilities.
-_BURN_IN, _SWEEPS = 6, 96
+_BURN_IN = 6
+_SWEEPS = 96
 #: In one sweep, a pod is paired with about this many others.
 _PARTNERS = 6
 #: Herding raises the log odds of a pod by this much for each draw that it lacks.

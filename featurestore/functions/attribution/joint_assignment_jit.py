@@ -13,7 +13,11 @@ RULES = MOST_RECENT, LEAST_RECENT, OLDEST, NEWEST, FIXED_ORDER, RANDOM = range(6
 #: Probability that the platform departs from its rule.
 _DEPARTURE = 0.02
 #: Weights of choices that the records contradict. They are not zero, because records can be wrong or incomplete.
-_BUSY_POD, _ENDED_POD, _COLD_ON_USED_POD, _WARM_ON_NEW_POD, _COLD_DESPITE_IDLE_POD = 1e-5, 1e-3, 1e-3, 1e-2, 0.2
+_BUSY_POD = 1e-5
+_ENDED_POD = 1e-3
+_COLD_ON_USED_POD = 1e-3
+_WARM_ON_NEW_POD = 1e-2
+_COLD_DESPITE_IDLE_POD = 0.2
 #: Seconds by which even exact times may be off because of rounding.
 ROUNDING_S = 0.002
 #: If times are inexact, a pod becomes idle up to this many seconds before or after the recorded end.
@@ -179,7 +183,8 @@ def filter_particles(
             continue
         # `gap` is the target minus the expected busy time of the remaining activations.
         for pod in range(n_pods):
-            gap[pod], variance[pod] = replay.target[interval, pod], replay.variance[interval, pod]
+            gap[pod] = replay.target[interval, pod]
+            variance[pod] = replay.variance[interval, pod]
         for i in range(first, stop):
             for entry in range(replay.first_candidate[i], replay.first_candidate[i + 1]):
                 gap[replay.candidate[entry]] -= replay.share[entry] * replay.length[i]

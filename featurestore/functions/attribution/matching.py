@@ -300,7 +300,8 @@ class _JointAssigner:
             self._draws[assigned] = self._pods.lifetimes.node[pods]
             (node, node_share), (pod, pod_share) = map(find_most_frequent, (self._draws[assigned], pods))
             is_certain = node_share >= _CERTAIN_SHARE
-            self._method[assigned[is_certain]], self._node[assigned[is_certain]] = INFERRED, node[is_certain]
+            self._method[assigned[is_certain]] = INFERRED
+            self._node[assigned[is_certain]] = node[is_certain]
             self._draws[assigned[is_certain]] = node[is_certain, None]
             self._pod[assigned] = np.where(pod_share >= _CERTAIN_SHARE, self._pods.name[pod], -1)
         return self._draws

@@ -105,6 +105,11 @@ def match_group(
         one_node = True
         for position in range(n_candidates):
             one_node = one_node and pods.node[candidates[position]] == pods.node[best]
-        matches.method[i] = EXACT if one_pod else NODE if one_node else AMBIGUOUS
+        if one_pod:
+            matches.method[i] = EXACT
+        elif one_node:
+            matches.method[i] = NODE
+        else:
+            matches.method[i] = AMBIGUOUS
         matches.pod[i] = best if one_pod else -1
         matches.node[i] = pods.node[best] if one_node else -1

@@ -21,7 +21,8 @@ _MIN_BUSY_CORES = 0.01
 #: A pod's usage in an interval is known if samples cover this share of the time for which it existed.
 _MIN_COVERAGE = 0.9
 #: Pods differ by these shares in the CPU usage of an activation, for example by node type, and in their idle usage.
-_BUSY_SPREAD, _IDLE_SPREAD = 0.07, 0.5
+_BUSY_SPREAD = 0.07
+_IDLE_SPREAD = 0.5
 #: Another reading replaces the documented one only if its log likelihood is higher by this much.
 _MIN_GAIN = 2.0
 

@@ -24,11 +24,13 @@ from pipeline.workload_names import WorkloadName
 #: A start counts as simultaneous with an event, or as following it, if it is this close, in microseconds.
 _LAG_US = 200_000
 #: Each function is tested on at most this many of its activations, and on at least the second number.
-_MAX_SAMPLE, _MIN_SAMPLE = 1_000, 50
+_MAX_SAMPLE = 1_000
+_MIN_SAMPLE = 50
 #: The samples are reduced so that they contain about this many starts of other functions per activation.
 _STARTS_PER_ACTIVATION = 4
 #: The count must exceed chance by this factor and by this many standard deviations.
-_MIN_RATIO, _MIN_SD = 1.3, 6.0
+_MIN_RATIO = 1.3
+_MIN_SD = 6.0
 #: The excess must involve this share of the activations of the less frequent function.
 _MIN_SHARE = 0.2
 

@@ -24,17 +24,21 @@ from featurestore.numeric.linalg import Cholesky
 from featurestore.numeric.step_function import StepFunction
 
 #: The fit uses whole node-hours with about this many activations, and at most this many functions as victims.
-_SAMPLE_ROWS, _MAX_VICTIMS, _MIN_VICTIM_ROWS = 30_000, 60, 50
+_SAMPLE_ROWS = 30_000
+_MAX_VICTIMS = 60
+_MIN_VICTIM_ROWS = 50
 _HOUR_US = 3_600_000_000
 #: Starting values for the capacity, in typical activations.
 _CAPACITIES = np.geomspace(2.0, 256.0, 22)
 #: A starting value is refined if the durations follow this share of the predicted log factor, by this many standard
 #: errors.
-_MIN_START_RESPONSE, _MIN_RESPONSE_SE = 0.3, 5.0
+_MIN_START_RESPONSE = 0.3
+_MIN_RESPONSE_SE = 5.0
 #: The refined fit needs this response. Strong interference between most pairs can mimic a weaker one.
 _MIN_RESPONSE = 0.9
 #: Prior standard deviations of a slowdown, and of the log of a demand or capacity.
-_SLOWDOWN_SD, _LOG_SIZE_SD = 0.2, 0.4
+_SLOWDOWN_SD = 0.2
+_LOG_SIZE_SD = 0.4
 #: The response to one co-runner has the shape that this slowdown would give.
 _TYPICAL_SLOWDOWN = 0.5
 _ITERATIONS = 6
@@ -257,7 +261,8 @@ def _differentiate(sample: Executions, fit: NodeCapacity, log_factor: Floats) ->
         sample.node, sample.start, sample.end, fit.shares(sample.function, sample.node_type)
     ):
         clock = load.with_values((load.values > 1.0) / np.maximum(load.values, 1.0) ** 2)
-        start[rows], end[rows] = clock.integral(sample.start[rows]), clock.integral(sample.end[rows])
+        start[rows] = clock.integral(sample.start[rows])
+        end[rows] = clock.integral(sample.end[rows])
         weight[rows] = clock.mean(sample.start[rows], sample.end[rows])
     exposure = sweep_exposure(sample.node, start, end, sample.function, functions=n_functions)
     own = sparse.csr_array((np.ones(n), sample.function, np.arange(n + 1)), (n, n_functions))

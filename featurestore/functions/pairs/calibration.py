@@ -25,7 +25,8 @@ BINS = 10
 #: With fewer pairs, probabilities are not corrected.
 MIN_PAIRS = 200
 #: Normal prior on the intercept and the slope.
-_PRIOR_MEAN, _PRIOR_SD = np.array([0.0, 1.0]), np.array([0.5, 0.2])
+_PRIOR_MEAN = np.array([0.0, 1.0])
+_PRIOR_SD = np.array([0.5, 0.2])
 _MAX_LOG_RATIO = 12.0
 
 

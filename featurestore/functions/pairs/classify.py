@@ -59,7 +59,8 @@ _DOUBT_WIDENING = 0.8
 _TAIL_PRIOR_PAIRS = (0.2, 20.0)
 #: Few activations reveal such an effect, so its absence is weak evidence. Upper bounds use odds that are higher by a
 #: factor. It rises between these shares of pairs with such an effect, from the first value to the second.
-_TAIL_CAUTION_SHARES, _TAIL_CAUTION = (0.005, 0.03), (8.0, 20.0)
+_TAIL_CAUTION_SHARES = (0.005, 0.03)
+_TAIL_CAUTION = (8.0, 20.0)
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,7 +49,8 @@ _EM_ITERATIONS = 60
 #: Candidate factors by which the standard errors may be too small or too large.
 _ERROR_SCALES = (0.75, 0.8, 0.85, 0.9, 0.95, 1.0, 1.05, 1.1, 1.2, 1.3, 1.45, 1.6, 1.8, 2.0)
 #: The factor that is typical on simulated clusters, and the penalty on the squared log distance from it.
-_TYPICAL_ERROR_SCALE, _ERROR_SCALE_PENALTY = 0.88, 50.0
+_TYPICAL_ERROR_SCALE = 0.88
+_ERROR_SCALE_PENALTY = 50.0
 #: The factor is estimated from an evenly spaced sample of at most this many pairs.
 _MAX_ERROR_SCALE_PAIRS = 2000
 

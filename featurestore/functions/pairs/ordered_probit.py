@@ -157,7 +157,8 @@ class _SplitMatrix:
         filled = np.arange(lengths.max(initial=0)) < lengths[:, None]
         self._indices = np.zeros(filled.shape, np.int64)
         self._values = np.zeros(filled.shape)
-        self._indices[filled], self._values[filled] = self._sparse.indices, self._sparse.data
+        self._indices[filled] = self._sparse.indices
+        self._values[filled] = self._sparse.data
 
     def gram(self, weight: Floats) -> Floats:
         """Return X' diag(weight) X."""

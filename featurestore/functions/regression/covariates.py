@@ -50,9 +50,11 @@ PRIOR_SD = {
 _MIN_DURATION_S = 5e-4
 _DAY_S = 86_400.0
 #: The trend has one knot per this many activations, but at least the minimum number.
-_ROWS_PER_KNOT, _MIN_KNOTS = 25, 6
+_ROWS_PER_KNOT = 25
+_MIN_KNOTS = 6
 #: Each node has one period per this many of its activations, up to the maximum number.
-_ROWS_PER_PERIOD, _MAX_PERIODS = 30, 12
+_ROWS_PER_PERIOD = 30
+_MAX_PERIODS = 12
 #: Quantiles of the node load above which a hinge column starts.
 _LOAD_KNOTS = (0.6, 0.85, 0.95)
 #: Time in which an activation's weight in the node slowness falls by a factor of e.

@@ -51,4 +51,5 @@ def scan_earlier_activations(
         previous[row] = latest
         if latest >= 0:
             decay = math.exp((end[latest] - start[row]) / decay_s)
-            sums[row, 0], sums[row, 1] = decay * sums[latest, 2], decay * sums[latest, 3]
+            sums[row, 0] = decay * sums[latest, 2]
+            sums[row, 1] = decay * sums[latest, 3]

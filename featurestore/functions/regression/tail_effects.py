@@ -28,7 +28,8 @@ from featurestore.functions.types import TailEffects
 from featurestore.numeric.quantiles import sample_quantiles
 
 #: The grid of susceptible shares q, and that of their slowdowns S.
-_SHARES, _SLOWDOWNS = np.array([0.03, 0.06, 0.12, 0.24]), np.geomspace(1.0, 22.0, 10)
+_SHARES = np.array([0.03, 0.06, 0.12, 0.24])
+_SLOWDOWNS = np.geomspace(1.0, 22.0, 10)
 #: Log of the mean slowdown at each grid point, shape (n_slowdowns, n_shares).
 _LOG_MEAN = np.log(np.outer(_SLOWDOWNS, _SHARES))
 #: The prior of the mean slowdown is log-normal with a median of 40 %.
@@ -37,14 +38,16 @@ _LOG_PRIOR = special.log_softmax(-0.5 * (_LOG_MEAN - np.log(0.4)) ** 2)
 _MIN_LOG_SD = 0.4
 #: An aggressor is selected if its log likelihood ratio exceeds the first value, or the second in one of several
 #: slices. Until then its outliers count as usual durations, which weakens the evidence that the slices add up.
-_SELECTION_LOG_RATIO, _POOLED_LOG_RATIO = 2.0, 0.7
+_SELECTION_LOG_RATIO = 2.0
+_POOLED_LOG_RATIO = 0.7
 _MAX_SELECTED = 8
 #: Lower bound of the density, which limits the evidence from any single outlier.
 _MIN_DENSITY = 2e-3
 #: At most this many activations are examined.
 _MAX_ROWS = 8_000
 #: When a pair is examined again, the log likelihood ratios of older slices are limited to this range.
-_MIN_OLD_LOG_RATIO, _MAX_OLD_LOG_RATIO = -30.0, 15.0
+_MIN_OLD_LOG_RATIO = -30.0
+_MAX_OLD_LOG_RATIO = 15.0
 
 
 def find_tail_effects(

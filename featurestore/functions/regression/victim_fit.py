@@ -48,7 +48,8 @@ from featurestore.functions.types import EstimatorOptions, VictimDesign, VictimF
 _MODE_ROUNDS = 2
 #: A regression explains little if its noise exceeds this share of the spread of the log durations, and no slowdown
 #: exceeds this many standard errors.
-_MIN_NOISE_SHARE, _MAX_CHANCE_SE = 0.8, 2.5
+_MIN_NOISE_SHARE = 0.8
+_MAX_CHANCE_SE = 2.5
 
 
 def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:

@@ -41,7 +41,8 @@ from featurestore.training.engines.cluster_traits import apply_traits, find_trai
 _PREFETCH_VICTIMS = 16
 #: Fits of this size use processes, because threads spend much of their time waiting for the GIL. Smaller fits use
 #: threads, which start at once and need less memory. Each victim costs as much as the second number of activations.
-_MIN_ACTIVATIONS_FOR_PROCESSES, _ACTIVATIONS_PER_VICTIM = 400_000, 1_000
+_MIN_ACTIVATIONS_FOR_PROCESSES = 400_000
+_ACTIVATIONS_PER_VICTIM = 1_000
 
 
 class PreparedData(NamedTuple):

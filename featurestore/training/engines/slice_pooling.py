@@ -34,7 +34,8 @@ TABLE_KEYS: Mapping[str, tuple[str, ...]] = {
     "comparisons": ("victim", "aggressor"),
 }
 #: The columns and entries that are added up, and those of which the largest value counts. All others are averaged.
-_SUMS, _MAXIMA = ("activations", "alone"), ("skew_max_ms", "skew_median_ms")
+_SUMS = ("activations", "alone")
+_MAXIMA = ("skew_max_ms", "skew_median_ms")
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,7 +53,9 @@ def rotate_certificates(current: CertificateSet, name: str, hosts: Sequence[str]
     elif ca.remaining_fraction(now) < RENEWAL_THRESHOLD and next_ca is None:
         next_ca = issue_ca(name, now, CA_LIFETIME)
     elif next_ca is not None and next_ca.age(now) >= CA_PROPAGATION_DELAY:
-        ca, next_ca, previous = next_ca, None, ca.certificate
+        previous = ca.certificate
+        ca = next_ca
+        next_ca = None
     server = current.server
     if server is None or not _is_usable(server, ca, hosts, now):
         server = issue_server_certificate(ca, hosts, now, SERVER_LIFETIME)

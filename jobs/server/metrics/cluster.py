@@ -66,7 +66,9 @@ def _node_counts(states: Mapping[tuple[str, ...], float]) -> Metric:
 
 def _node_state(row: Mapping[str, Any]) -> str:
     """Return the value of a node's ``state`` metric label: ``ready``, ``not_ready`` or ``unschedulable``."""
-    return "not_ready" if not row["ready"] else "ready" if row["schedulable"] else "unschedulable"
+    if not row["ready"]:
+        return "not_ready"
+    return "ready" if row["schedulable"] else "unschedulable"
 
 
 class _DiskObject(msgspec.Struct):

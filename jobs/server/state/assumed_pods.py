@@ -10,7 +10,8 @@ from rules.view.policy_settings import Policy
 from rules.view.running_pods import AssumedPod, pick_expected_node
 
 #: Approximate memory of an entry, and of each of its requests, without their names.
-_ENTRY_BYTES, _REQUEST_BYTES = 500, 100
+_ENTRY_BYTES = 500
+_REQUEST_BYTES = 100
 _MAX_BYTES: Final = 20 << 20
 
 

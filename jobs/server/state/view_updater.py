@@ -60,7 +60,8 @@ class ViewUpdater:
         cache = self._cluster_cache()
         if cache is not None and not cache.synced:
             cache = None
-        previous, self._view = self._view, None  # After an error below, the next call rebuilds the view.
+        previous = self._view
+        self._view = None  # After an error below, the next call rebuilds the view.
         node_changes = cache.node_changes if cache is not None else -1
         index = self._current_index(snapshot, cluster, cache)
         if index is not self._index or node_changes != self._node_changes:

@@ -38,7 +38,9 @@ from pipeline.errors import CorruptFileError, TemporaryError
 _log = structlog.get_logger(__name__)
 
 #: Intervals for polling the worker, flushing decisions to the store, and reading decision outcomes.
-_POLL_INTERVAL_S, _FLUSH_INTERVAL_S, _OUTCOME_INTERVAL_S = 0.2, 10.0, 30.0
+_POLL_INTERVAL_S = 0.2
+_FLUSH_INTERVAL_S = 10.0
+_OUTCOME_INTERVAL_S = 30.0
 
 #: Maximum wait for the store when reading outcomes. A failed read is retried in the next interval.
 _STORE_TIMEOUT = timedelta(seconds=3)

@@ -30,13 +30,15 @@ from pipeline.function_names import FunctionIndex
 _log = structlog.get_logger(__name__)
 
 #: Changes are written at this interval, or earlier if this many objects are pending.
-WRITE_INTERVAL_S, _EARLY_WRITE_THRESHOLD = 5.0, 1000
+WRITE_INTERVAL_S = 5.0
+_EARLY_WRITE_THRESHOLD = 1000
 
 #: Maximum wait for the store. A failed write is retried in the next interval.
 _STORE_TIMEOUT = timedelta(seconds=3)
 
 #: Intervals for recording a run, and for reloading the function names that identify unlabelled pods.
-RUN_RECORD_INTERVAL, _FUNCTION_REFRESH_INTERVAL = timedelta(minutes=1), timedelta(minutes=5)
+RUN_RECORD_INTERVAL = timedelta(minutes=1)
+_FUNCTION_REFRESH_INTERVAL = timedelta(minutes=5)
 
 #: Number of consecutive watch errors after which a run is recorded as failed.
 _FAILURE_THRESHOLD = 3

@@ -23,7 +23,8 @@ GRACE_PERIOD_S = 5.0
 _JOB_NICENESS = 10
 
 #: The restart delay doubles within this range while a worker keeps crashing.
-_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.25, 30.0
+_MIN_BACKOFF_S = 0.25
+_MAX_BACKOFF_S = 30.0
 
 #: A worker that ran this long resets the restart delay.
 _STABLE_UPTIME_S = 60.0
@@ -148,7 +149,8 @@ class WorkerProcess:
         now = time.monotonic()
         if self._process is None:
             if now >= self._restart_at:
-                self._started_at, self._process = now, self._start()
+                self._process = self._start()
+                self._started_at = now
             return None
         code = self._process.poll()
         if code is None or code == EXIT_BAD_INPUT:

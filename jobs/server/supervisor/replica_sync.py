@@ -36,7 +36,8 @@ SYNC_INTERVAL_S: Final = 5.0
 REQUEST_TIMEOUT: Final = timedelta(seconds=30)
 
 #: Size limits of one request and of the spool. If the spool is full, the oldest decisions are dropped.
-_MAX_BATCH_BYTES, _MAX_SPOOL_BYTES = 2 << 20, 256 << 20
+_MAX_BATCH_BYTES = 2 << 20
+_MAX_SPOOL_BYTES = 256 << 20
 _RECEIPT_DECODER: Final = msgspec.json.Decoder(ReceiveResult)
 
 

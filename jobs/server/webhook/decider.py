@@ -34,7 +34,8 @@ from rules.view.view import View
 MARK_ANNOTATION: Final = "admitted"
 _MARK: Final = re.compile(r"([0-9]{1,12}):(\w+):(\w+)")
 #: Memory for the enrolments that are remembered in case a request is repeated, and for each one.
-_MAX_RECENT_BYTES, _RECENT_ENROLMENT_BYTES = 16 << 20, 1024
+_MAX_RECENT_BYTES = 16 << 20
+_RECENT_ENROLMENT_BYTES = 1024
 #: Limit on the recommendation that is stored with a decision.
 MAX_DOCUMENT_BYTES: Final = 64 * 1024
 #: The API server's timeout for a whole request. A pod that returns later is a copy.

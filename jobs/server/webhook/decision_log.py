@@ -36,7 +36,8 @@ _MAX_RECENT_BYTES = 4 << 20
 
 #: Bytes of decisions that a worker records per namespace and day. Beyond the first quota it omits their documents,
 #: and beyond the second it drops them.
-DOCUMENT_QUOTA_BYTES, DECISION_QUOTA_BYTES = 32 << 20, 64 << 20
+DOCUMENT_QUOTA_BYTES = 32 << 20
+DECISION_QUOTA_BYTES = 64 << 20
 #: Further namespaces share one quota with those that do not exist.
 _MAX_QUOTAS: Final = 10_000
 

@@ -19,8 +19,19 @@ BASE_PATH = "/api/consistentregion"
 
 #: Columns of ``colocate streams regions``, in display order.
 COLUMNS = (
-    *("job", "region", "trigger", "state", "healthy", "current_seq_id", "last_completed_seq_id", "reset_attempts"),
-    *("max_reset_attempts", "average_drain_ms", "average_reset_ms", "pes", "namespace"),
+    "job",
+    "region",
+    "trigger",
+    "state",
+    "healthy",
+    "current_seq_id",
+    "last_completed_seq_id",
+    "reset_attempts",
+    "max_reset_attempts",
+    "average_drain_ms",
+    "average_reset_ms",
+    "pes",
+    "namespace",
 )
 
 

@@ -167,7 +167,8 @@ def _parse_pod(raw: msgspec.Raw, job: str) -> tuple[str, PePod] | None:
         prefix, _, pe = labels.get(kubernetes_resources.PE_LABEL, "").rpartition("-")
         if prefix != job or labels.get(kubernetes_resources.JOB_LABEL) != job:
             return None
-        number, launch = int(pe), int(labels.get(kubernetes_resources.LAUNCH_COUNT_LABEL, ""))
+        number = int(pe)
+        launch = int(labels.get(kubernetes_resources.LAUNCH_COUNT_LABEL, ""))
     except _DECODE_ERRORS as error:
         _log.warning("skipping malformed PE pod", error=str(error))
         return None

@@ -19,7 +19,9 @@ from rules.regions.resource_serialization import (
 )
 
 #: Labels on a job's regions, processing elements and pods.
-JOB_LABEL, GENERATION_LABEL, REGION_LABEL = "streams.ibm.com/job", "streams.ibm.com/generation", "streams.ibm.com/cr"
+JOB_LABEL = "streams.ibm.com/job"
+GENERATION_LABEL = "streams.ibm.com/generation"
+REGION_LABEL = "streams.ibm.com/cr"
 PE_LABEL = "streams.ibm.com/pe"
 LAUNCH_COUNT_LABEL = "streams.ibm.com/launch-count"
 
@@ -116,7 +118,8 @@ def parse_region_resource(raw: bytes | msgspec.Raw) -> RegionResource:
     try:
         body: dict[str, Any] = msgspec.json.decode(raw)
         meta = body["metadata"]
-        name, version = str(meta["name"]), str(meta["resourceVersion"])
+        name = str(meta["name"])
+        version = str(meta["resourceVersion"])
     except _DECODE_ERRORS:
         raise BadInput("invalid ConsistentRegion: expected an object with a name and a resourceVersion") from None
     region, has_status = parse_region(body, f"ConsistentRegion {name}")

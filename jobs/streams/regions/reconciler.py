@@ -47,7 +47,8 @@ MARK_WRITE_DELAY_S = 1.0
 _BACKOFF_RANGE_S = (0.1, 10.0)
 
 #: Maximum wait for a queue item, and maximum number of items buffered until all regions are loaded.
-_MAX_WAIT_S, _MAX_EARLY_ITEMS = 1.0, 10_000
+_MAX_WAIT_S = 1.0
+_MAX_EARLY_ITEMS = 10_000
 
 
 class PeNotifier(Protocol):

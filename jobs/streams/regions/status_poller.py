@@ -27,7 +27,8 @@ _log = structlog.get_logger(__name__)
 
 
 #: Polling interval, and the interval at which unchanged regions are stored again.
-POLL_INTERVAL_S, _REWRITE_INTERVAL = 10.0, timedelta(minutes=1)
+POLL_INTERVAL_S = 10.0
+_REWRITE_INTERVAL = timedelta(minutes=1)
 
 #: Maximum wait for the store. A failed write is retried in the next poll.
 _STORE_TIMEOUT = timedelta(seconds=3)

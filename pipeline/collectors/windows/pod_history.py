@@ -250,7 +250,10 @@ class PodHistory:
         if "k8s_pod_name" not in labels:
             if pods := self._processes.get(_process_key(labels)):
                 # If several pods share the series, the label ``pod`` names only the collector that relays it.
-                pod = next(iter(pods)) if len(pods) == 1 else pod if pod in pods else None
+                if len(pods) == 1:
+                    [pod] = pods
+                elif pod not in pods:
+                    pod = None
             elif pod is None or pod[1] == labels.get("pod"):
                 pod = _pod_from_instance(labels, running) or (None if relayed else pod)
         if pod is not None and not pod[0] and len(running.get(pod[1], ())) == 1:
@@ -386,20 +389,20 @@ class PodHistory:
                     latest = reported[pod].setdefault(node, np.zeros(len(grid)))
                     index = np.rint((series.times - first) / grid.seconds).astype(np.intp).clip(0, len(grid) - 1)
                     latest[index] = np.fmax(latest[index], series.values)
-        return {
-            pod: {node: (latest == newest) & (latest > 0) for node, latest in by_node.items()}
-            for pod, by_node in reported.items()
-            for newest in [np.max(list(by_node.values()), axis=0)]
-        }
+        moves = {}
+        for pod, by_node in reported.items():
+            newest = np.max(list(by_node.values()), axis=0)
+            moves[pod] = {node: (latest == newest) & (latest > 0) for node, latest in by_node.items()}
+        return moves
 
     def _read_owners(self) -> dict[PodName, Workload]:
         if "kube_pod_owner" not in self._survey.series:
-            return {
-                pod: identify_workload(*pod, {}, _KINDS.get(kind, kind), labels.get("workload", ""))
-                for pod, labels in self._list_pods(OWNER_RULE, ("workload", "workload_type"))
-                for kind in [labels.get("workload_type", "")]
-                if is_valid_name(labels.get("workload", ""))  # older rules write <none> for a bare ReplicaSet
-            }
+            recorded = {}
+            for pod, labels in self._list_pods(OWNER_RULE, ("workload", "workload_type")):
+                kind = labels.get("workload_type", "")
+                if is_valid_name(labels.get("workload", "")):  # older rules write <none> for a bare ReplicaSet
+                    recorded[pod] = identify_workload(*pod, {}, _KINDS.get(kind, kind), labels["workload"])
+            return recorded
         by = ("owner_kind", "owner_name")
         controller = 'owner_is_controller!="false"'
         owners = dict(self._known.objects.owners)

@@ -23,11 +23,37 @@ from pipeline.source_interfaces import MetricsSource
 
 #: Where monitoring stacks, collectors and meshes are usually installed. Prometheus is searched in this order.
 MONITORING_NAMESPACES: Final = (
-    *("monitoring", "openshift-monitoring", "cattle-monitoring-system", "kube-prometheus-stack", "prometheus"),
-    *("observability", "victoria-metrics", "thanos", "mimir", "grafana", "alloy", "beyla", "telemetry"),
-    *("opentelemetry", "opentelemetry-collector", "opentelemetry-operator-system", "otel", "otel-collector"),
-    *("kube-system", "kube-state-metrics", "prometheus-node-exporter", "gmp-system", "gmp-public", "gke-managed-cim"),
-    *("amazon-cloudwatch", "istio-system", "linkerd", "linkerd-viz", "knative-serving", "cilium", "default"),
+    "monitoring",
+    "openshift-monitoring",
+    "cattle-monitoring-system",
+    "kube-prometheus-stack",
+    "prometheus",
+    "observability",
+    "victoria-metrics",
+    "thanos",
+    "mimir",
+    "grafana",
+    "alloy",
+    "beyla",
+    "telemetry",
+    "opentelemetry",
+    "opentelemetry-collector",
+    "opentelemetry-operator-system",
+    "otel",
+    "otel-collector",
+    "kube-system",
+    "kube-state-metrics",
+    "prometheus-node-exporter",
+    "gmp-system",
+    "gmp-public",
+    "gke-managed-cim",
+    "amazon-cloudwatch",
+    "istio-system",
+    "linkerd",
+    "linkerd-viz",
+    "knative-serving",
+    "cilium",
+    "default",
 )
 
 #: The labels in which scrape configurations name the target's namespace and pod.
@@ -36,7 +62,8 @@ _TARGET_PODS: Final = (("namespace", "pod"), ("kubernetes_namespace", "kubernete
 ORIGIN_LABELS: Final = ("job", "instance", *_TARGET_PODS[0], *_TARGET_PODS[1])
 
 #: A target can date its samples up to ten minutes ahead and an hour back, to a time at which it was not scraped.
-_POSTDATING_S, _BACKDATING_S = 900, 3900
+_POSTDATING_S = 900
+_BACKDATING_S = 3900
 
 #: ``own``: scraped from the pod that it describes. ``relayed``: pushed, or passed on by a collector.
 Trust = Literal["own", "relayed", "forged"]

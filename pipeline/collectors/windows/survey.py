@@ -43,10 +43,20 @@ NODE_CPU: Final = "node_cpu_seconds_total"
 #: The metrics that only the cluster's monitoring may expose, and those that any pod may.
 _CLUSTER_METRICS: Final = (
     *_CADVISOR,
-    *("kube_pod_info", "kube_pod_owner", "kube_replicaset_owner", "kube_job_owner", OWNER_RULE),
-    *("kube_pod_container_resource_requests", "kube_pod_container_resource_limits"),
-    *("container_spec_cpu_shares", "container_spec_cpu_quota", "container_spec_cpu_period"),
-    *("kube_node_labels", "kube_node_status_capacity", "machine_cpu_cores", NODE_CPU),
+    "kube_pod_info",
+    "kube_pod_owner",
+    "kube_replicaset_owner",
+    "kube_job_owner",
+    OWNER_RULE,
+    "kube_pod_container_resource_requests",
+    "kube_pod_container_resource_limits",
+    "container_spec_cpu_shares",
+    "container_spec_cpu_quota",
+    "container_spec_cpu_period",
+    "kube_node_labels",
+    "kube_node_status_capacity",
+    "machine_cpu_cores",
+    NODE_CPU,
 )
 _POD_METRICS: Final = ("target_info", *ISTIO_CALLS, *LINKERD_CALLS)
 
@@ -54,7 +64,11 @@ _POD_METRICS: Final = ("target_info", *ISTIO_CALLS, *LINKERD_CALLS)
 #: agent that reports on other pods.
 POD_LABELS: Final = ("k8s_pod_name", "exported_pod", "pod_name", "kubernetes_pod_name", "pod")
 NAMESPACE_LABELS: Final = (
-    *("k8s_namespace_name", "exported_namespace", "namespace_name", "kubernetes_namespace", "namespace"),
+    "k8s_namespace_name",
+    "exported_namespace",
+    "namespace_name",
+    "kubernetes_namespace",
+    "namespace",
 )
 IDENTITY_LABELS: Final = (*POD_LABELS, *NAMESPACE_LABELS)
 
@@ -297,8 +311,14 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
             continue
         for namespace in exposing:
             timers_in[namespace] += 1
+        if exposing:
+            probe_times = [last_seen[family.count_series]]
+        elif family.metric:
+            probe_times = []
+        else:
+            probe_times = list(reversed(probes))
         with skip_if_refused(family, notes, too_large=True):
-            for at in [last_seen[family.count_series]] if exposing else [] if family.metric else probes[::-1]:
+            for at in probe_times:
                 if signal := _find_signal(source, family, options.match, at, targets[at], names, notes):
                     signals.append(replace(signal, interval_s=_vote(signal.intervals_s, interval_s)))
                     break
