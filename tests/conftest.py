@@ -61,8 +61,14 @@ def repository() -> Path:
 
 
 @pytest.fixture(scope="session")
+def own_inputs() -> Path:
+    """The directory of the test inputs that were written for this project."""
+    return REPOSITORY / "tests" / "inputs"
+
+
+@pytest.fixture(scope="session")
 def external_inputs() -> Path:
-    """The directory of test inputs that are not part of the repository."""
+    """The directory of other projects' files, which are not part of the repository."""
     if not SHARED.is_dir():
         pytest.skip(f"no external test inputs at {SHARED}; set COLOCATION_SHARED")
     return SHARED
@@ -75,9 +81,9 @@ def real(external_inputs: Path) -> Path:
 
 
 @pytest.fixture(scope="session")
-def csi_baremetal(external_inputs: Path) -> Path:
+def csi_baremetal(own_inputs: Path) -> Path:
     """The directory of sample objects of the csi-baremetal storage driver."""
-    return external_inputs / "data" / "csi-baremetal"
+    return own_inputs / "csi-baremetal"
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -19,12 +19,15 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [demo test, test-slow, test-spark]
+        target: [demo test, test-slow, test-spark, test-lowest, site]
+        python: ["3.11"]
+        include:
+          - {target: test-newest, python: "3.14"}
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       # The runner already has Chromium, OpenSSL and Java 17.
       - name: Install Prometheus
         if: matrix.target == 'test-slow'

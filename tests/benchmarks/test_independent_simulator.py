@@ -1,10 +1,4 @@
-"""Accuracy on an independently written simulator, which was not used for tuning.
-
-The simulator is an external test input. The tests are skipped without it.
-"""
-
-import importlib.util
-from pathlib import Path
+"""Accuracy on an independently written simulator, which was not used for tuning."""
 
 import numpy as np
 import pytest
@@ -22,21 +16,23 @@ from benchmarks.interference.metrics import (
 )
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import fit_victims
+from tests.inputs import independent_simulator as simulator
+
+pytestmark = pytest.mark.slow
 
 #: The thresholds apply to the mean over these scenarios of 20,000 activations.
 SEEDS = (3, 4)
 
 
 @pytest.fixture(scope="module")
-def predictions(external_inputs):
+def predictions():
     """The predictions of the estimator and of the naive estimate for each scenario."""
-    cosim = _load_module(external_inputs / "tools" / "cosim.py")
-    return [_predict(cosim, seed) for seed in SEEDS]
+    return [_predict(seed) for seed in SEEDS]
 
 
-def _predict(cosim, seed):
-    scenario = cosim.make_world(seed)
-    records = _to_records(cosim.simulate(scenario, cosim.arrivals(scenario, 20_000)[0]))
+def _predict(seed):
+    scenario = simulator.make_world(seed)
+    records = _to_records(simulator.simulate(scenario, simulator.arrivals(scenario, 20_000)[0]))
     functions, node_types = int(scenario["F"]), scenario["ntype"].astype(np.int64)
     table = estimate_pair_table(fit_victims(records, node_types, functions), np.exp(scenario["prof"]))
     interferes = scenario["lab"][table.victim, table.aggressor]
@@ -62,15 +58,8 @@ def test_probabilities_are_calibrated(predictions, select_pairs):
     assert np.mean([calibration_error(ours, select_pairs(ours)) for ours, _ in predictions]) <= 0.04
 
 
-def _load_module(path: Path):
-    spec = importlib.util.spec_from_file_location("cosim", path)
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
 def _to_records(runs):
-    """Convert the external simulator's data frame to `cluster.Records`."""
+    """Convert the simulator's data frame to `cluster.Records`."""
     n = len(runs)
 
     def integers(name):

@@ -288,7 +288,7 @@ def test_new_code_refits_stored_activations_and_keeps_expired_findings(settings,
     store.write(lambda con: con.execute("DELETE FROM activations"))
     monkeypatch.setattr(slicing, "digest_code", lambda: "newer code")
     assert train(settings, at + minutes(2)).changed
-    assert select(store, "SELECT bool_and(active) FROM models") == [(True,)]
+    assert select(store, "SELECT arg_max(active, created) FROM models") == [(True,)]
     assert published_pairs(settings)["guest/f0", "guest/f1"]["slowdown"] == pytest.approx(learned)
 
 

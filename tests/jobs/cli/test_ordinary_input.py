@@ -67,8 +67,8 @@ def test_imports_wsk_output_from_a_terminal_or_powershell(prompt, encoding):
 
 
 @pytest.mark.parametrize(("name", "status"), [("developer-error-status.json", 2), ("wsk-activation-get.json", 0)])
-def test_imports_reported_records(external_inputs, name, status):
-    assert import_statuses(external_inputs / "cases" / "field" / name) == [status]
+def test_imports_reported_records(own_inputs, name, status):
+    assert import_statuses(own_inputs / "reported" / name) == [status]
 
 
 def test_recommend_skips_other_kinds_with_a_note(capsys):
@@ -79,8 +79,8 @@ def test_recommend_skips_other_kinds_with_a_note(capsys):
     assert "ConfigMap, CustomResourceDefinition, Job" in output.err
 
 
-def test_recommends_for_the_reported_manifest(external_inputs, capsys):
-    file = external_inputs / "cases" / "field" / "manifest-with-other-kinds.yaml"
+def test_recommends_for_the_reported_manifest(own_inputs, capsys):
+    file = own_inputs / "reported" / "manifest-with-other-kinds.yaml"
     assert main(["recommend", "-f", str(file), "-o", "json"]) == 0
     output = capsys.readouterr()
     assert json.loads(output.out)["pod"] == "db" and "PodDisruptionBudget" in output.err

@@ -85,8 +85,8 @@ def test_summary_has_status_code_but_no_response_or_logs(server):
     assert full == activation(254, 1249)
 
 
-def test_trigger_summary_has_no_end_duration_or_status(real):
-    trigger = json.loads((real / "ow_activation_trigger_end_zero.json").read_text())
+def test_trigger_summary_has_no_end_duration_or_status(own_inputs):
+    trigger = json.loads((own_inputs / "ow_activation_trigger_end_zero.json").read_text())
     with FakeOpenWhisk([trigger], KEYS) as running:
         [short] = get(running).json()
     assert short["start"] == 1545724800000

@@ -120,8 +120,8 @@ def test_parses_real_response(real):
         assert entry.values.tolist() == [float(value) for _, value in values]
 
 
-def test_skips_native_histogram(real):
-    text = (real / "prom_query_native_histogram_vector.json").read_text()
+def test_skips_native_histogram(own_inputs):
+    text = (own_inputs / "prom_query_native_histogram_vector.json").read_text()
     response = json.loads(text)
     response["data"]["result"].append({"metric": {"job": "y"}, "value": [1641889530.123, "2"]})
     with serve_http(lambda _: Reply(json.dumps(response))) as url:

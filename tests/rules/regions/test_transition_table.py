@@ -22,10 +22,9 @@ Change = tuple[set[State], set[tuple[str, str]], set[str]]
 
 def _specified_transitions(page: str) -> dict[tuple[State, str], Change]:
     """Parse the specification's table into next states, notifications and timers by state and event."""
-    section = page.split("### A4.")[1].split("### A5.")[0]
-    before = section.split("| State |")[0]
+    before = page.split("| State |")[0]
     transitions: dict[tuple[State, str], Change] = defaultdict(lambda: (set(), set(), set()))
-    lines = [line for line in section.splitlines() if line.startswith("|")][2:]
+    lines = [line for line in page.splitlines() if line.startswith("|")][2:]
     assert len(lines) > 20
     for line in lines:
         states, events, _, action, following = (cell.strip() for cell in line.strip("|").split("|"))
@@ -52,8 +51,8 @@ def _events(cell: str) -> list[str]:
     return [EVENTS.get(name, name) for name in cell.split(" or ")]
 
 
-def test_table_matches_specification(external_inputs: Path) -> None:
-    page = external_inputs / "spec" / "consistent-region.md"
+def test_table_matches_specification(own_inputs: Path) -> None:
+    page = own_inputs / "region-transitions.md"
     specified = {
         key: change for key, change in _specified_transitions(page.read_text(encoding="utf-8")).items() if any(change)
     }

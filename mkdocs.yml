@@ -1,0 +1,72 @@
+site_name: Co-location Advisor
+site_dir: build/site
+theme:
+  name: material
+  font: false
+  features: [content.code.copy]
+hooks: [tools/site_links.py]
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          options: {show_root_heading: true, show_source: false}
+markdown_extensions:
+  - toc: {permalink: true}
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+validation:
+  anchors: warn
+  unrecognized_links: warn
+not_in_nav: |
+  adr/
+  project/
+nav:
+  - README.md
+  - Tutorials:
+      - tutorial.md
+      - tutorial-trial.md
+  - How-to guides:
+      - project/deploy/README.md
+      - how-to/scan.md
+      - how-to/fix.md
+      - how-to/connect-a-cluster.md
+      - how-to/latency-metrics.md
+      - how-to/import-history.md
+      - how-to/import-windows.md
+      - how-to/invoker-logs.md
+      - how-to/apply-recommendations.md
+      - how-to/gitops-patches.md
+      - how-to/trial.md
+      - how-to/operate.md
+      - how-to/back-up-and-recover.md
+      - how-to/dashboards.md
+      - how-to/export-parquet.md
+      - how-to/spark.md
+      - how-to/hardware-intents.md
+      - how-to/stream-jobs.md
+      - how-to/host-constraints.md
+      - how-to/consistent-regions.md
+      - how-to/disk-affinity.md
+  - Explanation:
+      - explanation/interference.md
+      - explanation/function-model.md
+      - explanation/window-model.md
+      - explanation/recommendations.md
+      - explanation/scheduler-model.md
+      - explanation/trial.md
+      - explanation/collection.md
+      - explanation/scale.md
+      - project/ARCHITECTURE.md
+      - adr/README.md
+  - Reference:
+      - reference/commands.md
+      - reference/settings.md
+      - reference/http.md
+      - reference/metrics.md
+      - reference/workflows.md
+      - reference/region-protocol.md
+      - reference/region-transitions.md
