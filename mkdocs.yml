@@ -64,6 +64,7 @@ nav:
       - adr/README.md
   - Reference:
       - reference/commands.md
+      - reference/python.md
       - reference/settings.md
       - reference/http.md
       - reference/metrics.md

@@ -21,6 +21,7 @@ RUN /opt/installer/bin/pip --python /opt/colocate/bin/python install --no-cache-
 FROM dependencies AS application
 COPY pyproject.toml README.md ./
 COPY pipeline pipeline
+COPY colocation_advisor colocation_advisor
 COPY featurestore featurestore
 COPY rules rules
 COPY jobs jobs

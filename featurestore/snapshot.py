@@ -152,6 +152,7 @@ TABLES: Mapping[str, pa.Schema] = {
     "pair_plots": make_schema(  # A `featurestore.findings.pair_plots.PairPlot` as JSON for each top finding.
         cluster=_TEXT, victim=_TEXT, aggressor=_TEXT, document=pa.string()
     ),
+    "plans": make_schema(cluster=_TEXT, document=pa.string()),  # See `featurestore.findings.published`.
     "placements": make_schema(
         cluster=_TEXT,
         uid=pa.string(),

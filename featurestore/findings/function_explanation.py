@@ -6,6 +6,7 @@ This module does no input or output.
 """
 
 import math
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -102,42 +103,44 @@ def format_verdict(pair: Row) -> str:
     return f"{claims[pair['verdict']]}: {Reason(pair['reason']).explanation}"
 
 
-def explain_pair(facts: PairFacts) -> dict[str, Any]:
-    """Build the document that explains one slowdown estimate: its verdict, supporting data and checks.
+def start_explanation(pair: Row, model: Row, reverse: Row | None) -> dict[str, Any]:
+    """Return the keys that every explanation has: the pair's row in the snapshot, its verdict, and empty details."""
+    evidence = {name: pair[name] for name in ("effective_overlaps", "activations")}
+    evidence.update(runs=None, alone=None, node_types={}, nodes=[])
+    document = dict(pair, summary=format_verdict(pair), meaning="", model=dict(model), evidence=evidence)
+    document["estimate"] = dict.fromkeys(("slowdown", "error", "widened", "beyond_chance"))
+    document.update(covariates={}, placebo=None, naive=None, baseline_ms={})
+    document["other_direction"] = dict(reverse) if reverse else None
+    return document
 
-    The document also contains all columns of the pair's row in the snapshot.
-    """
-    pair = facts.pair
-    inflation = facts.evidence.get("inflation")
-    by_node_type: dict[str, int] = {}
+
+def explain_pair(facts: PairFacts) -> dict[str, Any]:
+    """Build the document that explains one slowdown estimate: its verdict, supporting data and checks."""
+    document = start_explanation(facts.pair, facts.model, facts.reverse)
+    document["meaning"] = _describe_estimate(facts)
+    document["covariates"] = dict(facts.covariates)
+    document["placebo"] = _explain_placebo(facts)
+    document["naive"] = _explain_naive_estimate(facts.comparison)
+    document["baseline_ms"] = dict(facts.baseline_ms)
+    document["missing"] = list(describe_missing_data(facts))
+
+    by_node_type = Counter[str]()
     for node in facts.overlaps_by_node:
-        by_node_type[node["node_type"]] = by_node_type.get(node["node_type"], 0) + node["runs"]
-    return {
-        **pair,
-        "summary": format_verdict(pair),
-        "meaning": _describe_estimate(facts),
-        "model": dict(facts.model),
-        "evidence": {
-            "effective_overlaps": pair["effective_overlaps"],
-            "activations": pair["activations"],
-            "runs": _victim_activations(facts),
-            "alone": facts.comparison.get("alone"),
-            "node_types": by_node_type,
-            "nodes": [dict(node) for node in facts.overlaps_by_node],
-        },
-        "estimate": {
-            "slowdown": facts.evidence.get("estimate"),
-            "error": facts.evidence.get("error"),
-            "widened": None if inflation is None else math.sqrt(inflation),
-            "beyond_chance": facts.evidence.get("discovered") if _is_testable(facts) else None,
-        },
-        "covariates": dict(facts.covariates),
-        "placebo": _explain_placebo(facts),
-        "naive": _explain_naive_estimate(facts.comparison),
-        "baseline_ms": dict(facts.baseline_ms),
-        "other_direction": None if facts.reverse is None else dict(facts.reverse),
-        "missing": list(describe_missing_data(facts)),
-    }
+        by_node_type[node["node_type"]] += node["runs"]
+    evidence = document["evidence"]
+    evidence["runs"] = _victim_activations(facts)
+    evidence["alone"] = facts.comparison.get("alone")
+    evidence["node_types"] = dict(by_node_type)
+    evidence["nodes"] = [dict(node) for node in facts.overlaps_by_node]
+
+    estimate = document["estimate"]
+    estimate["slowdown"] = facts.evidence.get("estimate")
+    estimate["error"] = facts.evidence.get("error")
+    if inflation := facts.evidence.get("inflation"):
+        estimate["widened"] = math.sqrt(inflation)
+    if _is_testable(facts):
+        estimate["beyond_chance"] = facts.evidence.get("discovered")
+    return document
 
 
 def describe_missing_data(facts: PairFacts) -> Iterator[str]:

@@ -10,7 +10,7 @@ import msgspec
 
 from featurestore.finding_records import Action, Breakdown, Cause, Comparison, Contention, CpuUsage, Reference
 from featurestore.schemas import WINDOW_MIN_EFFECT
-from featurestore.verdicts import Reason, Verdict
+from featurestore.verdicts import Reason, Signal, Verdict
 
 
 class Subject(NamedTuple):
@@ -89,7 +89,7 @@ class NoisyNeighbour(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.NEIGH
     slow_request_increase: float | None = None
     affected_share: float | None = None
     last_met: datetime | None = None
-    signal: str = "latency"
+    signal: str = Signal.LATENCY
     resource: str = ""
     remote_slowdown: float | None = None
     contention: Contention | None = None
@@ -134,7 +134,7 @@ class SharedCause(WorkloadFinding, frozen=True, kw_only=True, tag=Cause.SHARED_C
     """
 
     related: str
-    signal: str = "latency"
+    signal: str = Signal.LATENCY
 
 
 class NodeFinding(_Slowdown, frozen=True, kw_only=True):
@@ -245,14 +245,14 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         workloads: Number of workloads and functions.
         assessed: Number of those that were assessed as victims.
         coverage: The same for services and requests. Only a scan has it.
-        plan: What to do, by descending gain. `rules.remedies.plan` adds it.
+        plan: What to do, by descending gain. The action for functions comes last.
         baseline: The answer to ``scan --baseline``.
         findings: The noisy neighbours, by descending latency cost. Those from CPU pressure come last.
         other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
-        cpu_usage: Usage, request and limit of the workloads that are involved in any of these. Only a scan has it.
+        cpu_usage: Usage, request and limit of the workloads that are involved in any of these.
         neighbours: The verdicts on all other pairs that shared a node.
         not_assessed: The workloads that could not be assessed, services first.
-        latency_metrics: The metric that a scan used for each workload.
+        latency_metrics: The metric that was used for each workload.
         notes: Missing data and limitations, in sentences.
         breakdown: The answer to ``scan --workload``.
         source: The Prometheus server that a scan read, without credentials.

@@ -7,17 +7,21 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from featurestore.findings.function_explanation import Row, format_percent, format_slowdown, format_verdict
+from featurestore.findings.function_explanation import (
+    Row,
+    format_percent,
+    format_slowdown,
+    start_explanation,
+)
 from featurestore.findings.ranking import MIN_REMOTE_SLOWDOWN, RESOURCE_NAMES
 from featurestore.schemas import WINDOW_EXPLANATIONS, WINDOW_MIN_EFFECT
 from featurestore.verdicts import PairStatus, Reason, Signal, Verdict
 
-#: The slowdowns that are no neighbour's fault: for each column, a name for the cause and what to do about it. They
-#: refer to the worst tenth of a workload's windows.
-OWN_CAUSES: Mapping[str, tuple[str, str]] = {
-    "cpu_limit_slowdown": ("its own CPU limit", "raise or remove the limit"),
-    "own_load_slowdown": ("its own request load", "add replicas"),
-    "shared_backend_slowdown": ("a shared backend", "check the databases and services that it calls"),
+#: The slowdowns that are no neighbour's fault, by column. They refer to the worst tenth of a workload's windows.
+OWN_CAUSES: Mapping[str, str] = {
+    "cpu_limit_slowdown": "its own CPU limit",
+    "own_load_slowdown": "its own request load",
+    "shared_backend_slowdown": "a shared backend",
 }
 
 #: Printed with every estimate that is based on CPU pressure.
@@ -49,43 +53,26 @@ def explain_window_pair(facts: WindowPairFacts) -> dict[str, Any]:
     """Build the document that explains one estimate from windows.
 
     It has the same keys as the result of `function_explanation.explain_pair`, and in addition ``windows``: the stored
-    details, the sentences ``observations`` about the data, and the sentences ``advice``.
+    details, and the sentences ``observations`` about the data.
     """
-    pair = facts.pair
-    return {
-        **pair,
-        "summary": format_verdict(pair),
-        "meaning": _describe_estimate(facts),
-        "model": dict(facts.model),
-        "evidence": {
-            "effective_overlaps": pair["effective_overlaps"],
-            "activations": pair["activations"],
-            "runs": None,
-            "alone": None,
-            "node_types": {},
-            "nodes": [],
-        },
-        "estimate": dict.fromkeys(("slowdown", "error", "widened", "beyond_chance")),
-        "covariates": {},
-        "placebo": None,
-        "naive": None,
-        "baseline_ms": {},
-        "other_direction": None if facts.reverse is None else dict(facts.reverse),
-        "missing": list(_describe_missing_data(facts)),
-        "windows": {
-            **{name: value for name, value in facts.details.items() if name not in ("victim", "aggressor")},
-            "observations": list(_describe_observations(facts)),
-            "advice": list(_give_advice(facts)),
-        },
-    }
+    windows = {name: value for name, value in facts.details.items() if name not in ("victim", "aggressor")}
+    windows["observations"] = [*_describe_observations(facts), *_describe_other_causes(facts)]
+    document = start_explanation(facts.pair, facts.model, facts.reverse)
+    document["meaning"] = _describe_estimate(facts)
+    document["missing"] = list(_describe_missing_data(facts))
+    document["windows"] = windows
+    return document
 
 
 def describe_workload(workload: Row) -> str:
     """Say why a workload was not assessed, or which slowdowns are no neighbour's fault. Otherwise return ""."""
     if not workload["assessed"]:
-        return f"not assessed: {explain_code(workload['reason'])}" if workload["reason"] else ""
-    notes = [f"up to {format_slowdown(size)} from {cause}: {advice}" for size, cause, advice in _own_causes(workload)]
-    return "; ".join([*notes, *(["weaker evidence"] if workload["signal"] == Signal.CPU_PRESSURE else [])])
+        reason = workload["reason"]
+        return f"not assessed: {explain_code(reason)}" if reason else ""
+    notes = [f"up to {format_slowdown(size)} from {cause}" for size, cause in _own_causes(workload)]
+    if workload["signal"] == Signal.CPU_PRESSURE:
+        notes.append("weaker evidence")
+    return "; ".join(notes)
 
 
 def explain_code(code: str) -> str:
@@ -93,8 +80,10 @@ def explain_code(code: str) -> str:
     return WINDOW_EXPLANATIONS.get(code, code)
 
 
-def _own_causes(workload: Row) -> list[tuple[float, str, str]]:
-    return [(workload[column], *texts) for column, texts in OWN_CAUSES.items() if workload.get(column)]
+def _own_causes(workload: Row) -> Iterator[tuple[float, str]]:
+    for column, cause in OWN_CAUSES.items():
+        if slowdown := workload.get(column):
+            yield slowdown, cause
 
 
 def _describe_estimate(facts: WindowPairFacts) -> str:
@@ -154,22 +143,19 @@ def _describe_observations(facts: WindowPairFacts) -> Iterator[str]:
         yield f"this adds {_format_duration(cost)} of waiting per day, summed over all requests"
 
 
-def _give_advice(facts: WindowPairFacts) -> Iterator[str]:
+def _describe_other_causes(facts: WindowPairFacts) -> Iterator[str]:
     pair = facts.pair
     victim = pair["victim"]
     aggressor = pair["aggressor"]
-    if _interferes(pair):
-        apart = f"the replicas of {victim}" if victim == aggressor else f"{victim} and {aggressor}"
-        yield f"keep {apart} on different nodes; colocate recommend writes the anti-affinity"
     if (remote := facts.details.get("remote_slowdown") or 0.0) >= MIN_REMOTE_SLOWDOWN:
         yield (
             f"replicas on other nodes also slow down by {format_slowdown(remote)} while {aggressor} is busy, which"
-            " moving a pod will not remove; look for a shared disk or backend"
+            " moving a pod will not remove"
         )
-    for size, cause, advice in _own_causes(facts.victim):
+    for size, cause in _own_causes(facts.victim):
         yield (
             f"in its worst periods, {victim} is slowed down by {cause} ({format_slowdown(size)}), which is no"
-            f" neighbour's fault; {advice}"
+            f" neighbour's fault"
         )
 
 

@@ -1,13 +1,13 @@
-"""The estimator interface, and the estimator that learns slowdowns from activations.
+"""The estimator that learns slowdowns from activations.
 
-The interface follows scikit-learn: the constructor takes hyperparameters, the fitting methods return the estimator,
+It follows scikit-learn: the constructor takes hyperparameters, the fitting methods return the estimator,
 and learned attributes end in an underscore. For example::
 
     pairs = InterferenceModel(EstimatorOptions(min_effect=0.1)).fit(designs).predict()
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Protocol, Self, TypeVar
+from typing import Self
 
 from featurestore.array_types import Floats, Mask
 from featurestore.functions.pairs.calibration import parse_calibration
@@ -29,26 +29,9 @@ from featurestore.functions.types import (
 )
 from featurestore.verdicts import PairStatus
 
-Design_contra = TypeVar("Design_contra", contravariant=True)
-Fit_co = TypeVar("Fit_co", covariant=True)
-
-
-class Estimator(Protocol[Design_contra, Fit_co]):
-    """Learns which workloads slow down which others, from one design matrix per victim."""
-
-    @property
-    def fits_(self) -> Sequence[Fit_co]:
-        """The regression result of each victim, in order of its integer code."""
-
-    def fit(self, designs: Iterable[Design_contra], /) -> Self:
-        """Fit one regression per victim, and combine them."""
-
-    def predict(self) -> PairTable:
-        """Return the estimated slowdown, interval, probability and status of each (victim, aggressor) pair."""
-
 
 class InterferenceModel:
-    """An `Estimator` that regresses each function's log duration on its overlap with other functions.
+    """Regresses each function's log duration on its overlap with other functions.
 
     Victims are independent until empirical Bayes combines them. Training therefore runs the regressions separately
     for each slice of time, pools them (`pooling`), and calls `combine`.

@@ -155,9 +155,8 @@ def _read_model_table(
     Consistent regions of stream jobs are modelled like functions. They are omitted here, except as the victim of a
     pair.
     """
-    function = next(
-        column for column in ("aggressor", "function", "workload", "node") if column in TABLES[name].names
-    )
+    subjects = [column for column in ("aggressor", "function", "workload", "node") if column in TABLES[name].names]
+    is_region = f"starts_with(p.{subjects[0]}, '{regions.REGION_PREFIX}')" if subjects else "false"
     columns = ", ".join(f'p."{column}"' for column in TABLES[name].names)
     return queries.query_arrow(
         con,
@@ -165,7 +164,7 @@ def _read_model_table(
         SELECT {columns} FROM {store_table} AS p
         JOIN (SELECT cluster, model FROM models AS m WHERE {condition}) AS m
             ON m.cluster = p.cluster AND m.model = p.model
-        WHERE NOT starts_with(p.{function}, '{regions.REGION_PREFIX}') ORDER BY ALL
+        WHERE NOT {is_region} ORDER BY ALL
         """,
         parameters or {},
     )

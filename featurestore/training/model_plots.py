@@ -7,7 +7,8 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.findings.plot_queries import MAX_FUNCTION_PLOTS, MAX_PLOTS, build_plots
-from featurestore.findings.ranking import join_pair_details, rank_neighbours
+from featurestore.findings.published import join_pair_details
+from featurestore.findings.ranking import rank_neighbours
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.snapshot import iter_rows

@@ -39,6 +39,7 @@ class Trainer:
         now: Returns the current time.
         engine: Computes the fits.
         progress: Called with the completed and total work of the fits.
+        before_publishing: Called with the time of the snapshot once the model is saved, to add its plan.
     """
 
     store: Store
@@ -47,6 +48,7 @@ class Trainer:
     now: Callable[[], datetime]
     engine: Engine
     progress: Progress = no_progress
+    before_publishing: Callable[[datetime], None] = lambda at: None
 
     def train(self, *, full: bool = False) -> TrainingReport:
         """Train on the cluster's new data, save the model and publish the snapshot.
@@ -96,6 +98,7 @@ class Trainer:
         self._save(result, model, held_back, finished)
         if result.changed:
             save_plots(self.store, model)
+        self.before_publishing(finished)
         snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
         current_model = model if result.changed else previous or model
         return build_report(result, current_model, held_back, snapshot.version, finished - started)

@@ -38,6 +38,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "recommend -f deployment.yaml -o kustomize",
         "recommend -f - -n guest -o json",
     ),
+    "findings": ("findings", "findings --verbose", "findings --html report.html -o json"),
     "interference": (
         "interference",
         "interference --status observed -o csv",

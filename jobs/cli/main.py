@@ -40,7 +40,7 @@ _EXIT_INTERRUPTED = 130
 _COMMANDS_BY_HEADING = {
     "Get started": ("scan", "demo", "doctor"),
     "Keep a history": ("collect", "import", "learn", "export", "store"),
-    "Inspect the results": ("interference", "workloads", "nodes", "decisions"),
+    "Inspect the results": ("findings", "interference", "workloads", "nodes", "decisions"),
     "Place pods": ("recommend", "serve", "trial"),
     "Plan for special requirements": ("hpa", "streams", "disks"),
 }

@@ -30,7 +30,7 @@ def render_explanation(explanation: Explanation) -> str:
         escape_unprintable(heading),
         wrap_text(f"Result: {explanation['summary']}.") + "\n" + wrap_text(f"Meaning: {explanation['meaning']}."),
         _section("Evidence", windows["observations"] if windows else _describe_evidence(explanation)),
-        _section("What to do", windows["advice"] if windows else ()),
+        _section("What to do", explanation.get("advice", ())),
         _render_nodes(explanation),
         _section("Checks", _describe_checks(explanation)),
         _describe_reverse(explanation["other_direction"]),

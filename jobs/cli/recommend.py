@@ -65,40 +65,25 @@ def recommend(
 
     Exits with code 1 if no node meets the pod's requirements.
     """
-    from featurestore.store.control_store import ControlStore
-    from jobs.config import client_factories
     from jobs.disks.inputs import read_pods
-    from jobs.report.recommendation import evaluate_manifest
-    from jobs.streams.hosts.job_service import load_host_rules
-    from jobs.trial.assignment import TrialIndex
-    from jobs.trial.lifecycle import describe_halt
-    from jobs.trial.trial_store import list_trials
+    from jobs.recommend import evaluate_pods
 
     settings = read_settings(context)
     pods = read_pods(file, read_stdin() if str(file) == "-" else None, namespace=namespace, note=warn)
     snapshot = read_snapshot(settings)
     cluster = select_cluster(cluster, settings, snapshot)
-    policy = client_factories.build_policy(settings, cluster, mode=mode or "prefer")
-    control = ControlStore(settings.store.control, settings.store.deadline)
-    hosts = load_host_rules(control, cluster)
-    evaluations = [
-        evaluate_manifest(
-            pod,
-            snapshot,
-            policy,
-            cluster=cluster,
-            namespace=namespace,
-            at=utc_now(),
-            hosts=hosts,
-            symmetric=settings.disks.symmetric,
-            static=output is RecommendationFormat.kustomize,
-        )
-        for pod in pods
-    ]
-    trials = TrialIndex(list_trials(control))
-    for halted in dict.fromkeys(trials.halted(cluster, result.request.pod.namespace) for result in evaluations):
-        if halted is not None:
-            warn(f"this recommendation may do harm, because {describe_halt(halted)}")
+    static = output is RecommendationFormat.kustomize
+    evaluations = evaluate_pods(
+        pods,
+        settings,
+        snapshot,
+        cluster=cluster,
+        namespace=namespace,
+        mode=mode or "prefer",
+        at=utc_now(),
+        warn=warn,
+        static=static,
+    )
     if output is RecommendationFormat.kustomize:
         _print_kustomize([pod.manifest for pod in pods], evaluations)
     else:

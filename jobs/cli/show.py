@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from featurestore.verdicts import PairStatus, Signal, Verdict
-from jobs.cli.common import Cluster, Output, read_settings, read_snapshot, require_cluster, warn
+from jobs.cli.common import Cluster, Output, read_settings, read_snapshot, require_cluster, select_cluster, warn
+from jobs.cli.findings_output import FindingsFormat, FindingsOutput, Html, Patches, Rows, Verbose, write_result
 from jobs.cli.output import Format, render_document, render_rows
 from jobs.runtime.filter_validation import Dominant
 from jobs.runtime.text_wrapping import wrap_text
@@ -42,8 +43,35 @@ Limit = Annotated[int, typer.Option("--limit", min=1, help="maximum number of ro
 
 def register(app: typer.Typer) -> None:
     """Add the commands of this module to the application."""
-    for command in (interference, workloads, nodes, decisions):
+    for command in (findings, interference, workloads, nodes, decisions):
         app.command()(command)
+
+
+def findings(
+    context: typer.Context,
+    cluster: Cluster = None,
+    html: Html = None,
+    patches: Patches = None,
+    limit: Rows = None,
+    verbose: Verbose = False,
+    output: FindingsOutput = FindingsFormat.table,
+) -> None:
+    """Show the noisy neighbours and what to do.
+
+    The result and its formats are those of colocate scan, but come from the last run of colocate learn. Run that
+    again after a change to the cluster. The exit code is 3 if --patches could not write a patch for a change.
+    """
+    from featurestore.findings.published import read_findings, read_plots
+
+    from jobs.scan.analysis import ScanResult
+    from jobs.scan.output_files import check_destinations
+
+    check_destinations(html, patches)
+    settings = read_settings(context)
+    snapshot = read_snapshot(settings)
+    cluster = select_cluster(cluster, settings, snapshot)
+    result = ScanResult(read_findings(snapshot, cluster), f"Cluster {cluster}", read_plots(snapshot, cluster))
+    raise typer.Exit(write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose))
 
 
 def interference(

@@ -43,7 +43,7 @@ def run_demo(
         verbose: Whether to print details.
     """
     recording = load_recording(swap)
-    with _work_directory(directory) as home, _without_setting_variables(), replay(recording, home, port=port) as path:
+    with _work_directory(directory) as home, without_setting_variables(), replay(recording, home, port=port) as path:
         settings = config.load_settings(path)
         if serve:
             listen_socket.bind_socket(settings.serve).close()  # Fail early if the port is in use.
@@ -130,7 +130,7 @@ def _work_directory(directory: Path | None) -> Iterator[Path]:
 
 
 @contextmanager
-def _without_setting_variables() -> Iterator[None]:
+def without_setting_variables() -> Iterator[None]:
     """Hide ``COLOCATE_*`` variables, which could point the demo at a real store."""
     saved = {name: os.environ.pop(name) for name in list(os.environ) if name.upper().startswith("COLOCATE_")}
     try:

@@ -4,7 +4,8 @@ import gzip
 import json
 import tempfile
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -74,6 +75,13 @@ def scan_recording(recording: ServiceRecording, prometheus: JsonHandler | None =
         recording: The recording.
         prometheus: Answers the requests to Prometheus. By default, the recorded responses are replayed.
     """
+    with serve_recording(recording, prometheus) as options:
+        return run_scan(options)
+
+
+@contextmanager
+def serve_recording(recording: ServiceRecording, prometheus: JsonHandler | None = None) -> Iterator[ScanOptions]:
+    """Start the servers for `scan_recording`, and yield the options that scan them."""
     lists = {
         path: (kind, [item for item in recording.objects if item["kind"] == kind])
         for kind, path in _LIST_PATHS.items()
@@ -83,14 +91,13 @@ def scan_recording(recording: ServiceRecording, prometheus: JsonHandler | None =
         serve_json(list_handler(lists, threading.Event())) as kubernetes_url,
         serve_json(prometheus or _replay_handler(recording.read_responses())) as prometheus_url,
     ):
-        options = ScanOptions(
+        yield ScanOptions(
             url=prometheus_url,
             kubeconfig=write_kubeconfig(Path(directory), kubernetes_url),
             days=(recording.until - recording.since) / timedelta(days=1),
             until=recording.until,
             cache_directory=Path(directory, "cache"),
         )
-        return run_scan(options)
 
 
 def count_scan_detections(recording: ServiceRecording, findings: list[NoisyNeighbour]) -> tuple[int, int, int, int]:

@@ -6,6 +6,7 @@ After training, it matches past placement decisions with their results and delet
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 
 from featurestore.store import decisions, imported_pods, queries, training_data
 from featurestore.store.control_store import ControlStore
@@ -17,6 +18,7 @@ from featurestore.training.engines.local import LocalEngine
 from featurestore.training.report import TrainingReport
 from featurestore.training.trainer import Trainer
 from jobs.config import Settings
+from jobs.history.planning import update_plan
 from jobs.trial.trial_store import list_trials
 from pipeline.errors import ColocationError
 from pipeline.records import Period
@@ -33,7 +35,7 @@ def run_training(
     progress: Progress = no_progress,
     engine: Engine | None = None,
 ) -> TrainingReport:
-    """Train on a cluster's new data, save the model and publish the snapshot.
+    """Train on a cluster's new data, save the model with its plan, and publish the snapshot.
 
     Args:
         settings: The product's settings.
@@ -52,7 +54,8 @@ def run_training(
         config = training_config(settings)
         if step := session.read(lambda con: imported_pods.read_usage_step(con, cluster)):
             config = replace(config, usage_step=step)
-        report = Trainer(session, config, cluster, now, engine or LocalEngine(), progress).train(full=full)
+        plan = partial(update_plan, settings, session, cluster)
+        report = Trainer(session, config, cluster, now, engine or LocalEngine(), progress, plan).train(full=full)
         period = Period(report.period_start, report.period_end)
         report = report.with_unmatched_logs(session.read(lambda con: count_unmatched_pods(con, cluster, period)))
         if report.attribution.get("ambiguous"):

@@ -14,6 +14,7 @@ from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.database import Store
 from featurestore.verdicts import PairStatus
 from jobs.config import Settings
+from jobs.history.planning import update_plan
 from pipeline.errors import BadInput
 
 #: Value of ``--use`` that selects the newest model and lets later ones replace it.
@@ -112,7 +113,9 @@ def select_model(
         return model
 
     model = store.write(select)
-    snapshot = publish_snapshot(store, settings.store.snapshot, now())
+    at = now()
+    update_plan(settings, store, cluster, at)
+    snapshot = publish_snapshot(store, settings.store.snapshot, at)
     later = (
         "newer models will replace it" if unpin else f"it stays active until you run `colocate learn --use {NEWEST}`"
     )

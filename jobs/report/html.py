@@ -14,6 +14,7 @@ from featurestore.findings.records import (
     Findings,
     NoisyNeighbour,
 )
+from featurestore.verdicts import Signal, Verdict
 from jobs.report import wording
 from jobs.report.blocks import Block, Command, Item, Paragraph, Patch, Ranking, Step, Table
 from jobs.report.markup import element, to_html
@@ -163,7 +164,7 @@ def _draw_interval(finding: NoisyNeighbour, scale: float) -> Element:
 
 
 def _render_badges(finding: NoisyNeighbour) -> Iterator[Element]:
-    if finding.signal == "cpu_pressure":
+    if finding.signal == Signal.CPU_PRESSURE:
         yield element("span", "badge", "weaker evidence")
     if finding.remote_slowdown is not None:
         yield element("span", "badge", "crosses nodes")
@@ -173,7 +174,7 @@ def _render_cards(ranking: Ranking, findings: Findings, plots: Plots, heading: s
     names = shorten_names(findings)
     cleared = defaultdict[str, list[str]](list)
     for group in findings.neighbours:
-        if group.verdict == "cleared":
+        if group.verdict == Verdict.CLEARED:
             cleared[group.victim] += group.workloads
     for finding in ranking.findings:
         card = element("article", "finding", id=f"finding-{finding.rank}")
@@ -204,7 +205,7 @@ def _render_figures(finding: NoisyNeighbour) -> Element:
         "slow requests": format_change(finding.slow_request_increase),
         "of requests affected": wording.format_share(finding.affected_share),
     }
-    if finding.signal == "latency":
+    if finding.signal == Signal.LATENCY:
         figures["lost"] = wording.format_cost(finding)
     line = element("p", "figures")
     for label, value in figures.items():

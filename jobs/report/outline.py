@@ -8,6 +8,7 @@ from typing import Final
 from featurestore.finding_records import Breakdown, CpuUsage, Outcome
 from featurestore.findings.ranking import format_change, format_cores, shorten_names
 from featurestore.findings.records import Findings, NoisyNeighbour
+from featurestore.verdicts import Signal, Verdict
 from jobs.report import wording
 from jobs.report.blocks import Block, Item, Outline, Paragraph, Ranking, Section, Table
 from jobs.report.plan_outline import Detail, outline_action
@@ -170,7 +171,7 @@ def _outline_aggressors(findings: Findings, names: Names, limit: int, victims_wi
 
 
 def _sum_costs(group: Iterable[NoisyNeighbour]) -> float:
-    costs = [finding.latency_cost_s_per_day for finding in group if finding.signal == "latency"]
+    costs = [finding.latency_cost_s_per_day for finding in group if finding.signal == Signal.LATENCY]
     return sum(max(cost, 0.0) for cost in costs if cost)
 
 
@@ -246,7 +247,7 @@ def _format_request(usage: CpuUsage) -> str:
 def _outline_suspects(findings: Findings, names: Names, limit: int) -> Section | None:
     rows = []
     for group in findings.neighbours:
-        if group.verdict == "suspected":
+        if group.verdict == Verdict.SUSPECTED:
             suspects = wording.join_workloads(group.workloads, names, _MAX_NAMES)
             rows.append((names[group.victim], suspects, group.explanation))
     return _tabulate("Suspected neighbours", ("Victim", "Suspects", "Why"), rows, limit)
@@ -254,7 +255,7 @@ def _outline_suspects(findings: Findings, names: Names, limit: int) -> Section |
 
 def _outline_neighbours(findings: Findings, names: Names, limit: int) -> Section | None:
     """Count the remaining verdicts, and list those of the first `limit` victims."""
-    groups = [group for group in findings.neighbours if group.verdict != "suspected"]
+    groups = [group for group in findings.neighbours if group.verdict != Verdict.SUSPECTED]
     if not groups:
         return None
     victims = sorted({group.victim for group in groups})[:limit]
@@ -312,7 +313,7 @@ def _outline_omissions(findings: Findings, shown_actions: int, shown_notes: int)
         return None
     counts = {
         "more action": len(findings.plan) - shown_actions,
-        "suspected pair": findings.count_pairs("suspected"),
+        "suspected pair": findings.count_pairs(Verdict.SUSPECTED),
         "further limitation": len(findings.notes) - shown_notes,
     }
     parts = ["the evidence"]

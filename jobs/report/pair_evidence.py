@@ -10,7 +10,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
+from featurestore.finding_records import Cause
 from featurestore.findings.function_explanation import PairFacts, count_overlaps_by_node, explain_pair
+from featurestore.findings.published import read_plan
+from featurestore.findings.records import Findings, Subject
 from featurestore.findings.service_explanation import WindowPairFacts, explain_window_pair
 from featurestore.functions.types import EstimatorOptions
 from featurestore.registry import models
@@ -22,6 +25,7 @@ from featurestore.store.database import Store
 from featurestore.verdicts import PairStatus, Reason, Verdict
 from jobs.config import Settings
 from jobs.report.tables import TABLE_SPECS, select_rows
+from jobs.runtime.json_conversion import to_jsonable
 from pipeline.errors import BadInput
 
 _LIST_COMMANDS: Mapping[str, str] = {
@@ -89,7 +93,8 @@ def explain(
         timeout: Maximum wait for a busy store. The default is ``store.deadline``.
 
     Returns:
-        One explanation per cluster and per node type that has a separate estimate.
+        One explanation per cluster and per node type that has a separate estimate. Its ``plan`` holds the actions
+        of the published plan that resolve the pair, and ``advice`` names them in sentences.
 
     Raises:
         BadInput: If a function or the node type is unknown, or the store cannot be read.
@@ -103,16 +108,30 @@ def explain(
             raise BadInput(
                 f"node type {node_type!r}: not found in cluster {name}; {_describe_node_types(node_types)}"
             )
+        advice = _quote_plan(read_plan(snapshot, name), victim, aggressor)
         for row in _pair_rows(snapshot, victim, aggressor, name, node_type):
             one_way = victim == aggressor or victim.startswith(regions.REGION_PREFIX)
             reverse = None if one_way else _pair_rows(snapshot, aggressor, victim, name, row["node_type"])[0]
             summary = _workload_summary(snapshot, name, victim)
             if row["signal"] is not None or summary.get("signal", "activations") != "activations":
                 facts = _gather_window_facts(snapshot, store, row, reverse, summary)
-                explanations.append(explain_window_pair(facts))
+                explanations.append(explain_window_pair(facts) | advice)
             else:
-                explanations.append(explain_pair(_gather_facts(settings, snapshot, store, row, reverse)))
+                explanations.append(explain_pair(_gather_facts(settings, snapshot, store, row, reverse)) | advice)
     return explanations
+
+
+def _quote_plan(planned: Findings | None, victim: str, aggressor: str) -> dict[str, Any]:
+    planned = planned or Findings()
+    ranks = {finding.subject: finding.rank for finding in planned.findings}
+    rank = ranks.get(Subject(Cause.NEIGHBOUR, victim, aggressor))
+    actions = [action for action in planned.plan if rank in action.findings]
+    advice = [f"Action {action.rank} of the plan: {action.title}" for action in actions]
+    if actions:
+        advice.append("colocate findings --verbose shows the changes, their cost and how to undo them.")
+    elif rank is not None:
+        advice.append("The plan has no action for this pair; see the notes of colocate findings --verbose.")
+    return {"plan": to_jsonable(actions), "advice": advice}
 
 
 def _clusters_with_pair(snapshot: Snapshot, victim: str, aggressor: str, cluster: str | None) -> list[str]:

@@ -17,7 +17,7 @@ from featurestore.findings.records import (
     SharedCause,
     SlowReplica,
 )
-from featurestore.verdicts import Verdict
+from featurestore.verdicts import Reason, Signal, Verdict
 from pipeline.timestamp_format import format_minute
 
 #: The short name of each workload.
@@ -143,7 +143,7 @@ def describe_comparison(comparison: Comparison) -> str:
 
 def format_cost(finding: Finding) -> str:
     """Format the latency that a finding costs per day, or name the weaker signal that stands in for latency."""
-    if isinstance(finding, NoisyNeighbour | SharedCause) and finding.signal == "cpu_pressure":
+    if isinstance(finding, NoisyNeighbour | SharedCause) and finding.signal == Signal.CPU_PRESSURE:
         return "CPU pressure"
     if finding.latency_cost_s_per_day is None:
         return "-"
@@ -188,8 +188,8 @@ def describe_result(findings: Findings) -> str:
     if not findings.assessed:
         return "No workload could be assessed, so it is not known whether there are noisy neighbours."
     assessed = f"among the {count_noun(findings.assessed, 'workload')} that could be assessed"
-    undecided = findings.count_pairs("suspected") + findings.count_pairs("unknown")
-    undecided -= sum(len(group.workloads) for group in findings.neighbours if group.reason == "low_usage")
+    undecided = findings.count_pairs(Verdict.SUSPECTED) + findings.count_pairs(Verdict.UNKNOWN)
+    undecided -= sum(len(group.workloads) for group in findings.neighbours if group.reason == Reason.LOW_USAGE)
     caveat = f", but the data cannot decide {count_noun(undecided, 'pair')}" if undecided else ""
     return f"No victim of a noisy neighbour was found {assessed}{caveat}."
 

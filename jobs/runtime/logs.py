@@ -45,6 +45,16 @@ def configure(level: int = logging.INFO) -> None:
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
 
 
+def configure_for_library() -> None:
+    """Pass warnings to the standard library's logging, unless the application has configured structlog."""
+    if not structlog.is_configured():
+        structlog.configure(
+            wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),
+            logger_factory=structlog.stdlib.LoggerFactory(),
+            processors=_renderers(),
+        )
+
+
 def _renderers() -> Sequence[Processor]:
     """Return the processors for console text or JSON. Tracebacks omit local variables, which may contain secrets."""
     if sys.stderr.isatty():

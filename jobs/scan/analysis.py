@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 import msgspec
+import pandas as pd
 import pyarrow as pa
 
 from featurestore.arrow_conversion import to_frame
@@ -21,11 +22,12 @@ from featurestore.services.breakdown import Question
 from featurestore.services.slices import SliceEstimates
 from featurestore.store import queries, window_queries
 from featurestore.training import window_slices
+from jobs.history.planning import MAX_WINDOWS, complete_findings
+from jobs.scan.baseline import check_baseline, read_baseline
 from jobs.scan.cache import Progress
 from jobs.scan.coverage import add_coverage
 from jobs.scan.history import ScanHistory, open_history
 from jobs.scan.options import MAX_DAYS, ScanOptions
-from jobs.scan.remedies import add_remedies, read_baseline
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput
 from pipeline.records import Period
@@ -33,7 +35,8 @@ from pipeline.schemas import WINDOWS
 
 #: A history with more windows or pod days is fitted day by day. That bounds the memory and can be cached, but misses
 #: a few of the smallest slowdowns.
-_MAX_WINDOWS, _MAX_POD_DAYS = 2_500_000, 3_500
+_MAX_WINDOWS: Final = MAX_WINDOWS
+_MAX_POD_DAYS: Final = 3_500
 _MAX_PROCESSES: Final = 4
 #: An incident is compared with the time before it: this multiple of its length, and at least this long.
 _REFERENCE_MULTIPLE, _MIN_REFERENCE = 3, timedelta(hours=6)
@@ -51,12 +54,14 @@ class ScanResult:
         source: The URL of Prometheus or the name of its Service, without credentials.
         plots: Plot data by victim and aggressor.
         windows: The analysed rows of `pipeline.schemas.WINDOWS`, or the newest few million of them.
+        pairs: The rows of the pair table whose victims are reported.
     """
 
     findings: Findings
     source: str
     plots: Mapping[tuple[str, str], PairPlot] = field(default_factory=dict)
     windows: pa.Table = field(default_factory=WINDOWS.empty_table)
+    pairs: pd.DataFrame = field(default_factory=pd.DataFrame)
 
 
 def run_scan(
@@ -83,7 +88,11 @@ def run_scan(
         result = _analyze(history, options, start_task)
     if not result.windows.num_rows:
         return result
-    return replace(result, findings=add_remedies(result.findings, result.windows, history, baseline))
+    findings = msgspec.structs.replace(result.findings, source=history.source)
+    if baseline:
+        check_baseline(baseline, findings, result.windows)
+    findings = complete_findings(findings, result.windows, history.read_state, baseline=baseline)
+    return replace(result, findings=findings)
 
 
 def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) -> ScanResult:
@@ -130,7 +139,8 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
         findings, since=period.since, until=period.until, notes=notes + findings.notes, breakdown=analysis.breakdown
     )
     plots = build_plots(store, cluster, period, findings.findings[:MAX_PLOTS])
-    return ScanResult(findings, history.source, plots, windows)
+    reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
+    return ScanResult(findings, history.source, plots, windows, reported_pairs)
 
 
 def _fit_days(history: ScanHistory, processes: bool, progress: Progress) -> list[SliceEstimates]:

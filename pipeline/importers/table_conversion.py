@@ -55,10 +55,11 @@ def read_activations(file: Path) -> ImportedTable:
     raw = add_partition_node(read_table(file, required=("activation_id", "function", "start", "end")))
     # An export says which nodes came from invoker logs. Once imported, they count like any other recorded node.
     ignored = tuple(name for name in unknown_columns(raw, ACTIVATIONS) if name != "logged")
-    return raw.convert(_convert_activations), ignored
+    return raw.convert(convert_activations), ignored
 
 
-def _convert_activations(raw: RawTable) -> pa.Table:
+def convert_activations(raw: RawTable) -> pa.Table:
+    """Convert a table to `ACTIVATIONS`, or raise `RowError`."""
     columns = {field.name: convert_column(raw, field) for field in ACTIVATIONS}
     require_values(raw, columns, ("activation_id", "function", "start"))
     raw.reject_rows("end", _to_mask(pc.less(columns["end"], columns["start"]), False), "is before the start")

@@ -51,7 +51,12 @@ def read_windows(file: Path) -> WindowFile:
         BadInput: For the first invalid row, or if the file has no measurement column.
     """
     raw = read_table(file, required=("time", "workload", "pod"))
-    raw = table_conversion.add_partition_node(raw)
+    return validate_windows(table_conversion.add_partition_node(raw))
+
+
+def validate_windows(raw: RawTable) -> WindowFile:
+    """Validate the contents of a file or DataFrame, with the errors of `read_windows`."""
+    file = raw.file
     if "node" not in raw.table.column_names:
         raise BadInput(f"{file}: missing column node; the required columns are time, workload, pod, node")
     if not set(WINDOW_MEASUREMENTS) & set(raw.table.column_names):

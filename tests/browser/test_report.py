@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, expect
 
-from featurestore.findings.ranking import read_findings, read_plots
+from featurestore.findings.published import read_findings, read_plots
 from jobs.report.html import render_report
 from rules.remedies.plan import add_plan
 from tests.support.browser import needs_chromium, open_tab

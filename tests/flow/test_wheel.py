@@ -17,7 +17,7 @@ from packaging.utils import canonicalize_name
 
 pytestmark = pytest.mark.wheel
 
-PACKAGES = ("pipeline", "featurestore", "rules", "jobs")
+PACKAGES = ("colocation_advisor", "pipeline", "featurestore", "rules", "jobs")
 
 
 def run(*command: str | Path, cwd: Path, code: int = 0) -> str:
@@ -116,3 +116,17 @@ def test_invalid_setting_prints_one_line(installed: Path, tmp_path: Path) -> Non
     assert result.stderr.count("\n") == 1
     assert "colocate.toml" in result.stderr
     assert "store.paht" in result.stderr
+
+
+@pytest.mark.slow
+def test_examples_of_the_python_api_run(installed: Path, wheel: Path, tmp_path: Path) -> None:
+    script = """if True:
+        import doctest, colocation_advisor as api
+        runner = doctest.DocTestRunner()
+        for name in ("scan", "analyze", "recommend", "NoisyNeighbourModel", "FunctionInterferenceModel"):
+            example = doctest.DocTestParser().get_doctest(getattr(api, name).__doc__, {}, name, None, None)
+            assert runner.run(example).attempted
+        raise SystemExit(runner.failures)
+    """
+    run(installed / "python", "-c", script, cwd=tmp_path)
+    assert "colocation_advisor/py.typed" in zipfile.ZipFile(wheel).namelist()

@@ -72,6 +72,7 @@ _TRIAL_FIELDS = {"": TrialStatus.__struct_fields__, "-o csv": trial.CSV_COLUMNS}
 #: The JSON fields, or a description of the output, by command and by the option that selects it ("" for the default).
 OUTPUT_FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "scan": {"": Findings.__struct_fields__, "-o csv": CSV_COLUMNS},
+    "findings": {"": "The fields are those of `colocate scan`."},
     "collect": {"": _field_names(collection.CollectionResult)},
     "learn": {
         "": _field_names(TrainingReport),

@@ -37,6 +37,12 @@ rules:
   - apiGroups: [serving.knative.dev]
     resources: [services]
     verbs: [get, list]
+  # It checks the plan against these objects.
+  - {apiGroups: [""], resources: [limitranges, resourcequotas], verbs: [list]}
+  - {apiGroups: [autoscaling], resources: [horizontalpodautoscalers], verbs: [list]}
+  - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list]}
+  - {apiGroups: [autoscaling.k8s.io], resources: [verticalpodautoscalers], verbs: [list]}
+  - {apiGroups: [argoproj.io], resources: [rollouts], verbs: [list]}
   {{- end }}
 ---
 {{ include "advisor.clusterRoleBinding" (list $ $account $account) }}

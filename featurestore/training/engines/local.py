@@ -18,7 +18,9 @@ from featurestore.training.slicing import read_range
 
 @dataclass(frozen=True, slots=True)
 class LocalEngine:
-    """An `Engine` that holds one slice in memory at a time."""
+    """An `Engine` that holds one slice in memory at a time. Its `processes` import the main module again."""
+
+    processes: bool = True
 
     def fit_slices(
         self, store: Store, cluster: str, slices: Sequence[Slice], options: TrainingOptions, progress: Progress
@@ -28,7 +30,8 @@ class LocalEngine:
         def report(n_finished: int, done: int, total: int) -> None:
             progress(n_finished * total + done, len(slices) * total)
 
-        with create_pool(options.threads, processes=True) if len(slices) > 1 else nullcontext() as processes:
+        uses_processes = self.processes and len(slices) > 1
+        with create_pool(options.threads, processes=True) if uses_processes else nullcontext() as processes:
             for index, part in enumerate(slices):
                 yield fit_slice(_read_slice(store, cluster, part), options, partial(report, index), processes)
 

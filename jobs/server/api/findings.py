@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import msgspec
 from litestar import Router, get
 
-from featurestore.findings.ranking import read_findings, read_plots
+from featurestore.findings.published import read_findings, read_plots
 from featurestore.findings.records import Findings
 from featurestore.snapshot import Snapshot
 from jobs.config.client_factories import require_known_cluster
@@ -15,7 +15,6 @@ from jobs.report.html import MAX_ROWS, Plots, render_fragment
 from jobs.runtime.filter_validation import parse_count
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
 from jobs.server.api.ui_data import MAX_DATA_DELAY, resolve_cluster
-from rules.remedies.plan import add_plan
 
 _DEFAULT_LIMIT: Final = 5
 _CLUSTER_PARAMETER: Final = {"cluster": "Required if there are several clusters"}
@@ -71,7 +70,7 @@ def create_router(
         if entry is None or entry.snapshot is not snapshot:
             for other in [key for key, cached in list(cache.items()) if cached.snapshot is not snapshot]:
                 cache.pop(other, None)  # Releases the old snapshot's memory.
-            entry = _Entry(snapshot, add_plan(read_findings(snapshot, cluster)), read_plots(snapshot, cluster), {})
+            entry = _Entry(snapshot, read_findings(snapshot, cluster), read_plots(snapshot, cluster), {})
             cache[cluster] = entry
         return cluster, entry
 

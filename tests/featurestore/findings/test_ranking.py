@@ -4,7 +4,8 @@ from datetime import timedelta
 
 import pytest
 
-from featurestore.findings.ranking import NO_CALLS_NOTE, read_findings, shorten_names
+from featurestore.findings.published import rank_model
+from featurestore.findings.ranking import NO_CALLS_NOTE, shorten_names
 from featurestore.findings.records import Findings
 from rules.remedies.plan import add_plan
 from tests.support.sample_findings import (
@@ -21,7 +22,7 @@ from tests.support.sample_findings import (
 )
 from tests.support.snapshots import snapshot
 
-FINDINGS = read_findings(build_snapshot(), "c1")
+FINDINGS = rank_model(build_snapshot(), "c1")
 
 
 def test_neighbours_are_ranked_by_cost_with_cpu_pressure_last() -> None:
@@ -65,7 +66,7 @@ def test_only_latency_evidence_clears_a_neighbour() -> None:
 
 def test_missing_mesh_metrics_and_a_single_node_are_stated() -> None:
     tables = {"pairs": [pair(WEB, ENCODE, 0.3, 0.95)], "workload_assessments": [assessment(WEB)]}
-    findings = read_findings(snapshot(UNTIL, tables | {"nodes": [{"cluster": "c1", "node": "only"}]}), "c1")
+    findings = rank_model(snapshot(UNTIL, tables | {"nodes": [{"cluster": "c1", "node": "only"}]}), "c1")
     assert (findings.notes, add_plan(findings).plan[0].kind) == ([NO_CALLS_NOTE], "dedicate_nodes")
     assert FINDINGS.notes == []
 
@@ -75,7 +76,7 @@ def test_cost_of_a_function_pair_follows_from_its_exposure() -> None:
     row = pair("a/f", "a/g", 0.5, 0.99, signal=None, effective_overlaps=700.0, activations=1000)
     profile = {"cluster": "c1", "function": "a/f", "node_type": "", "activations": 2000, "p50_ms": 260.0}
     tables = {"pairs": [row], "functions": [profile], "baselines": [profile | {"baseline_ms": 200.0, "runs": 4000}]}
-    findings = read_findings(snapshot(UNTIL, tables), "c1")
+    findings = rank_model(snapshot(UNTIL, tables), "c1")
     [finding] = findings.findings
     assert (finding.latency_cost_s_per_day, finding.affected_share) == pytest.approx((10.0, 0.25))
     assert findings.notes == []
@@ -89,16 +90,16 @@ def test_separated_functions_remain_a_finding_with_its_age() -> None:
         pair("a/f", "a/h", 0.0, 0.01, **common),
     ]
     profile = {"cluster": "c1", "function": "a/f", "node_type": "", "activations": 4000, "p50_ms": 260.0}
-    [finding] = read_findings(snapshot(UNTIL, {"pairs": rows, "functions": [profile]}), "c1").findings
+    [finding] = rank_model(snapshot(UNTIL, {"pairs": rows, "functions": [profile]}), "c1").findings
     assert (finding.last_met, finding.latency_cost_s_per_day, finding.affected_share) == (met, None, None)
     assert f"{met:%Y-%m-%d}" in str(add_plan(Findings(findings=[finding])).plan[0].notes)
 
 
 def test_other_clusters_are_ignored() -> None:
-    findings = read_findings(build_snapshot(), "c2")
+    findings = rank_model(build_snapshot(), "c2")
     assert (findings.workloads, findings.findings, findings.neighbours, findings.since) == (0, [], [], None)
 
 
 def test_names_keep_their_kind_if_they_would_be_ambiguous() -> None:
-    names = shorten_names(read_findings(build_snapshot(encode="shop/job/web"), "c1"))
+    names = shorten_names(rank_model(build_snapshot(encode="shop/job/web"), "c1"))
     assert (names[WEB], names["shop/job/web"], names[CART]) == (WEB, "shop/job/web", "shop/cart")

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.findings.ranking import read_findings
+from featurestore.findings.published import read_findings
 from featurestore.registry import slices
 from featurestore.registry.snapshot_file import load_snapshot
 from featurestore.schemas import WINDOW_PAIRS

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from colocation_advisor import scan
 from jobs.demo import service_scan
 from jobs.demo.service_scan import ServiceRecording
 from jobs.report.terminal import render_summary
-from jobs.scan import notebook
 from jobs.scan.analysis import ScanResult
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tools.service_recorder import prometheus_data
@@ -71,12 +71,10 @@ def test_notebook_gets_the_same_findings_from_a_real_prometheus(
     history.write_bytes(gzip.decompress((recording.directory / prometheus_data.HISTORY_FILE).read_bytes()))
     with start_prometheus(history) as url:
         days = (recording.until - recording.since) / timedelta(days=1)
-        findings, windows, _ = notebook.scan(url, days=days, until=recording.until, cache_directory=tmp_path / "c")
-        later, *_ = notebook.scan(
-            url, days=1, until=recording.until + timedelta(hours=1), cache_directory=tmp_path / "d"
-        )
+        first = scan(url, days=days, until=recording.until, cache_directory=tmp_path / "c")
+        later = scan(url, days=1, until=recording.until + timedelta(hours=1), cache_directory=tmp_path / "d")
 
-    direct = findings.query("cause == 'neighbour'").set_index(["victim", "aggressor"])["slowdown"].to_dict()
+    direct = first.findings.set_index(["victim", "aggressor"])["slowdown"].to_dict()
     assert direct == pytest.approx({(row.victim, row.aggressor): row.slowdown for row in result.findings.findings})
-    assert later["slow_request_increase"].notna().any()
-    assert windows["node"].nunique() == 2
+    assert later.findings["slow_request_increase"].notna().any()
+    assert first.windows["node"].nunique() == 2

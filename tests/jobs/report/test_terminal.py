@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from rich.text import Text
 
 from featurestore.finding_records import Action, Change
-from featurestore.findings.ranking import read_findings
+from featurestore.findings.published import read_findings
 from featurestore.findings.records import Findings, Neighbours, NoisyNeighbour, OwnLoad
 from jobs.report.terminal import render_details, render_summary
 from tests.support.sample_findings import build_snapshot

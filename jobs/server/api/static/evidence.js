@@ -92,7 +92,7 @@ function renderExplanation(explanation) {
     h("p", { class: "meaning" }, sentence(explanation.meaning)),
     figures(explanation),
     section("Evidence", explanation.windows?.observations),
-    section("What to do", explanation.windows?.advice),
+    section("What to do", explanation.advice),
     nodeTable(explanation),
     paragraph("Placebo test", explanation.placebo?.meaning),
     paragraph("Naive estimate", explanation.naive?.meaning),

@@ -1,0 +1,142 @@
+"""Both estimators, with the conventions of scikit-learn."""
+
+import warnings
+from collections.abc import Iterable
+from numbers import Real
+from typing import Self
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+from sklearn.base import BaseEstimator
+from sklearn.utils.validation import check_is_fitted
+
+from colocation_advisor._result import select_pairs
+from colocation_advisor._training import train_model
+from featurestore.arrow_conversion import to_frame
+from featurestore.services.analysis import analyze_windows
+from featurestore.services.types import WindowOptions
+from jobs.config import LearnSettings
+from pipeline.errors import BadInput
+from pipeline.importers.frames import convert_activations, convert_windows
+from pipeline.records import Batch
+
+_PAIR = ["victim", "aggressor"]
+_DEFAULTS = WindowOptions()
+
+
+class _PairEstimator(BaseEstimator):  # type: ignore[misc]
+    pairs_: pd.DataFrame
+
+    def predict(self, X: pd.DataFrame) -> npt.NDArray[np.float64]:
+        """Return the estimated slowdown of each pair, whatever its verdict.
+
+        Args:
+            X: The columns ``victim`` and ``aggressor``.
+
+        Returns:
+            Shape (n_pairs,). A pair without an estimate gets NaN, which does not mean that it is harmless.
+
+        Raises:
+            BadInput: If a column is missing.
+            sklearn.exceptions.NotFittedError: If `fit` has not been called.
+        """
+        check_is_fitted(self)
+        for name in _PAIR:
+            if name not in X:
+                raise BadInput(f"pairs: missing column {name}; the required columns are victim, aggressor")
+        slowdowns = self.pairs_.set_index(_PAIR)["slowdown"]
+        requested = pd.MultiIndex.from_frame(X[_PAIR])
+        return slowdowns.reindex(requested).to_numpy(np.float64)
+
+    def _check_parameters(self) -> None:
+        for name, value in self.get_params().items():
+            if not isinstance(value, Real) or not float(value) > 0:
+                raise BadInput(f"{name}: must be a positive number, got {value!r}")
+
+
+class NoisyNeighbourModel(_PairEstimator):
+    """Estimate from windows of latency and usage how much one busy pod of a workload slows down its neighbours.
+
+    Args:
+        min_windows: A victim with fewer windows is not assessed.
+        max_rows: A victim with more rows is fitted on some of its nodes, which bounds time and memory.
+        max_neighbours: Maximum number of neighbours that are estimated for one victim.
+
+    Attributes:
+        pairs_: One row per ``victim`` and ``aggressor`` that shared a node, with the ``verdict``, its ``reason``,
+            the ``slowdown``, its 90 % interval from ``low`` to ``high``, and the ``probability`` of interference.
+        workloads_: One row per workload, which says whether it was ``assessed``, or else the ``reason``.
+
+    Examples:
+        >>> from colocation_advisor import NoisyNeighbourModel, datasets
+        >>> model = NoisyNeighbourModel().fit(datasets.make_windows(slowdown=0.5))
+        >>> found = model.pairs_.query("verdict == 'found'")
+        >>> list(found["aggressor"]), model.predict(found).round(1)
+        (['batch/deployment/report'], array([0.5]))
+    """
+
+    def __init__(
+        self,
+        *,
+        min_windows: int = _DEFAULTS.min_windows,
+        max_rows: int = _DEFAULTS.max_rows,
+        max_neighbours: int = _DEFAULTS.max_neighbours,
+    ) -> None:
+        self.min_windows = min_windows
+        self.max_rows = max_rows
+        self.max_neighbours = max_neighbours
+
+    def fit(self, X: pd.DataFrame, y: None = None, *, calls: Iterable[tuple[str, str]] = ()) -> Self:
+        """Fit the windows `X` at once. They, `calls` and the errors are as in `analyze`, and `y` is ignored."""
+        self._check_parameters()
+        rows, notes = convert_windows(X)
+        for note in notes:
+            warnings.warn(note, stacklevel=2)
+        analysis = analyze_windows(rows, calls, WindowOptions(**self.get_params()))
+        self.pairs_ = select_pairs(to_frame(analysis.pairs))
+        self.workloads_ = to_frame(analysis.workload_assessments)
+        return self
+
+
+class FunctionInterferenceModel(_PairEstimator):
+    """Estimate from activations how much one running activation of a function slows down others on its node.
+
+    Args:
+        min_effect: The smallest slowdown that counts as interference.
+        min_overlaps: A pair with fewer effective overlaps gets no direct estimate.
+
+    Attributes:
+        pairs_: One row per pair of functions, with the columns of `NoisyNeighbourModel.pairs_`.
+
+    Examples:
+        >>> from colocation_advisor import FunctionInterferenceModel, datasets
+        >>> model = FunctionInterferenceModel().fit(datasets.make_activations(slowdown=0.5))
+        >>> model.pairs_.query("verdict == 'found'")[["victim", "aggressor", "slowdown"]].round(1).values.tolist()
+        [['guest/resize', 'guest/train', 0.5]]
+    """
+
+    def __init__(
+        self, *, min_effect: float = LearnSettings.min_effect, min_overlaps: float = LearnSettings.min_overlaps
+    ) -> None:
+        self.min_effect = min_effect
+        self.min_overlaps = min_overlaps
+
+    def fit(self, X: pd.DataFrame, y: None = None) -> Self:
+        """Fit activations, as ``colocate import activations`` and ``learn`` do.
+
+        Args:
+            X: One row per activation, with ``activation_id``, ``function``, ``start``, ``end`` and ``node``.
+            y: Ignored.
+
+        Raises:
+            BadInput: If a parameter is invalid, or if `X` has no rows, lacks a column, or has times without a time
+                zone or other invalid values. The message names the column.
+        """
+        self._check_parameters()
+        rows = convert_activations(X)
+        with train_model([Batch("activations", rows=rows)], rows["start"], **self.get_params()) as (_, snapshot):
+            pairs = to_frame(snapshot["pairs"])
+        is_for_all_nodes = pairs["node_type"].fillna("").eq("")
+        self.pairs_ = select_pairs(pairs[is_for_all_nodes])
+        return self

@@ -1,0 +1,77 @@
+"""Rank the nodes for a new pod."""
+
+import json
+import warnings
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from featurestore.registry.snapshot_file import load_snapshot
+from jobs.config import load_settings
+from jobs.config.client_factories import ServedCluster, configured_clusters, require_known_cluster
+from jobs.disks.inputs import read_pods
+from jobs.recommend import evaluate_pods
+from jobs.runtime import logs
+from pipeline.errors import BadInput
+from rules.recommend import Recommendation
+from rules.view.policy_settings import MODES, Mode
+
+
+def recommend(
+    manifest: Mapping[str, Any] | str | Path,
+    *,
+    config: str | Path | None = None,
+    cluster: str | None = None,
+    namespace: str | None = None,
+    mode: Mode = "prefer",
+) -> Recommendation:
+    """Rank the nodes for a new pod with the model of ``colocate learn``, as ``colocate recommend`` does.
+
+    It warns if a trial has shown that such advice does harm.
+
+    Args:
+        manifest: One Pod or workload, or the path of its YAML or JSON file.
+        config: The settings file. The default is ``$COLOCATE_CONFIG``, or ``colocate.toml`` if it exists.
+        cluster: Required if there are several clusters.
+        namespace: Overrides the namespace in the manifest.
+        mode: ``observe``, ``prefer`` or ``require``. The pod's annotation takes precedence.
+
+    Raises:
+        BadInput: If an argument or the settings are invalid, or no model has been published.
+
+    Examples:
+        >>> from colocation_advisor import datasets, recommend
+        >>> with datasets.demo_store() as (config, pod):
+        ...     recommendation = recommend(pod, config=config)
+        >>> recommendation.outcome, "podAntiAffinity" in recommendation.affinity
+        ('patched', True)
+    """
+    logs.configure_for_library()
+    if mode not in MODES:
+        raise BadInput(f"mode: must be one of {', '.join(MODES)}")
+    if isinstance(manifest, Mapping):
+        pods = read_pods(Path("manifest"), json.dumps(dict(manifest), default=str), namespace=namespace)
+    else:
+        pods = read_pods(Path(manifest), namespace=namespace)
+    if len(pods) > 1:
+        raise BadInput(f"manifest: has {len(pods):,} workloads; pass one at a time")
+    settings = load_settings(Path(config) if config else None)
+    if not settings.store.snapshot.exists():
+        raise BadInput(f"{settings.store.snapshot}: no model has been published; run colocate learn")
+    snapshot = load_snapshot(settings.store.snapshot)
+    cluster = cluster or ServedCluster.from_settings(settings).resolve(snapshot.clusters)
+    if cluster is None:
+        raise BadInput(f"cluster: specify one of {', '.join(snapshot.clusters)}")
+    require_known_cluster(cluster, configured_clusters(settings), snapshot.clusters)
+    [evaluation] = evaluate_pods(
+        pods,
+        settings,
+        snapshot,
+        cluster=cluster,
+        namespace=namespace,
+        mode=mode,
+        at=datetime.now(UTC),
+        warn=warnings.warn,
+    )
+    return evaluation.to_recommendation()

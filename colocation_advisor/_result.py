@@ -1,0 +1,93 @@
+"""The result of a scan or an analysis."""
+
+import html
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import pandas as pd
+
+from featurestore.arrow_conversion import to_frame
+from featurestore.finding_records import Action
+from featurestore.findings.records import Finding, NoisyNeighbour
+from jobs.report.html import render_report
+from jobs.report.terminal import render_summary
+from jobs.runtime.json_conversion import to_jsonable
+from jobs.scan.analysis import ScanResult
+
+PAIR_COLUMNS = ["victim", "aggressor", "verdict", "reason", "slowdown", "low", "high", "probability"]
+_CAUSE_COLUMNS = ["cause", "victims", "node", "related", "slowdown", "latency_cost_s_per_day", "periods", "detail"]
+
+
+class Result:
+    """The findings, verdicts and plan that `scan` and `analyze` return.
+
+    It prints as the summary of ``colocate scan``. A notebook displays it as the whole report, with plots.
+    """
+
+    def __init__(self, result: ScanResult) -> None:
+        self._result = result
+        self._findings = result.findings
+
+    @property
+    def findings(self) -> pd.DataFrame:
+        """One row per victim and noisy neighbour, the most costly first, with the fields of ``scan -o json``."""
+        columns = dict.fromkeys(("rank", "victim", "aggressor", *NoisyNeighbour.__struct_fields__))
+        return _tabulate(self._findings.findings, list(columns))
+
+    @property
+    def other_causes(self) -> pd.DataFrame:
+        """One row per slowdown that is no neighbour's fault, with its ``cause``, ``victims`` and ``slowdown``."""
+        return _tabulate(self._findings.other_causes, _CAUSE_COLUMNS)
+
+    @property
+    def verdicts(self) -> pd.DataFrame:
+        """One row per pair that shared a node, with the columns of `NoisyNeighbourModel.pairs_`."""
+        return select_pairs(self._result.pairs)
+
+    @property
+    def not_assessed(self) -> dict[str, str]:
+        """The workloads that could not be assessed as victims, each with the reason."""
+        return {entry.workload: entry.explanation for entry in self._findings.not_assessed}
+
+    @property
+    def plan(self) -> list[Action]:
+        """What to do, in order."""
+        return list(self._findings.plan)
+
+    @property
+    def notes(self) -> list[str]:
+        """Missing data and limitations, in sentences."""
+        return list(self._findings.notes)
+
+    @property
+    def windows(self) -> pd.DataFrame:
+        """The analysed windows, in the format of `analyze`. A scan keeps the newest 2.5 million."""
+        return to_frame(self._result.windows)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the document that ``colocate scan -o json`` prints."""
+        return dict(to_jsonable(self._findings))
+
+    def to_html(self) -> str:
+        """Return the self-contained report that ``colocate scan --html`` writes."""
+        return render_report(self._findings, self._result.plots, self._result.source)
+
+    def __repr__(self) -> str:
+        return render_summary(self._findings).rstrip()
+
+    def _repr_html_(self) -> str:
+        # The frame keeps the report's style sheet away from the notebook.
+        document = html.escape(self.to_html())
+        return (
+            f'<iframe title="Noisy neighbour report" sandbox width="100%" height="700" srcdoc="{document}"></iframe>'
+        )
+
+
+def select_pairs(pairs: pd.DataFrame) -> pd.DataFrame:
+    """Return the public columns of a pair table, sorted by victim and aggressor."""
+    return pairs.reindex(columns=PAIR_COLUMNS).sort_values(["victim", "aggressor"], ignore_index=True)
+
+
+def _tabulate(findings: Iterable[Finding], columns: Sequence[str]) -> pd.DataFrame:
+    rows = [[getattr(finding, name, None) for name in columns] for finding in findings]
+    return pd.DataFrame(rows, columns=list(columns))

@@ -1,0 +1,150 @@
+"""The one path from ranked findings to their plan.
+
+A scan calls `complete_findings` directly. Training calls it through `update_plan` and publishes the result, which
+the commands and the server only read. The manifests that the plan was made from are never stored.
+"""
+
+from collections.abc import Callable, Collection
+from datetime import datetime
+from functools import partial
+from typing import Final
+
+import pyarrow as pa
+import structlog
+from msgspec.structs import replace
+
+from featurestore.findings import published
+from featurestore.findings.comparison import compare_scans
+from featurestore.findings.measurements import add_measurements
+from featurestore.findings.records import Findings
+from featurestore.registry import models
+from featurestore.registry.snapshot_builder import build_snapshot
+from featurestore.snapshot import Snapshot, iter_rows
+from featurestore.store import window_queries
+from featurestore.store.database import Store
+from jobs.config import KubernetesSettings, Settings, client_factories
+from pipeline.collectors import workloads
+from pipeline.collectors.cluster_state import read_cluster_state
+from pipeline.errors import BadInput, ColocationError
+from pipeline.objects.cluster_state import ClusterState
+from pipeline.schemas import WINDOWS
+from rules.remedies import functions as function_remedy
+from rules.remedies.plan import add_plan
+from rules.remedies.rollout import Cluster
+from rules.view.policy_settings import MODES, Mode, Policy
+
+#: The findings are measured in at most this many of the newest windows.
+MAX_WINDOWS: Final = 2_500_000
+
+_log = structlog.get_logger(__name__)
+
+
+def complete_findings(
+    findings: Findings,
+    windows: pa.Table,
+    read_state: Callable[[], ClusterState],
+    *,
+    baseline: Findings | None = None,
+    functions: Collection[str] = (),
+    mode: Mode = "observe",
+) -> Findings:
+    """Add the measurements, the comparison with a baseline, and the plan.
+
+    Args:
+        findings: The ranked findings.
+        windows: The rows of `pipeline.schemas.WINDOWS` that they rest on.
+        read_state: Reads the cluster's objects. If it raises a `ColocationError`, the plan is made without them.
+        baseline: The findings of an earlier scan.
+        functions: The workloads that are functions. The webhook is their remedy.
+        mode: The webhook's mode for their pods.
+    """
+    of_functions = [finding for finding in findings.findings if finding.victim in functions]
+    of_services = [finding for finding in findings.findings if finding.victim not in functions]
+    findings = _plan_services(replace(findings, findings=of_services), windows, read_state, baseline)
+    plan = list(findings.plan)
+    for action in function_remedy.propose(of_functions, functions, mode):
+        plan.append(replace(action, rank=len(plan) + 1))
+    ranked = sorted(findings.findings + of_functions, key=lambda finding: finding.rank)
+    return replace(findings, findings=ranked, plan=plan)
+
+
+def _plan_services(
+    findings: Findings, windows: pa.Table, read_state: Callable[[], ClusterState], baseline: Findings | None
+) -> Findings:
+    if windows.num_rows:
+        findings = add_measurements(findings, windows)
+    if not findings.all_causes and not baseline:
+        return findings
+    cluster = None
+    notes = []
+    try:
+        cluster = Cluster.load(read_state())
+    except ColocationError as error:
+        notes.append(
+            f"The plan was made without the Kubernetes API ({error}), so placement, quotas, autoscalers, disruption"
+            " budgets and the managers of the workloads were not checked."
+        )
+    if cluster and cluster.state.unreadable:
+        notes.append(f"The plan could not check {', '.join(cluster.state.unreadable)}, which could not be listed.")
+    if baseline:
+        checks = [cluster.is_kept_apart] if cluster else []
+        findings = replace(findings, baseline=compare_scans(baseline, findings, windows, *checks))
+    findings = add_plan(findings, cluster)
+    if not findings.plan:
+        return findings
+    return replace(findings, notes=notes + findings.notes)
+
+
+def update_plan(settings: Settings, store: Store, cluster: str, at: datetime) -> None:
+    """Plan for the cluster's active model and its current objects, and save the result for the next snapshot."""
+    snapshot = store.read(lambda con: build_snapshot(con, at))
+    if cluster not in snapshot.models:
+        return
+    api = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
+    policy = client_factories.build_policy(settings, cluster)
+    try:
+        document = published.encode_plan(plan_model(store, snapshot, cluster, api, policy))
+    except Exception:  # The plan reads every tenant's manifests. None of them may keep a model from being published.
+        _log.exception("failed to make the plan", cluster=cluster)
+        document = None
+    store.write(lambda con: models.replace_plan(con, cluster, snapshot.models[cluster], document))
+
+
+def plan_model(
+    store: Store, snapshot: Snapshot, cluster: str, api: KubernetesSettings | None, policy: Policy
+) -> Findings:
+    """Apply `complete_findings` to a cluster's model in the snapshot and its windows in the store."""
+    findings = published.rank_model(snapshot, cluster)
+    functions = published.list_functions(snapshot, cluster)
+    windows = WINDOWS.empty_table()
+    if findings.other_causes or any(finding.victim not in functions for finding in findings.findings):
+        windows = _read_model_windows(store, cluster)
+    mode = _find_function_mode(snapshot, cluster, policy)
+    return complete_findings(findings, windows, partial(_read_state, api), functions=functions, mode=mode)
+
+
+def _read_model_windows(store: Store, cluster: str) -> pa.Table:
+    model = store.read(lambda con: models.get_active_model(con, cluster))
+    assert model and model.period_start and model.period_end
+    until = model.period_end
+    length = until - model.period_start
+    period = store.read(lambda con: window_queries.choose_period(con, cluster, until, length, MAX_WINDOWS))
+    if period is None:
+        return WINDOWS.empty_table()
+    return window_queries.read_windows(store, cluster, period)
+
+
+def _read_state(api: KubernetesSettings | None) -> ClusterState:
+    if api is None:
+        raise BadInput("no connection to it is configured")
+    client = client_factories.connect_kubernetes(api)
+    objects = workloads.read_objects(client.list, function_labels=api.function_labels)
+    return read_cluster_state(client.list, objects)
+
+
+def _find_function_mode(snapshot: Snapshot, cluster: str, policy: Policy) -> Mode:
+    """Return the weakest mode among the namespaces in which function pods run, or else the default mode."""
+    pods = iter_rows(snapshot["placements"], ["cluster", "namespace", "function"])
+    namespaces = {pod["namespace"] for pod in pods if pod["cluster"] == cluster and pod["function"]}
+    modes = [policy.mode_of(namespace, None) for namespace in namespaces]
+    return min(modes, key=MODES.index, default=policy.mode)

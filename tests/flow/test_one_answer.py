@@ -1,0 +1,80 @@
+"""The same windows and cluster give the same verdicts, sizes and plan, wherever the user asks."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from typer.testing import CliRunner
+
+from colocation_advisor import analyze, scan
+from featurestore.registry.snapshot_file import load_snapshot
+from jobs.cli.main import app
+from jobs.config import load_settings
+from jobs.demo import service_scan
+from jobs.scan.options import ScanOptions
+from tests.support.service import FakeBackend, serve_app
+
+pytestmark = pytest.mark.slow
+
+SECRET = "hunter2-in-a-manifest"
+
+
+@pytest.fixture
+def cluster() -> Iterator[ScanOptions]:
+    recording = service_scan.load_service_recording()
+    for item in recording.objects:
+        pod = item["spec"].get("template", item)
+        for container in pod["spec"].get("containers", []):
+            container.update(env=[{"name": "PASSWORD", "value": SECRET}], args=[SECRET])
+    with service_scan.serve_recording(recording) as options:
+        yield options
+
+
+def colocate(*arguments: object) -> str:
+    result = CliRunner().invoke(app, [str(argument) for argument in arguments], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+def select_answer(document: dict[str, Any]) -> dict[str, Any]:
+    """Return the verdicts, sizes and plan. Numbers are rounded, because the order of a sum can differ."""
+    answer = {key: document[key] for key in ("findings", "other_causes", "neighbours", "cpu_usage", "plan")}
+    return json.loads(json.dumps(answer), parse_float=lambda text: f"{float(text):.5g}")
+
+
+def test_scan_findings_http_and_python_agree(cluster: ScanOptions, tmp_path: Path) -> None:
+    options = {"days": cluster.days, "until": cluster.until, "kubeconfig": cluster.kubeconfig}
+    flags = [f"--{name}={value}".replace(" ", "T") for name, value in options.items()]
+    scanned = json.loads(
+        colocate("scan", "--prometheus", cluster.url, "--cache-dir", cluster.cache_directory, *flags, "-o", "json")
+    )
+    expected = select_answer(scanned)
+    assert scanned["plan"][0]["changes"][0]["patch"]
+
+    result = scan(cluster.url, cache_directory=cluster.cache_directory, **options)
+    assert select_answer(result.to_dict()) == expected
+    assert select_answer(analyze(result.windows, kubeconfig=cluster.kubeconfig).to_dict()) == expected
+
+    config = tmp_path / "colocate.toml"
+    config.write_text(
+        f'store.path = "{tmp_path}/store/history.duckdb"\n'
+        f'[[clusters]]\nname = "c1"\nkubernetes.kubeconfig = "{cluster.kubeconfig}"\n'
+    )
+    result.windows.to_parquet(tmp_path / "windows.parquet")
+    colocate("-c", config, "import", "windows", tmp_path / "windows.parquet", "--cluster", "c1")
+    colocate("-c", config, "learn")
+    assert select_answer(json.loads(colocate("-c", config, "findings", "-o", "json"))) == expected
+
+    snapshot = load_snapshot(load_settings(config).store.snapshot)
+    with serve_app(FakeBackend(snapshot).app()) as url:
+        assert select_answer(httpx.get(f"{url}/v1/findings").json()) == expected
+    assert SECRET not in str([table.to_pylist() for table in snapshot.tables.values()])
+
+    action = expected["plan"][0]
+    pair = scanned["findings"][action["findings"][0] - 1]
+    output = colocate("-c", config, "interference", pair["victim"], pair["aggressor"], "-o", "json")
+    [explanation] = json.loads(output)
+    assert (explanation["verdict"], explanation["plan"][0]["changes"]) == ("found", action["changes"])
