@@ -4,14 +4,26 @@ A pod's weight is spread over the cores on which it runs. On a core that it shar
 runs at the speed ``s = its weight / both weights``. A processor-sharing queue with the load ``u`` then takes
 ``(1 - u) / (s - u)`` times as long as it does alone. Real waits are shorter, because the kernel favours tasks that
 have slept. Only ratios of the model's waits are therefore used, to scale a slowdown that was measured.
+
+The model holds only within one QoS class, because the kubelet puts the classes into different cgroups.
 """
 
+import math
+from collections.abc import Iterable
 from typing import Final, NamedTuple
+
+from featurestore.findings.records import NoisyNeighbour, Subject
+from rules.remedies.pod_cpu import Qos, classify_qos, read_amounts, read_running
+from rules.remedies.state import PlanState, is_cpu_wait
 
 #: With cgroup v2, all smaller requests can get the same weight.
 _MIN_WEIGHT_CORES: Final = 0.025
 #: A victim that needs more than its share queues without bound. This bounds its wait instead.
 _MIN_SPARE_SPEED: Final = 0.02
+#: The model does not explain a slowdown that exceeds its wait by this factor.
+_MAX_UNDERESTIMATE: Final = 10
+#: Where the model does not hold, options are ranked by this part of its gain.
+_UNCERTAIN_GAIN: Final = 0.5
 
 
 class Demand(NamedTuple):
@@ -28,4 +40,99 @@ def predict_wait(victim: Demand, aggressor: Demand) -> float:
     rival = max(aggressor.request, _MIN_WEIGHT_CORES) / max(1.0, aggressor.usage)
     load = victim.usage / cores
     speed = weight / (weight + rival)
-    return max((1 - load) / max(speed - load, _MIN_SPARE_SPEED) - 1, 1e-9)  # Callers divide by it.
+    spare_speed = max(speed - load, _MIN_SPARE_SPEED)
+    wait = (1 - load) / spare_speed - 1
+    return max(wait, 1e-9)  # Callers divide by it.
+
+
+class WeightModel(NamedTuple):
+    """The model for one finding.
+
+    Attributes:
+        victim: The victim's demand while the slowdown was measured.
+        aggressor: The aggressor's demand at that time.
+        wait_share: The share of the slowdown that is spent waiting.
+        doubt: Why the model does not hold, as a clause, or "".
+    """
+
+    victim: Demand
+    aggressor: Demand
+    wait_share: float
+    doubt: str
+
+    def predict_relief(self, victim_request: float, aggressor_request: float) -> float:
+        """Return the share of the wait that other requests remove. It is negative if they add to it."""
+        victim = self.victim._replace(request=victim_request)
+        aggressor = self.aggressor._replace(request=aggressor_request)
+        before = predict_wait(self.victim, self.aggressor)
+        return 1 - predict_wait(victim, aggressor) / before
+
+
+def build_model(state: PlanState, finding: NoisyNeighbour) -> WeightModel | None:
+    """Return the model for a finding, or None if the victim does not wait or the demands are unknown."""
+    contention = finding.contention
+    pair = (finding.victim, finding.aggressor)
+    if contention is None or not is_cpu_wait(finding) or len(state.usage.keys() & pair) < 2:
+        return None
+    if contention.requests_cores:
+        requests = contention.requests_cores
+    elif all(map(state.cluster.has_manifest, pair)):
+        requests = (state.request_of(finding.victim), state.request_of(finding.aggressor))
+    else:
+        return None
+    victim = Demand(requests[0], state.usage[finding.victim].mean_cores)
+    aggressor = Demand(requests[1], state.usage[finding.aggressor].busy_cores)
+    classes = {classify_qos(state.next_pod(name)["spec"]) for name in pair}
+    if not all(map(state.cluster.has_manifest, pair)):
+        doubt = "the QoS classes are unknown"
+    elif len(classes) > 1 or Qos.BEST_EFFORT in classes:
+        doubt = "CPU weights work differently between QoS classes"
+    elif finding.slowdown > _MAX_UNDERESTIMATE * predict_wait(victim, aggressor):
+        doubt = f"{finding.victim} already has far more CPU weight per core"
+    else:
+        doubt = ""
+    return WeightModel(victim, aggressor, contention.wait_share, doubt)
+
+
+def predict_shares(
+    before: PlanState, after: PlanState, findings: Iterable[NoisyNeighbour]
+) -> tuple[dict[Subject, float], tuple[str, ...]]:
+    """Return the share of each slowdown that the requests in `after` remove, and notes on those that are guesses."""
+    shares = {}
+    notes = []
+    for finding in findings:
+        model = build_model(before, finding)
+        if model is None:
+            continue
+        relief = model.predict_relief(after.request_of(finding.victim), after.request_of(finding.aggressor))
+        shares[finding.subject] = model.wait_share * relief
+        if model.doubt:
+            shares[finding.subject] *= _UNCERTAIN_GAIN
+            notes.append(f"The gain is not predicted, because {model.doubt}.")
+    return shares, tuple(notes)
+
+
+def correct_request(state: PlanState, workload: str, reported: float) -> float:
+    """Return the true request of a pod, if the `reported` one is a known distortion of its current request.
+
+    kube-state-metrics omits init containers, native sidecars and pod-level resources. cAdvisor misreads weights.
+    """
+    spec = state.next_pod(workload)["spec"]
+    without_sidecars = sum(read_amounts(container).request for container in spec["containers"])
+    running = [cpu.request for cpu in read_running(spec).values()]
+    for distorted in (without_sidecars, sum(running), sum(map(_misread_weight, running))):
+        if math.isclose(reported, distorted, rel_tol=0.005, abs_tol=0.001):
+            return state.request_of(workload)
+    return reported
+
+
+def _misread_weight(request: float) -> float:
+    """Convert a request to a weight with runc's quadratic formula, and back with cAdvisor's linear one."""
+    shares = int(1024 * min(request, 256))
+    if shares <= 2:
+        return 0.0
+    log_shares = math.log2(shares)
+    exponent = log_shares * (log_shares + 125) / 612 - 7 / 34
+    weight: int = math.ceil(10**exponent)
+    misread_shares = 2 + (weight - 1) * 262_142 // 9_999
+    return misread_shares / 1024

@@ -1,336 +1,285 @@
-"""Turns one change to a workload into a patch and a command, after checking that the cluster will accept it."""
+"""Add changes to a `Draft`. Remedies change workloads only through this module, which applies the safety rules.
 
-import json
-import shlex
-from collections.abc import Collection, Iterator, Mapping, Sequence
+Every public function that adds a change raises `Blocked` if the change breaks a rule.
+"""
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
-from itertools import product
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import structs
 
 from featurestore.finding_records import Change
 from featurestore.findings.ranking import format_cores
-from pipeline.errors import BadInput
-from pipeline.objects import pod_from_mapping
-from pipeline.objects.quantity import parse_amount
-from pipeline.objects.workloads import is_batch, is_valid_owner
+from pipeline.objects.workloads import is_batch
+from pipeline.workload_names import WorkloadName
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, explain_missing_selector, split_weight, workload_term
 from rules.framework.advice import Json
 from rules.gitops import wrap_template
-from rules.remedies.rollout import PREFERRED, Cluster, find_tie_to_node, kind_of
-from rules.view.policy_settings import Policy
+from rules.remedies import autoscalers
+from rules.remedies.cluster import POLICY, Cluster, kind_of
+from rules.remedies.commands import describe_patch, describe_setting, format_json, without_command
+from rules.remedies.managers import Manager
+from rules.remedies.patches import apply_patch, read_mapping
+from rules.remedies.pod_cpu import WHOLE_POD, Amounts, build_cpu_patch, list_containers, read_settings
+from rules.remedies.rollout import PREFERRED
+from rules.remedies.safety import check_safety
+from rules.remedies.state import Blocked, Draft, PlanState, describe_step, join_names
+from rules.remedies.transition import Transition
 from rules.view.workloads import LabelSelector
 
-_API_VERSIONS: Final = {"CronJob": "batch/v1", **dict.fromkeys(("Deployment", "StatefulSet", "DaemonSet"), "apps/v1")}
-#: The weights that are tried for each avoided workload. More than 100 takes several terms.
-_WEIGHTS: Final = (100, 297, MAX_TOTAL_WEIGHT)
-#: A change must leave the replicas on at least this share of their nodes.
-_MIN_SPREAD: Final = 2 / 3
-
-#: CPU in cores, by ``requests`` and ``limits``.
-Cpu = dict[str, float]
-
-
-class Blocked(Exception):
-    """A change would be rejected or would not work. The message is a clause that says why."""
-
-
-class Edit(NamedTuple):
-    """Changes, the cluster after them if it is known, the workloads that restart, and warnings."""
-
-    cluster: Cluster | None
-    changes: tuple[Change, ...] = ()
-    restarts: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
-
-    def then(self, other: "Edit") -> "Edit":
-        """Append an edit that was made on the result of this one."""
-        return Edit(
-            other.cluster, self.changes + other.changes, self.restarts + other.restarts, self.notes + other.notes
-        )
+#: The weights that are tried for each avoided workload before the largest. More than 100 takes several terms.
+_LOW_WEIGHTS: Final = (100, 297)
+#: By the name of an injected container, the pod annotations that set its resources. Istio drops all its defaults as
+#: soon as one annotation is present, so its memory is written too.
+_INJECTOR_ANNOTATIONS: Final = {
+    "istio-proxy": {
+        ("requests", "cpu"): "sidecar.istio.io/proxyCPU",
+        ("limits", "cpu"): "sidecar.istio.io/proxyCPULimit",
+        ("requests", "memory"): "sidecar.istio.io/proxyMemory",
+        ("limits", "memory"): "sidecar.istio.io/proxyMemoryLimit",
+    },
+    "linkerd-proxy": {
+        ("requests", "cpu"): "config.linkerd.io/proxy-cpu-request",
+        ("limits", "cpu"): "config.linkerd.io/proxy-cpu-limit",
+    },
+    "daprd": {("requests", "cpu"): "dapr.io/sidecar-cpu-request", ("limits", "cpu"): "dapr.io/sidecar-cpu-limit"},
+}
 
 
-def read_cpu(cluster: Cluster, workload: str) -> dict[str, Cpu]:
-    """Return the CPU of the containers in a workload's template by name, with the largest request first."""
-    own = {container["name"] for container in cluster.template(workload).get("spec", {}).get("containers", ())}
-    defaults = next((item for _, item in _list_ranges(cluster, workload) if item["type"] == "Container"), {})
-    containers = {}
-    for container in (cluster.next_pod(workload) or {}).get("spec", {}).get("containers", ()):
-        resources = container.get("resources") or {}
-        request, limit = (_cores(resources.get(field)) for field in ("requests", "limits"))
-        request = request or limit or _cores(defaults.get("defaultRequest"))
-        cpu = {"requests": request, "limits": limit or _cores(defaults.get("default"))}
-        containers[container["name"]] = {field: cores for field, cores in cpu.items() if cores}
-    return dict(sorted(((name, containers[name]) for name in own & containers.keys()), key=_by_request))
+def set_request(draft: Draft, workload: str, cores: float) -> Draft:
+    """Change the CPU request of a workload's pods."""
+    return set_cpu(draft, workload, distribute_request(draft.state, workload, cores))
 
 
-def sum_requests(containers: Sequence[Json]) -> float:
-    """Return the total CPU request of containers, in cores."""
-    return pod_from_mapping({"spec": {"containers": containers}}).requests.get("cpu", 0.0)
-
-
-def _list_running(pod: Json) -> list[Json]:
-    sidecars = (each for each in pod["spec"].get("initContainers") or () if each.get("restartPolicy") == "Always")
-    return [*pod["spec"]["containers"], *sidecars]
-
-
-def set_cpu(cluster: Cluster | None, workload: str, field: str, old: float | None, new: float) -> Edit:
-    """Change the ``requests`` or ``limits`` of a workload's pods from `old` to `new` cores.
-
-    The container with the largest request gets the difference. If a limit is raised, the limits of all containers
-    rise by the same factor, because the windows do not say which one is throttled.
-
-    Raises:
-        Blocked: If a LimitRange or ResourceQuota forbids it, or the new pods would not fit or not stay spread.
-    """
-    summary = f"CPU {field[:-1]} {f'{format_cores(old)} → ' if old else ''}{format_cores(new)}"
-    if cluster is None or not (pod := cluster.next_pod(workload)) or not (current := read_cpu(cluster, workload)):
-        command = _kubectl(workload, "set resources", f"--{field}=cpu={format_cores(new)}")
-        return _finish(cluster, workload, summary, None, command)
-    if pod["spec"].get("resources"):
-        raise Blocked(f"{workload} sets resources for the whole pod")
-    main, cpu = next(iter(current.items()))
-    if field == "requests":
-        request = max(cpu.get("requests", 0.0) + new - sum_requests(_list_running(pod)), min(new, 0.01))
-        updated = {
-            main: {"requests": request, **({"limits": max(cpu["limits"], request)} if "limits" in cpu else {})}
-        }
+def distribute_request(state: PlanState, workload: str, cores: float) -> dict[str, Amounts]:
+    """Return the setting that gives a pod this request: the pod-level one, or that of its own largest container."""
+    settings = read_settings(state.next_pod(workload)["spec"])
+    in_containers = sum(cpu.request for name, cpu in settings.items() if name != WHOLE_POD)
+    if WHOLE_POD in settings:
+        name = WHOLE_POD
+        request = max(cores, in_containers)
     else:
-        limits = {name: each["limits"] * new / old for name, each in current.items() if old and "limits" in each}
-        # A missing request would default to the new limit.
-        updated = {
-            name: {"requests": min(current[name].get("requests", 0.001), limit), "limits": limit}
-            for name, limit in (limits or {main: new}).items()
-        }
-    quantities = {name: {key: format_cores(cores) for key, cores in each.items()} for name, each in updated.items()}
-    containers = [_with_cpu(each, quantities.get(each["name"], {})) for each in pod["spec"]["containers"]]
-    new_pod = {**pod, "spec": {**pod["spec"], "containers": containers}}
-    if field == "requests" and pod_from_mapping(new_pod).requests.get("cpu", 0.0) >= (old or 0.0) > new:
-        raise Blocked(f"an init container decides the request of {workload}")
-    _check_policies(cluster, workload, updated, pod, new_pod)
-    result = _roll_out(cluster, workload, new_pod)
-    template = {"spec": {"containers": [_with_cpu({"name": name}, each) for name, each in quantities.items()]}}
-    (name, values), *more = quantities.items()
-    options = (f"--{key}=cpu={value}" for key, value in values.items())
-    command = "" if more else _kubectl(workload, "set resources", "-c", name, *options)
-    before = _convert_autoscalers(result, workload, pod) if field == "requests" else Edit(result)
-    if cpu.get("limits") == cpu.get("requests", -1) and len(set(updated.get(main, cpu).values())) > 1:
-        before = before.then(Edit(before.cluster, notes=(f"If {workload} is Guaranteed, it becomes Burstable.",)))
-    return before.then(_finish(before.cluster, workload, summary, template, command))
+        template = state.cluster.template(workload) or state.next_pod(workload)
+        own_names = [container["name"] for container in template["spec"]["containers"]]
+        name = max(filter(settings.__contains__, own_names), key=lambda name: settings[name].request)
+        in_others = in_containers - settings[name].request
+        request = max(cores - in_others, 0.01)
+    request = round(request, 3)
+    old_request, limit = settings[name]
+    if 0 < limit <= request:
+        # The same distance keeps a Guaranteed pod Guaranteed, and a Burstable one Burstable.
+        limit = round(request + limit - old_request, 3)
+    return {name: Amounts(request, limit)}
 
 
-def keep_apart(cluster: Cluster | None, workload: str, others: Collection[str]) -> Edit:
-    """Add preferred anti-affinity against `others` to a workload, with the lowest weight that separates them.
+def set_cpu(draft: Draft, workload: str, settings: Mapping[str, Amounts]) -> Draft:
+    """Change requests and limits, which are given by container name or `WHOLE_POD`."""
+    transition = Transition(draft.state, workload, cpu=settings)
+    return _add(draft, transition, _describe_cpu(transition))
 
-    The workload's own terms stay. No term among the replicas is added, so none can outweigh the new ones.
 
-    Raises:
-        Blocked: If the pods would stay together, would lose their spread, or cannot be predicted.
-    """
-    named = ", ".join(sorted(others)) if len(others) <= 3 else f"its {len(others):,} neighbours in the findings"
-    summary = f"pod anti-affinity against {named}"
-    if daemons := [name for name in (workload, *others) if kind_of(name) == "DaemonSet"]:
-        raise Blocked(f"{daemons[0]} is a DaemonSet, which runs on every node")
-    if cluster is None or not (pod := cluster.next_pod(workload)):
-        return _finish(cluster, workload, summary, None, "")
-    if tie := find_tie_to_node(workload, pod):
-        raise Blocked(f"{workload} has {tie}, so its next nodes cannot be predicted")
-    _check_policies(cluster, workload, {}, pod, pod)
-    affinity = pod["spec"].get("affinity") or {}
-    anti_affinity = affinity.get("podAntiAffinity") or {}
-    for total in _WEIGHTS:
-        terms = list(anti_affinity.get(PREFERRED) or ())
-        for other in sorted(others):
-            if not (selector := LabelSelector.parse(cluster.state.selectors.get(other))):
-                raise Blocked(explain_missing_selector(other))
-            namespace = workload.partition("/")[0]
-            added = (workload_term(other, selector, namespace, each, Policy()) for each in split_weight(total))
-            terms += [term.encoded.json for term in added if term.encoded.json not in terms]
-        spec = {**pod["spec"], "affinity": {**affinity, "podAntiAffinity": {**anti_affinity, PREFERRED: terms}}}
-        try:
-            result = _roll_out(cluster, workload, {**pod, "spec": spec}, others)
-        except Blocked:
-            if total == _WEIGHTS[-1]:
-                raise
+def set_placement(draft: Draft, workload: str, placement: Json, avoid: Collection[str], summary: str) -> Draft:
+    """Patch the affinity and tolerations of a workload's pods, so that they leave the workloads in `avoid`."""
+    transition = Transition(draft.state, workload, placement=placement, avoid=avoid)
+    return _add(draft, transition, summary)
+
+
+def keep_apart(draft: Draft, workload: str, others: Collection[str]) -> Draft:
+    """Add preferred anti-affinity against `others`, with the lowest weight that separates them."""
+    for name in (workload, *others):
+        if kind_of(name) == "DaemonSet":
+            raise Blocked(f"{name} is a DaemonSet, which runs on every node")
+    summary = f"preferred pod anti-affinity against {join_names(sorted(others))}"
+    if not draft.state.cluster.is_known:
+        return set_placement(draft, workload, {}, others, summary)
+    for weight in _LOW_WEIGHTS:
+        placement = _build_anti_affinity(draft.state, workload, others, weight)
+        with suppress(Blocked):
+            return set_placement(draft, workload, placement, others, summary)
+    placement = _build_anti_affinity(draft.state, workload, others, MAX_TOTAL_WEIGHT)
+    return set_placement(draft, workload, placement, others, summary)
+
+
+def evict_pods(draft: Draft, workload: str, node: str) -> Draft:
+    """Play the eviction of a workload's pods from a cordoned node. The caller adds the command."""
+    transition = Transition(draft.state, workload, evicted_from=node)
+    for doubt in check_safety(transition):
+        raise Blocked(doubt)
+    state = replace(draft.state, cluster=transition.results[0])
+    return replace(draft, state=state, restarts=(*draft.restarts, workload))
+
+
+def require_order(draft: Draft) -> Draft:
+    """Withhold each command that follows a manual change, because pasting it would skip that change."""
+    changes: list[Change] = []
+    for change in draft.changes:
+        if change.command and changes and not changes[-1].command:
+            summary = f"{change.summary}; apply its patch only after the step before"
+            changes.append(structs.replace(without_command(change), summary=summary))
         else:
-            break
-    (before, _) = cluster.count_spread(workload)
-    (after, _) = result.count_spread(workload)
-    notes = (f"The replicas of {workload} will run on {after} nodes instead of {before}.",) * (after < before)
-    template = {"spec": {"affinity": {"podAntiAffinity": {PREFERRED: terms}}}}
-    return Edit(cluster, notes=notes).then(_finish(result, workload, summary, template, ""))
+            changes.append(change)
+    return replace(draft, changes=tuple(changes))
 
 
-def _roll_out(cluster: Cluster, workload: str, pod: Json, avoid: Collection[str] = ()) -> Cluster:
-    """Return the cluster after a rollout, and after the next run of each batch workload to avoid."""
-    if not (results := cluster.roll_out(workload, pod, avoid)):
-        raise Blocked(f"the nodes have no room for the new pods of {workload}")
-    for other in filter(is_batch, avoid):
-        if other != workload and (run := cluster.next_pod(other)):
-            results = [last for each in results for last in (each.roll_out(other, run, [workload]) or [each])[:1]]
-    for result, other in product(results, avoid):
-        for node in result.find_shared_nodes(workload, [other]):
-            raise Blocked(f"{workload} and {other} would still run together on {node}")
-
-    def count_spread(clusters: Sequence[Cluster]) -> tuple[int, ...]:
-        return tuple(map(min, zip(*(each.count_spread(workload) for each in clusters), strict=True)))
-
-    # A plain restart can cost some spread too, which is not the fault of a request or limit.
-    restarted = [] if avoid else cluster.roll_out(workload, cluster.next_pod(workload) or pod) or []
-    (nodes, zones) = count_spread([cluster, *restarted])
-    (new_nodes, new_zones) = count_spread(results)
-    if not is_batch(workload) and (new_nodes < _MIN_SPREAD * nodes or new_zones < zones):
-        domains = "zones" if new_nodes >= _MIN_SPREAD * nodes else "nodes"
-        raise Blocked(f"the replicas of {workload} would be spread over too few {domains}")
-    return results[0]
-
-
-def _finish(cluster: Cluster | None, workload: str, summary: str, template: Json | None, command: str) -> Edit:
-    """Describe a change to the pod template. If no patch would last, say where to make the change instead."""
-    kind = kind_of(workload)
-    controller = cluster.controller(workload) if cluster else {}
-    owner = next((each for each in controller.get("metadata", {}).get("ownerReferences") or ()), None)
-    notes = tuple(_list_rollout_warnings(cluster, workload)) if cluster else ()
-    patch = None
-    if owner or kind not in _API_VERSIONS:
-        place = "whatever creates its pods"
-        if owner and is_valid_owner(owner["kind"], owner["name"]):
-            place = f"its owner, {owner['kind']} {owner['name']}"
-        summary = f"{summary}; set it in {place}"
-        command = ""
-    elif template is not None:
-        namespace, _, name = workload.split("/")
-        target = {"apiVersion": _API_VERSIONS[kind], "kind": kind, "metadata": {"name": name, "namespace": namespace}}
-        patch = wrap_template(target, template)
-        command = command or _patch_command(workload, patch)
-    return Edit(
-        cluster, (Change(workload, summary, command, patch),), () if is_batch(workload) else (workload,), notes
+def _add(draft: Draft, transition: Transition, summary: str) -> Draft:
+    """Check a transition, and append the changes that make it."""
+    workload = transition.workload
+    doubts = check_safety(transition)
+    step = Draft(replace(draft.state, cluster=transition.results[0]))
+    step = _pin_scaling_thresholds(step, transition)
+    if autoscaler := transition.vertical_autoscaler:
+        step = _raise_vertical_minimum(step, transition, autoscaler)
+    else:
+        step = _patch_template(step, transition, summary)
+    changes = require_order(step).changes
+    if doubts:
+        changes = tuple(Change(each.target, each.summary, manager=each.manager) for each in step.changes)
+    notes = [f"No command is given, because {doubt}." for doubt in doubts]
+    notes += step.notes
+    restarts = draft.restarts
+    if not is_batch(workload):
+        restarts += (workload,)
+    return Draft(
+        state=step.state,
+        changes=draft.changes + changes,
+        restarts=restarts,
+        notes=(*draft.notes, *notes),
+        is_checked=draft.is_checked and not doubts,
+        added_cores={**draft.added_cores, workload: transition.added_cores},
     )
 
 
-def _list_rollout_warnings(cluster: Cluster, workload: str) -> Iterator[str]:
-    spec = cluster.controller(workload).get("spec", {})
-    pods = len(cluster.nodes_of(workload))
-    strategy = spec.get("updateStrategy") or {}
+def _append(step: Draft, change: Change, cluster: Cluster) -> Draft:
+    state = replace(step.state, cluster=cluster)
+    return replace(step, state=state, changes=(*step.changes, change))
+
+
+def _patch_autoscaler(step: Draft, plural: str, autoscaler: Json, patch: Json, summary: str) -> Draft:
+    cluster = step.state.cluster
+    metadata = autoscaler["metadata"]
+    target = WorkloadName(metadata["namespace"], plural.removesuffix("s"), metadata["name"])
+    change = describe_patch(cluster, str(target), autoscaler, patch, summary)
+    patched = apply_patch(autoscaler, patch)
+    return _append(step, change, cluster.with_policy(plural, patched))
+
+
+def _pin_scaling_thresholds(step: Draft, transition: Transition) -> Draft:
+    for autoscaler in autoscalers.list_horizontal(transition.cluster, transition.workload):
+        if thresholds := autoscalers.find_moved_thresholds(autoscaler, transition.old_spec, transition.new_spec):
+            values = join_names(map(format_cores, thresholds.values()))
+            summary = f"CPU target AverageValue {values} instead of a utilisation, so that it scales as before"
+            patch = autoscalers.pin_thresholds(autoscaler, thresholds)
+            step = _patch_autoscaler(step, autoscalers.HORIZONTAL, autoscaler, patch, summary)
+    return step
+
+
+def _raise_vertical_minimum(step: Draft, transition: Transition, autoscaler: Json) -> Draft:
+    [(container, cpu)] = transition.cpu.items()
+    patch = autoscalers.raise_minimum(autoscaler, container, cpu.request)
+    summary = f"minAllowed CPU {format_cores(cpu.request)} for the container {container}"
+    step = _patch_autoscaler(step, autoscalers.VERTICAL, autoscaler, patch, summary)
+    note = f"A VerticalPodAutoscaler sets the request of {transition.workload}. Pods get it as they are replaced."
+    return replace(step, notes=(note,))
+
+
+def _patch_template(step: Draft, transition: Transition, summary: str) -> Draft:
+    """Put the change into the pod template, and that of an injected container into its annotations."""
+    cluster = step.state.cluster
+    workload = transition.workload
+    template = cluster.template(workload)
+    if not cluster.has_manifest(workload):
+        return _append(step, Change(workload, summary), cluster)
+
+    injected = _list_injected(transition, template)
+    own = {name: cpu for name, cpu in transition.cpu.items() if name not in injected}
+    template_patch = build_cpu_patch(transition.old_spec, own)
+    template_patch["spec"] |= transition.placement
+    for name, container in injected.items():
+        # The JSON patch for the containers of a Rollout cannot also carry annotations.
+        if name not in _INJECTOR_ANNOTATIONS or (own and kind_of(workload) == "Rollout"):
+            injector = Manager(f"the settings of the webhook that injects {name}")
+            return _append(step, describe_setting(workload, summary, injector), cluster)
+        template_patch = apply_patch(template_patch, {"metadata": {"annotations": _annotate(container)}})
+        summary += f"; {name} is injected, and follows the annotation {_INJECTOR_ANNOTATIONS[name]['limits', 'cpu']}"
+
+    controller: Json = {}
+    patch = {"spec": wrap_template({"kind": kind_of(workload), "metadata": {}}, template_patch)["spec"]}
+    if template:
+        controller = cluster.controller(workload)
+        cluster = cluster.with_controller(workload, apply_patch(controller, patch))
+    change = describe_patch(cluster, workload, controller, patch, summary)
+    if transition.placement and change.patch is None:
+        change = structs.replace(change, summary=f"{change.summary}: {format_json(transition.placement)}")
+    step = replace(step, notes=tuple(_list_warnings(transition, change)))
+    return _append(step, change, cluster)
+
+
+def _list_injected(transition: Transition, template: Json) -> dict[str, Json]:
+    """Return the new version of each changed container that the template lacks, by name."""
+    if not template:
+        return {}
+    declared = {container["name"] for container in list_containers(template["spec"])}
+    injected = transition.cpu.keys() - declared
+    return {each["name"]: each for each in list_containers(transition.new_spec) if each["name"] in injected}
+
+
+def _annotate(container: Json) -> dict[str, str]:
+    annotations = {}
+    for (field, resource), key in _INJECTOR_ANNOTATIONS[container["name"]].items():
+        if quantity := read_mapping(container, "resources", field).get(resource):
+            annotations[key] = str(quantity)
+    return annotations
+
+
+def _list_warnings(transition: Transition, change: Change) -> Iterator[str]:
+    """Yield what may keep a new template from taking effect, and the spread that it costs."""
+    workload = transition.workload
+    controller = transition.cluster.controller(workload)
+    spec = read_mapping(controller, "spec")
+    strategy = read_mapping(spec, "updateStrategy")
     if strategy.get("type") == "OnDelete":
         yield f"{workload} has the update strategy OnDelete, so delete its pods one by one."
-    if spec.get("paused") or (strategy.get("rollingUpdate") or {}).get("partition"):
+    if spec.get("paused") or read_mapping(strategy, "rollingUpdate").get("partition"):
         yield f"The rollout of {workload} is paused or has a partition, so old pods remain until you continue it."
-    if kind_of(workload) in ("Deployment", "StatefulSet") and cluster.read_strategy(workload, pods)[1] >= pods > 0:
-        yield f"{workload} is unavailable while it restarts."
+    annotations = read_mapping(controller, "metadata", "annotations")
+    if change.command and "kubectl.kubernetes.io/last-applied-configuration" in annotations:
+        yield "Make the same change in your manifests, or the next kubectl apply may revert it."
+    before, _ = transition.cluster.count_spread(workload)
+    after, _ = transition.results[0].count_spread(workload)
+    if transition.placement and after < before:
+        yield f"The replicas of {workload} will run on {after} nodes instead of {before}."
 
 
-def _kubectl(target: str, verb: str, *options: str) -> str:
-    namespace, _, name = target.partition("/")
-    return shlex.join(("kubectl", "-n", namespace, *verb.split(), name, *options))
+def _describe_cpu(transition: Transition) -> str:
+    old_settings = read_settings(transition.old_spec)
+    parts = []
+    for name, new in transition.cpu.items():
+        old = old_settings[name]
+        steps = []
+        if new.request != old.request:
+            steps.append(f"request {describe_step(old.request, new.request)}")
+        if new.limit != old.limit:
+            steps.append(f"limit {describe_step(old.limit, new.limit)}")
+        subject = f"the container {name}"
+        if name == WHOLE_POD or not transition.cluster.has_manifest(transition.workload):
+            subject = "the whole pod"
+        parts.append(f"CPU {' and '.join(steps)} for {subject}")
+    return ", ".join(parts)
 
 
-def _patch_command(target: str, patch: Json) -> str:
-    return _kubectl(target, "patch", "-p", json.dumps({"spec": patch["spec"]}, separators=(",", ":")))
-
-
-def _cores(amounts: Mapping[str, object] | None, key: str = "cpu") -> float:
-    try:
-        return parse_amount(key, (amounts or {}).get(key, 0))
-    except BadInput:  # A tenant's LimitRange or ResourceQuota can hold 1e999.
-        return 0.0
-
-
-def _by_request(item: tuple[str, Cpu]) -> tuple[float, str]:
-    return -item[1].get("requests", 0.0), item[0]
-
-
-def _with_cpu(container: Json, quantities: Mapping[str, str]) -> Json:
-    resources = container.get("resources") or {}
-    changed = {field: {**(resources.get(field) or {}), "cpu": value} for field, value in quantities.items()}
-    return {**container, "resources": {**resources, **changed}}
-
-
-def _list_policies(cluster: Cluster, workload: str, plural: str) -> Sequence[Json]:
-    return cluster.state.policies.get((plural, workload.partition("/")[0]), ())
-
-
-def _list_autoscalers(cluster: Cluster, workload: str) -> Iterator[Json]:
-    for autoscaler in _list_policies(cluster, workload, "horizontalpodautoscalers"):
-        target = autoscaler["spec"]["scaleTargetRef"]
-        if (target["kind"], target["name"]) == (kind_of(workload), workload.rpartition("/")[2]):
-            yield autoscaler
-
-
-def _list_ranges(cluster: Cluster, workload: str) -> Iterator[tuple[str, Json]]:
-    for policy in _list_policies(cluster, workload, "limitranges"):
-        yield from ((policy["metadata"]["name"], item) for item in policy["spec"].get("limits") or ())
-
-
-def _check_policies(cluster: Cluster, workload: str, containers: Mapping[str, Cpu], old: Json, new: Json) -> None:
-    """Raise `Blocked` if a LimitRange or ResourceQuota would reject the new pods."""
-    before, after = (
-        {"requests": pod.requests.get("cpu", 0.0), "limits": pod.limits.get("cpu", 0.0)}
-        for pod in map(pod_from_mapping, (old, new))
-    )
-    for name, item in _list_ranges(cluster, workload):
-        lowest, highest, ratio = (_cores(item.get(key)) for key in ("min", "max", "maxLimitRequestRatio"))
-        for cpu in {"Container": list(containers.values()), "Pod": [after]}.get(item["type"], ()):
-            request = cpu["requests"]
-            limit = cpu.get("limits", 0.0)
-            if request < lowest or 0 < highest < round(max(request, limit), 3) or 0 < ratio * request < limit:
-                raise Blocked(f"the LimitRange {name} forbids the new value for {workload}")
-    pods = len(cluster.nodes_of(workload))
-    # A rolling update that may not stop a pod first needs quota for one more, and so does the next run of a Job.
-    extra = int(not pods or not cluster.read_strategy(workload, pods)[1])
-    most = max([pods, *(each["spec"].get("maxReplicas", 0) for each in _list_autoscalers(cluster, workload))])
-    prefix = workload.partition("/")[0] + "/"
-    neighbours = [
-        pod.record for name, group in cluster.state.pods.items() if name.startswith(prefix) for pod in group
-    ]
-    for quota in _list_policies(cluster, workload, "resourcequotas"):
-        hard = quota["spec"].get("hard") or {}
-        for key, field in (("cpu", "requests"), ("requests.cpu", "requests"), ("limits.cpu", "limits")):
-            # The quota's own status would miss the earlier changes of the plan.
-            used = sum(getattr(pod, field).get("cpu", 0.0) for pod in neighbours)
-            needed = max(pods * (after[field] - before[field]), 0) + extra * after[field]
-            if after[field] > before[field] and used + (most - pods) * before[field] <= _cores(hard, key):
-                needed = max(needed, most * after[field] - pods * before[field])  # It must still be able to scale.
-            if key in hard and used + needed > _cores(hard, key) + 1e-9:
-                raise Blocked(
-                    f"the ResourceQuota {quota['metadata']['name']} has too little {key} left for {workload}"
-                )
-
-
-def _convert_autoscalers(cluster: Cluster, workload: str, pod: Json) -> Edit:
-    """Make CPU targets that are relative to the request absolute, so that a new request does not change them."""
-    if workload in cluster.converted:
-        return Edit(cluster)
-    cluster = replace(cluster, converted=cluster.converted | {workload})
-    namespace = workload.partition("/")[0]
-    edit = Edit(cluster)
-    for autoscaler in _list_autoscalers(cluster, workload):
-        spec = autoscaler["spec"]
-        meta = autoscaler["metadata"]
-        metrics = []
-        summary = ""
-        for metric in spec.get("metrics") or ():
-            key = "containerResource" if "containerResource" in metric else "resource"
-            source = metric.get(key) or {}
-            if source.get("name") == "cpu" and (percent := source["target"].get("averageUtilization")):
-                counted = [each for each in _list_running(pod) if source.get("container") in (None, each["name"])]
-                if not counted or not all(sum_requests([each]) for each in counted):
-                    note = f"The autoscaler {meta['name']} ignores CPU until all containers request it."
-                    return Edit(cluster, notes=(f"{note} Check its target first.",))
-                value = format_cores(max(sum_requests(counted) * percent / 100, 0.001))
-                source = {**source, "target": {"type": "AverageValue", "averageValue": value}}
-                summary = f"CPU target {percent} % of the request → {value} per pod, so that it scales as before"
-            metrics.append({**metric, key: source} if source else metric)
-        if summary and meta.get("ownerReferences"):
-            raise Blocked(
-                f"the autoscaler {meta['name']} follows the request of {workload}, and an operator manages it"
-            )
-        if summary:
-            target = f"{namespace}/horizontalpodautoscaler/{meta['name']}"
-            header = {"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler"}
-            patch = {
-                **header,
-                "metadata": {"name": meta["name"], "namespace": namespace},
-                "spec": {"metrics": metrics},
-            }
-            edit = edit.then(Edit(cluster, (Change(target, summary, _patch_command(target, patch), patch),)))
-    return edit
+def _build_anti_affinity(state: PlanState, workload: str, others: Collection[str], total_weight: int) -> Json:
+    """Append terms to the workload's own. None is added among its replicas, which could outweigh the others."""
+    namespace = WorkloadName.parse(workload).namespace
+    anti_affinity = read_mapping(state.next_pod(workload), "spec", "affinity", "podAntiAffinity")
+    terms = list(anti_affinity.get(PREFERRED) or ())
+    for other in sorted(others):
+        selector = LabelSelector.parse(state.cluster.state.selectors.get(other))
+        if selector is None:
+            raise Blocked(explain_missing_selector(other))
+        for weight in split_weight(total_weight):
+            term = workload_term(other, selector, namespace, weight, POLICY).encoded.json
+            if term not in terms:
+                terms.append(term)
+    return {"affinity": {"podAntiAffinity": {PREFERRED: terms}}}

@@ -1,0 +1,115 @@
+"""Word the chosen option as an action of the plan: its reason, gain, cost and warnings."""
+
+import math
+import re
+from collections.abc import Iterator, Sequence
+from functools import partial
+from statistics import median
+from typing import Final
+
+from msgspec.structs import replace
+
+from featurestore.finding_records import Action, ActionKind, ContentionKind
+from featurestore.findings.ranking import format_change, format_cores
+from featurestore.findings.records import NoisyNeighbour
+from rules.remedies.autoscalers import count_max_replicas
+from rules.remedies.cpu_weights import build_model
+from rules.remedies.state import Draft, Option, PlanState, count_nodes, importance, join_names, list_victims, lost_seconds
+
+_REASONS: Final = {
+    ContentionKind.CPU_WAIT: "{victim} waits for a CPU: {evidence}.",
+    ContentionKind.OTHER: "{victim} does not mainly wait for a CPU, so requests would not help: {evidence}.",
+    ContentionKind.UNKNOWN: "The data cannot tell whether {victim} waits for a CPU: {evidence}.",
+}
+_WORKLOAD_NAME: Final = re.compile(r"[\w.-]+/[\w.-]+/[\w.-]*\w")
+#: A sizing tool's request for an aggressor earns a warning if it adds this share to the victim's wait.
+_HARMFUL_WAIT: Final = 0.5
+
+
+def build_action(state: PlanState, option: Option, rank: int) -> Action:
+    """Describe an option that was proposed in `state`."""
+    shorten = partial(_shorten_names, state)
+    draft = option.draft
+    resolved = option.list_resolved(state.unresolved)
+    neighbours = [each for each in resolved if isinstance(each, NoisyNeighbour)]
+    share = None
+    gain_s = None
+    if option.is_predicted:
+        share = option.sum_gain(resolved) / sum(map(importance, resolved))
+        gain_s = share * sum(map(lost_seconds, resolved))
+    reason = option.reason
+    notes = list(draft.notes)
+    if neighbours:
+        reason = _explain(neighbours)
+        notes += _list_warnings(state, option, neighbours)
+    costs = [*_list_reservation_costs(draft), option.cost]
+    changes = [replace(change, summary=shorten(change.summary)) for change in draft.changes]
+    return Action(
+        rank=rank,
+        kind=option.kind,
+        title=shorten(option.title),
+        reason=shorten(reason),
+        victims=list_victims(resolved),
+        findings=[each.rank for each in neighbours],
+        gain_s_per_day=gain_s or None,
+        gain_share=share,
+        cost=" ".join(costs).strip(),
+        reserved_cores=round(draft.reserved_cores, 3),
+        restarts=list(draft.restarts),
+        changes=changes,
+        try_first=option.try_first,
+        notes=list(map(shorten, dict.fromkeys(notes))),
+        rejected=list(map(shorten, dict.fromkeys(option.rejected))),
+    )
+
+
+def _shorten_names(state: PlanState, text: str) -> str:
+    return _WORKLOAD_NAME.sub(lambda name: state.short_names.get(name[0], name[0]), text)
+
+
+def _explain(findings: Sequence[NoisyNeighbour]) -> str:
+    worst = findings[0]
+    if contention := worst.contention:
+        return _REASONS[contention.kind].format(victim=worst.victim, evidence=contention.evidence)
+    return f"{worst.aggressor} slows down {join_names(list_victims(findings))}."
+
+
+def _list_reservation_costs(draft: Draft) -> Iterator[str]:
+    """Yield the CPU that is reserved now and after scaling out, and the nodes that this amounts to."""
+    reserved = draft.reserved_cores
+    if reserved <= 0:
+        return
+    state = draft.state
+    at_maximum = 0.0
+    for workload, cores in draft.added_cores.items():
+        pods = max(count_max_replicas(state.cluster, workload), state.count_pods(workload))
+        at_maximum += pods * cores
+    if at_maximum > reserved:
+        yield f"Reserves {format_cores(reserved)} more CPU, and {format_cores(at_maximum)} at the most replicas."
+    else:
+        yield f"Reserves {format_cores(reserved)} more CPU."
+    sizes = [node.allocatable.get("cpu", 0.0) for node in state.cluster.state.nodes]
+    if any(sizes):
+        nodes = round(at_maximum, 3) / median(filter(None, sizes))
+        yield f"A node autoscaler may add {count_nodes(math.ceil(nodes))} for that."
+    else:
+        yield "A node autoscaler may add nodes for that."
+
+
+def _list_warnings(state: PlanState, option: Option, findings: Sequence[NoisyNeighbour]) -> Iterator[str]:
+    """Yield what limits the gain, or would reverse it."""
+    worst = findings[0]
+    model = build_model(state, worst)
+    if model and option.kind is ActionKind.RAISE_REQUEST:
+        relief = model.predict_relief(model.victim.request, model.aggressor.usage)
+        if -relief >= _HARMFUL_WAIT:
+            yield f"Do not raise the request of {worst.aggressor}, even if a sizing tool says so."
+    if remote := max(each.remote_slowdown or 0.0 for each in findings):
+        yield (
+            f"Replicas on other nodes also slow down, by {format_change(remote)}. That part will remain: look for"
+            " a disk, network link or backend that the nodes share."
+        )
+    if worst.last_met and worst.signal == "latency" and worst.latency_cost_s_per_day is None:
+        yield f"{worst.victim} and {worst.aggressor} have not shared a node since {worst.last_met:%Y-%m-%d}."
+    if all(each.signal != "latency" for each in findings):
+        yield "This rests on pressure, which is weaker evidence than latency."

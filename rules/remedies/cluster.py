@@ -1,0 +1,260 @@
+"""The cluster as the changes that were planned so far leave it."""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
+
+import msgspec
+import numpy as np
+
+from featurestore.array_types import Mask
+from featurestore.snapshot import empty_snapshot
+from pipeline.errors import BadInput
+from pipeline.objects import pod_from_mapping
+from pipeline.objects.cluster_state import ClusterState, ScheduledPod
+from pipeline.objects.pods import EPOCH
+from pipeline.objects.workloads import is_batch
+from pipeline.records import POD_TEMPLATE_PATHS, Node
+from pipeline.workload_names import WorkloadName
+from rules.affinity.replica_spreading import ZONE
+from rules.framework.advice import Advice, Json
+from rules.framework.request import Request, parse_request
+from rules.plugins.node_selector_filter import filter_node_affinity
+from rules.plugins.pod_affinity_filter import filter_pod_affinity
+from rules.plugins.resource_fit import filter_resources
+from rules.plugins.schedulable import filter_schedulable
+from rules.remedies.patches import read_mapping
+from rules.view.pod_groups import matches_pod
+from rules.view.policy_settings import Policy
+from rules.view.view import View, load_view
+from rules.view.workloads import KINDS
+
+Filter = Callable[[Request, View, Policy], Advice]
+
+#: The scheduler's filters that depend on the nodes alone.
+NODE_FILTERS: Final = (filter_schedulable, filter_node_affinity)
+ALL_FILTERS: Final = (filter_resources, *NODE_FILTERS, filter_pod_affinity)
+POLICY: Final = Policy()
+
+#: The fields of a pod's spec that admission controllers and injectors fill in.
+_ADMITTED_FIELDS: Final = ("containers", "initContainers", "volumes", "resources", "priority", "overhead")
+#: The label that a controller gives to the pods of one revision or run.
+_REVISION_LABELS: Final = {
+    "Deployment": "pod-template-hash",
+    "Rollout": "rollouts-pod-template-hash",
+    "CronJob": "job-name",
+}
+
+
+class Strategy(NamedTuple):
+    """The numbers of additional pods and of unavailable pods that a controller allows during a rollout."""
+
+    surge: int
+    unavailable: int
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """The objects of a cluster, an index of its nodes and pods, and the new pod of each `changed` workload."""
+
+    state: ClusterState
+    view: View
+    changed: Mapping[str, Json] = field(default_factory=dict)
+
+    @classmethod
+    def load(cls, state: ClusterState) -> "Cluster":
+        """Index a cluster's nodes and pods."""
+        pods = [pod.record for group in state.pods.values() for pod in group]
+        view = load_view(empty_snapshot(EPOCH), "", EPOCH, nodes=state.nodes, pods=pods)
+        return cls(state, view)
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the Kubernetes API was read."""
+        return bool(self.state.nodes)
+
+    def with_nodes(self, nodes: Sequence[Node]) -> "Cluster":
+        """Return the same cluster with other nodes."""
+        state = replace(self.state, nodes=nodes)
+        return replace(Cluster.load(state), changed=self.changed)
+
+    def with_controller(self, workload: str, controller: Json) -> "Cluster":
+        """Return the same cluster with a new version of the object that holds a workload's template."""
+        controllers = {**self.state.controllers, workload: msgspec.json.encode(controller)}
+        return replace(self, state=replace(self.state, controllers=controllers))
+
+    def with_policy(self, plural: str, policy: Json) -> "Cluster":
+        """Return the same cluster with a new version of an object of `list_policies`."""
+        metadata = policy["metadata"]
+        key = (plural, metadata["namespace"])
+        others = [each for each in self.state.policies[key] if each["metadata"] != metadata]
+        policies = {**self.state.policies, key: [*others, policy]}
+        return replace(self, state=replace(self.state, policies=policies))
+
+    def list_policies(self, plural: str, workload: str) -> Sequence[Json]:
+        """Return the objects of one type, such as ``resourcequotas``, in a workload's namespace."""
+        namespace = WorkloadName.parse(workload).namespace
+        return self.state.policies.get((plural, namespace), ())
+
+    def controller(self, workload: str) -> Json:
+        """Return the object that holds a workload's pod template, or an empty one if that is unknown."""
+        manifest: Json = msgspec.json.decode(self.state.controllers.get(workload, b"{}"))
+        return manifest
+
+    def template(self, workload: str) -> Json:
+        """Return a workload's pod template, or an empty one if it is unknown or cannot be parsed."""
+        path = POD_TEMPLATE_PATHS.get(kind_of(workload), ("spec", "template"))
+        template = read_mapping(self.controller(workload), *path)
+        if not read_mapping(template, "spec").get("containers"):
+            return {}
+        try:
+            pod_from_mapping(template)
+        except BadInput:
+            return {}
+        return template
+
+    def pods_of(self, workload: str) -> Sequence[ScheduledPod]:
+        """Return the pods of a workload that occupy a node."""
+        return self.state.pods.get(workload, ())
+
+    def nodes_of(self, workload: str) -> list[str]:
+        """Return the node of each of a workload's pods."""
+        return [pod.record.node for pod in self.pods_of(workload)]
+
+    def has_manifest(self, workload: str) -> bool:
+        """Return whether a pod or the template of a workload is known."""
+        return bool(self.pods_of(workload) or self.template(workload))
+
+    def next_pod(self, workload: str) -> Json | None:
+        """Return the pod that a workload would create now, or None if it is unknown.
+
+        The containers are those of its newest pod, which include injected sidecars and the defaults of a LimitRange.
+        """
+        if workload in self.changed:
+            return self.changed[workload]
+        newest: Json = {}
+        if pods := self.pods_of(workload):
+            newest = max(pods, key=lambda pod: pod.record.created).manifest
+            newest["spec"].pop("nodeName", None)
+        template = self.template(workload) or newest
+        if not template:
+            return None
+        spec = read_mapping(template, "spec")
+        admitted = read_mapping(newest, "spec")
+        spec |= {key: admitted[key] for key in _ADMITTED_FIELDS if key in admitted}
+        namespace = WorkloadName.parse(workload).namespace
+        labels = read_mapping(template, "metadata", "labels")
+        return {"metadata": {"namespace": namespace, "labels": labels}, "spec": spec}
+
+    def is_deleted(self, workload: str) -> bool:
+        """Return whether a workload surely no longer exists. Jobs and other pods without a template may return."""
+        kind = kind_of(workload)
+        if not self.is_known or kind not in ("Deployment", "StatefulSet", "DaemonSet"):
+            return False
+        if f"{kind.lower()}s" in self.state.unreadable:
+            return False
+        return workload not in self.state.controllers and not self.pods_of(workload)
+
+    def read_strategy(self, workload: str) -> Strategy:
+        """Return how a workload's current pods are replaced. The pods of a batch workload run to their end."""
+        if is_batch(workload):
+            return Strategy(surge=0, unavailable=0)
+        replicas = len(self.pods_of(workload))
+        spec = read_mapping(self.controller(workload), "spec")
+        if kind_of(workload) in ("Deployment", "Rollout"):
+            strategy = read_mapping(spec, "strategy")
+            settings = {"maxSurge": "25%", "maxUnavailable": "25%"}
+            round_unavailable = math.floor
+        else:
+            strategy = read_mapping(spec, "updateStrategy")
+            settings = {"maxSurge": "0", "maxUnavailable": "1"}
+            round_unavailable = math.ceil
+        if strategy.get("type") == "Recreate":
+            return Strategy(surge=0, unavailable=replicas)
+        if "blueGreen" in strategy or kind_of(workload) == "Service":  # Knative starts a whole new revision.
+            return Strategy(surge=replicas, unavailable=0)
+        settings |= read_mapping(strategy, "rollingUpdate")
+        settings |= read_mapping(strategy, "canary")
+        surge = math.ceil(resolve_percentage(settings["maxSurge"], replicas))
+        unavailable = round_unavailable(resolve_percentage(settings["maxUnavailable"], replicas))
+        if surge <= 0:
+            return Strategy(surge=0, unavailable=max(unavailable, 1))
+        return Strategy(surge, unavailable)
+
+    def count_spread(self, workload: str) -> tuple[int, int]:
+        """Return the numbers of nodes and of zones that run a workload's pods."""
+        nodes = self.view.nodes
+        names = nodes.index.keys() & self.nodes_of(workload)
+        zones = {nodes.label(ZONE, nodes.index[name]) for name in names}
+        return len(names), len(zones)
+
+    def find_shared_nodes(self, workload: str, others: Collection[str]) -> list[str]:
+        """Return the nodes on which a pod of the workload runs next to another pod of one of `others`."""
+        own_nodes = set(self.nodes_of(workload))
+        neighbours = Counter(node for name in others for node in self.nodes_of(name))
+        if workload in others:
+            neighbours.subtract(own_nodes)
+        return sorted(node for node in own_nodes if neighbours[node] > 0)
+
+    def is_kept_apart(self, workload: str, other: str) -> bool | None:
+        """Return whether anti-affinity, node affinity or taints separate two workloads. None if one is unknown."""
+        first = self._find_example(workload)
+        second = self._find_example(other)
+        if first is None or second is None:
+            return None
+        return self._avoids(first, second, other) or self._avoids(second, first, workload)
+
+    def _avoids(self, pod: ScheduledPod, rival: ScheduledPod, rival_workload: str) -> bool:
+        preferred = [term for weight, term in pod.preferences if weight < 0]
+        for term in (*pod.record.anti_affinity, *preferred):
+            if matches_pod(term, rival.record.namespace, rival.record.labels):
+                return True
+        rival_nodes = find_feasible_nodes(self.view, rival, NODE_FILTERS)
+        has_node_affinity = read_mapping(rival.manifest, "spec", "affinity", "nodeAffinity")
+        if has_node_affinity and self.pods_of(rival_workload):
+            rival_nodes = np.isin(self.view.nodes.names, self.nodes_of(rival_workload))
+        own_nodes = find_feasible_nodes(self.view, pod, NODE_FILTERS)
+        return not np.any(own_nodes & rival_nodes)
+
+    def _find_example(self, workload: str) -> ScheduledPod | None:
+        if pods := self.pods_of(workload):
+            return pods[0]
+        if pod := self.next_pod(workload):
+            return create_pod(workload, pod)
+        return None
+
+
+def kind_of(workload: str) -> str:
+    """Return a workload's kind as the API spells it, or "" if it is not a well-known one."""
+    return KINDS.get(WorkloadName.parse(workload).kind, "")
+
+
+def resolve_percentage(value: int | str, total: int) -> float:
+    """Convert a number of pods, or a percentage of `total` such as "25%", to a number."""
+    text = str(value)
+    if text.endswith("%"):
+        return int(text[:-1]) * total / 100
+    return int(text)
+
+
+def create_pod(workload: str, manifest: Json) -> ScheduledPod:
+    """Return an unbound pod of a workload's next revision or run."""
+    metadata = read_mapping(manifest, "metadata")
+    if label := _REVISION_LABELS.get(kind_of(workload)):
+        metadata["labels"] = {**metadata["labels"], label: "next"}
+    encoded = msgspec.json.encode({**manifest, "metadata": metadata})
+    return ScheduledPod.parse(encoded)
+
+
+def find_feasible_nodes(view: View, pod: ScheduledPod, filters: Sequence[Filter] = ALL_FILTERS) -> Mask:
+    """Return the nodes that pass the filters, shape (n_nodes,)."""
+    record = pod.record
+    request = parse_request(pod.manifest, record, view, namespace=record.namespace, cluster="", policy=POLICY)
+    feasible = np.ones(len(view.nodes), bool)
+    for rule in filters:
+        candidates = rule(request, view, POLICY).candidates
+        if candidates is not None:
+            feasible &= candidates.mask()
+    return feasible

@@ -1,0 +1,135 @@
+"""Write a patch as a command with its undo or, if something manages the object, as an instruction for its manager."""
+
+import json
+import os
+import shlex
+from typing import Final
+
+from featurestore.finding_records import Change
+from pipeline.workload_names import WorkloadName
+from rules.framework.advice import Json
+from rules.remedies.cluster import Cluster
+from rules.remedies.managers import Manager, find_manager
+from rules.remedies.patches import apply_patch, invert_patch, list_container_operations, read_mapping
+from rules.remedies.pod_cpu import list_containers
+
+#: The API version and the kind of the objects that can be patched, by the kind in a target's name.
+_TYPES: Final = {
+    "deployment": ("apps/v1", "Deployment"),
+    "statefulset": ("apps/v1", "StatefulSet"),
+    "daemonset": ("apps/v1", "DaemonSet"),
+    "cronjob": ("batch/v1", "CronJob"),
+    "horizontalpodautoscaler": ("autoscaling/v2", "HorizontalPodAutoscaler"),
+    "verticalpodautoscaler": ("autoscaling.k8s.io/v1", "VerticalPodAutoscaler"),
+    "rollout": ("argoproj.io/v1alpha1", "Rollout"),
+}
+#: The names of the custom resources for kubectl. They take no strategic merge patch.
+_CUSTOM_RESOURCES: Final = {"rollout": "rollout.argoproj.io", "verticalpodautoscaler": "verticalpodautoscaler"}
+#: Inside a cluster, the reader's name for it is unknown. With this, the shell refuses to run until they give it.
+_UNKNOWN_CONTEXT: Final = '"${CONTEXT:?set it to the context of this cluster}"'
+_UNDO_BY_HAND: Final = "Revert it there."
+_SPEC_PATH: Final = ("spec", "template", "spec")
+
+
+def kubectl(cluster: Cluster, *arguments: str) -> str:
+    """Return a command for a POSIX shell that addresses the cluster that was read, whatever the current context."""
+    context, kubeconfig = cluster.state.context
+    words = ["kubectl"]
+    if os.pathsep in kubeconfig:  # The option takes only one file.
+        words.insert(0, f"KUBECONFIG={shlex.quote(kubeconfig)}")
+    elif kubeconfig:
+        words += ["--kubeconfig", shlex.quote(kubeconfig)]
+    if context:
+        words += ["--context", shlex.quote(context)]
+    else:
+        words += ["--context", _UNKNOWN_CONTEXT]
+    words.append(shlex.join(arguments))
+    return " ".join(words)
+
+
+def patch_command(cluster: Cluster, target: str, patch: Json | list[Json], *options: str) -> str:
+    """Return the command that applies a merge patch or a JSON patch to ``namespace/kind/name``."""
+    namespace, kind, name = WorkloadName.parse(target)
+    resource = _CUSTOM_RESOURCES.get(kind, kind)
+    if isinstance(patch, list):
+        options += ("--type=json",)
+    elif kind in _CUSTOM_RESOURCES:
+        options += ("--type=merge",)
+    return kubectl(cluster, "-n", namespace, "patch", f"{resource}/{name}", *options, "-p", format_json(patch))
+
+
+def format_json(value: object) -> str:
+    """Return compact JSON."""
+    return json.dumps(value, separators=(",", ":"))
+
+
+def describe_patch(cluster: Cluster, target: str, manifest: Json, patch: Json, summary: str) -> Change:
+    """Describe how to make a lasting change to an object.
+
+    Args:
+        cluster: The cluster that the commands address.
+        target: The object as ``namespace/kind/name``.
+        manifest: Its current version, which is empty if it is unknown.
+        patch: A strategic merge patch for its ``spec``.
+        summary: What changes, with the values, so that it can be done by hand.
+    """
+    namespace, kind, name = WorkloadName.parse(target)
+    manager = find_manager(manifest)
+    if manager and not manager.takes_patch:
+        return describe_setting(target, summary, manager)
+    if kind not in _TYPES or not manifest:
+        creator = Manager(f"whatever creates the pods of the {kind} {name}")
+        return describe_setting(target, summary, manager or creator)
+
+    forward, backward = _build_patches(kind, manifest, patch)
+    document = forward
+    if isinstance(forward, dict):
+        api_version, api_kind = _TYPES[kind]
+        metadata = {"name": name, "namespace": namespace}
+        document = {"apiVersion": api_version, "kind": api_kind, "metadata": metadata, **forward}
+    if manager:
+        return describe_setting(target, summary, manager, document)
+    command = _shortest_command(cluster, target, forward)
+    undo = _shortest_command(cluster, target, backward)
+    return Change(target, summary, command, document, undo)
+
+
+def describe_setting(target: str, summary: str, manager: Manager, patch: Json | list[Json] | None = None) -> Change:
+    """Describe a change that is made in a manager."""
+    instruction = f"{summary}; set it in {manager.name}"
+    return Change(target, instruction, patch=patch, undo=_UNDO_BY_HAND, manager=manager.name)
+
+
+def without_command(change: Change) -> Change:
+    """Return a change that must not be pasted. Its patch is kept."""
+    return Change(change.target, change.summary, patch=change.patch, undo=_UNDO_BY_HAND, manager=change.manager)
+
+
+def _build_patches(kind: str, manifest: Json, patch: Json) -> tuple[Json | list[Json], Json | list[Json]]:
+    """Return a patch that the kind accepts, and its inverse."""
+    spec_patch = read_mapping(patch, *_SPEC_PATH)
+    if kind not in _CUSTOM_RESOURCES or not list_containers(spec_patch):
+        return patch, invert_patch(manifest, patch)
+    old_spec = read_mapping(manifest, *_SPEC_PATH)
+    new_spec = apply_patch(old_spec, spec_patch)
+    forward = list(list_container_operations(new_spec, spec_patch))
+    backward = list(list_container_operations(old_spec, spec_patch))
+    return forward, backward
+
+
+def _shortest_command(cluster: Cluster, target: str, patch: Json | list[Json]) -> str:
+    """Prefer ``kubectl set resources``, which is easier to read, if the patch only sets the CPU of one container."""
+    general = patch_command(cluster, target, patch)
+    if isinstance(patch, list) or read_mapping(patch, "spec", "template", "metadata"):
+        return general
+    spec = read_mapping(patch, *_SPEC_PATH)
+    if list(spec) != ["containers"] or len(spec["containers"]) > 1:
+        return general
+    [container] = spec["containers"]
+    options = ["-c", container["name"]]
+    for field, quantities in container["resources"].items():
+        if quantities["cpu"] in (None, "0"):
+            return general
+        options.append(f"--{field}=cpu={quantities['cpu']}")
+    namespace, kind, name = WorkloadName.parse(target)
+    return kubectl(cluster, "-n", namespace, "set", "resources", f"{kind}/{name}", *options)

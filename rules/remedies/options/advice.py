@@ -1,0 +1,59 @@
+"""Say what to look into, for the causes that have no remedy or whose remedies are all blocked."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from featurestore.finding_records import ActionKind, Cause
+from featurestore.findings.records import Finding
+from rules.remedies.options import drain_node
+from rules.remedies.state import Draft, Option, PlanState, join_names, list_victims
+
+#: The kind, the title and the reason, by cause.
+_ADVICE: Final = {
+    Cause.NEIGHBOUR: (
+        ActionKind.REDUCE_USAGE,
+        "Ask the owner of {aggressor} to spread its work or to move it; no safe change was found.",
+        "",
+    ),
+    Cause.CPU_LIMIT: (
+        ActionKind.RAISE_LIMIT,
+        "Review the CPU limits of {victims}; no safe change was found.",
+        "Its latency rises while a limit throttles it.",
+    ),
+    Cause.SLOW_NODE: (ActionKind.DRAIN_NODE, "Examine {nodes}, but do not drain it yet.", drain_node.REASON),
+    Cause.OVERCOMMITTED_NODE: (
+        ActionKind.CORRECT_REQUESTS,
+        "Move pods off {nodes}, or add nodes.",
+        "Latency rises with the load that many pods cause together.",
+    ),
+    Cause.SLOW_REPLICA: (
+        ActionKind.MOVE_REPLICA,
+        "Move the slow replicas of {victims} to other nodes.",
+        "If they become faster there, the cause is the node or a steady neighbour on it.",
+    ),
+    Cause.OWN_LOAD: (
+        ActionKind.ADD_REPLICAS,
+        "Add replicas to {victims}, or scale up earlier.",
+        "Latency rises with the request rate.",
+    ),
+    Cause.SHARED_BACKEND: (
+        ActionKind.CHECK_BACKEND,
+        "Check the databases and services behind {victims}.",
+        "Latency rises on all nodes at once, so moving pods will not help.",
+    ),
+    Cause.SHARED_CAUSE: (
+        ActionKind.CHECK_BACKEND,
+        "Look for a disk, network link or backend that {victims} shares with other workloads.",
+        "Latency rises while another workload is busy on any node, so moving pods will not help.",
+    ),
+}
+
+
+def propose(state: PlanState, findings: Sequence[Finding]) -> Option:
+    """Return an option without changes, which is always possible."""
+    subjects = [finding.subject for finding in findings]
+    kind, title, reason = _ADVICE[subjects[0].cause]
+    victims = join_names(list_victims(findings))
+    nodes = join_names(subject.node for subject in subjects)
+    title = title.format(victims=victims, nodes=nodes, aggressor=subjects[0].aggressor)
+    return Option(kind, title, Draft(state), dict.fromkeys(subjects, 1.0), is_predicted=False, reason=reason)

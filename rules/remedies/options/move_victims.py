@@ -1,0 +1,43 @@
+"""Keep the victims off the nodes of their aggressors."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from featurestore.finding_records import ActionKind
+from featurestore.findings.records import NoisyNeighbour
+from rules.remedies.cluster import kind_of
+from rules.remedies.edits import keep_apart
+from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names, list_victims, share_on_node
+
+COST: Final = "The scheduler has fewer nodes to choose from. Karpenter may add or keep nodes to honour the rule."
+
+
+def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option:
+    """Move each victim that can get away from all its aggressors."""
+    draft = Draft(state)
+    separated = []
+    rejected = []
+    for finding in findings:
+        pairs = state.list_suffered_by(finding.victim)
+        pairs = [each for each in pairs if each is finding or kind_of(each.aggressor) != "DaemonSet"]
+        try:
+            _check_node_count(state, finding.victim)
+            draft = keep_apart(draft, finding.victim, [each.aggressor for each in pairs])
+        except Blocked as reason:
+            rejected.append(str(reason))
+        else:
+            separated += pairs
+    victims = list_victims(separated)
+    aggressors = [each.aggressor for each in separated]
+    title = f"Keep {join_names(victims)} off the nodes of {join_names(aggressors)}."
+    if aggressors == victims:
+        title = f"Spread the replicas of {join_names(victims)}."
+    shares = share_on_node(separated)
+    return Option(ActionKind.SEPARATE, title, draft, shares, draft.is_checked, COST, rejected=rejected)
+
+
+def _check_node_count(state: PlanState, victim: str) -> None:
+    """Without the Kubernetes API, the windows still show a cluster that is too small."""
+    needed = min(state.count_pods(victim), 2) + 1
+    if not state.cluster.is_known and 0 < len(state.findings.nodes) < needed:
+        raise Blocked("the cluster has too few nodes")

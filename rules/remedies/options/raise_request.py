@@ -1,0 +1,150 @@
+"""Raise the CPU requests of the victims that wait, so that the kernel runs them first."""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from featurestore.finding_records import ActionKind, Change
+from featurestore.findings.ranking import format_cores
+from featurestore.findings.records import NoisyNeighbour
+from pipeline.objects.cluster_state import ScheduledPod
+from pipeline.objects.workloads import is_batch
+from rules.remedies import autoscalers
+from rules.remedies.commands import patch_command
+from rules.remedies.cpu_weights import WeightModel, build_model, predict_shares
+from rules.remedies.edits import distribute_request, set_request
+from rules.remedies.patches import invert_patch
+from rules.remedies.pod_cpu import ROUND_VALUES, list_containers, read_settings
+from rules.remedies.state import Blocked, Draft, Option, PlanState, is_cpu_wait, join_names
+from rules.remedies.transition import Transition
+
+#: Requests are raised to remove the first of these shares of the wait that the cluster has room for.
+_TARGET_RELIEFS: Final = (0.9, 0.85, 0.825, 0.8, 0.775, 0.75, 0.7, 0.6, 0.5)
+#: A request of more than one core is at most this multiple of a busy pod's usage.
+_MAX_OVERSIZE: Final = 6
+
+
+def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | None:
+    """Propose the requests that remove the most waiting and that fit."""
+    if not any(map(is_cpu_wait, findings)):
+        raise Blocked("nothing shows that a victim waits for a CPU")
+    models = {}
+    for finding in findings:
+        model = build_model(state, finding)
+        if model and _is_service(state, finding.victim):
+            models[finding.victim] = model
+    rival_request = state.request_of(findings[0].aggressor)
+    options = []
+    previous: dict[str, float] = {}
+    for target in _TARGET_RELIEFS:
+        requests = _choose_requests(state, models, rival_request, target)
+        if requests == previous:
+            continue
+        previous = requests
+        options.append(_build_option(state, requests))
+        if not options[-1].rejected:
+            break
+    if not options:
+        return None
+    best = max(options, key=lambda option: option.sum_gain(findings))
+    return replace(best, try_first=_offer_resize(state, best.draft, findings))
+
+
+def _is_service(state: PlanState, workload: str) -> bool:
+    """Return whether a victim answers requests. Batch work would use more weight to take CPU from other pods."""
+    if any(each.signal == "latency" for each in state.list_suffered_by(workload)):
+        return True
+    containers = list_containers(state.next_pod(workload)["spec"])
+    listens = any(each.get("ports") or each.get("readinessProbe") for each in containers)
+    return listens and not is_batch(workload)
+
+
+def _choose_requests(
+    state: PlanState, models: Mapping[str, WeightModel], rival_request: float, target: float
+) -> dict[str, float]:
+    """Return each victim's lowest request that reaches the target, or else its highest reasonable one."""
+    requests = {}
+    for victim, model in models.items():
+        current = state.request_of(victim)
+        highest = max(1, _MAX_OVERSIZE * state.usage[victim].busy_cores)
+        for value in ROUND_VALUES:
+            if current < value <= highest:
+                requests[victim] = value
+                if model.predict_relief(value, rival_request) >= target:
+                    break
+    return requests
+
+
+def _build_option(state: PlanState, requests: Mapping[str, float]) -> Option:
+    """Raise those of the requests that the safety rules allow."""
+    draft = Draft(state)
+    raised = {}
+    rejected = []
+    for victim, cores in requests.items():
+        try:
+            draft = set_request(draft, victim, cores)
+        except Blocked as reason:
+            rejected.append(str(reason))
+        else:
+            raised[victim] = cores
+    helped = [finding for victim in raised for finding in state.list_suffered_by(victim)]
+    shares, doubts = predict_shares(state, draft.state, helped)
+    return Option(
+        ActionKind.RAISE_REQUEST,
+        f"Raise the CPU request of {join_names(raised)} to {_describe_range(raised.values())}.",
+        replace(draft, notes=draft.notes + doubts),
+        shares,
+        is_predicted=not doubts,
+        rejected=rejected,
+    )
+
+
+def _describe_range(requests: Collection[float]) -> str:
+    lowest = format_cores(min(requests, default=0))
+    highest = format_cores(max(requests, default=0))
+    if lowest == highest:
+        return lowest
+    return f"between {lowest} and {highest}"
+
+
+def _offer_resize(state: PlanState, draft: Draft, findings: Sequence[NoisyNeighbour]) -> Change | None:
+    """Return the in-place resize of one victim pod next to the aggressor, if that is possible and harmless."""
+    cluster = state.cluster
+    for finding in findings:
+        victim = finding.victim
+        if not draft.is_checked or victim not in draft.added_cores or not finding.contention:
+            continue
+        request = draft.state.request_of(victim)
+        resize = Transition(state, victim, cpu=distribute_request(state, victim, request))
+        nodes = cluster.nodes_of(finding.aggressor) or finding.contention.nodes
+        for pod in cluster.pods_of(victim):
+            if pod.record.node in nodes and _can_resize(resize, pod):
+                target = f"{pod.record.namespace}/pod/{pod.record.name}"
+                inverse = invert_patch(pod.manifest, resize.patch)
+                return Change(
+                    target,
+                    f"CPU request {format_cores(request)} for this pod only, without a restart",
+                    command=patch_command(cluster, target, resize.patch, "--subresource=resize"),
+                    undo=patch_command(cluster, target, inverse, "--subresource=resize"),
+                )
+    return None
+
+
+def _can_resize(resize: Transition, pod: ScheduledPod) -> bool:
+    """Return whether the resize is accepted, can be undone, restarts nothing and misleads no autoscaler."""
+    cluster = resize.cluster
+    spec = resize.old_spec
+    node = pod.record.node
+    if resize.workload in cluster.changed or node in cluster.state.nodes_without_resize:
+        return False
+    if spec.get("resources") or resize.changes_limit:
+        return False
+    if resize.vertical_autoscaler or autoscalers.list_horizontal(cluster, resize.workload):
+        return False
+    if not all(read_settings(spec)[name].request for name in resize.cpu):  # A new request cannot be removed again.
+        return False
+    restarts = {"resourceName": "cpu", "restartPolicy": "RestartContainer"}
+    if any(restarts in (container.get("resizePolicy") or ()) for container in list_containers(spec)):
+        return False
+    nodes = cluster.view.nodes
+    return node in nodes.index and bool(nodes.free["cpu"][nodes.index[node]] >= resize.added_cores)

@@ -1,0 +1,98 @@
+"""Recognise the findings that need no action, because the cluster has changed since they were measured."""
+
+from typing import Final
+
+from featurestore.finding_records import FixVerdict
+from featurestore.findings.records import CpuLimit, Finding, NoisyNeighbour, SlowNode, SlowReplica, Subject
+from pipeline.objects.workloads import is_batch
+from rules.remedies.cpu_weights import build_model
+from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits
+from rules.remedies.pod_cpu import read_settings, read_total
+from rules.remedies.rollout import roll_out
+from rules.remedies.state import PlanState
+
+#: New requests have remedied a finding if they remove this share of its wait.
+_MIN_RELIEF: Final = 0.5
+
+
+def is_remedied(state: PlanState, finding: Finding) -> bool:
+    """Return whether a finding's cause is fixed or gone."""
+    subject = finding.subject
+    if _is_fixed(state, subject):
+        return True
+    if state.cluster.is_deleted(subject.victim) or state.cluster.is_deleted(subject.aggressor):
+        return True
+    if isinstance(finding, SlowNode | SlowReplica):
+        return _has_left_node(state, finding)
+    if isinstance(finding, CpuLimit):
+        return _has_higher_limit(state, finding)
+    if isinstance(finding, NoisyNeighbour):
+        return _has_better_weights(state, finding) or _is_separated(state, finding)
+    return False
+
+
+def _is_fixed(state: PlanState, subject: Subject) -> bool:
+    """Once a baseline shows that an aggressor was fixed, only a slowdown that surely remains gets another action."""
+    baseline = state.findings.baseline
+    if baseline is None:
+        return False
+    is_aggressor_fixed = False
+    for outcome in baseline.outcomes:
+        is_fixed = outcome.verdict is FixVerdict.FIXED
+        is_same = subject == (outcome.cause, outcome.victim, outcome.aggressor, outcome.node)
+        if is_same and outcome.verdict is not FixVerdict.TOO_EARLY:
+            return is_fixed
+        if is_fixed and subject.aggressor and subject.aggressor == outcome.aggressor:
+            is_aggressor_fixed = True
+    return is_aggressor_fixed
+
+
+def _has_left_node(state: PlanState, finding: SlowNode | SlowReplica) -> bool:
+    cluster = state.cluster
+    in_use = {node.name for node in cluster.state.nodes if node.schedulable}
+    for victim in finding.victims:
+        in_use |= cluster.view.nodes.index.keys() & cluster.nodes_of(victim)
+    return cluster.is_known and in_use.isdisjoint(finding.node.split(", "))
+
+
+def _has_higher_limit(state: PlanState, finding: CpuLimit) -> bool:
+    """Compare the limits that throttled with their values at that time. Those of other containers do not count."""
+    workload = finding.victim
+    settings = read_settings(state.next_pod(workload)["spec"])
+    measured = state.cluster.state.throttling.get(workload, {})
+    earlier = {name: each.limit_cores for name, each in measured.items() if each.limit_cores}
+    if len(settings) == 1 and finding.reference and finding.reference.limit_cores:
+        earlier = dict.fromkeys(settings, finding.reference.limit_cores)
+    limits = find_throttling_limits(state, workload)
+    if not limits:
+        was_identified = any(each.share for each in measured.values())
+        has_no_limit = not any(cpu.limit for cpu in settings.values())
+        return state.cluster.has_manifest(workload) and (was_identified or has_no_limit)
+    return all(name in earlier and limit >= MIN_RISE * earlier[name] for name, limit in limits.items())
+
+
+def _has_better_weights(state: PlanState, finding: NoisyNeighbour) -> bool:
+    model = build_model(state, finding)
+    if model is None:
+        return False
+    # One changed pod must not pass for a remedy while the others keep their requests.
+    victim_request = min(_list_requests(state, finding.victim))
+    aggressor_request = max(_list_requests(state, finding.aggressor))
+    return model.predict_relief(victim_request, aggressor_request) >= _MIN_RELIEF
+
+
+def _list_requests(state: PlanState, workload: str) -> list[float]:
+    specs = [pod.manifest["spec"] for pod in state.cluster.pods_of(workload)]
+    return [read_total(spec).request for spec in specs] or [state.request_of(workload)]
+
+
+def _is_separated(state: PlanState, finding: NoisyNeighbour) -> bool:
+    """Return whether a rule keeps the two apart, and has worked for the current pods or the next run."""
+    cluster = state.cluster
+    aggressor = finding.aggressor
+    if is_batch(aggressor) and cluster.has_manifest(aggressor):
+        runs = roll_out(cluster, aggressor, state.next_pod(aggressor), [finding.victim])
+        cluster = next(iter(runs), cluster)
+    if cluster.find_shared_nodes(finding.victim, [aggressor]):
+        return False
+    return bool(cluster.is_kept_apart(finding.victim, aggressor))

@@ -1,0 +1,458 @@
+"""The safety rules, through which every change of every remedy passes.
+
+A rule returns nothing if the change is safe. It raises `Blocked` if it is not, and the planner tries another remedy.
+It raises `Unchecked` if that cannot be known. The plan may then describe the change, but gives no command or patch.
+`SAFETY_RULES`, at the end, lists them all.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+import numpy as np
+
+from featurestore.finding_records import has_idle_cpus
+from featurestore.findings.ranking import format_cores
+from featurestore.findings.records import CpuLimit, OvercommittedNode
+from pipeline.objects.workloads import is_batch
+from pipeline.records import Pod
+from pipeline.workload_names import WorkloadName
+from rules.framework.advice import Json
+from rules.remedies import autoscalers
+from rules.remedies.cluster import (
+    NODE_FILTERS,
+    POLICY,
+    Cluster,
+    create_pod,
+    find_feasible_nodes,
+    kind_of,
+    resolve_percentage,
+)
+from rules.remedies.managers import find_manager
+from rules.remedies.patches import read_mapping
+from rules.remedies.pod_cpu import (
+    WHOLE_POD,
+    Amounts,
+    Qos,
+    classify_qos,
+    read_amount,
+    read_settings,
+    read_total,
+    reads_own_request,
+)
+from rules.remedies.rollout import find_tie_to_node, roll_out
+from rules.remedies.state import Blocked, is_cpu_wait
+from rules.remedies.transition import Transition
+from rules.view.workloads import LabelSelector
+
+#: With the value "true" on a workload or its pod template, its owner accepts a lower CPU request.
+CONSENT_ANNOTATION: Final = f"{POLICY.label_prefix}/allow-lower-cpu-request"
+#: A change must leave a workload at least this share of its nodes.
+MIN_SPREAD: Final = 2 / 3
+#: Predicted loads within this factor of each other count as equal.
+_LOAD_TOLERANCE: Final = 1.1
+_BUDGETS: Final = "poddisruptionbudgets"
+
+
+class Unchecked(Exception):
+    """The safety of a change depends on something that is unknown. The message is a clause that says what."""
+
+
+def check_safety(change: Transition) -> list[str]:
+    """Apply all rules, and return what could not be checked. Raises `Blocked` if the change breaks a rule."""
+    doubts = []
+    for rule in SAFETY_RULES:
+        try:
+            rule(change)
+        except Unchecked as doubt:
+            doubts.append(str(doubt))
+    return doubts
+
+
+def cut_needs_consent(change: Transition) -> None:
+    """A request is lowered only for a workload with a negative priority or with `CONSENT_ANNOTATION`."""
+    if change.added_cores >= 0 or change.old_spec.get("priority", 0) < 0:
+        return
+    for manifest in (change.cluster.controller(change.workload), change.cluster.template(change.workload)):
+        if read_mapping(manifest, "metadata", "annotations").get(CONSENT_ANNOTATION) == "true":
+            return
+    raise Blocked(f"{change.workload} has neither a negative priority nor the annotation {CONSENT_ANNOTATION}")
+
+
+def cut_breaks_nothing(change: Transition) -> None:
+    """Even with consent, a request stays if anything else depends on it."""
+    if change.added_cores >= 0:
+        return
+    cluster = change.cluster
+    workload = change.workload
+    spec = change.old_spec
+    if classify_qos(spec) is Qos.GUARANTEED:
+        raise Blocked(f"{workload} is Guaranteed")
+    scales_itself = WorkloadName.parse(workload).kind in ("scaledjob", "service")  # KEDA and Knative
+    if scales_itself or autoscalers.list_horizontal(cluster, workload) or change.vertical_autoscaler:
+        raise Blocked(f"{workload} is autoscaled")
+    fields = spec | read_mapping(cluster.controller(workload), "spec")
+    if kind_of(workload) == "CronJob" or "activeDeadlineSeconds" in fields:
+        raise Blocked(f"{workload} has a deadline or a next run")
+    if reads_own_request(spec):
+        raise Blocked(f"{workload} reads its own CPU request")
+
+
+def weight_needs_waiting(change: Transition) -> None:
+    """A request changes only on evidence of waiting for a CPU, or to keep a throttled pod Guaranteed."""
+    if not change.added_cores:
+        return
+    findings = change.state.findings
+    workload = change.workload
+    if any(each.resource == "disk" for each in change.state.list_caused_by(workload)):
+        raise Blocked(f"{workload} loads the disk, which a CPU request does not affect")
+    for finding in findings.findings:
+        if is_cpu_wait(finding) and workload in (finding.victim, finding.aggressor):
+            return
+    for cause in findings.other_causes:
+        if isinstance(cause, OvercommittedNode) and workload in cause.underrequested:
+            return
+        if isinstance(cause, CpuLimit) and cause.victim == workload and change.changes_limit:
+            return
+    raise Blocked(f"nothing shows that {workload} waits for a CPU")
+
+
+def manifest_is_known(change: Transition) -> None:
+    """The other rules need the workload's pods or its template."""
+    if not change.cluster.is_known:
+        raise Unchecked("the Kubernetes API was not read")
+    if not change.cluster.has_manifest(change.workload):
+        raise Unchecked(f"no manifest of {change.workload} could be read")
+
+
+def policies_are_readable(change: Transition) -> None:
+    """Each type of object that could forbid this change must have been listed."""
+    needed = set()
+    if change.cpu:
+        needed |= {"limitranges", "resourcequotas"}
+    if change.added_cores:
+        needed.add(autoscalers.HORIZONTAL)
+    if change.unavailable_pods:
+        needed.add(_BUDGETS)
+    if change.added_cores < 0 or (change.cpu and autoscalers.has_vertical_updates(change.cluster, change.workload)):
+        needed.add(autoscalers.VERTICAL)
+    if missing := sorted(needed.intersection(change.cluster.state.unreadable)):
+        raise Unchecked(f"{' and '.join(missing)} could not be listed")
+
+
+def pods_match_template(change: Transition) -> None:
+    """If something unknown sets the pods' CPU, it may undo the change, or a restart may undo its work."""
+    cluster = change.cluster
+    workload = change.workload
+    if not change.cpu and autoscalers.has_vertical_updates(cluster, workload):
+        return
+    declared = read_settings(read_mapping(cluster.template(workload), "spec"))
+    running = [read_settings(pod.manifest["spec"]) for pod in cluster.pods_of(workload)]
+    for name, cpu in declared.items():
+        if autoscalers.find_vertical(cluster, workload, name):
+            continue
+        expected = (cpu, _add_defaults(change, cpu))
+        if any(settings.get(name) not in expected for settings in running):
+            raise Unchecked(
+                f"the CPU of the pods of {workload} differs from its template, so look for a VerticalPodAutoscaler,"
+                " an admission webhook, a resize or an unfinished rollout"
+            )
+
+
+def qos_class_stays(change: Transition) -> None:
+    """A pod keeps its QoS class. Only a BestEffort pod, which has nothing to lose, may become Burstable."""
+    old = classify_qos(change.old_spec)
+    new = classify_qos(change.new_spec)
+    if old not in (new, Qos.BEST_EFFORT):
+        raise Blocked(f"{change.workload} would change from {old} to {new}")
+
+
+def scaling_threshold_stays(change: Transition) -> None:
+    """A CPU target that is relative to the request is first made absolute, so that must be possible."""
+    for autoscaler in autoscalers.list_horizontal(change.cluster, change.workload):
+        name = autoscaler["metadata"]["name"]
+        manager = find_manager(autoscaler)
+        for cores in autoscalers.find_moved_thresholds(autoscaler, change.old_spec, change.new_spec).values():
+            if not cores:
+                raise Blocked(f"a request would switch on the CPU target of the autoscaler {name}")
+            if manager and not manager.takes_patch:
+                raise Blocked(
+                    f"{manager.name} scales {change.workload} relative to its request; first give it a CPU target"
+                    f" of the type AverageValue and the value {format_cores(cores)}"
+                )
+
+
+def vertical_autoscaler_agrees(change: Transition) -> None:
+    """A VerticalPodAutoscaler overwrites the template. Only its minimum can be raised, up to its maximum."""
+    autoscaler = change.vertical_autoscaler
+    if autoscaler is None:
+        return
+    name = autoscaler["metadata"]["name"]
+    problem = f"the VerticalPodAutoscaler {name} sets the CPU of {change.workload}"
+    if change.added_cores <= 0 or len(change.cpu) > 1 or WHOLE_POD in change.cpu:
+        raise Blocked(f"{problem}; change its minAllowed or controlledResources")
+    [(container, cpu)] = change.cpu.items()
+    policy = autoscalers.read_container_policy(autoscaler, container)
+    if 0 < read_amount(policy.get("maxAllowed")) < cpu.request:
+        raise Blocked(f"{problem}, and its maxAllowed is too low")
+    if change.changes_limit and policy.get("controlledValues") == "RequestsOnly":
+        raise Blocked(f"{problem}, but would not raise its limit")
+
+
+def one_replica_keeps_running(change: Transition) -> None:
+    """No workload loses all its pods at once."""
+    if 0 < len(change.cluster.pods_of(change.workload)) <= change.unavailable_pods:
+        raise Blocked(f"{change.workload} would have no running replica while it restarts")
+
+
+def disruption_budgets_hold(change: Transition) -> None:
+    """A rollout ignores budgets, so it must stay within them. An eviction waits, so it needs room for one pod."""
+    budgets = list(_list_budgets(change))
+    if change.evicted_from and len(budgets) > 1:
+        raise Blocked(f"{change.workload} has several disruption budgets, so its pods cannot be evicted")
+    for name, allowed in budgets:
+        if change.evicted_from and not allowed:
+            raise Blocked(f"the disruption budget {name} allows no eviction of {change.workload}")
+        if not change.evicted_from and change.unavailable_pods > allowed:
+            raise Blocked(
+                f"a rollout stops {change.unavailable_pods} of the pods of {change.workload} at once, but the"
+                f" disruption budget {name} allows {allowed}; lower maxUnavailable in its update strategy"
+            )
+
+
+def eviction_loses_nothing(change: Transition) -> None:
+    """An evicted pod must have a successor, and no work or data that exists only on its node."""
+    for pod in change.cluster.pods_of(change.workload):
+        if pod.record.node != change.evicted_from:
+            continue
+        if is_batch(change.workload):
+            raise Blocked(f"{change.workload} would lose its work")
+        if any("emptyDir" in volume for volume in pod.manifest["spec"].get("volumes") or ()):
+            raise Blocked(f"{change.workload} would lose the data in its emptyDir volume")
+
+
+def limit_ranges_allow(change: Transition) -> None:
+    """The API server must accept the new values."""
+    if not change.cpu:
+        return
+    containers = [cpu for name, cpu in change.cpu.items() if name != WHOLE_POD]
+    values = {"Container": containers, "Pod": [read_total(change.new_spec)]}
+    for name, bounds in _list_limit_ranges(change):
+        lowest = read_amount(bounds.get("min"))
+        highest = read_amount(bounds.get("max")) or math.inf
+        ratio = read_amount(bounds.get("maxLimitRequestRatio")) or math.inf
+        for request, limit in values.get(bounds["type"], ()):
+            limit = limit or read_amount(bounds.get("default")) or request
+            if not lowest <= request <= limit <= highest or limit > ratio * request:
+                raise Blocked(f"the LimitRange {name} forbids the new value for {change.workload}")
+
+
+def quotas_allow(change: Transition) -> None:
+    """The quota must cover the rollout, and an autoscaler's maximum if it does so today."""
+    cluster = change.cluster
+    old = read_total(change.old_spec)
+    new = read_total(change.new_spec)
+    for quota in cluster.list_policies("resourcequotas", change.workload):
+        # The quota's own status would miss the earlier changes of the plan.
+        pods = _list_namespace_pods(change)
+        requested = sum(pod.requests.get("cpu", 0.0) for pod in pods)
+        limited = sum(pod.limits.get("cpu", 0.0) for pod in pods)
+        hard = read_mapping(quota, "spec", "hard")
+        for key, used, before, after in (
+            ("cpu", requested, old.request, new.request),
+            ("requests.cpu", requested, old.request, new.request),
+            ("limits.cpu", limited, old.limit, new.limit),
+        ):
+            if key in hard and not _fits_quota(change, read_amount(hard, key) - used, before, after):
+                name = quota["metadata"]["name"]
+                raise Blocked(f"the ResourceQuota {name} has too little {key} left for {change.workload}")
+
+
+def pods_can_move(change: Transition) -> None:
+    """Pods are sent to other nodes only if the model of the scheduler covers their constraints."""
+    if not change.placement and not change.evicted_from:
+        return
+    if tie := find_tie_to_node(change.workload, change.old_pod):
+        raise Blocked(f"{change.workload} has {tie}, so its next nodes cannot be predicted")
+
+
+def no_pod_stays_pending(change: Transition) -> None:
+    """The new pods must fit in every variant of the rollout."""
+    if not change.results:
+        raise Blocked(f"the nodes have no room for the new pods of {change.workload}")
+
+
+def workloads_end_apart(change: Transition) -> None:
+    """A separation must work in every variant of the rollout."""
+    for result in change.results:
+        for other in change.avoid:
+            for node in result.find_shared_nodes(change.workload, [other]):
+                raise Blocked(f"{change.workload} and {other} would still run together on {node}")
+
+
+def replicas_stay_spread(change: Transition) -> None:
+    """The replicas keep all their zones, and most of their nodes."""
+    workload = change.workload
+    if is_batch(workload) or change.evicted_from or not change.cluster.pods_of(workload):
+        return
+    references = [change.cluster]
+    if not change.placement:  # A plain restart can cost some spread too, which is not the fault of a request.
+        references += roll_out(change.cluster, workload, change.old_pod)
+    nodes, zones = np.min([each.count_spread(workload) for each in references], axis=0)
+    for result in change.results:
+        new_nodes, new_zones = result.count_spread(workload)
+        if new_nodes < MIN_SPREAD * nodes:
+            raise Blocked(f"the replicas of {workload} would be spread over too few nodes")
+        if new_zones < zones:
+            raise Blocked(f"the replicas of {workload} would be spread over too few zones")
+
+
+def aggressor_gains_no_cpu(change: Transition) -> None:
+    """A noisy neighbour gets more weight only if all its nodes then have idle CPUs, and never just a higher limit."""
+    if not change.cpu or change.added_cores < 0:
+        return
+    if all(finding.victim == change.workload for finding in change.state.list_caused_by(change.workload)):
+        return
+    loads = [load for result in change.results for load in change.predict_loads(result)]
+    nodes_have_room = bool(loads) and all(has_idle_cpus(demand, capacity) for demand, capacity in loads)
+    if not change.added_cores or not nodes_have_room:
+        raise Blocked(f"{change.workload} is a noisy neighbour, and more CPU for it would make its victims slower")
+
+
+def no_node_gets_overfull(change: Transition) -> None:
+    """Pods are not moved to where they would lack more CPU than they do today."""
+    if change.cpu:
+        return
+    tolerated = max(_find_peak_load(change, change.cluster), 1.0)
+    for result in change.results:
+        if _find_peak_load(change, result) > _LOAD_TOLERANCE * tolerated:
+            raise Blocked(f"the new nodes of {change.workload} would have too little CPU for its usage")
+
+
+def room_remains_to_scale_out(change: Transition) -> None:
+    """If the nodes can hold an autoscaler's maximum today, they still can with the new request."""
+    if change.added_cores <= 0:
+        return
+    workload = change.workload
+    further_pods = autoscalers.count_max_replicas(change.cluster, workload) - change.state.count_pods(workload)
+    if further_pods <= 0 or _count_free_slots(change.cluster, workload, change.old_pod) < further_pods:
+        return
+    if any(_count_free_slots(result, workload, change.new_pod) < further_pods for result in change.results):
+        raise Blocked(f"the nodes would have no room left for the most replicas of {workload}")
+
+
+def room_remains_for_runs(change: Transition) -> None:
+    """A batch aggressor, which may not be running now, keeps most of its nodes."""
+    if change.added_cores <= 0:
+        return
+    for finding in change.state.findings.findings:
+        batch = finding.aggressor
+        if not finding.contention or not is_batch(batch):
+            continue
+        request = change.state.request_of(batch)
+        nodes = finding.contention.nodes
+        needed = MIN_SPREAD * _count_nodes_with_room(change.cluster, batch, request, nodes)
+        if any(_count_nodes_with_room(result, batch, request, nodes) < needed for result in change.results):
+            raise Blocked(f"the nodes would have no room left for the runs of {batch}")
+
+
+#: The first rule that blocks a change gives the reason. Those that play the rollout are slower, and come last.
+SAFETY_RULES: Sequence[Callable[[Transition], None]] = (
+    cut_needs_consent,
+    cut_breaks_nothing,
+    weight_needs_waiting,
+    manifest_is_known,
+    policies_are_readable,
+    pods_match_template,
+    qos_class_stays,
+    scaling_threshold_stays,
+    vertical_autoscaler_agrees,
+    disruption_budgets_hold,
+    one_replica_keeps_running,
+    eviction_loses_nothing,
+    limit_ranges_allow,
+    quotas_allow,
+    pods_can_move,
+    no_pod_stays_pending,
+    workloads_end_apart,
+    replicas_stay_spread,
+    aggressor_gains_no_cpu,
+    no_node_gets_overfull,
+    room_remains_to_scale_out,
+    room_remains_for_runs,
+)
+
+
+def _list_limit_ranges(change: Transition) -> Iterator[tuple[str, Json]]:
+    for policy in change.cluster.list_policies("limitranges", change.workload):
+        for bounds in policy["spec"].get("limits") or ():
+            yield policy["metadata"]["name"], bounds
+
+
+def _add_defaults(change: Transition, cpu: Amounts) -> Amounts:
+    request, limit = cpu
+    for _, bounds in _list_limit_ranges(change):
+        limit = limit or read_amount(bounds.get("default"))
+        request = request or read_amount(bounds.get("defaultRequest"))
+    return Amounts(request or limit, limit)
+
+
+def _list_namespace_pods(change: Transition) -> list[Pod]:
+    namespace = WorkloadName.parse(change.workload).namespace
+    groups = change.cluster.state.pods.values()
+    return [pod.record for group in groups for pod in group if pod.record.namespace == namespace]
+
+
+def _list_budgets(change: Transition) -> Iterator[tuple[str, int]]:
+    """Yield the name of each disruption budget that covers the workload, and the disruptions that it allows."""
+    own_pods = change.cluster.pods_of(change.workload)
+    for budget in change.cluster.list_policies(_BUDGETS, change.workload):
+        spec = read_mapping(budget, "spec")
+        # An empty selector matches all pods, and a missing one none.
+        selector = LabelSelector.parse(spec.get("selector")) or LabelSelector()
+        if spec.get("selector") is None or not any(selector.matches(pod.record.labels) for pod in own_pods):
+            continue
+        covered = sum(selector.matches(pod.labels) for pod in _list_namespace_pods(change))
+        if "maxUnavailable" in spec:
+            allowed = math.ceil(resolve_percentage(spec["maxUnavailable"], covered))
+        else:
+            required = resolve_percentage(spec.get("minAvailable", 0), covered)
+            allowed = covered - math.ceil(required)
+        status = read_mapping(budget, "status")
+        if status.get("observedGeneration") or status.get("expectedPods"):
+            allowed = min(allowed, status.get("disruptionsAllowed", 0))
+        yield budget["metadata"]["name"], max(allowed, 0)
+
+
+def _fits_quota(change: Transition, free: float, before: float, after: float) -> bool:
+    """Return whether the `free` quota is enough if each pod counts `after` cores instead of `before`."""
+    pods = len(change.cluster.pods_of(change.workload))
+    available = free + pods * before + 1e-9
+    needed = pods * max(before, after)
+    if not change.unavailable_pods:  # A new pod must start before an old one stops.
+        needed += after
+    most = autoscalers.count_max_replicas(change.cluster, change.workload)
+    if most * before <= available:
+        needed = max(needed, most * after)
+    return needed <= available
+
+
+def _find_peak_load(change: Transition, cluster: Cluster) -> float:
+    loads = change.predict_loads(cluster)
+    return max((demand / capacity for demand, capacity in loads), default=0.0)
+
+
+def _count_free_slots(cluster: Cluster, workload: str, pod: Json) -> int:
+    """Return how many more such pods the unrequested CPU can hold."""
+    is_allowed = find_feasible_nodes(cluster.view, create_pod(workload, pod), NODE_FILTERS)
+    free = cluster.view.nodes.free["cpu"][is_allowed]
+    request = max(read_total(pod["spec"]).request, 0.001)
+    slots = np.floor(free / request + 1e-9)
+    return int(slots.clip(min=0).sum())
+
+
+def _count_nodes_with_room(cluster: Cluster, workload: str, request: float, names: Sequence[str]) -> int:
+    nodes = cluster.view.nodes
+    occupied = cluster.nodes_of(workload)
+    existing = nodes.index.keys() & names
+    return sum(name in occupied or nodes.free["cpu"][nodes.index[name]] >= request for name in existing)

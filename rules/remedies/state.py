@@ -1,0 +1,181 @@
+"""The input and the output of a remedy: the `PlanState` that it starts from, and the `Option` that it proposes."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from featurestore.finding_records import ActionKind, Change, ContentionKind, CpuUsage
+from featurestore.findings.ranking import format_cores
+from featurestore.findings.records import Finding, Findings, NoisyNeighbour, Subject
+from rules.framework.advice import Json
+from rules.remedies.cluster import Cluster
+from rules.remedies.pod_cpu import Amounts, build_cpu_patch, read_total
+from rules.remedies.rollout import count_replicas
+
+#: An option resolves a finding if it removes this share of its slowdown.
+MIN_SHARE: Final = 0.2
+_MAX_NAMES: Final = 3
+
+
+class Blocked(Exception):
+    """A change would be unsafe, would be rejected or would not work. The message is a clause that says why."""
+
+
+@dataclass(frozen=True)
+class PlanState:
+    """What the actions so far have left.
+
+    Attributes:
+        findings: All findings.
+        cluster: The cluster. It has no objects if the Kubernetes API was not read.
+        usage: The measured CPU usage of the workloads in the findings.
+        short_names: The name under which each workload is shown.
+        unresolved: The findings that still need an action.
+    """
+
+    findings: Findings
+    cluster: Cluster
+    usage: Mapping[str, CpuUsage]
+    short_names: Mapping[str, str]
+    unresolved: Sequence[Finding] = ()
+
+    def next_pod(self, workload: str) -> Json:
+        """Return a workload's next pod. Without a manifest, it has only the totals that the metrics show."""
+        if pod := self.cluster.next_pod(workload):
+            return pod
+        cpu = Amounts()
+        if usage := self.usage.get(workload):
+            cpu = Amounts(usage.request_cores or 0.0, usage.limit_cores or 0.0)
+        return build_cpu_patch({"containers": [{"name": "main"}]}, {"main": cpu})
+
+    def request_of(self, workload: str) -> float:
+        """Return the CPU request of a workload's next pod, in cores."""
+        return read_total(self.next_pod(workload)["spec"]).request
+
+    def count_pods(self, workload: str) -> int:
+        """Return the number of a workload's pods."""
+        if self.cluster.has_manifest(workload):
+            return count_replicas(self.cluster, workload)
+        if usage := self.usage.get(workload):
+            return usage.pods
+        return 1
+
+    def list_caused_by(self, aggressor: str) -> list[NoisyNeighbour]:
+        """Return the findings against an aggressor, including the resolved ones."""
+        return [each for each in self.findings.findings if each.aggressor == aggressor]
+
+    def list_suffered_by(self, victim: str) -> list[NoisyNeighbour]:
+        """Return the unresolved noisy neighbours of a victim."""
+        return [each for each in self.unresolved if isinstance(each, NoisyNeighbour) and each.victim == victim]
+
+
+@dataclass(frozen=True)
+class Draft:
+    """The changes of one action so far. `rules.remedies.edits` adds to it.
+
+    Attributes:
+        state: The state after the changes.
+        changes: The changes, in the order in which to apply them.
+        restarts: The workloads whose pods restart.
+        notes: Warnings.
+        is_checked: Whether every safety rule could be checked.
+        added_cores: The rise in the request of one pod, by workload.
+    """
+
+    state: PlanState
+    changes: tuple[Change, ...] = ()
+    restarts: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    is_checked: bool = True
+    added_cores: Mapping[str, float] = field(default_factory=dict)
+
+    @property
+    def reserved_cores(self) -> float:
+        """The rise in the requests of all pods."""
+        return sum(cores * self.state.count_pods(name) for name, cores in self.added_cores.items())
+
+
+@dataclass(frozen=True)
+class Option:
+    """A possible action. `featurestore.finding_records.Action` describes the attributes that are not listed.
+
+    Attributes:
+        draft: The changes.
+        shares: The share of each finding's slowdown that it removes.
+        is_predicted: Whether the shares are a prediction. Otherwise they only rank the options, and are not shown.
+        cost: What it costs besides reserved CPU.
+        reason: Why this is the remedy. For a noisy neighbour, the planner words it from the contention.
+    """
+
+    kind: ActionKind
+    title: str
+    draft: Draft
+    shares: Mapping[Subject, float]
+    is_predicted: bool = True
+    cost: str = ""
+    reason: str = ""
+    try_first: Change | None = None
+    rejected: Sequence[str] = ()
+
+    def list_resolved(self, findings: Iterable[Finding]) -> list[Finding]:
+        """Return those of the findings that this option resolves."""
+        return [each for each in findings if self.shares.get(each.subject, 0.0) >= MIN_SHARE]
+
+    def sum_gain(self, findings: Iterable[Finding]) -> float:
+        """Return how much of the findings' `importance` this option removes."""
+        return sum(importance(each) * self.shares[each.subject] for each in self.list_resolved(findings))
+
+
+def lost_seconds(finding: Finding) -> float:
+    """Return the latency that a finding costs in a day, or 0 if that is unknown."""
+    return max(finding.latency_cost_s_per_day or 0.0, 0.0)
+
+
+def importance(finding: Finding) -> float:
+    """Return the time that a finding costs. Those without one come last, in the order of their slowdowns."""
+    slowdown = max(finding.slowdown or 0.0, 0.01)
+    return max(lost_seconds(finding), 1e-6 * slowdown)
+
+
+def is_cpu_wait(finding: NoisyNeighbour) -> bool:
+    """Return whether there is evidence that the victim waits for a CPU."""
+    return finding.contention is not None and finding.contention.kind is ContentionKind.CPU_WAIT
+
+
+def share_on_node(findings: Iterable[NoisyNeighbour]) -> dict[Subject, float]:
+    """Return the share of each slowdown that ends when the two workloads run on different nodes."""
+    shares = {}
+    for finding in findings:
+        remote = finding.remote_slowdown or 0.0
+        remaining = remote / max(finding.slowdown, 1e-9)
+        shares[finding.subject] = max(1 - remaining, MIN_SHARE)
+    return shares
+
+
+def list_victims(findings: Iterable[Finding]) -> list[str]:
+    """Return the distinct victims of the findings."""
+    return list(dict.fromkeys(name for finding in findings for name in finding.victims))
+
+
+def join_names(names: Iterable[str]) -> str:
+    """Join distinct names for a sentence: "a, b and 4 more"."""
+    shown = list(dict.fromkeys(names))
+    if len(shown) > _MAX_NAMES:
+        omitted = shown[_MAX_NAMES - 1 :]
+        shown[_MAX_NAMES - 1 :] = [f"{len(omitted):,} more"]
+    if len(shown) <= 1:
+        return "".join(shown)
+    last = shown.pop()
+    return f"{', '.join(shown)} and {last}"
+
+
+def count_nodes(count: int) -> str:
+    """Return "1 node" or "2 nodes"."""
+    if count == 1:
+        return "1 node"
+    return f"{count:,} nodes"
+
+
+def describe_step(old: float, new: float) -> str:
+    """Describe a change of an amount of CPU: "100m → 1"."""
+    return f"{format_cores(old)} → {format_cores(new)}"

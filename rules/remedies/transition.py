@@ -1,0 +1,130 @@
+"""One proposed change to one workload, with its predicted result. The safety rules judge it."""
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+from pipeline.objects.workloads import is_batch
+from rules.framework.advice import Json
+from rules.remedies.autoscalers import find_vertical
+from rules.remedies.cluster import Cluster
+from rules.remedies.patches import apply_patch, read_mapping
+from rules.remedies.pod_cpu import Amounts, build_cpu_patch, read_settings, read_total
+from rules.remedies.rollout import evict, roll_out
+from rules.remedies.state import PlanState
+
+
+@dataclass(frozen=True)
+class Transition:
+    """A change of a workload's CPU settings or placement, or the eviction of some of its pods.
+
+    Attributes:
+        state: The state before the change.
+        workload: The workload that changes.
+        cpu: The new settings, by container name or `pod_cpu.WHOLE_POD`.
+        placement: A patch for the affinity and the tolerations in the pod's spec.
+        avoid: The workloads that it must no longer share a node with.
+        evicted_from: The node from which its pods are evicted, or "".
+    """
+
+    state: PlanState
+    workload: str
+    cpu: Mapping[str, Amounts] = field(default_factory=dict)
+    placement: Json = field(default_factory=dict)
+    avoid: Collection[str] = ()
+    evicted_from: str = ""
+
+    @property
+    def cluster(self) -> Cluster:
+        """The cluster before the change."""
+        return self.state.cluster
+
+    @cached_property
+    def old_pod(self) -> Json:
+        """The pod that the workload would create without the change."""
+        return self.state.next_pod(self.workload)
+
+    @cached_property
+    def patch(self) -> Json:
+        """The change as a strategic merge patch for a pod."""
+        patch = build_cpu_patch(self.old_spec, self.cpu)
+        patch["spec"] |= self.placement
+        return patch
+
+    @cached_property
+    def new_pod(self) -> Json:
+        """The pod that it creates after the change."""
+        return apply_patch(self.old_pod, self.patch)
+
+    @property
+    def old_spec(self) -> Json:
+        """The spec of `old_pod`."""
+        return read_mapping(self.old_pod, "spec")
+
+    @property
+    def new_spec(self) -> Json:
+        """The spec of `new_pod`."""
+        return read_mapping(self.new_pod, "spec")
+
+    @cached_property
+    def added_cores(self) -> float:
+        """The rise in the pod's CPU request, which is negative for a cut."""
+        return read_total(self.new_spec).request - read_total(self.old_spec).request
+
+    @property
+    def changes_limit(self) -> bool:
+        """Whether any CPU limit changes."""
+        old = read_settings(self.old_spec)
+        return any(cpu.limit != old[name].limit for name, cpu in self.cpu.items())
+
+    @property
+    def vertical_autoscaler(self) -> Json | None:
+        """The VerticalPodAutoscaler that would overwrite the new settings, if there is one."""
+        for container in self.cpu:
+            if autoscaler := find_vertical(self.cluster, self.workload, container):
+                return autoscaler
+        return None
+
+    @cached_property
+    def unavailable_pods(self) -> int:
+        """The most pods that are down at once, unless a disruption budget delays an eviction."""
+        nodes = self.cluster.nodes_of(self.workload)
+        if self.evicted_from:
+            return nodes.count(self.evicted_from)
+        strategy = self.cluster.read_strategy(self.workload)
+        return min(strategy.unavailable, len(nodes))
+
+    @cached_property
+    def results(self) -> list[Cluster]:
+        """The possible clusters after the change, or none if a pod may stay Pending."""
+        cluster = self.cluster
+        if not cluster.has_manifest(self.workload):
+            changed = {**cluster.changed, self.workload: self.new_pod}
+            return [replace(cluster, changed=changed)]
+        if self.evicted_from:
+            return evict(cluster, self.workload, self.new_pod, self.evicted_from)
+        results = roll_out(cluster, self.workload, self.new_pod, self.avoid)
+        return [self._start_next_runs(result) for result in results]
+
+    def predict_loads(self, cluster: Cluster) -> list[tuple[float, float]]:
+        """Return the CPU demand and the capacity of each of the workload's nodes while all its pods are busy."""
+        usage = self.state.usage.get(self.workload)
+        if usage is None:
+            return []
+        pods = Counter(cluster.nodes_of(self.workload))
+        loads = []
+        for node in cluster.state.nodes:
+            if node.name in pods:
+                demand = pods[node.name] * usage.busy_cores
+                demand += usage.other_cores.get(node.name, 0.0)
+                loads.append((demand, node.capacity.get("cpu", 0.0)))
+        return loads
+
+    def _start_next_runs(self, cluster: Cluster) -> Cluster:
+        """Place the next run of each batch workload to avoid, which may not be running now."""
+        for other in self.avoid:
+            if other != self.workload and is_batch(other) and cluster.has_manifest(other):
+                runs = roll_out(cluster, other, self.state.next_pod(other), [self.workload])
+                cluster = next(iter(runs), cluster)
+        return cluster
