@@ -1,5 +1,6 @@
 """The parts of the findings that the reports show: why a service was slow, the plan, and the check of a fix."""
 
+import math
 from datetime import datetime
 from enum import StrEnum
 from typing import Any
@@ -20,6 +21,47 @@ class Cause(StrEnum):
     OWN_LOAD = "own_load"
     SHARED_BACKEND = "shared_backend"
     SHARED_CAUSE = "shared_cause"
+
+
+class ContentionKind(StrEnum):
+    """Whether a victim waits for a CPU, or competes for something that CPU weights do not affect."""
+
+    CPU_WAIT = "cpu_wait"
+    OTHER = "other"
+    UNKNOWN = "unknown"
+
+
+class ActionKind(StrEnum):
+    """What an action of the plan does."""
+
+    RAISE_REQUEST = "raise_request"
+    LOWER_REQUEST = "lower_request"
+    CORRECT_REQUESTS = "correct_requests"
+    RAISE_LIMIT = "raise_limit"
+    SEPARATE = "separate"
+    DEDICATE_NODES = "dedicate_nodes"
+    DRAIN_NODE = "drain_node"
+    REDUCE_USAGE = "reduce_usage"
+    MOVE_REPLICA = "move_replica"
+    ADD_REPLICAS = "add_replicas"
+    CHECK_BACKEND = "check_backend"
+
+
+class FixVerdict(StrEnum):
+    """What became of a finding of an earlier scan."""
+
+    FIXED = "fixed"
+    STILL_THERE = "still_there"
+    TOO_EARLY = "too_early"
+
+
+def has_idle_cpus(demand: float, capacity: float) -> bool:
+    """Return whether a node has enough idle CPUs that its tasks rarely wait. Both arguments are in cores.
+
+    The reserve that a queue needs grows with the square root of its servers (Halfin and Whitt, 1981).
+    """
+    reserve = min(math.sqrt(capacity) / 2, capacity / 3)
+    return capacity - demand > reserve
 
 
 class Suspect(msgspec.Struct, frozen=True):
@@ -73,7 +115,8 @@ class CpuUsage(msgspec.Struct, frozen=True, kw_only=True):
         busy_cores: The usage of a busy pod.
         request_cores: The request, which is 0 if there is none. None if it is unknown.
         limit_cores: The limit, or None if there is none or it is unknown.
-        spare_cores: The least CPU that no pod requested on its nodes in its last minutes, if that is known.
+        run_s: The mean length of a batch pod's run or of another pod's burst, if any was observed in full.
+        other_cores: For an aggressor, what all other workloads use on each node.
     """
 
     workload: str
@@ -82,46 +125,55 @@ class CpuUsage(msgspec.Struct, frozen=True, kw_only=True):
     busy_cores: float
     request_cores: float | None
     limit_cores: float | None
-    spare_cores: float | None = None
+    run_s: float | None = None
+    other_cores: dict[str, float] = {}
 
 
 class Contention(msgspec.Struct, frozen=True, kw_only=True):
     """How an aggressor slows its victim down.
 
     Attributes:
-        kind: ``cpu_wait``, ``other`` for contention that CPU weights do not affect, or ``unknown``.
-        wait_share: Share of the slowdown that is spent waiting for a CPU. It is 0.5 if that is unknown.
+        kind: What the victim competes for.
+        wait_share: Share of the slowdown that is spent waiting for a CPU. It is 0 without evidence of waiting.
         evidence: The measurements that decided it, as a phrase.
         nodes: The nodes on which the victim ran next to the busy aggressor.
         requests_cores: The CPU requests of the victim and of the aggressor at those times, if they are known.
     """
 
-    kind: str
+    kind: ContentionKind
     wait_share: float
     evidence: str
     nodes: list[str] = []
     requests_cores: tuple[float, float] | None = None
 
 
-class Reference(msgspec.Struct, frozen=True, kw_only=True):
-    """The victim's latency while it was exposed to the cause of a finding, for comparison with a later scan.
+class Latency(msgspec.Struct, frozen=True, kw_only=True):
+    """A workload's latency in some windows, for comparison with a later scan.
 
     Attributes:
-        busy_level: The usage of a busy pod of the aggressor, or the victim's throttled ratio at its worst times.
-        exposed_share: Share of the time with an active cause in which a pod of the victim was exposed to it.
-        latency_s: Geometric mean of the latency in the exposed windows.
+        latency_s: Geometric mean of the latency.
         margin: Half the width of the 90 % interval of its logarithm.
-        request_rate: Geometric mean of a pod's requests per second in those windows.
+        request_rate: Geometric mean of a pod's requests per second.
         load_slope: Slope of the log latency in the log request rate.
-        limit_cores: The victim's CPU limit in those windows, if it had one.
     """
 
-    busy_level: float
-    exposed_share: float
     latency_s: float
     margin: float
     request_rate: float
     load_slope: float
+
+
+class Reference(Latency, frozen=True, kw_only=True):
+    """The victim's latency while it was exposed to the cause of a finding.
+
+    Attributes:
+        busy_level: The usage of a busy pod of the aggressor, or the victim's throttled ratio at its worst times.
+        exposed_share: Share of the time with an active cause in which a pod of the victim was exposed to it.
+        limit_cores: The victim's CPU limit in the exposed windows, if it had one.
+    """
+
+    busy_level: float
+    exposed_share: float
     limit_cores: float | None
 
 
@@ -132,7 +184,8 @@ class Change(msgspec.Struct, frozen=True):
         target: A workload or an autoscaler as ``namespace/kind/name``, or a node.
         summary: What changes. If there is no command, it also says where to make the change.
         command: The shell command that applies it, or "".
-        patch: The same change as a strategic merge patch for Kustomize, or None.
+        patch: The same change as a strategic merge patch for Kustomize, or None. For the containers of an Argo
+            Rollout, it is a JSON patch.
         undo: The command or the instruction that reverts it.
         manager: What would revert a command, such as "the Helm release shop/web", or "". Such a change has a patch
             to put there, and no command.
@@ -141,7 +194,7 @@ class Change(msgspec.Struct, frozen=True):
     target: str
     summary: str
     command: str = ""
-    patch: dict[str, Any] | None = None
+    patch: dict[str, Any] | list[dict[str, Any]] | None = None
     undo: str = ""
     manager: str = ""
 
@@ -151,9 +204,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         rank: Position in the plan, from 1. An action assumes that those before it have been applied.
-        kind: ``lower_request``, ``raise_request``, ``separate``, ``limit_aggressor``, ``dedicate_nodes``,
-            ``reduce_usage``, ``raise_limit``, ``correct_requests``, ``drain_node``, ``move_replica``,
-            ``add_replicas`` or ``check_backend``.
+        kind: The remedy.
         title: What to do, in one sentence.
         reason: Why this is the remedy.
         victims: The workloads that gain.
@@ -170,7 +221,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     rank: int = 0
-    kind: str
+    kind: ActionKind
     title: str
     reason: str
     victims: list[str]
@@ -190,7 +241,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """What became of a finding of an earlier scan, which `cause`, `victim`, `aggressor` and `node` identify.
 
     Attributes:
-        verdict: ``fixed``, ``still_there`` or ``too_early``.
+        verdict: Whether it is fixed.
         reason: Why, in one sentence.
         change: Change in the victim's mean latency while the cause is active, at equal load: -0.5 means half.
         low: Lower end of its 90 % interval.
@@ -201,7 +252,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     victim: str
     aggressor: str
     node: str
-    verdict: str
+    verdict: FixVerdict
     reason: str
     change: float | None = None
     low: float | None = None

@@ -288,6 +288,18 @@ POD_TEMPLATE_PATHS: Final[Mapping[str, tuple[str, ...]]] = {
 }
 
 
+class KubeContext(NamedTuple):
+    """How kubectl reaches a cluster.
+
+    Attributes:
+        name: The name of the context, or "" inside the cluster.
+        kubeconfig: The kubeconfig files in the format of ``KUBECONFIG``, or "" for the default file.
+    """
+
+    name: str = ""
+    kubeconfig: str = ""
+
+
 class LatencySource(NamedTuple):
     """A workload's latency metric, and the label ``le`` of the bucket above which a request is slow, if any."""
 

@@ -2,244 +2,412 @@
 
 A finding's cause is *active* while the aggressor is busy on any node or, for a CPU limit, while the victim's load is
 as high as when it was throttled. A window of the victim is *exposed* if the aggressor is busy on its node, or if it
-is throttled. It is *quiet* if there is next to none of that.
+is throttled. It is *unexposed* if there is next to none of that, and *quiet* if its other neighbours are calm too.
 """
 
 from collections.abc import Collection
 from datetime import timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 from scipy import stats
 
-from featurestore.arrow_conversion import decode_dictionaries, to_frame
-from featurestore.finding_records import Contention, CpuUsage, Reference
+from featurestore.arrow_conversion import to_frame
+from featurestore.finding_records import Contention, ContentionKind, CpuUsage, Latency, Reference, has_idle_cpus
 from featurestore.findings.ranking import RESOURCE_NAMES, format_change
-from featurestore.findings.records import (
-    CpuLimit,
-    Finding,
-    Findings,
-    OvercommittedNode,
-)
+from featurestore.findings.records import CpuLimit, Findings, NoisyNeighbour, OtherCause, OvercommittedNode
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.services.panel import HEAVY_USAGE, is_plausible_latency
+from featurestore.verdicts import Signal
+from pipeline.objects.workloads import is_batch
 from pipeline.schemas import WINDOWS
 
-#: A window is exposed from the first share of the busy level, and quiet up to the second.
-EXPOSED, QUIET = 0.7, 0.1
-#: A mean needs this many windows. Its interval comes from at most this many blocks of consecutive ones.
-MIN_WINDOWS, _BLOCKS = 4, 8
-#: Over a whole window, a node is full from the first utilisation, and has idle cores below the second.
-_FULL, _IDLE = 2 / 3, 0.45
-#: A rise in the seconds waited per CPU second is clear from the first value, and absent below the second.
-_CLEAR_WAIT, _NO_WAIT = 0.2, 0.03
+#: A window is exposed from this share of the busy level.
+EXPOSED: Final = 0.7
+#: A window is unexposed up to this share of the busy level.
+UNEXPOSED: Final = 0.1
+#: A mean needs this many windows.
+MIN_WINDOWS: Final = 4
+#: The interval of a mean comes from at most this many blocks of consecutive windows.
+_MAX_BLOCKS: Final = 8
+#: Below this utilisation of a node, nothing waits for long.
+_LOW_UTILISATION: Final = 0.45
+#: A rise of this many seconds waited per CPU second is evidence of waiting.
+_CLEAR_WAIT: Final = 0.2
+#: A smaller rise is evidence against it.
+_NO_WAIT: Final = 0.03
+#: With a larger share of throttled periods, a pod's pressure may come from its own limit.
+_MAX_THROTTLED: Final = 0.05
+#: A victim mainly runs more slowly if its CPU time leaves at most this share of the slowdown unexplained.
+_HARDLY_WAITS: Final = 1 / 3
 _USAGE_COLUMNS: Final = dict(zip(RESOURCE_NAMES, HEAVY_USAGE, strict=True))
 _RECENT: Final = timedelta(minutes=15)
 _MAX_UNDERREQUESTED: Final = 8
 _SETTINGS: Final = ["cpu_request_cores", "cpu_limit_cores"]
+_PLACE: Final = ["time", "node"]
+
+
+class Estimate(NamedTuple):
+    """A value, and half the width of its 90 % interval."""
+
+    value: float
+    margin: float
+
+    def minus(self, other: "Estimate") -> "Estimate":
+        """Subtract an independent estimate."""
+        margin = float(np.hypot(self.margin, other.margin))
+        return Estimate(self.value - other.value, margin)
 
 
 class History:
-    """The windows of some workloads, with the `utilisation` of the node in each."""
+    """The windows of some workloads. Each also has `busy_cpus`, its node's usage in cores, including CPU steal."""
 
     def __init__(self, windows: pa.Table, workloads: Collection[str]) -> None:
-        summed = [name for name in ("cpu_cores", "cpu_request_cores") if name in windows.column_names]
-        totals = to_frame(
-            windows.unify_dictionaries().group_by(["time", "node"]).aggregate([(name, "sum") for name in summed])
-        )
-        selected = windows.filter(pc.is_in(windows["workload"], pa.array(list(workloads), pa.string())))
-        rows = to_frame(selected).merge(totals, on=["time", "node"])
-        rows = rows.reindex(columns=[*WINDOWS.names, "cpu_cores_sum", "cpu_request_cores_sum"])
-        rows = rows.sort_values(["time", *_SETTINGS])
-        rows["utilisation"] = rows["cpu_cores_sum"] / rows["node_cpu_cores"] + rows["node_steal_ratio"].fillna(0)
-        self._rows = rows
-        self._by_workload = dict(iter(rows.groupby("workload")))
-        recent = totals[totals["time"] >= totals["time"].max() - _RECENT]
+        if "cpu_cores" not in windows.column_names:
+            windows = windows.append_column("cpu_cores", pa.nulls(len(windows), pa.float64()))
+        by_place = windows.unify_dictionaries().group_by(_PLACE)
+        totals = to_frame(by_place.aggregate([("cpu_cores", "sum")]))
+        rows = to_frame(_select(windows, "workload", workloads))
+        rows = rows.reindex(columns=WINDOWS.names).merge(totals, on=_PLACE)
+        stolen = rows["node_steal_ratio"] * rows["node_cpu_cores"]
+        rows["busy_cpus"] = rows["cpu_cores_sum"] + stolen.fillna(0)
+        self._rows = rows.sort_values(["time", *_SETTINGS])
+        self._by_workload = dict(iter(self._rows.groupby("workload")))
+        self._node_usage = totals.set_index(_PLACE)["cpu_cores_sum"]
+        self.first_time = totals["time"].min()
+        self.last_time = totals["time"].max()
+        recent = totals[totals["time"] >= self.last_time - _RECENT]
         self.recent_nodes: list[str] = sorted(recent["node"].dropna().unique())
 
     def rows(self, workload: str) -> pd.DataFrame:
         """Return a workload's windows in the order of time."""
         return self._by_workload.get(workload, self._rows.iloc[:0])
 
-    def find_busy_level(self, finding: Finding) -> float:
-        """Return the usage of a busy pod of the aggressor, or the victim's throttled ratio at its worst times."""
-        if finding.cause == "cpu_limit":
-            return _busy_level(self.rows(finding.victim)["throttled_ratio"])
-        return _busy_level(self.rows(finding.aggressor)[_USAGE_COLUMNS[finding.resource or "cpu"]])
-
-    def measure_exposure(self, finding: Finding, busy_level: float) -> pd.DataFrame:
+    def measure_exposure(self, finding: NoisyNeighbour | CpuLimit, busy_level: float) -> pd.DataFrame:
         """Return the victim's windows with their `exposure` as a multiple of the busy level.
 
-        They also get `log_latency`, `log_rate` and, for a neighbour, whether the cause `is_active`.
+        For a neighbour, they also say whether the cause `is_active`. Those with latency get its logarithms.
         """
         rows = self.rows(finding.victim)
-        if isinstance(finding, CpuLimit) or finding.signal == "latency":
-            rows = rows[is_plausible_latency(rows["requests"].to_numpy(), rows["latency_sum_s"].to_numpy())]
-        requests = rows["requests"].where(rows["requests"] > 0)
-        rows = rows.assign(
-            log_latency=np.log(rows["latency_sum_s"] / requests), log_rate=np.log(requests / rows["seconds"])
-        )
-        if finding.cause == "cpu_limit":
+        if isinstance(finding, CpuLimit):
+            rows = add_logarithms(rows)
             return rows.assign(exposure=rows["throttled_ratio"].fillna(0) / busy_level)
-        column = _USAGE_COLUMNS[finding.resource or "cpu"]
-        other = self.rows(finding.aggressor)
-        usage = other.groupby(["time", "node"])[column].sum()
-        near = usage.reindex(pd.MultiIndex.from_frame(rows[["time", "node"]]), fill_value=0).to_numpy()
-        near = near - (rows[column].fillna(0) if finding.victim == finding.aggressor else 0)
-        busy_times = usage[usage >= EXPOSED * busy_level].index.get_level_values("time")
-        return rows.assign(exposure=near / busy_level, is_active=rows["time"].isin(busy_times))
+        if finding.signal == Signal.LATENCY:
+            rows = add_logarithms(rows)
+        column = _usage_column(finding)
+        usage = self.rows(finding.aggressor).groupby(_PLACE)[column].sum()
+        places = pd.MultiIndex.from_frame(rows[_PLACE])
+        on_node = usage.reindex(places, fill_value=0).to_numpy()
+        if finding.victim == finding.aggressor:
+            on_node = on_node - rows[column].fillna(0).to_numpy()
+        busy = usage[usage >= EXPOSED * busy_level]
+        is_active = rows["time"].isin(busy.index.get_level_values("time"))
+        return rows.assign(exposure=on_node / busy_level, is_active=is_active)
 
-    def find_underrequested(self, finding: Finding) -> list[str]:
-        """Return the workloads that exceeded their CPU requests most on an overcommitted node, in its periods."""
+    def measure_other_usage(self, workload: str) -> dict[str, float]:
+        """Return the upper quartile of the cores that all other workloads use on each current node."""
+        own = self.rows(workload).groupby(_PLACE)["cpu_cores"].sum()
+        others = self._node_usage - own.reindex(self._node_usage.index, fill_value=0)
+        by_node = others.groupby("node").quantile(0.75)
+        by_node = by_node.reindex(self.recent_nodes).dropna()
+        return {str(node): round(cores, 3) for node, cores in by_node.items()}
+
+    def find_underrequested(self, finding: OvercommittedNode) -> list[str]:
+        """Return the workloads that exceeded their CPU requests most, if the node's pods had to wait."""
         rows = self._rows[self._rows["node"] == finding.node]
-        rows = rows[np.any([rows["time"].between(*period, "left") for period in finding.periods], axis=0)]
-        excess = (rows["cpu_cores"] - rows["cpu_request_cores"].fillna(0)).groupby(rows["workload"]).sum()
-        return list(excess[excess > max(excess.max() / 5, 0)].nlargest(_MAX_UNDERREQUESTED).index)
+        in_period = [rows["time"].between(*period, "left") for period in finding.periods]
+        rows = rows[np.any(in_period, axis=0)]
+        if not (_is_full(rows) or _measure_wait(rows) >= _CLEAR_WAIT):
+            return []
+        excess = rows["cpu_cores"] - rows["cpu_request_cores"].fillna(0)
+        excess = excess.groupby(rows["workload"]).sum()
+        is_large = excess > max(excess.max() / 5, 0)
+        return list(excess[is_large].nlargest(_MAX_UNDERREQUESTED).index)
 
     def find_last_change(self, workload: str) -> "pd.Timestamp | None":
         """Return the last window in which a pod of the workload had another CPU request or limit than it has now."""
         rows = self.rows(workload).dropna(subset="cpu_request_cores")
         settings = rows[_SETTINGS].fillna(0).to_numpy()
-        times = rows["time"][(settings != settings[-1:]).any(axis=1)]
-        return times.max() if len(times) else None
-
-
-def estimate_mean(values: "pd.Series[float]", times: "pd.Series[pd.Timestamp]") -> tuple[float, float] | None:
-    """Return the mean over time and half the width of its 90 % interval, or None if there are too few windows."""
-    by_time = values.groupby(times).mean().dropna().to_numpy()
-    if len(by_time) < MIN_WINDOWS:
-        return None
-    blocks = [block.mean() for block in np.array_split(by_time, np.clip(len(by_time) // 2, MIN_WINDOWS, _BLOCKS))]
-    return float(by_time.mean()), float(stats.t.ppf(0.95, len(blocks) - 1) * stats.sem(blocks))
+        differs = np.any(settings != settings[-1:], axis=1)
+        return max(rows["time"][differs], default=None)
 
 
 def add_measurements(findings: Findings, windows: pa.Table) -> Findings:
-    """Add the CPU usage, the nodes, each finding's contention and reference, and the cost of CPU limits."""
-    everything = (*findings.findings, *findings.other_causes)
-    crowded = [each.node for each in everything if each.cause == "overcommitted_node"]
-    guests = decode_dictionaries(windows.filter(pc.is_in(windows["node"], pa.array(crowded, pa.string()))))
-    names = {name for each in everything for name in (each.subject.victim, each.subject.aggressor) if name}
-    history = History(windows, names | set(guests["workload"].unique().to_pylist()))
-    others = [_measure(finding, history) for finding in findings.other_causes]
+    """Add the CPU usage, the latencies, the nodes, each finding's contention and reference, and the cost of limits."""
+    aggressors = {finding.aggressor for finding in findings.findings}
+    involved = aggressors | {finding.subject.victim for finding in findings.all_causes}
+    crowded = [each.node for each in findings.other_causes if isinstance(each, OvercommittedNode)]
+    on_crowded_nodes = _select(windows, "node", crowded)["workload"].cast(pa.string())
+    history = History(windows, involved.union(on_crowded_nodes.unique().to_pylist()))
+
+    neighbours = [_measure_neighbour(finding, history) for finding in findings.findings]
+    others = [_measure_other_cause(finding, history) for finding in findings.other_causes]
     others.sort(key=lambda finding: -(finding.latency_cost_s_per_day or 0))
-    names.update(
-        name for finding in others if isinstance(finding, OvercommittedNode) for name in finding.underrequested
-    )
+    for finding in others:
+        if isinstance(finding, OvercommittedNode):
+            involved.update(finding.underrequested)
+    cpu_usage = []
+    for name in sorted(involved):
+        usage = measure_usage(name, history)
+        if usage and name in aggressors:
+            usage = replace(usage, other_cores=history.measure_other_usage(name))
+        if usage:
+            cpu_usage.append(usage)
     return replace(
         findings,
-        findings=[_measure(finding, history) for finding in findings.findings],
+        findings=neighbours,
         other_causes=others,
-        cpu_usage=[usage for name in sorted(names) if (usage := _measure_usage(name, history.rows(name)))],
+        cpu_usage=cpu_usage,
+        latencies=measure_latencies(windows),
         nodes=history.recent_nodes,
     )
 
 
-def _busy_level(values: "pd.Series[float]") -> float:
-    """Return the 90th percentile of the values that are not idle, or NaN if there are none."""
-    return float(values[values > values.quantile(0.99) / 4].quantile(0.9))
+def add_logarithms(rows: pd.DataFrame) -> pd.DataFrame:
+    """Return the windows that have a plausible latency, with its logarithm `log_latency` and the `log_rate`."""
+    requests = rows["requests"].to_numpy()
+    rows = rows[is_plausible_latency(requests, rows["latency_sum_s"].to_numpy())]
+    latency = rows["latency_sum_s"] / rows["requests"]
+    rate = rows["requests"] / rows["seconds"]
+    return rows.assign(log_latency=np.log(latency), log_rate=np.log(rate))
+
+
+def estimate_mean(rows: pd.DataFrame, column: str) -> Estimate | None:
+    """Estimate a column's mean over time by the method of batch means. Return None if there are too few windows."""
+    by_time = rows.groupby("time")[column].mean().dropna()
+    if len(by_time) < MIN_WINDOWS:
+        return None
+    n_blocks = np.clip(len(by_time) // 2, MIN_WINDOWS, _MAX_BLOCKS)
+    blocks = np.array_split(by_time.to_numpy(), n_blocks)
+    error = stats.sem([block.mean() for block in blocks])
+    margin = stats.t.ppf(0.95, n_blocks - 1) * error
+    return Estimate(float(by_time.mean()), float(margin))
+
+
+def measure_latencies(windows: pa.Table) -> dict[str, Latency]:
+    """Return the typical latency of each workload that has enough windows with requests."""
+    columns = ["requests", "latency_sum_s", "seconds"]
+    if not set(columns).issubset(windows.column_names):
+        return {}
+    windows = windows.select(["workload", "time", *columns])
+    serving = windows.filter(pc.greater(windows["requests"], 0))
+    by_time = serving.unify_dictionaries().group_by(["workload", "time"])
+    totals = to_frame(by_time.aggregate([(name, "sum") for name in columns]))
+    totals = totals.rename(columns=lambda name: name.removesuffix("_sum"))
+    latencies = {}
+    for workload, rows in add_logarithms(totals).groupby("workload"):
+        if latency := _summarise_latency(rows, _fit_load_slope(rows)):
+            latencies[str(workload)] = latency
+    return latencies
+
+
+def measure_usage(workload: str, history: History) -> CpuUsage | None:
+    """Return the CPU usage of a workload's pods, or None if they used none."""
+    rows = history.rows(workload)
+    busy = _find_busy_level(rows["cpu_cores"])
+    if busy is None:
+        return None
+    request, limit = rows[_SETTINGS].iloc[-1]
+    pod_counts = rows.groupby("time").size()
+    working = rows
+    if not is_batch(workload):
+        working = rows[rows["cpu_cores"] > busy / 4]
+    return CpuUsage(
+        workload=workload,
+        pods=int(pod_counts.tail(5).median()),
+        mean_cores=float(rows["cpu_cores"].mean()),
+        busy_cores=busy,
+        request_cores=_finite(request),
+        limit_cores=_finite(limit),
+        run_s=_measure_run_time(working, history),
+    )
+
+
+def _measure_run_time(working: pd.DataFrame, history: History) -> float | None:
+    """Return the mean length of a pod's unbroken series of windows, without those that the period cuts off."""
+    rows = working.sort_values(["pod", "time"])
+    step = rows.groupby("pod")["time"].diff()
+    continues = step.dt.total_seconds() <= rows["seconds"]
+    runs = rows.groupby((~continues).cumsum())
+    starts_inside = runs["time"].min() > history.first_time
+    ends_inside = runs["time"].max() < history.last_time
+    lengths = runs["seconds"].sum()
+    return _finite(lengths[starts_inside & ends_inside].mean())
+
+
+def _select(windows: pa.Table, column: str, values: Collection[str]) -> pa.Table:
+    wanted = pa.array(list(values), pa.string())
+    return windows.filter(pc.is_in(windows[column], wanted))
+
+
+def _usage_column(finding: NoisyNeighbour) -> str:
+    return _USAGE_COLUMNS[finding.resource or "cpu"]
+
+
+def _find_busy_level(values: "pd.Series[float]") -> float | None:
+    """Return the 90th percentile of the values that are not idle, if there are any."""
+    is_active = values > values.quantile(0.99) / 4
+    return _finite(values[is_active].quantile(0.9))
 
 
 def _finite(value: float | np.floating) -> float | None:
-    return float(value) if np.isfinite(value) else None
+    if np.isfinite(value):
+        return float(value)
+    return None
+
+
+def _quantile(rows: pd.DataFrame, column: str, quantile: float = 0.5) -> float:
+    return float(rows[column].astype(float).quantile(quantile))
 
 
 def _divide(above: "pd.Series[float]", below: "pd.Series[float]") -> float:
     """Divide the sums over the rows in which both are positive. Some kernels always report a pressure of zero."""
     is_known = (above > 0) & (below > 0)
-    return float(above[is_known].sum() / below[is_known].sum()) if is_known.any() else np.nan
+    if not is_known.any():
+        return np.nan
+    return float(above[is_known].sum() / below[is_known].sum())
 
 
-def _measure_usage(workload: str, rows: pd.DataFrame) -> CpuUsage | None:
-    if not (busy := _finite(_busy_level(rows["cpu_cores"]))):
-        return None
-    request, limit = rows[_SETTINGS].iloc[-1]
-    recent = rows[rows["time"] >= rows["time"].max() - _RECENT]
-    return CpuUsage(
-        workload=workload,
-        pods=int(rows.groupby("time").size().tail(5).median()),
-        mean_cores=float(rows["cpu_cores"].mean()),
-        busy_cores=busy,
-        request_cores=_finite(request),
-        limit_cores=_finite(limit),
-        spare_cores=_finite((recent["node_cpu_cores"] - recent["cpu_request_cores_sum"]).min()),
-    )
-
-
-def _measure(finding: Finding, history: History) -> Finding:
-    if finding.cause == "overcommitted_node":
-        return replace(finding, underrequested=history.find_underrequested(finding))
-    if finding.cause not in ("neighbour", "cpu_limit") or not (busy := _finite(history.find_busy_level(finding))):
+def _measure_neighbour(finding: NoisyNeighbour, history: History) -> NoisyNeighbour:
+    aggressor = history.rows(finding.aggressor)
+    busy = _find_busy_level(aggressor[_usage_column(finding)])
+    if busy is None:
         return finding
     rows = history.measure_exposure(finding, busy)
-    exposed = rows[rows["exposure"] >= EXPOSED]
-    finding = replace(finding, reference=_measure_reference(finding, rows, exposed, busy))
-    if finding.cause == "neighbour":
-        aggressor = history.rows(finding.aggressor)
-        return replace(finding, contention=_diagnose(finding, exposed, rows[rows["exposure"] <= QUIET], aggressor))
-    stretch = (1 + (finding.slowdown or 0.0)) ** rows["exposure"].clip(upper=1)
-    days = rows.groupby("time")["seconds"].max().sum() / 86_400
-    return replace(finding, latency_cost_s_per_day=float(rows["latency_sum_s"] @ (1 - 1 / stretch) / days))
+    if finding.signal == Signal.LATENCY:
+        finding = replace(finding, reference=_measure_reference(rows, busy))
+    return replace(finding, contention=_diagnose(finding, rows, aggressor))
 
 
-def _measure_reference(finding: Finding, rows: pd.DataFrame, exposed: pd.DataFrame, busy: float) -> Reference | None:
-    if getattr(finding, "signal", "latency") != "latency" or not (
-        level := estimate_mean(exposed["log_latency"], exposed["time"])
-    ):
+def _measure_other_cause(finding: OtherCause, history: History) -> OtherCause:
+    if isinstance(finding, OvercommittedNode):
+        return replace(finding, underrequested=history.find_underrequested(finding))
+    if not isinstance(finding, CpuLimit):
+        return finding
+    worst = _find_busy_level(history.rows(finding.victim)["throttled_ratio"])
+    if worst is None:
+        return finding
+    rows = history.measure_exposure(finding, worst)
+    if rows.empty:
+        return finding
+    worst_factor = 1 + (finding.slowdown or 0.0)
+    factor = worst_factor ** rows["exposure"].clip(upper=1)
+    lost_s = rows["latency_sum_s"] @ (1 - 1 / factor)
+    observed_s = rows.groupby("time")["seconds"].max().sum()
+    cost = float(lost_s * 86_400 / observed_s)
+    return replace(finding, reference=_measure_reference(rows, worst), latency_cost_s_per_day=cost)
+
+
+def _fit_load_slope(rows: pd.DataFrame, *covariates: "pd.Series[float]") -> float:
+    intercept = np.ones(len(rows))
+    design = np.column_stack([rows["log_rate"] - rows["log_rate"].mean(), *covariates, intercept])
+    coefficients, *_ = np.linalg.lstsq(design, rows["log_latency"].to_numpy(), rcond=1e-9)
+    return float(np.clip(coefficients[0], 0, 2))
+
+
+def _summarise_latency(rows: pd.DataFrame, load_slope: float) -> Latency | None:
+    level = estimate_mean(rows, "log_latency")
+    if level is None:
         return None
-    design = np.column_stack([rows["log_rate"], rows["exposure"].clip(upper=1), np.ones(len(rows))])
-    slope = np.linalg.lstsq(design, rows["log_latency"].to_numpy(), rcond=None)[0][0]
-    log_rate = exposed["log_rate"].mean()
-    active = rows[rows["is_active"] if finding.subject.aggressor else rows["log_rate"] >= log_rate + np.log(EXPOSED)]
-    return Reference(
-        busy_level=busy,
-        exposed_share=min(exposed["time"].nunique() / active["time"].nunique(), 1.0),
-        latency_s=float(np.exp(level[0])),
-        margin=level[1],
-        request_rate=float(np.exp(log_rate)),
-        load_slope=float(np.clip(slope, 0, 2)),
-        limit_cores=_finite(exposed["cpu_limit_cores"].astype(float).quantile(0.5)),
-    )
+    latency_s = float(np.exp(level.value))
+    rate = float(np.exp(rows["log_rate"].mean()))
+    return Latency(latency_s=latency_s, margin=level.margin, request_rate=rate, load_slope=load_slope)
 
 
-def _diagnose(finding: Finding, exposed: pd.DataFrame, quiet: pd.DataFrame, aggressor: pd.DataFrame) -> Contention:
+def select_active(rows: pd.DataFrame, exposed_rate: float) -> pd.DataFrame:
+    """Return those rows of `History.measure_exposure` in which the cause is active."""
+    if "is_active" in rows:
+        return rows[rows["is_active"]]
+    return rows[rows["log_rate"] >= np.log(EXPOSED * exposed_rate)]
+
+
+def _measure_reference(rows: pd.DataFrame, busy_level: float) -> Reference | None:
+    exposed = rows[rows["exposure"] >= EXPOSED]
+    if exposed.empty:
+        return None
+    slope = _fit_load_slope(rows, rows["exposure"].clip(upper=1))
+    latency = _summarise_latency(exposed, slope)
+    if latency is None:
+        return None
+    active = select_active(rows, latency.request_rate)
+    share = exposed["time"].nunique() / active["time"].nunique()
+    limit = _finite(_quantile(exposed, "cpu_limit_cores"))
+    return Reference(**asdict(latency), busy_level=busy_level, exposed_share=min(share, 1.0), limit_cores=limit)
+
+
+def _measure_utilisation(rows: pd.DataFrame) -> float:
+    """Windows blur the edges of a burst, so the upper quartile is closer to the node's utilisation within it."""
+    utilisation = rows["busy_cpus"] / rows["node_cpu_cores"]
+    return float(utilisation.astype(float).quantile(0.75))
+
+
+def _is_full(rows: pd.DataFrame) -> bool:
+    capacity = _quantile(rows, "node_cpu_cores")
+    demand = _measure_utilisation(rows) * capacity
+    return bool(np.isfinite(demand)) and not has_idle_cpus(demand, capacity)
+
+
+def _measure_wait(rows: pd.DataFrame) -> float:
+    """Return the seconds waited per CPU second, in the windows in which no limit explains them."""
+    unthrottled = rows[rows["throttled_ratio"].fillna(0) <= _MAX_THROTTLED]
+    return _divide(unthrottled["cpu_pressure"], unthrottled["cpu_cores"])
+
+
+def _measure_cpu_time(rows: pd.DataFrame) -> float:
+    return _divide(rows["cpu_cores"] * rows["seconds"], rows["requests"])
+
+
+def _select_quiet(rows: pd.DataFrame) -> pd.DataFrame:
+    """Return the calmest third of the unexposed windows. The others may be next to another aggressor."""
+    unexposed = rows[rows["exposure"] <= UNEXPOSED]
+    by_others = unexposed["busy_cpus"] - unexposed["cpu_cores"]
+    return unexposed[by_others <= by_others.quantile(1 / 3)]
+
+
+def _diagnose(finding: NoisyNeighbour, rows: pd.DataFrame, aggressor: pd.DataFrame) -> Contention:
     """Tell waiting for a CPU, which leaves the victim's CPU time unchanged, from running more slowly on it."""
+    exposed = rows[rows["exposure"] >= EXPOSED]
+    nodes = sorted(exposed["node"].unique())
     if finding.resource in ("network", "disk"):
-        return Contention(
-            kind="other", wait_share=0.0, evidence=f"it follows the aggressor's {finding.resource} usage"
-        )
+        evidence = f"it follows the aggressor's {finding.resource} usage"
+        return Contention(kind=ContentionKind.OTHER, wait_share=0.0, evidence=evidence, nodes=nodes)
 
-    cpu_time = [_divide(rows["cpu_cores"] * rows["seconds"], rows["requests"]) for rows in (exposed, quiet)]
-    waiting = [_divide(rows["cpu_pressure"], rows["cpu_cores"]) for rows in (exposed, quiet)]
-    inflation = cpu_time[0] / cpu_time[1] - 1
-    wait = waiting[0] - waiting[1]
-    # Windows blur the edges of a burst, so the upper quartile is closer to the utilisation within it.
-    utilisation = float(exposed["utilisation"].astype(float).quantile(0.75))
-    share = float(np.clip(1 - inflation / max(finding.slowdown or 0.0, WINDOW_MIN_EFFECT), 0, 1))
+    # Each of these is NaN if it was not measured, and then no comparison with it holds.
+    quiet = _select_quiet(rows)
+    added_cpu_time = _measure_cpu_time(exposed) / _measure_cpu_time(quiet) - 1
+    added_wait = _measure_wait(exposed) - _measure_wait(quiet)
+    utilisation = _measure_utilisation(exposed)
+    unexplained = 1 - added_cpu_time / max(finding.slowdown, WINDOW_MIN_EFFECT)
 
-    if share <= 1 / 3 or wait < _NO_WAIT or (utilisation < _IDLE and not (finding.at_least or wait >= _CLEAR_WAIT)):
-        kind = "other"
-        share = 0.0
-    elif (utilisation >= _FULL and share >= 0.6) or (wait >= _CLEAR_WAIT and not share < 0.6):
-        kind = "cpu_wait"
-        share = 1.0 if np.isnan(share) else share
-    else:
-        kind = "unknown"
-        share = 0.5
-    facts = [
-        f"the node was {min(utilisation, 1) * 100:.0f} % busy" if utilisation >= 0 else "the node's load is unknown",
-        f"CPU time per request changed by {format_change(inflation)}" if np.isfinite(inflation) else "",
-        f"waiting changed by {wait:+.2f} s per CPU second" if np.isfinite(wait) else "",
-    ]
-    then = aggressor[aggressor["time"].isin(exposed["time"])]
-    own, other = (_finite(rows["cpu_request_cores"].astype(float).quantile(0.5)) for rows in (exposed, then))
-    return Contention(
-        kind=kind,
-        wait_share=share,
-        evidence=", and ".join(filter(None, facts)),
-        nodes=sorted(exposed["node"].unique()),
-        requests_cores=None if own is None or other is None else (own, other),
-    )
+    has_pressure = added_wait >= _CLEAR_WAIT
+    has_room = utilisation < _LOW_UTILISATION and not finding.at_least
+    kind = ContentionKind.UNKNOWN
+    wait_share = 0.0
+    if unexplained <= _HARDLY_WAITS or added_wait < _NO_WAIT or (has_room and not has_pressure):
+        kind = ContentionKind.OTHER
+    elif has_pressure or _is_full(exposed):
+        kind = ContentionKind.CPU_WAIT
+        wait_share = float(np.fmin(unexplained, 1.0))
+
+    meanwhile = aggressor[aggressor["time"].isin(exposed["time"])]
+    requests = (_quantile(exposed, "cpu_request_cores"), _quantile(meanwhile, "cpu_request_cores"))
+    evidence = _describe_evidence(utilisation, added_cpu_time, added_wait)
+    contention = Contention(kind=kind, wait_share=wait_share, evidence=evidence, nodes=nodes)
+    if np.isfinite(requests).all():
+        return replace(contention, requests_cores=requests)
+    return contention
+
+
+def _describe_evidence(utilisation: float, added_cpu_time: float, added_wait: float) -> str:
+    facts = ["the node's load is unknown"]
+    if np.isfinite(utilisation):
+        facts = [f"the node was {100 * min(utilisation, 1):.0f} % busy"]
+    if np.isfinite(added_cpu_time):
+        facts.append(f"CPU time per request changed by {format_change(added_cpu_time)}")
+    if np.isfinite(added_wait):
+        facts.append(f"waiting changed by {added_wait:+.2f} s per CPU second")
+    return ", and ".join(facts)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from featurestore.finding_records import Action, Breakdown, Cause, Comparison, Contention, CpuUsage, Reference
+from featurestore.finding_records import Action, Breakdown, Cause, Comparison, Contention, CpuUsage, Latency, Reference
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.verdicts import Reason, Signal, Verdict
 
@@ -250,6 +250,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         findings: The noisy neighbours, by descending latency cost. Those from CPU pressure come last.
         other_causes: Slowdowns that are no neighbour's fault: those of nodes by their cost, then the largest first.
         cpu_usage: Usage, request and limit of the workloads that are involved in any of these.
+        latencies: The latency of each service, with which ``scan --baseline`` compares.
         neighbours: The verdicts on all other pairs that shared a node.
         not_assessed: The workloads that could not be assessed, services first.
         latency_metrics: The metric that was used for each workload.
@@ -269,6 +270,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     findings: list[NoisyNeighbour] = []
     other_causes: list[OtherCause] = []
     cpu_usage: list[CpuUsage] = []
+    latencies: dict[str, Latency] = {}
     neighbours: list[Neighbours] = []
     not_assessed: list[NotAssessed] = []
     latency_metrics: dict[str, str] = {}

@@ -14,8 +14,10 @@ from kubernetes.config.dateutil import parse_rfc3339
 from kubernetes.config.kube_config import FileOrData, KubeConfigLoader, KubeConfigMerger
 
 from pipeline.errors import BadInput
+from pipeline.records import KubeContext
 
 _SERVICE_ACCOUNT_TOKEN = Path("/var/run/secrets/kubernetes.io/serviceaccount/token")
+_DEFAULT_PATH = "~/.kube/config"
 #: Time limit of a credential plugin that cannot ask the user for input.
 PLUGIN_TIMEOUT_S = 30.0
 
@@ -114,9 +116,9 @@ def load_configuration(kubeconfig: Path | None, context: str | None) -> Configur
         BadInput: If the configuration cannot be loaded. The message names the file but does not quote it.
     """
     config = Configuration()
-    paths = str(kubeconfig) if kubeconfig is not None else os.environ.get("KUBECONFIG", "")
-    in_cluster = not paths and "KUBERNETES_SERVICE_HOST" in os.environ and _SERVICE_ACCOUNT_TOKEN.exists()
-    origin = "in-cluster configuration" if in_cluster else paths or "~/.kube/config"
+    paths = _find_paths(kubeconfig)
+    in_cluster = _is_in_cluster(paths)
+    origin = "in-cluster configuration" if in_cluster else paths or _DEFAULT_PATH
     try:
         if in_cluster:
             load_incluster_config(client_configuration=config)  # type: ignore[no-untyped-call]
@@ -140,6 +142,28 @@ def load_configuration(kubeconfig: Path | None, context: str | None) -> Configur
         # The official loader raises these when the file has an unexpected structure.
         raise BadInput(f"{origin}: not a valid kubeconfig") from None
     return config
+
+
+def resolve_context(kubeconfig: Path | None, context: str | None) -> KubeContext:
+    """Return the context and the files that `load_configuration` has loaded, for a command that runs elsewhere."""
+    paths = _find_paths(kubeconfig)
+    if _is_in_cluster(paths):
+        return KubeContext()
+    if context is None:
+        merged = KubeConfigMerger(paths or _DEFAULT_PATH).config  # type: ignore[no-untyped-call]
+        context = str(merged["current-context"])
+    absolute = [str(_expand_user(path).absolute()) for path in paths.split(os.pathsep) if path]
+    return KubeContext(context, os.pathsep.join(absolute))
+
+
+def _find_paths(kubeconfig: Path | None) -> str:
+    if kubeconfig is None:
+        return os.environ.get("KUBECONFIG", "")
+    return str(kubeconfig)
+
+
+def _is_in_cluster(paths: str) -> bool:
+    return not paths and "KUBERNETES_SERVICE_HOST" in os.environ and _SERVICE_ACCOUNT_TOKEN.exists()
 
 
 def _expand_user(name: str) -> Path:

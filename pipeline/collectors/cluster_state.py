@@ -1,7 +1,9 @@
 """Reads the `ClusterState` from the Kubernetes API."""
 
+import re
 from collections import defaultdict
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 import msgspec
 
@@ -13,7 +15,18 @@ from pipeline.errors import SourceError
 from pipeline.objects import api_structs, parse_node
 from pipeline.objects.cluster_state import ClusterState, ScheduledPod
 from pipeline.objects.workloads import identify_workload, workload_of_pod
+from pipeline.records import KubeContext
 from pipeline.source_interfaces import ListObjects
+
+_POLICIES: Final = (
+    api_paths.AUTOSCALERS,
+    api_paths.VERTICAL_AUTOSCALERS,
+    api_paths.DISRUPTION_BUDGETS,
+    api_paths.LIMIT_RANGES,
+    api_paths.QUOTAS,
+)
+#: The minor version of Kubernetes from which in-place resize is enabled by default.
+_FIRST_WITH_RESIZE: Final = 33
 
 
 class _Object(msgspec.Struct):
@@ -23,39 +36,78 @@ class _Object(msgspec.Struct):
 _DECODER = msgspec.json.Decoder(_Object)
 
 
-def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects) -> ClusterState:
+class _OptionalLists:
+    """Lists the objects that a plan can do without, and remembers the types that are `unreadable`."""
+
+    def __init__(self, list_objects: ListObjects) -> None:
+        self._list_objects = list_objects
+        self.unreadable: list[str] = []
+
+    def read(self, path: str) -> list[tuple[api_structs.Meta, msgspec.Raw]]:
+        try:
+            items = self._list_objects(path, field_selector="").items
+        except SourceError as error:
+            if error.reason != "status_404":
+                self.unreadable.append(path.rpartition("/")[2])
+            return []
+        parsed, _ = parse_items(path, items, lambda raw: (api_structs.decode(_DECODER, "object", raw).metadata, raw))
+        return parsed
+
+
+def read_cluster_state(list_objects: ListObjects, objects: ClusterObjects, context: KubeContext) -> ClusterState:
     """Read the state of the cluster that `objects` describes. Malformed objects are skipped.
 
     Raises:
         SourceError: If the nodes or the pods cannot be listed.
     """
-    unreadable: list[str] = []
-
-    def list_optional(path: str) -> list[tuple[api_structs.Meta, msgspec.Raw]]:
-        try:
-            items = list_objects(path, field_selector="").items
-        except SourceError as error:
-            unreadable.extend([] if error.reason == "status_404" else [path.rpartition("/")[2]])
-            return []
-        return parse_items(path, items, lambda raw: (api_structs.decode(_DECODER, "object", raw).metadata, raw))[0]
-
-    nodes = parse_items("nodes", list_objects(api_paths.NODES.path()).items, parse_node)[0]
-    bound = list_objects(placements.PATH, field_selector="spec.nodeName!=").items
+    raw_nodes = list_objects(api_paths.NODES.path()).items
+    nodes, _ = parse_items("nodes", raw_nodes, lambda raw: (parse_node(raw), _can_resize(raw)))
+    raw_pods = list_objects(placements.PATH, field_selector="spec.nodeName!=").items
+    bound_pods, _ = parse_items("pods", raw_pods, ScheduledPod.parse)
     pods = defaultdict[str, list[ScheduledPod]](list)
-    for pod in parse_items("pods", bound, ScheduledPod.parse)[0]:
+    for pod in bound_pods:
         if not pod.record.terminal:
             pods[workload_of_pod(pod.record, objects.owners).key].append(pod)
-    controllers: dict[str, msgspec.Raw] = {}
-    for kind, path in OWNER_PATHS.items():
-        for meta, raw in list_optional(path):
-            namespace = meta.namespace or ""
-            name = meta.name or ""
-            workload = identify_workload(namespace, name, meta.labels or {}, kind, name, objects.owners)
-            if workload.kind == kind:
-                controllers[workload.key] = raw
+
+    optional = _OptionalLists(list_objects)
+    controllers = _read_controllers(optional, objects, pods)
     policies = defaultdict[tuple[str, str], list[dict[str, Any]]](list)
-    for resource in (api_paths.AUTOSCALERS, api_paths.LIMIT_RANGES, api_paths.QUOTAS):
-        for meta, raw in list_optional(resource.path()):
+    for resource in _POLICIES:
+        for meta, raw in optional.read(resource.path()):
             policies[resource.plural, meta.namespace or ""].append(msgspec.json.decode(raw))
-    selectors = {workload.key: selector for workload, selector in objects.selectors.items()}
-    return ClusterState(nodes, dict(pods), controllers, selectors, dict(policies), unreadable)
+    return ClusterState(
+        nodes=[node for node, _ in nodes],
+        pods=dict(pods),
+        controllers=controllers,
+        selectors={workload.key: selector for workload, selector in objects.selectors.items()},
+        policies=dict(policies),
+        unreadable=optional.unreadable,
+        nodes_without_resize={node.name for node, can_resize in nodes if not can_resize},
+        context=context,
+    )
+
+
+def _read_controllers(
+    lists: _OptionalLists, objects: ClusterObjects, pods: Mapping[str, Sequence[ScheduledPod]]
+) -> dict[str, msgspec.Raw]:
+    """Return the object that holds each workload's template. Without a Rollout, a ReplicaSet of it has a copy."""
+    paths = dict(OWNER_PATHS)
+    if any(workload.kind == "Rollout" for workload in objects.selectors):
+        paths["Rollout"] = api_paths.ROLLOUTS.path()
+    controllers = {}
+    for kind, path in paths.items():
+        for meta, raw in lists.read(path):
+            name = meta.name or ""
+            workload = identify_workload(meta.namespace or "", name, meta.labels or {}, kind, name, objects.owners)
+            has_pods = any(pod.record.owner_name == name for pod in pods.get(workload.key, ()))
+            if workload.kind == kind or (workload.kind == "Rollout" and has_pods):
+                controllers[workload.key] = raw
+    return controllers
+
+
+def _can_resize(raw_node: msgspec.Raw) -> bool:
+    status = msgspec.json.decode(raw_node).get("status") or {}
+    info = status.get("nodeInfo") or {}
+    version = re.match(r"v1\.(\d+)", info.get("kubeletVersion") or "")
+    is_old = version is not None and int(version[1]) < _FIRST_WITH_RESIZE
+    return not is_old and info.get("operatingSystem") != "windows"

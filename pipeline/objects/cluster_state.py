@@ -1,6 +1,6 @@
 """The objects of a cluster that decide whether a change to a workload can be applied, and where its pods will run."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -8,7 +8,7 @@ import msgspec
 
 from pipeline.objects import api_structs
 from pipeline.objects.pods import parse_pod, parse_preferred_affinity
-from pipeline.records import Node, Pod, PodSelection
+from pipeline.records import KubeContext, Node, Pod, PodSelection
 
 
 class _Affinity(msgspec.Struct):
@@ -36,6 +36,23 @@ class ScheduledPod(NamedTuple):
         affinity = api_structs.decode(_AFFINITY_DECODER, "pod", raw).spec.affinity
         return cls(record, tuple(parse_preferred_affinity(affinity or {}, record.namespace, record.labels)), raw)
 
+    @property
+    def manifest(self) -> dict[str, Any]:
+        """A new copy of the decoded manifest."""
+        manifest: dict[str, Any] = msgspec.json.decode(self.raw)
+        return manifest
+
+    def with_fields(self, **fields: object) -> "ScheduledPod":
+        """Return a copy in which some fields of the record are replaced."""
+        return self._replace(record=msgspec.structs.replace(self.record, **fields))
+
+
+class Throttling(NamedTuple):
+    """The share of a container's CPU periods that were throttled, and its limit at that time, if that is known."""
+
+    share: float
+    limit_cores: float | None = None
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
@@ -46,13 +63,19 @@ class ClusterState:
         pods: The pods that occupy a node, by workload.
         controllers: The object that holds each workload's pod template, as JSON. For a series of Jobs, it is one run.
         selectors: Each workload's label selector as JSON, or None if no label identifies its pods.
-        policies: The HorizontalPodAutoscalers, LimitRanges and ResourceQuotas, by plural name and namespace.
-        unreadable: The plural names of those that could not be listed.
+        policies: The autoscalers, disruption budgets, LimitRanges and ResourceQuotas, by plural name and namespace.
+        unreadable: The plural names of the types that could not be listed.
+        nodes_without_resize: The nodes whose kubelet cannot resize a running pod.
+        throttling: For the workloads that their limits slow down, the throttling by container name.
+        context: How commands reach this cluster.
     """
 
-    nodes: Sequence[Node]
-    pods: Mapping[str, Sequence[ScheduledPod]]
-    controllers: Mapping[str, bytes | msgspec.Raw]
-    selectors: Mapping[str, str | None]
+    nodes: Sequence[Node] = ()
+    pods: Mapping[str, Sequence[ScheduledPod]] = field(default_factory=dict)
+    controllers: Mapping[str, bytes | msgspec.Raw] = field(default_factory=dict)
+    selectors: Mapping[str, str | None] = field(default_factory=dict)
     policies: Mapping[tuple[str, str], Sequence[dict[str, Any]]] = field(default_factory=dict)
     unreadable: Sequence[str] = ()
+    nodes_without_resize: Collection[str] = ()
+    throttling: Mapping[str, Mapping[str, Throttling]] = field(default_factory=dict)
+    context: KubeContext = field(default_factory=KubeContext)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from featurestore.finding_records import Action, ActionKind, ContentionKind
 from featurestore.findings.ranking import format_change, format_cores
+from featurestore.verdicts import Signal
 from featurestore.findings.records import NoisyNeighbour
 from rules.remedies.autoscalers import count_max_replicas
 from rules.remedies.cpu_weights import build_model
@@ -109,7 +110,7 @@ def _list_warnings(state: PlanState, option: Option, findings: Sequence[NoisyNei
             f"Replicas on other nodes also slow down, by {format_change(remote)}. That part will remain: look for"
             " a disk, network link or backend that the nodes share."
         )
-    if worst.last_met and worst.signal == "latency" and worst.latency_cost_s_per_day is None:
+    if worst.last_met and worst.signal == Signal.LATENCY and worst.latency_cost_s_per_day is None:
         yield f"{worst.victim} and {worst.aggressor} have not shared a node since {worst.last_met:%Y-%m-%d}."
-    if all(each.signal != "latency" for each in findings):
+    if all(each.signal != Signal.LATENCY for each in findings):
         yield "This rests on pressure, which is weaker evidence than latency."

@@ -88,6 +88,8 @@ def add_plan(findings: Findings, cluster: Cluster | None = None) -> Findings:
     notes = []
     if remedied := len(findings.all_causes) - len(state.unresolved):
         notes.append(f"The plan omits {remedied:,} of the findings, whose cause is remedied or gone.")
+    if state.unresolved and (unreadable := state.cluster.state.unreadable):
+        notes.append(f"The plan could not check {', '.join(unreadable)}; it needs the permission to list them.")
     plan: list[Action] = []
     while state.unresolved and len(plan) < MAX_ACTIONS:
         option = _choose_next(state)

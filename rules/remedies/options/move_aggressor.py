@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from featurestore.finding_records import ActionKind
+from featurestore.verdicts import Verdict
 from featurestore.findings.records import NoisyNeighbour
 from rules.remedies.edits import keep_apart
 from rules.remedies.options.move_victims import COST
@@ -18,7 +19,7 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
     draft = keep_apart(Draft(state), aggressor, victims)
     at_risk = set(state.findings.latency_metrics) - {aggressor}
     for group in state.findings.neighbours:
-        if group.verdict == "cleared" and aggressor in group.workloads:
+        if group.verdict == Verdict.CLEARED and aggressor in group.workloads:
             at_risk.discard(group.victim)
     for service in sorted(at_risk):
         before = state.cluster.find_shared_nodes(aggressor, [service])

@@ -6,6 +6,7 @@ from typing import Final
 
 from featurestore.finding_records import ActionKind, Change
 from featurestore.findings.ranking import format_cores
+from featurestore.verdicts import Signal
 from featurestore.findings.records import NoisyNeighbour
 from pipeline.objects.cluster_state import ScheduledPod
 from pipeline.objects.workloads import is_batch
@@ -52,7 +53,7 @@ def propose(state: PlanState, findings: Sequence[NoisyNeighbour]) -> Option | No
 
 def _is_service(state: PlanState, workload: str) -> bool:
     """Return whether a victim answers requests. Batch work would use more weight to take CPU from other pods."""
-    if any(each.signal == "latency" for each in state.list_suffered_by(workload)):
+    if any(each.signal == Signal.LATENCY for each in state.list_suffered_by(workload)):
         return True
     containers = list_containers(state.next_pod(workload)["spec"])
     listens = any(each.get("ports") or each.get("readinessProbe") for each in containers)
