@@ -21,6 +21,11 @@ from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, split_weight
 from rules.affinity.replica_spreading import ZONE
 from rules.remedies import edits, rollout
+from rules.remedies.cluster import Cluster as PlannedCluster
+from rules.remedies.plan import build_state
+from rules.remedies.state import Blocked, Draft
+from featurestore.findings.records import Findings
+from pipeline.records import KubeContext
 
 CLUSTERS, _BATCH, _SEED = 200, 25, 2_000
 _PODS, _DEPLOYMENTS = "/api/v1/namespaces/default/pods", "/apis/apps/v1/namespaces/default/deployments"
@@ -64,17 +69,18 @@ def run(scale: float) -> list[Figure]:
 def _run_batch(api: Cluster, client: KubernetesClient, seeds: Sequence[int]) -> list[tuple[bool, bool]]:
     """Return, for each cluster, whether the separation was predicted to work and whether it did."""
 
-    def read_cluster() -> rollout.Cluster:
+    def read_cluster() -> PlannedCluster:
         _play_kubelets(api)
-        return rollout.Cluster.load(read_cluster_state(client.list, read_objects(client.list)))
+        return PlannedCluster.load(read_cluster_state(client.list, read_objects(client.list), KubeContext()))
 
     victims = {seed: _create_cluster(api, seed) for seed in seeds}
     before, predictions = read_cluster(), {}
+    draft = Draft(build_state(Findings(), before))
     for seed, spec in victims.items():
         web, hog = f"default/deployment/web-{seed}", f"default/deployment/hog-{seed}"
         try:
-            patch, predictions[seed] = edits.keep_apart(before, web, [hog]).changes[0].patch, True
-        except edits.Blocked:
+            patch, predictions[seed] = edits.keep_apart(draft, web, [hog]).changes[0].patch, True
+        except Blocked:
             term = {"labelSelector": {"matchLabels": {"app": f"hog-{seed}"}}, "topologyKey": HOSTNAME}
             terms = spec.get("affinity", {}).get("podAntiAffinity", {}).get(rollout.PREFERRED, [])
             terms = terms + [{"weight": weight, "podAffinityTerm": term} for weight in split_weight(MAX_TOTAL_WEIGHT)]
@@ -139,7 +145,7 @@ def _create_cluster(api: Cluster, seed: int) -> Json:
     strategies: tuple[Json, ...] = (
         {},
         {},
-        {"type": "Recreate"},
+        {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
         {"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}},
     )
     deploy(f"web-{seed}", rng.randint(1, min(n_nodes, 5)), pod, rng.choice(strategies))

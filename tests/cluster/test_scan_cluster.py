@@ -9,7 +9,8 @@ from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.collectors.workloads import read_objects
-from rules.remedies import rollout
+from rules.remedies.cluster import Cluster as PlannedCluster
+from pipeline.records import KubeContext
 from rules.remedies.plan import add_plan
 from tests.support.cluster import MERGE, PODS, Cluster
 from tests.support.installed import NAME, Installation
@@ -46,8 +47,8 @@ def test_hostile_objects_do_not_end_the_plan(cluster: Cluster, client: Kubernete
         nested = '{"f:a":' * 1500 + "{}" + "}" * 1500
         assert b"f:a" in client.send("PATCH", path, patch.replace('"DEEP"', nested).encode(), MERGE)
         reader = KubernetesClient(kubeconfig=installation.kubeconfig(f"{NAME}-scan", namespace))
-        state = read_cluster_state(reader.list, read_objects(reader.list))
+        state = read_cluster_state(reader.list, read_objects(reader.list), KubeContext())
     finally:  # The fixture could not decode this pod.
         client.send("DELETE", path, gracePeriodSeconds="0")
-    [action] = add_plan(build_findings([web], hog), rollout.Cluster.load(state)).plan
+    [action] = add_plan(build_findings([web], hog), PlannedCluster.load(state)).plan
     assert (state.unreadable, action.restarts) == ([], [web])

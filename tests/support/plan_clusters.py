@@ -1,19 +1,20 @@
 """Small clusters and findings for the tests of the plan."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import msgspec
 
-from featurestore.finding_records import Contention, CpuUsage
+from featurestore.finding_records import Contention, ContentionKind, CpuUsage
 from featurestore.findings.records import (
     Findings,
     NoisyNeighbour,
 )
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.collectors.workloads import read_objects
-from pipeline.records import Listing
-from rules.remedies.rollout import Cluster
+from pipeline.records import KubeContext, Listing
+from rules.remedies.cluster import Cluster
 
 WEB, HOG = "shop/deployment/web", "batch/deployment/hog"
 HOSTNAME = "kubernetes.io/hostname"
@@ -71,7 +72,46 @@ def build_cluster(nodes: Mapping[str, str], *groups: list[Json]) -> Cluster:
         selected = (item for item in objects if path.endswith(f"/{item['kind'].lower()}s"))
         return Listing(tuple(msgspec.Raw(msgspec.json.encode(item)) for item in selected), "1")
 
-    return Cluster.load(read_cluster_state(list_objects, read_objects(list_objects)))
+    return Cluster.load(read_cluster_state(list_objects, read_objects(list_objects), KubeContext("prod")))
+
+
+def with_state(cluster: Cluster, **fields: Any) -> Cluster:
+    return Cluster.load(replace(cluster.state, **fields))
+
+
+def edited(objects: list[Json], metadata: Json | None = None, **spec: Any) -> list[Json]:
+    """Add fields to the first object."""
+    first, *rest = objects
+    return [{**first, "metadata": first["metadata"] | (metadata or {}), "spec": first["spec"] | spec}, *rest]
+
+
+def guaranteed(cores: str = "100m", name: str = "app") -> Json:
+    amounts = {"cpu": cores, "memory": "1Gi"}
+    return {"name": name, "resources": {"requests": amounts, "limits": amounts}}
+
+
+def autoscaler(key: str = WEB, **spec: Any) -> list[Json]:
+    """Return a HorizontalPodAutoscaler that aims at 70 % of the CPU request."""
+    namespace, kind, name = key.split("/")
+    metric = {"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 70}}}
+    spec = {"scaleTargetRef": {"kind": kind.title(), "name": name}, "metrics": [metric], **spec}
+    return policy("HorizontalPodAutoscaler", namespace, **spec)
+
+
+def vertical_autoscaler(key: str = WEB, update_mode: str = "Recreate", **container_policy: Any) -> list[Json]:
+    namespace, kind, name = key.split("/")
+    return policy(
+        "VerticalPodAutoscaler",
+        namespace,
+        targetRef={"kind": kind.title(), "name": name},
+        updatePolicy={"updateMode": update_mode},
+        resourcePolicy={"containerPolicies": [{"containerName": "*", **container_policy}]},
+    )
+
+
+def budget(key: str = WEB, **spec: Any) -> list[Json]:
+    namespace, _, name = key.split("/")
+    return policy("PodDisruptionBudget", namespace, **{"selector": {"matchLabels": {"app": name}}, **spec})
 
 
 def usage(name: str, cores: float, request: float = 0.1, limit: float | None = None, pods: int = 1) -> CpuUsage:
@@ -84,8 +124,8 @@ def build_findings(
     victims: Sequence[str] = (WEB,), aggressor: str = HOG, kind: str = "cpu_wait", request: float = 0.1
 ) -> Findings:
     """Return findings in which each victim, at 0.16 cores, loses 1,000 s a day to an aggressor at 0.8 cores on n1."""
-    share = {"cpu_wait": 1.0, "other": 0.0, "unknown": 0.5}[kind]
-    contention = Contention(kind=kind, wait_share=share, evidence="", nodes=["n1"], requests_cores=(request, request))
+    share = {"cpu_wait": 1.0, "other": 0.0, "unknown": 0.0}[kind]
+    contention = Contention(kind=ContentionKind(kind), wait_share=share, evidence="", nodes=["n1"], requests_cores=(request, request))
     common: Json = {"slowdown": 1.0, "latency_cost_s_per_day": 1000.0, "resource": "cpu"}
     return Findings(
         findings=[

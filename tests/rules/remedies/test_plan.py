@@ -12,9 +12,15 @@ from featurestore.findings.records import (
     SlowNode,
 )
 from rules.remedies.cpu_weights import Demand, predict_wait
-from rules.remedies.edits import Blocked, keep_apart, set_cpu
-from rules.remedies.plan import add_plan
-from rules.remedies.rollout import PREFERRED, Cluster
+from rules.remedies.edits import keep_apart, set_request
+from rules.remedies.plan import add_plan, build_state
+from rules.remedies.state import Blocked, Draft
+from rules.remedies.cluster import Cluster
+from featurestore.finding_records import Cause, Comparison, FixVerdict, Outcome
+from featurestore.findings.records import OwnLoad
+from pipeline.objects.pods import EPOCH
+from tests.support.plan_clusters import autoscaler, budget, edited, guaranteed, with_state
+from rules.remedies.rollout import PREFERRED, roll_out
 from tests.support.plan_clusters import (
     HOG,
     HOSTNAME,
@@ -28,13 +34,17 @@ from tests.support.plan_clusters import (
 )
 
 TWO, THREE = {"n1": "4", "n2": "4"}, {"n1": "4", "n2": "4", "n3": "4"}
-#: An aggressor with a port may serve requests, so it gets neither a lower request nor a limit.
+#: An aggressor that cannot move.
 SERVER = workload(HOG, ["n1"], container(ports=[{"containerPort": 80}]), nodeSelector={HOSTNAME: "n1"})
 SPREAD_WEB = workload(WEB, ["n1", "n2"])
 
 
 def first_action(findings: Findings, cluster: Cluster | None) -> Action:
     return add_plan(findings, cluster).plan[0]
+
+
+def draft(cluster: Cluster) -> Draft:
+    return Draft(build_state(build_findings(), cluster))
 
 
 def commands(action: Action) -> list[str]:
@@ -56,8 +66,8 @@ def test_request_goes_to_the_main_container_and_the_autoscaler_keeps_its_target(
     )
     action = first_action(build_findings(), build_cluster(TWO, web, SERVER, scaler))
     assert '"target":{"type":"AverageValue","averageValue":"70m"}' in commands(action)[0]
-    assert commands(action)[1].endswith("deployment/web -c app --requests=cpu=980m --limits=cpu=980m")
-    assert any("Not separated" in note for note in action.notes)
+    assert commands(action)[1].endswith("deployment/web -c app --requests=cpu=980m --limits=cpu=1400m")
+    assert any("Victim not moved" in reason for reason in action.rejected)
 
 
 @pytest.mark.parametrize(
@@ -71,19 +81,13 @@ def test_request_goes_to_the_main_container_and_the_autoscaler_keeps_its_target(
 )
 def test_request_stays_within_what_the_cluster_allows(nodes, restriction, request_: str) -> None:
     action = first_action(build_findings(), build_cluster(nodes, SPREAD_WEB, SERVER, restriction))
-    assert commands(action) == [f"kubectl -n shop set resources deployment/web -c app --requests=cpu={request_}"]
-
-
-def test_full_cluster_gets_no_patch_but_the_reasons() -> None:
-    action = first_action(build_findings(), build_cluster({"n1": "200m", "n2": "100m"}, SPREAD_WEB, SERVER))
-    assert (action.kind, action.changes) == ("dedicate_nodes", [])
-    assert sum("no room" in note for note in action.notes) == 2
+    assert commands(action) == [f"kubectl --context prod -n shop set resources deployment/web -c app --requests=cpu={request_}"]
 
 
 def test_workloads_without_requests_get_one() -> None:
     groups = workload(WEB, TWO, container(request=None)), workload(HOG, ["n1"], container(request=None))
     action = first_action(build_findings(request=0.0), build_cluster(TWO, *groups))
-    assert commands(action) == ["kubectl -n shop set resources deployment/web -c app --requests=cpu=250m"]
+    assert commands(action) == ["kubectl --context prod -n shop set resources deployment/web -c app --requests=cpu=250m"]
 
 
 @pytest.mark.parametrize("kind", ["other", "unknown"])
@@ -106,33 +110,14 @@ def test_separation_outweighs_an_old_pod_that_is_still_terminating(nodes: list[s
     web = workload(WEB, nodes, affinity={"podAntiAffinity": {PREFERRED: [{"weight": 100, "podAffinityTerm": term}]}})
     web[0]["spec"]["strategy"] = {"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}
     cluster = build_cluster(THREE if len(nodes) == 2 else TWO, web, SERVER)
-    [change] = keep_apart(cluster, WEB, [HOG]).changes
+    [change] = keep_apart(draft(cluster), WEB, [HOG]).changes
     assert '"weight":99' in change.command
-
-
-@pytest.mark.parametrize(
-    ("aggressor", "owner"), [("ci/job/build", ""), (HOG, "Operator"), ("ops/daemonset/agent", "")]
-)
-def test_victim_is_changed_if_the_aggressor_cannot_be(aggressor: str, owner: str) -> None:
-    cluster = build_cluster(TWO, SPREAD_WEB, workload(aggressor, ["n1"], owner=owner))
-    action = first_action(build_findings(aggressor=aggressor), cluster)
-    assert (action.kind, action.restarts) == ("raise_request", [WEB])
 
 
 def test_change_to_a_managed_workload_names_its_owner() -> None:
     cluster = build_cluster(TWO, workload(WEB, TWO, owner="Postgres"), SERVER)
     [change] = first_action(build_findings(), cluster).changes
     assert (change.command, change.patch, "Postgres main" in change.summary) == ("", None, True)
-
-
-def test_without_the_api_a_request_must_fit_into_the_unrequested_cpu() -> None:
-    findings = build_findings()
-    findings = replace(
-        findings, nodes=["n1"], cpu_usage=[replace(each, spare_cores=0.45) for each in findings.cpu_usage]
-    )
-    assert commands(first_action(findings, None)) == [
-        "kubectl -n shop set resources deployment/web --requests=cpu=400m"
-    ]
 
 
 def test_remedy_that_is_in_place_is_not_recommended_again() -> None:
@@ -157,10 +142,10 @@ def test_requests_on_an_overcommitted_node_are_raised_for_services_first() -> No
     ]
 
 
-@pytest.mark.parametrize(("other", "command"), [("4", "kubectl drain n1 --ignore-daemonsets"), ("150m", "")])
+@pytest.mark.parametrize(("other", "command"), [("4", "kubectl --context prod drain n1 --ignore-daemonsets --timeout=10m"), ("150m", "")])
 def test_slow_node_is_drained_only_if_its_pods_fit_elsewhere(other: str, command: str) -> None:
     findings = Findings(other_causes=[SlowNode(slowdown=0.3, node="n1", victims=[WEB])])
-    assert commands(first_action(findings, build_cluster({"n1": "4", "n2": other}, SPREAD_WEB))) == [command]
+    assert commands(first_action(findings, build_cluster({"n1": "4", "n2": other}, SPREAD_WEB))) == command.splitlines()
 
 
 @pytest.mark.parametrize("cores", ["1e30", "1e308", "1e999"])
@@ -182,7 +167,7 @@ def test_declared_parallelism_does_not_fill_the_predicted_cluster() -> None:
     job = workload(name := "batch/cronjob/report", [], container(request=None))
     job[0]["spec"]["jobTemplate"]["spec"]["parallelism"] = 2**31 - 1
     cluster = build_cluster(TWO, job)
-    assert [len(each.nodes_of(name)) for each in cluster.roll_out(name, cluster.next_pod(name))] == [50]
+    assert [len(each.nodes_of(name)) for each in roll_out(cluster, name, cluster.next_pod(name))] == [50]
 
 
 def test_decoy_pod_does_not_remove_its_aggressor_from_the_plan() -> None:
@@ -201,13 +186,7 @@ def test_invalid_selector_is_not_copied_into_the_victim() -> None:
     replicas = workload("batch/replicaset/hog", [])[0] | {"kind": "ReplicaSet"}
     replicas["metadata"]["ownerReferences"] = [{"kind": "Service", "name": "a" * 64, "controller": True}]
     with pytest.raises(Blocked, match="selector"):
-        keep_apart(build_cluster(THREE, SPREAD_WEB, [replicas]), WEB, ["batch/service/" + "a" * 64])
-
-
-def autoscaler(**spec: int) -> list[dict]:
-    metric = {"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 70}}}
-    target = {"kind": "Deployment", "name": "web"}
-    return policy("HorizontalPodAutoscaler", "shop", scaleTargetRef=target, metrics=[metric], **spec)
+        keep_apart(draft(build_cluster(THREE, SPREAD_WEB, [replicas])), WEB, ["batch/service/" + "a" * 64])
 
 
 def node_finding(cause: str, node: str, *underrequested: str) -> Finding:
@@ -219,19 +198,12 @@ def node_finding(cause: str, node: str, *underrequested: str) -> Finding:
 def test_autoscaler_target_counts_native_sidecars() -> None:
     init = [container("migrate", "2"), container("proxy", restartPolicy="Always")]
     cluster = build_cluster(TWO, workload(WEB, TWO, initContainers=init), autoscaler())
-    assert '"averageValue":"140m"' in set_cpu(cluster, WEB, "requests", 0.2, 0.5).changes[0].command
-
-
-def test_autoscaler_without_a_request_gets_no_absolute_target() -> None:
-    cluster = build_cluster(TWO, workload(WEB, TWO, container(request=None)), autoscaler())
-    edit = set_cpu(cluster, WEB, "requests", 0.0, 0.5)
-    assert [change.target for change in edit.changes] == [WEB]
-    assert "autoscaler" in edit.notes[0]
+    assert '"averageValue":"140m"' in set_request(draft(cluster), WEB, 0.5).changes[0].command
 
 
 def test_autoscaler_is_converted_only_once() -> None:
-    first = set_cpu(build_cluster(TWO, SPREAD_WEB, autoscaler()), WEB, "requests", 0.1, 0.5)
-    assert [change.target for change in set_cpu(first.cluster, WEB, "requests", 0.5, 1).changes] == [WEB]
+    first = set_request(draft(build_cluster(TWO, SPREAD_WEB, autoscaler())), WEB, 0.5)
+    assert [change.target for change in set_request(Draft(first.state), WEB, 1).changes] == [WEB]
 
 
 def test_request_leaves_quota_for_the_autoscaler() -> None:
@@ -243,19 +215,19 @@ def test_request_leaves_quota_for_the_autoscaler() -> None:
 def test_separation_needs_quota_for_a_surge_pod_unless_an_old_pod_may_stop_first() -> None:
     web, quota = workload(WEB, TWO), policy("ResourceQuota", "shop", hard={"requests.cpu": "200m"})
     with pytest.raises(Blocked, match="ResourceQuota"):
-        keep_apart(build_cluster(THREE, web, SERVER, quota), WEB, [HOG])
+        keep_apart(draft(build_cluster(THREE, web, SERVER, quota)), WEB, [HOG])
     web[0]["spec"]["strategy"] = {"rollingUpdate": {"maxUnavailable": 1}}
-    assert keep_apart(build_cluster(THREE, web, SERVER, quota), WEB, [HOG]).changes
+    assert keep_apart(draft(build_cluster(THREE, web, SERVER, quota)), WEB, [HOG]).changes
 
 
 def test_large_init_container_does_not_hide_the_new_request() -> None:
     web = workload(WEB, TWO, initContainers=[container("migrate", "500m")])
-    edit = set_cpu(build_cluster(TWO, web), WEB, "requests", 0.5, 0.8)
+    edit = set_request(draft(build_cluster(TWO, web)), WEB, 0.8)
     assert edit.changes[0].command.endswith("--requests=cpu=800m")
 
 
 def test_request_is_not_lowered_below_that_of_an_init_container() -> None:
-    hog = workload(HOG, ["n1"], initContainers=[container("download")])
+    hog = workload(HOG, ["n1"], initContainers=[container("download")], priority=-1)
     assert first_action(build_findings(), build_cluster(TWO, SPREAD_WEB, hog)).kind == "raise_request"
 
 
@@ -268,7 +240,7 @@ def test_one_action_corrects_the_requests_for_all_overcommitted_nodes() -> None:
 def test_drains_do_not_count_on_each_others_nodes() -> None:
     findings = Findings(other_causes=[node_finding("slow_node", node) for node in TWO])
     plan = add_plan(findings, build_cluster(TWO, SPREAD_WEB)).plan
-    assert [commands(action) for action in plan] == [["kubectl drain n1 --ignore-daemonsets"], [""]]
+    assert [commands(action) for action in plan] == [["kubectl --context prod drain n1 --ignore-daemonsets --timeout=10m"], []]
 
 
 def test_deleted_workloads_and_nodes_get_no_action() -> None:
@@ -277,28 +249,145 @@ def test_deleted_workloads_and_nodes_get_no_action() -> None:
         assert [action.title for action in add_plan(findings, build_cluster(TWO, remaining)).plan] == []
 
 
-@pytest.mark.parametrize(
-    ("name", "nodes", "spec", "warning"),
-    [
-        (WEB, TWO, {"paused": True}, "paused"),
-        (WEB, TWO, {"strategy": {"type": "Recreate"}}, "unavailable"),
-        ("shop/statefulset/db", ["n1"], {}, "unavailable"),
-        ("shop/statefulset/db", TWO, {"updateStrategy": {"rollingUpdate": {"partition": 1}}}, "partition"),
-    ],
-)
-def test_warns_of_a_rollout_that_stalls_or_causes_an_outage(name: str, nodes, spec, warning: str) -> None:
-    objects = workload(name, nodes)
-    objects[0]["spec"] |= spec
-    assert warning in "".join(set_cpu(build_cluster(TWO, objects), name, "requests", 0.1, 0.5).notes)
-
-
 def test_native_sidecar_that_the_metrics_omit_is_no_remedy() -> None:
     web = workload(WEB, TWO, initContainers=[container("proxy", "200m", restartPolicy="Always")])
     assert first_action(build_findings(), build_cluster(TWO, web, SERVER)).restarts == [WEB]
 
+def test_raised_request_has_its_gain_cost_undo_and_trial() -> None:
+    action = first_action(build_findings(), build_cluster(TWO, SPREAD_WEB, SERVER))
+    [change] = action.changes
+    assert change.command == "kubectl --context prod -n shop set resources deployment/web -c app --requests=cpu=1"
+    assert change.undo == change.command + "00m"
+    # The speed rises from 1/2 to 10/11, so the wait falls from 0.84 / 0.34 - 1 to 0.84 / 0.7491 - 1.
+    assert action.gain_s_per_day == pytest.approx(1000 * (1 - 0.1214 / 1.4706), rel=1e-3)
+    assert (action.rank, action.title) == (1, "Raise the CPU request of shop/web to 1.")
+    assert action.cost == "Reserves 1800m more CPU. A node autoscaler may add 1 node for that."
+    assert action.notes == ["Do not raise the request of batch/hog, even if a sizing tool says so."]
+    assert "patch pod/web-0 --subresource=resize" in action.try_first.command
+    assert action.try_first.undo == action.try_first.command.replace('"1"', '"100m"')
 
-def test_limit_next_to_a_large_sidecar_is_not_raised_twice() -> None:
-    reference = Reference(**dict.fromkeys(Reference.__struct_fields__, 1.0) | {"limit_cores": 2.2})
-    finding = CpuLimit(victim=WEB, slowdown=1.0, reference=reference)
-    cluster = build_cluster(TWO, workload(WEB, TWO, container(limit="1"), container("proxy", limit="2")))
-    assert add_plan(Findings(other_causes=[finding], cpu_usage=[usage(WEB, 0.15, limit=3)]), cluster).plan == []
+
+def test_cost_includes_the_most_replicas() -> None:
+    action = first_action(build_findings(), build_cluster(TWO, SPREAD_WEB, SERVER, autoscaler(maxReplicas=5)))
+    assert "4500m at the most replicas" in action.cost
+    assert "2 nodes" in action.cost
+    assert action.try_first is None
+
+
+@pytest.mark.parametrize(
+    "web",
+    [
+        workload(WEB, TWO, guaranteed()),
+        workload(WEB, TWO, container(request=None)),
+        workload(WEB, TWO, resources={"requests": {"cpu": "100m"}}),
+        workload(WEB, TWO, container(resizePolicy=[{"resourceName": "cpu", "restartPolicy": "RestartContainer"}])),
+    ],
+)
+def test_no_trial_where_a_resize_is_refused_or_restarts(web) -> None:
+    action = first_action(build_findings(), build_cluster(TWO, web, SERVER))
+    assert (action.kind, action.try_first) == ("raise_request", None)
+
+
+def test_no_trial_on_an_old_kubelet() -> None:
+    cluster = with_state(build_cluster(TWO, SPREAD_WEB, SERVER), nodes_without_resize={"n1"})
+    assert first_action(build_findings(), cluster).try_first is None
+
+
+def test_no_percentage_between_qos_classes() -> None:
+    action = first_action(build_findings(), build_cluster(TWO, workload(WEB, TWO, guaranteed()), SERVER))
+    assert commands(action)[0].endswith("--requests=cpu=1 --limits=cpu=1")
+    assert (action.gain_share, action.gain_s_per_day) == (None, None)
+
+
+def test_no_command_without_the_api() -> None:
+    [action] = add_plan(replace(build_findings(), nodes=["n1"])).plan
+    assert [(change.command, change.patch) for change in action.changes] == [("", None)]
+    assert (action.kind, action.gain_share, action.try_first) == ("raise_request", None, None)
+    assert "API was not read" in action.notes[0]
+
+
+@pytest.mark.parametrize(("priority", "kind"), [(0, "dedicate_nodes"), (-1, "lower_request")])
+def test_full_cluster_gets_new_nodes_unless_the_aggressor_is_expendable(priority: int, kind: str) -> None:
+    hog = edited(workload(HOG, ["n1"], priority=priority))
+    web = edited(SPREAD_WEB, strategy={"type": "Recreate"})
+    assert first_action(build_findings(), build_cluster(TWO, web, hog)).kind == kind
+
+
+def test_own_nodes_have_a_number_a_taint_and_a_patch_but_no_command_until_they_exist() -> None:
+    findings = replace(build_findings(kind="other"), cpu_usage=[usage(HOG, 3)])
+    cluster = build_cluster(TWO, SPREAD_WEB, workload(HOG, TWO), autoscaler(HOG, maxReplicas=5))
+    action = first_action(findings, cluster)
+    nodes, change = action.changes
+    assert action.title == "Give batch/hog 2 nodes of its own."
+    assert "needs 5" in action.cost
+    assert "colocation.internal/dedicated=batch-hog:NoSchedule" in nodes.summary
+    assert change.patch["spec"]["template"]["spec"]["tolerations"][0]["value"] == "batch-hog"
+    assert commands(action) == ["", ""]
+
+
+@pytest.mark.parametrize(("others", "kind"), [(0.5, "correct_requests"), (1.5, "dedicate_nodes")])
+def test_honest_requests_only_if_no_node_stays_full(others: float, kind: str) -> None:
+    """Two pods of 2 cores fill n1. The victim requests all it may, and runs everywhere."""
+    hog = replace(usage(HOG, 2), other_cores=dict.fromkeys(TWO, others))
+    [finding] = build_findings().findings
+    finding = replace(finding, contention=replace(finding.contention, requests_cores=(1, 0.1)))
+    findings = Findings(findings=[finding], cpu_usage=[usage(WEB, 0.16), hog])
+    cluster = build_cluster(TWO, workload(WEB, TWO, container(request="1")), workload(HOG, ["n1", "n1"]))
+    assert first_action(findings, cluster).kind == kind
+
+
+def test_aggressor_moves_if_the_victim_would_be_down() -> None:
+    web = edited(workload(WEB, ["n1"]), strategy={"type": "Recreate"})
+    action = first_action(build_findings(), build_cluster(TWO, web, workload(HOG, ["n1"])))
+    assert (action.kind, action.restarts) == ("separate", [HOG])
+
+
+def test_batch_victim_gets_no_more_weight() -> None:
+    findings = build_findings()
+    findings = replace(findings, findings=[replace(findings.findings[0], signal="cpu_pressure")])
+    assert first_action(findings, build_cluster(TWO, SPREAD_WEB, SERVER)).kind != "raise_request"
+
+
+def test_requests_that_cadvisor_misreads_are_corrected() -> None:
+    [finding] = build_findings().findings
+    finding = replace(finding, contention=replace(finding.contention, requests_cores=(1.49, 7.73)))
+    groups = workload(WEB, TWO, container(request="500m")), workload(HOG, ["n1"], container(request="4"))
+    [corrected] = build_state(Findings(findings=[finding]), build_cluster(TWO, *groups)).unresolved
+    assert corrected.contention.requests_cores == (0.5, 4)
+
+
+def test_only_victims_leave_a_node_with_a_pod_that_may_not_be_evicted() -> None:
+    cluster = build_cluster(THREE, SPREAD_WEB, workload(HOG, TWO), budget(HOG, maxUnavailable=0))
+    [change] = first_action(Findings(other_causes=[node_finding("slow_node", "n1")]), cluster).changes
+    assert change.command.endswith("drain n1 --ignore-daemonsets --timeout=10m --pod-selector=app=web")
+    assert change.undo == "kubectl --context prod uncordon n1"
+
+
+@pytest.mark.parametrize(("other", "planned"), [(FixVerdict.TOO_EARLY, []), (FixVerdict.STILL_THERE, [[2]])])
+def test_fixed_aggressor_gets_another_action_only_for_what_surely_remains(other: FixVerdict, planned) -> None:
+    verdicts = {WEB: FixVerdict.FIXED, "shop/deployment/cart": other}
+    outcomes = [
+        Outcome(cause=Cause.NEIGHBOUR, victim=victim, aggressor=HOG, node="", verdict=verdict, reason="")
+        for victim, verdict in verdicts.items()
+    ]
+    findings = replace(build_findings(list(verdicts)), baseline=Comparison(EPOCH, outcomes, []))
+    assert [action.findings for action in add_plan(findings).plan] == planned
+
+
+def test_advice_follows_the_actions_with_changes() -> None:
+    causes = [OwnLoad(victim=WEB, slowdown=1.0, latency_cost_s_per_day=5000.0)]
+    plan = add_plan(replace(build_findings(), other_causes=causes), build_cluster(TWO, SPREAD_WEB, SERVER)).plan
+    assert [(action.rank, action.kind) for action in plan] == [(1, "raise_request"), (2, "add_replicas")]
+
+
+@pytest.mark.parametrize(
+    ("spec", "warning"),
+    [
+        ({"paused": True}, "paused"),
+        ({"updateStrategy": {"type": "OnDelete"}}, "one by one"),
+        ({"updateStrategy": {"rollingUpdate": {"partition": 1}}}, "partition"),
+    ],
+)
+def test_warns_of_a_rollout_that_stalls(spec, warning: str) -> None:
+    [note] = set_request(draft(build_cluster(TWO, edited(SPREAD_WEB, **spec))), WEB, 0.5).notes
+    assert warning in note
