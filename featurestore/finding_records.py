@@ -45,6 +45,8 @@ class ActionKind(StrEnum):
     MOVE_REPLICA = "move_replica"
     ADD_REPLICAS = "add_replicas"
     CHECK_BACKEND = "check_backend"
+    ENABLE_WEBHOOK = "enable_webhook"
+    USE_WEBHOOK = "use_webhook"
 
 
 class FixVerdict(StrEnum):

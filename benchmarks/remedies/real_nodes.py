@@ -10,6 +10,9 @@ Caddy compresses a file and Prometheus evaluates a query for each request. The a
 The client measures the latency during the bursts, before and after the action. Running *apart* is measured on nodes
 without a busy aggressor, or on the twin.
 
+A second batch pod on each node is idle during the history. It is busy for a while before and after each action, to
+measure the throughput of both batch pods when they compete.
+
 To save time, ``cpu``, ``replicas`` and ``limit`` share one history, and the first two share the worker. Each has its
 own namespace and its own scan. Their actions are applied in turn, and a change to the worker is undone in between.
 
@@ -29,6 +32,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -40,7 +44,7 @@ import pandas as pd
 from benchmarks.placement.cluster import find_disposable_cluster
 from benchmarks.remedies import client
 from benchmarks.reporting import Figure
-from featurestore.finding_records import Action
+from featurestore.finding_records import Action, FixVerdict
 from featurestore.findings.records import Findings
 from jobs.history.window_collection import SCRAPE_DELAY
 from jobs.report.terminal import render_summary
@@ -59,16 +63,20 @@ _COMMANDS = {
     "web": "/lab/caddy run --config /lab/Caddyfile",
     "query": "/lab/prometheus --config.file /dev/null --storage.tsdb.path /tmp/data --web.listen-address :8080",
 }
+_THROUGHPUT_S = 40
+#: Does one unit of batch work, and logs the time.
+_UNIT = "head -c 1000000 /lab/caddy | /usr/bin/xz -1 >/dev/null; /usr/bin/date +%s.%N"
+_SECOND_WORKER = f"while :; do if [ -e /lab/busy ]; then {_UNIT}; else sleep 1; fi; done"
 #: Runs xz in the part of each burst that has not passed. The arguments are pairs of start and end.
-_WORKER = """while [ $# -gt 0 ]; do
+_WORKER = f"""while [ $# -gt 0 ]; do
   now=$(date +%s); [ $1 -le $now ] || { sleep $(($1 - now)); now=$1; }
-  [ $2 -le $now ] || /usr/bin/timeout $(($2 - now)) sh -c 'while :; do /usr/bin/xz -1 </lab/caddy >/dev/null; done'
+  [ $2 -le $now ] || /usr/bin/timeout $(($2 - now)) sh -c 'while :; do {_UNIT}; done'
   shift 2
 done; true"""
 
 
 def run(scale: float) -> list[Figure]:
-    """Run the selected situations, in about 21 minutes for all. `scale` stretches their history."""
+    """Run the selected situations, in about 24 minutes for all. `scale` stretches their history."""
     if find_disposable_cluster("remedies") is None:
         return []
     figures = []
@@ -103,11 +111,13 @@ def _run_phase(situations: Sequence["_Situation"], history_s: float) -> list[Fig
     neighbours = [each for each in situations if each.name != "limit"]
     for situation in situations:
         situation.start_load(start, history_s, with_aggressor=situation in neighbours[:1])
-    time.sleep(start + history_s + SCRAPE_DELAY.total_seconds() - time.time())
+    history_end = start + history_s
+    time.sleep(history_end - time.time())
     idle, total = np.subtract(pods.read_cpu_times(), first)
     figures = [Figure(f"{each.name}: idle share of the cores", 100 * idle / total, "%") for each in situations]
-    scanned = time.time()
-    actions = {situation: situation.choose_action() for situation in situations}
+    throughput = _measure_throughput(situations, neighbours[:1])
+    time.sleep(max(history_end + SCRAPE_DELAY.total_seconds() - time.time(), 0))
+    actions = {situation: situation.choose_action(history_end) for situation in situations}
     for group in filter(None, ([each for each in situations if each not in neighbours[1:]], neighbours[1:])):
         chosen = {each: action for each in group if (action := actions[each])}
         for situation, action in chosen.items():
@@ -115,13 +125,33 @@ def _run_phase(situations: Sequence["_Situation"], history_s: float) -> list[Fig
         pods.publish_targets(targets)
         time.sleep(AFTER_S if chosen else 0)
         for situation, action in chosen.items():
-            figures += situation.measure(action, scanned)
+            figures += situation.measure(action, history_end)
+        for name, after in _measure_throughput(list(chosen), neighbours[:1]).items():
+            loss = 100 * (1 - after / throughput[name])
+            figures.append(Figure(name, loss, "%", goal="at most 15 %", met=loss <= 15))
         for workload in (name for action in chosen.values() for name in action.restarts if name.endswith("/worker")):
             kubectl("rollout", "undo", "-n", *workload.split("/", 1))
         for situation in (each for each in group if each.name == "limit"):
             situation.close()  # Services that move to its node would otherwise meet its load.
     missing = (each.name for each, action in actions.items() if not action)
     return figures + [Figure(f"{name}: actions with a command", 0, "", goal="one", met=False) for name in missing]
+
+
+def _measure_throughput(situations: Sequence["_Situation"], owners: Sequence["_Situation"]) -> dict[str, float]:
+    """Switch on the second batch pods of the `owners`, and return the units of work per second by figure name."""
+    throughput = {}
+    for owner in owners:
+        switch = owner.lab / "busy"
+        switch.touch()
+        start = time.time() + 2
+        time.sleep(_THROUGHPUT_S)
+        switch.unlink()
+        period = (start, time.time())
+        for situation in situations:
+            node = owner.nodes[1] if situation.name == "limit" else None
+            for pod, rate in owner.read_throughput(period, node).items():
+                throughput[f"{situation.name}: throughput that the batch pod {pod} loses"] = rate
+    return throughput
 
 
 class _Situation:
@@ -138,10 +168,10 @@ class _Situation:
         #: The start of the history, and the start and the end of the measurement after the action.
         self.start = self.applied = self.end = 0.0
 
-    def choose_action(self) -> Action | None:
+    def choose_action(self, until: float) -> Action | None:
         """Scan, and return the first action if it has commands."""
         self._locate_pods()
-        plan = self._scan("before").plan
+        plan = self._scan("before", "--until", datetime.fromtimestamp(until, UTC).isoformat()).plan
         return plan[0] if plan and plan[0].changes and all(each.command for each in plan[0].changes) else None
 
     def apply(self, action: Action) -> None:
@@ -159,7 +189,7 @@ class _Situation:
         outcomes = after.baseline.outcomes if after.baseline else []
         verdicts = [each.verdict for each in outcomes if each.cause in ("neighbour", "cpu_limit")]
         return Figure(
-            f"{self.name}: fixed according to --baseline", verdicts.count("fixed"), "", note=", ".join(verdicts)
+            f"{self.name}: fixed according to --baseline", verdicts.count(FixVerdict.FIXED), "", note=", ".join(verdicts)
         )
 
     def measure(self, action: Action, scanned: float) -> list[Figure]:
@@ -183,7 +213,7 @@ class _Situation:
                 "%",
                 goal="at least 70 %",
                 met=bool(recovered >= 0.7 * lost > 0),
-                note=f"{action.kind}; slowdown {lost / slowed['apart'].sum():.0%}; plan {action.gain_share:.0%}",
+                note=f"{action.kind}; slowdown {lost / slowed['apart'].sum():.0%}; plan {action.gain_share or 0:.0%}",
             ),
             Figure(
                 f"{self.name}: predicted gain against the measured one",
@@ -199,6 +229,22 @@ class _Situation:
                 f"{self.name}: worst change of a service", 100 * worst, "%", goal="at most 10 %", met=worst <= 0.1
             ),
         ]
+
+    def read_throughput(self, period: tuple[float, float], node: str | None) -> dict[str, float]:
+        """Return each batch program's units of work per second in the bursts, on `node` or else on their own node."""
+        overlaps = {burst: (max(burst[0] + 2, period[0]), min(burst[1], period[1])) for burst in self.bursts}
+        seconds = sum(max(end - start, 0) for start, end in overlaps.values())
+        units = Counter[str]()
+        for pod in list_objects("pods", "-n", self.namespace):
+            program = pod["metadata"]["labels"]["app"].partition("-")[0]
+            if program not in ("worker", "build", "second") or pod["status"]["phase"] == "Pending":
+                continue
+            log = kubectl("logs", "-n", self.namespace, pod["metadata"]["name"])
+            times = [float(line) for line in log.splitlines() if line[:1].isdigit()]
+            for burst, (start, end) in overlaps.items():
+                if pod["spec"]["nodeName"] == (node or self.burst_nodes.get(burst, self.nodes[0])):
+                    units[program] += sum(start <= at < end for at in times)
+        return {program: count / seconds for program, count in units.items()}
 
     def close(self) -> None:
         """Stop the load and delete the pods."""
@@ -232,13 +278,16 @@ class _Situation:
         self.start, rng, begin = start, random.Random(self.name == "limit"), round(start) + 12
         while begin < start + history_s + 600:
             # The measurement after the action is short, so it is nearly all bursts.
-            is_history = begin < start + history_s + SCRAPE_DELAY.total_seconds()
+            is_history = begin < start + history_s - 40
             self.bursts.append((begin, end := begin + (rng.randint(28, 42) if is_history else 55)))
             begin = end + (rng.randint(24, 38) if is_history else 6)
         clump = 6 if self.name == "limit" else 1
         load = [[name, _PATHS.get(name, _PATHS["web"]), 6, clump, self.bursts] for name in self.services]
         command = ["/usr/bin/python3", "-u", "/lab/client.py", json.dumps(load)]
         pods.deploy(self.namespace, pods.build_pod(self.lab, "client", command, "50m", self.nodes[1]))
+        for index, node in enumerate(self.nodes if with_aggressor else ()):
+            second = pods.build_pod(self.lab, f"second-{index}", ["sh", "-c", _SECOND_WORKER], "100m", node)
+            pods.deploy(self.namespace, second)
         if self.name == "jobs":
             threading.Thread(target=self._run_jobs, daemon=True).start()
         elif with_aggressor:

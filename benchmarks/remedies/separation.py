@@ -14,9 +14,11 @@ from typing import Any
 
 from benchmarks.placement.cluster import Cluster, find_disposable_cluster
 from benchmarks.reporting import Figure
+from featurestore.findings.records import Findings
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.collectors.workloads import read_objects
+from pipeline.records import KubeContext
 from rules.affinity.node_terms import HOSTNAME
 from rules.affinity.pod_terms import MAX_TOTAL_WEIGHT, split_weight
 from rules.affinity.replica_spreading import ZONE
@@ -24,8 +26,6 @@ from rules.remedies import edits, rollout
 from rules.remedies.cluster import Cluster as PlannedCluster
 from rules.remedies.plan import build_state
 from rules.remedies.state import Blocked, Draft
-from featurestore.findings.records import Findings
-from pipeline.records import KubeContext
 
 CLUSTERS, _BATCH, _SEED = 200, 25, 2_000
 _PODS, _DEPLOYMENTS = "/api/v1/namespaces/default/pods", "/apis/apps/v1/namespaces/default/deployments"

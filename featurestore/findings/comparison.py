@@ -28,7 +28,16 @@ from featurestore.findings.measurements import (
     select_active,
 )
 from featurestore.findings.ranking import format_change
-from featurestore.findings.records import CpuLimit, Finding, Findings, NodeFinding, NoisyNeighbour, SlowNode, SlowReplica, WorkloadFinding
+from featurestore.findings.records import (
+    CpuLimit,
+    Finding,
+    Findings,
+    NodeFinding,
+    NoisyNeighbour,
+    SlowNode,
+    SlowReplica,
+    WorkloadFinding,
+)
 from pipeline.workload_names import WorkloadName
 
 #: Returns whether a scheduling rule keeps a victim and an aggressor apart, or None if that is unknown.
@@ -226,7 +235,9 @@ def _check_latency(
     return _conclude(finding, verdict, f"{situation}, and {result}.", change)
 
 
-def _read_since_last_change(finding: NoisyNeighbour | CpuLimit, reference: Reference, history: History) -> pd.DataFrame:
+def _read_since_last_change(
+    finding: NoisyNeighbour | CpuLimit, reference: Reference, history: History
+) -> pd.DataFrame:
     """Return the victim's windows with their `load` and their `excess` latency at equal load, as log ratios."""
     _, victim, aggressor, _ = finding.subject
     busy_level = reference.busy_level

@@ -5,6 +5,7 @@ as high as when it was throttled. A window of the victim is *exposed* if the agg
 is throttled. It is *unexposed* if there is next to none of that, and *quiet* if its other neighbours are calm too.
 """
 
+import math
 from collections.abc import Collection
 from datetime import timedelta
 from typing import Final, NamedTuple
@@ -137,7 +138,7 @@ class History:
 
 
 def add_measurements(findings: Findings, windows: pa.Table) -> Findings:
-    """Add the CPU usage, the latencies, the nodes, each finding's contention and reference, and the cost of limits."""
+    """Add CPU usage, latencies, nodes, each finding's contention and reference, and the cost of limits."""
     aggressors = {finding.aggressor for finding in findings.findings}
     involved = aggressors | {finding.subject.victim for finding in findings.all_causes}
     crowded = [each.node for each in findings.other_causes if isinstance(each, OvercommittedNode)]
@@ -322,7 +323,7 @@ def select_active(rows: pd.DataFrame, exposed_rate: float) -> pd.DataFrame:
     """Return those rows of `History.measure_exposure` in which the cause is active."""
     if "is_active" in rows:
         return rows[rows["is_active"]]
-    return rows[rows["log_rate"] >= np.log(EXPOSED * exposed_rate)]
+    return rows[rows["log_rate"] >= math.log(EXPOSED * exposed_rate)]
 
 
 def _measure_reference(rows: pd.DataFrame, busy_level: float) -> Reference | None:

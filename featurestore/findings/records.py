@@ -8,7 +8,16 @@ from typing import NamedTuple
 
 import msgspec
 
-from featurestore.finding_records import Action, Breakdown, Cause, Comparison, Contention, CpuUsage, Latency, Reference
+from featurestore.finding_records import (
+    Action,
+    Breakdown,
+    Cause,
+    Comparison,
+    Contention,
+    CpuUsage,
+    Latency,
+    Reference,
+)
 from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.verdicts import Reason, Signal, Verdict
 

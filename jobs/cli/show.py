@@ -62,7 +62,6 @@ def findings(
     again after a change to the cluster. The exit code is 3 if --patches could not write a patch for a change.
     """
     from featurestore.findings.published import read_findings, read_plots
-
     from jobs.scan.analysis import ScanResult
     from jobs.scan.output_files import check_destinations
 

@@ -2,17 +2,21 @@
 
 import gzip
 import json
+import shlex
 import tempfile
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
 
+import msgspec
+
 from featurestore.findings.records import (
+    Findings,
     NoisyNeighbour,
 )
 from jobs.demo.fake_servers import JsonHandler, list_handler, serve_json, write_kubeconfig
@@ -76,7 +80,11 @@ def scan_recording(recording: ServiceRecording, prometheus: JsonHandler | None =
         prometheus: Answers the requests to Prometheus. By default, the recorded responses are replayed.
     """
     with serve_recording(recording, prometheus) as options:
-        return run_scan(options)
+        result = run_scan(options)
+    # The kubeconfig is gone, so the commands keep only the name of its context.
+    option = f"--kubeconfig {shlex.quote(str(options.kubeconfig))} "
+    document = msgspec.json.encode(result.findings).replace(option.encode(), b"")
+    return replace(result, findings=msgspec.json.decode(document, type=Findings))
 
 
 @contextmanager

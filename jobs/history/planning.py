@@ -4,37 +4,48 @@ A scan calls `complete_findings` directly. Training calls it through `update_pla
 the commands and the server only read. The manifests that the plan was made from are never stored.
 """
 
-from collections.abc import Callable, Collection
-from datetime import datetime
+import dataclasses
+from collections.abc import Callable, Collection, Mapping
+from contextlib import closing, suppress
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Final
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import structlog
 from msgspec.structs import replace
 
+from featurestore.arrow_conversion import to_frame
 from featurestore.findings import published
 from featurestore.findings.comparison import compare_scans
 from featurestore.findings.measurements import add_measurements
-from featurestore.findings.records import Findings
+from featurestore.findings.records import CpuLimit, Findings
 from featurestore.registry import models
 from featurestore.registry.snapshot_builder import build_snapshot
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.store import window_queries
 from featurestore.store.database import Store
-from jobs.config import KubernetesSettings, Settings, client_factories
-from pipeline.collectors import workloads
+from jobs.config import KubernetesSettings, PrometheusSettings, Settings, client_factories
+from pipeline.clients.kubeconfig import resolve_context
+from pipeline.collectors import throttling, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.errors import BadInput, ColocationError
-from pipeline.objects.cluster_state import ClusterState
+from pipeline.objects.cluster_state import ClusterState, Throttling
+from pipeline.records import Period
 from pipeline.schemas import WINDOWS
 from rules.remedies import functions as function_remedy
+from rules.remedies.cluster import Cluster
 from rules.remedies.plan import add_plan
-from rules.remedies.rollout import Cluster
 from rules.view.policy_settings import MODES, Mode, Policy
 
 #: The findings are measured in at most this many of the newest windows.
 MAX_WINDOWS: Final = 2_500_000
+#: The throttling by container is read for this long before the end of a workload's worst window.
+_THROTTLING_PERIOD: Final = timedelta(hours=1)
+
+#: Reads the throttling by container of one pod in a period, or raises a `ColocationError`.
+ReadThrottling = Callable[[str, Period], Mapping[str, Throttling]]
 
 _log = structlog.get_logger(__name__)
 
@@ -43,6 +54,7 @@ def complete_findings(
     findings: Findings,
     windows: pa.Table,
     read_state: Callable[[], ClusterState],
+    read_throttling: ReadThrottling,
     *,
     baseline: Findings | None = None,
     functions: Collection[str] = (),
@@ -54,13 +66,14 @@ def complete_findings(
         findings: The ranked findings.
         windows: The rows of `pipeline.schemas.WINDOWS` that they rest on.
         read_state: Reads the cluster's objects. If it raises a `ColocationError`, the plan is made without them.
+        read_throttling: Tells the plan which container a CPU limit throttles.
         baseline: The findings of an earlier scan.
         functions: The workloads that are functions. The webhook is their remedy.
         mode: The webhook's mode for their pods.
     """
     of_functions = [finding for finding in findings.findings if finding.victim in functions]
     of_services = [finding for finding in findings.findings if finding.victim not in functions]
-    findings = _plan_services(replace(findings, findings=of_services), windows, read_state, baseline)
+    findings = _plan_services(replace(findings, findings=of_services), windows, read_state, read_throttling, baseline)
     plan = list(findings.plan)
     for action in function_remedy.propose(of_functions, functions, mode):
         plan.append(replace(action, rank=len(plan) + 1))
@@ -69,7 +82,11 @@ def complete_findings(
 
 
 def _plan_services(
-    findings: Findings, windows: pa.Table, read_state: Callable[[], ClusterState], baseline: Findings | None
+    findings: Findings,
+    windows: pa.Table,
+    read_state: Callable[[], ClusterState],
+    read_throttling: ReadThrottling,
+    baseline: Findings | None,
 ) -> Findings:
     if windows.num_rows:
         findings = add_measurements(findings, windows)
@@ -78,14 +95,15 @@ def _plan_services(
     cluster = None
     notes = []
     try:
-        cluster = Cluster.load(read_state())
+        state = read_state()
     except ColocationError as error:
         notes.append(
             f"The plan was made without the Kubernetes API ({error}), so placement, quotas, autoscalers, disruption"
             " budgets and the managers of the workloads were not checked."
         )
-    if cluster and cluster.state.unreadable:
-        notes.append(f"The plan could not check {', '.join(cluster.state.unreadable)}, which could not be listed.")
+    else:
+        by_container = _find_throttled_containers(findings, windows, read_throttling)
+        cluster = Cluster.load(dataclasses.replace(state, throttling=by_container))
     if baseline:
         checks = [cluster.is_kept_apart] if cluster else []
         findings = replace(findings, baseline=compare_scans(baseline, findings, windows, *checks))
@@ -95,15 +113,33 @@ def _plan_services(
     return replace(findings, notes=notes + findings.notes)
 
 
+def _find_throttled_containers(
+    findings: Findings, windows: pa.Table, read_throttling: ReadThrottling
+) -> dict[str, Mapping[str, Throttling]]:
+    """Look into the most throttled pod of each workload that its limit slows down."""
+    by_workload = {}
+    for finding in findings.other_causes:
+        if not isinstance(finding, CpuLimit):
+            continue
+        rows = to_frame(windows.filter(pc.equal(windows["workload"], finding.victim)))
+        for _, worst in rows.nlargest(1, "throttled_ratio").iterrows():
+            end = worst["time"].to_pydatetime() + timedelta(seconds=worst["seconds"])
+            period = Period(end - _THROTTLING_PERIOD, end)
+            with suppress(ColocationError):  # The plan then says that the container is unknown.
+                by_workload[finding.victim] = read_throttling(worst["pod"], period)
+    return by_workload
+
+
 def update_plan(settings: Settings, store: Store, cluster: str, at: datetime) -> None:
     """Plan for the cluster's active model and its current objects, and save the result for the next snapshot."""
     snapshot = store.read(lambda con: build_snapshot(con, at))
     if cluster not in snapshot.models:
         return
     api = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
+    prometheus = next((entry.prometheus for entry in settings.clusters if entry.name == cluster), None)
     policy = client_factories.build_policy(settings, cluster)
     try:
-        document = published.encode_plan(plan_model(store, snapshot, cluster, api, policy))
+        document = published.encode_plan(plan_model(store, snapshot, cluster, api, policy, prometheus))
     except Exception:  # The plan reads every tenant's manifests. None of them may keep a model from being published.
         _log.exception("failed to make the plan", cluster=cluster)
         document = None
@@ -111,7 +147,12 @@ def update_plan(settings: Settings, store: Store, cluster: str, at: datetime) ->
 
 
 def plan_model(
-    store: Store, snapshot: Snapshot, cluster: str, api: KubernetesSettings | None, policy: Policy
+    store: Store,
+    snapshot: Snapshot,
+    cluster: str,
+    api: KubernetesSettings | None,
+    policy: Policy,
+    prometheus: PrometheusSettings | None = None,
 ) -> Findings:
     """Apply `complete_findings` to a cluster's model in the snapshot and its windows in the store."""
     findings = published.rank_model(snapshot, cluster)
@@ -120,7 +161,9 @@ def plan_model(
     if findings.other_causes or any(finding.victim not in functions for finding in findings.findings):
         windows = _read_model_windows(store, cluster)
     mode = _find_function_mode(snapshot, cluster, policy)
-    return complete_findings(findings, windows, partial(_read_state, api), functions=functions, mode=mode)
+    read_state = partial(_read_state, api)
+    read_throttling = partial(_read_throttling, prometheus)
+    return complete_findings(findings, windows, read_state, read_throttling, functions=functions, mode=mode)
 
 
 def _read_model_windows(store: Store, cluster: str) -> pa.Table:
@@ -139,7 +182,14 @@ def _read_state(api: KubernetesSettings | None) -> ClusterState:
         raise BadInput("no connection to it is configured")
     client = client_factories.connect_kubernetes(api)
     objects = workloads.read_objects(client.list, function_labels=api.function_labels)
-    return read_cluster_state(client.list, objects)
+    return read_cluster_state(client.list, objects, resolve_context(api.kubeconfig, api.context))
+
+
+def _read_throttling(prometheus: PrometheusSettings | None, pod: str, period: Period) -> dict[str, Throttling]:
+    if prometheus is None:
+        return {}
+    with closing(client_factories.connect_prometheus(prometheus)) as client:
+        return throttling.read_throttling(client, prometheus.match, pod, period)
 
 
 def _find_function_mode(snapshot: Snapshot, cluster: str, policy: Policy) -> Mode:

@@ -114,7 +114,7 @@ def _describe_undo(changes: list[Change]) -> Iterator[Block]:
     steps = dict.fromkeys(change.undo for change in reversed(changes) if change.undo)
     follows_command = False
     for step in steps:
-        is_command = step.startswith("kubectl ")
+        is_command = step.startswith(("kubectl ", "KUBECONFIG="))
         if is_command and not follows_command:
             yield Item("Undo", "To revert, run:")
         yield Command(step) if is_command else Item("Undo", step)

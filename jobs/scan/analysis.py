@@ -86,12 +86,14 @@ def run_scan(
     reading = start_task("reading Prometheus", "minutes")
     with open_history(options, lambda done_s, total_s: reading(done_s // 60, total_s // 60), announce) as history:
         result = _analyze(history, options, start_task)
-    if not result.windows.num_rows:
-        return result
-    findings = msgspec.structs.replace(result.findings, source=history.source)
-    if baseline:
-        check_baseline(baseline, findings, result.windows)
-    findings = complete_findings(findings, result.windows, history.read_state, baseline=baseline)
+        if not result.windows.num_rows:
+            return result
+        findings = msgspec.structs.replace(result.findings, source=history.source)
+        if baseline:
+            check_baseline(baseline, findings, result.windows)
+        findings = complete_findings(
+            findings, result.windows, history.read_state, history.read_throttling, baseline=baseline
+        )
     return replace(result, findings=findings)
 
 

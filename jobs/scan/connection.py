@@ -7,13 +7,14 @@ from typing import Final
 
 from jobs.scan.discovery import discover_prometheus
 from jobs.scan.options import ScanOptions
+from pipeline.clients.kubeconfig import resolve_context
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import nodes, workloads
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.errors import BadInput, ColocationError
 from pipeline.objects.cluster_state import ClusterState
-from pipeline.records import Batch
+from pipeline.records import Batch, KubeContext
 from pipeline.source_interfaces import ListObjects
 
 _KUBERNETES_TIMEOUT: Final = timedelta(seconds=15)
@@ -27,12 +28,13 @@ class ClusterView:
     nodes: Batch | None = None
     problem: str = ""
     list_objects: ListObjects | None = None
+    context: KubeContext = field(default_factory=KubeContext)
 
     def read_state(self) -> ClusterState:
         """Read the objects that a plan needs. Raises `BadInput` if the API is not available."""
         if self.list_objects is None:
             raise BadInput(self.problem)
-        return read_cluster_state(self.list_objects, self.objects)
+        return read_cluster_state(self.list_objects, self.objects, self.context)
 
 
 def connect_to_url(url: str, options: ScanOptions, headers: dict[str, str]) -> PrometheusClient:
@@ -79,9 +81,10 @@ def read_cluster(options: ScanOptions, now: datetime) -> ClusterView:
         if options.kubeconfig or options.context:
             raise
         return ClusterView(problem="no usable kubeconfig was found" if "not found" in str(error) else str(error))
+    context = resolve_context(options.kubeconfig, options.context)
     list_objects = lru_cache(client.list)  # The plan needs the same lists again.
     try:
-        view = ClusterView(workloads.read_objects(list_objects), list_objects=list_objects)
+        view = ClusterView(workloads.read_objects(list_objects), list_objects=list_objects, context=context)
     except ColocationError as error:
         return ClusterView(problem=str(error))
     try:

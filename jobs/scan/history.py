@@ -12,6 +12,7 @@ from typing import Final
 
 from featurestore.store import collected_windows
 from featurestore.store.database import Store
+from jobs.history.planning import ReadThrottling
 from jobs.history.window_collection import SCRAPE_DELAY
 from jobs.report.wording import join_names
 from jobs.scan.cache import (
@@ -25,6 +26,7 @@ from jobs.scan.cache import (
 from jobs.scan.connection import ClusterView, connect_through_cluster, connect_to_url, read_cluster
 from jobs.scan.notes import format_span, list_notes
 from jobs.scan.options import ScanOptions, parse_headers, validate_options
+from pipeline.collectors.throttling import read_throttling
 from pipeline.collectors.windows.collector import locate_workloads
 from pipeline.collectors.windows.counters import Grid, to_datetime
 from pipeline.collectors.windows.pod_history import KnownCluster
@@ -53,6 +55,7 @@ class ScanHistory:
         windows: Number of windows of all pods. If it is 0, the first note says why.
         notes: Sentences that say what is missing.
         read_state: Reads the cluster's current objects, or raises a `ColocationError` that says why it cannot.
+        read_throttling: Asks Prometheus which containers of a pod were throttled.
         workload: The full name of `ScanOptions.workload`, if that is set.
         latency_metrics: The latency metric of each workload that has one.
         candidates: For workloads without one, the busiest timers that they expose.
@@ -68,6 +71,7 @@ class ScanHistory:
     windows: int
     notes: tuple[str, ...]
     read_state: Callable[[], ClusterState]
+    read_throttling: ReadThrottling
     workload: str | None = None
     latency_metrics: Mapping[str, str] = field(default_factory=dict)
     candidates: Mapping[str, list[str]] = field(default_factory=dict)
@@ -132,7 +136,7 @@ def open_history(
                 f" {math.ceil(pod_days / _POD_DAYS_PER_MINUTE)} minutes; --days shortens it."
             )
         cache.fill(grids, view, progress)
-        history = _describe(cache, queries, source, since, until, view, options.namespaces)
+        history = _describe(client, cache, queries, source, since, until, view, options.namespaces)
         yield replace(history, workload=workload, notes=(*history.notes, *notes))
 
 
@@ -164,6 +168,7 @@ def _locate(
 
 
 def _describe(
+    client: MetricsSource,
     cache: Cache,
     queries: QueryOptions,
     source: str,
@@ -202,6 +207,7 @@ def _describe(
         summary.windows,
         (*notes, *(f"Prometheus has no histogram or summary named {name} in this period." for name in absent)),
         view.read_state,
+        partial(read_throttling, client, queries.match),
         latency_metrics=metrics,
         candidates=candidates,
         day_start=timedelta(seconds=cache.state.day_start_s),

@@ -1,12 +1,11 @@
 """Reads which containers of a workload were throttled. The windows have only the total of each pod."""
 
 import math
-from collections.abc import Collection
 from typing import Final
 
 from pipeline.collectors.windows.survey import THROTTLING
 from pipeline.objects.cluster_state import Throttling
-from pipeline.promql import build_selector, match_any
+from pipeline.promql import build_selector, quote_string
 from pipeline.records import Period
 from pipeline.source_interfaces import MetricsSource
 from pipeline.workload_names import WorkloadName
@@ -19,25 +18,24 @@ _LIMIT_METRICS: Final = (
 )
 
 
-def read_throttling(source: MetricsSource, match: str, pods: Collection[str], period: Period) -> dict[str, Throttling]:
-    """Read the throttling of each container in some pods.
+def read_throttling(source: MetricsSource, match: str, pod: str, period: Period) -> dict[str, Throttling]:
+    """Read the throttling of each container in a pod.
 
     Args:
         source: The Prometheus server.
         match: Label matchers that select the cluster.
-        pods: A few pods of one workload, as ``namespace/name``.
-        period: The time in which they were throttled.
+        pod: The pod, as ``namespace/name``.
+        period: The time in which it was throttled.
 
     Raises:
         SourceError: If a query fails.
     """
-    names = [WorkloadName.parse(pod) for pod in pods]
-    in_namespace = match_any("namespace", {name.namespace for name in names})
-    in_pods = match_any("pod", {name.name for name in names})
+    namespace, _, name = WorkloadName.parse(pod)
+    in_pod = f"namespace={quote_string(namespace)},pod={quote_string(name)}"
     seconds = math.ceil((period.until - period.since).total_seconds())
 
     def select(metric: str, matchers: str = "") -> str:
-        selector = build_selector(metric, match, in_namespace, in_pods, 'container!~"|POD",exported_pod=""', matchers)
+        selector = build_selector(metric, match, in_pod, 'container!~"|POD",exported_pod=""', matchers)
         return f"{selector}[{seconds}s]"
 
     def query(promql: str) -> dict[str, float]:

@@ -11,11 +11,20 @@ from msgspec.structs import replace
 
 from featurestore.finding_records import Action, ActionKind, ContentionKind
 from featurestore.findings.ranking import format_change, format_cores
-from featurestore.verdicts import Signal
 from featurestore.findings.records import NoisyNeighbour
+from featurestore.verdicts import Signal
 from rules.remedies.autoscalers import count_max_replicas
 from rules.remedies.cpu_weights import build_model
-from rules.remedies.state import Draft, Option, PlanState, count_nodes, importance, join_names, list_victims, lost_seconds
+from rules.remedies.state import (
+    Draft,
+    Option,
+    PlanState,
+    count_nodes,
+    importance,
+    join_names,
+    list_victims,
+    lost_seconds,
+)
 
 _REASONS: Final = {
     ContentionKind.CPU_WAIT: "{victim} waits for a CPU: {evidence}.",

@@ -166,7 +166,7 @@ class Cluster:
         if kind_of(workload) in ("Deployment", "Rollout"):
             strategy = read_mapping(spec, "strategy")
             settings = {"maxSurge": "25%", "maxUnavailable": "25%"}
-            round_unavailable = math.floor
+            round_unavailable: Callable[[float], int] = math.floor
         else:
             strategy = read_mapping(spec, "updateStrategy")
             settings = {"maxSurge": "0", "maxUnavailable": "1"}

@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, Change
+from featurestore.finding_records import Action, ActionKind, Change
 from featurestore.findings.records import NoisyNeighbour
 from rules.view.policy_settings import Mode
 
@@ -40,7 +40,7 @@ def propose(findings: Sequence[NoisyNeighbour], functions: Collection[str], mode
     if any(finding.aggressor not in functions for finding in findings):
         notes.append(_WORKLOAD_NOTE)
     action = Action(
-        kind="use_webhook",
+        kind=ActionKind.USE_WEBHOOK,
         title=f"The webhook will ask the scheduler to {effect}.",
         reason=(
             f"In mode {mode}, colocate serve adds anti-affinity to new pods, unless a trial withholds it or the model"
@@ -53,7 +53,7 @@ def propose(findings: Sequence[NoisyNeighbour], functions: Collection[str], mode
     if mode == "observe":
         action = replace(
             action,
-            kind="enable_webhook",
+            kind=ActionKind.ENABLE_WEBHOOK,
             title=f"Enable the webhook, to {effect}.",
             reason="Function pods have no manifest to patch, and in mode observe the webhook changes nothing.",
             cost="Pods spread over more nodes, so a node autoscaler may keep more of them.",

@@ -1,6 +1,6 @@
 """Choose a remedy for each cause, and rank the remedies by the time that they recover.
 
-All findings of one aggressor are considered together. Each remedy in `REMEDIES` may propose an *option*, which removes
+All findings of one aggressor are considered together. Each remedy in `REMEDIES` may propose an *option* that removes
 a share of each finding's slowdown. The best option is the one that recovers most, discounted by its drawbacks. Each
 action is planned on the cluster that the earlier ones leave.
 

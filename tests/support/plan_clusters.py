@@ -125,7 +125,9 @@ def build_findings(
 ) -> Findings:
     """Return findings in which each victim, at 0.16 cores, loses 1,000 s a day to an aggressor at 0.8 cores on n1."""
     share = {"cpu_wait": 1.0, "other": 0.0, "unknown": 0.0}[kind]
-    contention = Contention(kind=ContentionKind(kind), wait_share=share, evidence="", nodes=["n1"], requests_cores=(request, request))
+    contention = Contention(
+        kind=ContentionKind(kind), wait_share=share, evidence="", nodes=["n1"], requests_cores=(request, request)
+    )
     common: Json = {"slowdown": 1.0, "latency_cost_s_per_day": 1000.0, "resource": "cpu"}
     return Findings(
         findings=[

@@ -24,8 +24,17 @@ from rules.remedies.cluster import POLICY, kind_of
 from rules.remedies.edits import require_order, set_placement
 from rules.remedies.patches import read_mapping
 from rules.remedies.rollout import PREFERRED
-from rules.remedies.state import Blocked, Draft, Option, PlanState, count_nodes, join_names, list_victims, share_on_node
 from rules.remedies.safety import MIN_SPREAD
+from rules.remedies.state import (
+    Blocked,
+    Draft,
+    Option,
+    PlanState,
+    count_nodes,
+    join_names,
+    list_victims,
+    share_on_node,
+)
 from rules.view.labels import label_value
 
 #: The key of the new nodes' label and taint.

@@ -101,10 +101,14 @@ def test_times_next_to_another_aggressor_are_not_quiet() -> None:
 @pytest.mark.parametrize(("node_cores", "names"), [(16.0, [HOG]), (32.0, [])])
 def test_requests_are_too_low_only_on_a_full_node(node_cores: float, names: list[str]) -> None:
     findings = Findings(other_causes=[OvercommittedNode(node="n1", slowdown=1.0, periods=[(BEGIN, END)])])
-    assert add_measurements(findings, table(web(), hog(), node_cores=node_cores)).other_causes[0].underrequested == names
+    assert (
+        add_measurements(findings, table(web(), hog(), node_cores=node_cores)).other_causes[0].underrequested == names
+    )
 
 
-@pytest.mark.parametrize(("slowdown", "load", "verdict"), [(0, 2, "fixed"), (1, 0.7, "still_there"), (0, 0.5, "too_early")])
+@pytest.mark.parametrize(
+    ("slowdown", "load", "verdict"), [(0, 2, "fixed"), (1, 0.7, "still_there"), (0, 0.5, "too_early")]
+)
 def test_latency_is_compared_at_equal_load(slowdown: float, load: float, verdict: str) -> None:
     comparison = compare(web(slowdown, load), hog())
     [outcome] = comparison.outcomes

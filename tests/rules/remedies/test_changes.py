@@ -14,7 +14,21 @@ from rules.remedies.commands import kubectl
 from rules.remedies.edits import keep_apart, set_request
 from rules.remedies.plan import add_plan, build_state
 from rules.remedies.state import Draft
-from tests.support.plan_clusters import HOG, WEB, Json, autoscaler, build_cluster, build_findings, container, edited, guaranteed, usage, vertical_autoscaler, with_state, workload
+from tests.support.plan_clusters import (
+    HOG,
+    WEB,
+    Json,
+    autoscaler,
+    build_cluster,
+    build_findings,
+    container,
+    edited,
+    guaranteed,
+    usage,
+    vertical_autoscaler,
+    with_state,
+    workload,
+)
 
 NODES = {"n1": "16", "n2": "16", "n3": "16"}
 TWO = ["n1", "n2"]
@@ -49,7 +63,7 @@ def written_by(manager: str, operation: str = "Update", field: str = "f:template
 @pytest.mark.parametrize(
     ("context", "output"),
     [
-        (KubeContext("it's \"a\" $(b)", "/my files/k"), "|--kubeconfig|/my files/k|--context|it's \"a\" $(b)|get|"),
+        (KubeContext('it\'s "a" $(b)', "/my files/k"), '|--kubeconfig|/my files/k|--context|it\'s "a" $(b)|get|'),
         (KubeContext("prod", "/a:/b c"), "/a:/b c|--context|prod|get|"),
         (KubeContext(), ""),
     ],
@@ -64,10 +78,19 @@ def test_shell_passes_the_scanned_context_or_runs_nothing(context: KubeContext, 
     ("metadata", "manager"),
     [
         (HELM, "the Helm release shop/store"),
-        (HELM | {"labels": {"helm.toolkit.fluxcd.io/name": "a", "helm.toolkit.fluxcd.io/namespace": "b"}}, "the Flux HelmRelease b/a"),
+        (
+            HELM | {"labels": {"helm.toolkit.fluxcd.io/name": "a", "helm.toolkit.fluxcd.io/namespace": "b"}},
+            "the Flux HelmRelease b/a",
+        ),
         ({"labels": {"kustomize.toolkit.fluxcd.io/name": "apps"}}, "the Flux Kustomization apps"),
-        ({"annotations": {"argocd.argoproj.io/tracking-id": "store:apps/Deployment:shop/web"}}, "the Argo CD application store"),
-        (written_by("argocd-controller") | {"labels": {"app.kubernetes.io/instance": "store"}}, "the Argo CD application store"),
+        (
+            {"annotations": {"argocd.argoproj.io/tracking-id": "store:apps/Deployment:shop/web"}},
+            "the Argo CD application store",
+        ),
+        (
+            written_by("argocd-controller") | {"labels": {"app.kubernetes.io/instance": "store"}},
+            "the Argo CD application store",
+        ),
         ({"labels": {"addonmanager.kubernetes.io/mode": "Reconcile"}}, "the cluster's add-on settings"),
         ({"labels": {"app.kubernetes.io/managed-by": "tanka"}}, "the manifest that tanka applies"),
         (written_by("deployer", "Apply"), "the manifest that deployer applies"),
@@ -90,7 +113,10 @@ def test_managed_object_gets_a_patch_instead_of_a_command(metadata: Json, manage
 
 def test_request_has_no_command_while_its_autoscaler_must_be_changed_by_hand() -> None:
     changes = raise_request(workload(WEB, TWO), edited(autoscaler(), HELM))
-    assert [(change.patch["kind"], change.command) for change in changes] == [("HorizontalPodAutoscaler", ""), ("Deployment", "")]
+    assert [(change.patch["kind"], change.command) for change in changes] == [
+        ("HorizontalPodAutoscaler", ""),
+        ("Deployment", ""),
+    ]
 
 
 def test_vertical_autoscaler_gets_a_minimum_and_keeps_its_policy() -> None:
@@ -153,13 +179,18 @@ def test_only_the_throttled_container_gets_a_higher_limit() -> None:
 
 def test_native_sidecar_is_patched_among_the_init_containers() -> None:
     [action] = plan_limit(workload(WEB, TWO, MAIN, initContainers=[PROXY | {"restartPolicy": "Always"}]))
-    assert body(action.changes[0].command)["spec"]["template"]["spec"] == {"initContainers": [container("istio-proxy", "100m", "1")]}
+    assert body(action.changes[0].command)["spec"]["template"]["spec"] == {
+        "initContainers": [container("istio-proxy", "100m", "1")]
+    }
 
 
 def test_injected_sidecar_is_changed_through_its_annotations() -> None:
     [action] = plan_limit(workload(WEB, [], MAIN), workload(WEB, TWO, MAIN, PROXY)[1:])
     annotations = {"sidecar.istio.io/proxyCPU": "100m", "sidecar.istio.io/proxyCPULimit": "1"}
-    assert body(action.changes[0].command)["spec"]["template"] == {"metadata": {"annotations": annotations}, "spec": {}}
+    assert body(action.changes[0].command)["spec"]["template"] == {
+        "metadata": {"annotations": annotations},
+        "spec": {},
+    }
 
 
 def test_unknown_injector_gets_the_setting() -> None:

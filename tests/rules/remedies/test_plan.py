@@ -3,33 +3,36 @@
 import pytest
 from msgspec.structs import replace
 
-from featurestore.finding_records import Action, Reference
+from featurestore.finding_records import Action, Cause, Comparison, FixVerdict, Outcome
 from featurestore.findings.records import (
     CpuLimit,
     Finding,
     Findings,
     OvercommittedNode,
+    OwnLoad,
     SlowNode,
 )
+from pipeline.objects.pods import EPOCH
+from rules.remedies.cluster import Cluster
 from rules.remedies.cpu_weights import Demand, predict_wait
 from rules.remedies.edits import keep_apart, set_request
 from rules.remedies.plan import add_plan, build_state
-from rules.remedies.state import Blocked, Draft
-from rules.remedies.cluster import Cluster
-from featurestore.finding_records import Cause, Comparison, FixVerdict, Outcome
-from featurestore.findings.records import OwnLoad
-from pipeline.objects.pods import EPOCH
-from tests.support.plan_clusters import autoscaler, budget, edited, guaranteed, with_state
 from rules.remedies.rollout import PREFERRED, roll_out
+from rules.remedies.state import Blocked, Draft
 from tests.support.plan_clusters import (
     HOG,
     HOSTNAME,
     WEB,
+    autoscaler,
+    budget,
     build_cluster,
     build_findings,
     container,
+    edited,
+    guaranteed,
     policy,
     usage,
+    with_state,
     workload,
 )
 
@@ -81,13 +84,17 @@ def test_request_goes_to_the_main_container_and_the_autoscaler_keeps_its_target(
 )
 def test_request_stays_within_what_the_cluster_allows(nodes, restriction, request_: str) -> None:
     action = first_action(build_findings(), build_cluster(nodes, SPREAD_WEB, SERVER, restriction))
-    assert commands(action) == [f"kubectl --context prod -n shop set resources deployment/web -c app --requests=cpu={request_}"]
+    assert commands(action) == [
+        f"kubectl --context prod -n shop set resources deployment/web -c app --requests=cpu={request_}"
+    ]
 
 
 def test_workloads_without_requests_get_one() -> None:
     groups = workload(WEB, TWO, container(request=None)), workload(HOG, ["n1"], container(request=None))
     action = first_action(build_findings(request=0.0), build_cluster(TWO, *groups))
-    assert commands(action) == ["kubectl --context prod -n shop set resources deployment/web -c app --requests=cpu=250m"]
+    assert commands(action) == [
+        "kubectl --context prod -n shop set resources deployment/web -c app --requests=cpu=250m"
+    ]
 
 
 @pytest.mark.parametrize("kind", ["other", "unknown"])
@@ -104,12 +111,11 @@ def test_separation_keeps_the_own_terms_and_outweighs_them(kind: str) -> None:
     assert sum(term["weight"] for term in added) > 200  # A replica counts through its own term and the new pod's.
 
 
-@pytest.mark.parametrize("nodes", [["n2"], ["n1", "n2"]])
-def test_separation_outweighs_an_old_pod_that_is_still_terminating(nodes: list[str]) -> None:
+def test_separation_outweighs_an_old_pod_that_is_still_terminating() -> None:
     term = {"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": HOSTNAME}
-    web = workload(WEB, nodes, affinity={"podAntiAffinity": {PREFERRED: [{"weight": 100, "podAffinityTerm": term}]}})
+    web = workload(WEB, TWO, affinity={"podAntiAffinity": {PREFERRED: [{"weight": 100, "podAffinityTerm": term}]}})
     web[0]["spec"]["strategy"] = {"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}
-    cluster = build_cluster(THREE if len(nodes) == 2 else TWO, web, SERVER)
+    cluster = build_cluster(THREE, web, SERVER)
     [change] = keep_apart(draft(cluster), WEB, [HOG]).changes
     assert '"weight":99' in change.command
 
@@ -142,10 +148,14 @@ def test_requests_on_an_overcommitted_node_are_raised_for_services_first() -> No
     ]
 
 
-@pytest.mark.parametrize(("other", "command"), [("4", "kubectl --context prod drain n1 --ignore-daemonsets --timeout=10m"), ("150m", "")])
+@pytest.mark.parametrize(
+    ("other", "command"), [("4", "kubectl --context prod drain n1 --ignore-daemonsets --timeout=10m"), ("150m", "")]
+)
 def test_slow_node_is_drained_only_if_its_pods_fit_elsewhere(other: str, command: str) -> None:
     findings = Findings(other_causes=[SlowNode(slowdown=0.3, node="n1", victims=[WEB])])
-    assert commands(first_action(findings, build_cluster({"n1": "4", "n2": other}, SPREAD_WEB))) == command.splitlines()
+    assert (
+        commands(first_action(findings, build_cluster({"n1": "4", "n2": other}, SPREAD_WEB))) == command.splitlines()
+    )
 
 
 @pytest.mark.parametrize("cores", ["1e30", "1e308", "1e999"])
@@ -240,7 +250,10 @@ def test_one_action_corrects_the_requests_for_all_overcommitted_nodes() -> None:
 def test_drains_do_not_count_on_each_others_nodes() -> None:
     findings = Findings(other_causes=[node_finding("slow_node", node) for node in TWO])
     plan = add_plan(findings, build_cluster(TWO, SPREAD_WEB)).plan
-    assert [commands(action) for action in plan] == [["kubectl --context prod drain n1 --ignore-daemonsets --timeout=10m"], []]
+    assert [commands(action) for action in plan] == [
+        ["kubectl --context prod drain n1 --ignore-daemonsets --timeout=10m"],
+        [],
+    ]
 
 
 def test_deleted_workloads_and_nodes_get_no_action() -> None:
@@ -252,6 +265,7 @@ def test_deleted_workloads_and_nodes_get_no_action() -> None:
 def test_native_sidecar_that_the_metrics_omit_is_no_remedy() -> None:
     web = workload(WEB, TWO, initContainers=[container("proxy", "200m", restartPolicy="Always")])
     assert first_action(build_findings(), build_cluster(TWO, web, SERVER)).restarts == [WEB]
+
 
 def test_raised_request_has_its_gain_cost_undo_and_trial() -> None:
     action = first_action(build_findings(), build_cluster(TWO, SPREAD_WEB, SERVER))

@@ -11,7 +11,24 @@ from rules.remedies.plan import build_state
 from rules.remedies.pod_cpu import Amounts
 from rules.remedies.state import Blocked
 from rules.remedies.transition import Transition
-from tests.support.plan_clusters import HOG, HOSTNAME, WEB, Json, autoscaler, budget, build_cluster, build_findings, container, edited, guaranteed, policy, usage, vertical_autoscaler, with_state, workload
+from tests.support.plan_clusters import (
+    HOG,
+    HOSTNAME,
+    WEB,
+    Json,
+    autoscaler,
+    budget,
+    build_cluster,
+    build_findings,
+    container,
+    edited,
+    guaranteed,
+    policy,
+    usage,
+    vertical_autoscaler,
+    with_state,
+    workload,
+)
 
 NODES = {"n1": "4", "n2": "4"}
 JOB = "batch/cronjob/report"
@@ -25,7 +42,9 @@ OWN_REQUEST = {"resourceFieldRef": {"resource": "requests.cpu"}}
 TO_N2 = {"nodeSelector": {HOSTNAME: "n2"}}
 
 
-def change(name: str, *groups: list[Json], findings: Findings = FINDINGS, unreadable: str = "", **edit: Any) -> Transition:
+def change(
+    name: str, *groups: list[Json], findings: Findings = FINDINGS, unreadable: str = "", **edit: Any
+) -> Transition:
     cluster = with_state(build_cluster(NODES, *groups), unreadable=unreadable.split())
     return Transition(build_state(findings, cluster), name, **edit)
 
@@ -43,7 +62,9 @@ def eviction(*groups: list[Json], name: str = WEB, **more: Any) -> Transition:
 
 
 def limit_range(**bounds: str) -> list[Json]:
-    return policy("LimitRange", "shop", limits=[{"type": "Container"} | {key: {"cpu": value} for key, value in bounds.items()}])
+    return policy(
+        "LimitRange", "shop", limits=[{"type": "Container"} | {key: {"cpu": value} for key, value in bounds.items()}]
+    )
 
 
 def quota(key: str, cores: str) -> list[Json]:
@@ -70,7 +91,9 @@ UNSAFE = {
         lambda: cut(workload(HOG, ["n1"], priority=-1, activeDeadlineSeconds=60)),
         lambda: cut(workload(JOB, ["n1"], priority=-1), name=JOB, findings=build_findings(aggressor=JOB)),
         lambda: cut(workload(HOG, ["n1"], container(env=[{"name": "N", "valueFrom": OWN_REQUEST}]), priority=-1)),
-        lambda: cut(workload(HOG, ["n1"], priority=-1, volumes=[{"name": "v", "downwardAPI": {"items": [OWN_REQUEST]}}])),
+        lambda: cut(
+            workload(HOG, ["n1"], priority=-1, volumes=[{"name": "v", "downwardAPI": {"items": [OWN_REQUEST]}}])
+        ),
     ],
     safety.weight_needs_waiting: [
         lambda: rise(TWO_PODS, findings=build_findings(kind="unknown")),
@@ -130,7 +153,9 @@ UNSAFE = {
     safety.replicas_stay_spread: [lambda: change(WEB, TWO_PODS, placement=TO_N2)],
     safety.aggressor_gains_no_cpu: [
         lambda: change(HOG, EXPENDABLE, cpu={"app": Amounts(0.1, 2)}),
-        lambda: change(HOG, EXPENDABLE, cpu={"app": Amounts(3)}, findings=replace(FINDINGS, cpu_usage=[usage(HOG, 3)])),
+        lambda: change(
+            HOG, EXPENDABLE, cpu={"app": Amounts(3)}, findings=replace(FINDINGS, cpu_usage=[usage(HOG, 3)])
+        ),
     ],
     safety.no_node_gets_overfull: [lambda: move_next_to(1.5)],
     safety.room_remains_to_scale_out: [lambda: rise(TWO_PODS, autoscaler(maxReplicas=17))],
