@@ -68,11 +68,11 @@ _THROUGHPUT_S = 40
 _UNIT = "head -c 1000000 /lab/caddy | /usr/bin/xz -1 >/dev/null; /usr/bin/date +%s.%N"
 _SECOND_WORKER = f"while :; do if [ -e /lab/busy ]; then {_UNIT}; else sleep 1; fi; done"
 #: Runs xz in the part of each burst that has not passed. The arguments are pairs of start and end.
-_WORKER = f"""while [ $# -gt 0 ]; do
+_WORKER = """while [ $# -gt 0 ]; do
   now=$(date +%s); [ $1 -le $now ] || { sleep $(($1 - now)); now=$1; }
-  [ $2 -le $now ] || /usr/bin/timeout $(($2 - now)) sh -c 'while :; do {_UNIT}; done'
+  [ $2 -le $now ] || /usr/bin/timeout $(($2 - now)) sh -c 'while :; do UNIT; done'
   shift 2
-done; true"""
+done; true""".replace("UNIT", _UNIT)
 
 
 def run(scale: float) -> list[Figure]:
@@ -189,7 +189,10 @@ class _Situation:
         outcomes = after.baseline.outcomes if after.baseline else []
         verdicts = [each.verdict for each in outcomes if each.cause in ("neighbour", "cpu_limit")]
         return Figure(
-            f"{self.name}: fixed according to --baseline", verdicts.count(FixVerdict.FIXED), "", note=", ".join(verdicts)
+            f"{self.name}: fixed according to --baseline",
+            verdicts.count(FixVerdict.FIXED),
+            "",
+            note=", ".join(verdicts),
         )
 
     def measure(self, action: Action, scanned: float) -> list[Figure]:

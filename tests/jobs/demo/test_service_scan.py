@@ -45,11 +45,11 @@ def test_most_intervals_hold_the_measured_slowdown(recording: ServiceRecording, 
     assert sum(holds) >= 0.7 * len(holds) > 0
 
 
-def test_plan_starts_with_one_change_to_the_worst_aggressor(result: ScanResult) -> None:
+def test_plan_starts_with_higher_requests_for_the_victims(result: ScanResult) -> None:
     action = result.findings.plan[0]
 
-    assert action.kind != "lower_request"
-    assert [change.target for change in action.changes] == ["batch/deployment/archiver"]
+    assert action.kind == "raise_request"
+    assert [change.target for change in action.changes] == action.victims
 
 
 @pytest.mark.parametrize("columns", ["80", "100"])

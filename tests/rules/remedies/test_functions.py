@@ -29,7 +29,7 @@ def test_enabled_webhook_needs_no_change_but_may_not_see_a_workload() -> None:
 
 def test_all_functions_share_one_action_for_which_no_manifest_is_read() -> None:
     planned = complete_findings(
-        Findings(findings=[ITSELF, BATCH]), WINDOWS.empty_table(), pytest.fail, functions={LOOKUP}
+        Findings(findings=[ITSELF, BATCH]), WINDOWS.empty_table(), pytest.fail, pytest.fail, functions={LOOKUP}
     )
     [action] = planned.plan
     assert (action.rank, action.findings, action.victims) == (1, [1, 2], [LOOKUP])
