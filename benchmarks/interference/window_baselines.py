@@ -32,7 +32,7 @@ def estimate_baselines(windows: pa.Table) -> pd.DataFrame:
 
 
 def _estimate(panel: Panel) -> Iterator[tuple[str, str, str, float, float, float, float]]:
-    activity = Activity(panel)
+    activity = Activity(panel, cpu_inflation=np.ones_like(panel.presence))
     for code, victim in enumerate(panel.workloads):
         rows = panel.rows_of(code)
         rows = rows[panel.requests[rows] > 0]

@@ -16,7 +16,7 @@ from featurestore.finding_records import Breakdown
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.schemas import NODE_CAUSES, WINDOW_ESTIMATES, WORKLOAD_ASSESSMENTS
 from featurestore.services.breakdown import Question, explain_latency
-from featurestore.services.cluster_fit import ClusterFit
+from featurestore.services.cluster_fit import fit_cluster
 from featurestore.services.memory import drop_outdated
 from featurestore.services.pair_table import add_costs, judge_pairs
 from featurestore.services.panel import build_panel
@@ -73,12 +73,14 @@ def analyze_windows(
     panel = build_panel(windows, options.window_s)
     if panel is None:
         return pool_slices([])
+    victim = question.workload if question else None
     with single_threaded_blas():
-        cluster = ClusterFit(panel, options, progress, question.workload if question else None)
+        cluster = fit_cluster(panel, options, progress, victim)
     analysis = pool_slices([summarize_slice(cluster)], calls, options)
     if question is None:
         return analysis
-    return replace(analysis, breakdown=explain_latency(cluster, to_frame(analysis.pairs), question))
+    breakdown = explain_latency(cluster, to_frame(analysis.pairs), question)
+    return replace(analysis, breakdown=breakdown)
 
 
 def fit_slice(windows: pa.Table) -> SliceEstimates | None:
@@ -86,7 +88,7 @@ def fit_slice(windows: pa.Table) -> SliceEstimates | None:
     if (panel := build_panel(windows)) is None:
         return None
     with single_threaded_blas():
-        return summarize_slice(ClusterFit(panel, WindowOptions(), lambda done, total: None))
+        return summarize_slice(fit_cluster(panel, WindowOptions()))
 
 
 def pool_slices(

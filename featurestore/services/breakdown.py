@@ -3,18 +3,25 @@
 from datetime import datetime
 from typing import NamedTuple
 
+import msgspec
 import numpy as np
 import pandas as pd
 
 from featurestore.array_types import Floats, Ints, Mask
-from featurestore.finding_records import Breakdown, Suspect
+from featurestore.arrow_conversion import to_records
+from featurestore.finding_records import Breakdown, Cause, Suspect
 from featurestore.services.cluster_fit import ClusterFit
 from featurestore.services.pair_table import BLAMED
-from featurestore.services.types import CPU_LIMIT, OVERCOMMITTED, OWN_LOAD, RESOURCES, SHARED_BACKEND
+from featurestore.services.panel import Panel
+from featurestore.services.signals import SignalRows
+from featurestore.services.types import OWN_CAUSES, RESOURCES, Part
 from featurestore.verdicts import PairStatus, Signal, Verdict
 
-#: A neighbour without an estimate is a suspect if its activity rose this much, and this closely with the latency.
-_MIN_RISE, _MIN_CORRELATION = 0.2, 0.2
+#: A neighbour without an estimate is a suspect only on the nodes where its activity rose by this much.
+_MIN_RISE = 0.2
+#: Its activity there must have this correlation with the latency.
+_MIN_CORRELATION = 0.2
+#: The number of suspects that are listed.
 _MAX_SUSPECTS = 5
 
 
@@ -32,108 +39,117 @@ def explain_latency(cluster: ClusterFit, pairs: pd.DataFrame, question: Question
         The breakdown, or None if the service has no latency in the period or before it.
     """
     panel = cluster.panel
-    code = panel.workloads.index(question.workload) if question.workload in panel.workloads else -1
-    if code not in cluster.fits or (signal := cluster.candidates[code][0]) is None or signal.name != Signal.LATENCY:
+    if question.workload not in panel.workloads:
         return None
+    code = panel.workloads.index(question.workload)
+    if code not in cluster.fits or cluster.signals[code].name != Signal.LATENCY:
+        return None
+    signal = cluster.best_signals[code]
     rows = signal.rows
     requests = panel.requests[rows].astype(np.float64)
     latency = panel.latency_sum[rows].astype(np.float64)
-    if question.since is None:
-        totals = pd.DataFrame({"latency": latency, "requests": requests}).groupby(panel.window[rows]).transform("sum")
-        mean = (totals["latency"] / totals["requests"]).to_numpy()
-        is_inside = np.ones(len(rows), bool)
-        is_reference = mean <= np.quantile(mean, 0.25)
-    else:
-        is_inside = panel.window_start[panel.window[rows]] + panel.window_s / 2 >= question.since.timestamp()
-        is_reference = ~is_inside
+    is_inside, is_reference = _split_rows(panel, rows, question.since)
     if not is_inside.any() or not is_reference.any():
         return None
 
-    def measure_loss(slowness: Floats) -> float:
-        excess = slowness - np.average(slowness[is_reference], weights=requests[is_reference])
-        return max(float(latency[is_inside] @ -np.expm1(-excess[is_inside])), 0.0)
+    def measure_mean(selected: Mask) -> float:
+        return float(latency[selected].sum() / requests[selected].sum())
 
-    effects, suspects = _estimate_neighbours(cluster, pairs, rows, signal.response, is_inside, is_reference)
-    suspects["lost_s"] = [measure_loss(np.log1p(effects[name].to_numpy())) for name in suspects.index]
+    def measure_loss(slowness: Floats) -> float:
+        usual = np.average(slowness[is_reference], weights=requests[is_reference])
+        lost_share = -np.expm1(usual - slowness[is_inside])
+        return max(float(latency[is_inside] @ lost_share), 0.0)
+
+    own_pairs = pairs[pairs["victim"] == question.workload].set_index("aggressor")
+    activity, neighbours = _measure_neighbours(cluster, own_pairs, rows)
+    neighbours = neighbours.join(_measure_coincidence(panel, signal, activity, is_inside, is_reference))
+    effects = activity.to_numpy() * neighbours["slowdown"].to_numpy()
+    neighbours["lost_s"] = [measure_loss(slowness) for slowness in np.log1p(effects.T)]
     # An aggressor that was quieter than before must not cancel the loss to another one.
-    effects = effects[suspects.index[suspects["lost_s"] > 0]]
+    total_effect = effects[:, neighbours["lost_s"] > 0].sum(axis=1)
+
+    lost_s: dict[str, float] = {}
+    lost_s[Part.NEIGHBOURS.value] = measure_loss(np.log1p(total_effect))
+    lost_s[Cause.SLOW_NODE.value] = measure_loss(panel.look_up(cluster.slow_nodes, rows))
     fitted = pd.DataFrame(cluster.fits[code].parts, cluster.signals[code].rows)
     # The fit left out the periods of slow nodes.
     fitted = fitted.reindex(rows).fillna(fitted.mean())
-    losses = {
-        "neighbours": measure_loss(np.log1p(effects.sum(axis=1).to_numpy())),
-        "slow_node": measure_loss(cluster.slow_nodes[panel.node[rows], panel.window[rows]]),
-        **{
-            name: measure_loss(fitted[name].to_numpy())
-            for name in (OVERCOMMITTED, CPU_LIMIT, OWN_LOAD, SHARED_BACKEND)
-        },
-    }
-    usual_s, mean_s = (latency[mask].sum() / requests[mask].sum() for mask in (is_reference, is_inside))
-    total = max((mean_s - usual_s) * requests[is_inside].sum(), 0.0)
-    ranked = suspects[(suspects["lost_s"] > 0) | (suspects["score"] > 0)].sort_values(
-        ["lost_s", "score"], ascending=False
-    )
+    for part in (Part.OVERCOMMITTED, *OWN_CAUSES):
+        lost_s[part.value] = measure_loss(fitted[part].to_numpy())
+    mean_s = measure_mean(is_inside)
+    usual_s = measure_mean(is_reference)
+    total_s = (mean_s - usual_s) * float(requests[is_inside].sum())
+    lost_s["unexplained"] = max(total_s - sum(lost_s.values()), 0.0)
     return Breakdown(
         workload=question.workload,
         since=question.since,
-        mean_latency_s=float(mean_s),
-        usual_latency_s=float(usual_s),
-        lost_s=losses | {"unexplained": float(max(total - sum(losses.values()), 0.0))},
-        suspects=[
-            Suspect(
-                str(name),
-                row["node"],
-                row["rise"],
-                row["lost_s"],
-                None if np.isnan(row["probability"]) else row["probability"],
-                Verdict(row["verdict"]),
-            )
-            for name, row in ranked.head(_MAX_SUSPECTS).iterrows()
-        ],
+        mean_latency_s=mean_s,
+        usual_latency_s=usual_s,
+        lost_s=lost_s,
+        suspects=_rank_suspects(neighbours),
     )
 
 
-def _estimate_neighbours(
-    cluster: ClusterFit, pairs: pd.DataFrame, rows: Ints, response: Floats, is_inside: Mask, is_reference: Mask
-) -> tuple[pd.DataFrame, pd.DataFrame]:
-    """Return the slowdown by each likely aggressor in each row, and the evidence on each neighbour, both by name.
+def _split_rows(panel: Panel, rows: Ints, since: datetime | None) -> tuple[Mask, Mask]:
+    """Flag the rows in question, and those of the reference: before `since`, or else the best quarter of the time."""
+    window = panel.window[rows]
+    if since is not None:
+        middle = panel.window_start[window] + panel.window_s / 2
+        is_inside = middle >= since.timestamp()
+        return is_inside, ~is_inside
+    latency = np.bincount(window, panel.latency_sum[rows])
+    requests = np.bincount(window, panel.requests[rows])
+    mean = latency[window] / requests[window]
+    is_fast = mean <= np.quantile(mean, 0.25)
+    return np.ones_like(is_fast), is_fast
 
-    The evidence is the `probability` of the pair, the `node` on which its activity rose most, that `rise`, and a
-    `score` for how well the rise coincides with the latency.
-    """
-    panel = cluster.panel
+
+def _measure_neighbours(cluster: ClusterFit, pairs: pd.DataFrame, rows: Ints) -> tuple[pd.DataFrame, pd.DataFrame]:
+    """Return each neighbour's activity in each row, and its pair, whose slowdown is 0 unless it is blamed."""
     nearby = cluster.activity.measure_exposure(rows)
-    names = [panel.workloads[code] for code in nearby.workload]
-    own = pairs[pairs["victim"] == panel.workloads[panel.workload[rows[0]]]].set_index("aggressor").reindex(names)
-    by_resource = nearby.to_dense(np.arange(len(names)))
-    resource = own["resource"].map({name: index for index, name in enumerate(RESOURCES)}).fillna(0).to_numpy(np.int64)
-    is_likely = own["verdict"].isin(BLAMED).to_numpy()
-    activity = pd.DataFrame(
-        np.where(is_likely, by_resource[:, np.arange(len(names)), resource], by_resource.max(axis=2)), columns=names
-    )
-    effects = activity * np.where(is_likely, own["slowdown"], 0.0)
+    names = [cluster.panel.workloads[code] for code in nearby.workload]
+    neighbours = pairs.reindex(names)
+    is_blamed = neighbours["verdict"].isin(BLAMED).to_numpy()
+    neighbours["verdict"] = neighbours["verdict"].fillna(Verdict.UNKNOWN)
+    neighbours["slowdown"] = neighbours["slowdown"].where(is_blamed, 0.0)
+    neighbours["busy_cores"] = cluster.panel.busy_usage[nearby.workload, 0]
 
-    node = panel.node[rows]
+    columns = np.arange(len(names))
+    by_resource = nearby.to_dense(columns)
+    resource_codes = {name: code for code, name in enumerate(RESOURCES)}
+    resource = [resource_codes.get(name, 0) for name in neighbours["resource"]]
+    blamed_activity = by_resource[:, columns, resource]
+    activity = np.where(is_blamed, blamed_activity, by_resource.max(axis=2))
+    return pd.DataFrame(activity, columns=names), neighbours
+
+
+def _measure_coincidence(
+    panel: Panel, signal: SignalRows, activity: pd.DataFrame, is_inside: Mask, is_reference: Mask
+) -> pd.DataFrame:
+    """Return each neighbour's largest `usage_rise`, its `node`, and the `correlation` of activity and latency."""
+    node = panel.node[signal.rows]
     usual = activity[is_reference].groupby(node[is_reference]).mean()
-    rise = (
-        activity[is_inside]
-        .groupby(node[is_inside])
-        .mean()
-        .sub(usual.reindex(np.unique(node[is_inside]), fill_value=0.0))
-    )
-    slowness = pd.Series(response)
-    slowness -= slowness.groupby(panel.pod[rows]).transform("mean")
+    current = activity[is_inside].groupby(node[is_inside]).mean()
+    rise = current - usual.reindex(current.index, fill_value=0.0)
+    slowness = pd.Series(signal.response)
+    slowness -= slowness.groupby(panel.pod[signal.rows]).transform("mean")
     # Only the nodes on which a neighbour became busier say anything about it.
-    has_risen = rise.reindex(node).gt(_MIN_RISE).set_axis(activity.index)
+    has_risen = rise.reindex(node).set_axis(activity.index) > _MIN_RISE
     with np.errstate(invalid="ignore", divide="ignore"):
-        correlation = activity.where(has_risen).corrwith(slowness).fillna(0.0)
+        correlation = activity.where(has_risen).corrwith(slowness)
+    busiest_nodes = [panel.nodes[code] for code in rise.idxmax()]
+    return pd.DataFrame({"node": busiest_nodes, "usage_rise": rise.max(), "correlation": correlation})
+
+
+def _rank_suspects(neighbours: pd.DataFrame) -> list[Suspect]:
+    """Rank the neighbours by the loss that they explain, and then by how well they coincide with the latency."""
+    coincides = neighbours["correlation"] > _MIN_CORRELATION
+    explains_loss = neighbours["lost_s"] > 0
+    is_related = neighbours["status"] == PairStatus.RELATED
     # Activity is relative to a workload's own usage, so the light users are ranked down.
-    weight = np.sqrt(np.nan_to_num(panel.busy_usage[nearby.workload, 0], nan=1.0).clip(0.01, 1.0))
-    evidence = {
-        "probability": own["probability"],
-        "verdict": own["verdict"].fillna(Verdict.UNKNOWN),
-        "node": [panel.nodes[code] for code in rise.idxmax()],
-        "rise": rise.max(),
-        "score": correlation.where(correlation > _MIN_CORRELATION, 0.0) * weight,
-    }
-    return effects, pd.DataFrame(evidence)[own["status"].ne(PairStatus.RELATED)]
+    cores = neighbours["busy_cores"].fillna(1.0).clip(0.01, 1.0)
+    score = neighbours["correlation"].where(coincides, 0.0) * np.sqrt(cores)
+    scored = neighbours.assign(workload=neighbours.index, score=score)
+    suspects = scored[(explains_loss | coincides) & ~is_related]
+    ranked = suspects.sort_values(["lost_s", "score"], ascending=False)
+    return msgspec.convert(to_records(ranked.head(_MAX_SUSPECTS)), list[Suspect])

@@ -32,12 +32,16 @@ from scipy.sparse.linalg import splu
 from featurestore.array_types import Floats, Ints, Mask, Singles
 from featurestore.numeric.linalg import Cholesky
 from featurestore.services.noise import Whitener, find_gaps, fit_noise_model
-from featurestore.services.types import RESOURCES, USAGE_ERROR, WindowDesign
+from featurestore.services.types import RESOURCES, SD_PER_MAD, USAGE_ERROR, WindowDesign
 
-#: Residuals beyond this many standard deviations are down-weighted.
-_HUBER_CHANGES, _HUBER_LEVELS = 1.5, 4.0
-#: Prior standard deviation of a covariate's effect on the log latency, and of that of a node type or zone.
-_COVARIATE_SD, _HARDWARE_SD = 1.0, 0.3
+#: Residuals of the changes beyond this many standard deviations are down-weighted.
+_HUBER_CHANGES = 1.5
+#: The same for the levels.
+_HUBER_LEVELS = 4.0
+#: Prior standard deviation of a covariate's effect on the log latency.
+_COVARIATE_SD = 1.0
+#: The same for a node type or zone.
+_HARDWARE_SD = 0.3
 #: Prior standard deviation of a slowdown in the rough fit that estimates the noise.
 _SLOWDOWN_SD = 0.5
 #: The noise of a log latency is assumed to be at least this large.
@@ -113,8 +117,9 @@ class Comparison:
     def estimate_changes(self, jacobian: Floats, residual: Floats, fitted: float) -> Estimate:
         """Compute the normal equations of the slowdowns by generalised least squares."""
         y = self.transform(residual[:, None])
-        effects, _, _ = self._fit_covariates(self.covariates, y[:, 0], np.full(len(y), 1 / max(y.var(), 1e-6)))
-        model = fit_noise_model(y[:, 0] - self.covariates @ effects, self.gap, self.noise)
+        effects, _, _ = self._fit_covariates(self.covariates, y[:, 0], _weigh_equally(y))
+        error = y[:, 0] - self.covariates @ effects
+        model = fit_noise_model(error, self.gap, self.noise)
         whitener = Whitener(model, self.gap, self.noise)
         x = whitener.apply(self.transform(jacobian))
         z = whitener.apply(self.covariates)
@@ -125,27 +130,22 @@ class Comparison:
         """Compute the normal equations by weighted least squares."""
         x = self.transform(jacobian)
         y = self.transform(residual[:, None])[:, 0]
-        x *= self._varies(x, self.spread(jacobian**2).sum(axis=0))
+        x *= self._varies(x, jacobian)
         # An effect that has not been fitted yet is no drift, so the noise is what remains after a rough fit.
-        both = np.hstack([self.covariates, x])
-        variance = max(y.var(), _MIN_NOISE_SD**2)
-        ridge = variance / np.append(self.prior_sd, np.full(x.shape[1], _SLOWDOWN_SD)) ** 2
-        rough = Cholesky(both.T @ both, ridge)
-        coefficients = rough.solve(both.T @ y)
-        slowdowns = slice(len(self.prior_sd), None)
-        error = y - both @ coefficients
-        explained = x @ coefficients[slowdowns]
-        fitted = max(fitted, float(np.sum((1 - ridge * rough.inverse_diagonal())[slowdowns])))
+        error, explained, n_slowdowns = self._fit_roughly(x, y)
+        fitted = max(fitted, n_slowdowns)
         # Users see the mean latency, and slow windows raise it more than the mean of its logarithm.
-        skew = np.expm1(np.minimum(error, 1.0)) - np.minimum(error, 1.0)
+        capped_error = np.minimum(error, 1.0)
+        skew = np.expm1(capped_error) - capped_error
         y = y + skew - skew.mean()
 
-        whitener = Whitener(fit_noise_model(error, self.gap, self.noise), self.gap, self.noise)
         scale = self.noise[:, None] ** -0.5
         x *= scale
-        unit = np.sum(whitener.apply(error[:, None]) ** 2) / (np.sum(error**2 / self.noise) + 1e-12)
-        inflation = unit * whitener.measure_variance(x * scale) / (np.sum(x**2, axis=0) + 1e-12)
-        typical = max(float(np.median(inflation[inflation > 0])), 1.0) if inflation.any() else 1.0
+        inflation = self._measure_drift_inflation(x, error, scale)
+        typical = 1.0
+        if inflation.any():
+            median = np.median(inflation[inflation > 0])
+            typical = max(float(median), 1.0)
         z = self.covariates * scale
         y = y * scale[:, 0]
         explained = explained * scale[:, 0]
@@ -164,12 +164,14 @@ class Comparison:
         weight = 1 / self.noise / max(y.var(), 1e-6)
         effects, covariance, fitted = self._fit_covariates(self.covariates, y, weight)
         y = y - self.covariates @ effects
-        projection = covariance @ ((self.covariates.T * weight).astype(x.dtype) @ x)
-        varies = self._varies(x, self.spread(exposure**2).sum(axis=0))
+        weighted_covariates = (self.covariates.T * weight).astype(x.dtype)
+        projection = covariance @ (weighted_covariates @ x)
+        varies = self._varies(x, exposure)
         follows = self.gap[1:] == 1
 
         def solve(huber: float, used: Mask | bool, inflation: float) -> Estimate:
-            weights = self._weigh(y * self.noise**-0.5, fitted, huber) / self.noise
+            standardized = y * self.noise**-0.5
+            weights = self._weigh(standardized, fitted, huber) / self.noise
             scores = _summing(self.block, weights * y) @ x * used
             information = _summing(self.block, weights) @ x**2 * used
             precision = np.diag(information.sum(axis=0))
@@ -177,23 +179,57 @@ class Comparison:
             score = scores.sum(axis=0)
             # The effect of a single incident lies in one block, and must not count as noise between the blocks.
             scores -= information * score / (precision.diagonal() + 1e-12)
-            fit = effects, covariance, projection
-            return Estimate(precision, assumed, score, scores, information, *fit, inflation)
+            return Estimate(
+                precision, assumed, score, scores, information, effects, covariance, projection, inflation
+            )
 
         x -= np.matmul(self.covariates, projection, dtype=x.dtype)
-        carry = float(np.clip(follows @ (y[1:] * y[:-1]) / (y @ y + 1e-12), 0, 0.95))
-        levels = solve(_HUBER_LEVELS, varies, (1 + carry) / (1 - carry))
-        y[1:] -= carry * follows * y[:-1]
-        x[1:] -= (carry * follows).astype(x.dtype)[:, None] * x[:-1]
-        return solve(_HUBER_CHANGES, True, 1.0), levels
+        lagged_product = follows @ (y[1:] * y[:-1])
+        autocorrelation = lagged_product / (y @ y + 1e-12)
+        persistence = float(np.clip(autocorrelation, 0, 0.95))
+        drift_inflation = (1 + persistence) / (1 - persistence)
+        levels = solve(_HUBER_LEVELS, varies, drift_inflation)
+        carry = persistence * follows
+        y[1:] -= carry * y[:-1]
+        x[1:] -= carry.astype(x.dtype)[:, None] * x[:-1]
+        changes = solve(_HUBER_CHANGES, True, 1.0)
+        return changes, levels
 
-    def _varies(self, x: Floats, level: Floats) -> Mask:
-        """Flag the columns that vary more than errors of the usage explain, given their raw sums of squares."""
+    def _fit_roughly(self, x: Floats, y: Floats) -> tuple[Floats, Floats, float]:
+        """Return the residual of a ridge regression, the part that x explains, and its effective number of terms."""
+        regressors = np.hstack([self.covariates, x])
+        slowdowns = slice(len(self.prior_sd), None)
+        slowdown_sd = np.full(x.shape[1], _SLOWDOWN_SD)
+        prior_variance = np.append(self.prior_sd, slowdown_sd) ** 2
+        ridge = max(y.var(), _MIN_NOISE_SD**2) / prior_variance
+        gram = Cholesky(regressors.T @ regressors, ridge)
+        coefficients = gram.solve(regressors.T @ y)
+        error = y - regressors @ coefficients
+        explained = x @ coefficients[slowdowns]
+        share_from_data = 1 - ridge * gram.inverse_diagonal()
+        return error, explained, float(share_from_data[slowdowns].sum())
+
+    def _measure_drift_inflation(self, x: Floats, error: Floats, scale: Floats) -> Floats:
+        """Return the variance of each score with drift, divided by that without. x is multiplied by `scale`."""
+        model = fit_noise_model(error, self.gap, self.noise)
+        whitener = Whitener(model, self.gap, self.noise)
+        innovations = whitener.apply(error[:, None])
+        error_squares = np.sum(error**2 / self.noise) + 1e-12
+        independent_share = np.sum(innovations**2) / error_squares
+        with_drift = independent_share * whitener.measure_variance(x * scale)
+        without_drift = np.sum(x**2, axis=0) + 1e-12
+        return np.asarray(with_drift / without_drift)
+
+    def _varies(self, x: Floats, untransformed: Floats | Singles) -> Mask:
+        """Flag the columns that vary more than errors of the usage explain."""
+        level = self.spread(untransformed**2).sum(axis=0)
         squares = np.einsum("nk,nk->k", x, x)
-        lasting = np.isfinite(self.gap[1:]) @ (x[1:] * x[:-1])
-        reliable = np.maximum(lasting, squares - USAGE_ERROR**2 * level)
-        varies: Mask = (reliable > squares / 2) & (reliable > _LASTING_USAGE_ERROR**2 * level)
-        return varies
+        continues = np.isfinite(self.gap[1:])
+        lasting = continues @ (x[1:] * x[:-1])
+        beyond_errors = squares - USAGE_ERROR**2 * level
+        reliable = np.maximum(lasting, beyond_errors)
+        required = np.maximum(squares / 2, _LASTING_USAGE_ERROR**2 * level)
+        return np.asarray(reliable > required)
 
     def _solve(
         self,
@@ -206,35 +242,39 @@ class Comparison:
         explained: Floats | float = 0.0,
     ) -> Estimate:
         """Form the normal equations. `explained` is the part of y that counts neither as noise nor as an outlier."""
-        effects, covariance, n_effects = self._fit_covariates(z, y, np.full(len(y), 1 / max(y.var(), 1e-6)))
+        effects, covariance, n_effects = self._fit_covariates(z, y, _weigh_equally(y))
         for _ in range(2):
-            weight = self._weigh(y - z @ effects - explained, fitted + n_effects, huber) / inflation
+            noise = y - z @ effects - explained
+            weight = self._weigh(noise, fitted + n_effects, huber) / inflation
             effects, covariance, n_effects = self._fit_covariates(z, y, weight)
 
         # Integrate out the covariates: keep the part of each exposure that they do not explain.
         projection = covariance @ ((z.T * weight) @ x)
         x -= z @ projection
-        x *= np.sqrt(weight)[:, None]
+        root_weight = np.sqrt(weight)
+        x *= root_weight[:, None]
         prior_part = projection / self.prior_sd[:, None]
+        precision = x.T @ x + prior_part.T @ prior_part
+        assumed = np.sum(prior_part**2, axis=0)
         error = y - z @ effects
-        return Estimate(
-            precision=x.T @ x + prior_part.T @ prior_part,
-            assumed=np.sum(prior_part**2, axis=0),
-            score=(np.sqrt(weight) * error) @ x + prior_part.T @ (effects / self.prior_sd),
-            block_scores=_summing(self.block, np.sqrt(weight) * (error - explained)) @ x,
-            block_information=_summing(self.block, np.ones(len(x))) @ x**2,
-            effects=effects,
-            covariance=covariance,
-            projection=projection,
-        )
+        score = (root_weight * error) @ x
+        score += prior_part.T @ (effects / self.prior_sd)
+        weighted_noise = root_weight * (error - explained)
+        block_scores = _summing(self.block, weighted_noise) @ x
+        block_information = _summing(self.block, np.ones(len(x))) @ x**2
+        return Estimate(precision, assumed, score, block_scores, block_information, effects, covariance, projection)
 
     def _weigh(self, error: Floats, fitted: float, threshold: float) -> Floats:
         """Return Huber weights divided by the variance of the noise. `fitted` counts the fitted coefficients."""
-        scale = max(1.4826 * float(np.median(np.abs(error))), 0.5 * float(error.std()), _MIN_NOISE_SD)
-        huber = 1 / np.maximum(np.abs(error) / (threshold * scale), 1.0)
+        distance = np.abs(error)
+        robust_sd = SD_PER_MAD * float(np.median(distance))
+        scale = max(robust_sd, 0.5 * float(error.std()), _MIN_NOISE_SD)
+        huber = 1 / np.maximum(distance / (threshold * scale), 1.0)
         # Subtracting 2 gives the variance of Student's t distribution, which matters for short histories.
         count = max(self.degrees_of_freedom - fitted + self.prior_weight - 2, 1.0)
-        variance = (np.sum(huber * error**2) + self.prior_weight * self.noise_sd**2) / count
+        squares = np.sum(huber * error**2)
+        prior_squares = self.prior_weight * self.noise_sd**2
+        variance = (squares + prior_squares) / count
         weight: Floats = huber / max(variance, _MIN_NOISE_SD**2)
         return weight
 
@@ -244,7 +284,8 @@ class Comparison:
         The sign constraint matters when clients send fewer requests to a slow pod. Without it, the request rate would
         "explain" the slowness that a neighbour causes.
         """
-        precision = (z.T * weight) @ z + np.diag(self.prior_sd**-2.0)
+        prior_precision = np.diag(self.prior_sd**-2.0)
+        precision = (z.T * weight) @ z + prior_precision
         shift = z.T @ (weight * y)
         # With the unconstrained effects first, the end of the Cholesky factor is a problem in the others alone.
         order = np.argsort(self.non_negative, kind="stable")
@@ -253,11 +294,14 @@ class Comparison:
         target = linalg.lapack.dtrtrs(lower, shift[order], lower=True)[0]
         is_free = ~self.non_negative
         if first < len(order):
-            is_free[order[first:]] = optimize.nnls(lower[first:, first:].T, target[first:], maxiter=1_000)[0] > 0
+            constrained, _ = optimize.nnls(lower[first:, first:].T, target[first:], maxiter=1_000)
+            is_free[order[first:]] = constrained > 0
         free = np.ix_(is_free, is_free)
         covariance = np.zeros_like(precision)
         covariance[free] = Cholesky(precision[free]).inverse()
-        return covariance @ shift, covariance, float(is_free.sum() - np.sum(covariance.diagonal() / self.prior_sd**2))
+        share_from_prior = covariance.diagonal() / self.prior_sd**2
+        n_effects = float(is_free.sum() - share_from_prior.sum())
+        return covariance @ shift, covariance, n_effects
 
 
 def estimate_inflation(estimates: list[Estimate], usable: Mask) -> tuple[Floats, Floats]:
@@ -266,17 +310,25 @@ def estimate_inflation(estimates: list[Estimate], usable: Mask) -> tuple[Floats,
     The inflation compares the variation of its score between blocks with what the noise model predicts. A neighbour
     that was seen in only a few blocks says little about its own inflation, so it gets the average.
     """
-    by_neighbour = np.eye(len(usable) // len(RESOURCES)).repeat(len(RESOURCES), axis=0)[usable]
-    observed = sum((estimate.block_scores**2).sum(axis=0) for estimate in estimates) @ by_neighbour
-    information = np.vstack([estimate.block_information for estimate in estimates]) @ by_neighbour + 1e-12
+    n_neighbours = len(usable) // len(RESOURCES)
+    by_neighbour = np.eye(n_neighbours).repeat(len(RESOURCES), axis=0)[usable]
+    score_squares = sum(np.sum(estimate.block_scores**2, axis=0) for estimate in estimates)
+    observed = score_squares @ by_neighbour
+    block_information = np.vstack([estimate.block_information for estimate in estimates])
+    information = block_information @ by_neighbour + 1e-12
     expected = information.sum(axis=0)
-    blocks = expected**2 / (information**2).sum(axis=0) * (expected > 1e-3)
+    blocks = expected**2 / (information**2).sum(axis=0)
+    blocks[expected <= 1e-3] = 0.0
+
+    ratio = observed / expected
+    typical_ratio = np.median(np.append(ratio[blocks > 0], 1.0))
     # The scores of one aggressor must not dominate the average of a few neighbours.
-    limit = 4 * np.median(np.append((observed / expected)[blocks > 0], 1.0))
-    average = blocks @ np.minimum(observed / expected, limit) / max(blocks.sum(), 1.0)
-    inflation = (blocks * observed / expected + _PRIOR_BLOCKS * average) / (blocks + _PRIOR_BLOCKS)
-    from_drift = sum(each.inflation * each.block_information.sum(axis=0) for each in estimates) @ by_neighbour
-    inflation = np.maximum(inflation, np.maximum(from_drift / expected, 1.0))
+    capped_ratio = np.minimum(ratio, 4 * typical_ratio)
+    average = blocks @ capped_ratio / max(blocks.sum(), 1.0)
+    from_blocks = (blocks * ratio + _PRIOR_BLOCKS * average) / (blocks + _PRIOR_BLOCKS)
+    drift_variance = sum(each.inflation * each.block_information.sum(axis=0) for each in estimates)
+    from_drift = drift_variance @ by_neighbour / expected
+    inflation = np.maximum(from_blocks, from_drift).clip(min=1.0)
     return inflation * penalize_coincidence(blocks), blocks
 
 
@@ -287,11 +339,11 @@ def penalize_coincidence(blocks: Floats) -> Floats:
 
 def compare_replicas(design: WindowDesign, covariates: Floats) -> Comparison:
     """Build the comparison between replicas, which removes pod and window effects."""
-    window = np.unique(design.window, return_inverse=True)[1]
-    groups = np.column_stack([window, window.max() + 1 + design.pod]).ravel()
-    dummies = sparse.csr_array((np.ones(len(groups), np.float32), groups, np.arange(0, len(groups) + 1, 2)))
+    window = design.window_index
+    dummies = sparse.hstack([_indicator(window), _indicator(design.pod)], format="csr")
+    summing = dummies.T
     # The normal equations determine only differences between pods, so a tiny ridge selects one solution.
-    normal = ((summing := dummies.T) @ dummies).astype(np.float64)
+    normal = (summing @ dummies).astype(np.float64)
     normal.setdiag(normal.diagonal() + 1e-5)
     solve = splu(normal, diag_pivot_thresh=0, options={"SymmetricMode": True}).solve
 
@@ -301,17 +353,20 @@ def compare_replicas(design: WindowDesign, covariates: Floats) -> Comparison:
 
     # A pod that is alone in its window has no replica to be compared with.
     has_peers = np.bincount(window)[window] > 1
-    rows = slice(None) if has_peers.all() else has_peers
+    rows = slice(None) if has_peers.all() else has_peers  # A slice avoids copies.
+    pods = design.pod[rows]
+    windows = design.window[rows]
+    n_fixed_effects = len(np.unique(windows)) + len(np.unique(pods)) - 1
     return Comparison(
         transform=lambda columns: remove_effects(columns)[rows],
         spread=lambda variances: variances[rows],
         covariates=remove_effects(covariates)[rows],
         prior_sd=np.full(covariates.shape[1], _COVARIATE_SD),
         non_negative=np.ones(covariates.shape[1], bool),
-        gap=find_gaps(design.pod[rows], design.window[rows]),
+        gap=find_gaps(pods, windows),
         noise=design.noise[rows],
-        block=design.window[rows] // design.windows_per_block,
-        degrees_of_freedom=has_peers.sum() - len(np.unique(window[rows])) - len(np.unique(design.pod[rows])) + 1,
+        block=windows // design.windows_per_block,
+        degrees_of_freedom=len(pods) - n_fixed_effects,
     )
 
 
@@ -327,19 +382,25 @@ def compare_over_time(design: WindowDesign, covariates: Floats) -> Comparison:
         return means
 
     common = np.hstack([design.peers, design.placebos])
-    common = common - pod_shares @ ((pod_mean @ _indicator(window)) @ common)
+    window_shares = pod_mean @ _indicator(window)
+    common = common - pod_shares @ (window_shares @ common)
     # A new series starts where all pods were replaced.
-    continues = np.bincount(window, np.isfinite(find_gaps(design.pod, design.window))) > 0
+    has_previous_row = np.isfinite(find_gaps(design.pod, design.window))
+    continues = np.bincount(window, has_previous_row) > 0
     series = np.cumsum(~continues).astype(np.int64)
+    regressors = np.hstack([transform(covariates), common])
     n_constrained = covariates.shape[1] + design.peers.shape[1]
+    constrained_sd = np.full(n_constrained, _COVARIATE_SD)
+    variance_of_mean = window_mean.power(2)
+    noise = variance_of_mean @ design.noise * len(window) / len(windows)
     return Comparison(
         transform=transform,
-        spread=lambda variances: window_mean.power(2) @ variances,
-        covariates=np.hstack([transform(covariates), common]),
-        prior_sd=np.concatenate([np.full(n_constrained, _COVARIATE_SD), design.placebo_sd]),
-        non_negative=np.arange(covariates.shape[1] + common.shape[1]) < n_constrained,
+        spread=lambda variances: variance_of_mean @ variances,
+        covariates=regressors,
+        prior_sd=np.concatenate([constrained_sd, design.placebo_sd]),
+        non_negative=np.arange(regressors.shape[1]) < n_constrained,
         gap=find_gaps(series, windows),
-        noise=window_mean.power(2) @ design.noise * len(window) / len(windows),
+        noise=noise,
         block=windows // design.windows_per_block,
         degrees_of_freedom=len(windows) - series[-1],
     )
@@ -363,7 +424,7 @@ def compare_within_pods(design: WindowDesign, covariates: Floats) -> Comparison:
 
 def compare_pods(design: WindowDesign) -> Comparison:
     """Build the comparison between pods, adjusted for node type and zone. Pods on one node are one block."""
-    window = np.unique(design.window, return_inverse=True)[1]
+    window = design.window_index
     pod_mean = averaging(design.pod)
     window_mean = averaging(window)
     # A pod is compared only with those that ran at the same time, because a new version changes the latency.
@@ -377,6 +438,8 @@ def compare_pods(design: WindowDesign) -> Comparison:
         return differences[pods]
 
     hardware = np.hstack([_indicator(codes).toarray() for codes in design.node_classes])
+    noise = 1 + pod_mean.power(2) @ design.noise
+    first_rows = np.searchsorted(design.pod, pods)
     return Comparison(
         transform=transform,
         spread=lambda variances: (pod_mean @ variances)[pods],
@@ -384,22 +447,30 @@ def compare_pods(design: WindowDesign) -> Comparison:
         prior_sd=np.full(hardware.shape[1], _HARDWARE_SD),
         non_negative=np.zeros(hardware.shape[1], bool),
         gap=np.full(len(pods), np.inf),
-        noise=(1 + pod_mean.power(2) @ design.noise)[pods],
-        block=design.node[np.searchsorted(design.pod, pods)],
+        noise=noise[pods],
+        block=design.node[first_rows],
         degrees_of_freedom=float(has_peers[pods].sum()),
         noise_sd=design.pod_sd,
         prior_weight=_POD_SD_WEIGHT,
     )
 
 
+def _weigh_equally(y: Floats) -> Floats:
+    variance = max(y.var(), 1e-6)
+    return np.full(len(y), 1 / variance)
+
+
 def _indicator(group: Ints) -> sparse.csr_array:
     """Return the matrix with a 1 in each row at the column of its group, shape (n, n_groups)."""
-    return sparse.csr_array((np.ones(len(group), np.float32), group, np.arange(len(group) + 1)))
+    ones = np.ones(len(group), np.float32)
+    row_starts = np.arange(len(group) + 1)
+    return sparse.csr_array((ones, group, row_starts))
 
 
 def _summing(group: Ints, weight: Floats) -> sparse.csc_array:
     """Return the matrix that computes the weighted sum of each group's rows, shape (n_groups, n)."""
-    return sparse.csc_array((weight.astype(np.float32), group, np.arange(len(group) + 1)))
+    column_starts = np.arange(len(group) + 1)
+    return sparse.csc_array((weight.astype(np.float32), group, column_starts))
 
 
 def averaging(group: Ints) -> sparse.csc_array:

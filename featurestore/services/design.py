@@ -11,33 +11,36 @@ from featurestore.services.shared_slowness import SharedSlowness
 from featurestore.services.signals import SignalRows
 from featurestore.services.types import (
     BUSY_ACTIVITY,
-    CPU_LIMIT,
-    NODE,
-    OVERCOMMITTED,
-    OWN_LOAD,
     RESOURCES,
     USAGE_ERROR,
-    WARM_UP,
     Neighbours,
+    Part,
     WindowDesign,
     WindowOptions,
 )
-from featurestore.verdicts import Signal
 
 #: An exposure is steady if it varies less than this within the victim's pods, in multiples of the busy usage.
 _MIN_VARIATION = 0.08
 #: See `Overlaps.has_contrast`.
 _MANY_NODES = 4
 
-#: Errors are clustered in about this many blocks of time, each within these limits.
-_BLOCKS, _MIN_BLOCK_WINDOWS, _MAX_BLOCK_S = 24, 3, 7_200.0
+#: Errors are clustered in about this many blocks of time.
+_BLOCKS = 24
+#: A block has at least this many windows.
+_MIN_BLOCK_WINDOWS = 3
+#: Otherwise it lasts at most this long.
+_MAX_BLOCK_S = 7_200.0
 #: Usage and latency are sampled at times that differ by about this many seconds.
 _TIMING_ERROR_S = 3.0
 #: Relative error of an exposure for other reasons, such as an effect that is not proportional to the usage.
 _EXPOSURE_ERROR = 0.08
 
-#: Prior standard deviations of a workload's effect from any node. See `_build_placebos`.
-_PLACEBO_SD, _WIDE_PLACEBO_SD, _NARROW_PLACEBO_SD = 0.1, 0.2, 0.04
+#: Prior standard deviation of a workload's effect from any node.
+_PLACEBO_SD = 0.1
+#: The same for jobs and large workloads, which often load a shared backend or follow the victim's traffic.
+_WIDE_PLACEBO_SD = 0.2
+#: The same for a small workload that is always next to every replica of the victim.
+_NARROW_PLACEBO_SD = 0.04
 #: Workloads that were never neighbours get a placebo while there are fewer than this many.
 _MAX_PLACEBOS = 50
 
@@ -88,23 +91,25 @@ def build_design(
     rows = signal.rows
     victim = int(panel.workload[signal.rows[0]])
     pod = np.unique(panel.pod[rows], return_inverse=True)[1]
+    node = panel.node[rows].astype(np.int64)
     window = panel.window[rows].astype(np.int64)
     windows = np.unique(window)
     nearby = activity.measure_exposure(rows)
     overlaps = _summarize_overlaps(panel, activity, signal, nearby)
 
     usage = panel.busy_usage[nearby.workload] / list(HEAVY_USAGE.values())
-    importance = overlaps.exposure * np.nan_to_num(np.fmax.reduce(usage, axis=1).clip(max=np.exp(2)), nan=1.0)
-    chosen = np.sort(np.argsort(-importance, kind="stable")[: options.max_neighbours])
-    chosen = chosen[importance[chosen] > 0]
+    chosen = _choose_neighbours(overlaps, usage, options.max_neighbours)
     exposure = nearby.to_dense(chosen).reshape(len(rows), -1)
-    usable = activity.is_used[nearby.workload[chosen]]
+    workload = nearby.workload[chosen]
+    usable = activity.is_used[workload]
+    varies = usable & _find_varying(exposure, pod, overlaps.windows[chosen])
+    neighbours = Neighbours(workload=workload, usable=usable, varies=varies, usage=usage[chosen])
 
     covariates = _build_own_covariates(panel, activity, rows)
-    covariates[OVERCOMMITTED] = crowding[panel.node[rows], window, None] ** [1, 2]
+    covariates[Part.OVERCOMMITTED] = crowding[node, window, None] ** [1, 2]
     peers = np.zeros((len(windows), 0))
     if shared is not None:
-        covariates[NODE] = shared.measure_node_slowness(rows)
+        covariates[Part.NODE] = shared.measure_node_slowness(rows)
         # A service that is usually on the victim's node shares its aggressors, so it is no control.
         pod_windows = activity.cluster_pods[np.ix_(nearby.workload, windows)].sum(axis=1)
         is_companion = overlaps.windows > np.sqrt(len(rows) * pod_windows) / 2
@@ -118,16 +123,11 @@ def build_design(
         latency_sum=panel.latency_sum[rows],
         pod=pod,
         window=window,
-        node=panel.node[rows].astype(np.int64),
-        node_classes=tuple(codes[panel.node[rows]] for codes in panel.node_classes),
+        node=node,
+        node_classes=tuple(codes[node] for codes in panel.node_classes),
         windows_per_block=max(block_windows, _MIN_BLOCK_WINDOWS),
         misalignment=estimate_misalignment(panel.window_s),
-        neighbours=Neighbours(
-            workload=nearby.workload[chosen],
-            usable=usable,
-            varies=usable & _find_varying(exposure, pod, overlaps.windows[chosen]),
-            usage=usage[chosen],
-        ),
+        neighbours=neighbours,
         exposure=exposure,
         covariates=covariates,
         peers=peers,
@@ -143,19 +143,33 @@ def estimate_misalignment(window_s: float) -> float:
     return float(np.hypot(_EXPOSURE_ERROR, _TIMING_ERROR_S / window_s))
 
 
+def _choose_neighbours(overlaps: Overlaps, usage: Floats, limit: int) -> Ints:
+    """Return the positions of the neighbours that used the most next to the victim, ascending."""
+    heaviest_usage = np.fmax.reduce(usage, axis=1)
+    weight = np.nan_to_num(heaviest_usage, nan=1.0).clip(max=np.exp(2))
+    importance = overlaps.exposure * weight
+    chosen = np.argsort(-importance, kind="stable")[:limit]
+    return np.sort(chosen[importance[chosen] > 0])
+
+
 def _find_varying(exposure: Singles, pod: Ints, shared_windows: Ints) -> Mask:
     """Flag the activity that changes during the life of a pod by more than errors of measurement, shape (A, 3)."""
     is_first = np.diff(pod, prepend=-1) != 0
     level = np.einsum("nk,nk->k", exposure, exposure)
-    squares = level - (1 / np.bincount(pod)) @ np.add.reduceat(exposure, np.flatnonzero(is_first)) ** 2
+    pod_sums = np.add.reduceat(exposure, np.flatnonzero(is_first))
+    between_pods = (1 / np.bincount(pod)) @ pod_sums**2
+    within_pods = level - between_pods
     # Errors are independent, so they contribute their whole variance to the difference between two windows.
-    errors = np.minimum(~is_first[1:] @ np.diff(exposure, axis=0) ** 2 / 2, USAGE_ERROR**2 * level)
-    varies: Mask = (squares - errors).reshape(-1, len(RESOURCES)) > _MIN_VARIATION**2 * shared_windows[:, None]
+    steps = np.diff(exposure, axis=0)
+    step_squares = ~is_first[1:] @ steps**2
+    errors = np.minimum(step_squares / 2, USAGE_ERROR**2 * level)
+    variation = (within_pods - errors).reshape(-1, len(RESOURCES))
+    varies: Mask = variation > _MIN_VARIATION**2 * shared_windows[:, None]
     return varies
 
 
 def _summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, nearby: NodeExposure) -> Overlaps:
-    # There is one entry for each neighbour and each row next to it, in that order.
+    """Sum the entries of `nearby`, which has one for each neighbour and each row next to it, in that order."""
     pods = nearby.pods
     row = pods.indices
     first = pods.indptr[:-1]
@@ -168,36 +182,54 @@ def _summarize_overlaps(panel: Panel, activity: Activity, signal: SignalRows, ne
     def total(values: Floats | Singles | Mask) -> Floats:
         return np.add.reduceat(values, first, dtype=np.float64)
 
-    work = (panel.presence if signal.name == Signal.CPU_PRESSURE else panel.requests)[signal.rows].astype(np.float64)
+    shared_presence = panel.presence[panel_row] * np.minimum(pods.data, 1)
+    minutes = total(shared_presence) * panel.window_s / 60
+    last_window = np.maximum.reduceat(panel.window[panel_row], first)
+    work = signal.measure_work(panel).astype(np.float64)
     is_busy = mean_activity >= BUSY_ACTIVITY
-    continues = np.roll(is_busy, 1) & (np.diff(row, prepend=-2) == 1) & (np.diff(neighbour, prepend=-1) == 0)
+    affected_share = total(work[row] * is_busy) / work.sum()
+
+    is_next_row = np.diff(row, prepend=-2) == 1
+    is_same_neighbour = np.diff(neighbour, prepend=-1) == 0
+    follows_busy_row = np.roll(is_busy, 1) & is_next_row & is_same_neighbour
+    n_bursts = total(is_busy & ~follows_busy_row).clip(min=1)
+    n_busy_rows = total(is_busy).clip(min=1)
+
     has_met = np.zeros((len(windows), len(panel.nodes)), bool)
     has_met[neighbour, panel.node[panel_row]] = True
-    nodes = has_met.sum(axis=1)
+    victim_nodes = np.unique(panel.node[signal.rows])
+    nodes_with = has_met.sum(axis=1)
+    nodes_without = len(victim_nodes) - nodes_with
+    has_contrast = np.minimum(nodes_with, nodes_without) >= _MANY_NODES
     return Overlaps(
         workload=nearby.workload,
         windows=windows,
-        minutes=total(panel.presence[panel_row] * np.minimum(pods.data, 1)) * panel.window_s / 60,
+        minutes=minutes,
         exposure=total(mean_activity),
-        affected_share=total(work[row] * is_busy) / work.sum(),
-        burst_windows=np.maximum(total(is_busy), 1) / np.maximum(total(is_busy & ~continues), 1),
-        last_window=np.maximum.reduceat(panel.window[panel_row], first).astype(np.int64),
-        has_contrast=np.minimum(nodes, len(np.unique(panel.node[signal.rows])) - nodes) >= _MANY_NODES,
+        affected_share=affected_share,
+        burst_windows=n_busy_rows / n_bursts,
+        last_window=last_window.astype(np.int64),
+        has_contrast=has_contrast,
     )
 
 
-def _build_own_covariates(panel: Panel, activity: Activity, rows: Ints) -> dict[str, Floats]:
+def _build_own_covariates(panel: Panel, activity: Activity, rows: Ints) -> dict[Part, Floats]:
     """Return the victim's own causes of slowness. Its CPU usage is not one, because interference increases it."""
     rate = panel.request_rate[rows].astype(np.float64)
-    rate = np.nan_to_num(rate, nan=float(np.nanmean(rate)) if np.isfinite(rate).any() else 0.0)
-    load = np.column_stack([rate / max(np.quantile(rate, 0.9), 1e-9), activity.per_row[rows, 1:]])
+    if np.isfinite(rate).any():
+        rate[np.isnan(rate)] = np.nanmean(rate)
+    rate = np.nan_to_num(rate)
+    busy_rate = max(np.quantile(rate, 0.9), 1e-9)
+    own_io = activity.per_row[rows, 1:]
+    load = np.column_stack([rate / busy_rate, own_io])
     load[:, 1:] /= panel.presence[rows, None]
     throttled = np.nan_to_num(panel.throttled[rows].astype(np.float64))
-    return {
-        OWN_LOAD: np.hstack([load, load**2]),
-        CPU_LIMIT: np.column_stack([throttled, np.log1p(4 * throttled) / 2, throttled**2]),
-        WARM_UP: panel.warm_up[rows, None].astype(np.float64) ** [1, 3],
-    }
+    warm_up = panel.warm_up[rows, None].astype(np.float64)
+    # Each cause gets several increasing curves, because the shape of its effect is unknown.
+    load_curves = np.hstack([load, load**2])
+    saturating = np.log1p(4 * throttled) / 2
+    throttling_curves = np.column_stack([throttled, saturating, throttled**2])
+    return {Part.OWN_LOAD: load_curves, Part.CPU_LIMIT: throttling_curves, Part.WARM_UP: warm_up ** [1, 3]}
 
 
 def _build_placebos(
@@ -205,24 +237,30 @@ def _build_placebos(
 ) -> tuple[Floats, Ints, Floats]:
     """Return the cluster-wide activity of other workloads, the workload of each column, and its prior deviation."""
     windows = np.unique(window)
-    neighbours = overlaps.workload[chosen]
-    others = np.setdiff1d(np.flatnonzero(activity.is_used.any(axis=1)), overlaps.workload)
-    workload = np.concatenate([neighbours, others if len(neighbours) + len(others) <= _MAX_PLACEBOS else others[:0]])
-    pods = activity.cluster_pods[np.ix_(workload, windows)].T.astype(np.float64)
-    level = activity.cluster_activity[np.ix_(workload, windows)].T / activity.replicas[workload]
+    workload = overlaps.workload[chosen]
+    active = np.flatnonzero(activity.is_used.any(axis=1))
+    never_met = np.setdiff1d(active, overlaps.workload)
+    if len(workload) + len(never_met) <= _MAX_PLACEBOS:
+        workload = np.concatenate([workload, never_met])
+    cells = np.ix_(workload, windows)
+    replicas = activity.replicas[workload]
+    pods = activity.cluster_pods[cells].T.astype(np.float64)
+    level = activity.cluster_activity[cells].T / replicas
 
-    # Jobs and large workloads are the most likely to load a shared backend or to follow the victim's traffic.
     is_job = (pods == 0).mean(axis=0) > 0.1
-    is_large = activity.replicas[workload] > 2
+    is_large = replicas > 2
     prior_sd = np.where(is_job | is_large, _WIDE_PLACEBO_SD, _PLACEBO_SD)
     # If a small workload is always next to every replica of the victim, nothing shows what it would do from another
     # node. It is then assumed to do little, or no neighbour could be blamed on a cluster whose pods never move.
-    rows_while_running = np.bincount(window)[windows] @ (pods[:, : len(chosen)] > 0)
+    is_running = pods[:, : len(chosen)] > 0
+    rows_while_running = np.bincount(window)[windows] @ is_running
     always_together = np.flatnonzero(overlaps.windows[chosen] >= 0.9 * rows_while_running)
     prior_sd[always_together[~is_large[always_together]]] = _NARROW_PLACEBO_SD
 
     # A job gets a second placebo for its presence, because its own usage need not show its load on a backend.
-    columns = np.hstack([level, np.minimum(pods / activity.replicas[workload], 1)[:, is_job]])
+    presence = np.minimum(pods / replicas, 1)
+    columns = np.hstack([level, presence[:, is_job]])
     workload = np.append(workload, workload[is_job])
     prior_sd = np.append(prior_sd, prior_sd[is_job])
-    return columns[:, workload != victim], workload[workload != victim], prior_sd[workload != victim]
+    is_other = workload != victim
+    return columns[:, is_other], workload[is_other], prior_sd[is_other]

@@ -15,8 +15,10 @@ from featurestore.services.types import CURVATURE
 _RECENT_S = 23 * 3600
 #: A neighbour was busy in a slice if its activity reached this share of that in its busiest slice.
 _BUSY = 0.3
-#: Two estimates contradict each other if they differ by this many standard errors, and by this factor.
-_MIN_Z, _MIN_FACTOR = 4.0, 3.0
+#: Two estimates contradict each other only if they differ by this many standard errors.
+_MIN_Z = 4.0
+#: One must also exceed the other by this factor.
+_MIN_FACTOR = 3.0
 #: An estimate hints at a slowdown if it is this many standard errors above zero.
 _SUSPECT_Z = 3.0
 
@@ -25,7 +27,8 @@ def drop_outdated(rows: pd.DataFrame) -> pd.DataFrame:
     """Drop a pair's rows of the evidence tables before the latest time at which its slowdown clearly changed."""
     rows = rows.sort_values("last_met", ascending=False, kind="stable", ignore_index=True)
     pair = rows.groupby(KEY).ngroup()
-    level = pd.DataFrame(np.nan_to_num(read_resources(rows, "usage"), nan=1.0) ** CURVATURE)
+    usage = np.nan_to_num(read_resources(rows, "usage"), nan=1.0)
+    level = pd.DataFrame(usage**CURVATURE)
 
     def sum_both_sides(values: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame]:
         newer = values.groupby(pair).cumsum() - values
@@ -35,18 +38,31 @@ def drop_outdated(rows: pd.DataFrame) -> pd.DataFrame:
     new_shift, old_shift = sum_both_sides(level * read_resources(rows, "changes_shift"))
     new = new_shift / new_information
     old = old_shift / old_information
-    is_clear = (new - old) ** 2 > _MIN_Z**2 * (1 / old_information + 1 / new_information)
-    is_large = (new > _MIN_FACTOR * old.clip(lower=0)) | (old > _MIN_FACTOR * new.clip(lower=0))
+    variance = 1 / old_information + 1 / new_information
+    is_clear = (new - old) ** 2 > _MIN_Z**2 * variance
+    has_risen = new > _MIN_FACTOR * old.clip(lower=0)
+    has_fallen = old > _MIN_FACTOR * new.clip(lower=0)
+    is_contradicted = (is_clear & (has_risen | has_fallen)).any(axis=1)
 
-    is_busy = (level > _BUSY * level.groupby(pair).transform("max")).any(axis=1)
-    is_old = rows["last_met"] < rows["last_met"].where(is_busy).groupby(pair).transform("max") - _RECENT_S
-    return rows[~((is_clear & is_large).any(axis=1) & is_old).groupby(pair).cummax()]
+    highest_level = level.groupby(pair).transform("max")
+    is_busy = (level > _BUSY * highest_level).any(axis=1)
+    last_busy = rows["last_met"].where(is_busy).groupby(pair).transform("max")
+    is_old = rows["last_met"] < last_busy - _RECENT_S
+    is_outdated = (is_contradicted & is_old).groupby(pair).cummax()
+    return rows[~is_outdated]
 
 
 def find_suspects(evidence: pd.DataFrame) -> set[tuple[str, str]]:
-    """Return the victims and aggressors for which one slice hints at a slowdown. Only they are worth remembering."""
+    """Return the victims and aggressors for which one slice hints at a slowdown.
+
+    This is no verdict. It selects the evidence that is worth storing, because pooling may turn it into a finding.
+    """
     is_suspect = np.zeros(len(evidence), bool)
     for name in COMPARISONS:
-        information, shift = (read_resources(evidence, f"{name}_{field}") for field in ("information", "shift"))
-        is_suspect |= (shift > np.maximum(_SUSPECT_Z * np.sqrt(information), MIN_EFFECT * information)).any(axis=1)
-    return set(zip(evidence["victim"][is_suspect], evidence["aggressor"][is_suspect], strict=True))
+        information = read_resources(evidence, f"{name}_information")
+        shift = read_resources(evidence, f"{name}_shift")
+        is_significant = shift > _SUSPECT_Z * np.sqrt(information)
+        is_large = shift > MIN_EFFECT * information
+        is_suspect |= (is_significant & is_large).any(axis=1)
+    suspects = evidence[is_suspect]
+    return set(zip(suspects["victim"], suspects["aggressor"], strict=True))

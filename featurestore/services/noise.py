@@ -50,7 +50,9 @@ class Whitener:
         diagonal[1:] += self._carry[1:] ** 2 * noise[:-1]
         self._factor = np.zeros((2, len(gap)), order="F")
         if len(gap) > 1:
-            diagonal, self._factor[1, :-1], _ = linalg.lapack.dpttrf(diagonal, -self._carry[1:] * noise[:-1])
+            off_diagonal = -self._carry[1:] * noise[:-1]
+            diagonal, multipliers, _ = linalg.lapack.dpttrf(diagonal, off_diagonal)
+            self._factor[1, :-1] = multipliers
         self._factor[0] = np.sqrt(diagonal)
         self._factor[1] *= self._factor[0]
 
@@ -63,7 +65,8 @@ class Whitener:
         """Return the standardised one-step prediction errors of each column, shape (n, k)."""
         whitened = np.empty(columns.shape)
         # A few columns at a time fit into the CPU cache.
-        for part in (slice(first, first + 8) for first in range(0, columns.shape[1], 8)):
+        for first in range(0, columns.shape[1], 8):
+            part = slice(first, first + 8)
             differences = np.array(columns[:, part], order="F")
             differences[1:] -= self._carry[1:, None] * differences[:-1]
             whitened[:, part] = linalg.lapack.dtbtrs(self._factor, differences, uplo="L", overwrite_b=True)[0]
@@ -83,7 +86,9 @@ class Whitener:
 
 def find_gaps(series: Ints, window: Ints) -> Floats:
     """Return the number of windows since the previous row, or infinity for the first row of each series."""
-    return np.where(np.diff(series, prepend=-1) == 0, np.diff(window, prepend=0), np.inf)
+    continues = np.diff(series, prepend=-1) == 0
+    elapsed = np.diff(window, prepend=0)
+    return np.where(continues, elapsed, np.inf)
 
 
 def fit_noise_model(residual: Floats, gap: Floats, noise: Floats) -> NoiseModel:
@@ -95,16 +100,20 @@ def fit_noise_model(residual: Floats, gap: Floats, noise: Floats) -> NoiseModel:
     noise = noise[:_MAX_ROWS]
 
     def to_model(parameters: Floats) -> NoiseModel:
-        return NoiseModel(float(special.expit(parameters[0])), float(np.exp(parameters[1])))
+        persistence = special.expit(parameters[0])
+        drift_ratio = np.exp(parameters[1])
+        return NoiseModel(float(persistence), float(drift_ratio))
 
     def deviance(parameters: Floats) -> float:
         whitener = Whitener(to_model(parameters), gap, noise)
         squares = whitener.apply(residual) ** 2 + 1e-12
         variance = np.mean(np.sqrt(squares)) ** 2
-        misfit = (_DEGREES_OF_FREEDOM + 1) * np.log1p(squares / (_DEGREES_OF_FREEDOM * variance)).sum()
+        scaled_squares = squares / (_DEGREES_OF_FREEDOM * variance)
+        misfit = (_DEGREES_OF_FREEDOM + 1) * np.log1p(scaled_squares).sum()
         return float(whitener.log_determinant + len(squares) * np.log(variance) + misfit)
 
     simplex = [[2.0, -1.0], [3.0, -1.0], [2.0, -2.5]]
     settings = {"initial_simplex": simplex, "xatol": 0.3, "fatol": 1.0, "maxfev": 40}
     bounds = [(0.0, 5.0), (-5.0, 4.0)]
-    return to_model(optimize.minimize(deviance, simplex[0], method="Nelder-Mead", bounds=bounds, options=settings).x)
+    optimum = optimize.minimize(deviance, simplex[0], method="Nelder-Mead", bounds=bounds, options=settings)
+    return to_model(optimum.x)

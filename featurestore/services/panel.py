@@ -18,16 +18,22 @@ _MIN_USAGE = np.array([0.01, 1e5, 1e5])
 _MAX_WINDOW_S = 300.0
 #: cAdvisor samples usage only every 10 to 20 s, so shorter windows add no information.
 _MIN_WINDOW_S = 10.0
-#: Windows are lengthened while this many remain, and while they keep this share of the variance of CPU usage.
-_ENOUGH_WINDOWS, _MIN_VARIANCE_KEPT = 250, 0.75
-#: The longest delay of the usage that is corrected, and how many standard errors its evidence must have.
-_MAX_DELAY_S, _MIN_DELAY_Z = 150.0, 3.5
+#: Windows are lengthened only while this many remain.
+_ENOUGH_WINDOWS = 250
+#: They must also keep this share of the variance of CPU usage.
+_MIN_VARIANCE_KEPT = 0.75
+#: The longest delay of the usage that is corrected.
+_MAX_DELAY_S = 150.0
+#: The evidence for a delay must have this many standard errors.
+_MIN_DELAY_Z = 3.5
 #: Up to this many consecutive missing windows of a pod are missed scrapes. In a longer gap the pod is absent.
 _MAX_MISSED_WINDOWS = 2
 #: Longer gaps in the whole history are shortened to this many windows.
 _MAX_GAP_WINDOWS = 100
-#: A new pod's latency is ignored for this long, or for this share of its workload's typical lifetime if that is less.
-_MAX_WARM_UP_S, _WARM_UP_SHARE = 600.0, 0.1
+#: A new pod's latency is ignored for at most this long.
+_MAX_WARM_UP_S = 600.0
+#: Otherwise it is ignored for this share of its workload's typical lifetime.
+_WARM_UP_SHARE = 0.1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,7 +100,13 @@ class Panel:
 
     def rows_of(self, workload: int) -> Ints:
         """Return the row numbers of one workload."""
-        return np.arange(*np.searchsorted(self.workload, np.array([workload, workload + 1], np.int32)))
+        codes = np.array([workload, workload + 1], np.int32)
+        first, end = np.searchsorted(self.workload, codes)
+        return np.arange(first, end)
+
+    def look_up(self, values: Floats, rows: Ints) -> Floats:
+        """Return the value at each row's node and window, given values of shape (n_nodes, n_windows)."""
+        return values[self.node[rows], self.window[rows]]
 
     def cells(self, rows: Ints | slice = slice(None)) -> Ints:
         """Return one number for each combination of node and window."""
@@ -118,7 +130,8 @@ class _StoredRows:
         if name not in self.table.column_names:
             return np.full(len(self.index), np.nan, np.float32)
         values = to_floats(self.table[name])
-        values[~((values >= 0) & (values < 1e30))] = np.nan
+        is_valid = (values >= 0) & (values < 1e30)
+        values[~is_valid] = np.nan
         return values.astype(np.float32)[self.index]
 
     def read_delayed(self, name: str, delay_s: float) -> Singles:
@@ -127,11 +140,13 @@ class _StoredRows:
         if not delay_s:
             return values
         # One time axis on which the pods follow each other.
-        axis = self.time - self.time.min() + self.pod * (np.ptp(self.time) + 1)
+        elapsed = self.time - self.time.min()
+        axis = elapsed + self.pod * (elapsed.max() + 1)
         first = np.flatnonzero(np.diff(self.pod, prepend=-1))
         start = axis[first][self.pod]
         end = np.maximum.reduceat(axis, first)[self.pod]
-        return np.asarray(np.interp(np.clip(axis + delay_s, start, end), axis, values), np.float32)
+        delayed = np.clip(axis + delay_s, start, end)
+        return np.asarray(np.interp(delayed, axis, values), np.float32)
 
     def label_nodes(self, name: str, n_nodes: int) -> list[str]:
         """Return the value of a string column in one row of each node, or "" if there is none."""
@@ -143,14 +158,19 @@ class _StoredRows:
 
     def sum_by_node(self, values: Floats | Singles, window: Ids) -> Floats:
         """Sum values, skipping NaN, shape (n_nodes, n_windows)."""
-        shape = (int(self.node.max()) + 1, int(window.max()) + 1)
+        n_nodes = int(self.node.max()) + 1
+        n_windows = int(window.max()) + 1
+        shape = (n_nodes, n_windows)
         cells = np.ravel_multi_index((self.node, window), shape)
-        return np.asarray(np.bincount(cells, np.nan_to_num(values), shape[0] * shape[1]), np.float64).reshape(shape)
+        sums = np.bincount(cells, np.nan_to_num(values), n_nodes * n_windows)
+        return np.asarray(sums, np.float64).reshape(shape)
 
 
 def is_plausible_latency(requests: Floats | Singles, latency_sum_s: Floats | Singles) -> Mask:
     """Flag the windows that have a latency. A pod can report any number, and extreme ones would break the fits."""
-    return (requests > 1e-3) & (requests < 1e9) & (latency_sum_s > 1e-12) & (latency_sum_s < 1e15)
+    has_requests = (requests > 1e-3) & (requests < 1e9)
+    has_duration = (latency_sum_s > 1e-12) & (latency_sum_s < 1e15)
+    return has_requests & has_duration
 
 
 def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | None:
@@ -171,7 +191,7 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
     window_s = window_s or _choose_window_length(stored, stored_s)
     delay_s = _estimate_usage_delay(stored, stored_s)
     window = _number_windows(stored.time, window_s)
-    is_first = (np.diff(stored.pod, prepend=-1) != 0) | (np.diff(window, prepend=-1) != 0)
+    is_first = _differs_from_previous(stored.pod) | _differs_from_previous(window)
     first = np.flatnonzero(is_first)
 
     def total(values: Singles) -> Singles:
@@ -191,23 +211,37 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
     requests = stored.read("requests")
     latency_sum = stored.read("latency_sum_s")
     # A row that fills a missed scrape repeats the usage, but its requests were not observed.
-    has_latency = is_plausible_latency(requests, latency_sum) & (np.diff(stored.index, prepend=-1) != 0)
+    has_latency = is_plausible_latency(requests, latency_sum) & _differs_from_previous(stored.index)
     warm_up = _measure_warm_up(stored, len(names))
     is_warm = warm_up < np.exp(-1)
+    is_counted = has_latency & is_warm
+    slow_requests = np.add.reduceat(np.where(is_counted, stored.read("slow_requests"), 0), first)
+    throttled = mean(stored.read_delayed("throttled_ratio", delay_s))
+
+    def mean_while_warm(values: Singles) -> Singles:
+        return mean(np.where(is_warm, values, np.nan))
+
+    def total_by_workload(values: Singles) -> Floats:
+        workload = stored.workload[has_latency]
+        return np.bincount(workload, values[has_latency], len(names)).astype(float)
+
     covered = total(stored.seconds)
     fullest = np.zeros(window.max() + 1, np.float32)
     np.maximum.at(fullest, window[first], covered)
     window_start = np.full(len(fullest), np.nan)
     window_start[window[first]] = stored.time[first] // window_s * window_s
     nodes = unique_strings(windows["node"]).to_pylist()
-    node_types, zones = (stored.label_nodes(name, len(nodes)) for name in ("node_type", "zone"))
+    node_types = stored.label_nodes("node_type", len(nodes))
+    zones = stored.label_nodes("zone", len(nodes))
+    _, type_codes = np.unique(node_types, return_inverse=True)
+    _, zone_codes = np.unique(zones, return_inverse=True)
     node_cores = np.full(len(nodes), np.nan)
     np.fmax.at(node_cores, stored.node[first], mean(stored.read("node_cpu_cores")))
     return Panel(
         workloads=names.to_pylist(),
         nodes=nodes,
         node_types=node_types,
-        node_classes=tuple(np.unique(labels, return_inverse=True)[1] for labels in (node_types, zones)),
+        node_classes=(type_codes, zone_codes),
         node_cores=node_cores,
         window_s=window_s,
         window_start=window_start,
@@ -218,40 +252,50 @@ def build_panel(windows: pa.Table, window_s: float | None = None) -> Panel | Non
         node=stored.node[first],
         window=window[first],
         presence=np.asarray(covered / fullest[window[first]], np.float32),
-        warm_up=np.nan_to_num(mean(np.where(is_warm, warm_up, np.nan))),
-        requests=total(requests * (has_latency & is_warm)),
-        latency_sum=total(latency_sum * (has_latency & is_warm)),
-        slow_requests=np.add.reduceat(np.where(has_latency & is_warm, stored.read("slow_requests"), 0), first),
+        warm_up=np.nan_to_num(mean_while_warm(warm_up)),
+        requests=total(requests * is_counted),
+        latency_sum=total(latency_sum * is_counted),
+        slow_requests=slow_requests,
         request_rate=mean(requests / stored.seconds),
         usage=usage,
-        throttled=np.minimum(mean(stored.read_delayed("throttled_ratio", delay_s)), 1),
-        pressure=mean(np.where(is_warm, stored.read_delayed("cpu_pressure", delay_s), np.nan)),
+        throttled=np.minimum(throttled, 1),
+        pressure=mean_while_warm(stored.read_delayed("cpu_pressure", delay_s)),
         steal=mean(stored.read("node_steal_ratio")),
         busy_usage=np.column_stack(busy_usage),
-        total_requests=np.bincount(stored.workload[has_latency], requests[has_latency], len(names)).astype(float),
-        total_latency=np.bincount(stored.workload[has_latency], latency_sum[has_latency], len(names)).astype(float),
+        total_requests=total_by_workload(requests),
+        total_latency=total_by_workload(latency_sum),
     )
+
+
+def _differs_from_previous(codes: Ids | Ints) -> Mask:
+    return np.asarray(np.diff(codes, prepend=-1) != 0)
 
 
 def _sort_rows(windows: pa.Table, names: pa.Array) -> _StoredRows:
     """Sort the rows, drop duplicates and rows without an identity, and repeat the row before a missed scrape."""
     workload = to_codes(windows["workload"], names)
-    pod, node = (to_codes(windows[name], unique_strings(windows[name])) for name in ("pod", "node"))
+    pod = to_codes(windows["pod"], unique_strings(windows["pod"]))
+    node = to_codes(windows["node"], unique_strings(windows["node"]))
     seconds = to_floats(windows["seconds"]).astype(np.float32)
     time = to_micros(windows["time"], missing=-1) / 1e6
     has_node = to_codes(windows["node"], pa.array([""])) < 0
     index = np.lexsort((time, node, pod, workload))
-    index = index[((workload >= 0) & (pod >= 0) & (node >= 0) & has_node & (seconds > 0) & (time >= 0))[index]]
+    has_identity = (workload >= 0) & (pod >= 0) & (node >= 0) & has_node
+    has_period = (seconds > 0) & (time >= 0)
+    is_usable = has_identity & has_period
+    index = index[is_usable[index]]
 
     is_new_pod: Mask = np.zeros(len(index), bool)
     for codes in (workload, pod, node):
-        is_new_pod |= np.diff(codes[index], prepend=-1) != 0
+        is_new_pod |= _differs_from_previous(codes[index])
     is_distinct = is_new_pod | (np.diff(time[index], prepend=-1) > 0)
     index = index[is_distinct]
     is_new_pod = is_new_pod[is_distinct]
 
-    missed = np.rint(np.diff(time[index], append=0) / seconds[index]).astype(np.int64) - 1
-    missed[np.roll(is_new_pod, -1) | (missed < 0) | (missed > _MAX_MISSED_WINDOWS)] = 0
+    until_next_s = np.diff(time[index], append=0)
+    missed = np.rint(until_next_s / seconds[index]).astype(np.int64) - 1
+    is_last_of_pod = np.roll(is_new_pod, -1)
+    missed[is_last_of_pod | (missed < 0) | (missed > _MAX_MISSED_WINDOWS)] = 0
     source = np.repeat(np.arange(len(index)), missed + 1)
     repetition = np.arange(len(source)) - np.searchsorted(source, source)
     index = index[source]
@@ -267,22 +311,23 @@ def _find_stored_length(stored: _StoredRows) -> float:
     return float(lengths[covered >= 0.2 * covered.max()].max())
 
 
-def _estimate_usage_delay(stored: _StoredRows, base: float) -> float:
+def _estimate_usage_delay(stored: _StoredRows, stored_s: float) -> float:
     """Return the seconds by which usage is reported later than latency, or 0 unless the data shows a delay clearly.
 
     A query such as ``rate(x[40s])`` lags by half of its range. The delay is the peak of the cross-correlation between
     the changes in a node's latency and in its usage.
     """
-    if base > _MAX_DELAY_S:
+    if stored_s > _MAX_DELAY_S:
         return 0.0
-    window = _number_windows(stored.time, base)
+    window = _number_windows(stored.time, stored_s)
     with np.errstate(all="ignore"):
         latency = np.log(stored.read("latency_sum_s") / stored.read("requests"))
-    step = int(np.ceil(_MIN_WINDOW_S / base))
+    step = int(np.ceil(_MIN_WINDOW_S / stored_s))
 
     def sum_changes(values: Singles, limit: float) -> Floats:
-        changes = np.where(np.isfinite(values), values, np.nan)
-        changes = (changes - np.roll(changes, step)) * (stored.pod == np.roll(stored.pod, step))
+        finite = np.where(np.isfinite(values), values, np.nan)
+        is_same_pod = stored.pod == np.roll(stored.pod, step)
+        changes = (finite - np.roll(finite, step)) * is_same_pod
         return stored.sum_by_node(changes.clip(-limit, limit), window)
 
     latency_changes = sum_changes(latency, 1.0)
@@ -290,7 +335,7 @@ def _estimate_usage_delay(stored: _StoredRows, base: float) -> float:
     for name, heavy in HEAVY_USAGE.items():
         usage += np.nan_to_num(stored.read(name)) / heavy
     usage_changes = sum_changes(usage, 2.0)
-    reach = int(np.ceil(min(_MAX_DELAY_S / base, 12)))
+    reach = int(np.ceil(min(_MAX_DELAY_S / stored_s, 12)))
     lags = np.arange(-reach, reach + 1)
     covariance = np.array([np.vdot(latency_changes, np.roll(usage_changes, -lag, axis=1)) for lag in lags])
     peak = int(covariance[1:-1].argmax()) + 1
@@ -299,23 +344,30 @@ def _estimate_usage_delay(stored: _StoredRows, base: float) -> float:
     shifted = np.roll(usage_changes, -lags[peak], axis=1)
     squares = np.sum(usage_changes**2) + 1e-12
     scores = shifted * (latency_changes - top / squares * shifted)
-    error = np.sqrt(step * max(np.mean(latency_changes**2) * squares, np.sum(scores**2)))
-    if top <= max(before, after, _MIN_DELAY_Z * error) or covariance[reach] > 0.8 * top:
+    even_variance = np.mean(latency_changes**2) * squares
+    robust_variance = np.sum(scores**2)
+    error = np.sqrt(step * max(even_variance, robust_variance))
+    is_clear_peak = top > max(before, after, _MIN_DELAY_Z * error)
+    fits_without_delay = covariance[reach] > 0.8 * top
+    if not is_clear_peak or fits_without_delay:
         return 0.0
-    return float(base * (lags[peak] + (after - before) / (4 * top - 2 * before - 2 * after)))
+    # The vertex of the parabola through the three values lies between two lags.
+    curvature = 2 * top - before - after
+    offset = (after - before) / (2 * curvature)
+    return float(stored_s * (lags[peak] + offset))
 
 
-def _choose_window_length(stored: _StoredRows, base: float) -> float:
+def _choose_window_length(stored: _StoredRows, stored_s: float) -> float:
     """Return the longest multiple of the stored length that keeps most of the variation in the nodes' CPU usage.
 
     Longer windows average out noise and timing errors and are faster to fit, but must be shorter than the bursts.
     """
-    shortest = int(np.ceil(_MIN_WINDOW_S / base))
-    window = _number_windows(stored.time, base)
+    shortest = int(np.ceil(_MIN_WINDOW_S / stored_s))
+    window = _number_windows(stored.time, stored_s)
     n_windows = int(window.max()) + 1
-    longest = min(int(_MAX_WINDOW_S / base), n_windows // _ENOUGH_WINDOWS)
+    longest = min(int(_MAX_WINDOW_S / stored_s), n_windows // _ENOUGH_WINDOWS)
     if longest <= shortest:
-        return base * shortest
+        return stored_s * shortest
     node_cpu = stored.sum_by_node(stored.read("cpu_cores") * stored.seconds, window)
 
     def variance_within(multiple: int) -> float:
@@ -324,14 +376,18 @@ def _choose_window_length(stored: _StoredRows, base: float) -> float:
 
     # Daily cycles would dominate the total variance, so the reference is the variance within a few hours.
     allowed_loss = (1 - _MIN_VARIANCE_KEPT) * variance_within(24 * longest)
-    return base * next((k for k in range(longest, shortest, -1) if variance_within(k) <= allowed_loss), shortest)
+    for multiple in range(longest, shortest, -1):
+        if variance_within(multiple) <= allowed_loss:
+            return stored_s * multiple
+    return stored_s * shortest
 
 
 def _number_windows(time: Floats, window_s: float) -> Ids:
     """Number the windows from 0, and shorten long gaps so that arrays over all windows stay small."""
     window = (time // window_s).astype(np.int64)
     distinct = np.unique(window)
-    numbers = np.cumsum(np.minimum(np.diff(distinct, prepend=distinct[0]), _MAX_GAP_WINDOWS), dtype=np.int32)
+    gaps = np.diff(distinct, prepend=distinct[0])
+    numbers = np.cumsum(np.minimum(gaps, _MAX_GAP_WINDOWS), dtype=np.int32)
     return numbers[np.searchsorted(distinct, window)]
 
 
@@ -342,9 +398,11 @@ def _find_busy_usage(workload: Ids, usage: Singles, n_workloads: int, min_usage:
     of the windows within its bursts is used instead.
     """
     values = usage.astype(np.float64)
-    p90, peak = grouped_quantiles(np.where(np.isnan(usage), -1, workload), values, n_workloads, (0.9, 0.99)).T
-    is_rarely_busy = p90 < peak / 4
-    in_burst = is_rarely_busy[workload] & (values >= (peak / 4)[workload])
+    measured_workload = np.where(np.isnan(usage), -1, workload)
+    p90, peak = grouped_quantiles(measured_workload, values, n_workloads, (0.9, 0.99)).T
+    burst_level = peak / 4
+    is_rarely_busy = p90 < burst_level
+    in_burst = is_rarely_busy[workload] & (values >= burst_level[workload])
     bursts = grouped_quantiles(workload[in_burst], values[in_burst], n_workloads, (0.9,))[:, 0]
     busy = np.where(is_rarely_busy, bursts, p90)
     return np.where(busy < min_usage, 0.0, busy)
@@ -357,5 +415,8 @@ def _measure_warm_up(stored: _StoredRows, n_workloads: int) -> Singles:
     lifetime = np.maximum.reduceat(stored.time, first) - start
     typical_lifetime = grouped_quantiles(stored.workload[first], lifetime, n_workloads, (0.5,))[:, 0]
     warm_up_s = np.minimum(_WARM_UP_SHARE * typical_lifetime, _MAX_WARM_UP_S)
-    start[start <= start.min() + (_MAX_MISSED_WINDOWS + 1) * stored.seconds[first]] = -np.inf
-    return np.exp((start[stored.pod] - stored.time) / warm_up_s[stored.workload]).astype(np.float32)
+    tolerance_s = (_MAX_MISSED_WINDOWS + 1) * stored.seconds[first]
+    predates_history = start <= start.min() + tolerance_s
+    start[predates_history] = -np.inf
+    age_s = stored.time - start[stored.pod]
+    return np.exp(-age_s / warm_up_s[stored.workload]).astype(np.float32)

@@ -20,7 +20,9 @@ from featurestore.services.prior import CLASS_MASSES, MIN_EFFECT, largest_slowdo
 from featurestore.services.types import RESOURCES, Evidence, Likelihood, Neighbours
 from featurestore.verdicts import THRESHOLDS
 
+#: The largest number of updates of the sites.
 _ITERATIONS = 8
+#: The share of each update that is applied.
 _DAMPING = 0.6
 #: The iterations stop when no mean slowdown changes by more than this.
 _TOLERANCE = 0.003
@@ -30,8 +32,10 @@ QUIET = 0.4
 _LASTING_CORRELATION = 0.4
 #: Standard deviation of the error in a slowdown that more data does not reduce.
 SYSTEMATIC_ERROR = 0.008
-#: Smallest precision of a site, and smallest variance of a posterior. They keep the matrices positive definite.
-_MIN_SITE_PRECISION, _MIN_VARIANCE = 1.0, 1e-6
+#: Smallest precision of a site, which keeps the joint precision positive definite.
+_MIN_SITE_PRECISION = 1.0
+#: Added to the variance of a posterior, so that it can be inverted.
+_MIN_VARIANCE = 1e-6
 _IDENTITY = np.eye(len(RESOURCES))
 _GRID_POWERS = np.stack([GRID, GRID**2])
 
@@ -67,17 +71,25 @@ class SlowdownPosterior:
         probability: Floats = self.masses.sum(axis=1) @ (GRID > MIN_EFFECT + 1e-9)
         return np.minimum(probability, 1.0)
 
+    @property
+    def is_likely(self) -> Mask:
+        """Whether each neighbour is a likely aggressor, shape (A,)."""
+        return self.probability >= THRESHOLDS.likely
+
     def summarize(self, interval: float, relative_error: float) -> Floats:
         """Return the slowdown and the ends of an interval with the given probability, shape (3, A).
 
         The slowdown is the median or, for a likely aggressor, the median given that it is one. `relative_error` is
         the standard deviation of an additional error in its log.
         """
-        middle = np.where(self.probability >= THRESHOLDS.likely, 1 - self.probability / 2, 0.5)[:, None]
-        levels = (middle, (1 - interval) / 2, (1 + interval) / 2)
+        middle = np.where(self.is_likely, 1 - self.probability / 2, 0.5)
+        levels = (middle[:, None], (1 - interval) / 2, (1 + interval) / 2)
         log_grid = np.log(GRID + 1e-3)
-        blur = np.exp(-0.5 * ((log_grid[:, None] - log_grid) / relative_error) ** 2) * np.gradient(log_grid)
-        cumulative = np.cumsum(self.masses.sum(axis=1) @ (blur / blur.sum(axis=1, keepdims=True)), axis=1)
+        distance = (log_grid[:, None] - log_grid) / relative_error
+        blur = np.exp(-0.5 * distance**2) * np.gradient(log_grid)
+        blur /= blur.sum(axis=1, keepdims=True)
+        blurred_masses = self.masses.sum(axis=1) @ blur
+        cumulative = np.cumsum(blurred_masses, axis=1)
         return np.array([GRID[np.argmax(cumulative >= level, axis=1)] for level in levels])
 
 
@@ -100,7 +112,8 @@ def spread_prior(prior: Floats) -> Floats:
 
 def limit_prior(prior: Floats, neighbours: Neighbours) -> Floats:
     """Like `spread_prior`, without the slowdowns that a neighbour's usage is too small to cause."""
-    return spread_prior(prior) * (largest_slowdown(neighbours.usage)[:, None, None] >= GRID)
+    is_possible = largest_slowdown(neighbours.usage)[:, None, None] >= GRID
+    return spread_prior(prior) * is_possible
 
 
 def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> tuple[SlowdownPosterior, Evidence]:
@@ -122,9 +135,10 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
     prior_masses = limit_prior(prior, likelihood.neighbours)
 
     def update(information: Floats, shift: Floats, mean: Floats) -> tuple[SlowdownPosterior, Floats]:
-        inflation = likelihood.inflation + _estimate_bias(likelihood, precision.reshape(blocks), information, mean)
-        posterior = update_prior(prior_masses, information / inflation[:, None], shift / inflation[:, None], usable)
-        return posterior, inflation[:, None]
+        bias = _estimate_bias(likelihood, precision.reshape(blocks), information, mean)
+        inflation = (likelihood.inflation + bias)[:, None]
+        posterior = update_prior(prior_masses, information / inflation, shift / inflation, usable)
+        return posterior, inflation
 
     information = np.maximum(precision.diagonal(), 1e-6).reshape(usable.shape)
     shift = likelihood.shift.reshape(usable.shape)
@@ -134,12 +148,16 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
     site_precision = np.tile(_IDENTITY / 0.2**2, (count, 1, 1))
     site_shift = _multiply(site_precision, mean)
     is_quiet = screen and bool(np.all(posterior.probability < QUIET))
-    for _ in range(0 if is_quiet or not count else _ITERATIONS):
+    for _ in range(_ITERATIONS):
+        if is_quiet or not count:
+            break
         joint_precision = precision.copy()
         joint_precision.reshape(blocks)[each, :, each, :] += site_precision
         covariance = Cholesky(joint_precision).inverse()
-        joint_mean = (covariance @ (likelihood.shift + site_shift.ravel())).reshape(count, -1)
-        marginal_precision = np.linalg.inv(covariance.reshape(blocks)[each, :, each, :]).astype(np.float64)
+        joint_shift = likelihood.shift + site_shift.ravel()
+        joint_mean = (covariance @ joint_shift).reshape(count, -1)
+        marginal_covariance = covariance.reshape(blocks)[each, :, each, :]
+        marginal_precision = np.linalg.inv(marginal_covariance).astype(np.float64)
         cavity_precision = marginal_precision - site_precision
         shift = _multiply(marginal_precision, joint_mean) - site_shift
         information = np.maximum(np.einsum("arr->ar", cavity_precision), 1e-6)
@@ -147,11 +165,11 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
 
         # Choose each site so that site times cavity has the moments of prior times cavity.
         previous = mean
-        (mean, variance) = _moments(posterior.masses)
+        mean, variance = _moments(posterior.masses)
         if np.abs(mean - previous).max() < _TOLERANCE:
             break
-        values, vectors = np.linalg.eigh(np.linalg.inv(variance) - cavity_precision / inflation[:, :, None])
-        new_precision = (vectors * np.maximum(values, _MIN_SITE_PRECISION)[:, None, :]) @ vectors.transpose(0, 2, 1)
+        inflated_cavity = cavity_precision / inflation[:, :, None]
+        new_precision = _make_positive_definite(np.linalg.inv(variance) - inflated_cavity)
         new_shift = _multiply(new_precision + cavity_precision, mean) - shift
         site_precision += _DAMPING * (new_precision - site_precision)
         site_shift += _DAMPING * (new_shift - site_shift)
@@ -160,9 +178,16 @@ def infer_slowdowns(likelihood: Likelihood, prior: Floats, *, screen: bool) -> t
     shift = shift / inflation
     repeated = 1 - likelihood.inflation[:, None] / inflation + likelihood.assumed
     repeated += information * _estimate_confusion(precision, posterior.sd)
-    return replace(posterior, is_quiet=is_quiet), Evidence(
-        information=information, shift=shift, repeated=np.minimum(repeated, 1.0), blocks=likelihood.blocks
-    )
+    repeated = np.minimum(repeated, 1.0)
+    cavities = Evidence(information=information, shift=shift, repeated=repeated, blocks=likelihood.blocks)
+    return replace(posterior, is_quiet=is_quiet), cavities
+
+
+def _make_positive_definite(precisions: Floats) -> Floats:
+    values, vectors = np.linalg.eigh(precisions)
+    values = np.maximum(values, _MIN_SITE_PRECISION)
+    scaled_vectors = vectors * values[:, None, :]
+    return np.asarray(scaled_vectors @ vectors.transpose(0, 2, 1))
 
 
 def _estimate_bias(likelihood: Likelihood, precision: Floats, information: Floats, mean: Floats) -> Floats:
@@ -173,8 +198,9 @@ def _estimate_bias(likelihood: Likelihood, precision: Floats, information: Float
     """
     leak = likelihood.misalignment * np.einsum("arbs,bs->arb", precision, mean)
     leak[np.arange(len(mean)), :, np.arange(len(mean))] = 0.0
-    extra = (leak**2).sum(axis=2) / np.maximum(information, 1.0) + SYSTEMATIC_ERROR**2 * information
-    bias: Floats = extra.max(axis=1)
+    from_leaks = (leak**2).sum(axis=2) / np.maximum(information, 1.0)
+    systematic = SYSTEMATIC_ERROR**2 * information
+    bias: Floats = (from_leaks + systematic).max(axis=1)
     return bias
 
 
@@ -183,7 +209,9 @@ def _estimate_confusion(precision: Floats, sd: Floats) -> Floats:
     diagonal = np.maximum(precision.diagonal(), 1e-6)
     neighbour = np.arange(sd.size) // len(RESOURCES)
     squares = precision**2
-    squares *= (squares > _LASTING_CORRELATION**2 * np.outer(diagonal, diagonal)) & (neighbour[:, None] != neighbour)
+    is_correlated = squares > _LASTING_CORRELATION**2 * np.outer(diagonal, diagonal)
+    is_other_neighbour = neighbour[:, None] != neighbour
+    squares *= is_correlated & is_other_neighbour
     confusion: Floats = squares @ sd.ravel() ** 2 / diagonal**2
     return confusion.reshape(sd.shape)
 
@@ -192,7 +220,9 @@ def _moments(masses: Floats) -> tuple[Floats, Floats]:
     """Return the mean, shape (A, 3), and the covariance, shape (A, 3, 3), of each neighbour's coefficients."""
     mean = masses @ GRID
     square = masses @ GRID**2
-    return mean, (square + _MIN_VARIANCE)[:, :, None] * _IDENTITY - mean[:, :, None] * mean[:, None, :]
+    second_moment = (square + _MIN_VARIANCE)[:, :, None] * _IDENTITY
+    mean_products = np.einsum("ar,as->ars", mean, mean)
+    return mean, second_moment - mean_products
 
 
 def _multiply(matrices: Floats, vectors: Floats) -> Floats:

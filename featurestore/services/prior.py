@@ -15,10 +15,11 @@ from scipy import optimize, sparse
 
 from featurestore.array_types import Floats, Ints, Mask
 from featurestore.functions.pairs.mixture import CELL_WIDTH, GRID
+from featurestore.schemas import WINDOW_MIN_EFFECT
 from featurestore.services.types import RESOURCES, Neighbours
 
 #: The smallest slowdown that counts as interference.
-MIN_EFFECT = 0.05
+MIN_EFFECT = WINDOW_MIN_EFFECT
 
 #: The size classes: upper end, share of the pairs before any data is seen, and response to the propensity.
 _UPPER_ENDS, _DEFAULT_SHARES, _SCORES = np.array(
@@ -43,8 +44,17 @@ CLASS_MASSES: Floats = np.eye(len(_SCORES))[:, _SIZE_CLASS] * _density / np.binc
 
 #: Effect of the log usage on the propensity before any data is seen.
 _DEFAULT_USAGE_EFFECT = 0.5
-#: Prior standard deviations of the coefficients.
-_CLASS_SD, _CLUSTER_SD, _USAGE_SD, _WORKLOAD_SD, _WORKLOAD_RESOURCE_SD = 0.7, 1.0, 0.5, 0.5, 1.3
+#: Prior standard deviation of the shift in a size class's log odds.
+_CLASS_SD = 0.7
+#: The same for the whole cluster's propensity, in all and per resource.
+_CLUSTER_SD = 1.0
+#: The same for the effect of the log usage.
+_USAGE_SD = 0.5
+#: The same for a victim's sensitivity and an aggressor's harmfulness.
+_WORKLOAD_SD = 0.5
+#: The same for a victim's sensitivity to one resource.
+_WORKLOAD_RESOURCE_SD = 1.3
+#: The number of groups of pairs in the cross-fitting.
 _FOLDS = 8
 #: The largest slowdown that a heavy user can cause. It falls with the square of the usage, to 8 % at 0.05 cores.
 _MAX_SLOWDOWN = 8.0
@@ -52,7 +62,9 @@ _MAX_SLOWDOWN = 8.0
 
 def largest_slowdown(usage: Floats) -> Floats:
     """Return the largest slowdown that each neighbour can cause, given `Neighbours.usage`."""
-    return np.asarray(np.nan_to_num(_MAX_SLOWDOWN * np.fmax.reduce(usage, axis=1) ** 2, nan=np.inf))
+    heaviest_usage = np.fmax.reduce(usage, axis=1)
+    limit: Floats = _MAX_SLOWDOWN * heaviest_usage**2
+    return np.nan_to_num(limit, nan=np.inf)
 
 
 def default_prior(neighbours: Neighbours) -> Floats:
@@ -97,14 +109,20 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
         prior = predict(coefficients)
         joint = prior * likelihood
         marginal = joint.sum(axis=(1, 2)) + 1e-300
-        excess = (joint / marginal[:, None, None] - prior) * included[:, None, None]
-        gradient = np.concatenate([_CLASS_SD * excess.sum(axis=(0, 1)), features.T @ (excess @ _SCORES).ravel()])
-        return coefficients @ coefficients / 2 - included @ np.log(marginal), coefficients - gradient
+        posterior = joint / marginal[:, None, None]
+        excess = (posterior - prior) * included[:, None, None]
+        class_gradient = _CLASS_SD * excess.sum(axis=(0, 1))
+        weight_gradient = features.T @ (excess @ _SCORES).ravel()
+        gradient = np.concatenate([class_gradient, weight_gradient])
+        penalty = coefficients @ coefficients / 2
+        log_likelihood = included @ np.log(marginal)
+        return penalty - log_likelihood, coefficients - gradient
 
     fold = (victim + aggressor) % _FOLDS
     prior = np.empty_like(likelihood)
     coefficients = np.zeros(len(_SCORES) + features.shape[1])
-    for held_out in (fold == number for number in np.unique(fold)):
+    for number in np.unique(fold):
+        held_out = fold == number
         included = (~held_out).astype(float)
         settings = {"maxiter": 60, "ftol": 1e-5}
         coefficients = optimize.minimize(loss, coefficients, (included,), "L-BFGS-B", jac=True, options=settings).x
@@ -113,7 +131,8 @@ def fit_prior(victim: Ints, neighbours: Neighbours, likelihood: Floats) -> Float
 
 
 def _log_usage(neighbours: Neighbours) -> Floats:
-    return np.asarray(np.nan_to_num(np.log(neighbours.usage.clip(np.exp(-5), np.exp(2)))))
+    usage = neighbours.usage.clip(np.exp(-5), np.exp(2))
+    return np.asarray(np.nan_to_num(np.log(usage)))
 
 
 def _build_features(victim: Ints, aggressor: Ints, log_usage: Floats) -> sparse.csr_array:
@@ -122,10 +141,13 @@ def _build_features(victim: Ints, aggressor: Ints, log_usage: Floats) -> sparse.
     resource = np.tile(np.arange(n_resources), len(victim))
     victim = victim.repeat(n_resources)
     aggressor = aggressor.repeat(n_resources)
+    centred_usage = log_usage - log_usage.mean(axis=0)
+    intercept = np.zeros_like(resource)
+    # Each term has one coefficient per group. It lists the group and the feature of each row.
     terms = (
-        (0 * resource, _CLUSTER_SD),
+        (intercept, _CLUSTER_SD),
         (resource, _CLUSTER_SD),
-        (resource, _USAGE_SD * (log_usage - log_usage.mean(axis=0)).ravel()),
+        (resource, _USAGE_SD * centred_usage.ravel()),
         (victim, _WORKLOAD_SD),
         (aggressor, _WORKLOAD_SD),
         (victim * n_resources + resource, _WORKLOAD_RESOURCE_SD),
@@ -137,7 +159,9 @@ def _build_features(victim: Ints, aggressor: Ints, log_usage: Floats) -> sparse.
 
 
 def _class_probabilities(propensity: Floats, class_shifts: Floats, usable: Mask) -> Floats:
-    odds = np.exp(np.clip(propensity, -30, 30)[:, :, None] * _SCORES + class_shifts) * _DEFAULT_SHARES
+    bounded = np.clip(propensity, -30, 30)
+    log_factor = bounded[:, :, None] * _SCORES + class_shifts
+    odds = np.exp(log_factor) * _DEFAULT_SHARES
     odds *= usable[:, :, None]
     probabilities: Floats = odds / odds.sum(axis=(1, 2), keepdims=True)
     return probabilities

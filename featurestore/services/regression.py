@@ -33,18 +33,16 @@ from featurestore.services.prior import default_prior, sizing_prior
 from featurestore.services.screening import Screening, screen_neighbours, screen_placebos
 from featurestore.services.types import (
     BUSY_ACTIVITY,
-    CPU_LIMIT,
-    NEIGHBOURS,
-    OWN_LOAD,
+    OWN_CAUSES,
     RESOURCES,
-    SHARED_BACKEND,
     Evidence,
     Likelihood,
+    Part,
     WindowDesign,
     WindowFit,
 )
-from featurestore.verdicts import THRESHOLDS
 
+#: The largest number of Gauss-Newton iterations.
 _MAX_ITERATIONS = 8
 #: The iterations stop when the fitted log latency changes by less than this, as a root mean square.
 _TOLERANCE = 0.015
@@ -57,8 +55,10 @@ _MIN_CONTROL_REPLICAS = 2.5
 _MIN_SCREENED_ROWS = 400
 #: Of more than twice as many neighbours, only the candidates and this many with the most evidence are fitted jointly.
 _MIN_JOINT_NEIGHBOURS = 8
-#: An effect other than a neighbour's is reported if it is this large, and this many standard errors above zero.
-_MIN_CLEAR_EFFECT, _MIN_CLEAR_Z = 0.05, 4.0
+#: An effect other than a neighbour's is reported only if it is this large.
+_MIN_CLEAR_EFFECT = 0.05
+#: It must also be this many standard errors above zero.
+_MIN_CLEAR_Z = 4.0
 #: Two workloads are on one schedule if the changes in their activity have at least this correlation.
 _SAME_SCHEDULE = 0.9
 
@@ -85,24 +85,47 @@ class _Effects:
     covariates: Floats
     shared_backend: Floats
     remote_slowdowns: Mapping[int, float]
-    other_slowdowns: Mapping[str, float]
+    other_slowdowns: Mapping[Part, float]
 
 
 def fit_window_victim(design: WindowDesign, *, may_be_quiet: bool) -> WindowFit:
     """Estimate how much each neighbour slows one victim down."""
     has_many = len(design.neighbours.workload) > 2 * _MIN_JOINT_NEIGHBOURS
-    if not _has_controls(design) or len(design.response) < _MIN_SCREENED_ROWS or not (has_many or may_be_quiet):
-        return _build_fit(design, _fit_jointly(design))
-    screening = screen_neighbours(design)
-    placebos = screen_placebos(design)
-    if may_be_quiet and not screening.is_candidate.any():
-        alone = design.select(screening.is_candidate, placebos)
-        if not placebos.any() or not _find_remote_slowdowns(alone, _fit_common(alone)):
-            none = np.zeros(design.neighbours.usable.shape)
-            zeros = np.zeros_like(design.response)
-            effects = _Effects(screening.evidence, none, none, zeros, screening.effects, zeros, {}, {})
-            return replace(_build_fit(design, effects), is_quiet=True)
-    return _build_fit(design, _fit_candidates(design, screening, placebos) if has_many else _fit_jointly(design))
+    can_screen = _has_controls(design) and len(design.response) >= _MIN_SCREENED_ROWS
+    if can_screen and (has_many or may_be_quiet):
+        screening = screen_neighbours(design)
+        placebos = screen_placebos(design)
+        if may_be_quiet and _is_quiet(design, screening, placebos):
+            return _build_quiet_fit(design, screening)
+        if has_many:
+            return _build_fit(design, _fit_candidates(design, screening, placebos))
+    return _build_fit(design, _fit_jointly(design))
+
+
+def _is_quiet(design: WindowDesign, screening: Screening, placebos: Mask) -> bool:
+    """Return whether no workload seems to affect the victim, on its nodes or from others."""
+    if screening.is_candidate.any():
+        return False
+    if not placebos.any():
+        return True
+    alone = design.select(screening.is_candidate, placebos)
+    return not _find_remote_slowdowns(alone, _fit_common(alone))
+
+
+def _build_quiet_fit(design: WindowDesign, screening: Screening) -> WindowFit:
+    no_slowdown = np.zeros(design.neighbours.usable.shape)
+    no_latency = np.zeros_like(design.response)
+    effects = _Effects(
+        evidence=screening.evidence,
+        slowdown=no_slowdown,
+        sizes=no_slowdown,
+        interference=no_latency,
+        covariates=screening.effects,
+        shared_backend=no_latency,
+        remote_slowdowns={},
+        other_slowdowns={},
+    )
+    return replace(_build_fit(design, effects), is_quiet=True)
 
 
 def _fit_candidates(design: WindowDesign, screening: Screening, placebos: Mask) -> _Effects:
@@ -118,87 +141,112 @@ def _fit_candidates(design: WindowDesign, screening: Screening, placebos: Mask) 
     for separate, together in zip(screening.evidence, joint.evidence, strict=True):
         for field in fields(Evidence):
             getattr(separate, field.name)[is_joint] = getattr(together, field.name)
-    slowdown, sizes = np.zeros((2, *design.neighbours.usable.shape))
+    slowdown = np.zeros(design.neighbours.usable.shape)
+    sizes = np.zeros_like(slowdown)
     slowdown[is_joint] = joint.slowdown
     sizes[is_joint] = joint.sizes
     return replace(joint, evidence=screening.evidence, slowdown=slowdown, sizes=sizes)
 
 
 def _fit_jointly(design: WindowDesign) -> _Effects:
+    """Fit all neighbours together: to the changes and, where needed, to the levels and the pods."""
     neighbours = design.neighbours
     usable = design.neighbours.usable.ravel()
     exposure = design.exposure.compress(usable, axis=1).astype(np.float64)
     covariates = design.stack_covariates()
     controlled = [compare_over_time(design, covariates)]
-    if (between_replicas := compare_replicas(design, covariates)).degrees_of_freedom >= _MIN_DEGREES_OF_FREEDOM:
+    between_replicas = compare_replicas(design, covariates)
+    if between_replicas.degrees_of_freedom >= _MIN_DEGREES_OF_FREEDOM:
         controlled.append(between_replicas)
-    plain = controlled if _has_controls(design) else [compare_within_pods(design, covariates)]
 
     varying = exposure * neighbours.varies.ravel()[usable]
-    start = np.zeros(neighbours.usable.shape)
-    prior = default_prior(neighbours)
-    estimators = [each.estimate_changes for each in controlled]
-    levels = pods = changes = _iterate(
-        design, varying, estimators, prior, start if design.start is None else design.start
-    )
-    is_likely = (changes.posterior.probability >= THRESHOLDS.likely) & neighbours.varies.any(axis=1)
+    start = design.start
+    if start is None:
+        start = np.zeros(neighbours.usable.shape)
+    estimators = [comparison.estimate_changes for comparison in controlled]
+    changes = _iterate(design, varying, estimators, default_prior(neighbours), start)
+    is_likely = changes.posterior.is_likely & neighbours.varies.any(axis=1)
+
+    levels = changes
     if design.needs_levels or is_likely.any():
-        sizing = sizing_prior(neighbours, changes.slowdown.argmax(axis=1), is_likely)
-        levels = _iterate(design, varying, [each.estimate_levels for each in plain], sizing, changes.slowdown)
+        if _has_controls(design):
+            estimators = [comparison.estimate_levels for comparison in controlled]
+        else:
+            estimators = [compare_within_pods(design, covariates).estimate_levels]
+        prior = sizing_prior(neighbours, changes.slowdown.argmax(axis=1), is_likely)
+        levels = _iterate(design, varying, estimators, prior, changes.slowdown)
     # A slowdown that only the levels show may be a coincidence with a slow node, so it remains in the residual.
-    interference = np.log1p(varying @ np.where(is_likely[:, None], levels.slowdown, changes.slowdown).ravel()[usable])
-    effects = changes.estimates[-1].effects[: covariates.shape[1]]
+    accepted = np.where(is_likely[:, None], levels.slowdown, changes.slowdown)
+    interference = np.log1p(varying @ accepted.ravel()[usable])
+    n_covariates = covariates.shape[1]
+    effects = changes.estimates[-1].effects[:n_covariates]
     residual = design.response - interference - covariates @ effects
     sizes = levels.slowdown * is_likely[:, None]
-    if design.needs_levels:
-        pods = _fit_pods(replace(design, response=residual), exposure * ~is_likely.repeat(len(RESOURCES))[usable])
-        sizes += pods.slowdown * ((pods.posterior.probability >= THRESHOLDS.likely) & ~is_likely)[:, None]
 
-    # Move the covariates' effects to the final slowdowns, and add the uncertainty of these.
-    over_time = changes.estimates[0]
-    slowdown = changes.slowdown.ravel()[usable]
-    spread = over_time.projection * changes.posterior.sd.ravel()[usable]
-    over_time = replace(
-        over_time,
-        effects=over_time.effects - over_time.projection @ (slowdown - changes.point),
-        covariance=over_time.covariance + spread @ spread.T,
-    )
-    shared = design.peers @ over_time.effects[len(effects) : len(effects) + design.peers.shape[1]]
+    pods = changes
+    if design.needs_levels:
+        is_explained = is_likely.repeat(len(RESOURCES))[usable]
+        pods = _fit_pods(replace(design, response=residual), exposure * ~is_explained)
+        only_pods_show = pods.posterior.is_likely & ~is_likely
+        sizes += pods.slowdown * only_pods_show[:, None]
+
+    over_time = _update_covariates(changes, usable)
+    n_peers = design.peers.shape[1]
+    shared = design.peers @ over_time.effects[n_covariates : n_covariates + n_peers]
     return _Effects(
         evidence=(changes.evidence, levels.evidence, pods.evidence),
         slowdown=changes.slowdown,
         sizes=sizes,
         interference=interference,
         covariates=effects,
-        shared_backend=shared[np.unique(design.window, return_inverse=True)[1]],
+        shared_backend=shared[design.window_index],
         remote_slowdowns=_find_remote_slowdowns(design, over_time),
         other_slowdowns=_find_other_slowdowns(design, over_time),
     )
 
 
+def _update_covariates(changes: _Solution, usable: Mask) -> Estimate:
+    """Move the covariates' effects over time to the final slowdowns, and add the uncertainty of these."""
+    over_time = changes.estimates[0]
+    last_step = changes.slowdown.ravel()[usable] - changes.point
+    effects = over_time.effects - over_time.projection @ last_step
+    spread = over_time.projection * changes.posterior.sd.ravel()[usable]
+    covariance = over_time.covariance + spread @ spread.T
+    return replace(over_time, effects=effects, covariance=covariance)
+
+
 def _build_fit(design: WindowDesign, effects: _Effects) -> WindowFit:
-    ends = np.cumsum([columns.shape[1] for columns in design.covariates.values()])
-    groups = zip(design.covariates.items(), np.split(effects.covariates, ends[:-1]), strict=True)
-    parts = {NEIGHBOURS: effects.interference} | {name: columns @ part for (name, columns), part in groups}
+    """Split the latency into its parts, and sum what the costs of each neighbour are computed from."""
+    parts = {Part.NEIGHBOURS: effects.interference}
+    first = 0
+    for part, columns in design.covariates.items():
+        end = first + columns.shape[1]
+        parts[part] = columns @ effects.covariates[first:end]
+        first = end
     residual = design.response - sum(parts.values())
     residual -= (averaging(design.pod) @ residual)[design.pod]
-    parts[SHARED_BACKEND] = effects.shared_backend
+    parts[Part.SHARED_BACKEND] = effects.shared_backend
     factor = 1 + design.exposure @ effects.sizes.ravel().astype(np.float32)
-    totals = np.array([design.latency_sum / factor, design.latency_sum * np.exp(-design.response)], np.float32)
-    exposed_s, requests = (totals @ design.exposure).reshape(2, *effects.sizes.shape).astype(np.float64)
+    undisturbed_s = design.latency_sum / factor
+    requests = design.latency_sum * np.exp(-design.response)
+    exposed = np.array([undisturbed_s, requests], np.float32) @ design.exposure
+    exposed_s, exposed_requests = exposed.reshape(2, *effects.sizes.shape).astype(np.float64)
+    baseline_s = exposed_s.sum(axis=1) / np.maximum(exposed_requests.sum(axis=1), 1e-30)
+    peaks = _measure_peaks(design, effects.sizes, np.expm1(residual) * factor)
+    changes, levels, pods = effects.evidence
     return WindowFit(
         victim=design.victim,
         neighbours=design.neighbours,
-        changes=effects.evidence[0],
-        levels=effects.evidence[1],
-        pods=effects.evidence[2],
+        changes=changes,
+        levels=levels,
+        pods=pods,
         is_quiet=False,
         slowdown=effects.slowdown,
         residual=residual.astype(np.float32),
         parts={name: values.astype(np.float32) for name, values in parts.items()},
         exposed_s=exposed_s,
-        baseline_latency_s=exposed_s.sum(axis=1) / np.maximum(requests.sum(axis=1), 1e-30),
-        peak_slowdown=_measure_peaks(design, effects.sizes, np.expm1(residual) * factor),
+        baseline_latency_s=baseline_s,
+        peak_slowdown=peaks,
         remote_slowdowns=effects.remote_slowdowns,
         other_slowdowns=effects.other_slowdowns,
     )
@@ -208,8 +256,10 @@ def _measure_peaks(design: WindowDesign, sizes: Floats, unexplained: Floats) -> 
     """Return the 90th percentile of each likely aggressor's observed slowdown while it was busy, shape (A,)."""
     peaks = np.full(len(sizes), np.nan)
     for neighbour in np.flatnonzero(sizes.any(axis=1)):
-        exposure = design.exposure[:, len(RESOURCES) * neighbour + sizes[neighbour].argmax()]
-        if (is_busy := exposure >= BUSY_ACTIVITY).any():
+        resource = sizes[neighbour].argmax()
+        exposure = design.exposure[:, len(RESOURCES) * neighbour + resource]
+        is_busy = exposure >= BUSY_ACTIVITY
+        if is_busy.any():
             observed = sizes[neighbour].sum() * exposure + unexplained
             peaks[neighbour] = np.quantile(observed[is_busy], 0.9) / np.quantile(exposure[is_busy], 0.9)
     return peaks
@@ -223,7 +273,8 @@ def add_other_slowdowns(fit: WindowFit, design: WindowDesign) -> WindowFit:
 def _fit_common(design: WindowDesign) -> Estimate:
     """Explain the mean of the replicas over time without the neighbours."""
     comparison = compare_over_time(design, design.stack_covariates())
-    return comparison.estimate_changes(np.zeros((len(design.response), 0)), design.response, 0.0)
+    no_exposure = np.zeros((len(design.response), 0))
+    return comparison.estimate_changes(no_exposure, design.response, 0.0)
 
 
 def _fit_pods(design: WindowDesign, exposure: Floats) -> _Solution:
@@ -231,7 +282,8 @@ def _fit_pods(design: WindowDesign, exposure: Floats) -> _Solution:
     start = np.zeros(design.neighbours.usable.shape)
     estimators = [comparison.estimate_levels] if comparison.degrees_of_freedom else []
     solution = _iterate(design, exposure, estimators, default_prior(design.neighbours), start)
-    return replace(solution, evidence=replace(solution.evidence, repeated=np.ones_like(start)))
+    evidence = replace(solution.evidence, repeated=np.ones_like(start))
+    return replace(solution, evidence=evidence)
 
 
 def _has_controls(design: WindowDesign) -> bool:
@@ -256,16 +308,21 @@ def _iterate(
     for _ in range(_MAX_ITERATIONS):
         point = slowdown.ravel()[usable]
         factor = 1 + exposure @ point
-        fitted = float(np.minimum(slowdown.sum(axis=1) / 0.1, 1.0).sum())
+        # A slowdown of 10 % or more takes a whole degree of freedom.
+        degrees_of_freedom = np.minimum(slowdown.sum(axis=1) / 0.1, 1.0)
+        fitted = float(degrees_of_freedom.sum())
         jacobian = exposure / factor[:, None]
         residual = design.response - np.log(factor)
         estimates = [estimate(jacobian, residual, fitted / len(estimators)) for estimate in estimators]
         likelihood = _combine(design, estimates, point)
         posterior, evidence = infer_slowdowns(likelihood, prior, screen=screen)
         # Without information the posterior mean is the prior's, which must not be fitted as if it were real.
-        is_known = (likelihood.precision.diagonal() > 0).reshape(start.shape) & (not posterior.is_quiet)
+        is_known = likelihood.precision.diagonal().reshape(start.shape) > 0
+        if posterior.is_quiet:
+            is_known[:] = False
         slowdown = posterior.mean * is_known
-        if np.std(np.log1p(exposure @ slowdown.ravel()[usable]) - np.log(factor)) < _TOLERANCE:
+        interference = np.log1p(exposure @ slowdown.ravel()[usable])
+        if np.std(interference - np.log(factor)) < _TOLERANCE:
             break
     return _Solution(evidence, posterior, slowdown, estimates, point)
 
@@ -274,20 +331,26 @@ def _combine(design: WindowDesign, estimates: list[Estimate], point: Floats) -> 
     """Add the information of the comparisons, which were linearised at the slowdowns `point`."""
     usable = design.neighbours.usable.ravel()
     precision = np.zeros((len(usable), len(usable)), np.float32)
+    usable_block = np.ix_(usable, usable)
+    precision[usable_block] = sum(estimate.precision for estimate in estimates)
+    score = sum(estimate.score for estimate in estimates)
     shift = np.zeros(len(usable))
-    precision[np.ix_(usable, usable)] = sum(estimate.precision for estimate in estimates)
-    shift[usable] = precision[np.ix_(usable, usable)] @ point + sum(estimate.score for estimate in estimates)
+    shift[usable] = precision[usable_block] @ point + score
     assumed = np.zeros(len(usable))
     assumed[usable] = sum(estimate.assumed for estimate in estimates)
-    unknown = np.ones(len(design.neighbours.workload))
-    inflation, blocks = estimate_inflation(estimates, usable) if estimates else (unknown, unknown)
+    assumed /= np.maximum(precision.diagonal(), 1e-6)
+    if estimates:
+        inflation, blocks = estimate_inflation(estimates, usable)
+    else:
+        inflation = np.ones(len(design.neighbours.workload))
+        blocks = np.ones_like(inflation)
     return Likelihood(
         neighbours=design.neighbours,
         precision=precision,
         shift=shift,
         inflation=inflation,
         blocks=blocks,
-        assumed=(assumed / np.maximum(precision.diagonal(), 1e-6)).reshape(design.neighbours.usable.shape),
+        assumed=assumed.reshape(design.neighbours.usable.shape),
         misalignment=design.misalignment,
     )
 
@@ -299,28 +362,40 @@ def _find_remote_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping
     changes = np.diff(design.placebos[:, columns], axis=0)
     changes /= np.linalg.norm(changes, axis=0) + 1e-12
     count, schedule = connected_components(changes.T @ changes > _SAME_SCHEDULE)
-    slowdowns = [_clear_slowdown(over_time, first, (schedule[owner] == each).astype(float)) for each in range(count)]
-    return {int(code): slowdowns[each] for code, each in zip(workloads, schedule, strict=True) if slowdowns[each]}
+    slowdowns: dict[int, float] = {}
+    for number in range(count):
+        is_member = schedule == number
+        if slowdown := _clear_slowdown(over_time, first, is_member[owner].astype(float)):
+            slowdowns |= dict.fromkeys(workloads[is_member].tolist(), slowdown)
+    return slowdowns
 
 
-def _find_other_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping[str, float]:
+def _find_other_slowdowns(design: WindowDesign, over_time: Estimate) -> Mapping[Part, float]:
     """Return the clear slowdowns by groups of covariates, from their best to their worst tenth of the windows."""
     slowdowns = {}
     first = 0
-    for name, columns in {**design.covariates, SHARED_BACKEND: design.peers}.items():
-        if name in (CPU_LIMIT, OWN_LOAD, SHARED_BACKEND) and columns.size:
-            order = np.argsort(columns @ over_time.effects[first : first + columns.shape[1]])
+    groups = {**design.covariates, Part.SHARED_BACKEND: design.peers}
+    for part, columns in groups.items():
+        end = first + columns.shape[1]
+        if part in OWN_CAUSES and columns.size:
+            order = np.argsort(columns @ over_time.effects[first:end])
             tenth = max(len(order) // 10, 1)
+            change = columns[order[-tenth:]].mean(axis=0)
             # A pod can be throttled all the time, so throttling is compared with none.
-            best = 0.0 if name == CPU_LIMIT else columns[order[:tenth]].mean(axis=0)
-            slowdowns[name] = _clear_slowdown(over_time, first, columns[order[-tenth:]].mean(axis=0) - best)
-        first += columns.shape[1]
-    return {name: slowdown for name, slowdown in slowdowns.items() if slowdown}
+            if part != Part.CPU_LIMIT:
+                change -= columns[order[:tenth]].mean(axis=0)
+            if slowdown := _clear_slowdown(over_time, first, change):
+                slowdowns[part] = slowdown
+        first = end
+    return slowdowns
 
 
 def _clear_slowdown(estimate: Estimate, first: int, change: Floats) -> float:
     """Return the slowdown when the covariates from index `first` change by `change`, or 0 if it is not clear."""
     columns = slice(first, first + len(change))
     effect = change @ estimate.effects[columns]
-    error = np.sqrt(max(float(change @ estimate.covariance[columns, columns] @ change), 0.0))
-    return float(np.expm1(effect)) if effect > max(_MIN_CLEAR_EFFECT, _MIN_CLEAR_Z * error) else 0.0
+    variance = change @ estimate.covariance[columns, columns] @ change
+    error = np.sqrt(max(float(variance), 0.0))
+    if effect > max(_MIN_CLEAR_EFFECT, _MIN_CLEAR_Z * error):
+        return float(np.expm1(effect))
+    return 0.0

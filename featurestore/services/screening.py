@@ -16,9 +16,10 @@ from featurestore.services.posterior import QUIET, SYSTEMATIC_ERROR, limit_prior
 from featurestore.services.prior import default_prior
 from featurestore.services.types import Evidence, Neighbours, WindowDesign
 
-#: A placebo is kept if it rises with the latency by this many standard errors at one of these lags, in
-#: windows. The longer lag reveals smooth activity.
-_MIN_PLACEBO_Z, _LAGS = 2.5, (1, 6)
+#: A placebo is kept if it rises with the latency by this many standard errors.
+_MIN_PLACEBO_Z = 2.5
+#: Changes are taken over these numbers of windows. The longer lag reveals smooth activity.
+_LAGS = (1, 6)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,29 +45,38 @@ def screen_neighbours(design: WindowDesign) -> Screening:
     covariates = design.stack_covariates()
     exposure = design.exposure.compress(neighbours.usable.ravel(), axis=1)
     varying = exposure * neighbours.varies[neighbours.usable]
-    estimates = compare_replicas(design, covariates).estimate_separately(varying, design.response)
-    changes, levels = (_to_evidence(each, neighbours.usable) for each in estimates)
-    effects = estimates[0].effects
-    _, between = compare_pods(design).estimate_separately(exposure, design.response - covariates @ effects)
-    pods = replace(_to_evidence(between, neighbours.usable), repeated=np.ones_like(changes.shift))
-    is_candidate = np.any([_is_candidate(each, neighbours) for each in (changes, levels, pods)], axis=0)
-    return Screening((changes, levels, pods), effects, is_candidate, _measure_z_score(changes))
+    replicas = compare_replicas(design, covariates)
+    changes_fit, levels_fit = replicas.estimate_separately(varying, design.response)
+    residual = design.response - covariates @ changes_fit.effects
+    _, pods_fit = compare_pods(design).estimate_separately(exposure, residual)
+    changes = _to_evidence(changes_fit, neighbours.usable)
+    levels = _to_evidence(levels_fit, neighbours.usable)
+    pods = _to_evidence(pods_fit, neighbours.usable)
+    pods = replace(pods, repeated=np.ones_like(pods.repeated))
+    evidence = (changes, levels, pods)
+    is_candidate = np.any([_is_candidate(each, neighbours) for each in evidence], axis=0)
+    return Screening(evidence, changes_fit.effects, is_candidate, _measure_z_score(changes))
 
 
 def screen_placebos(design: WindowDesign) -> Mask:
     """Flag the placebos whose changes go along with those of the replicas' mean latency, shape (m,)."""
     columns = np.column_stack([design.response, design.stack_covariates()])
     columns -= (averaging(design.pod) @ columns)[design.pod]
-    means = averaging(np.unique(design.window, return_inverse=True)[1]) @ columns
+    means = averaging(design.window_index) @ columns
     is_kept = np.zeros(len(design.placebo_workload), bool)
     for lag in _LAGS:
-        changes, placebos = (series[lag:] - series[:-lag] for series in (means, design.placebos))
+        changes = means[lag:] - means[:-lag]
+        placebos = design.placebos[lag:] - design.placebos[:-lag]
         response = changes[:, 0]
         covariates = changes[:, 1:]
         # The victim's own load can hide an effect, but so can the adjustment for it.
-        for each in (response, response - covariates @ np.linalg.lstsq(covariates, response)[0]):
-            sd = 1.25 * np.abs(each).sum() / max(len(each), 1)
-            is_kept |= each @ placebos > _MIN_PLACEBO_Z * sd * np.linalg.norm(placebos, axis=0)
+        effects = np.linalg.lstsq(covariates, response)[0]
+        adjusted = response - covariates @ effects
+        for series in (response, adjusted):
+            mean_deviation = np.abs(series).sum() / max(len(series), 1)
+            sd = 1.25 * mean_deviation  # This holds for a normal distribution.
+            error = sd * np.linalg.norm(placebos, axis=0)
+            is_kept |= series @ placebos > _MIN_PLACEBO_Z * error
     return is_kept
 
 
@@ -76,7 +86,8 @@ def _to_evidence(estimate: Estimate, usable: Mask) -> Evidence:
     information[usable] += estimate.precision.diagonal()
     shift[usable] = estimate.score
     random, blocks = estimate_inflation([estimate], usable.ravel())
-    inflation = (random + SYSTEMATIC_ERROR**2 * information.max(axis=1))[:, None]
+    systematic = SYSTEMATIC_ERROR**2 * information.max(axis=1)
+    inflation = (random + systematic)[:, None]
     repeated = np.ones_like(shift) - random[:, None] / inflation
     return Evidence(information=information / inflation, shift=shift / inflation, repeated=repeated, blocks=blocks)
 
@@ -91,6 +102,7 @@ def _is_candidate(evidence: Evidence, neighbours: Neighbours) -> Mask:
         some = neighbours.select(is_candidate)
         information = evidence.information[is_candidate]
         shift = evidence.shift[is_candidate]
-        posterior = update_prior(limit_prior(default_prior(some), some), information, shift, some.usable)
+        prior = limit_prior(default_prior(some), some)
+        posterior = update_prior(prior, information, shift, some.usable)
         is_candidate[is_candidate] = posterior.probability >= QUIET
     return is_candidate

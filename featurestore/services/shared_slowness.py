@@ -45,31 +45,44 @@ class SharedSlowness:
         for index, (rows, residual) in enumerate(residuals.values()):
             window = panel.window[rows]
             replicas = np.bincount(window, minlength=panel.n_windows)
-            self._common[index] = common = np.bincount(window, residual, panel.n_windows) / np.maximum(replicas, 1)
-            self._changes[index] = _standardize(np.diff(common, prepend=0) * (replicas * np.roll(replicas, 1) > 0))
-            others = replicas[window] - 1
-            self.local[rows] = local = residual - (common[window] * (others + 1) - residual) / np.maximum(others, 1)
-            self._weight[rows] = 1 / (np.mean(np.abs(local)) ** 2 + 1e-3)
+            common = np.bincount(window, residual, panel.n_windows) / np.maximum(replicas, 1)
+            has_change = replicas * np.roll(replicas, 1) > 0
+            self._common[index] = common
+            self._changes[index] = _standardize(np.diff(common, prepend=0) * has_change)
+
+            sum_of_others = common[window] * replicas[window] - residual
+            n_others = np.maximum(replicas[window] - 1, 1)
+            local = residual - sum_of_others / n_others
+            mean_deviation = np.abs(local).mean()
+            self.local[rows] = local
+            self._weight[rows] = 1 / (mean_deviation**2 + 1e-3)
 
     def measure_node_slowness(self, rows: Ints) -> Floats:
         """Return the mean residual of the other workloads on the node, and its excess when large, shape (n, 2)."""
         position, other = self._activity.find_co_located(rows)
-        weight = self._weight[other] * (self._panel.workload[other] != self._panel.workload[rows[0]])
+        workload = self._panel.workload
+        is_other_workload = workload[other] != workload[rows[0]]
+        weight = self._weight[other] * is_other_workload
         total = np.bincount(position, weight * self.local[other], len(rows))
-        slowness = total / (np.bincount(position, weight, len(rows)) + _SLOW_NODE**-2)
+        total_weight = np.bincount(position, weight, len(rows))
+        prior_weight = _SLOW_NODE**-2
+        slowness = total / (total_weight + prior_weight)
         return np.column_stack([slowness, np.maximum(slowness - _SLOW_NODE, 0)])
 
     def find_peers(self, victim: int, excluded: Iterable[int]) -> Floats:
         """Return the residuals of the services whose latency changes with the victim's, shape (n_windows, k)."""
         own = self._changes[self._services == victim].sum(axis=0)
-        correlation = np.where(np.isin(self._services, [victim, *excluded]), 0.0, self._changes @ own)
+        is_excluded = np.isin(self._services, [victim, *excluded])
+        correlation = np.where(is_excluded, 0.0, self._changes @ own)
         best = np.argsort(-correlation, kind="stable")[:_MAX_PEERS]
-        is_clear = correlation[best] * np.sqrt(np.count_nonzero(own)) > _MIN_PEER_Z
-        return np.asarray(self._common[best[is_clear]].T, np.float64)
+        z_score = correlation[best] * np.sqrt(np.count_nonzero(own))
+        peers = best[z_score > _MIN_PEER_Z]
+        return np.asarray(self._common[peers].T, np.float64)
 
 
 def _standardize(changes: Floats) -> Floats:
     """Clip outliers and scale to unit length, so that a dot product is a robust correlation."""
-    limit = 3 * np.abs(changes).sum() / max(np.count_nonzero(changes), 1)
+    n_changes = max(np.count_nonzero(changes), 1)
+    limit = 3 * np.abs(changes).sum() / n_changes
     clipped: Floats = np.clip(changes, -limit, limit)
     return clipped / max(float(np.linalg.norm(clipped)), 1e-12)

@@ -4,8 +4,9 @@ The *evidence table* has one row per victim, neighbour and signal. A value per r
 ``usage_cpu``. Each of `COMPARISONS` has the fields of `Evidence`, such as ``changes_shift_cpu``.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -13,26 +14,27 @@ import pandas as pd
 import pyarrow as pa
 from scipy import sparse
 
-from featurestore.array_types import Floats
+from featurestore.array_types import Floats, Ints, Mask
 from featurestore.arrow_conversion import from_frame
+from featurestore.finding_records import Cause
 from featurestore.schemas import NODE_CAUSES
 from featurestore.services.cluster_fit import ClusterFit
 from featurestore.services.comparisons import penalize_coincidence
 from featurestore.services.types import (
-    CPU_LIMIT,
     CURVATURE,
-    OWN_LOAD,
+    OWN_CAUSES,
     RESOURCES,
-    SHARED_BACKEND,
     Evidence,
     WindowFit,
 )
 from featurestore.verdicts import Signal
 
+#: The fields of `WindowFit` that hold evidence.
 COMPARISONS = ("changes", "levels", "pods")
+#: The columns that identify a row of the evidence table.
 KEY = ["victim", "aggressor", "signal"]
 
-_OTHER_SLOWDOWNS = {f"{cause}_slowdown": cause for cause in (CPU_LIMIT, OWN_LOAD, SHARED_BACKEND)}
+_OTHER_SLOWDOWNS = {f"{cause}_slowdown": cause for cause in OWN_CAUSES}
 #: A neighbour was idle throughout a slice in which its busy activity was below this share of the usual one.
 _IDLE = 0.3
 
@@ -54,19 +56,25 @@ class SliceEstimates:
 
 def read_resources(evidence: pd.DataFrame, name: str) -> Floats:
     """Return the three columns of one value, shape (n, 3)."""
-    return evidence[[f"{name}_{resource}" for resource in RESOURCES]].to_numpy(np.float64)
+    columns = [f"{name}_{resource}" for resource in RESOURCES]
+    return evidence[columns].to_numpy(np.float64)
 
 
 def summarize_slice(cluster: ClusterFit) -> SliceEstimates:
     """Convert the regressions of one slice to tables."""
     parts = [_describe_fit(cluster, fit, cluster.signals[code].name) for code, fit in cluster.fits.items()]
     parts += [_describe_fit(cluster, fit, Signal.SLOW_REQUESTS) for fit in cluster.tail_fits.values()]
-    evidence = _to_frame({name: np.concatenate([part[name] for part in parts]) for name in parts[0]} if parts else {})
-    workloads = pd.DataFrame([_describe_workload(cluster, code) for code in range(len(cluster.panel.workloads))])
-    return SliceEstimates(evidence, workloads, pd.DataFrame(cluster.describe_nodes(), columns=NODE_CAUSES.names))
+    columns = {}
+    if parts:
+        for name in parts[0]:
+            columns[name] = np.concatenate([part[name] for part in parts])
+    n_workloads = len(cluster.panel.workloads)
+    workloads = pd.DataFrame([_describe_workload(cluster, code) for code in range(n_workloads)])
+    node_causes = pd.DataFrame(cluster.describe_nodes(), columns=NODE_CAUSES.names)
+    return SliceEstimates(_to_frame(columns), workloads, node_causes)
 
 
-def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str, Any]:
+def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: Signal) -> dict[str, Any]:
     """Return the columns of the evidence table for each workload that shared a node with one victim."""
     panel = cluster.panel
     overlaps = cluster.overlaps[fit.victim]
@@ -74,28 +82,15 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str,
     neighbours = overlaps.workload
     count = len(overlaps.workload)
 
-    def expand(values: Any) -> Any:
-        expanded = np.zeros((count, *values.shape[1:]), np.float32 if values.dtype.kind == "f" else values.dtype)
-        expanded[np.searchsorted(neighbours, fit.neighbours.workload)] = values
-        return expanded
-
-    is_running = cluster.activity.cluster_pods[neighbours] > 0
-    rows_while_running = is_running @ np.bincount(panel.window[rows], minlength=panel.n_windows)
     # In the second fit, other services explain away the part of an effect that reaches all nodes.
-    remote = np.array(
-        [cluster.first_fits[fit.victim].remote_slowdowns.get(code, 0.0) for code in neighbours.tolist()]
-    )
-    # Workloads on one schedule have the same remote slowdown, and may reach all replicas only together.
-    reached = overlaps.windows.copy()
-    for together in (remote == slowdown for slowdown in np.unique(remote[remote > 0])):
-        position, other = cluster.activity.find_co_located(rows)
-        reached[together] = len(np.unique(position[np.isin(panel.workload[other], neighbours[together])]))
-    return {
+    remote_slowdowns = cluster.first_fits[fit.victim].remote_slowdowns
+    remote = np.array([remote_slowdowns.get(code, 0.0) for code in neighbours.tolist()])
+    columns: dict[str, Any] = {
         "victim": np.full(count, panel.workloads[fit.victim], object),
         "aggressor": np.array(panel.workloads, object)[neighbours],
-        "signal": np.full(count, signal, object),
+        "signal": np.full(count, signal.value, object),
         "is_used": cluster.activity.is_used[neighbours].any(axis=1),
-        "is_everywhere": reached >= 0.9 * rows_while_running,
+        "is_everywhere": _reaches_all_replicas(cluster, fit.victim, remote),
         "has_contrast": overlaps.has_contrast,
         "activations": overlaps.windows,
         "shared_minutes": overlaps.minutes,
@@ -104,39 +99,77 @@ def _describe_fit(cluster: ClusterFit, fit: WindowFit, signal: str) -> dict[str,
         "affected_work": overlaps.affected_share * _measure_work(cluster, fit.victim),
         "burst_windows": overlaps.burst_windows,
         "remote_slowdown": remote,
-        "exposed_s": expand(
-            fit.exposed_s * panel.total_latency[fit.victim] / max(panel.latency_sum[rows].sum(), 1e-9)
-        ),
-        "baseline_latency_s": expand(fit.baseline_latency_s),
-        "peak_slowdown": expand(fit.peak_slowdown),
-        **{name: expand(getattr(fit.neighbours, name)) for name in ("usable", "varies", "usage")},
-        **{
-            f"{comparison}_{field.name}": expand(getattr(getattr(fit, comparison), field.name))
-            for comparison in COMPARISONS
-            for field in fields(Evidence)
-        },
     }
+
+    # The fit may have used only some of the victim's rows, but the costs refer to all.
+    fitted_latency_s = max(panel.latency_sum[rows].sum(), 1e-9)
+    exposed_s = fit.exposed_s * panel.total_latency[fit.victim] / fitted_latency_s
+    fitted: dict[str, Any] = {
+        "exposed_s": exposed_s,
+        "baseline_latency_s": fit.baseline_latency_s,
+        "peak_slowdown": fit.peak_slowdown,
+        "usable": fit.neighbours.usable,
+        "varies": fit.neighbours.varies,
+        "usage": fit.neighbours.usage,
+    }
+    for comparison in COMPARISONS:
+        evidence = getattr(fit, comparison)
+        for field in fields(Evidence):
+            fitted[f"{comparison}_{field.name}"] = getattr(evidence, field.name)
+    # The neighbours that were not fitted get zeros.
+    positions = np.searchsorted(neighbours, fit.neighbours.workload)
+    for name, values in fitted.items():
+        dtype = bool if values.dtype == bool else np.float32
+        columns[name] = np.zeros((count, *values.shape[1:]), dtype)
+        columns[name][positions] = values
+    return columns
+
+
+def _reaches_all_replicas(cluster: ClusterFit, victim: int, remote_slowdown: Floats) -> Mask:
+    """Flag the neighbours that were next to nearly all of the victim's replicas whenever they ran."""
+    panel = cluster.panel
+    overlaps = cluster.overlaps[victim]
+    rows = cluster.signals[victim].rows
+    is_running = cluster.activity.cluster_pods[overlaps.workload] > 0
+    replicas = np.bincount(panel.window[rows], minlength=panel.n_windows)
+    rows_while_running = is_running @ replicas
+    reached = overlaps.windows.copy()
+    # Workloads on one schedule have the same remote slowdown, and may reach all replicas only together.
+    for slowdown in np.unique(remote_slowdown[remote_slowdown > 0]):
+        on_schedule = remote_slowdown == slowdown
+        position, other = cluster.activity.find_co_located(rows)
+        is_reached = np.isin(panel.workload[other], overlaps.workload[on_schedule])
+        reached[on_schedule] = len(np.unique(position[is_reached]))
+    return np.asarray(reached >= 0.9 * rows_while_running)
 
 
 def _measure_work(cluster: ClusterFit, code: int) -> float:
-    panel = cluster.panel
-    signal = cluster.signals[code]
-    return float((panel.presence if signal.name == Signal.CPU_PRESSURE else panel.requests)[signal.rows].sum())
+    work = cluster.signals[code].measure_work(cluster.panel)
+    return float(work.sum())
+
+
+def _explain_unassessed(cluster: ClusterFit, code: int) -> str:
+    """Return the key of `WINDOW_EXPLANATIONS` that says why a workload was not assessed, or ""."""
+    if code not in cluster.best_signals:
+        return "no_latency_signal"
+    if code not in cluster.signals:
+        return "too_little_history"
+    if not len(cluster.overlaps[code].workload):
+        return "no_neighbours"
+    return ""
 
 
 def _describe_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
+    """Return one row of `SliceEstimates.workloads`."""
     panel = cluster.panel
-    (signal, is_fitted) = cluster.candidates[code]
+    signal = cluster.best_signals.get(code)
     fit = cluster.fits.get(code)
-    if is_fitted:
-        reason = "" if len(cluster.overlaps[code].workload) else "no_neighbours"
-    else:
-        reason = "too_little_history" if signal else "no_latency_signal"
+    reason = _explain_unassessed(cluster, code)
     requests = panel.total_requests[code]
     others = fit.other_slowdowns if fit and requests else {}
     return {
         "workload": panel.workloads[code],
-        "signal": signal.name if signal else "",
+        "signal": signal.name.value if signal else "",
         "reason": reason,
         "replicas": int(cluster.activity.replicas[code]),
         "requests": requests,
@@ -149,14 +182,34 @@ def _describe_workload(cluster: ClusterFit, code: int) -> dict[str, Any]:
 
 
 def _to_frame(columns: dict[str, Any]) -> pd.DataFrame:
-    def split() -> Iterator[tuple[str, Any]]:
-        for name, values in columns.items():
-            if values.ndim == 1:
-                yield name, values
-            else:
-                yield from zip((f"{name}_{resource}" for resource in RESOURCES), values.T, strict=True)
+    flat = {}
+    for name, values in columns.items():
+        if values.ndim == 1:
+            flat[name] = values
+        else:
+            for index, resource in enumerate(RESOURCES):
+                flat[f"{name}_{resource}"] = values[:, index]
+    return pd.DataFrame(flat)
 
-    return pd.DataFrame(dict(split()))
+
+class _Groups:
+    """Sums and averages the rows that have the same `number`."""
+
+    def __init__(self, number: Ints) -> None:
+        self.number = number
+        rows = np.arange(len(number))
+        self._summing = sparse.csr_array((np.ones(len(rows)), (number, rows)))
+
+    def sum(self, values: Floats) -> Floats:
+        return np.asarray(self._summing @ values)
+
+    def average(self, values: Floats, weight: Floats) -> Floats:
+        return _divide(self.sum(weight * values), self.sum(weight))
+
+
+def _divide(numerator: Floats, denominator: Floats) -> Floats:
+    """Divide so that 0 / 0 is 0."""
+    return numerator / np.maximum(denominator, 1e-300)
 
 
 def pool_evidence(rows: pd.DataFrame) -> pd.DataFrame:
@@ -165,70 +218,86 @@ def pool_evidence(rows: pd.DataFrame) -> pd.DataFrame:
     Estimates are weighted by their information. The errors that every slice repeats do not average out.
     """
     pairs = rows.groupby(KEY)
-    group = pairs.ngroup().to_numpy()
-    summing = sparse.csr_array((np.ones(len(rows)), (group, np.arange(len(rows)))))
-
-    def average(values: Floats, weight: Floats) -> Floats:
-        return np.asarray(summing @ (weight * values) / np.maximum(summing @ weight, 1e-300))
+    groups = _Groups(pairs.ngroup().to_numpy())
 
     # A slowdown refers to the busy usage in its own slice, so it is converted to that of the informative slices.
     usage = read_resources(rows, "usage")
     usable = read_resources(rows, "usable")
     level = np.nan_to_num(usage, nan=1.0) ** CURVATURE * usable
-    weight = sum(read_resources(rows, f"{name}_information") for name in COMPARISONS) * level**2
-    reference = average(level, weight)
-    scale = level / np.maximum(reference[group], 1e-300)
+    information = sum(read_resources(rows, f"{name}_information") for name in COMPARISONS)
+    weight = information * level**2
+    reference = groups.average(level, weight)
+    scale = _divide(level, reference[groups.number])
     activity = np.where(usable.any(axis=1), scale.max(axis=1), 1.0)
-    is_measured = summing @ (usable * np.isfinite(usage)) > 0
+    n_measurements = groups.sum(usable * np.isfinite(usage))
+    is_measured = n_measurements.any(axis=1, keepdims=True)
+    varies_while_busy = read_resources(rows, "varies") * (scale > _IDLE)
 
-    pooled = {
-        "usable": summing @ usable > 0,
-        "varies": summing @ (read_resources(rows, "varies") * (scale > _IDLE)) > 0,
-        "usage": np.where(is_measured | is_measured.any(axis=1, keepdims=True), reference ** (1 / CURVATURE), np.nan),
-        "exposed_s": summing @ (read_resources(rows, "exposed_s") * scale),
-        "effective_overlaps": summing @ (rows["effective_overlaps"].to_numpy() * activity),
-        "affected_work": summing @ (rows["affected_work"].to_numpy() * (activity > _IDLE)),
-    }
+    pooled: dict[str, Any] = {}
+    pooled["usable"] = groups.sum(usable) > 0
+    pooled["varies"] = groups.sum(varies_while_busy) > 0
+    pooled["usage"] = np.where(is_measured, reference ** (1 / CURVATURE), np.nan)
+    pooled["exposed_s"] = groups.sum(read_resources(rows, "exposed_s") * scale)
+    pooled["effective_overlaps"] = groups.sum(rows["effective_overlaps"].to_numpy() * activity)
+    pooled["affected_work"] = groups.sum(rows["affected_work"].to_numpy() * (activity > _IDLE))
     # Slices that an earlier version stored lack the last two values.
-    for name, values in rows.reindex(columns=["burst_windows", "baseline_latency_s", "peak_slowdown"]).items():
-        known = values.fillna(0.0).to_numpy() / (np.maximum(activity, _IDLE) if name == "peak_slowdown" else 1)
-        pooled[str(name)] = average(known, (weight.max(axis=1) + 1e-12) * (known > 0))
+    averaged = rows.reindex(columns=["burst_windows", "baseline_latency_s", "peak_slowdown"]).fillna(0.0)
+    averaged["peak_slowdown"] /= np.maximum(activity, _IDLE)
+    slice_weight = weight.max(axis=1) + 1e-12
+    for name in averaged.columns:
+        values = averaged[name].to_numpy()
+        pooled[name] = groups.average(values, slice_weight * (values > 0))
     for name in COMPARISONS:
-        information = read_resources(rows, f"{name}_information") * scale**2
-        repeated = read_resources(rows, f"{name}_repeated")
-        blocks = rows[f"{name}_blocks"].to_numpy(np.float64)
-        size = information.max(axis=1)
-        total = np.maximum(summing @ information, 1e-300)
-        all_blocks = summing @ size / np.maximum(average(size / np.maximum(blocks, 1e-3), size), 1e-300)
-        relief = penalize_coincidence(all_blocks)[group] / penalize_coincidence(blocks)
-        random = summing @ (information * (1 - repeated) * relief[:, None])
-        lasting = (summing @ np.sqrt(information * repeated)) ** 2
-        retained = total / np.maximum(random + lasting, 1e-300)
-        pooled |= {
-            f"{name}_information": total * retained,
-            f"{name}_shift": summing @ (read_resources(rows, f"{name}_shift") * scale) * retained,
-            f"{name}_blocks": all_blocks,
-        }
-    totals = pairs.agg(
-        {"is_used": "any", "is_everywhere": "all", "has_contrast": "any", "last_met": "max"}
-        | {"activations": "sum", "shared_minutes": "sum"}
-    )
+        pooled |= _pool_comparison(rows, name, groups, scale)
+
+    totals = pairs[["activations", "shared_minutes"]].sum()
+    totals["is_used"] = pairs["is_used"].any()
+    totals["is_everywhere"] = pairs["is_everywhere"].all()
+    totals["has_contrast"] = pairs["has_contrast"].any()
+    totals["last_met"] = pairs["last_met"].max()
     # An effect from other nodes counts if it is clear in a third of the slices.
     totals["remote_slowdown"] = pairs["remote_slowdown"].quantile(2 / 3, interpolation="higher")
     return totals.reset_index().join(_to_frame(pooled))
 
 
+def _pool_comparison(rows: pd.DataFrame, name: str, groups: _Groups, scale: Floats) -> dict[str, Floats]:
+    """Pool one of `COMPARISONS`. `scale` is the busy activity in each slice relative to the pooled one."""
+    information = read_resources(rows, f"{name}_information") * scale**2
+    shift = read_resources(rows, f"{name}_shift") * scale
+    repeated = read_resources(rows, f"{name}_repeated")
+    blocks = rows[f"{name}_blocks"].to_numpy(np.float64)
+
+    # An effect that recurs in several slices is less likely to be a coincidence than each slice assumed.
+    per_slice = information.max(axis=1)
+    per_block = per_slice / np.maximum(blocks, 1e-3)
+    all_blocks = _divide(groups.sum(per_slice), groups.average(per_block, per_slice))
+    relief = penalize_coincidence(all_blocks)[groups.number] / penalize_coincidence(blocks)
+
+    # In the sum of the shifts, independent errors add their variances, and repeated ones their standard deviations.
+    independent_variance = groups.sum(information * (1 - repeated) * relief[:, None])
+    repeated_sd = groups.sum(np.sqrt(information * repeated))
+    total = np.maximum(groups.sum(information), 1e-300)
+    retained = _divide(total, independent_variance + repeated_sd**2)
+    return {
+        f"{name}_information": total * retained,
+        f"{name}_shift": groups.sum(shift) * retained,
+        f"{name}_blocks": all_blocks,
+    }
+
+
 def pool_workloads(slices: Sequence[SliceEstimates]) -> pd.DataFrame:
     """Return the totals of each workload by name, over the slices in which it has its best signal."""
     rows = pd.concat([part.workloads for part in slices], ignore_index=True)
-    preference = rows["signal"].map({Signal.LATENCY: 2, Signal.CPU_PRESSURE: 1, "": 0})
-    preference += 3 * rows["reason"].map({"": 2, "no_neighbours": 1}).fillna(0)
+    signal_rank = rows["signal"].map({Signal.LATENCY: 2, Signal.CPU_PRESSURE: 1, "": 0})
+    assessment_rank = rows["reason"].map({"": 2, "no_neighbours": 1}).fillna(0)
+    preference = 3 * assessment_rank + signal_rank
     is_best = preference == preference.groupby(rows["workload"]).transform("max")
     best = rows[is_best].groupby("workload")
-    return best.agg(
-        {"signal": "last", "reason": "last", "replicas": "last", "window_s": "max", "work": "sum"}
-        | dict.fromkeys(_OTHER_SLOWDOWNS, "max")
-    ).join(rows.groupby("workload")[["requests", "latency_sum_s"]].sum())
+    latest = best[["signal", "reason", "replicas"]].last()
+    largest = best[["window_s", *_OTHER_SLOWDOWNS]].max()
+    work = best[["work"]].sum()
+    traffic = rows.groupby("workload")[["requests", "latency_sum_s"]].sum()
+    return latest.join([largest, work, traffic])
 
 
 def measure_observed_s(slices: Sequence[SliceEstimates]) -> Floats:
@@ -239,19 +308,21 @@ def measure_observed_s(slices: Sequence[SliceEstimates]) -> Floats:
 def pool_node_causes(slices: Sequence[SliceEstimates]) -> pa.Table:
     """Merge the rows of `NODE_CAUSES` that have the same cause and node and, for replicas, the same victim."""
     observed_s = measure_observed_s(slices)
-    parts = [
-        part.node_causes.assign(cost=part.node_causes["latency_cost_s_per_day"] * share)
-        for part, share in zip(slices, observed_s / observed_s.sum(), strict=True)
-        if len(part.node_causes)
-    ]
+    parts = []
+    for part, share in zip(slices, observed_s / observed_s.sum(), strict=True):
+        if len(part.node_causes):
+            cost = part.node_causes["latency_cost_s_per_day"] * share
+            parts.append(part.node_causes.assign(cost=cost))
     if not parts:
         return NODE_CAUSES.empty_table()
     rows = pd.concat(parts, ignore_index=True)
     rows["undisturbed"] = rows["cost"] / rows["slowdown"]
-    replica = rows["victims"].str[0].where(rows["cause"] == "slow_replica", "")
-    causes = rows.groupby(["cause", "node", replica.rename("replica")], sort=False).agg(
-        victims=("victims", lambda lists: sorted(set().union(*lists))),
-        periods=("periods", lambda lists: _join_periods([period for each in lists for period in each])),
+    is_replica = rows["cause"] == Cause.SLOW_REPLICA
+    rows["replica"] = rows["victims"].str[0].where(is_replica, "")
+    groups = rows.groupby(["cause", "node", "replica"], sort=False)
+    causes = groups.agg(
+        victims=("victims", _join_names),
+        periods=("periods", _join_periods),
         detail=("detail", "last"),
         latency_cost_s_per_day=("cost", "sum"),
         undisturbed=("undisturbed", "sum"),
@@ -260,10 +331,14 @@ def pool_node_causes(slices: Sequence[SliceEstimates]) -> pa.Table:
     return from_frame(causes.reset_index(), NODE_CAUSES)
 
 
-def _join_periods(periods: Sequence[Sequence[float]]) -> list[list[float]]:
+def _join_names(slices: Iterable[Sequence[str]]) -> list[str]:
+    return sorted(set(chain.from_iterable(slices)))
+
+
+def _join_periods(slices: Iterable[Sequence[Sequence[float]]]) -> list[list[float]]:
     """Join the periods, in time order, that only the end of a slice separates."""
     joined: list[list[float]] = []
-    for start, end in periods:
+    for start, end in chain.from_iterable(slices):
         if joined and start <= joined[-1][1]:
             joined[-1][1] = end
         else:

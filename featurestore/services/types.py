@@ -7,6 +7,7 @@ the number of windows in which it has rows, and A the number of its neighbours.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from enum import StrEnum
 
 import numpy as np
 
@@ -28,10 +29,24 @@ POD_SD = 0.12
 USAGE_ERROR = 0.12
 
 
-#: Groups of covariates whose effect is reported, because it explains slowness that is no neighbour's fault.
-CPU_LIMIT, OWN_LOAD, SHARED_BACKEND = "cpu_limit", "own_load", "shared_backend"
-#: Further parts of the log latency. See `WindowFit.parts`.
-NEIGHBOURS, OVERCOMMITTED, WARM_UP, NODE = "neighbours", "overcommitted_node", "warm_up", "node"
+#: The standard deviation of a normal distribution, in median absolute deviations.
+SD_PER_MAD = 1.4826
+
+
+class Part(StrEnum):
+    """A part of the fitted log latency. See `WindowFit.parts`."""
+
+    NEIGHBOURS = "neighbours"
+    OVERCOMMITTED = "overcommitted_node"
+    CPU_LIMIT = "cpu_limit"
+    OWN_LOAD = "own_load"
+    SHARED_BACKEND = "shared_backend"
+    WARM_UP = "warm_up"
+    NODE = "node"
+
+
+#: The parts that are reported for each workload, because they explain slowness that is no neighbour's fault.
+OWN_CAUSES = (Part.CPU_LIMIT, Part.OWN_LOAD, Part.SHARED_BACKEND)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,7 +131,7 @@ class WindowDesign:
     misalignment: float
     neighbours: Neighbours
     exposure: Singles
-    covariates: Mapping[str, Floats]
+    covariates: Mapping[Part, Floats]
     peers: Floats
     placebos: Floats
     placebo_workload: Ints
@@ -124,6 +139,11 @@ class WindowDesign:
     pod_sd: float = POD_SD
     start: Floats | None = None
     needs_levels: bool = False
+
+    @property
+    def window_index(self) -> Ints:
+        """The position of each row's window among the victim's T windows, shape (n,)."""
+        return np.unique(self.window, return_inverse=True)[1]
 
     def stack_covariates(self) -> Floats:
         """Return the covariates of all groups, shape (n, k)."""
@@ -197,13 +217,12 @@ class WindowFit:
         is_quiet: Whether the screening left no candidate. `other_slowdowns` then needs `add_other_slowdowns`.
         slowdown: Posterior means from the changes under the default prior, shape (A, 3).
         residual: The response without the effects of neighbours, covariates and pods, shape (n,).
-        parts: The fitted log latency, split into `NEIGHBOURS`, `SHARED_BACKEND` and the groups of covariates. Each
-            has shape (n,).
+        parts: The parts of the fitted log latency, each of shape (n,).
         exposed_s: The sum of the latency without the likely aggressors times each exposure, in seconds, shape (A, 3).
         baseline_latency_s: The mean of that latency next to each neighbour, shape (A,).
         peak_slowdown: What each likely aggressor added in the worst of its busy windows, or NaN, shape (A,).
         remote_slowdowns: Clear slowdowns by workloads wherever they run, by workload code.
-        other_slowdowns: Clear slowdowns by `CPU_LIMIT`, `OWN_LOAD` and `SHARED_BACKEND`.
+        other_slowdowns: Clear slowdowns by `OWN_CAUSES`.
     """
 
     victim: int
@@ -214,9 +233,9 @@ class WindowFit:
     is_quiet: bool
     slowdown: Floats
     residual: Singles
-    parts: Mapping[str, Singles]
+    parts: Mapping[Part, Singles]
     exposed_s: Floats
     baseline_latency_s: Floats
     peak_slowdown: Floats
     remote_slowdowns: Mapping[int, float]
-    other_slowdowns: Mapping[str, float]
+    other_slowdowns: Mapping[Part, float]
