@@ -48,7 +48,7 @@ def estimate_cpu_inflation(panel: Panel) -> Singles:
     lag = int(np.ceil(_LAG_S / panel.window_s))
     is_same_pod = panel.pod == np.roll(panel.pod, lag)
     changes = (log_inflation - np.roll(log_inflation, lag)) * is_same_pod
-    node_changes = np.bincount(cells, changes)
+    node_changes = np.bincount(cells, changes).astype(np.float64)
     for rows in rows_by_workload:
         _, cell = np.unique(cells[rows], return_inverse=True)
         workload_changes = np.bincount(cell, changes[rows])[cell]

@@ -274,7 +274,7 @@ def _find_slow_replicas(panel: Panel, peers: pd.DataFrame) -> pd.DataFrame:
     is_rarely_fast = by_replica["slowness"].quantile(0.25) > _SLOW_REPLICA_QUARTILE
     min_windows = max(panel.n_windows // 5, _min_windows(panel))
     is_long_lived = by_replica.size() >= min_windows
-    slow = replicas[is_slow & is_rarely_fast & is_long_lived].reset_index()
+    slow: pd.DataFrame = replicas[is_slow & is_rarely_fast & is_long_lived].reset_index()
     n_types = peers.groupby("workload")["node_type"].nunique()
     has_other_types = slow["workload"].map(n_types) > 1
     is_usual_for_type = slow["within_type"] < _SLOW_REPLICA_QUARTILE
