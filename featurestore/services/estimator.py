@@ -58,7 +58,7 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     varies = read_resources(evidence, "varies") > 0
     usage = read_resources(evidence, "usage")
     neighbours = Neighbours(workload=aggressor, usable=usable, varies=varies, usage=usage)
-    is_steady = ~varies.any(axis=1)
+    is_steady = ~evidence.filter(like="varies_").any(axis=1)
     relative_error = max(estimate_misalignment(window_s), _MIN_RELATIVE_ERROR)
 
     def summarize(comparison: str, prior: Floats) -> pd.DataFrame:
@@ -76,10 +76,10 @@ def estimate_pairs(evidence: pd.DataFrame, window_s: float, options: WindowOptio
     pods_show_more = between_pods["probability"] > within_pods["probability"].clip(lower=THRESHOLDS.likely)
     uses_pods = (pods_show_more & ~reacts) | is_steady
     levels = within_pods.mask(uses_pods, between_pods, axis=0)
-    return combine_comparisons(changes, levels, evidence.assign(is_steady=is_steady, reacts=reacts), window_s)
+    return _combine_comparisons(changes, levels, evidence.assign(is_steady=is_steady, reacts=reacts), window_s)
 
 
-def combine_comparisons(
+def _combine_comparisons(
     changes: pd.DataFrame, levels: pd.DataFrame, evidence: pd.DataFrame, window_s: float
 ) -> pd.DataFrame:
     """Return the table of `estimate_pairs`, given two summaries and the evidence with `is_steady` and `reacts`."""

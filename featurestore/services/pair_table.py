@@ -44,7 +44,7 @@ def judge_pairs(
     evidence = evidence.set_index(["victim", "aggressor"], drop=False)
     evidence = evidence.rename_axis([None, None])
     is_tail = evidence["signal"] == Signal.SLOW_REQUESTS
-    is_fitted = read_resources(evidence, "usable").any(axis=1)
+    is_fitted = evidence.filter(like="usable_").any(axis=1)
     mean_evidence = evidence[~is_tail & is_fitted]
     tail_evidence = evidence[is_tail & is_fitted]
 
@@ -76,7 +76,7 @@ def add_costs(pairs: pd.DataFrame, workloads: pd.DataFrame, observed_s: float) -
     pairs = pairs.copy()
     resource = pairs["resource"].fillna(0).to_numpy(np.int64)
     resource_names = np.array(RESOURCES)[resource]
-    is_measured = np.isfinite(read_resources(pairs, "usage")).any(axis=1)
+    is_measured = pairs.filter(like="usage_").notna().any(axis=1)
     has_estimate = pairs["probability"].notna()
     is_blamed = pairs["verdict"].isin(BLAMED)
     pairs["resource"] = np.where(is_blamed & has_estimate & is_measured, resource_names, "")
