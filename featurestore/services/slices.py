@@ -218,7 +218,7 @@ def pool_evidence(rows: pd.DataFrame) -> pd.DataFrame:
     Estimates are weighted by their information. The errors that every slice repeats do not average out.
     """
     pairs = rows.groupby(KEY)
-    groups = _Groups(pairs.ngroup().to_numpy(np.int64))
+    groups = _Groups(np.asarray(pairs.ngroup(), np.int64))
 
     # A slowdown refers to the busy usage in its own slice, so it is converted to that of the informative slices.
     usage = read_resources(rows, "usage")

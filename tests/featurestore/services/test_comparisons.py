@@ -86,8 +86,11 @@ def test_changes_are_generalised_least_squares_and_levels_widen_their_errors_for
     assert np.sqrt(variance / true_variance) == pytest.approx(1, abs=0.25)
 
     changes, levels = comparison.estimate_separately(bursts.astype(np.float32), 4 * drift)
+    # The separate regressions use the sample's autocorrelation.
+    persistence = sm.tsa.acf(sm.OLS(drift, POD_DUMMIES).fit().resid)[1]
+    reference = sm.GLSAR(4 * drift, regressors, rho=persistence).fit()
     assert changes.precision.diagonal() ** -0.5 == pytest.approx(reference.bse[:2], rel=0.1)
-    assert levels.inflation == pytest.approx(1.8 / 0.2, rel=0.3)
+    assert levels.inflation == pytest.approx((1 + persistence) / (1 - persistence), rel=0.1)
 
 
 def test_separate_estimates_are_one_regression_per_exposure():
