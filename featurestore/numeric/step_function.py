@@ -49,13 +49,17 @@ class StepFunction:
 
     def integral(self, time: Ints) -> Ints:
         """Return the integral up to each time, in microseconds times an arbitrary constant."""
-        step = np.maximum(np.searchsorted(self.times, time, side="right") - 1, 0)
-        integral: Ints = self._integral_at_steps[step] + self.units[step] * np.maximum(time - self.times[step], 0)
+        step = self.times.searchsorted(time, side="right")
+        slope, intercept = self._integral_lines
+        integral: Ints = slope[step] * time + intercept[step]
         return integral
 
     @cached_property
-    def _integral_at_steps(self) -> Ints:
-        return np.append(0, np.cumsum(self.units[:-1] * np.diff(self.times)))
+    def _integral_lines(self) -> tuple[Ints, Ints]:
+        """The integral's slope and intercept before the first step and after each. Overflows in them cancel out."""
+        slope = np.append(0, self.units)
+        intercept = np.append(0, -np.cumsum(np.diff(slope) * self.times))
+        return slope, intercept
 
     def mean(self, start: Ints, end: Ints) -> Floats:
         """Return the mean over each interval, or 0 for an empty one."""
