@@ -75,7 +75,7 @@ def test_a_resource_without_a_status_is_new() -> None:
         ({"pesInRegion": ["a"]}, "job.yaml: spec.pesInRegion[0]: "),
         ({"pesInRegion": []}, "job.yaml: spec.pesInRegion: must list at least one PE"),
         ({"pesInRegion": [-1]}, "job.yaml: spec.pesInRegion: -1 is outside the range 0 to"),
-        ({"regionIndex": None}, "job.yaml: spec.regionIndex: "),
+        ({"regionIndex": None}, "job.yaml: spec.regionIndex: expected "),
         ({"trigger": "now and then"}, "job.yaml: spec.trigger: "),
         ({"trigger": "periodic"}, "job.yaml: spec.period: missing"),
         ({"trigger": "periodic", "period": 0}, "job.yaml: spec.period: must be a positive number of seconds, got 0"),
@@ -129,3 +129,13 @@ def test_a_missing_field_is_named() -> None:
 def test_a_restart_that_changes_nothing_gives_the_same_region() -> None:
     region = periodic_region()
     assert restart_region(region) is region
+
+
+def test_omitted_fields_get_their_defaults() -> None:
+    defaults = {"logicalIndex": 0, "numStartOperators": 1, "drainTimeout": 180, "resetTimeout": 180}
+    assert defaults.items() <= to_wire_format(parse_region_spec(SPEC, "x")).items()
+
+
+def test_the_limits_of_each_range_are_accepted() -> None:
+    limits = {"numStartOperators": 0, "maxConsecutiveResetAttempts": 1, "drainTimeout": 0.5, "regionIndex": 2**53}
+    assert limits.items() <= to_wire_format(parse_region_spec(SPEC | limits, "x")).items()
