@@ -10,7 +10,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          options: {show_root_heading: true, show_source: false}
+          options: {show_root_heading: true, show_source: false, preload_modules: [pipeline, featurestore, rules, jobs]}
 markdown_extensions:
   - toc: {permalink: true}
   - pymdownx.superfences:

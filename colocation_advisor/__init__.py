@@ -3,6 +3,9 @@
 This package is the public Python API. Slowdowns are fractions: 0.25 means 25 % more latency.
 """
 
+from colocation_advisor import _shadowing  # noqa: F401 (must come first)
+
+# isort: split
 from colocation_advisor import datasets
 from colocation_advisor._analysis import ScanOptions, analyze, scan
 from colocation_advisor._estimators import FunctionInterferenceModel, NoisyNeighbourModel
