@@ -153,6 +153,14 @@ TABLES: Mapping[str, pa.Schema] = {
         cluster=_TEXT, victim=_TEXT, aggressor=_TEXT, document=pa.string()
     ),
     "plans": make_schema(cluster=_TEXT, document=pa.string()),  # See `featurestore.findings.published`.
+    "tracked_findings": make_schema(  # See `featurestore.findings.records.TrackedFinding`.
+        cluster=_TEXT,
+        **dict.fromkeys(("id", "cause", "victim", "aggressor", "node", "state", "resolution"), pa.string()),
+        **dict.fromkeys(("first_seen", "last_seen", "resolved_at"), TIME),
+        slowdown=pa.float64(),
+        latency_cost_s_per_day=pa.float64(),
+    ),
+    "time_lost": make_schema(cluster=_TEXT, at=TIME, s_per_day=pa.float64()),
     "placements": make_schema(
         cluster=_TEXT,
         uid=pa.string(),

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from featurestore.arrow_conversion import to_frame
 from featurestore.findings.pair_plots import PairPlot
 from featurestore.findings.ranking import build_findings
-from featurestore.findings.records import Findings
+from featurestore.findings.records import Findings, TimeLost, TrackedFinding
 from featurestore.schemas import describe_usable_share
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.verdicts import Signal
@@ -30,18 +30,38 @@ _TABLES: Final = ("pairs", "window_pairs", "workload_assessments", "node_causes"
 
 
 def read_findings(snapshot: Snapshot, cluster: str) -> Findings:
-    """Return a cluster's findings with their plan, or with a note if it is missing."""
-    ranked = rank_model(snapshot, cluster)
+    """Return a cluster's findings with their states and their plan, or with a note if that is missing."""
+    findings = rank_model(snapshot, cluster)
+    notes = []
     if planned := read_plan(snapshot, cluster):
-        return replace(planned, neighbours=ranked.neighbours)
-    if ranked.all_causes:
-        return replace(ranked, notes=[NO_PLAN_NOTE, *ranked.notes])
-    return ranked
+        findings = replace(planned, neighbours=findings.neighbours)
+    elif findings.all_causes:
+        notes.append(NO_PLAN_NOTE)
+    tracked = read_tracked(snapshot, cluster)
+    resolved = {record.subject for record in tracked if record.resolution}
+    if count := sum(finding.subject in resolved for finding in findings.all_causes):
+        notes.append(
+            f"Resolved by now: {count:,} of these findings. Their figures include the time before that."
+            ' To list the states, run colocate sql "FROM findings".'
+        )
+    return replace(findings, tracked=tracked, notes=notes + findings.notes)
+
+
+def read_tracked(snapshot: Snapshot, cluster: str) -> list[TrackedFinding]:
+    """Return the states of a cluster's current and recent findings: the open ones first, by descending cost."""
+    rows = iter_rows(_select_cluster(snapshot, "tracked_findings", cluster))
+    return [msgspec.convert(row, TrackedFinding) for row in rows]
+
+
+def read_time_lost(snapshot: Snapshot, cluster: str) -> list[TimeLost]:
+    """Return the total time lost in the last 30 days, with one point for each hour that had a fit, oldest first."""
+    rows = iter_rows(_select_cluster(snapshot, "time_lost", cluster))
+    return [TimeLost(**row) for row in rows]
 
 
 def encode_plan(findings: Findings) -> str:
     """Return the document that `read_plan` reads."""
-    return msgspec.json.encode(replace(findings, neighbours=[])).decode()
+    return msgspec.json.encode(replace(findings, neighbours=[], baseline=None)).decode()
 
 
 def read_plan(snapshot: Snapshot, cluster: str) -> Findings | None:

@@ -3,7 +3,9 @@
 Slowdowns are fractions: 0.25 means 25 % more latency. In JSON, the field ``cause`` tells the records apart.
 """
 
+import hashlib
 from datetime import datetime
+from enum import StrEnum
 from typing import NamedTuple
 
 import msgspec
@@ -29,6 +31,12 @@ class Subject(NamedTuple):
     victim: str = ""
     aggressor: str = ""
     node: str = ""
+
+    @property
+    def id(self) -> str:
+        """The same identity as 16 hexadecimal digits. Findings of different clusters can share it."""
+        text = "\n".join(self)
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 class _Slowdown(msgspec.Struct, frozen=True, kw_only=True, tag_field="cause"):
@@ -203,6 +211,80 @@ OtherCause = OwnCause | SharedCause | SlowNode | OvercommittedNode | SlowReplica
 Finding = NoisyNeighbour | OtherCause
 
 
+class FindingState(StrEnum):
+    """Whether a finding still needs attention. `featurestore.findings.tracking` decides it."""
+
+    OPEN = "open"
+    RESOLVED = "resolved"
+
+
+class Resolution(StrEnum):
+    """Why a finding is resolved."""
+
+    FIXED = "fixed"
+    ENDED = "ended"
+    NOT_FOUND = "not_found"
+
+    @property
+    def explanation(self) -> str:
+        """The meaning in one sentence."""
+        return _RESOLUTIONS[self]
+
+
+_RESOLUTIONS = {
+    Resolution.FIXED: "The latency has fallen, although the cause was active.",
+    Resolution.ENDED: "It has not been observed for three days.",
+    Resolution.NOT_FOUND: "No fit has reported it for a day.",
+}
+
+
+class TrackedFinding(msgspec.Struct, frozen=True, kw_only=True):
+    """The history of the finding that `cause`, `victim`, `aggressor` and `node` identify.
+
+    Attributes:
+        id: A digest of those four.
+        state: Whether it is open or resolved.
+        first_seen: End of the data of the first fit that reported it.
+        last_seen: The same for the latest such fit. Fits keep reporting a finding after it is resolved.
+        resolved_at: The same for the fit that resolved it, or None while it is open.
+        resolution: Why it is resolved, or None.
+        slowdown: Its slowdown when it was last reported.
+        latency_cost_s_per_day: Its cost at that time.
+    """
+
+    id: str
+    cause: Cause
+    victim: str
+    aggressor: str
+    node: str
+    state: FindingState = FindingState.OPEN
+    first_seen: datetime
+    last_seen: datetime
+    resolved_at: datetime | None = None
+    resolution: Resolution | None = None
+    slowdown: float | None = None
+    latency_cost_s_per_day: float | None = None
+
+    @property
+    def subject(self) -> Subject:
+        """What identifies this finding."""
+        return Subject(self.cause, self.victim, self.aggressor, self.node)
+
+    @property
+    def open_cost_s_per_day(self) -> float:
+        """What it adds to a total of the time lost, which is 0 if it is resolved or its cost is unknown."""
+        if self.state is FindingState.RESOLVED:
+            return 0.0
+        return max(self.latency_cost_s_per_day or 0.0, 0.0)
+
+
+class TimeLost(msgspec.Struct, frozen=True):
+    """The request seconds per day that a cluster's open noisy neighbours cost, as estimated at one time."""
+
+    at: datetime
+    s_per_day: float
+
+
 class Neighbours(msgspec.Struct, frozen=True):
     """The neighbours of a victim that are not findings and have the same verdict for the same reason.
 
@@ -267,6 +349,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         breakdown: The answer to ``scan --workload``.
         source: The Prometheus server that a scan read, without credentials.
         nodes: The nodes at the end of the period, if they are known.
+        tracked: The state of each current or recent finding. A scan has no history, and leaves this empty.
     """
 
     since: datetime | None = None
@@ -287,6 +370,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     breakdown: Breakdown | None = None
     source: str = ""
     nodes: list[str] = []
+    tracked: list[TrackedFinding] = []
 
     @property
     def all_causes(self) -> list[Finding]:

@@ -70,6 +70,8 @@ WHERE workload = concat_ws('/', namespace, lower(kind), name) ORDER BY cluster, 
 
 _WORKFLOWS = "SELECT cluster, namespace, workflow, document FROM workflows ORDER BY cluster, namespace, workflow"
 
+_TRACKED_FINDINGS = "FROM tracked_findings ORDER BY cluster, state, latency_cost_s_per_day DESC NULLS LAST, id"
+
 _DISKS = "SELECT cluster, kind, namespace, name, document FROM disks ORDER BY ALL"
 
 _DRIVES = """
@@ -123,6 +125,8 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         "selectors": queries.query_arrow(con, _SELECTORS),
         "workflows": queries.query_arrow(con, _WORKFLOWS),
         "workload_summaries": queries.query_arrow(con, _WORKLOAD_SUMMARIES),
+        "tracked_findings": queries.query_arrow(con, _TRACKED_FINDINGS),
+        "time_lost": queries.query_arrow(con, "FROM time_lost ORDER BY ALL"),
         "disks": queries.query_arrow(con, _DISKS),
         "drives": queries.query_arrow(con, _DRIVES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "regions": regions.read_regions(con),

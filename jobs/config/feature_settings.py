@@ -116,7 +116,8 @@ class AdviceSettings(SettingsGroup):
     )
     across_namespaces: tuple[str, ...] = Field(
         (),
-        description="namespaces whose pods may get terms that reach other namespaces (a quota scope can forbid them)",
+        description="namespaces whose pods may get terms that reach other namespaces, or `*` for all (a quota scope"
+        " can forbid such terms)",
     )
 
 

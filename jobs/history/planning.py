@@ -14,6 +14,7 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 import structlog
+from duckdb import DuckDBPyConnection
 from msgspec.structs import replace
 
 from featurestore.arrow_conversion import to_frame
@@ -21,7 +22,8 @@ from featurestore.findings import published
 from featurestore.findings.comparison import compare_scans
 from featurestore.findings.measurements import add_measurements
 from featurestore.findings.records import CpuLimit, Findings
-from featurestore.registry import models
+from featurestore.findings.tracking import build_baseline
+from featurestore.registry import models, tracked_findings
 from featurestore.registry.snapshot_builder import build_snapshot
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.store import window_queries
@@ -131,19 +133,29 @@ def _find_throttled_containers(
 
 
 def update_plan(settings: Settings, store: Store, cluster: str, at: datetime) -> None:
-    """Plan for the cluster's active model and its current objects, and save the result for the next snapshot."""
+    """Plan for the cluster's active model and its current objects, and save the plan and the findings' states."""
     snapshot = store.read(lambda con: build_snapshot(con, at))
     if cluster not in snapshot.models:
         return
     api = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
     prometheus = next((entry.prometheus for entry in settings.clusters if entry.name == cluster), None)
     policy = client_factories.build_policy(settings, cluster)
+    entries = store.read(lambda con: tracked_findings.read_entries(con, cluster))
+    model = store.read(lambda con: models.find_model(con, cluster, snapshot.models[cluster]))
+    until = model.period_end or at
     try:
-        document = published.encode_plan(plan_model(store, snapshot, cluster, api, policy, prometheus))
+        findings = plan_model(store, snapshot, cluster, api, policy, prometheus, build_baseline(entries, until))
+        document = published.encode_plan(findings)
     except Exception:  # The plan reads every tenant's manifests. None of them may keep a model from being published.
         _log.exception("failed to make the plan", cluster=cluster)
+        findings = published.rank_model(snapshot, cluster)
         document = None
-    store.write(lambda con: models.replace_plan(con, cluster, snapshot.models[cluster], document))
+
+    def save(con: DuckDBPyConnection) -> None:
+        models.replace_plan(con, cluster, model.model, document)
+        tracked_findings.record_fit(con, cluster, findings, until)
+
+    store.write(save)
 
 
 def plan_model(
@@ -153,17 +165,20 @@ def plan_model(
     api: KubernetesSettings | None,
     policy: Policy,
     prometheus: PrometheusSettings | None = None,
+    baseline: Findings | None = None,
 ) -> Findings:
     """Apply `complete_findings` to a cluster's model in the snapshot and its windows in the store."""
     findings = published.rank_model(snapshot, cluster)
     functions = published.list_functions(snapshot, cluster)
     windows = WINDOWS.empty_table()
-    if findings.other_causes or any(finding.victim not in functions for finding in findings.findings):
+    if baseline or findings.other_causes or any(finding.victim not in functions for finding in findings.findings):
         windows = _read_model_windows(store, cluster)
     mode = _find_function_mode(snapshot, cluster, policy)
     read_state = partial(_read_state, api)
     read_throttling = partial(_read_throttling, prometheus)
-    return complete_findings(findings, windows, read_state, read_throttling, functions=functions, mode=mode)
+    return complete_findings(
+        findings, windows, read_state, read_throttling, baseline=baseline, functions=functions, mode=mode
+    )
 
 
 def _read_model_windows(store: Store, cluster: str) -> pa.Table:

@@ -4,8 +4,7 @@ A trial enrols only pods that would get learned terms. The checks here mirror th
 ``interference`` for a whole scope. They only produce messages: the webhook decides about each pod.
 """
 
-from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
@@ -18,11 +17,13 @@ from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.trial_records import Trial
 from featurestore.verdicts import Verdict
 from jobs.config import Settings
+from jobs.config.client_factories import build_policy
 from pipeline.errors import ColocationError
 from pipeline.timestamp_format import format_minute
 from rules.affinity.pod_terms import explain_missing_selector
 from rules.view.function_arrays import namespace_of
 from rules.view.snapshot_conversion import read_workloads, select_cluster
+from rules.webhook_status import find_function_namespaces
 
 _MAX_NAMES: Final = 3
 
@@ -76,7 +77,8 @@ def _check_scope(settings: Settings, snapshot: Snapshot, trial: Trial) -> Eligib
     tables = select_cluster(snapshot, trial.cluster)
     workloads = read_workloads(tables)
     pairs = _list_confident_pairs(tables["pairs"], settings)
-    function_namespaces = _find_function_namespaces(tables["placements"])
+    function_namespaces = find_function_namespaces(tables["placements"])
+    policy = build_policy(settings, trial.cluster)
 
     def namespaces_of(name: str) -> Collection[str]:
         # A function's name has its OpenWhisk namespace. If it has no pod now, its next one could be in any namespace.
@@ -98,7 +100,8 @@ def _check_scope(settings: Settings, snapshot: Snapshot, trial: Trial) -> Eligib
                 without_selector.add(other)
                 continue
             own = {trial.namespace} if trial.namespace else set(namespaces_of(name))
-            blocked = own - {"", namespace_of(other), *settings.advice.across_namespaces}
+            foreign = own - {"", namespace_of(other)}
+            blocked = {namespace for namespace in foreign if not policy.may_cross_namespaces(namespace)}
         unlisted |= blocked
         if not blocked:
             eligible.add(name)
@@ -122,15 +125,6 @@ def _list_confident_pairs(pairs: pa.Table, settings: Settings) -> list[tuple[str
     is_large = pc.field("slowdown") >= settings.learn.min_effect
     rows = iter_rows(pairs.filter(is_found & is_large), ("victim", "aggressor"))
     return [(row["victim"], row["aggressor"]) for row in rows]
-
-
-def _find_function_namespaces(placements: pa.Table) -> Mapping[str, set[str]]:
-    """Return the Kubernetes namespaces in which each function has pods. Imported pods may have no namespace."""
-    namespaces: dict[str, set[str]] = defaultdict(set)
-    for row in iter_rows(placements, ("function", "namespace")):
-        if row["function"] and row["namespace"]:
-            namespaces[row["function"]].add(row["namespace"])
-    return namespaces
 
 
 def _explain_no_victim(trial: Trial, elsewhere: Collection[str]) -> str:

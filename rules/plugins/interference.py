@@ -280,7 +280,7 @@ def _functions_to_exclude(request: Request, view: View, pairs: FunctionPairs, po
 
 
 def _may_cross_namespaces(request: Request, policy: Policy) -> bool:
-    return request.pod.namespace in policy.across_namespaces
+    return policy.may_cross_namespaces(request.pod.namespace)
 
 
 def _explain_unselectable(other: int, request: Request, view: View, policy: Policy) -> str:

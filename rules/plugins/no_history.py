@@ -100,7 +100,7 @@ def _isolation_terms(request: Request, policy: Policy) -> tuple[Term, ...]:
     """Return preferred anti-affinity to all pods with the advisor's function label, or else OpenWhisk's."""
     function_key = policy.key("function")
     action_key = policy.function_labels[1]
-    all_namespaces = request.pod.namespace in policy.across_namespaces
+    all_namespaces = policy.may_cross_namespaces(request.pod.namespace)
     selectors = (
         (Expression(function_key, "Exists"),),
         (Expression(action_key, "Exists"), Expression(function_key, "DoesNotExist")),

@@ -34,7 +34,7 @@ def prefer_service_locality(request: Request, view: View, policy: Policy) -> Adv
         namespace = namespace or pod_namespace
         selector = view.services.get((namespace, name))
         other_namespace = namespace if namespace != pod_namespace else ""
-        if other_namespace and pod_namespace not in policy.across_namespaces:
+        if other_namespace and not policy.may_cross_namespaces(pod_namespace):
             messages.append(
                 f"service {service} is ignored, because it is in another namespace; "
                 f"add {pod_namespace} to advice.across_namespaces to use it"

@@ -119,7 +119,7 @@ def _affinity_terms(
         weight = _MAX_WEIGHT
     else:
         weight = _WEIGHT
-    all_namespaces = request.pod.namespace in policy.across_namespaces
+    all_namespaces = policy.may_cross_namespaces(request.pod.namespace)
     return (
         PodTerm(False, expressions, policy.topology_key, weight, all_namespaces),
         *openwhisk_affinity_terms(
@@ -139,7 +139,7 @@ def _anti_affinity_terms(
         members,
         policy,
         weight=None if group.required else _WEIGHT,
-        all_namespaces=request.pod.namespace in policy.across_namespaces,
+        all_namespaces=policy.may_cross_namespaces(request.pod.namespace),
         extra_expressions=(_same_workflow(request, policy),),
         function_exists=view.functions.index.__contains__,
     )

@@ -23,7 +23,7 @@ class Policy:
         function_labels: Keys of OpenWhisk's namespace and action labels.
         stale_after: Age at which a snapshot is no longer used.
         excluded_namespaces: Namespaces whose pods are never changed.
-        across_namespaces: Namespaces whose pod terms also match pods in other namespaces.
+        across_namespaces: Namespaces whose pod terms also match pods in other namespaces. ``*`` stands for all.
         min_remaining_nodes: Number of nodes that a soft filter must leave.
         max_ranked_nodes: Maximum number of nodes listed in a recommendation.
         max_pairs: Maximum number of pairs in the terms of one pod.
@@ -56,6 +56,10 @@ class Policy:
             if annotation == mode:
                 return mode
         return self.namespaces.get(namespace, self.mode)
+
+    def may_cross_namespaces(self, namespace: str) -> bool:
+        """Return whether pods in this namespace may get terms that match pods in other namespaces."""
+        return namespace in self.across_namespaces or "*" in self.across_namespaces
 
     def overwrites_labels(self, namespace: str, annotation: str | None) -> bool:
         """Return whether the webhook overwrites its labels on a pod with this namespace and mode annotation."""

@@ -77,6 +77,6 @@ def plan_trial(
         # A dry run would reveal an arm without recording it, and the owner of a gated pod decides when it starts.
         can_enrol = not review.dry_run and not pod.spec.get("schedulingGates")
         return TrialPlan(TrialRole(spares_held_out=True, removes_marks=True), (stored, origin) if can_enrol else None)
-    reaches_trial = namespace in policy.across_namespaces and trials.has_running_trial(cluster)
+    reaches_trial = policy.may_cross_namespaces(namespace) and trials.has_running_trial(cluster)
     role = TrialRole(spares_held_out=reaches_trial, removes_marks=not observes)
     return TrialPlan(role)

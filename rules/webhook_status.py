@@ -1,0 +1,116 @@
+"""Say for each finding whether the webhook acts on it, and otherwise what prevents that.
+
+The checks mirror those of the rule ``interference`` for a whole workload. A trial, or a pod's own labels and
+annotations, can still change what one pod gets.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+
+import msgspec
+import pyarrow as pa
+
+from featurestore.findings.records import Finding, NoisyNeighbour
+from featurestore.snapshot import Snapshot, iter_rows
+from pipeline.workload_names import WorkloadName
+from rules.affinity.pod_terms import explain_missing_selector
+from rules.view.function_arrays import namespace_of
+from rules.view.policy_settings import Policy
+from rules.view.snapshot_conversion import read_workloads, select_cluster
+from rules.view.workloads import Workloads
+
+
+class WebhookStatus(msgspec.Struct, frozen=True):
+    """What the webhook does about one finding.
+
+    Attributes:
+        acts: Whether new pods of the victim or of the aggressor get anti-affinity to the other.
+        explanation: What it does, or all that prevents it, in sentences.
+        setting: The first setting that prevents it, or "" if it acts or no setting would help.
+    """
+
+    acts: bool
+    explanation: str
+    setting: str = ""
+
+
+def check_webhook(
+    findings: Iterable[Finding], snapshot: Snapshot, cluster: str, policy: Policy, now: datetime
+) -> dict[str, WebhookStatus]:
+    """Return the status of each of a cluster's findings by its ID, for a webhook that has the given policy."""
+    tables = select_cluster(snapshot, cluster)
+    is_stale = now - snapshot.created > policy.stale_after
+    checker = _Checker(read_workloads(tables), find_function_namespaces(tables["placements"]), policy, is_stale)
+    return {finding.subject.id: checker.check(finding) for finding in findings}
+
+
+def find_function_namespaces(placements: pa.Table) -> Mapping[str, set[str]]:
+    """Return the Kubernetes namespaces in which each function has pods. Imported pods may have no namespace."""
+    namespaces: dict[str, set[str]] = defaultdict(set)
+    for row in iter_rows(placements, ("function", "namespace")):
+        if row["function"] and row["namespace"]:
+            namespaces[row["function"]].add(row["namespace"])
+    return namespaces
+
+
+class _Checker:
+    def __init__(
+        self, workloads: Workloads, function_namespaces: Mapping[str, set[str]], policy: Policy, is_stale: bool
+    ) -> None:
+        self._workloads = workloads
+        self._function_namespaces = function_namespaces
+        # A function that has no pod now will get one where the others run.
+        self._usual_namespaces = set[str]().union(*function_namespaces.values()) or {""}
+        self._policy = policy
+        self._is_stale = is_stale
+
+    def check(self, finding: Finding) -> WebhookStatus:
+        """Return the status of the side that gets a term, or else of one that a setting would help."""
+        if not isinstance(finding, NoisyNeighbour):
+            return WebhookStatus(False, "The webhook only separates noisy neighbours. Follow the plan.")
+        if finding.slowdown < self._policy.min_slowdown:
+            return WebhookStatus(False, "The mean latency rises too little for the webhook to act. Follow the plan.")
+        sides = []
+        for name, other in ((finding.victim, finding.aggressor), (finding.aggressor, finding.victim)):
+            sides += [self._check_pods(name, namespace, other) for namespace in sorted(self._namespaces_of(name))]
+        return max(sides, key=lambda status: (status.acts, bool(status.setting)))
+
+    def _namespaces_of(self, name: str) -> set[str]:
+        if name in self._workloads.names:
+            return {namespace_of(name)}
+        return self._function_namespaces.get(name, self._usual_namespaces)
+
+    def _check_pods(self, name: str, namespace: str, other: str) -> WebhookStatus:
+        """Check whether new pods of `name` in one namespace get a term against `other`."""
+        if WorkloadName.parse(name).kind == "daemonset":
+            return WebhookStatus(False, "The webhook never changes the pods of a DaemonSet. Follow the plan.")
+        if other in self._workloads.names and other not in self._workloads.selectors:
+            return WebhookStatus(False, f"The webhook cannot act: {explain_missing_selector(other)}.")
+        if obstacles := self._find_obstacles(namespace, other):
+            return WebhookStatus(False, " ".join(obstacles.values()), setting=next(iter(obstacles)))
+        return WebhookStatus(True, f"New pods of {name} get anti-affinity to {other}. Running pods are not moved.")
+
+    def _find_obstacles(self, namespace: str, other: str) -> dict[str, str]:
+        """Return a sentence for each setting that withholds the term."""
+        policy = self._policy
+        obstacles = {}
+        if namespace in policy.excluded_namespaces:
+            obstacles["advice.excluded_namespaces"] = (
+                f"Pods in {namespace} are never changed, because advice.excluded_namespaces lists it."
+            )
+        if policy.namespaces.get(namespace) == "observe":
+            obstacles["advice.namespaces"] = (
+                f"The webhook only observes {namespace}: set its mode in advice.namespaces to prefer."
+            )
+        elif policy.mode_of(namespace, None) == "observe":
+            obstacles["advice.mode"] = "The webhook only observes: set advice.mode (Helm value mode) to prefer."
+        if namespace not in self._namespaces_of(other) and not policy.may_cross_namespaces(namespace):
+            entry = namespace or "the namespace of the function pods"
+            obstacles["advice.across_namespaces"] = (
+                f"The two are in different namespaces: add {entry} to advice.across_namespaces, or set the Helm"
+                " value acrossNamespaces to true."
+            )
+        if self._is_stale:
+            obstacles["advice.stale_after"] = "The snapshot is older than advice.stale_after: run colocate learn."
+        return obstacles
