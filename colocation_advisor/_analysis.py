@@ -49,6 +49,7 @@ class ScanOptions(TypedDict, total=False):
     auth: CloudAuth
     headers: Sequence[str]
     tenant: str
+    ignore_warnings: Sequence[str]
     cert_file: str | Path
     key_file: str | Path
     ca_file: str | Path

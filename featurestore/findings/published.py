@@ -5,6 +5,7 @@ neighbours, whose number grows with the square of the workloads, and which the p
 """
 
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Final
 
 import msgspec
@@ -91,6 +92,12 @@ def list_functions(snapshot: Snapshot, cluster: str) -> set[str]:
     return {*profiled.to_pylist(), *victims.unique().to_pylist()}
 
 
+def find_data_end(snapshot: Snapshot, cluster: str) -> datetime | None:
+    """Return the end of the data behind a cluster's pairs, or None if it has none."""
+    end: datetime | None = pc.max(_select_cluster(snapshot, "pairs", cluster)["period_end"]).as_py()
+    return end
+
+
 def rank_model(snapshot: Snapshot, cluster: str) -> Findings:
     """Build the findings of a cluster from its model, without measurements and plan."""
     tables = {name: _select_cluster(snapshot, name, cluster) for name in _TABLES}
@@ -104,7 +111,7 @@ def rank_model(snapshot: Snapshot, cluster: str) -> Findings:
     if problem:
         notes.append(f"{problem.capitalize()}. To raise the share, {advice}.")
     since = pc.min(tables["pairs"]["period_start"]).as_py()
-    until = pc.max(tables["pairs"]["period_end"]).as_py()
+    until = find_data_end(snapshot, cluster)
     nodes = tables["nodes"]["node"].to_pylist()
     metrics = _list_latency_metrics(snapshot, cluster)
     return replace(findings, since=since, until=until, nodes=nodes, notes=notes, latency_metrics=metrics)

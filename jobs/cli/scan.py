@@ -91,6 +91,10 @@ def scan(
     tenant: Annotated[
         str | None, typer.Option("--tenant", metavar="ID", help="X-Scope-OrgID header for Mimir or Cortex")
     ] = None,
+    ignore_warning: Annotated[
+        list[str] | None,
+        typer.Option("--ignore-warning", metavar="TEXT", help="accept responses with this warning; may be repeated"),
+    ] = None,
     match: Annotated[
         str, typer.Option("--match", metavar="MATCHERS", help='select one cluster\'s series, such as cluster="prod"')
     ] = "",
@@ -115,7 +119,7 @@ def scan(
     cluster, and ignores the settings file.
 
     Findings change the exit code only with --fail-on-new. It is 3 if Prometheus is unavailable, if --patches could
-    not write a patch for a change in the plan, or if --fail-on-new could assess no workload.
+    not write a patch for a change in the plan, or if no workload could be assessed.
     """
     from jobs.runtime import logs
     from jobs.scan import output_files
@@ -138,6 +142,7 @@ def scan(
         insecure=insecure,
         ca_file=ca_file,
         tenant=tenant,
+        ignore_warnings=tuple(ignore_warning or ()),
         days=days,
         workload=workload,
         since=parse_time("--since", since),
@@ -157,8 +162,8 @@ def scan(
     exit_code = write_result(result, output, html=html, patches=patches, limit=limit, verbose=verbose)
     if output is FindingsFormat.table and findings.plan and baseline is None:
         report("To check a fix later, save -o json now and pass it to --baseline.")
-    if fail_on_new and not findings.assessed:
-        warn("--fail-on-new: no workload could be assessed, so nothing was checked")
+    if not findings.assessed:
+        warn("no workload could be assessed, so nothing was checked")
         raise typer.Exit(EXIT_PARTIAL)
     if fail_on_new and (findings.baseline.new_findings if findings.baseline else findings.findings):
         raise typer.Exit(EXIT_NEGATIVE)

@@ -99,6 +99,7 @@ def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> 
         stale_after=advice.stale_after,
         excluded_namespaces=advice.excluded_namespaces,
         across_namespaces=frozenset(advice.across_namespaces),
+        workflow_namespaces=frozenset(advice.workflow_namespaces),
     )
 
 

@@ -119,6 +119,9 @@ class AdviceSettings(SettingsGroup):
         description="namespaces whose pods may get terms that reach other namespaces, or `*` for all (a quota scope"
         " can forbid such terms)",
     )
+    workflow_namespaces: tuple[str, ...] = Field(
+        (), description="namespaces whose Workflows also apply to the pods of other namespaces that name them"
+    )
 
 
 class StreamsSettings(SettingsGroup):

@@ -141,8 +141,7 @@ def update_plan(settings: Settings, store: Store, cluster: str, at: datetime) ->
     prometheus = next((entry.prometheus for entry in settings.clusters if entry.name == cluster), None)
     policy = client_factories.build_policy(settings, cluster)
     entries = store.read(lambda con: tracked_findings.read_entries(con, cluster))
-    model = store.read(lambda con: models.find_model(con, cluster, snapshot.models[cluster]))
-    until = model.period_end or at
+    until = published.find_data_end(snapshot, cluster) or at
     try:
         findings = plan_model(store, snapshot, cluster, api, policy, prometheus, build_baseline(entries, until))
         document = published.encode_plan(findings)
@@ -152,7 +151,7 @@ def update_plan(settings: Settings, store: Store, cluster: str, at: datetime) ->
         document = None
 
     def save(con: DuckDBPyConnection) -> None:
-        models.replace_plan(con, cluster, model.model, document)
+        models.replace_plan(con, cluster, snapshot.models[cluster], document)
         tracked_findings.record_fit(con, cluster, findings, until)
 
     store.write(save)

@@ -52,6 +52,7 @@ def connect_to_url(url: str, options: ScanOptions, headers: dict[str, str]) -> P
         ca_file=options.ca_file,
         insecure=options.insecure,
         headers=headers,
+        ignore_warnings=options.ignore_warnings,
     )
 
 
@@ -64,7 +65,8 @@ def connect_through_cluster(
     except BadInput as error:
         problem = str(error).partition(" (set ")[0]
         raise BadInput(f"{problem}; pass --prometheus URL, or set KUBECONFIG to find Prometheus") from None
-    return discover_prometheus(kubernetes, headers, at, tuple(options.monitoring_namespaces), options.ca_file)
+    trusted = options.monitoring_namespaces
+    return discover_prometheus(kubernetes, headers, at, trusted, options.ca_file, options.ignore_warnings)
 
 
 def _connect_kubernetes(options: ScanOptions) -> KubernetesClient:

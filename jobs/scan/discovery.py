@@ -18,7 +18,7 @@ from pipeline.clients import api_paths
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors.windows.provenance import MONITORING_NAMESPACES
-from pipeline.collectors.windows.survey import CPU
+from pipeline.collectors.windows.survey import CPU_METRICS
 from pipeline.errors import JSON_ERRORS, BadInput, SourceError
 from pipeline.objects.api_structs import Meta
 from pipeline.retry import MAX_ATTEMPTS
@@ -98,9 +98,14 @@ def list_candidates(list_objects: ListObjects) -> Iterator[Candidate]:
 
 
 def discover_prometheus(
-    kubernetes: KubernetesClient, headers: dict[str, str], at: datetime, trusted: Sequence[str], ca_file: Path | None
+    kubernetes: KubernetesClient,
+    headers: dict[str, str],
+    at: datetime,
+    trusted: Sequence[str],
+    ca_file: Path | None,
+    ignore_warnings: Sequence[str] = (),
 ) -> tuple[PrometheusClient, str, list[str]]:
-    """Connect to the first Prometheus in the cluster that has cAdvisor's metrics, or else to the first that answers.
+    """Connect to the first Prometheus in the cluster that has the usage of pods, or else to the first that answers.
 
     Args:
         kubernetes: The cluster's API server.
@@ -108,6 +113,7 @@ def discover_prometheus(
         at: Time at which to look for the metrics.
         trusted: Namespaces that are searched before `MONITORING_NAMESPACES`.
         ca_file: CA certificates for OpenShift's router.
+        ignore_warnings: See `PrometheusClient`.
 
     Returns:
         The client, the Service as ``namespace/name``, and a note on the choice if it was not obvious.
@@ -132,11 +138,11 @@ def discover_prometheus(
         )
     answering: list[Candidate] = []
     failures: list[str] = []
-    connect = _proxy_connector(kubernetes, headers, ca_file)
+    connect = _proxy_connector(kubernetes, headers, ca_file, ignore_warnings)
     for candidate in (usual or everywhere)[:_MAX_CANDIDATES]:
         try:
             with closing(connect(candidate, 1)) as client:
-                has_usage = bool(client.instant(f"count({CPU})", at))
+                has_usage = any(client.instant(f"count({metric})", at) for metric in CPU_METRICS)
         except SourceError as error:
             is_proxied = candidate.name != _OPENSHIFT_QUERIER
             failures.append(f"{candidate.name}: {_PROXY_PROBLEMS.get(error.reason, error) if is_proxied else error}")
@@ -168,7 +174,7 @@ def _find_route(list_objects: ListObjects, service: str) -> str:
 
 
 def _proxy_connector(
-    kubernetes: KubernetesClient, headers: dict[str, str], ca_file: Path | None
+    kubernetes: KubernetesClient, headers: dict[str, str], ca_file: Path | None, ignore_warnings: Sequence[str]
 ) -> Callable[[Candidate, int], PrometheusClient]:
     """Return a function that connects to a Service with the credentials of the kubeconfig."""
     configuration = kubernetes.configuration
@@ -182,7 +188,12 @@ def _proxy_connector(
         # OpenShift's querier needs the user's token, which the service proxy removes.
         if candidate.name == _OPENSHIFT_QUERIER and (host := _find_route(kubernetes.list, candidate.name)):
             return PrometheusClient(
-                f"https://{host}", token=read_token, ca_file=ca_file, headers=headers, attempts=attempts
+                f"https://{host}",
+                token=read_token,
+                ca_file=ca_file,
+                headers=headers,
+                ignore_warnings=ignore_warnings,
+                attempts=attempts,
             )
         return PrometheusClient(
             configuration.host.rstrip("/") + candidate.proxy_path,
@@ -191,6 +202,7 @@ def _proxy_connector(
             client_certificate=(configuration.cert_file, configuration.key_file) if configuration.cert_file else None,
             insecure=not configuration.verify_ssl,
             headers=headers,
+            ignore_warnings=ignore_warnings,
             attempts=attempts,
         )
 

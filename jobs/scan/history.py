@@ -111,7 +111,10 @@ def open_history(
         client = connect_to_url(options.url, options, headers)
         source = client.url
         notes = []
-    identity = (CACHE_VERSION, client.url, options.username, sorted(headers.items()), queries, options.workload)
+    for text in options.ignore_warnings:
+        notes.append(f'Responses with the warning "{text}" were accepted as complete.')
+    server = (client.url, options.username, sorted(headers.items()), *options.ignore_warnings)
+    identity = (CACHE_VERSION, *server, queries, options.workload)
     key = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
     with closing(client), lock_cache(options.cache_directory or default_cache_directory(), key) as directory:
         view = read_cluster(options, now)

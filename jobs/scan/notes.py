@@ -26,7 +26,8 @@ def list_notes(
         yield from sorted(state.notes)
         yield (
             f"Prometheus has no CPU usage of pods ({surveys.CPU}) from {since} to {until} UTC. Check the period, the"
-            " tenant, and that Prometheus scrapes the kubelets' /metrics/cadvisor."
+            " tenant, and that Prometheus scrapes the kubelets' /metrics/cadvisor or receives OpenTelemetry's"
+            " kubeletstats metrics with the label k8s_pod_name."
         )
         return
     yield from sorted(state.notes)

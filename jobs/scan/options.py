@@ -34,6 +34,7 @@ class ScanOptions:
         insecure: Whether to skip that verification.
         headers: Further request headers, each as ``Name: value``, or as ``@FILE`` for a file of such lines.
         tenant: Value of the ``X-Scope-OrgID`` header.
+        ignore_warnings: Parts of the server's warnings that do not mean that a response is incomplete.
         days: Length of the period.
         since: Start of the period, instead of `days`. With `workload`, some time before it is read for comparison.
         until: End of the period. Defaults to now.
@@ -60,6 +61,7 @@ class ScanOptions:
     insecure: bool = False
     headers: Sequence[str] = ()
     tenant: str | None = None
+    ignore_warnings: Sequence[str] = ()
     days: float = 7.0
     since: datetime | None = None
     until: datetime | None = None
@@ -83,6 +85,8 @@ def validate_options(options: ScanOptions) -> QueryOptions:
         raise BadInput("--tenant: must consist of printable ASCII characters")
     if options.match.strip(", ") and not options.match.rstrip(", ").endswith(('"', "'", "`")):
         raise BadInput("--match: expected quoted values and no braces, such as --match 'cluster=\"prod\"'")
+    if not all(text.strip() for text in options.ignore_warnings):
+        raise BadInput("--ignore-warning: must not be empty; give a part of the warning's text")
     files = {
         "--token-file": options.token_file,
         "--password-file": options.password_file,

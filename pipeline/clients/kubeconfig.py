@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,8 @@ _SERVICE_ACCOUNT_TOKEN = Path("/var/run/secrets/kubernetes.io/serviceaccount/tok
 _DEFAULT_PATH = "~/.kube/config"
 #: Time limit of a credential plugin that cannot ask the user for input.
 PLUGIN_TIMEOUT_S = 30.0
+#: The library shares one temporary file per embedded certificate, and hands out its name before it has written it.
+_LOADING = threading.RLock()
 
 
 class _CredentialError(BadInput):
@@ -35,6 +38,10 @@ class _Loader(KubeConfigLoader):
 
     _user: Any
     _cluster: Any
+
+    def _load_authentication(self) -> None:
+        with _LOADING:  # The library also calls this when a token expires.
+            super()._load_authentication()  # type: ignore[no-untyped-call]
 
     def _load_auth_provider_token(self) -> bool:
         if "auth-provider" not in self._user:
@@ -128,7 +135,8 @@ def load_configuration(kubeconfig: Path | None, context: str | None) -> Configur
         else:
             merged = KubeConfigMerger(origin).config  # type: ignore[no-untyped-call]
             loader = _Loader(merged, active_context=context, config_base_path=None)  # type: ignore[no-untyped-call]
-            loader.load_and_set(config)  # type: ignore[no-untyped-call]
+            with _LOADING:
+                loader.load_and_set(config)  # type: ignore[no-untyped-call]
     except _CredentialError as error:
         raise BadInput(f"{origin}: {error}") from None
     except ConfigException as error:

@@ -314,7 +314,10 @@ class PrometheusClient:
             text for text in envelope.warnings or () if not any(part in text for part in self._harmless_warnings)
         ]
         if warnings or envelope.is_partial:
-            cause = redact(warnings[0], secrets) if warnings else "some storage nodes did not answer (isPartial)"
+            cause = "some storage nodes did not answer (isPartial)"
+            if warnings:
+                advice = "if that is harmless, accept it with scan --ignore-warning or prometheus.ignore_warnings"
+                cause = f"{redact(warnings[0], secrets)}; {advice}"
             raise SourceError(SOURCE, "partial_response", f"{self.url}: the response is incomplete: {cause}")
         if len(reply.body) >= _LARGE_RESPONSE_BYTES and (matrix := decode_matrix(reply.body)) is not None:
             response.json = lambda **_: {"data": {"result": matrix}}  # type: ignore[method-assign]

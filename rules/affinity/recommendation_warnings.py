@@ -62,7 +62,10 @@ def general_reasons(request: Request, view: View, combined: Combined, stale: boo
         message = "the advisor's labels are not added, because the anti-affinity of running pods could leave no node"
         yield Reason("unlabelled", message)
     if identity.workflow_missing:
-        message = f"{workflow} was not found or cannot be read; run colocate doctor to list unreadable workflows"
+        message = (
+            f"{workflow} was not found or cannot be read; run colocate doctor to list unreadable workflows, and if it"
+            " is in another namespace, add that to advice.workflow_namespaces"
+        )
         yield Reason("identity", message)
     for message in request.invalid_values:
         yield Reason("unknown_value", message)

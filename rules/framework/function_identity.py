@@ -50,7 +50,7 @@ class Identity:
 def identify(pod: Pod, view: View, namespace: str, policy: Policy) -> Identity:
     """Return the function, workflow and action of a pod."""
     workflow_name = truncate(pod.annotations.get("workflow", ""), 2 * MAX_NAME_LENGTH)
-    workflow = _find_workflow(workflow_name, view, namespace)
+    workflow = _find_workflow(workflow_name, view, namespace, policy)
     annotated_action = pod.annotations.get(policy.key("action"), "")
     action = None
     if workflow is not None:
@@ -143,15 +143,18 @@ def _from_matches(matches: tuple[int, ...], functions: Functions, named_by: str,
     return Identity(name=truncate(fallback_name, MAX_FUNCTION_LENGTH), named_by=named_by, ambiguous=ambiguous)
 
 
-def _find_workflow(reference: str, view: View, namespace: str) -> Workflow | None:
-    """Look up ``namespace/name``, or a plain name in the pod's namespace, or a name that is unique in the cluster."""
+def _find_workflow(reference: str, view: View, namespace: str, policy: Policy) -> Workflow | None:
+    """Look up ``namespace/name`` or a plain name, in the pod's namespace and then in those that the policy lists."""
     if not reference:
         return None
     prefix, slash, name = reference.partition("/")
-    exact = view.workflows.get((prefix, name) if slash else (namespace, reference))
-    if exact or slash:
-        return exact
-    matches = [workflow for (_, name), workflow in view.workflows.items() if name == reference]
+    if slash:
+        is_allowed = prefix == namespace or prefix in policy.workflow_namespaces
+        return view.workflows.get((prefix, name)) if is_allowed else None
+    if own := view.workflows.get((namespace, reference)):
+        return own
+    keys = [(listed, reference) for listed in policy.workflow_namespaces]
+    matches = [view.workflows[key] for key in keys if key in view.workflows]
     return matches[0] if len(matches) == 1 else None
 
 

@@ -13,6 +13,7 @@ import pyarrow as pa
 from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.collectors.node_usage import strip_port
 from pipeline.collectors.usage_query_runner import VIRTUAL_BLOCK_DEVICES, VIRTUAL_INTERFACES
+from pipeline.collectors.windows import kubeletstats
 from pipeline.collectors.windows import survey as metrics
 from pipeline.collectors.windows.counters import (
     Aggregation,
@@ -156,8 +157,9 @@ def locate_workloads(
     """
     nodes = defaultdict[str, set[str]](set)
     hosts = defaultdict[str, set[tuple[str, str]]](set)
-    cpu = build_selector(metrics.CPU, options.match, 'pod!=""', namespace and match_any("namespace", [namespace]))
-    promql = f"count by ({join_labels((*ORIGIN_LABELS, *options.node_labels))}) ({cpu})"
+    cpu = metrics.select_pod_cpu(survey.cpu_metric, options.match, namespace)
+    by = (*ORIGIN_LABELS, *options.node_labels) if survey.cpu_metric == metrics.CPU else kubeletstats.LABELS
+    promql = f"count by ({join_labels(by)}) ({cpu})"
     for part in survey.split_for_queries(grid):
         history = PodHistory(source, part, survey, options, known)
         result = source(promql, to_datetime(part.start), to_datetime(part.end + 300), timedelta(seconds=300))
@@ -217,8 +219,13 @@ def _identify_usage(labels: Labels, options: QueryOptions, history: PodHistory) 
     """Return the pod of a usage series, and the label and value that name its node. None if it is not genuine."""
     pod = (labels.get("namespace", ""), labels.get("pod", ""))
     label = next((label for label in options.node_labels if label in labels), "instance")
-    is_valid = all(map(is_valid_name, pod)) and _HOST.fullmatch(labels.get(label, ""))
-    return (pod, label, labels.get(label, "")) if history.targets.is_monitoring(labels, pod[0]) and is_valid else None
+    host = labels.get(label, "")
+    if kubeletstats.POD in labels:  # The other labels describe the collector.
+        pod = (labels.get(kubeletstats.NAMESPACE, ""), labels[kubeletstats.POD])
+        host = labels.get(kubeletstats.NODE, "")
+        label = kubeletstats.NODE if host else "instance"
+    is_valid = all(map(is_valid_name, pod)) and _HOST.fullmatch(host)
+    return (pod, label, host) if history.targets.is_monitoring(labels, pod[0]) and is_valid else None
 
 
 def _read_usage(
@@ -291,6 +298,8 @@ def _read_usage_column(reader: WindowReader, column: str, survey: Survey, option
     if options.queries.keys() & set(definition.queries):
         parts = (options.queries.get(name, "").strip() for name in definition.queries)
         return _add_queries(reader, filter(None, parts), options.match)
+    if survey.cpu_metric != metrics.CPU:
+        return kubeletstats.read_column(reader, column, survey.cpu_metric, options.match)
     if column == "memory_pressure":
         if not (options.memory_pressure and survey.has_pressure):
             return {}

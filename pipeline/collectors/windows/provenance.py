@@ -185,22 +185,24 @@ class NodeSeriesFilter:
         return [series for series in result if series.labels.get("instance") not in forged]
 
 
+def build_cluster_query(cpu_metric: str, match: str) -> str:
+    """Return a query for those labels of a cAdvisor metric that might tell clusters apart."""
+    cpu = build_selector(cpu_metric, match, 'pod!=""', 'exported_pod=""')
+    return f"count without ({_CONTAINER_LABELS}) ({cpu})"
+
+
 def check_single_cluster(
-    source: MetricsSource, cpu_metric: str, match: str, probes: Mapping[float, ScrapeTargets]
+    source: MetricsSource, cluster_query: str, match: str, probes: Mapping[float, ScrapeTargets]
 ) -> None:
     """Raise `PermanentError` if the series come from several clusters at two or more of the times `probes`.
 
     A label separates clusters if it is named like that, if one node name occurs with several of its values, or if
     kube-state-metrics, of which a cluster has one, reports several of its values.
     """
-    cpu = build_selector(cpu_metric, match, 'pod!=""', 'exported_pod=""')
     votes = Counter[str]()
     examples = dict[str, list[str]]()
     for at, targets in probes.items():
-        rows = [
-            series.labels
-            for series in source.instant(f"count without ({_CONTAINER_LABELS}) ({cpu})", to_datetime(at))
-        ]
+        rows = [series.labels for series in source.instant(cluster_query, to_datetime(at))]
         if not _group_nodes(rows):
             continue
         groups = _group_nodes([labels for labels in rows if targets.is_monitoring(labels, "")])

@@ -11,8 +11,9 @@ from typing import Final
 
 import numpy as np
 
-from pipeline.collectors.windows.counters import MIN_SERVER_WINDOW_S, Grid, to_datetime, uses_raw_samples
-from pipeline.collectors.windows.provenance import ScrapeTargets, check_single_cluster
+from pipeline.collectors.windows import kubeletstats
+from pipeline.collectors.windows.counters import MIN_SERVER_WINDOW_S, Floats, Grid, to_datetime, uses_raw_samples
+from pipeline.collectors.windows.provenance import ScrapeTargets, build_cluster_query, check_single_cluster
 from pipeline.errors import SourceError
 from pipeline.latency_families import (
     LATENCY_FAMILIES,
@@ -35,6 +36,8 @@ THROTTLING: Final = ("container_cpu_cfs_throttled_periods_total", "container_cpu
 PRESSURE: Final = "container_pressure_cpu_waiting_seconds_total"
 MEMORY_PRESSURE: Final = "container_pressure_memory_waiting_seconds_total"
 _CADVISOR: Final = (CPU, MEMORY, *NETWORK, *DISK, *THROTTLING, PRESSURE)
+#: The counters of the pods' CPU time, in order of preference.
+CPU_METRICS: Final = (CPU, *kubeletstats.SPELLINGS)
 
 OWNER_RULE: Final = "namespace_workload_pod:kube_pod_owner:relabel"
 ISTIO_CALLS: Final = ("istio_requests_total", "istio_request_duration_milliseconds_count")
@@ -171,6 +174,7 @@ class Survey:
         timers: All timers of the server, including those that do not measure requests.
         notes: What could not be read, in sentences.
         without_impostors: Matchers that exclude the tenants' pods that expose metrics of cAdvisor or the cluster.
+        cpu_metric: The first of `CPU_METRICS` that the server has.
     """
 
     since: float
@@ -188,6 +192,7 @@ class Survey:
     timers: tuple[LatencyFamily, ...] = ()
     notes: frozenset[str] = frozenset()
     without_impostors: str = ""
+    cpu_metric: str = CPU
 
     @property
     def resolution_s(self) -> int:
@@ -198,7 +203,7 @@ class Survey:
     @property
     def samples_per_pod_second(self) -> float:
         """The rate at which raw samples of usage and latency accumulate for an average pod."""
-        usage = sum(self.series.get(metric, 0) for metric in _CADVISOR) / self.interval_s
+        usage = sum(self.series.get(metric, 0) for metric in {*_CADVISOR, self.cpu_metric}) / self.interval_s
         latency = sum(2 * signal.series / signal.interval_s for signal in self.latency)
         return (usage + latency) / max(self.peak_pods, 1)
 
@@ -214,7 +219,7 @@ class Survey:
         busiest = max(
             samples_per_s(max(self.series.get(metric, 1) for metric in _CADVISOR), self.interval_s),
             *(samples_per_s(signal.series, signal.interval_s) for signal in self.latency),
-            samples_per_s(self.series.get(CPU, 1), self.interval_s, precise=True),
+            samples_per_s(self.series.get(self.cpu_metric, 1), self.interval_s, precise=True),
         )
         with_data = Grid.within(max(grid.start, self.since), min(grid.end, self.until), grid.seconds)
         return list(with_data.split(min(_MAX_QUERY_S, _MAX_QUERY_SAMPLES / busiest)))
@@ -249,19 +254,13 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
     Raises:
         SourceError: If a query fails, or if the series come from several clusters.
     """
-    cpu = build_selector(CPU, options.match, 'pod!=""')
     last_step = math.ceil(until / _LOOKBACK_S) * _LOOKBACK_S
-    counts = source(
-        f"count(count by (namespace, pod) ({cpu}))",
-        to_datetime(since),
-        to_datetime(last_step),
-        timedelta(seconds=_LOOKBACK_S),
-    )
-    is_count = np.isfinite(counts[0].times) & (counts[0].values > 0) & (counts[0].values < 1e9) if counts else None
-    if is_count is None or not is_count.any():
+    for cpu_metric in CPU_METRICS:
+        times, pods = _count_pods(source, cpu_metric, options.match, since, last_step)
+        if len(times):
+            break
+    else:
         return Survey(since, since)
-    times = counts[0].times[is_count]
-    pods = counts[0].values[is_count]
     # The last step can be up to five minutes after the last sample, when only cAdvisor's series are still visible.
     positions = np.linspace(0, len(times) - 1, min(len(times), _MAX_PROBES - 1)).round().astype(int)
     probes = sorted({min(float(at), until) for at in (*times[positions], *times[-2:-1])})
@@ -272,9 +271,13 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
         at: ScrapeTargets(source, options.match, at, _LOOKBACK_S, options.monitoring_namespaces) for at in probes
     }
     cluster_metrics = [name for name in _CLUSTER_METRICS if name in names]
+    if cpu_metric != CPU:
+        cluster_metrics.append(cpu_metric)
+        notes.add(kubeletstats.NOTE)
     without_impostors = _exclude_impostors(source, cluster_metrics, options.match, targets)
     match = join_matchers(options.match, without_impostors)
-    check_single_cluster(source, CPU, match, targets)
+    build_query = build_cluster_query if cpu_metric == CPU else kubeletstats.build_cluster_query
+    check_single_cluster(source, build_query(cpu_metric, match), match, targets)
     notes.update(note for each in targets.values() for note in each.list_notes())
 
     families = select_by_name(names, options.families)
@@ -298,8 +301,8 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
             series[name] = max(total, series.get(name, 0))
             last_seen[name] = at
 
-    usage = Counter(build_selector(CPU, match, 'pod!=""'))
-    interval_s = _measure_intervals(source, usage, last_seen.get(CPU, until)).get("", _DEFAULT_INTERVAL_S)
+    usage = Counter(select_pod_cpu(cpu_metric, match))
+    interval_s = _measure_intervals(source, usage, last_seen.get(cpu_metric, until)).get("", _DEFAULT_INTERVAL_S)
     signals = []
     timers_in = defaultdict[str, int](int)
     for family in families:
@@ -347,7 +350,35 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
         notes=frozenset(notes),
         has_bare_pods=CPU in per_pod & per_container and _has_bare_pods(source, match, since, last_step),
         without_impostors=without_impostors,
+        cpu_metric=cpu_metric,
     )
+
+
+def select_pod_cpu(cpu_metric: str, match: str, namespace: str = "") -> str:
+    """Return a selector for one of `CPU_METRICS`, for the pods of one namespace or of all."""
+    namespace_label, pod_label = _name_pod_labels(cpu_metric)
+    in_namespace = match_any(namespace_label, [namespace]) if namespace else ""
+    return build_selector(cpu_metric, match, f'{pod_label}!=""', in_namespace)
+
+
+def _name_pod_labels(cpu_metric: str) -> tuple[str, str]:
+    if cpu_metric == CPU:
+        return "namespace", "pod"
+    return kubeletstats.NAMESPACE, kubeletstats.POD
+
+
+def _count_pods(
+    source: MetricsSource, cpu_metric: str, match: str, since: float, until: float
+) -> tuple[Floats, Floats]:
+    """Return the times at which any pod has the metric, and the number of such pods."""
+    labels = join_labels(_name_pod_labels(cpu_metric))
+    promql = f"count(count by ({labels}) ({select_pod_cpu(cpu_metric, match)}))"
+    result = source(promql, to_datetime(since), to_datetime(until), timedelta(seconds=_LOOKBACK_S))
+    if not result:
+        return np.empty(0), np.empty(0)
+    counts = result[0]
+    is_count = np.isfinite(counts.times) & (counts.values > 0) & (counts.values < 1e9)
+    return counts.times[is_count], counts.values[is_count]
 
 
 def _exclude_impostors(
