@@ -11,12 +11,14 @@ from typing import Final, NamedTuple
 import msgspec
 import numpy as np
 
-from featurestore.array_types import Floats, Ints
+from featurestore.array_types import Floats, Ints, Mask
 
 #: Number of windows in a timeline.
 TIMELINE_POINTS: Final = 120
-#: The usage is divided into this many equal steps. A step needs this many windows to be shown.
-_USAGE_STEPS, _MIN_STEP_WINDOWS = 6, 3
+#: The usage is divided into this many equal steps.
+_USAGE_STEPS: Final = 6
+#: A step needs this many windows to be shown.
+_MIN_STEP_WINDOWS: Final = 3
 #: Activations are averaged over windows that hold about this many of the victim's activations.
 _ACTIVATIONS_PER_WINDOW: Final = 12
 
@@ -87,30 +89,43 @@ def build_plot(
     """
     if len(times) < 2:
         return None
-    max_gap_s = 2.5 * float(np.quantile(np.diff(times), 0.9, method="lower"))
-    rows = _most_varied_rows(np.where(np.isfinite(together), np.nan_to_num(usage), 0.0))
+    spacing_s = np.quantile(np.diff(times), 0.9, method="lower")
+    usage_or_zero = np.nan_to_num(usage)
+    shared_usage = np.where(np.isfinite(together), usage_or_zero, 0.0)
+    rows = _most_varied_rows(shared_usage)
     timeline = Series(
-        times[rows].tolist(), _round(together[rows]), _round(elsewhere[rows]), _round(usage[rows]), max_gap_s
+        times=times[rows].tolist(),
+        together=_round(together[rows]),
+        elsewhere=_round(elsewhere[rows]),
+        usage=_round(usage[rows]),
+        max_gap_s=2.5 * float(spacing_s),
     )
-    return PairPlot(signal, resource, _group_by_usage(together, elsewhere, np.nan_to_num(usage)), timeline)
+    levels = _group_by_usage(together, elsewhere, usage_or_zero)
+    return PairPlot(signal, resource, levels, timeline)
 
 
 def _group_by_usage(together: Floats, elsewhere: Floats, usage: Floats) -> list[UsageLevel]:
-    def find_quartiles(values: Floats) -> list[float | None]:
-        values = values[np.isfinite(values)]
-        return _round(np.quantile(values, (0.25, 0.5, 0.75))) if len(values) >= _MIN_STEP_WINDOWS else []
-
     # While a job does not run, all replicas show the level from which its neighbours start.
-    together = np.where((usage == 0) & np.isnan(together), elsewhere, together)
-    highest = np.sort(usage)[-min(_MIN_STEP_WINDOWS, len(usage))] or 1.0
-    step = np.rint(np.minimum(usage / highest, 1) * (_USAGE_STEPS - 1))
-    levels = (
-        UsageLevel(
-            float(f"{usage[rows].mean():.3g}"), find_quartiles(together[rows]), find_quartiles(elsewhere[rows])
-        )
-        for rows in (step == number for number in np.unique(step))
-    )
-    return [level for level in levels if level.together]
+    is_absent = (usage == 0) & np.isnan(together)
+    together = np.where(is_absent, elsewhere, together)
+    peaks = np.sort(usage)[-_MIN_STEP_WINDOWS:]
+    highest = peaks[0] or 1.0
+    shares = np.minimum(usage / highest, 1)
+    steps = np.rint(shares * (_USAGE_STEPS - 1))
+    levels = []
+    for step in np.unique(steps):
+        rows = steps == step
+        if quartiles := _find_quartiles(together[rows]):
+            mean_usage = float(f"{usage[rows].mean():.3g}")
+            levels.append(UsageLevel(mean_usage, quartiles, _find_quartiles(elsewhere[rows])))
+    return levels
+
+
+def _find_quartiles(values: Floats) -> list[float | None]:
+    values = values[np.isfinite(values)]
+    if len(values) < _MIN_STEP_WINDOWS:
+        return []
+    return _round(np.quantile(values, (0.25, 0.5, 0.75)))
 
 
 def build_activation_plot(victim: Activations, aggressor: Activations, *, same: bool = False) -> PairPlot | None:
@@ -121,25 +136,36 @@ def build_activation_plot(victim: Activations, aggressor: Activations, *, same: 
     """
     if len(victim.start) < 2 or not len(aggressor.start):
         return None
-    # Give each node its own stretch of the time axis, so that one search covers all nodes.
-    first = min(victim.start.min(), aggressor.start.min())
-    span = math.ceil(max(victim.end.max(), aggressor.end.max()) - first) + 1
-    _, node = np.unique(np.concatenate([victim.node, aggressor.node]), return_inverse=True)
-    shift, other_shift = np.split(node * span - first, [len(victim.node)])
-    started = np.searchsorted(np.sort(aggressor.start + other_shift), victim.end + shift, "left")
-    ended = np.searchsorted(np.sort(aggressor.end + other_shift), victim.start + shift, "right")
-    overlaps = np.maximum(started - ended - same, 0).astype(np.float64)
-    step_s = max(1, math.ceil(np.ptp(victim.start) * _ACTIVATIONS_PER_WINDOW / len(victim.start)))
-    times, window = np.unique(victim.start // step_s * step_s, return_inverse=True)
+    overlaps = np.maximum(_count_overlaps(victim, aggressor) - same, 0)
+    spacing_s = np.ptp(victim.start) / len(victim.start)
+    step_s = max(1, math.ceil(spacing_s * _ACTIVATIONS_PER_WINDOW))
+    window_starts = victim.start // step_s * step_s
+    times, window = np.unique(window_starts, return_inverse=True)
 
-    def mean(values: Floats, weights: Floats) -> Floats:
-        total = np.bincount(window, weights)
-        return np.bincount(window, values * weights) / np.where(total > 0, total, np.nan)
+    def mean(values: Floats, is_counted: Mask) -> Floats:
+        counts = np.bincount(window, is_counted)
+        totals = np.bincount(window, values * is_counted)
+        return totals / np.where(counts > 0, counts, np.nan)
 
-    exposed = (overlaps > 0).astype(np.float64)
-    together = mean(victim.latency_s, exposed)
-    elsewhere = mean(victim.latency_s, 1 - exposed)
-    return build_plot("latency", "activations", times, together, elsewhere, mean(overlaps, np.ones(len(overlaps))))
+    is_exposed = overlaps > 0
+    together = mean(victim.latency_s, is_exposed)
+    elsewhere = mean(victim.latency_s, ~is_exposed)
+    usage = mean(overlaps, np.ones_like(is_exposed))
+    return build_plot("latency", "activations", times, together, elsewhere, usage)
+
+
+def _count_overlaps(victim: Activations, aggressor: Activations) -> Floats:
+    """Count the aggressor's activations that overlap with each of the victim's on its node."""
+    overlaps = np.zeros(len(victim.start))
+    for node in np.intersect1d(victim.node, aggressor.node):
+        own = victim.node == node
+        others = aggressor.node == node
+        starts = np.sort(aggressor.start[others])
+        ends = np.sort(aggressor.end[others])
+        started = starts.searchsorted(victim.end[own], "left")
+        ended = ends.searchsorted(victim.start[own], "right")
+        overlaps[own] = started - ended
+    return overlaps
 
 
 def _most_varied_rows(usage: Floats) -> Ints:
@@ -148,11 +174,12 @@ def _most_varied_rows(usage: Floats) -> Ints:
         return np.arange(len(usage))
     variance = np.lib.stride_tricks.sliding_window_view(usage, TIMELINE_POINTS).var(axis=1)
     # All excerpts that contain a whole burst are nearly equal. The middle one has the burst in its centre.
-    starts, ends = (
-        np.flatnonzero(np.diff(variance >= 0.98 * variance.max(), prepend=False, append=False)).reshape(-1, 2).T
-    )
-    longest = np.argmax(ends - starts)
-    return np.arange(TIMELINE_POINTS) + int(starts[longest] + ends[longest] - 1) // 2
+    is_nearly_best = variance >= 0.98 * variance.max()
+    edges = np.flatnonzero(np.diff(is_nearly_best, prepend=False, append=False))
+    stretches = edges.reshape(-1, 2)
+    start, end = stretches[np.diff(stretches).argmax()]
+    middle = int(start + end - 1) // 2
+    return middle + np.arange(TIMELINE_POINTS)
 
 
 def _round(values: Floats) -> list[float | None]:

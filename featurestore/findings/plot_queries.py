@@ -22,7 +22,8 @@ _Read = Callable[[str, Mapping[str, object]], pa.Table]
 #: Number of findings, from the top, that get a plot.
 MAX_PLOTS: Final = 100
 #: Fewer pairs of functions are plotted, and only from the latest activations, to keep training fast.
-MAX_FUNCTION_PLOTS, _MAX_ACTIVATIONS = 40, 50_000
+MAX_FUNCTION_PLOTS: Final = 40
+_MAX_ACTIVATIONS: Final = 50_000
 
 _WINDOW_SERIES = """
 WITH pairs AS (

@@ -42,7 +42,7 @@ def colocate(*arguments: object) -> str:
 def select_answer(document: dict[str, Any]) -> dict[str, Any]:
     """Return the verdicts, sizes and plan. Numbers are rounded, because the order of a sum can differ."""
     answer = {key: document[key] for key in ("findings", "other_causes", "neighbours", "cpu_usage", "plan")}
-    return json.loads(json.dumps(answer), parse_float=lambda text: f"{float(text):.5g}")
+    return json.loads(json.dumps(answer), parse_float=lambda text: float(f"{float(text):.5g}"))
 
 
 def test_scan_findings_http_and_python_agree(cluster: ScanOptions, tmp_path: Path) -> None:
@@ -60,7 +60,7 @@ def test_scan_findings_http_and_python_agree(cluster: ScanOptions, tmp_path: Pat
 
     config = tmp_path / "colocate.toml"
     config.write_text(
-        f'store.path = "{tmp_path}/store/history.duckdb"\n'
+        f'store.path = "{tmp_path}/history.duckdb"\n'
         f'[[clusters]]\nname = "c1"\nkubernetes.kubeconfig = "{cluster.kubeconfig}"\n'
     )
     result.windows.to_parquet(tmp_path / "windows.parquet")

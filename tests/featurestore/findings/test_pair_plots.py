@@ -48,3 +48,19 @@ def test_activations_count_as_together_only_if_they_overlap_on_one_node() -> Non
     assert (series.together, series.elsewhere, series.usage) == ([None, 0.5, None], [0.25, None, 0.25], [0, 1, 0])
     alone = build_activation_plot(victim, victim, same=True)
     assert alone is not None and alone.timeline.usage == [0, 0, 0]
+
+
+def test_levels_are_quartiles_and_start_from_the_latency_without_the_job() -> None:
+    usage = np.repeat([np.nan, 1, 2, 3, 4, 5], 3)
+    plot = build_plot("latency", "cpu", WEEK[:18], 10 * usage + np.tile([0, 2, 4], 6), np.full(18, 7.0), usage)
+    assert [level.usage for level in plot.levels] == [0, 1, 2, 3, 4, 5]
+    assert [level.together for level in plot.levels[:2]] == [[7, 7, 7], [11, 12, 13]]
+    assert plot.timeline.max_gap_s == 150
+
+
+def test_two_activations_and_an_aggressor_are_needed() -> None:
+    start = np.array([11.5, 13.5])
+    two = Activations(start, start + 1, np.zeros(2, np.int64), np.ones(2))
+    none = Activations(*(column[:0] for column in two))
+    assert build_activation_plot(two, two).timeline.times == [0, 12]
+    assert build_activation_plot(two, none) is build_activation_plot(none, two) is None

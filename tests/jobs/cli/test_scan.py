@@ -140,7 +140,10 @@ def test_names_the_aggressor_and_clears_the_innocent_neighbour(scan: Scan, tmp_p
     )
     [row] = csv.DictReader(io.StringIO(scan("complete", "-o", "csv").out))
     columns = [*(name for name, value in finding.items() if not isinstance(value, list | dict)), "action"]
-    assert (list(row), float(row["slowdown"])) == (columns, pytest.approx(finding["slowdown"]))
+    assert (set(row), float(row["slowdown"])) == (
+        {*columns, "related", "node", "detail"},
+        pytest.approx(finding["slowdown"]),
+    )
     assert sorted(path.name for path in tmp_path.iterdir()) == ["cache", "colocate.toml"]
     assert [path for path in (tmp_path / "cache/colocate/scan").rglob("*") if path.stat().st_mode & 0o077] == []
 
@@ -161,7 +164,7 @@ def test_writes_the_report_and_explains_missing_patches(scan: Scan, tmp_path: Pa
     assert result.code == 3
     assert "action 1 has no patch" in result.err and "without the Kubernetes API" in result.out
     assert list((tmp_path / "patches").iterdir()) == []
-    assert ["1", "shop/web", "batch/hog"] in [line.split()[:3] for line in result.out.splitlines()]
+    assert ["batch/hog", "shop/web"] in [line.split()[:2] for line in result.out.splitlines()]
     html = (tmp_path / "report.html").read_text()
     assert all(f'<path class="{line}" d="M' in html for line in ("together", "elsewhere", "usage"))
 
@@ -172,7 +175,7 @@ def test_baseline_checks_earlier_findings_and_fails_only_on_new_ones(scan: Scan,
     (tmp_path / "before.json").write_text(before.out)
     result = scan("complete", "--baseline", "before.json", "--fail-on-new", "-o", "markdown")
     assert (result.code, "| still there | shop/web next to batch/hog |" in result.out) == (0, True)
-    assert "| shop/web | http" in result.out
+    assert "seconds | 1 | shop/web |" in result.out
     (tmp_path / "other.json").write_text(json.dumps(json.loads(before.out) | {"nodes": ["elsewhere"]}))
     result = scan("complete", "--baseline", "other.json")
     assert (result.code, "cluster with other nodes" in result.err) == (2, True)
