@@ -69,12 +69,13 @@ def plan_slices(
     now: datetime,
     *,
     sliding: bool = False,
+    by_day: bool = False,
     day_start: timedelta = timedelta(0),
 ) -> SlicePlan:
     """Cut the days up to `now` into slices. Each day begins at `day_start` UTC.
 
-    If the stored period is `sliding`, as in a scan's cache, no slice expires, and each is a single day, so that the
-    cuts do not depend on where the period starts.
+    If the stored period is `sliding`, as in a scan's cache, no slice expires. With `by_day`, each is a single day, so
+    that the cuts do not depend on where the period starts.
     """
     stored = slices.list_slices(con, cluster, "windows")
     days = [
@@ -86,7 +87,7 @@ def plan_slices(
     for day in days:
         if any(part.since <= day.since < part.until for part in expired):
             continue
-        if groups and _continues(groups[-1], day, sliding=sliding):
+        if groups and _continues(groups[-1], day, by_day=by_day):
             groups[-1].append(day)
         else:
             groups.append([day])
@@ -102,13 +103,13 @@ def _has_expired(part: Slice, days: Sequence[_Day], now: datetime) -> bool:
     return part.until <= to_micros(now) and remaining_rows < part.rows
 
 
-def _continues(group: Sequence[_Day], day: _Day, *, sliding: bool) -> bool:
+def _continues(group: Sequence[_Day], day: _Day, *, by_day: bool) -> bool:
     """Return whether a day belongs to the same slice as the days before it."""
     if day.since != group[-1].since + _DAY_US or len(group) > _ENOUGH_DAYS:
         return False
     hours = sum(each.hours for each in group)
     rows = sum(each.rows for each in group)
-    is_complete = sliding or hours >= _ENOUGH_HOURS or len(group) >= _ENOUGH_DAYS or rows >= _ENOUGH_ROWS
+    is_complete = by_day or hours >= _ENOUGH_HOURS or len(group) >= _ENOUGH_DAYS or rows >= _ENOUGH_ROWS
     return not is_complete or min(hours, day.hours) < _MIN_HOURS
 
 

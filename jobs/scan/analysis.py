@@ -114,11 +114,13 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
     calls = store.read(lambda con: queries.read_workload_calls(con, cluster))
 
     question = Question(history.workload, options.since) if history.workload else None
-    if question or history.windows <= min(_MAX_WINDOWS, _MAX_POD_DAYS * 86_400 / history.window_s):
+    plan = _plan_slices(history)
+    if question or (len(plan.wanted) == 1 and history.windows <= _MAX_WINDOWS):
         windows = window_queries.read_windows(store, cluster, period)
         analysis = analyze_windows(windows, calls, question=question, progress=start_task("analysing", "regressions"))
     else:
-        analysis = pool_slices(_fit_days(history, options.processes, start_task("analysing", "days")), calls)
+        slices = _fit_slices(history, plan, options.processes, start_task("analysing", "slices"))
+        analysis = pool_slices(slices, calls, earlier=[])
         windows = window_queries.read_windows(store, cluster, newest)
     if question and analysis.breakdown is None:
         notes.append(f"{question.workload} has too little latency data in the period or before it to split its time.")
@@ -145,13 +147,21 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
     return ScanResult(findings, history.source, plots, windows, reported_pairs)
 
 
-def _fit_days(history: ScanHistory, processes: bool, progress: Progress) -> list[SliceEstimates]:
-    """Return the estimates of each day, from the cache if its windows have not changed."""
+def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:
+    """Cut the history as training does, so that both agree. A large one is cut into days that can be cached."""
+    pod_days = history.windows * history.window_s / 86_400
+    by_day = history.windows > _MAX_WINDOWS or pod_days > _MAX_POD_DAYS
+    day_start = history.day_start if by_day else timedelta(0)
+    plan = partial(window_slices.plan_slices, sliding=True, by_day=by_day, day_start=day_start)
+    return history.store.read(lambda con: plan(con, history.cluster, history.until))
+
+
+def _fit_slices(
+    history: ScanHistory, plan: window_slices.SlicePlan, processes: bool, progress: Progress
+) -> list[SliceEstimates]:
+    """Return the estimates of each slice, from the cache if its windows have not changed."""
     store = history.store
     cluster = history.cluster
-    plan = store.read(
-        lambda con: window_slices.plan_slices(con, cluster, history.until, sliding=True, day_start=history.day_start)
-    )
     workers = max(min(available_cpus(), _MAX_PROCESSES, len(plan.to_fit)), 1)
     map_slices = partial(map_ordered, workers=workers, processes=processes)
     window_slices.fit_slices(store, cluster, plan, map_slices, progress)

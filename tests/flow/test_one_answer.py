@@ -2,10 +2,12 @@
 
 import json
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import httpx
+import numpy as np
 import pytest
 from typer.testing import CliRunner
 
@@ -15,7 +17,10 @@ from jobs.cli.main import app
 from jobs.config import load_settings
 from jobs.demo import service_scan
 from jobs.scan.options import ScanOptions
+from tests.support.openmetrics import MetricHistory
+from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.service import FakeBackend, serve_app
+from tests.support.small_cluster import CPU, HTTP, START
 
 pytestmark = pytest.mark.slow
 
@@ -78,3 +83,31 @@ def test_scan_findings_http_and_python_agree(cluster: ScanOptions, tmp_path: Pat
     output = colocate("-c", config, "interference", pair["victim"], pair["aggressor"], "-o", "json")
     [explanation] = json.loads(output)
     assert (explanation["verdict"], explanation["plan"][0]["changes"]) == ("found", action["changes"])
+
+
+@needs_prometheus
+def test_scan_and_training_agree_on_a_history_of_several_slices(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "missing"))
+    minutes = 4 * 1440
+    history = MetricHistory(START, START + 60 * minutes, 60)
+    rng = np.random.default_rng(0)
+    busy = np.repeat(rng.random(minutes // 20) < 1 / 3, 20)
+
+    def add_counter(metric: str, rates: object, **labels: str) -> None:
+        totals = np.r_[0.0, np.cumsum(np.broadcast_to(rates, minutes)) * 60]
+        history.add(metric, lambda at: totals[int(at) // 60], namespace="shop", **labels)
+
+    add_counter(CPU, 3.0 * busy, pod="hog-0", container="app", node="n0")
+    for number, slowdown in enumerate((0.5, 0.0)):
+        latency = 0.04 * (1 + slowdown * busy) * rng.lognormal(0, 0.1, minutes)
+        add_counter(CPU, 0.2, pod=f"web-{number}", container="app", node=f"n{number}")
+        add_counter(f"{HTTP}_count", 20.0, pod=f"web-{number}")
+        add_counter(f"{HTTP}_sum", 20 * latency, pod=f"web-{number}")
+    with start_prometheus(history.write(tmp_path / "history")) as url:
+        result = scan(
+            url, days=4, until=datetime.fromtimestamp(history.until, UTC), cache_directory=tmp_path / "cache"
+        )
+    assert list(result.findings["aggressor"]) == ["shop/statefulset/hog"]
+    assert select_answer(analyze(result.windows).to_dict()) == select_answer(result.to_dict())

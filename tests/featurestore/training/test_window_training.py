@@ -87,7 +87,9 @@ def test_an_estimate_from_activations_wins_unless_it_is_unknown():
 
 def test_a_sliding_period_fits_only_its_new_day(store):
     def plan(until):
-        return store.read(lambda con: window_slices.plan_slices(con, "c1", until, sliding=True, day_start=day_start))
+        return store.read(
+            lambda con: window_slices.plan_slices(con, "c1", until, sliding=True, by_day=True, day_start=day_start)
+        )
 
     def count_rows(fit, tables):
         return [sizes.append(len(table)) for table in tables]

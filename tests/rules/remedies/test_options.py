@@ -8,11 +8,35 @@ from featurestore.verdicts import Reason, Verdict
 from pipeline.objects.pods import EPOCH
 from pipeline.records import Taint
 from rules.remedies.cpu_weights import Demand, predict_wait
-from rules.remedies.options import correct_requests, dedicate_nodes, drain_node, honest_requests, lower_request, move_aggressor, move_victims, raise_limit, raise_request
+from rules.remedies.options import (
+    correct_requests,
+    dedicate_nodes,
+    drain_node,
+    honest_requests,
+    lower_request,
+    move_aggressor,
+    move_victims,
+    raise_limit,
+    raise_request,
+)
 from rules.remedies.plan import add_plan, build_state
 from rules.remedies.pod_cpu import classify_qos, round_up
 from rules.remedies.state import Blocked, Option, join_names
-from tests.support.plan_clusters import HOG, HOSTNAME, WEB, Json, budget, build_cluster, build_findings, container, edited, guaranteed, policy, usage, workload
+from tests.support.plan_clusters import (
+    HOG,
+    HOSTNAME,
+    WEB,
+    Json,
+    budget,
+    build_cluster,
+    build_findings,
+    container,
+    edited,
+    guaranteed,
+    policy,
+    usage,
+    workload,
+)
 
 CART = "shop/deployment/cart"
 TWO = {"n1": "4", "n2": "4"}
@@ -58,7 +82,12 @@ def test_qos_classes(spec: Json, qos: str) -> None:
 
 def test_round_values_and_lists_of_names() -> None:
     assert [round_up(cores) for cores in (0.16, 1, 40.2)] == [0.2, 1, 41]
-    assert [join_names(names) for names in ("aa", "ab", "abc", "abcd")] == ["a", "a and b", "a, b and c", "a, b and 2 more"]
+    assert [join_names(names) for names in ("aa", "ab", "abc", "abcd")] == [
+        "a",
+        "a and b",
+        "a, b and c",
+        "a, b and 2 more",
+    ]
 
 
 def test_only_the_waiting_part_of_a_slowdown_is_promised() -> None:
@@ -73,7 +102,9 @@ def test_no_prediction_for_ten_times_the_wait_of_the_model(slowdown: float, is_p
 
 
 def test_request_is_bounded_by_the_usage() -> None:
-    findings = replace(build_findings([WEB, CART], request=1), cpu_usage=[usage(WEB, 0.25), usage(CART, 0.34), usage(HOG, 1)])
+    findings = replace(
+        build_findings([WEB, CART], request=1), cpu_usage=[usage(WEB, 0.25), usage(CART, 0.34), usage(HOG, 1)]
+    )
     groups = [workload(name, ["n1"], container(request="1")) for name in (WEB, CART, HOG)]
     assert propose(raise_request, findings, *groups).title.endswith("to between 1500m and 2.")
 
@@ -81,7 +112,9 @@ def test_request_is_bounded_by_the_usage() -> None:
 def test_cut_is_the_smallest_that_removes_nine_tenths() -> None:
     """At 0.1 the speed is 10/11 and 92 % of the wait ends. At 0.15 it would be 87 %."""
     one = container(request="1")
-    option = propose(lower_request, build_findings(request=1), workload(WEB, TWO, one), workload(HOG, ["n1"], one, priority=-1))
+    option = propose(
+        lower_request, build_findings(request=1), workload(WEB, TWO, one), workload(HOG, ["n1"], one, priority=-1)
+    )
     assert (shares(option), option.is_predicted, option.draft.reserved_cores) == ([0.917], True, -0.9)
 
 
@@ -94,7 +127,9 @@ def test_honest_requests_begin_with_the_victim() -> None:
 
 
 def test_separation_leaves_the_slowdown_on_other_nodes() -> None:
-    [action] = add_plan(with_finding(slowdown=2.0, remote_slowdown=0.5, contention=None), build_cluster(THREE, SPREAD_WEB, ONE_HOG)).plan
+    [action] = add_plan(
+        with_finding(slowdown=2.0, remote_slowdown=0.5, contention=None), build_cluster(THREE, SPREAD_WEB, ONE_HOG)
+    ).plan
     assert (action.gain_share, action.gain_s_per_day, action.reason) == (0.75, 750, "batch/hog slows down shop/web.")
     assert ["+50 %" in note for note in action.notes] == [True]
     assert not action.cost.startswith("Reserves")
@@ -142,7 +177,9 @@ def test_side_without_an_operator_is_changed() -> None:
 
 
 def test_own_nodes_hold_the_usage_of_all_pods() -> None:
-    option = propose(dedicate_nodes, replace(FINDINGS, cpu_usage=[usage(HOG, 1.5)]), SPREAD_WEB, workload(HOG, ["n1"] * 5))
+    option = propose(
+        dedicate_nodes, replace(FINDINGS, cpu_usage=[usage(HOG, 1.5)]), SPREAD_WEB, workload(HOG, ["n1"] * 5)
+    )
     assert option.cost == "3 nodes with 4 CPUs each."
     assert option.draft.changes[0].summary.startswith("add 3 nodes like n1,")
 
@@ -188,7 +225,10 @@ def test_drain_skips_daemon_sets_and_counts_the_victims_that_leave() -> None:
 
 
 def test_plan_has_the_ten_costliest_actions() -> None:
-    causes = [SlowNode(node=f"n{cost}", victims=[str(cost)], slowdown=1.0, latency_cost_s_per_day=cost) for cost in range(11)]
+    causes = [
+        SlowNode(node=f"n{cost}", victims=[str(cost)], slowdown=1.0, latency_cost_s_per_day=cost)
+        for cost in range(11)
+    ]
     planned = add_plan(Findings(other_causes=causes))
     assert [int(action.victims[0]) for action in planned.plan] == list(range(10, 0, -1))
     assert "ends after 10" in planned.notes[0]
@@ -202,4 +242,7 @@ def test_warns_of_a_pair_that_has_not_met_lately(cost: float | None, warns: bool
 
 def test_usage_shows_the_settings_of_the_manifests() -> None:
     cluster = build_cluster(TWO, workload(WEB, TWO, container(request="1", limit="2")), ONE_HOG)
-    assert [(each.request_cores, each.limit_cores) for each in add_plan(FINDINGS, cluster).cpu_usage] == [(1, 2), (0.1, None)]
+    assert [(each.request_cores, each.limit_cores) for each in add_plan(FINDINGS, cluster).cpu_usage] == [
+        (1, 2),
+        (0.1, None),
+    ]

@@ -8,7 +8,17 @@ from rules.affinity.replica_spreading import ZONE
 from rules.remedies.cluster import Cluster
 from rules.remedies.patches import apply_patch
 from rules.remedies.rollout import PREFERRED, count_replicas, evict, find_tie_to_node, roll_out
-from tests.support.plan_clusters import HOG, HOSTNAME, WEB, Json, build_cluster, container, edited, with_state, workload
+from tests.support.plan_clusters import (
+    HOG,
+    HOSTNAME,
+    WEB,
+    Json,
+    build_cluster,
+    container,
+    edited,
+    with_state,
+    workload,
+)
 
 JOB = "batch/cronjob/report"
 TWO = {"n1": "4", "n2": "4"}
