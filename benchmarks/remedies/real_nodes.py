@@ -11,7 +11,8 @@ The client measures the latency during the bursts, before and after the action. 
 without a busy aggressor, or on the twin.
 
 A second batch pod on each node is idle during the history. It is busy for a while before and after each action, to
-measure the throughput of both batch pods when they compete.
+measure both batch pods when they compete: their units of work, and their CPU time, which depends less on the speed
+that a shared host has at that moment.
 
 To save time, ``cpu``, ``replicas`` and ``limit`` share one history, and the first two share the worker. Each has its
 own namespace and its own scan. Their actions are applied in turn, and a change to the worker is undone in between.
@@ -32,7 +33,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -64,8 +65,9 @@ _COMMANDS = {
     "query": "/lab/prometheus --config.file /dev/null --storage.tsdb.path /tmp/data --web.listen-address :8080",
 }
 _THROUGHPUT_S = 40
-#: Does one unit of batch work, and logs the time.
-_UNIT = "head -c 1000000 /lab/caddy | /usr/bin/xz -1 >/dev/null; /usr/bin/date +%s.%N"
+#: Does one unit of batch work, and logs the time and its user and system CPU seconds.
+_UNIT_SCRIPT = 'TIMEFORMAT="$EPOCHREALTIME %U %S"; time head -c 1000000 /lab/caddy | /usr/bin/xz -1 >/dev/null'
+_UNIT = "/usr/bin/bash /lab/unit.sh"
 _SECOND_WORKER = f"while :; do if [ -e /lab/busy ]; then {_UNIT}; else sleep 1; fi; done"
 #: Runs xz in the part of each burst that has not passed. The arguments are pairs of start and end.
 _WORKER = """while [ $# -gt 0 ]; do
@@ -84,6 +86,7 @@ def run(scale: float) -> list[Figure]:
         lab = Path(directory)
         for program in ("caddy", "prometheus"):
             shutil.copy(shutil.which(program) or f"/usr/bin/{program}", lab)
+        (lab / "unit.sh").write_text(_UNIT_SCRIPT)
         (lab / "Caddyfile").write_text(_CADDYFILE)
         (lab / "bundle.js").write_bytes(
             Path(pd.__file__).with_name("core").joinpath("frame.py").read_bytes()[:200_000]
@@ -138,7 +141,7 @@ def _run_phase(situations: Sequence["_Situation"], history_s: float) -> list[Fig
 
 
 def _measure_throughput(situations: Sequence["_Situation"], owners: Sequence["_Situation"]) -> dict[str, float]:
-    """Switch on the second batch pods of the `owners`, and return the units of work per second by figure name."""
+    """Switch on the second batch pods of the `owners`, and return the rates by the name of their figure."""
     throughput = {}
     for owner in owners:
         switch = owner.lab / "busy"
@@ -149,8 +152,8 @@ def _measure_throughput(situations: Sequence["_Situation"], owners: Sequence["_S
         period = (start, time.time())
         for situation in situations:
             node = owner.nodes[1] if situation.name == "limit" else None
-            for pod, rate in owner.read_throughput(period, node).items():
-                throughput[f"{situation.name}: throughput that the batch pod {pod} loses"] = rate
+            for (pod, measure), rate in owner.read_throughput(period, node).items():
+                throughput[f"{situation.name}: {measure} that the batch pod {pod} loses"] = rate
     return throughput
 
 
@@ -233,21 +236,23 @@ class _Situation:
             ),
         ]
 
-    def read_throughput(self, period: tuple[float, float], node: str | None) -> dict[str, float]:
-        """Return each batch program's units of work per second in the bursts, on `node` or else on their own node."""
+    def read_throughput(self, period: tuple[float, float], node: str | None) -> dict[tuple[str, str], float]:
+        """Return each batch program's work and CPU time per second in the bursts, on `node` or else on theirs."""
         overlaps = {burst: (max(burst[0] + 2, period[0]), min(burst[1], period[1])) for burst in self.bursts}
         seconds = sum(max(end - start, 0) for start, end in overlaps.values())
-        units = Counter[str]()
+        totals = defaultdict[tuple[str, str], float](float)
         for pod in list_objects("pods", "-n", self.namespace):
             program = pod["metadata"]["labels"]["app"].partition("-")[0]
             if program not in ("worker", "build", "second") or pod["status"]["phase"] == "Pending":
                 continue
             log = kubectl("logs", "-n", self.namespace, pod["metadata"]["name"])
-            times = [float(line) for line in log.splitlines() if line[:1].isdigit()]
+            units = np.array([line.split() for line in log.splitlines() if line[:1].isdigit()], float).reshape(-1, 3)
             for burst, (start, end) in overlaps.items():
                 if pod["spec"]["nodeName"] == (node or self.burst_nodes.get(burst, self.nodes[0])):
-                    units[program] += sum(start <= at < end for at in times)
-        return {program: count / seconds for program, count in units.items()}
+                    done = units[(start <= units[:, 0]) & (units[:, 0] < end)]
+                    totals[program, "throughput"] += len(done)
+                    totals[program, "CPU time"] += done[:, 1:].sum()
+        return {key: total / seconds for key, total in totals.items()}
 
     def close(self) -> None:
         """Stop the load and delete the pods."""
