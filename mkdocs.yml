@@ -55,6 +55,7 @@ nav:
       - explanation/interference.md
       - explanation/function-model.md
       - explanation/window-model.md
+      - explanation/profiles.md
       - explanation/recommendations.md
       - explanation/scheduler-model.md
       - explanation/trial.md
@@ -68,6 +69,7 @@ nav:
       - reference/settings.md
       - reference/http.md
       - reference/metrics.md
+      - reference/tested-integrations.md
       - reference/workflows.md
       - reference/region-protocol.md
       - reference/region-transitions.md

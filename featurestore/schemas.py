@@ -108,6 +108,18 @@ WORKLOAD_PROFILES = make_schema(
     **dict.fromkeys(("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s"), _NUMBER),
 )
 
+#: How each workload affects and is affected by its neighbours. `featurestore.interference_classes` has the codes.
+INTERFERENCE_PROFILES = make_schema(
+    workload=_STRING,
+    interference_class=_STRING,
+    slowdown_caused=_NUMBER,  # mean over its neighbours; null if none was measured
+    slowdown_suffered=_NUMBER,
+    caused_through=_STRING,  # cpu, memory, network or disk, if the data can tell
+    suffered_through=_STRING,
+    class_source=_STRING,
+    class_reason=_STRING,
+)
+
 #: Explanations of the codes in the `reason` of `WORKLOAD_ASSESSMENTS`.
 WINDOW_EXPLANATIONS: Mapping[str, str] = {
     "no_latency_signal": "it reports neither request latency nor CPU pressure",
@@ -139,6 +151,7 @@ DETAIL_TABLES: Mapping[str, pa.Schema] = {
     "workload_assessments": WORKLOAD_ASSESSMENTS,
     "node_causes": NODE_CAUSES,
     "workload_profiles": WORKLOAD_PROFILES,
+    "interference_profiles": INTERFERENCE_PROFILES,
 }
 
 #: The resources that each activation used. Amounts are in base units, and times are in UTC.

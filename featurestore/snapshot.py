@@ -80,6 +80,10 @@ TABLES: Mapping[str, pa.Schema] = {
         cpu_limit_slowdown=pa.float64(),
         own_load_slowdown=pa.float64(),
         shared_backend_slowdown=pa.float64(),
+        interference_class=_TEXT,  # See `featurestore.schemas.INTERFERENCE_PROFILES` for the remaining columns.
+        slowdown_caused=pa.float64(),
+        slowdown_suffered=pa.float64(),
+        **dict.fromkeys(("caused_through", "suffered_through", "class_source", "class_reason"), _TEXT),
     ),
     "latencies": make_schema(
         cluster=_TEXT,

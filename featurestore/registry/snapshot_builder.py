@@ -13,6 +13,7 @@ from typing import Any
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from featurestore.interference_classes import ClassReason, InterferenceClass
 from featurestore.registry.models import PUBLISHED_TABLES
 from featurestore.registry.snapshot_file import is_damaged, write_snapshot
 from featurestore.snapshot import TABLES, Snapshot
@@ -51,15 +52,22 @@ WITH functions AS (
     SELECT model, cluster, function AS workload, dominant, cpu, memory, network, disk, cpu_cores, memory_bytes,
         network_bytes_per_s, disk_bytes_per_s, 'activations' AS signal, coalesce(fits.reason = '', false) AS assessed,
         coalesce(fits.reason, 'too_little_history') AS reason, activations AS requests
-    FROM function_profiles LEFT JOIN fits USING (model, cluster, function)
-    WHERE node_type = '' AND activations > 0 AND NOT starts_with(function, '{regions.REGION_PREFIX}')
+    FROM function_profiles AS f LEFT JOIN fits USING (model, cluster, function)
+    WHERE node_type = '' AND NOT starts_with(function, '{regions.REGION_PREFIX}') AND (activations > 0 OR NOT EXISTS (
+        FROM workload_profiles AS w WHERE w.model = f.model AND w.cluster = f.cluster AND w.workload = f.function
+    ))
 ), others AS (
     FROM workload_profiles LEFT JOIN workload_assessments USING (model, cluster, workload)
     ANTI JOIN functions USING (model, cluster, workload)
 )
-SELECT s.* REPLACE (coalesce(assessed, false) AS assessed), coalesce(w.latency_source, '') AS latency_source
+SELECT s.* REPLACE (coalesce(assessed, false) AS assessed), coalesce(w.latency_source, '') AS latency_source,
+    coalesce(interference_class, '{InterferenceClass.UNKNOWN}') AS interference_class,
+    slowdown_caused, slowdown_suffered, coalesce(caused_through, '') AS caused_through,
+    coalesce(suffered_through, '') AS suffered_through, coalesce(class_source, '') AS class_source,
+    if(p.interference_class IS NULL, '{ClassReason.NO_PAIRS}', coalesce(class_reason, '')) AS class_reason
 FROM (FROM functions UNION ALL BY NAME FROM others) AS s
 SEMI JOIN (FROM models WHERE active) AS m USING (model, cluster)
+LEFT JOIN interference_profiles AS p USING (model, cluster, workload)
 LEFT JOIN workloads AS w USING (cluster, workload) ORDER BY s.cluster, s.workload
 """
 

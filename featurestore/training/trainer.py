@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 
 from duckdb import DuckDBPyConnection
 
+from featurestore.profiles.interference_profiles import build_interference_profiles
 from featurestore.registry import models
 from featurestore.registry.models import Model
 from featurestore.registry.snapshot_builder import publish_snapshot
@@ -81,6 +82,8 @@ class Trainer:
                 )
             )
         result = window_training.combine_results(result, windows)
+        if result.changed:
+            result = _add_interference_profiles(result)
         finished = self.now()
 
         held_back = self._validate(result)
@@ -128,3 +131,9 @@ class Trainer:
             queries.record_run(con, job_run)
 
         self.store.write(commit)
+
+
+def _add_interference_profiles(result: TrainingResult) -> TrainingResult:
+    tables = result.tables
+    profiles = build_interference_profiles(tables["pairs"], result.details["window_pairs"], tables["functions"])
+    return replace(result, details={**result.details, "interference_profiles": profiles})

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from featurestore.interference_classes import describe_profile
 from featurestore.verdicts import PairStatus, Signal, Verdict
 from jobs.cli.common import Cluster, Output, read_settings, read_snapshot, require_cluster, select_cluster, warn
 from jobs.cli.findings_output import FindingsFormat, FindingsOutput, Html, Patches, Rows, Verbose, write_result
@@ -34,7 +35,7 @@ _VALUE_LEGENDS = {
 }
 #: Columns that the table of workloads shows without ``--wide``.
 _WORKLOAD_COLUMNS = (
-    *("workload", "dominant", "cpu", "memory", "network", "disk"),
+    *("workload", "interference_class", "dominant", "cpu", "memory", "network", "disk"),
     *("signal", "assessed", "detail", "cluster"),
 )
 
@@ -186,16 +187,16 @@ def workloads(
     wide: Annotated[bool, typer.Option("--wide", help="add the usage, the requests and the latency")] = False,
     output: Output = Format.table,
 ) -> None:
-    """List the workloads with their resource classes.
+    """List the workloads with their interference and resource classes.
 
     A workload is a function or the top owner of a pod, such as a Deployment. The output shows the signal from which
     its slowdowns are estimated, why it could not be assessed, and slowdowns that are caused by its own CPU limit, its
     own load or a shared backend. The usage is that of one pod at the 90th percentile.
 
+    A noisy workload slows down a typical neighbour by 5 % or more, and a sensitive one is slowed down by as much.
+
     With --functions, it also shows where the measured usage differs from the profile that a workflow declares.
     """
-    from featurestore.findings.service_explanation import describe_workload
-
     if functions:
         filters = {"function": workload, "dominant": dominant, "node_type": node_type, "cluster": cluster}
         _print_function_profiles(context, filters, limit, wide, output)
@@ -204,10 +205,17 @@ def workloads(
         raise BadInput("--node-type: only functions have a profile per node type; add --functions")
     filters = {"workload": workload, "dominant": dominant, "cluster": cluster}
     table, _ = _query(context, "workloads", filters, limit, required_names=(workload,))
-    rows = [{**row, "detail": describe_workload(row)} for row in table.to_pylist()]
+    rows = [{**row, "detail": _describe_workload(row)} for row in table.to_pylist()]
     columns = (*table.column_names[:-1], "detail", "cluster")
     shown = _WORKLOAD_COLUMNS if output is Format.table and not wide else columns
     typer.echo(render_rows(shown, rows, output, title="workloads"), nl=False)
+
+
+def _describe_workload(row: Mapping[str, Any]) -> str:
+    from featurestore.findings.service_explanation import describe_workload
+
+    parts = (describe_workload(row), describe_profile(row))
+    return "; ".join(filter(None, parts))
 
 
 def _print_function_profiles(

@@ -56,9 +56,11 @@ TABLE_SPECS: Mapping[str, TableSpec] = {
     ),
     "workloads": TableSpec(
         "workload_summaries",
-        "List workloads: resource usage classes, whether they were assessed, and slowdowns that no neighbour causes",
+        "List workloads: usage classes, interference profiles, assessments, and slowdowns that no neighbour causes",
         (
             *("workload", "dominant", "cpu", "memory", "network", "disk", "signal", "assessed", "reason"),
+            *("interference_class", "slowdown_caused", "slowdown_suffered", "caused_through", "suffered_through"),
+            *("class_source", "class_reason"),
             *("replicas", "requests", "mean_latency_s", "window_s", "latency_source"),
             *("cpu_limit_slowdown", "own_load_slowdown", "shared_backend_slowdown"),
             *("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s", "cluster"),

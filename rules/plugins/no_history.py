@@ -2,12 +2,14 @@
 
 If no node is empty, it prefers functions that use other resources. An empty node has the grade 1, and any other node
 ``0.99 / (1 + contention)``. The contention sums, over the node's functions and weighted by their concurrency, the
-product of both usage levels for CPU, memory, network and disk (low 0, medium or unknown 0.5, high 1).
+product of both usage levels for CPU, memory, network and disk (low 0, medium or unknown 0.5, high 1). It adds the
+slowdowns that each of them causes in a typical neighbour and suffers from one, from their interference profiles.
 """
 
 import numpy as np
 
 from featurestore.array_types import Floats
+from featurestore.interference_classes import InterferenceClass, describe_profile
 from rules.framework.advice import Advice, Expression, NodeMetric, PodTerm, Reason, Term, empty_advice
 from rules.framework.request import Request
 from rules.framework.score_scaling import grades_to_scores
@@ -36,18 +38,24 @@ def score_no_history(request: Request, view: View, policy: Policy) -> Advice:
         return empty_advice(NAME)
     levels = _usage_levels(request, view)
     demand = np.array([levels.get(resource, 1) / 2.0 for resource in RESOURCES])
-    pod_counts, scores = view.memo.get_or_compute((NAME, *demand.tolist()), lambda: _score_nodes(view, demand))
+    key = (NAME, *demand.tolist())
+    pod_counts, slowdowns, scores = view.memo.get_or_compute(key, lambda: _score_nodes(view, demand))
     function = request.identity.name or "the pod's function"
     message = f"{function} has no history yet and should run alone, so empty nodes come first"
     if levels:
         profile = ", ".join(f"{resource} {LEVELS[levels[resource]]}" for resource in RESOURCES if resource in levels)
         message += f", then nodes whose functions complement its profile ({profile})"
+    reasons = [Reason(NAME, message)]
+    if slowdowns.any():
+        reasons.append(Reason(NAME, "nodes whose functions are noisy or sensitive rank lower"))
+    if function in view.snapshot.profiles:
+        reasons.append(Reason(NAME, f"{function} is {describe_profile(view.snapshot.profiles[function])}"))
     return Advice(
         NAME,
         scores=scores,
         terms=_isolation_terms(request, policy),
-        reasons=lambda: (Reason(NAME, message),),
-        node_metrics=lambda nodes: (_pod_count_metric(pod_counts[nodes]),),
+        reasons=lambda: reasons,
+        node_metrics=lambda nodes: (_pod_count_metric(pod_counts[nodes]), _slowdown_metric(slowdowns[nodes])),
         penalties=lambda: _WEIGHT * _without_own_pods(pod_counts, request.identity.function, view),
     )
 
@@ -67,14 +75,28 @@ def _usage_levels(request: Request, view: View) -> dict[str, int]:
     return {resource: level for resource, level in zip(RESOURCES, predicted, strict=True) if level >= 0}
 
 
-def _score_nodes(view: View, demand: Floats) -> tuple[Floats, Floats]:
-    """Return each node's number of function pods, and a score that falls as they compete for the same resources."""
+def _score_nodes(view: View, demand: Floats) -> tuple[Floats, Floats, Floats]:
+    """Return each node's number of function pods, the slowdowns that their profiles predict, and its score."""
     function, entries = view.pods.running.flatten()
     is_function = ~view.functions.is_workload[function]
     pod_counts = np.bincount(entries.node, entries.pods * is_function, len(view.nodes)).astype(np.float64)
     overlap = (_demands_of(view.functions)[function] @ demand) * is_function
     contention = np.bincount(entries.node, entries.concurrency * overlap, len(view.nodes))
-    return pod_counts, grades_to_scores("interference", np.where(pod_counts == 0, 1.0, 0.99 / (1.0 + contention)))
+    typical = _typical_slowdowns(view)[function] * is_function
+    slowdowns = np.bincount(entries.node, entries.concurrency * typical, len(view.nodes)).astype(np.float64)
+    grades = np.where(pod_counts == 0, 1.0, 0.99 / (1.0 + contention + slowdowns))
+    return pod_counts, slowdowns, grades_to_scores("interference", grades)
+
+
+def _typical_slowdowns(view: View) -> Floats:
+    """Return the slowdown that each noisy or sensitive function causes, plus the slowdown that it suffers."""
+    slowdowns = np.zeros(len(view.functions))
+    for name, profile in view.snapshot.profiles.items():
+        if name in view.functions.index and profile["interference_class"] != InterferenceClass.NEUTRAL:
+            caused = profile["slowdown_caused"] or 0.0
+            suffered = profile["slowdown_suffered"] or 0.0
+            slowdowns[view.functions.index[name]] = caused + suffered
+    return slowdowns
 
 
 def _demands_of(functions: Functions) -> Floats:
@@ -93,6 +115,13 @@ def _pod_count_metric(pod_counts: Floats) -> NodeMetric:
     return NodeMetric(
         lambda count: f"runs {count:.0f} function {'pod' if count == 1 else 'pods'}",
         np.where(pod_counts > 0, pod_counts, np.nan),
+    )
+
+
+def _slowdown_metric(slowdowns: Floats) -> NodeMetric:
+    return NodeMetric(
+        lambda slowdown: f"runs noisy or sensitive functions (typical slowdowns add up to {100 * slowdown:.0f} %)",
+        np.where(slowdowns > 0, slowdowns, np.nan),
     )
 
 

@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 
 from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow_conversion import to_codes, to_floats, to_ints, unique_strings
+from featurestore.schemas import INTERFERENCE_PROFILES
 from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
 from featurestore.verdicts import PairStatus, Verdict
 from pipeline.function_names import FunctionIndex
@@ -267,6 +268,12 @@ def read_functions(tables: Mapping[str, pa.Table], workflows: Iterable[Workflow]
         workflows=workflows,
         is_workload=np.array([name in workloads.names for name in names], dtype=np.bool_),
     )
+
+
+def read_interference_profiles(summaries: pa.Table) -> dict[str, Mapping[str, Any]]:
+    """Return the interference profile of each workload whose class is known."""
+    rows = iter_rows(summaries, INTERFERENCE_PROFILES.names)
+    return {row["workload"]: row for row in rows if row["class_source"]}
 
 
 def read_latency_tables(tables: Mapping[str, pa.Table], functions: Sequence[str], nodes: Nodes) -> LatencyTables:

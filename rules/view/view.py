@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import pyarrow as pa
@@ -49,6 +49,7 @@ class SnapshotIndex:
         resolver: Finds the function of a running pod.
         tables: The cluster's rows of the snapshot's tables.
         full_nodes: The slowdown that an activation can expect on each node that is often full, by node name.
+        profiles: The interference profile of each workload whose class is known, by name.
     """
 
     cluster: str
@@ -61,6 +62,7 @@ class SnapshotIndex:
     resolver: FunctionResolver
     tables: Mapping[str, pa.Table]
     full_nodes: Mapping[str, float]
+    profiles: Mapping[str, Mapping[str, Any]]
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -192,6 +194,7 @@ def index_snapshot(
         resolver=resolver,
         tables=tables,
         full_nodes=snapshot.learning.get(cluster, {}).get("full_nodes", {}),
+        profiles=snapshot_conversion.read_interference_profiles(tables["workload_summaries"]),
     )
 
 

@@ -121,6 +121,7 @@ class Scenario:
     namespace_labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)  # namespace -> its labels
     functions: tuple[str, ...] = ()  # functions that have history but no other data
     selectors: Mapping[str, Mapping[str, Any] | None] = field(default_factory=dict)  # workload -> LabelSelector
+    summaries: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)  # workload -> interference profile
     assumed_pods: tuple[AssumedPod, ...] = ()
     age: timedelta = timedelta(minutes=5)
 
@@ -171,6 +172,9 @@ class Scenario:
             "selectors": [
                 _row("selectors", workload=name, selector=None if selector is None else _json(selector))
                 for name, selector in self.selectors.items()
+            ],
+            "workload_summaries": [
+                _row("workload_summaries", workload=name, **columns) for name, columns in self.summaries.items()
             ],
             "health": [],
         }  # fmt: skip

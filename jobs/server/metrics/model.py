@@ -247,6 +247,16 @@ _WORKLOAD_GAUGES = (
         "colocation_workload_disk_bytes_per_second",
         "Disk throughput of one busy pod or running activation",
     ),
+    (
+        "slowdown_caused",
+        "colocation_workload_slowdown_caused_ratio",
+        "Mean relative slowdown that the workload causes in a neighbour",
+    ),
+    (
+        "slowdown_suffered",
+        "colocation_workload_slowdown_suffered_ratio",
+        "Mean relative slowdown that a neighbour causes in the workload",
+    ),
 )
 _OWN_CAUSES = ("cpu_limit", "own_load", "shared_backend")
 
@@ -280,4 +290,16 @@ def workload_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
         for cause in _OWN_CAUSES:
             if (slowdown := row[f"{cause}_slowdown"]) is not None:
                 own_slowdowns.add_metric((row["cluster"], row["workload"], cause), slowdown)
-    yield from (classes, own_slowdowns)
+    yield from (classes, own_slowdowns, _interference_classes(rows))
+
+
+def _interference_classes(rows: Iterable[Mapping[str, Any]]) -> Metric:
+    family = GaugeMetricFamily(
+        "colocation_workload_interference_class",
+        "1 for the workload's class (noisy, sensitive, both, neutral or unknown), which is measured or predicted",
+        labels=(*_WORKLOAD_LABELS, "interference_class", "source"),
+    )
+    for row in rows:
+        columns = (*_WORKLOAD_LABELS, "interference_class", "class_source")
+        family.add_metric([row[column] or "" for column in columns], 1)
+    return family

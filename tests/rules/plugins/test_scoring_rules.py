@@ -679,6 +679,21 @@ def test_unknown_function_prefers_the_lowest_concurrency():
     assert "runs 1 function pod" in recommendation.nodes[0].reasons
 
 
+def test_unknown_function_avoids_noisy_functions_and_names_its_predicted_class():
+    noisy = {"interference_class": "noisy", "class_source": "measured", "slowdown_caused": 0.4}
+    scenario = Scenario(
+        [node("A"), node("B")],
+        pods=[running_pod("x", "A"), running_pod("y", "B")],
+        functions=("x", "y"),
+        concurrency={("A", "x"): 0.5, ("B", "y"): 0.6},
+        summaries={"x": noisy, "newf": {"interference_class": "sensitive", "class_source": "predicted"}},
+    )
+    recommendation = scenario.advise(pod("newf"))
+    assert ranked_names(recommendation) == ["B", "A"]
+    assert any("newf is sensitive: predicted" in reason.sentence for reason in recommendation.reasons)
+    assert any("noisy" in reason and "20 %" in reason for reason in recommendation.nodes[1].reasons)
+
+
 SELECTOR = {"app": "redis", "tier": "cache"}
 WITH_SERVICE = Scenario(
     [node("A"), node("B")],

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from jobs.server.metrics.model import function_metrics
+from jobs.server.metrics.model import function_metrics, workload_metrics
 from tests.support.metrics import samples
 from tests.support.snapshots import snapshot
 
@@ -56,3 +56,13 @@ def test_latency_is_exported_by_node_type_in_seconds() -> None:
         ("t2", "0.5"): 0.08,
         ("t2", "0.95"): 0.24,
     }
+
+
+def test_interference_profile_is_exported_without_its_unknown_score() -> None:
+    labels = {"cluster": "c1", "workload": "guest/a"}
+    row = labels | {"interference_class": "noisy", "class_source": "measured", "slowdown_caused": 0.3}
+    values = samples(workload_metrics(snapshot(AT, {"workload_summaries": [row]}), 1))
+    assert values["colocation_workload_slowdown_caused_ratio", frozenset(labels.items())] == 0.3
+    assert ("colocation_workload_slowdown_suffered_ratio", frozenset(labels.items())) not in values
+    labels |= {"interference_class": "noisy", "source": "measured"}
+    assert values["colocation_workload_interference_class", frozenset(labels.items())] == 1

@@ -1,0 +1,81 @@
+"""The classes of an interference profile, and its wording.
+
+`featurestore.profiles.interference_profiles` computes the profiles. This module is separate because the server
+must not import scikit-learn.
+"""
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Any, Final
+
+
+class InterferenceClass(StrEnum):
+    """Whether a workload slows down a typical neighbour (noisy), and is slowed down by one (sensitive)."""
+
+    NOISY = "noisy"
+    SENSITIVE = "sensitive"
+    BOTH = "both"
+    NEUTRAL = "neutral"
+    UNKNOWN = "unknown"
+
+
+class ClassSource(StrEnum):
+    """Whether a class comes from the workload's own pairs, or from functions with similar usage."""
+
+    MEASURED = "measured"
+    PREDICTED = "predicted"
+
+
+class ClassReason(StrEnum):
+    """Why a class is unknown, or what a known class does not say."""
+
+    NO_PAIRS = "no_pairs"
+    NO_USAGE = "no_usage"
+    TOO_FEW_EXAMPLES = "too_few_examples"
+    NO_SKILL = "no_skill"
+    INCONCLUSIVE = "inconclusive"
+    MAY_BE_NOISY = "may_be_noisy"
+    MAY_BE_SENSITIVE = "may_be_sensitive"
+    SINGLE_PAIRS = "single_pairs"
+
+
+_NO_PAIRS: Final = "none of its pairs could be measured yet"
+_EXPLANATIONS: Final[Mapping[str, str]] = {
+    ClassReason.NO_PAIRS: _NO_PAIRS,
+    ClassReason.NO_USAGE: f"{_NO_PAIRS}, and a prediction needs its usage (colocate import profiles)",
+    ClassReason.TOO_FEW_EXAMPLES: f"{_NO_PAIRS}, and too few functions have a class to predict from",
+    ClassReason.NO_SKILL: f"{_NO_PAIRS}, and usage does not predict the class in this cluster",
+    ClassReason.INCONCLUSIVE: "too few of its pairs have a verdict",
+    ClassReason.MAY_BE_NOISY: "too few pairs have a verdict to tell whether it is noisy",
+    ClassReason.MAY_BE_SENSITIVE: "too few pairs have a verdict to tell whether it is sensitive",
+    ClassReason.SINGLE_PAIRS: "single pairs do interfere (colocate interference)",
+}
+
+
+def describe_profile(profile: Mapping[str, Any]) -> str:
+    """Describe a row with the columns of `featurestore.schemas.INTERFERENCE_PROFILES`, starting with its class."""
+    name = profile["interference_class"] or InterferenceClass.UNKNOWN
+    if name == InterferenceClass.BOTH:
+        name = "noisy and sensitive"
+    if profile["class_source"] == ClassSource.PREDICTED:
+        return f"{name}: predicted from functions with similar usage"
+    clauses = []
+    if profile["class_source"] == ClassSource.MEASURED:
+        if profile["slowdown_caused"] is not None:
+            size = _describe_size(profile["slowdown_caused"], profile["caused_through"])
+            clauses.append(f"slows a typical neighbour by {size}")
+        if profile["slowdown_suffered"] is not None:
+            size = _describe_size(profile["slowdown_suffered"], profile["suffered_through"])
+            clauses.append(f"a typical neighbour slows it by {size}")
+    if profile["class_reason"]:
+        clauses.append(_EXPLANATIONS[profile["class_reason"]])
+    if not clauses:
+        return str(name)
+    return f"{name}: {'; '.join(clauses)}"
+
+
+def _describe_size(slowdown: float, resource: str) -> str:
+    size = f"{100 * slowdown:.0f} %"
+    if resource:
+        return f"{size} (probably through {resource})"
+    return size

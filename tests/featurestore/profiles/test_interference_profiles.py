@@ -1,0 +1,90 @@
+"""Test the interference profiles against worked cases."""
+
+import numpy as np
+import pytest
+
+from featurestore.interference_classes import describe_profile
+from featurestore.profiles.interference_profiles import build_interference_profiles
+from tests.support.snapshots import table
+
+
+def pair(victim, aggressor, slowdown, **more):
+    row = {"victim": victim, "aggressor": aggressor, "slowdown": slowdown, "status": "observed"}
+    return row | {"probability": float(slowdown > 0)} | more
+
+
+def all_pairs(names, **slowdowns):
+    """Return the pairs of one-letter names. With ``ab=0.5``, b slows down a by 50 %."""
+    return [pair(a, b, slowdowns.get(a + b, 0.0)) for a in names for b in names]
+
+
+def build(pairs, usage=None, window_pairs=()):
+    functions = [{"function": name, "node_type": "", **amounts} for name, amounts in (usage or {}).items()]
+    profiles = build_interference_profiles(
+        table("pairs", pairs), table("window_pairs", window_pairs), table("functions", functions)
+    )
+    return {row["workload"]: row for row in profiles.to_pylist()}
+
+
+def outcome(profile):
+    return profile["interference_class"], profile["class_reason"]
+
+
+def test_scores_are_means_over_the_other_measured_workloads():
+    guess = pair("d", "x", 3.0, status="predicted")
+    profiles = build([*all_pairs("abcd", ba=0.6, ca=0.3, cb=0.15, cd=0.12, dd=2.0, bc=0.18), guess])
+    assert {name: row["slowdown_caused"] for name, row in profiles.items()} == pytest.approx(
+        {"a": 0.3, "b": 0.05, "c": 0.06, "d": 0.04}
+    )
+    assert outcome(profiles["a"]) == ("noisy", "")
+    assert outcome(profiles["d"]) == ("neutral", "single_pairs")
+    assert describe_profile(profiles["c"]) == (
+        "noisy and sensitive: slows a typical neighbour by 6 %; a typical neighbour slows it by 19 %"
+    )
+
+
+def test_weak_evidence_neither_accuses_nor_clears():
+    suspected = [pair("a", other, 0.4, probability=0.7) for other in "bcd"]
+    assert outcome(build(suspected)["a"]) == ("unknown", "inconclusive")
+    assert outcome(build(all_pairs("abc"))["a"]) == ("unknown", "inconclusive")
+    assert outcome(build([pair(other, "a", 0.0) for other in "bcd"])["a"]) == ("unknown", "may_be_sensitive")
+
+
+def test_a_job_without_latency_is_noisy_through_the_resource_of_its_main_pair():
+    pairs = [
+        pair("db", "job", 0.9, resource="disk", signal="latency"),
+        pair("web", "job", 0.1, resource="cpu", signal="latency"),
+    ]
+    profiles = build(pairs, window_pairs=pairs)
+    assert outcome(profiles["job"]) == ("noisy", "may_be_sensitive")
+    assert (profiles["job"]["caused_through"], profiles["job"]["slowdown_suffered"]) == ("disk", None)
+    assert outcome(profiles["web"]) == ("sensitive", "may_be_noisy")
+
+
+@pytest.mark.parametrize(("cores", "resource"), [([2, 1, 2, 1, 2, 1], "disk"), ([1, 1, 1, 1, 3, 5], "")])
+def test_a_resource_is_named_only_if_no_other_explains_the_slowdowns(cores, resource):
+    disk = dict(zip("bcdefg", [0, 0, 0, 0, 4, 8], strict=True))
+    usage = {name: {"disk_bytes_per_s": disk[name], "cpu_cores": cpu} for name, cpu in zip(disk, cores, strict=True)}
+    profiles = build([pair("a", name, amount / 10) for name, amount in disk.items()], usage)
+    assert profiles["a"]["suffered_through"] == profiles["g"]["caused_through"] == resource
+
+
+def predict(cores):
+    """Profile a ring of functions in which every second one slows down the next, and three new functions."""
+    names = [f"f{index}" for index in range(len(cores))]
+    pairs = [pair(names[index - 1], name, 0.25 * (index % 2)) for index, name in enumerate(names)]
+    usage = {name: {"cpu_cores": amount} for name, amount in zip(names, cores, strict=True)}
+    return build(pairs, usage | {"light": {"cpu_cores": 1}, "heavy": {"cpu_cores": 2}, "blank": {}})
+
+
+def test_a_new_function_gets_the_class_of_those_with_similar_usage():
+    profiles = predict(np.tile([1, 2], 10))
+    assert describe_profile(profiles["heavy"]) == "noisy: predicted from functions with similar usage"
+    assert profiles["light"]["interference_class"] == "sensitive"
+    assert outcome(profiles["blank"]) == ("unknown", "no_usage")
+
+
+def test_nothing_is_predicted_without_skill_or_examples():
+    assert outcome(predict(np.repeat([1, 2], 10))["heavy"]) == ("unknown", "no_skill")
+    assert outcome(predict([1, 2])["heavy"]) == ("unknown", "too_few_examples")
+    assert outcome(predict([])["heavy"]) == ("unknown", "too_few_examples")
