@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.reporting import Figure, summarize
 
-MAX_CPU_S, AIM_CPU_S = 40, 20
+MAX_CPU_S, AIM_CPU_S = 25, 20
 
 
 def run(scale: float = 1.0, rounds: int = 3) -> list[Figure]:

@@ -57,7 +57,7 @@ def demo(
         typer.Option("--verbose", "-v", help="also show the collected data and all reasons"),
     ] = False,
 ) -> None:
-    """Find the noisy neighbours in two real recordings."""
+    """Show every output on two recordings and some examples."""
     from jobs.demo.run import run_demo
     from jobs.runtime.signals import run_and_exit_cleanly
 

@@ -3,8 +3,13 @@
 import os
 import shutil
 import sys
-from collections.abc import Collection, Sequence
-from datetime import datetime
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from datetime import UTC, datetime
+from itertools import groupby
+from jobs.demo import example_inputs, served_cluster
+from jobs.report.host_rules import describe_pod_rules
+from jobs.report.wording import join_names
+from collections import defaultdict
 from pathlib import Path
 
 from featurestore.findings.ranking import shorten_names
@@ -22,7 +27,7 @@ from jobs.runtime.text_wrapping import wrap_text
 _PAIRS = 2
 _VERBOSE_PAIRS = 10
 #: Number of findings of the scan in the table.
-_FINDINGS = 6
+_FINDINGS = 4
 
 
 def print_line(text: str = "") -> None:
@@ -34,41 +39,41 @@ def print_scan_introduction(recording: ServiceRecording) -> None:
     """Say what the demo is about to scan."""
     nodes = sum(item["kind"] == "Node" for item in recording.objects)
     minutes = (recording.until - recording.since).total_seconds() / 60
-    print_line(f"1. Scanning {minutes:.0f} minutes of Prometheus data, recorded from real programs on {nodes} nodes.")
+    print_line(f"1. Findings for services (recorded: {minutes:.0f} minutes of real programs on {nodes} nodes)")
 
 
 def print_scan(recording: ServiceRecording, findings: Findings, html: Path | None, *, verbose: bool) -> None:
     """Print the scan's most costly findings next to the directly measured slowdowns."""
     if verbose:
-        _write(f"\n{render_summary(findings).rstrip()}")
+        _write(f"\n{render_summary(findings).rstrip()}\n")
     names = shorten_names(findings)
     rows = []
-    for finding in findings.findings[:_FINDINGS]:
+    for finding in findings.findings if verbose else findings.findings[:_FINDINGS]:
         measured = recording.measured.get((finding.victim, finding.aggressor))
         learned = (_percent(finding.slowdown or 0.0), _interval(finding.low or 0.0, finding.high or 0.0))
         truth = "-" if measured is None else _percent(measured["slowdown"])
         rows.append((names[finding.victim], names[finding.aggressor], *learned, truth))
     _print_table("", ("victim", "aggressor", "slowdown", "90 % interval", "measured directly"), rows, range(2, 5))
-    print_line()
     holds = [
         (each.low or 0.0) <= measured["slowdown"] <= (each.high or 0.0)
         for each in findings.findings
         if (measured := recording.measured.get((each.victim, each.aggressor)))
     ]
     detections = _describe_detections(count_scan_detections(recording, findings.findings), THRESHOLD)
-    print_line(f"{detections} {sum(holds)} of {len(holds)} intervals hold the measurement.")
+    _write(wrap_text(f"{detections} {sum(holds)} of {len(holds)} intervals hold the measurement.", "  "))
     report = "Add --html FILE for a report with plots." if html is None else f"Report with plots: {html}"
     first = f"First action: {findings.plan[0].title} " if findings.plan else ""
-    _write(wrap_text(first + report))
+    _write(wrap_text(first + report, "  "))
 
 
 def print_introduction(recording: Recording) -> None:
     """Say which recording of functions the demo is about to analyse."""
     print_line()
     print_line(
-        f"2. Learning from an OpenWhisk recording: {len(recording.activations):,} activations of"
-        f" {len(recording.manifest['functions'])} functions on {len(recording.nodes)} nodes."
+        f"2. Findings for functions (recorded: {len(recording.activations):,} activations of"
+        f" {len(recording.manifest['functions'])} real functions)"
     )
+    _write("  Our own recorder wrote them in OpenWhisk's format; no OpenWhisk was running.")
 
 
 def print_details(result: DemoResult) -> None:
@@ -82,7 +87,7 @@ def print_details(result: DemoResult) -> None:
         f" {start:%Y-%m-%d %H:%M} to {end:%H:%M} UTC, and dated {manifest['shown'][0][:10]}. {manifest['how']}"
     )
     _print_collection(result)
-    _print_profiles(result)
+    _print_profile_table(result)
 
 
 def print_pairs(result: DemoResult, *, verbose: bool) -> None:
@@ -97,8 +102,7 @@ def print_pairs(result: DemoResult, *, verbose: bool) -> None:
         [_pair_row(pair, verbose) for pair in pairs],
         right_aligned=range(2, 6),
     )
-    print_line()
-    print_line(_describe_detections(count_detections(result.pairs, threshold), threshold))
+    _write(wrap_text(_describe_detections(count_detections(result.pairs, threshold), threshold), "  "))
     if verbose:
         consistent, compared = count_consistent(result.pairs)
         print_line(f"{consistent} of {compared} estimates agree with the measurement within the 90 % intervals.")
@@ -115,7 +119,7 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
         patch = yaml.safe_dump(to_jsonable(recommendation.patch), sort_keys=False, default_flow_style=None, width=96)
         _write(f"\nJSON patch for the new pod, shown as YAML:\n{patch}\n{format_recommendation(recommendation)}")
     print_line()
-    print_line(f"Recommendation for a new pod of {recommendation.function}:")
+    print_line(f"4. Affinity for a new pod of {recommendation.function} (recorded)")
     if not recommendation.nodes:
         _write("  No node meets its requirements.")
         return
@@ -140,14 +144,81 @@ def print_recommendation(result: DemoResult, *, verbose: bool) -> None:
     _write(wrap_text(reason + (f" and runs on {worst.name}." if worst.name in hosts else "."), "  Reason:      "))
 
 
-def print_next_steps(settings_file: Path | None, *, verbose: bool) -> None:
+def print_profiles(result: DemoResult) -> None:
+    """Print the functions by their interference class, each with the resource that it uses most."""
+    by_class = defaultdict(list)
+    for row in result.snapshot["workload_summaries"].to_pylist():
+        by_class[row.get("interference_class", "unknown")].append(f"{row['workload']} ({row['dominant']})")
+    lines = [f"{name}: {join_names(functions, 3)}" for name, functions in sorted(by_class.items())]
+    _print_part("3. Profiles: noisy, sensitive, both or neutral, and the main resource (recorded)", lines)
+
+
+def print_examples() -> None:
+    """Run the planners for hardware, hosts, disks and regions on the example inputs, and print their results."""
+    _print_part("5. Hardware intents (example)", _describe_intents())
+    _print_part("6. Host constraints of a stream job's processing elements (example)", _describe_hosts())
+    _print_part("7. Disks (example)", _describe_disks())
+    _print_part("8. Consistent region (example: scripted PEs, of which one fails)", _describe_region())
+
+
+def _describe_intents() -> Iterator[str]:
+    placement = example_inputs.place_intents()
+    for app, scores in placement.scores().items():
+        for cluster, score in scores.items():
+            granted = [str(requirement) for _, requirement in placement.granted_requirements(cluster)[app]]
+            yield f"{app} fits on {cluster} with score {score}; optional hardware: {', '.join(granted) or 'none'}"
+
+
+def _describe_hosts() -> Iterator[str]:
+    plan = example_inputs.place_stream_job().plan
+    assert plan is not None
+    job = {str(pe): rules for pe, rules in plan.rules.items()}
+    for pe in job:
+        yield f"PE {pe}: {describe_pod_rules(pe, job)}"
+
+
+def _describe_disks() -> Iterator[str]:
+    for replica in example_inputs.plan_disks():
+        volumes = [f"{claim} on {drive}" for claim, drive in replica.plan.plan[replica.node].items()]
+        yield f"{replica.pod} on {replica.node}: {', '.join(volumes)}"
+
+
+def _describe_region() -> Iterator[str]:
+    steps = example_inputs.run_region(example_inputs.read_stream_job().regions[0], datetime.now(UTC))
+    statuses = [step.outcome.region.status for step in steps]
+    yield " > ".join(state.value.lower() for state, _ in groupby(status.state for status in statuses))
+    last = statuses[-1]
+    yield (
+        f"Checkpoint {last.last_completed_seq_id} took {last.avg_drain_time_metric} ms,"
+        f" and the reset to it {last.avg_reset_time_metric} ms."
+    )
+
+
+def _print_part(title: str, lines: Iterable[str]) -> None:
+    print_line()
+    print_line(title)
+    for line in lines:
+        _write(wrap_text(line, "  "))
+
+
+def print_next_steps(settings_file: Path | None) -> None:
     """Say how to see more. `settings_file` is None if the demo's files are temporary."""
-    if not verbose:
-        print_line("The demo analyses two real recordings. Add --verbose for details, or --serve for the web UI.")
+    print_line()
+    _write(f"Web UI: {colocate_command()} demo --serve. Details: --verbose. Inputs to edit: examples/.")
     if settings_file is not None:
         _write(f"Explore the stored results: {colocate_command()} --config {settings_file} interference")
-    if settings_file is not None or not verbose:
-        print_line()
+
+
+def print_serving(url: str, settings_file: Path) -> None:
+    """Say where the server listens, and which of its data is real."""
+    print_line()
+    print_line(
+        f"Both recordings now end at the present: the services as cluster {served_cluster.CLUSTER}, and the functions"
+        f" as cluster {CLUSTER}. The intents, the stream job, the disks and the region are examples. Copies of the"
+        " recorded pods go through the webhook. They never run, so their trial gets no result."
+    )
+    _write(f"\nThe web UI is at {url}/ and the metrics are at {url}/metrics.")
+    _write(f"Settings: {settings_file}. Press Ctrl-C to stop.")
 
 
 def colocate_command() -> str:
@@ -177,7 +248,7 @@ def _print_collection(result: DemoResult) -> None:
     print_line(f"Attribution of activations to pods and nodes: {summary or 'none'}")
 
 
-def _print_profiles(result: DemoResult) -> None:
+def _print_profile_table(result: DemoResult) -> None:
     workloads = result.recording.manifest["functions"]
     _print_table(
         "Function profiles:",
@@ -216,8 +287,8 @@ def _interval(low: float, high: float) -> str:
 def _print_table(
     title: str, headers: Sequence[str], rows: Sequence[Sequence[str]], right_aligned: Collection[int] = ()
 ) -> None:
-    print_line()
     if title:
+        print_line()
         print_line(title)
         print_line()
     widths = [max(map(len, column)) for column in zip(headers, *rows, strict=True)]

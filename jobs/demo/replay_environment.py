@@ -10,12 +10,15 @@ from pathlib import Path
 from jobs.demo import fake_openwhisk, fake_servers
 from jobs.demo.fake_servers import serve_json
 from jobs.demo.recording import Recording
+from pipeline.errors import BadInput
 
 #: The name of the recorded cluster.
 CLUSTER = "recorded"
 
 _SETTINGS = """\
 # Written by the demo. A real cluster is configured in the same way.
+advice.stale_after = "36500d"
+{more_settings}
 [store]
 path = {path}
 # The recording is old, so disable retention.
@@ -25,9 +28,6 @@ retention = "36500d"
 backfill = "{hours}h"
 # The recorded sessions last only seconds. With a longer step they would look idle.
 step = "1m"
-
-[advice]
-stale_after = "36500d"
 
 [[clusters]]
 name = "{cluster}"
@@ -54,9 +54,20 @@ def collection_time(recording: Recording) -> datetime:
     return recording.end + timedelta(seconds=5)
 
 
+def check_directory(directory: Path) -> None:
+    """Raise `BadInput` if a directory has settings or a store that are not the demo's, which would replace them."""
+    settings = directory / "colocate.toml"
+    first_line = _SETTINGS.splitlines()[0].encode()
+    if settings.is_file() and settings.read_bytes().startswith(first_line):
+        return
+    for path in (settings, directory / "colocation.duckdb"):
+        if path.exists():
+            raise BadInput(f"--directory: {path} was not written by the demo; choose another directory")
+
+
 @contextmanager
 def replay(
-    recording: Recording, directory: Path, *, prometheus: str | None = None, port: int | None = None
+    recording: Recording, directory: Path, *, prometheus: str | None = None, more_settings: str = ""
 ) -> Iterator[Path]:
     """Run the fake servers on loopback for the duration of the context.
 
@@ -64,7 +75,7 @@ def replay(
         recording: The data to serve.
         directory: Directory for the settings, the kubeconfig and the store.
         prometheus: URL of a Prometheus server to use instead of the recorded responses.
-        port: Value for ``serve.port``.
+        more_settings: TOML for the beginning of the settings file.
 
     Yields:
         The path of the settings file.
@@ -84,14 +95,13 @@ def replay(
         text = _SETTINGS.format(
             path=_toml_string(directory / "colocation.duckdb"),
             hours=_window_hours(recording),
+            more_settings=more_settings,
             cluster=CLUSTER,
             kubeconfig=_toml_string(kubeconfig),
             prometheus=prometheus,
             openwhisk=platform,
         )
         text += "".join(_NAMESPACE.format(name=name, key=key) for name, key in keys.items())
-        if port is not None:
-            text += f"\n[serve]\nport = {port}\n"
         settings.write_text(text, encoding="utf-8")
         yield settings
 

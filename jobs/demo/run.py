@@ -1,20 +1,24 @@
-"""Run the demo: scan a recording of services, then collect, learn and recommend on a recording of functions."""
+"""Run the demo: scan a recording of services, learn from a recording of functions, and plan the example inputs."""
 
 import os
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 from featurestore.registry import snapshot_file
+from featurestore.store import queries
 from jobs import config
 from jobs.config import client_factories
-from jobs.demo import output, service_scan
+from jobs.demo import output, served_cluster, service_scan, time_shift
+from jobs.demo.service_scan import ServiceRecording
+from jobs.scan.analysis import ScanResult
+from featurestore.store.database import Store
 from jobs.demo.recording import Recording, load_recording
-from jobs.demo.replay_environment import CLUSTER, collection_time, replay
+from jobs.demo.replay_environment import CLUSTER, check_directory, collection_time, replay
 from jobs.demo.results import DemoResult, compare_pairs, strongest_pair
 from jobs.history import collect, learn
 from jobs.report.recommendation import evaluate_manifest
@@ -42,28 +46,42 @@ def run_demo(
         html: File for the report of the scan. Defaults to ``report.html`` in `directory`, or no report.
         verbose: Whether to print details.
     """
-    recording = load_recording(swap)
-    with _work_directory(directory) as home, without_setting_variables(), replay(recording, home, port=port) as path:
-        settings = config.load_settings(path)
+    functions = load_recording(swap)
+    services = service_scan.load_service_recording()
+    with _work_directory(directory) as home, without_setting_variables(), ExitStack() as servers:
+        more_settings = ""
+        shift = timedelta(0)
         if serve:
-            listen_socket.bind_socket(settings.serve).close()  # Fail early if the port is in use.
-        output.print_next_steps(path if directory is not None else None, verbose=verbose)
-        _scan_services(html or (directory and directory / "report.html"), verbose=verbose)
-        output.print_introduction(recording)
-        result = run_pipeline(recording, settings)
+            more_settings = servers.enter_context(served_cluster.serve_objects(services, home, _check_port(port)))
+            shift = time_shift.measure_age(collection_time(functions))
+        path = servers.enter_context(replay(functions, home, more_settings=more_settings))
+        settings = config.load_settings(path)
+        _forget_earlier_run(settings)
+        scan = _scan_services(services, html or (directory and directory / "report.html"), verbose=verbose)
+        output.print_introduction(functions)
+        result = run_pipeline(functions, settings, shift)
         if verbose:
             output.print_details(result)
         output.print_pairs(result, verbose=verbose)
+        output.print_profiles(result)
         output.print_recommendation(result, verbose=verbose)
+        output.print_examples()
         if serve:
-            return _serve(settings, path)
+            served_cluster.collect_and_learn(services, scan.windows, settings)
+            return _serve(services, settings, path)
+        output.print_next_steps(path if directory is not None else None)
     return collect.exit_code(result.collection)
 
 
-def run_pipeline(recording: Recording, settings: config.Settings) -> DemoResult:
-    """Collect from the replayed cluster, train a model, and place a new pod of the most affected function."""
-    now = collection_time(recording)
-    collection = collect.run(settings, now=lambda: now)
+def run_pipeline(recording: Recording, settings: config.Settings, shift: timedelta = timedelta(0)) -> DemoResult:
+    """Collect from the replayed cluster, train a model, and place a new pod of the most affected function.
+
+    The collected history is moved by `shift` before the training.
+    """
+    collection = collect.run(settings, now=lambda: collection_time(recording), clusters=[CLUSTER])
+    if shift:
+        Store(settings.store.path).write(lambda con: time_shift.shift_history(con, CLUSTER, shift))
+    now = collection_time(recording) + shift
     # Training only reads data that was collected before it started.
     learn.run_training(settings, CLUSTER, now=lambda: now + timedelta(seconds=1))
     snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
@@ -98,30 +116,44 @@ def new_pod(function: str) -> Mapping[str, Any]:
     }
 
 
-def _scan_services(html: Path | None, *, verbose: bool) -> None:
+def _check_port(port: int | None) -> int:
+    """Return the port to serve on. Raise `BadInput` before any work is done if it is in use."""
+    with listen_socket.bind_socket(config.ServeSettings.model_validate({"port": port})) as sock:
+        return int(sock.getsockname()[1])
+
+
+def _forget_earlier_run(settings: config.Settings) -> None:
+    """Delete the demo's clusters from a directory that is used again, because their times may have been moved."""
+    if not settings.store.path.exists():
+        return
+    with Store(settings.store.path).session() as session:
+        for cluster in (CLUSTER, served_cluster.CLUSTER):
+            queries.purge_cluster(session, cluster)
+
+
+def _scan_services(recording: ServiceRecording, html: Path | None, *, verbose: bool) -> ScanResult:
     output_files.check_destinations(html, None)
-    recording = service_scan.load_service_recording()
     output.print_scan_introduction(recording)
     result = replace(service_scan.scan_recording(recording), source="the demo's recording")
     if html is not None:
         output_files.write_report(result, html)
     output.print_scan(recording, result.findings, html, verbose=verbose)
+    return result
 
 
-def _serve(settings: config.Settings, path: Path) -> int:
+def _serve(services: ServiceRecording, settings: config.Settings, path: Path) -> int:
     from jobs.server.supervisor.main import serve
 
-    port = listen_socket.listen_port(settings.serve)
-    address = f"at http://127.0.0.1:{port}/" if port else "on the port shown in the log"
-    output.print_line()
-    output.print_line(f"The web UI is {address}. The API is under /v1 and the metrics at /metrics.")
-    output.print_line(f"Settings: {path}. Press Ctrl-C to stop.")
-    return serve(settings, path, schedule=False)
+    url = f"http://127.0.0.1:{settings.serve.port}"
+    output.print_serving(url, path)
+    with served_cluster.send_requests(services, url):
+        return serve(settings, path, schedule=False)
 
 
 @contextmanager
 def _work_directory(directory: Path | None) -> Iterator[Path]:
     if directory is not None:
+        check_directory(directory)
         directory.mkdir(parents=True, exist_ok=True)
         yield directory
         return

@@ -31,7 +31,7 @@ RESPONSES_FILE: Final = "prometheus_responses.json.gz"
 #: A pair counts as harmful if its measured slowdown is certainly above this, and as harmless if certainly below.
 THRESHOLD: Final = 0.05
 
-_LIST_PATHS: Final = {"Node": api_paths.NODES.path(), "Pod": api_paths.PODS.path(), **OWNER_PATHS}
+LIST_PATHS: Final = {"Node": api_paths.NODES.path(), "Pod": api_paths.PODS.path(), **OWNER_PATHS}
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ def serve_recording(recording: ServiceRecording, prometheus: JsonHandler | None 
     """Start the servers for `scan_recording`, and yield the options that scan them."""
     lists = {
         path: (kind, [item for item in recording.objects if item["kind"] == kind])
-        for kind, path in _LIST_PATHS.items()
+        for kind, path in LIST_PATHS.items()
     }
     with (
         tempfile.TemporaryDirectory(prefix="colocate-demo-") as directory,

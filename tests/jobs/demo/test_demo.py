@@ -53,14 +53,18 @@ def swapped(tmp_path_factory: pytest.TempPathFactory) -> DemoResult:
     return _run(tmp_path_factory.mktemp("swapped"), _SWAP)
 
 
-def test_output_fits_one_screen_and_ends_with_the_recommendation(demo_run: tuple[DemoResult, str]) -> None:
+def test_output_shows_every_part_in_60_lines(demo_run: tuple[DemoResult, str]) -> None:
     result, text = demo_run
     lines = text.splitlines()
-    assert len(lines) <= 32
+    assert len(lines) <= 60
     assert max(map(len, lines)) <= 100
-    assert lines[-4] == "Recommendation for a new pod of shop/journal:"
-    assert lines[-3].split()[2] == result.recommendation.nodes[0].name
-    assert re.search(r"Reason: +media/transcode slows shop/journal by \+\d+ % and runs on worker-2\.", lines[-1])
+    assert re.findall(r"^\d\. .*\((recorded|example)", text, re.MULTILINE) == 4 * ["recorded"] + 4 * ["example"]
+    assert f"Best node:   {result.recommendation.nodes[0].name}" in text
+    assert re.search(r"Reason: +media/transcode slows shop/journal by \+\d+ % and runs on worker-2\.", text)
+    assert "fwall fits on edge with score 9; optional hardware: nvidia.com/gpu 1" in text
+    assert re.search(r"PE 1: .*with PE 0; apart from PE 2", text)
+    assert set(re.findall(r"data-web-\d on (ssd-.), logs-web-\d on \1", text)) == {"ssd-a", "ssd-c"}  # ssd-b is too full.
+    assert "processing > draining > processing > unhealthy > resetting > processing" in text
 
 
 def test_verbose_output_adds_the_details(
@@ -76,7 +80,7 @@ def test_verbose_output_adds_the_details(
         "podAntiAffinity",
         "Reasons:",
     )
-    positions = [text.index(section) for section in (*sections, "Recommendation for")]
+    positions = [text.index(section) for section in (*sections, "Affinity for")]
     assert positions == sorted(positions)
 
 
@@ -217,3 +221,11 @@ def test_port_in_use_fails_before_any_output(capsys: pytest.CaptureFixture[str])
         with pytest.raises(BadInput, match=f"serve.port: 127.0.0.1:{port} is in use by another program"):
             run.run_demo(directory=None, serve=True, port=port)
     assert capsys.readouterr().out == ""
+
+
+@pytest.mark.parametrize("name", ["colocate.toml", "colocation.duckdb"])
+def test_directory_of_a_real_installation_is_left_alone(name: str, tmp_path: Path) -> None:
+    (tmp_path / name).write_text("mine")
+    with pytest.raises(BadInput, match="not written by the demo"):
+        run.run_demo(directory=tmp_path)
+    assert [file.read_text() for file in tmp_path.iterdir()] == ["mine"]
