@@ -30,13 +30,17 @@ _SEPARATED_AFTER: Final = 3 * _DAY
 _TABLES: Final = ("pairs", "window_pairs", "workload_assessments", "node_causes", "functions", "baselines", "nodes")
 
 
-def read_findings(snapshot: Snapshot, cluster: str) -> Findings:
-    """Return a cluster's findings with their states and their plan, or with a note if that is missing."""
-    findings = rank_model(snapshot, cluster)
+def read_findings(snapshot: Snapshot, cluster: str, *, with_neighbours: bool = True) -> Findings:
+    """Return a cluster's findings with their states and their plan, or with a note if that is missing.
+
+    The field `neighbours` takes a pass over the whole pair table, and may be empty without `with_neighbours`.
+    """
+    planned = read_plan(snapshot, cluster)
+    findings = planned or rank_model(snapshot, cluster)
+    if planned and with_neighbours:
+        findings = replace(planned, neighbours=rank_model(snapshot, cluster).neighbours)
     notes = []
-    if planned := read_plan(snapshot, cluster):
-        findings = replace(planned, neighbours=findings.neighbours)
-    elif findings.all_causes:
+    if not planned and findings.all_causes:
         notes.append(NO_PLAN_NOTE)
     tracked = read_tracked(snapshot, cluster)
     resolved = {record.subject for record in tracked if record.resolution}

@@ -358,7 +358,9 @@ def _select_items(con: sqlite3.Connection, where: str, *values: str) -> Iterator
         yield TreeItem(path, json.loads(body))
 
 
-class _Dump(msgspec.Struct, array_like=True):
+class ControlDump(msgspec.Struct, array_like=True):
+    """The version of the control store and the rows of its tables, as replicas download them."""
+
     schema: int
     settings: list[tuple[str, str]] = []
     documents: list[tuple[str, str, str, int, int]] = []
@@ -377,7 +379,7 @@ _DUMP_VERSION: Final = 4
 def dump_control_store(control: ControlStore) -> bytes:
     """Serialise the control store as deterministic JSON. A missing file is dumped as empty and is not created."""
     if not control.path.exists():
-        return msgspec.json.encode(_Dump(_DUMP_VERSION))
+        return msgspec.json.encode(ControlDump(_DUMP_VERSION))
 
     def work(con: sqlite3.Connection) -> bytes:
         rows = (con.execute(f"SELECT {columns} FROM {name} ORDER BY 1, 2") for name, columns in _DUMP_COLUMNS.items())
@@ -393,7 +395,7 @@ def restore_control_store(control: ControlStore, content: bytes) -> None:
         BadInput: If the dump is malformed or has a different schema version.
     """
     try:
-        copy = msgspec.json.decode(content, type=_Dump)
+        copy = msgspec.json.decode(content, type=ControlDump)
     except JSON_ERRORS:
         raise BadInput("the copy of the control store cannot be read") from None
     if copy.schema != _DUMP_VERSION:
@@ -423,7 +425,7 @@ def replace_control_store(control: ControlStore, content: bytes) -> list[Path]:
     """Restore a dump while servers are running, and return the file that keeps the previous content, if any."""
     kept = []
     with suppress(CorruptFileError):
-        if (previous := dump_control_store(control)) not in (content, msgspec.json.encode(_Dump(_DUMP_VERSION))):
+        if (previous := dump_control_store(control)) not in (content, msgspec.json.encode(ControlDump(_DUMP_VERSION))):
             kept.append(damaged_files.name_kept_file(control.path, ".replaced-"))
             restore_control_store(ControlStore(kept[0]), previous)
     restore_control_store(control, content)

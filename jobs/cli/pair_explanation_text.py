@@ -8,31 +8,24 @@ from jobs.cli.output import render_table
 from jobs.runtime.json_conversion import escape_unprintable
 from jobs.runtime.text_wrapping import format_list, wrap_text
 from rules.framework.message_formatting import format_number
-
-Explanation = Mapping[str, Any]
+from jobs.report.pair_wording import Explanation, describe_checks, describe_evidence
 
 #: Maximum number of nodes in the table of overlaps.
 _MAX_NODES = 5
-#: Labels for the covariates whose stored names are not self-explanatory.
-_COVARIATE_LABELS = {
-    "pace of the node": "recent slowness of the node",
-    "slow change": "drift over time",
-    "spell of a node": "temporary node effects",
-}
+
 
 
 def render_explanation(explanation: Explanation) -> str:
     """Render a result of `explain_pair` or `explain_window_pair`, with the conclusion first."""
     node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
     heading = f"Effect of {explanation['aggressor']} on {explanation['victim']}{node_type}: {explanation['verdict']}"
-    windows = explanation.get("windows")
     sections = [
         escape_unprintable(heading),
         wrap_text(f"Result: {explanation['summary']}.") + "\n" + wrap_text(f"Meaning: {explanation['meaning']}."),
-        _section("Evidence", windows["observations"] if windows else _describe_evidence(explanation)),
+        _section("Evidence", describe_evidence(explanation)),
         _section("What to do", explanation.get("advice", ())),
         _render_nodes(explanation),
-        _section("Checks", _describe_checks(explanation)),
+        _section("Checks", describe_checks(explanation)),
         _describe_reverse(explanation["other_direction"]),
         _section("To improve the estimate", explanation["missing"]),
         _describe_model(explanation["model"], explanation["cluster"]),
@@ -45,31 +38,6 @@ def _section(heading: str, items: Iterable[str]) -> str:
     return f"{heading}:\n{body}" if body else ""
 
 
-def _describe_evidence(explanation: Explanation) -> Iterator[str]:
-    evidence = explanation["evidence"]
-    estimate = explanation["estimate"]
-    victim = explanation["victim"]
-    total = f" of {evidence['runs']:,}" if evidence["runs"] else ""
-    yield (
-        f"{evidence['activations']:,}{total} activations of {victim} overlapped with {explanation['aggressor']}"
-        f" ({evidence['effective_overlaps']:,.1f} effective overlaps)."
-    )
-    if evidence["alone"] is not None:
-        yield f"{evidence['alone']:,} activations ran alone."
-    if explanation["baseline_ms"]:
-        durations = ", ".join(
-            f"{format_number(ms)} ms on {f'node type {node_type}' if node_type else 'any node'}"
-            for node_type, ms in explanation["baseline_ms"].items()
-        )
-        yield f"Without interference, {victim} takes {durations}."
-    if estimate["slowdown"] is not None:
-        significance = {True: " This is unlikely to be chance.", False: " This could be chance.", None: ""}
-        yield (
-            f"The data of this pair alone gives {format_slowdown(estimate['slowdown'])}, with a standard error of"
-            f" {format_percent(estimate['error'])}.{significance[estimate['beyond_chance']]}"
-        )
-
-
 def _render_nodes(explanation: Explanation) -> str:
     nodes = explanation["evidence"]["nodes"]
     if not nodes:
@@ -77,18 +45,6 @@ def _render_nodes(explanation: Explanation) -> str:
     rows = [{**node, "activations": node["runs"]} for node in nodes[:_MAX_NODES]]
     table = render_table(("node", "node_type", "from", "to", "activations"), rows, "Overlaps by node:").rstrip()
     return f"{table}\nand {len(nodes) - _MAX_NODES} more nodes" if len(nodes) > _MAX_NODES else table
-
-
-def _describe_checks(explanation: Explanation) -> Iterator[str]:
-    if explanation["covariates"]:
-        covariates = ", ".join(
-            f"{_COVARIATE_LABELS.get(name, name)} {format_percent(effect)}"
-            for name, effect in explanation["covariates"].items()
-        )
-        yield f"The estimate is adjusted for these factors (with their effect on the run time): {covariates}."
-    for key, label in (("placebo", "Placebo test"), ("naive", "Naive comparison")):
-        if explanation[key] is not None:
-            yield f"{label}: {explanation[key]['meaning']}."
 
 
 def _describe_reverse(pair: Mapping[str, Any] | None) -> str:

@@ -1,5 +1,6 @@
 """HTTP routes that assign a pod's volumes to local drives, for API clients and for the Kubernetes scheduler."""
 
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -40,6 +41,21 @@ class DiskPlanRequest(msgspec.Struct, forbid_unknown_fields=True):
     cluster: str | None = None
 
 
+@dataclass(frozen=True, kw_only=True)
+class ReplicaDiskPlan(Plan):
+    """The plan of one replica. Later replicas assume that it runs on `node`."""
+
+    pod: str
+    node: str
+
+
+@dataclass(frozen=True)
+class DiskPlan(Plan):
+    """The capacity for each volume of a pod, by node. For a StatefulSet, `replicas` has the plans of all pods."""
+
+    replicas: tuple[ReplicaDiskPlan, ...] = ()
+
+
 def create_router(
     planner: DiskPlanner,
     on_rejection: OnFeatureRejection,
@@ -67,6 +83,7 @@ def create_router(
         summary="Plan which disks of each node would hold the volumes of a pod or workload; the body is JSON or YAML",
         status_code=200,
         body_types=(DiskPlanRequest, dict[str, Any]),
+        response_type=DiskPlan | list[DiskPlan],
         sync_to_thread=True,
     )
     def plan_disks(body: RawBody) -> Any:

@@ -91,6 +91,15 @@ class DiskPlanner:
         inventory = self._cache.inventory_for(disk_pod, timeout)
         return None if inventory is None else PodVolumes(disk_pod, inventory, self._settings.symmetric)
 
+    def volumes_of_manifest(self, source: inputs.PodInput, cluster: str | None) -> PodVolumes | None:
+        """Like `volumes`, with the claims of the pod's manifest. Returns None without claims or known drives."""
+        if not source.pod.claims:
+            return None
+        inventory = self._inventory(cluster, source.pod)
+        if not inventory.objects.capacities:
+            return None
+        return PodVolumes(source.pod, inputs.with_objects(inventory, source.extra_objects), self._settings.symmetric)
+
     def _inventory(self, cluster: str | None, pod: DiskPod) -> Inventory:
         """Return the latest index of a cluster's drives and volumes, including the pod's claims if they exist."""
         snapshot = self._snapshot()

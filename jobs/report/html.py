@@ -1,9 +1,9 @@
-"""Render the outline of the findings as HTML with plots: a fragment for the web UI, or a self-contained report."""
+"""Render the outline of the findings as a self-contained HTML report. The web UI uses the same parts."""
 
 import base64
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib import resources
 from typing import Final
 from xml.etree.ElementTree import Element
@@ -18,8 +18,8 @@ from featurestore.verdicts import Signal, Verdict
 from jobs.report import wording
 from jobs.report.blocks import Block, Command, Item, Paragraph, Patch, Ranking, Step, Table
 from jobs.report.markup import element, to_html
-from jobs.report.outline import outline_report
-from jobs.report.plots import render_plot
+from jobs.report.outline import AGGRESSORS_TITLE, outline_report, sum_costs_by
+from jobs.report.plots import render_meter, render_plot
 from jobs.runtime.json_conversion import escape_unprintable
 
 Plots = Mapping[tuple[str, str], PairPlot]
@@ -27,6 +27,7 @@ Plots = Mapping[tuple[str, str], PairPlot]
 #: The report lists at most this many findings, and as many rows in each other table.
 MAX_ROWS: Final = 100
 _TOP_ROWS: Final = 10
+_MAX_BARS: Final = 5
 _MAX_NAMES_IN_CARD: Final = 8
 
 
@@ -43,7 +44,7 @@ def render_report(findings: Findings, plots: Plots, source: str) -> str:
         plots: Plot data by victim and aggressor.
         source: Where the data came from, for the subtitle. It must not contain credentials.
     """
-    content = _render_findings(findings, plots, MAX_ROWS, "h2")
+    content = _render_findings(findings, plots)
     return render_document("Noisy neighbour report", source, content, "colocate scan")
 
 
@@ -61,11 +62,6 @@ def render_document(title: str, subtitle: str, content: Element, command: str) -
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         f"{to_html(element('title', '', title))}\n<style>{style}</style></head>\n{to_html(body)}</html>\n"
     )
-
-
-def render_fragment(findings: Findings, plots: Plots, limit: int) -> str:
-    """Render the findings for the web UI, with at most `limit` noisy neighbours."""
-    return to_html(_render_findings(findings, plots, limit, "h3"))
 
 
 def build_table(
@@ -86,21 +82,62 @@ def build_table(
     return element("div", "scroll", table, role="region", aria_label=label, tabindex=0)
 
 
-def _render_findings(findings: Findings, plots: Plots, limit: int, heading: str) -> Element:
-    """Render the outline, with a card for each row of the ranking. `heading` is the tag of the headings."""
-    outline = outline_report(findings, limit, MAX_ROWS)
+def render_costs(pairs: Sequence[NoisyNeighbour], label: Callable[[str], Element | str]) -> list[Element]:
+    """Draw the time lost by aggressor and by victim, unless none was measured. The bars of each add up to the total."""
+    if not (by_aggressor := sum_costs_by("aggressor", pairs)):
+        return []
+    return [
+        _render_bars("Time lost by aggressor", by_aggressor, label),
+        _render_bars("Time lost by victim", sum_costs_by("victim", pairs), label),
+    ]
+
+
+def render_card(finding: NoisyNeighbour, plots: Plots, names: wording.Names) -> Element:
+    """Show what was measured for one finding, and below it what the model estimates."""
+    card = element("article", "finding", element("h2", "", *_render_title(finding)), id=f"finding-{finding.rank}")
+    if plot := plots.get((finding.victim, finding.aggressor)):
+        card.append(render_plot(plot, names[finding.victim], names[finding.aggressor]))
+    else:
+        card.append(element("p", "quiet", "No plot was saved for this finding."))
+    explanation = "Estimate for the time in which the aggressor is fully busy, adjusted for load and other neighbours:"
+    card.append(element("div", "estimate", element("p", "quiet", explanation), _render_figures(finding)))
+    return card
+
+
+def _render_bars(title: str, costs: Mapping[str, float], label: Callable[[str], Element | str]) -> Element:
+    names = list(costs)
+    bars = [(label(name), costs[name]) for name in names[:_MAX_BARS]]
+    if others := names[_MAX_BARS:]:
+        bars.append((wording.count_noun(len(others), "other"), sum(costs[name] for name in others)))
+    longest = max(cost for _, cost in bars)
+    chart = element("ul", "bars")
+    for name, cost in bars:
+        value = element("span", "number", wording.format_daily(cost))
+        chart.append(element("li", "", element("span", "", name), render_meter(cost / longest), value))
+    return element("section", "panel", element("h2", "", title), chart)
+
+
+def _render_findings(findings: Findings, plots: Plots) -> Element:
+    """Render the outline. The costs and the first finding are drawn before it lists the aggressors."""
+    outline = outline_report(findings, MAX_ROWS, MAX_ROWS)
+    names = shorten_names(findings)
+    cards = list(_render_cards(findings, plots, names))
     page = element("div", "findings", element("p", "result", outline.headline))
     for section in outline.sections:
+        if section.title == AGGRESSORS_TITLE:
+            page.append(element("div", "columns", *render_costs(findings.findings, names.__getitem__)))
+            page.append(cards.pop(0))
         if section.title:
-            page.append(element(heading, "part", section.title))
+            page.append(element("h2", "part", section.title))
         for block in section.blocks:
-            page.append(_render_block(block))
+            page.append(render_block(block))
             if isinstance(block, Ranking):
-                page.extend(_render_cards(block, findings, plots, heading))
+                page.extend(cards)
     return page
 
 
-def _render_block(block: Block) -> Element:
+def render_block(block: Block) -> Element:
+    """Render a block of an outline."""
     match block:
         case Paragraph():
             return element("p", "help" if block.is_quiet else "", block.text)
@@ -117,14 +154,15 @@ def _render_block(block: Block) -> Element:
             return _render_ranking(block)
         case Table():
             table = build_table(block.label, block.headers, block.rows, block.total)
-            return _collapse(block.label, table) if block.is_collapsed else table
+            return collapse(block.label, table) if block.is_collapsed else table
         case Step():
             title = element("p", "title", block.title)
-            entry = element("li", "", title, *map(_render_block, block.blocks))
+            entry = element("li", "", title, *map(render_block, block.blocks))
             return element("ol", "plan", entry, start=block.rank)
 
 
-def _collapse(summary: str, content: Element) -> Element:
+def collapse(summary: str, content: Element) -> Element:
+    """Hide content until the reader opens its summary."""
     return element("details", "", element("summary", "", summary), content)
 
 
@@ -138,7 +176,7 @@ def _render_ranking(ranking: Ranking) -> Element:
     summary = f"Findings {_TOP_ROWS + 1} to {len(rows)} of {ranking.total:,}"
     top = build_table(ranking.label, ranking.headers, rows[:_TOP_ROWS])
     rest = build_table(summary, ranking.headers, rows[_TOP_ROWS:])
-    return element("div", "ranking", top, _collapse(summary, rest))
+    return element("div", "ranking", top, collapse(summary, rest))
 
 
 def _decorate_row(row: Sequence[str], finding: NoisyNeighbour, scale: float) -> Iterator[Element | str]:
@@ -170,20 +208,13 @@ def _render_badges(finding: NoisyNeighbour) -> Iterator[Element]:
         yield element("span", "badge", "crosses nodes")
 
 
-def _render_cards(ranking: Ranking, findings: Findings, plots: Plots, heading: str) -> Iterator[Element]:
-    names = shorten_names(findings)
+def _render_cards(findings: Findings, plots: Plots, names: wording.Names) -> Iterator[Element]:
     cleared = defaultdict[str, list[str]](list)
     for group in findings.neighbours:
         if group.verdict == Verdict.CLEARED:
             cleared[group.victim] += group.workloads
-    for finding in ranking.findings:
-        card = element("article", "finding", id=f"finding-{finding.rank}")
-        card.append(element(heading, "", *_render_title(finding)))
-        card.append(_render_figures(finding))
-        if plot := plots.get((finding.victim, finding.aggressor)):
-            card.append(render_plot(plot, names[finding.victim], names[finding.aggressor]))
-        else:
-            card.append(element("p", "quiet", "No plot was saved for this finding."))
+    for finding in findings.findings[:MAX_ROWS]:
+        card = render_card(finding, plots, names)
         if harmless := wording.join_workloads(cleared[finding.victim], names, _MAX_NAMES_IN_CARD):
             card.append(element("p", "quiet", f"Cleared for this victim: {harmless}."))
         yield card

@@ -3,7 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 from featurestore.finding_records import Breakdown, CpuUsage, Outcome
 from featurestore.findings.ranking import format_change, format_cores, shorten_names
@@ -15,6 +15,7 @@ from jobs.report.plan_outline import Detail, outline_action
 from jobs.report.wording import Names
 from pipeline.objects.workloads import is_batch
 
+AGGRESSORS_TITLE: Final = "Noisy neighbours"
 #: A cell of the report lists at most this many workloads.
 _MAX_NAMES: Final = 30
 #: The summary lists as many of an aggressor's victims as have this many characters, but at least one.
@@ -160,17 +161,26 @@ def _outline_aggressors(findings: Findings, names: Names, limit: int, victims_wi
     for finding in findings.findings:
         by_aggressor[finding.aggressor].append(finding)
     rows = []
-    for group in sorted(by_aggressor.values(), key=_sum_costs, reverse=True):
+    for group in sorted(by_aggressor.values(), key=sum_costs, reverse=True):
         aggressor = names[group[0].aggressor]
         victims = _list_victims(group, names, victims_width)
-        if lost_s := _sum_costs(group):
+        if lost_s := sum_costs(group):
             rows.append((aggressor, victims, wording.format_daily(lost_s)))
         else:
             rows.append((aggressor, victims, wording.format_cost(group[0])))
-    return _tabulate("Noisy neighbours", ("Aggressor", "Victims", "#Time lost"), rows, limit)
+    return _tabulate(AGGRESSORS_TITLE, ("Aggressor", "Victims", "#Time lost"), rows, limit)
 
 
-def _sum_costs(group: Iterable[NoisyNeighbour]) -> float:
+def sum_costs_by(role: Literal["victim", "aggressor"], findings: Iterable[NoisyNeighbour]) -> dict[str, float]:
+    """Apply `sum_costs` to each victim or aggressor. Return the totals above zero, the largest first."""
+    totals = defaultdict[str, float](float)
+    for finding in findings:
+        totals[getattr(finding, role)] += sum_costs([finding])
+    return {name: total for name, total in sorted(totals.items(), key=lambda item: -item[1]) if total}
+
+
+def sum_costs(group: Iterable[NoisyNeighbour]) -> float:
+    """Return the request seconds that some findings cost per day. Only those from latency count."""
     costs = [finding.latency_cost_s_per_day for finding in group if finding.signal == Signal.LATENCY]
     return sum(max(cost, 0.0) for cost in costs if cost)
 

@@ -1,22 +1,28 @@
-"""Draw plots as inline SVG: a victim's latency against its aggressor's usage, and the gain of a trial.
+"""Draw plots as inline SVG: a victim's latency against its aggressor's usage, timelines, and the gain of a trial.
 
 Horizontal positions are percentages, so a plot fills any width while its text keeps its size. Colours come from
 ``findings.css``.
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 from xml.etree.ElementTree import Element
 
 from featurestore.findings.pair_plots import PairPlot, Series
+from featurestore.store.timelines import OTHERS, Timeline
 from featurestore.trial_records import GainPoint
 from jobs.report.markup import element
-from jobs.report.wording import format_duration
+from jobs.report.wording import format_daily, format_duration
 
 #: Vertical layout in pixels: (top, height) of the two panels, and the baseline of the time labels.
 _SIGNAL_PANEL, _USAGE_PANEL, _TIME_LABELS_Y = (8, 124), (150, 48), 215
+_WHOLE_PANEL: Final = (8, 190)
+_UPPER_HALF: Final = (8, 86)
+_LOWER_HALF: Final = (112, 86)
+#: The shares of a panel's height that get a grid line.
+_TICKS: Final = (0, 0.5, 1)
 #: Width of a panel's own coordinate system, which is stretched to the available width.
 _WIDTH: Final = 1000
 _TIME_STEPS_S: Final = (10, 30, 60, 120, 300, 600, 900, 1800, *(3600 * hours for hours in (1, 2, 3, 6, 12, 24, 48)))
@@ -50,7 +56,72 @@ def render_plot(plot: PairPlot, victim: str, aggressor: str) -> Element:
         title = f"By the aggressor's {usage}: median and middle half of all windows"
         views.insert(0, (title, _usage_chart(plot, f"{description}, by the aggressor's {usage}")))
     charts = (element("div", "", element("p", "quiet", title), chart) for title, chart in views)
-    return element("figure", "plot", legend, element("div", "charts", *charts))
+    return element("figure", "plot", _describe_levels(plot), element("div", "charts", *charts), legend)
+
+
+def render_meter(share: float) -> Element:
+    """Return a bar that is filled to a share from 0 to 1. It only decorates a number."""
+    track = element("rect", "track", width="100%", height="100%", rx=2)
+    filled = element("rect", width=f"{min(share, 1.0):.1%}", height="100%", rx=2)
+    return element("svg", "meter", track, filled, aria_hidden="true")
+
+
+def render_trend(times: list[float], lost_s: Sequence[float]) -> Element:
+    """Draw the time lost per day at two or more times, which are in epoch seconds."""
+    unit_s = next((unit_s for unit_s in (86_400, 3600, 60) if max(lost_s) >= 2 * unit_s), 1)
+    maximum = unit_s * _axis_maximum([[max(lost_s) / unit_s]])
+    [run] = _runs(Series(times, [], [], [], math.inf), lost_s, maximum, _WHOLE_PANEL[1])
+    paths = [
+        element("path", "together spread", d=f"M0 {_WHOLE_PANEL[1]}L{_points(run)}V{_WHOLE_PANEL[1]}Z"),
+        element("path", "together", d=f"M{_points(run)}"),
+        element("path", "together dots", d=f"M{_points(run[-1:])}h.01"),
+    ]
+    description = f"From {format_daily(lost_s[0])} to {format_daily(lost_s[-1])}, as each model estimated it"
+    parts = _frame(paths, _WHOLE_PANEL, maximum, format_duration)
+    return element("figure", "plot", _time_chart(times, parts, description), element("figcaption", "quiet", description))
+
+
+def render_timeline(timeline: Timeline, label: Callable[[str], Element]) -> Element:
+    """Draw the CPU usage stacked by workload, below the latency if there is any. `label` names a workload."""
+    series = Series(timeline.times, [], [], [], math.inf)
+    legend = element("figcaption", "key")
+    parts: list[Element] = []
+    box = _WHOLE_PANEL
+    if any(timeline.latency_s):
+        legend.append(element("span", "latency", "Mean latency"))
+        parts += _panel(series, {"latency": timeline.latency_s}, _UPPER_HALF, format_duration, _TICKS)
+        box = _LOWER_HALF
+    tops = {}
+    totals = [0.0 for _ in timeline.times]
+    for number, (name, cores) in enumerate(timeline.cpu_cores.items()):
+        style = "layer" if name == OTHERS else f"layer layer-{number}"
+        legend.append(element("span", style, "others" if name == OTHERS else label(name)))
+        totals = [total + (value or 0.0) for total, value in zip(totals, cores, strict=True)]
+        tops[style] = totals
+    maximum = _axis_maximum([[max(totals)]])
+    areas = []
+    for style, values in reversed(tops.items()):  # Each layer covers the lower part of the one before it.
+        [run] = _runs(series, values, maximum, box[1])
+        areas.append(element("path", style, d=f"M0 {box[1]}L{_points(run)}V{box[1]}Z"))
+    parts += _frame(areas, box, maximum, _usage_format("cpu"))
+    return element("figure", "plot", _time_chart(timeline.times, parts, "CPU usage by workload over time"), legend)
+
+
+def _time_chart(times: Sequence[float], parts: Iterable[Element], description: str) -> Element:
+    axis = _time_axis(times[0], times[-1])
+    chart = element("svg", "chart", *axis, *parts, role="img", aria_label=description, height=_TIME_LABELS_Y + 5)
+    return element("div", "charts", element("div", "", chart))
+
+
+def _describe_levels(plot: PairPlot) -> Element | None:
+    """Give the first and the last point of each line in the chart by usage."""
+    line = element("p", "figures measured")
+    for name, place in (("together", "next to it, as it gets busy"), ("elsewhere", "elsewhere")):
+        medians = [quartiles[1] for level in plot.levels if (quartiles := getattr(level, name))]
+        if len(medians) > 1:
+            ends = map(_signal_format(plot.signal), (medians[0], medians[-1]))
+            line.append(element("span", "", element("strong", "", " → ".join(ends)), f" measured {place}"))
+    return line if len(line) else None
 
 
 def render_gain_plot(history: Sequence[GainPoint]) -> Element:
@@ -197,12 +268,8 @@ def _panel(
     format_value: Callable[[float], str],
     ticks: Sequence[float],
 ) -> Iterator[Element]:
-    top, height = box
+    _, height = box
     maximum = _axis_maximum(list(lines.values()))
-    for share in ticks:
-        y = round(top + height * (1 - share))
-        yield element("line", "grid", x1=0, x2="100%", y1=y, y2=y)
-        yield element("text", "value", format_value(share * maximum) if share else "0", x=-6, y=y + 4)
     paths = []
     for name, values in lines.items():
         runs = list(_runs(series, values, maximum, height))
@@ -213,6 +280,22 @@ def _panel(
         paths.append(element("path", name, d="".join(f"M{_points(run)}" for run in runs if len(run) > 1)))
         if dots := "".join(f"M{_points(run)}h.01" for run in runs if len(run) == 1):
             paths.append(element("path", f"{name} dots", d=dots))
+    return _frame(paths, box, maximum, format_value, ticks)
+
+
+def _frame(
+    paths: Iterable[Element],
+    box: tuple[int, int],
+    maximum: float,
+    format_value: Callable[[float], str],
+    ticks: Sequence[float] = _TICKS,
+) -> Iterator[Element]:
+    """Yield a panel's axis, and its paths stretched to the chart's width."""
+    top, height = box
+    for share in ticks:
+        y = round(top + height * (1 - share))
+        yield element("line", "grid", x1=0, x2="100%", y1=y, y2=y)
+        yield element("text", "value", format_value(share * maximum) if share else "0", x=-6, y=y + 4)
     view_box = f"0 0 {_WIDTH} {height}"
     yield element("svg", "", *paths, y=top, width="100%", height=height, viewBox=view_box, preserveAspectRatio="none")
 

@@ -15,16 +15,12 @@ from jobs.trial.lifecycle import format_reset_command
 
 def render_trial_report(statuses: Iterable[TrialStatus], now: datetime) -> str:
     """Render a complete HTML document about the trials. It has no scripts and makes no network requests."""
-    content = _trials(statuses, now, level=2)
+    content = render_trials(statuses, now, level=2)
     return render_document("Trial report", "Does the advice help?", content, "colocate trial status")
 
 
-def render_trial_fragment(statuses: Iterable[TrialStatus], now: datetime) -> str:
-    """Render the trials for the web UI."""
-    return to_html(_trials(statuses, now, level=3))
-
-
-def _trials(statuses: Iterable[TrialStatus], now: datetime, level: int) -> Element:
+def render_trials(statuses: Iterable[TrialStatus], now: datetime, level: int) -> Element:
+    """Render a card for each trial, with a heading of the given level."""
     cards = [
         element("article", "trial", *_card(status, now, level)) for status in trial_wording.sort_statuses(statuses)
     ]

@@ -7,6 +7,7 @@ Route decorators may carry these options, which Litestar stores in the handler's
 
 - ``read_only``: a POST route that stores nothing, so a replica may serve it.
 - ``body_types``: the types that the OpenAPI document lists for the request body.
+- ``response_type``: the type that it lists for a JSON response that is built from dictionaries.
 - ``accepts_yaml``: the OpenAPI document also lists ``application/yaml`` for the body.
 - ``problems``: the error statuses that the OpenAPI document lists for this route in particular.
 """
@@ -48,7 +49,7 @@ ExceptionHandler = Callable[[HttpRequest, Exception], Response[bytes]]
 MAX_YAML_BYTES: Final = 1024 * 1024
 
 _METHODS: Final = ("DELETE", "GET", "HEAD", "POST", "PUT")
-_COUNT_PARAMETERS: Final = frozenset({"limit", "offset", "size"})
+_COUNT_PARAMETERS: Final = frozenset({"limit", "offset"})
 _MAX_PATH_IN_MESSAGE: Final = 200
 
 _log = structlog.get_logger(__name__)

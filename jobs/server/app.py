@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any, cast
 
-from litestar import Router, get, post, types
+from litestar import MediaType, Response, Router, get, post, types
 from litestar.connection import ASGIConnection
 from litestar.exceptions import HTTPException
 from litestar.handlers import BaseRouteHandler, HTTPRouteHandler
@@ -15,6 +15,8 @@ from jobs.runtime.litestar_setup import Api
 from jobs.server.auth import WEBHOOK_PATH, AuthMiddleware, AuthPolicy
 from jobs.server.middleware import RequestIdMiddleware, add_version_prefix
 from jobs.server.openapi import build_openapi
+from jobs.server.ui.api_reference import render_reference
+from jobs.server.ui.routes import respond_with_html
 from jobs.server.webhook.admission_review import AdmissionReview, AdmissionReviewResponse
 
 
@@ -38,14 +40,24 @@ def create_app(
     """
 
     @get("/openapi.json", operation_id="openapi", summary="Get the OpenAPI document", sync_to_thread=True)
-    def get_openapi() -> Any:
+    def get_openapi() -> dict[str, Any]:
         return openapi_document()
+
+    @get(
+        "/v1/pages/api",
+        operation_id="page_api",
+        summary="Get the OpenAPI document as HTML; /ui/api shows it",
+        media_type=MediaType.HTML,
+        sync_to_thread=True,
+    )
+    def get_reference() -> Response[str]:
+        return respond_with_html(render_reference(openapi_document()))
 
     @cache
     def openapi_document() -> dict[str, Any]:
         return build_openapi(routes)
 
-    routes: list[types.ControllerRouterHandler] = [_describe_webhook(webhook), *routers, get_openapi]
+    routes: list[types.ControllerRouterHandler] = [_describe_webhook(webhook), *routers, get_openapi, get_reference]
     api = Api(
         routes,
         guards=[] if writer_url is None else [_reject_writes(writer_url)],

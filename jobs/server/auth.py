@@ -34,7 +34,7 @@ _log = structlog.get_logger(__name__)
 
 def is_public(path: str) -> bool:
     """Return whether a path needs no credentials. This holds for the probes and the web UI's static files."""
-    return path in ("/healthz", "/readyz", "/") or path.startswith("/page/")
+    return path in ("/healthz", "/readyz", "/") or path.startswith(("/page/", "/ui/"))
 
 
 def _required_right(scope: Scope) -> Right:
@@ -42,7 +42,7 @@ def _required_right(scope: Scope) -> Right:
     path = scope["path"]
     if path == "/metrics":
         return "metrics"
-    reads = scope["method"] in ("GET", "HEAD") or path == "/v1/recommendations"
+    reads = scope["method"] in ("GET", "HEAD") or path in ("/v1/recommendations", "/v1/pages/recommendations")
     return "read" if reads and not path.startswith(REPLICATION_PREFIX) else "change"
 
 

@@ -47,9 +47,11 @@ from jobs.server.api import (
     recommendations,
     replication,
     tables,
-    trial_view,
-    ui,
+    evidence,
+    sources,
 )
+from jobs.server.ui import routes as ui_routes
+from jobs.server.ui.context import Backend
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy
 from jobs.server.metrics.exposition import MetricsExporter
@@ -71,6 +73,9 @@ from pipeline.clients.lease import Lease
 from pipeline.errors import ColocationError
 from pipeline.objects import parse_node
 from pipeline.records import Pod
+from jobs.disks.inputs import PodInput
+from jobs.server.schemas import RecommendationRequest
+from rules.recommend import Recommendation
 from rules.view.view import View
 
 #: Interval for checking credential files, stream jobs and trials for changes.
@@ -219,19 +224,25 @@ class Worker:
     def _core_routers(self, advisor: Advisor) -> list[Router]:
         settings = self._settings
         clusters = client_factories.configured_clusters(settings)
-        explain_pair = partial(explain, settings, timeout=STORE_TIMEOUT)
-        intervals = {name: value for name, value in settings.schedule if isinstance(value, timedelta)}
+        backend = Backend(
+            settings=settings,
+            directory=self._directory,
+            get_snapshot=self._snapshot,
+            get_sources=partial(sources.read_sources, self._snapshot, settings, self._directory),
+            get_trials=self._trial_statuses,
+            decisions=decisions.DecisionReader(self._decision_log, self.decision_queue),
+            explain=evidence.one_at_a_time(partial(explain, settings, timeout=STORE_TIMEOUT)),
+            recommend=partial(self._recommend, advisor),
+        )
         starting_until = 0.0 if settings.replica.writer is None else time.monotonic() + _FIRST_SNAPSHOT_TIMEOUT_S
         return [
-            recommendations.create_router(advisor.recommend),
+            recommendations.create_router(backend.recommend),
             tables.create_router(self._snapshot, clusters, self._directory),
-            decisions.create_router(self._decision_log, self.decision_queue, self._snapshot, clusters),
-            ui.create_static_router(),
-            ui.create_data_router(
-                self._snapshot, clusters, self._directory, explain_pair, settings.advice.stale_after, intervals
-            ),
-            findings.create_router(self._snapshot, clusters, max(settings.schedule.learn, timedelta(days=1))),
-            trial_view.create_router(self._trial_statuses, self._snapshot, clusters),
+            decisions.create_router(backend.decisions, self._snapshot, clusters),
+            sources.create_router(backend.get_sources),
+            evidence.create_router(self._snapshot, clusters, backend.explain),
+            findings.create_router(self._snapshot, settings),
+            ui_routes.create_router(backend),
             trial_api.create_router(settings, advisor.select_cluster, self.trials.refresh),
             replication.create_router(settings.store),
             health_and_metrics.create_router(
@@ -254,6 +265,10 @@ class Worker:
             ),
             hpa_api.create_router(intents, self._snapshot, counters.record_feature_rejection),
         ]
+
+    def _recommend(self, advisor: Advisor, request: RecommendationRequest, source: PodInput | None) -> Recommendation:
+        volumes = None if source is None else self._disk_planner.volumes_of_manifest(source, request.cluster)
+        return advisor.recommend(request, volumes)
 
     def _snapshot(self) -> Snapshot:
         return self.state.current.snapshot

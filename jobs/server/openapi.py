@@ -1,5 +1,6 @@
 """Generate the OpenAPI document with Litestar, and add the route options from `jobs.runtime.litestar_setup`."""
 
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -62,6 +63,8 @@ def _add_responses(operation: _Json, options: _Json, schemas: "_MsgspecSchemas")
     """Document an operation's errors as RFC 9457 JSON bodies, and its CSV response if it has one."""
     status, success = next(iter(operation["responses"].items()))
     success["description"] = HTTPStatus(int(status)).phrase
+    if response_type := options.get("response_type"):
+        success["content"] = {"application/json": {"schema": schemas.describe(response_type)}}
     if any(parameter["name"] == "format" for parameter in operation.get("parameters", ())):
         success["content"]["text/csv"] = {"schema": {"type": "string"}}
     problem = {
@@ -92,6 +95,9 @@ class _MsgspecSchemas(OpenAPISchemaPlugin):
         [schema], components = msgspec.json.schema_components(
             [annotation], ref_template="#/components/schemas/{name}"
         )
+        if "enum" in components.get("Reason", {}):  # A recommendation's reasons have a type of the same name.
+            components["VerdictReason"] = components.pop("Reason")
+            components = json.loads(json.dumps(components).replace('/Reason"', '/VerdictReason"'))
         for name, component in components.items():
             if self.components.setdefault(name, component) != component:
                 raise ValueError(f"two different API types are named {name}")

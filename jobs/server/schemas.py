@@ -8,7 +8,7 @@ from rules.view.policy_settings import Mode
 
 
 class RecommendationRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A Pod to recommend a placement for, with an optional cluster and advice mode."""
+    """A Pod, a workload or a List of them to recommend a placement for, with an optional cluster and advice mode."""
 
     pod: dict[str, Any]
     cluster: str | None = None

@@ -7,7 +7,8 @@ import pytest
 from playwright.sync_api import Browser
 
 from tests.support.browser import launch_browser
-from tests.support.served_demo import Demo, enrich, send_sample_requests, serve_demo
+from tests.support.served_demo import DEMO_TIMEOUT_S, Demo, serve_demo
+from tests.support.service import wait_until
 
 
 # Module scope: Playwright keeps an event loop running in this thread, which would break other tests.
@@ -20,7 +21,5 @@ def chromium() -> Iterator[Browser]:
 @pytest.fixture(scope="session")
 def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
     with serve_demo(tmp_path_factory.mktemp("shown")) as served:
-        enrich(served)
-        with httpx.Client(base_url=served.url) as client:
-            send_sample_requests(client)
+        wait_until(lambda: httpx.get(f"{served.url}/v1/decisions").json()["total"] > 10, DEMO_TIMEOUT_S)
         yield served

@@ -16,19 +16,21 @@ HOSTILE = '<img src=x onerror="window.taken=1">'
 STATUSES = (sample_status(sample_result()), halted_status(halt_reason=HOSTILE))
 
 
-def test_halt_is_at_the_top_of_the_page_until_it_is_reset(chromium: Browser) -> None:
+def test_halt_is_at_the_top_of_every_page_until_it_is_reset(chromium: Browser) -> None:
     backend = FakeBackend()
     backend.trials = STATUSES
     with serve_app(backend.app()) as url, open_tab(chromium, url) as tab:
         page = tab.page
-        expect(page.locator("#halts code")).to_have_text("colocate trial reset --cluster c1 --namespace shop")
-        expect(page.locator("#halts")).to_be_in_viewport()
-        expect(page.locator("#halts")).to_contain_text(HOSTILE)
-        expect(page.locator("#trials .band:is(path)")).to_have_count(2)
+        halt = page.locator("#content .problem")
+        expect(halt.locator("code")).to_have_text("colocate trial reset --cluster c1 --namespace shop")
+        expect(halt).to_be_in_viewport()
+        expect(halt).to_contain_text(HOSTILE)
+        page.goto(f"{url}/ui/placement?cluster=c1")
+        expect(page.locator(".trials path.band")).to_have_count(2)
         backend.trials = ()
-        page.click("#refresh")
-        expect(page.locator("#trials")).to_contain_text("colocate trial start")
-        expect(page.locator("#halts")).to_be_empty()
+        page.reload()
+        expect(page.locator(".trials")).to_contain_text("colocate trial start")
+        expect(halt).to_have_count(0)
         assert tab.errors == []
 
 

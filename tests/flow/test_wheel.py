@@ -90,7 +90,7 @@ def test_wheel_contains_only_the_packages_and_their_data(wheel: Path) -> None:
     assert {name.split("/")[0] for name in names if ".dist-info/" not in name} == set(PACKAGES)
     assert any(name.startswith("featurestore/schema/") and name.endswith(".sql") for name in names)
     assert any(name.startswith("jobs/demo/recording/") for name in names)
-    assert {"jobs/server/api/static/index.html", "jobs/server/api/static/page.css"} <= set(names)
+    assert {"jobs/server/ui/static/index.html", "jobs/server/ui/static/page.css"} <= set(names)
 
 
 def test_no_other_distribution_ships_our_packages(installed: Path, tmp_path: Path) -> None:

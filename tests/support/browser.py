@@ -36,6 +36,10 @@ class BrowserTab:
         """URLs of requests to other hosts."""
         return [url for url in self.requests if urlsplit(url).hostname not in ("127.0.0.1", "localhost")]
 
+    def wait(self) -> None:
+        """Wait until the web UI has loaded the content of its URL."""
+        expect(self.page.locator("#content")).to_have_attribute("aria-busy", "false")
+
     def texts(self, selector: str) -> list[list[str]]:
         """Return the visible text of each cell in the matching rows, with whitespace collapsed."""
         script = "rows => rows.map(row => [...row.children].map(cell => cell.innerText.replace(/\\s+/g, ' ').trim()))"

@@ -35,9 +35,11 @@ from jobs.server.api import (
     recommendations,
     replication,
     tables,
-    trial_view,
-    ui,
+    evidence,
+    sources,
 )
+from jobs.server.ui import routes as ui_routes
+from jobs.server.ui.context import Backend
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy, Token
 from jobs.server.metrics.exposition import MetricsExporter
@@ -157,7 +159,7 @@ class FakeBackend:
         configured: Sequence[str] = (),
         stale_after: timedelta = timedelta(hours=1),
         recommend: Callable[[RecommendationRequest], object] = msgspec.structs.asdict,
-        explain: ui.Explain = lambda *_: (),
+        explain: evidence.Explain = lambda *_: (),
         history: Callable[..., Any] | None = None,
         stored: Callable[[str], Any] = lambda decision: None,
     ) -> ASGIApp:
@@ -168,14 +170,25 @@ class FakeBackend:
 
         decision_log = SimpleNamespace(read=history or self.history, get=stored)
         disk_planner = DiskPlanner(DiskSettings(), ServedCluster("c1"), get_snapshot, None)
+        settings = Settings(store=store or StoreSettings(path=Path("nowhere/c.duckdb")), advice={"stale_after": stale_after})
+        backend = Backend(
+            settings=settings,
+            directory=self._directory,
+            get_snapshot=get_snapshot,
+            get_sources=lambda: sources.read_sources(get_snapshot, settings, self._directory),
+            get_trials=lambda: self.trials,
+            decisions=decisions.DecisionReader(decision_log, self),
+            explain=explain,
+            recommend=lambda request, source: recommend(request),
+        )
         routers = [
-            recommendations.create_router(recommend),
+            recommendations.create_router(backend.recommend),
             tables.create_router(get_snapshot, configured, self._directory),
-            decisions.create_router(decision_log, self, get_snapshot, configured),
-            ui.create_static_router(),
-            ui.create_data_router(get_snapshot, configured, self._directory, explain, stale_after, {}),
-            findings.create_router(get_snapshot, configured, timedelta(minutes=15)),
-            trial_view.create_router(lambda: self.trials, get_snapshot, configured),
+            decisions.create_router(backend.decisions, get_snapshot, configured),
+            sources.create_router(backend.get_sources),
+            evidence.create_router(get_snapshot, configured, backend.explain),
+            findings.create_router(get_snapshot, settings),
+            ui_routes.create_router(backend),
             trial_api.create_router(Settings(store=self.store), lambda name: name or "c1", lambda: None),
             replication.create_router(store or self.store),
             health_and_metrics.create_router(self.metrics, lambda: Readiness("ready", self.snapshot.version, False)),

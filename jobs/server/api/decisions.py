@@ -1,6 +1,8 @@
 """Routes that read admission decisions, from the store and from this worker's memory."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from jobs.server.api.response_types import DECISION, DECISIONS_PAGE
 from typing import Any, Final, Protocol
 
 import pyarrow as pa
@@ -39,54 +41,64 @@ class RecentDecisions(Protocol):
         """The latest admission decisions in this worker's memory, oldest first."""
 
 
-def create_router(
-    stored: StoredDecisions,
-    queue: RecentDecisions,
-    get_snapshot: Callable[[], Snapshot],
-    configured_clusters: Collection[str],
-) -> Router:
-    """Create the ``/v1/decisions`` routes."""
+@dataclass(frozen=True)
+class DecisionReader:
+    """Reads the stored and the recent decisions. A stored one counts, because only the store knows the outcome."""
 
-    @get("/", operation_id="decisions", summary="List admission decisions, newest first", sync_to_thread=True)
-    def list_decisions(request: HttpRequest) -> Response[Page]:
-        query = read_query(request)
-        filters = without_paging(query)
-        limit, offset = parse_paging(query)
-        recent = [_to_row(result.decision) for result in queue.recent]
-        # A stored row replaces the recent one, because only the store knows the outcome.
+    stored: StoredDecisions
+    queue: RecentDecisions
+
+    def find(self, filters: Mapping[str, str], limit: int) -> list[Mapping[str, Any]]:
+        """Return the recent and at most `limit` stored decisions that match all filters, newest first."""
+        recent = [_to_row(result.decision) for result in self.queue.recent]
         rows: dict[object, Mapping[str, Any]] = {
             row["decision"]: row
-            for row in (*recent, *stored.read(filters, limit + offset))
+            for row in (*recent, *self.stored.read(filters, limit))
             if all(row[name] == value for name, value in filters.items())
         }
-        snapshot = get_snapshot()
-        # Old decisions may belong to a cluster that has since been removed.
-        if "cluster" in filters and not rows:
-            require_known_cluster(filters["cluster"], configured_clusters, snapshot.clusters)
-        newest_first = sorted(rows.values(), key=lambda row: row["at"], reverse=True)
-        table = pa.Table.from_pylist([dict(row) for row in newest_first], DECISION_SCHEMA)
-        return table_response(table, snapshot.version, query)
+        return sorted(rows.values(), key=lambda row: row["at"], reverse=True)
 
-    @get(
-        "/{decision:str}",
-        operation_id="decision",
-        summary="Get one decision with its full recommendation, reasons and outcome",
-        problems=(404, 503),
-        exception_handlers={SourceError: as_problem(503)},
-        sync_to_thread=True,
-    )
-    def get_decision(decision: FromPath[str]) -> dict[str, Any]:
-        recent = next((result for result in reversed(queue.recent) if result.decision.decision == decision), None)
+    def get(self, decision: str) -> dict[str, Any]:
+        """Return one decision with its document, or raise `NotFoundException`."""
+        recent = {result.decision.decision: result.decision for result in self.queue.recent}.get(decision)
         try:
-            if (row := stored.get(decision)) is not None:
+            if (row := self.stored.get(decision)) is not None:
                 return dict(row)
         except ColocationError:
             if recent is None:
                 raise
         if recent is None:
             raise NotFoundException(f"decision {decision!r} not found")
-        record = recent.decision
-        return {**_to_row(record), "document": record.document}
+        return {**_to_row(recent), "document": recent.document}
+
+
+def create_router(reader: DecisionReader, get_snapshot: Callable[[], Snapshot], configured_clusters: Collection[str]) -> Router:
+    """Create the ``/v1/decisions`` routes."""
+
+    @get("/", operation_id="decisions", summary="List admission decisions, newest first", response_type=DECISIONS_PAGE, sync_to_thread=True)
+    def list_decisions(request: HttpRequest) -> Response[Any]:
+        query = read_query(request)
+        filters = without_paging(query)
+        limit, offset = parse_paging(query)
+        rows = reader.find(filters, limit + offset)
+        snapshot = get_snapshot()
+        # Old decisions may belong to a cluster that has since been removed.
+        if "cluster" in filters and not rows:
+            require_known_cluster(filters["cluster"], configured_clusters, snapshot.clusters)
+        table = pa.Table.from_pylist([dict(row) for row in rows], DECISION_SCHEMA)
+        return table_response(table, snapshot.version, query)
+
+    @get(
+        "/{decision:str}",
+        operation_id="decision",
+        summary="Get one decision with its full recommendation, reasons and outcome",
+        response_type=DECISION,
+        problems=(404, 503),
+        exception_handlers={SourceError: as_problem(503)},
+        sync_to_thread=True,
+    )
+    def get_decision(decision: FromPath[str]) -> dict[str, Any]:
+        return reader.get(decision)
 
     routes = with_query(list_decisions, {**_FILTERS, **PAGING_PARAMETERS})
     return Router("/v1/decisions", route_handlers=[routes, get_decision])

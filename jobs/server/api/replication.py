@@ -14,7 +14,7 @@ from litestar.exceptions import NotFoundException, ServiceUnavailableException
 from litestar.params import RawBody
 from litestar.response import Stream
 
-from featurestore.store.control_store import ControlStore, dump_control_store
+from featurestore.store.control_store import ControlDump, ControlStore, dump_control_store
 from featurestore.store.decision_spool import ReceiveResult, receive_decisions
 from jobs.config import StoreSettings
 from jobs.runtime.digest_headers import REPLICATION_PREFIX, digest_headers, etag_matches, sha256_bytes, sha256_file
@@ -37,12 +37,13 @@ def create_router(settings: StoreSettings) -> Router:
         problems=(404,),
         sync_to_thread=True,
     )
-    def download_snapshot(request: HttpRequest) -> Response[Any]:
+    def download_snapshot(request: HttpRequest) -> Response[bytes]:
         return downloads.snapshot(request.headers.get("if-none-match", ""))
 
     @get(
         "/control",
         operation_id="replicated_control",
+        response_type=ControlDump,
         summary="Download all intents, stream jobs and trials (for replicas; supports If-None-Match)",
         sync_to_thread=True,
     )

@@ -92,12 +92,12 @@ class Advisor:
         """Run the rules within the webhook's deadline."""
         return evaluate(request, view, self.policy, decision=decision, at=at, runner=self._admission_runner)
 
-    def recommend(self, body: RecommendationRequest) -> Recommendation:
+    def recommend(self, body: RecommendationRequest, volumes: PodVolumes | None = None) -> Recommendation:
         """Recommend nodes for the pod in a ``POST /v1/recommendations`` request.
 
         Mode ``observe`` never changes a pod. Unless the request names a mode, such a pod is evaluated in mode
         ``prefer`` (preferred affinity), so that the caller sees the patch. If a trial has switched off learned
-        terms in the pod's namespace, the first reason warns of that.
+        terms in the pod's namespace, the first reason warns of that. `volumes` includes claims that do not exist yet.
 
         Raises:
             BadInput: If the pod is malformed, or the cluster is unknown or ambiguous.
@@ -105,7 +105,10 @@ class Advisor:
         view = self.state.view_of(self.select_cluster(body.cluster))
         metadata = body.pod.get("metadata") or {}
         namespace = metadata.get("namespace") if isinstance(metadata, dict) else None
-        request = self.build_request(body.pod, namespace or "default", view, _CLAIM_TIMEOUT_S)
+        if volumes is None:
+            request = self.build_request(body.pod, namespace or "default", view, _CLAIM_TIMEOUT_S)
+        else:
+            request = self._parse_request(body.pod, namespace or "default", view).with_input(volumes)
         request = replace(request, mode=body.mode or ("prefer" if request.mode == "observe" else request.mode))
         decision = str(uuid.uuid4())
         result = recommend(request, view, self.policy, decision=decision, at=self._now(), runner=self._api_runner)

@@ -7,7 +7,7 @@ import pytest
 
 from featurestore.finding_records import Action, Change, Comparison, SideEffect
 from featurestore.findings.records import Findings, Neighbours, NotAssessed
-from jobs.report.html import render_fragment
+from jobs.report.html import render_report
 from jobs.report.markdown import render_markdown
 from jobs.report.terminal import render_details, render_summary
 from tests.support.sample_findings import UNTIL
@@ -48,7 +48,11 @@ PHRASES = [
 ]
 
 
-@pytest.mark.parametrize("render", [render_details, render_markdown, partial(render_fragment, plots={})])
+def render_html(findings: Findings, limit: int) -> str:
+    return render_report(findings, {}, "").partition("<body")[2]
+
+
+@pytest.mark.parametrize("render", [render_details, render_markdown, render_html])
 def test_each_format_has_everything_in_order(render: Callable[..., str]) -> None:
     text = render(FINDINGS, limit=10)
     assert sorted(PHRASES, key=text.index) == PHRASES

@@ -9,7 +9,7 @@ import pytest
 from featurestore.trial_records import GainPoint, Interval, TrialResult, TrialStatus
 from jobs.report.plots import render_gain_plot
 from jobs.report.trial import format_trial_status
-from jobs.report.trial_html import render_trial_fragment
+from jobs.report.trial_html import render_trials
 from tests.support.sample_trials import NOW, halted_status, sample_result, sample_status
 
 Render = Callable[[TrialStatus], str]
@@ -20,7 +20,7 @@ def terminal_text(status: TrialStatus) -> str:
 
 
 def html_text(status: TrialStatus) -> str:
-    return " ".join(" ".join(fromstring(render_trial_fragment([status], NOW)).itertext()).split())
+    return " ".join(" ".join(render_trials([status], NOW, 3).itertext()).split())
 
 
 both_media = pytest.mark.parametrize("render", [terminal_text, html_text])

@@ -53,14 +53,32 @@ def test_every_route_except_probes_and_static_files_requires_the_token(client: h
                 assert response.status_code == 401, path
                 assert response.headers["www-authenticate"] == "Bearer"
                 assert response.headers["content-type"] == "application/problem+json"
-    assert public == {"/", "/page/{file}", "/healthz", "/readyz"}
+    assert public == {"/", "/ui/{page}", "/page/{file}", "/healthz", "/readyz"}
 
 
 def test_every_reference_resolves(document: Any) -> None:
     schemas = set(document["components"]["schemas"])
     references = set(re.findall(r'"\$ref": "([^"]*)"', json.dumps(document)))
     assert references == {f"#/components/schemas/{name}" for name in schemas}
-    assert {"Problem", "AdmissionReview", "Page"} <= schemas
+    assert {"Problem", "AdmissionReview", "NodesPage", "Recommendation"} <= schemas
+
+
+def test_every_json_response_names_its_schema(document: Any) -> None:
+    unnamed = [
+        path
+        for path, operations in document["paths"].items()
+        for operation in operations.values()
+        for response in operation["responses"].values()
+        for media_type, media in response.get("content", {}).items()
+        if "json" in media_type and "$ref" not in json.dumps(media)
+    ]
+    assert unnamed == ["/openapi.json"]
+
+
+def test_reference_page_has_every_route_and_schema(client: httpx.Client, document: Any) -> None:
+    page = client.get("/v1/pages/api", headers=AUTHORIZATION).text
+    assert set(re.findall(r"<code>[A-Z]+ (/[^<]*)", page)) == set(document["paths"])
+    assert set(re.findall(r'<details id="([^"]+)"', page)) == set(document["components"]["schemas"])
 
 
 def test_errors_are_problem_documents(document: Any) -> None:
@@ -75,11 +93,11 @@ def test_errors_are_problem_documents(document: Any) -> None:
 def test_parameters_have_types_ranges_and_enum_values(document: Any) -> None:
     schemas = {
         (path, parameter["name"]): {key: value for key, value in parameter["schema"].items() if key != "description"}
-        for path in ("/v1/interference", "/v1/decisions", "/v1/functions", "/v1/heat-map")
+        for path in ("/v1/interference", "/v1/decisions", "/v1/functions")
         for parameter in document["paths"][path]["get"]["parameters"]
     }
     assert schemas["/v1/interference", "victim"] == {"type": "string"}
-    for location in (("/v1/interference", "limit"), ("/v1/decisions", "offset"), ("/v1/heat-map", "size")):
+    for location in (("/v1/interference", "limit"), ("/v1/decisions", "offset")):
         assert schemas[location] == {"type": "integer", "minimum": 0}
     assert schemas["/v1/interference", "min_slowdown"] == {"type": "number", "minimum": -1}
     assert schemas["/v1/interference", "min_probability"] == {"type": "number", "minimum": 0, "maximum": 1}

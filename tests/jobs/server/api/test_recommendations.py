@@ -23,6 +23,30 @@ def test_a_bare_pod_in_json_and_in_yaml_is_the_same(client: httpx.Client) -> Non
     assert client.post("/v1/recommendations", content=YAML_POD).json() == expected
 
 
+@pytest.mark.parametrize(
+    ("version", "kind", "spec"),
+    [
+        *(("apps/v1", kind, {"template": POD}) for kind in ("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet")),
+        ("batch/v1", "Job", {"template": POD}),
+        ("batch/v1", "CronJob", {"jobTemplate": {"spec": {"template": POD}}}),
+        ("serving.knative.dev/v1", "Service", {"template": POD}),
+        ("argoproj.io/v1alpha1", "Rollout", {"template": POD}),
+    ],
+)
+def test_workload_is_evaluated_as_its_pod(client: httpx.Client, version: str, kind: str, spec: object) -> None:
+    body = {"apiVersion": version, "kind": kind, "metadata": {"name": "web", "namespace": "shop"}, "spec": spec}
+    metadata = client.post("/v1/recommendations", json=body).json()["pod"]["metadata"]
+    [owner] = metadata["ownerReferences"]
+    assert (metadata["namespace"], owner["kind"], owner["name"]) == ("shop", kind, "web")
+
+
+def test_several_manifests_give_a_list_of_bounded_length(client: httpx.Client) -> None:
+    review = "kind: AdmissionReview\nrequest: {object: {kind: Pod, metadata: {name: q}, spec: {}}}"
+    results = client.post("/v1/recommendations", content=f"{YAML_POD}---\nkind: ConfigMap\n---\n{review}").json()
+    assert [result["pod"]["metadata"]["name"] for result in results] == ["p", "q"]
+    assert "at most 100" in client.post("/v1/recommendations", json={"items": [POD] * 101}).json()["detail"]
+
+
 def test_a_bare_pod_may_have_any_fields(client: httpx.Client) -> None:
     pod = {**POD, "pod": {}, "Mode": "require"}
     assert client.post("/v1/recommendations", json=pod).json() == {"pod": pod, "cluster": None, "mode": None}
@@ -67,9 +91,9 @@ def test_yaml_timestamps_stay_strings(client: httpx.Client) -> None:
         (b"a: " + b"x" * 1_048_573, "expected a Pod"),  # Exactly at the limit.
         (b"[1]", "expected one object"),
         (b"a: &x [1]\nb: *x", "aliases are not accepted"),
-        (b"kind: Pod\n---\nkind: Pod\n", "neither JSON nor YAML"),
+        (b"kind: Pod\n---\nkind: Pod\n", "spec: missing"),
         (b"kind: Pod\nspec: {containers: []}\nspec: {}\n", "duplicate key 'spec'"),
-        (b'{"pod": {"kind": "' + b"x" * 9000 + b'", "spec": {}}}', f"kind '{'x' * 60}'"),
+        (b'{"pod": {"kind": "' + b"x" * 9000 + b'", "spec": {}}}', f"only {'x' * 60}"),
         (b'{"pod": 1}', "pod"),
         (b'{"pod": {}, "mode": "shout"}', "mode: 'shout' is not one of observe, prefer, require"),
         (b'{"pod": {"spec": {}}, "Mode": "require"}', "body: unknown field 'Mode'; valid fields: pod, cluster, mode"),
@@ -80,9 +104,8 @@ def test_yaml_timestamps_stay_strings(client: httpx.Client) -> None:
         (b'{"pod": {}, "mode": 7}', "mode: 7 is not one of"),
         (b"!!python/object/apply:os.system [id]", "neither JSON nor YAML"),
         (b"[" * 50_000, "neither JSON nor YAML"),
-        (b'{"kind": "AdmissionReview", "request": {"object": {"kind": "Pod", "spec": {}}}}', "'AdmissionReview'"),
-        (b'{"kind": "Deployment", "spec": {"template": {}}}', "kind 'Deployment'"),
-        (b'{"pod": {"kind": "Node", "spec": {}}}', "kind 'Node'"),
+        (b'{"kind": "Deployment", "spec": {"template": {}}}', "spec.template.spec: missing"),
+        (b'{"pod": {"kind": "Node", "spec": {}}}', "no pod or workload in it, only Node"),
         (b'{"request": null}', "spec is missing"),
         (b'{"kind": "Pod", "spec": []}', "spec is missing"),
         (b'{"pod": {"metadata": {"name": "p"}}}', "spec is missing"),

@@ -1,4 +1,4 @@
-"""Tests for the JSON endpoints behind the web UI."""
+"""Tests for the routes of the sources, the findings, the evidence and single decisions."""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,7 +12,7 @@ import pytest
 
 from featurestore.snapshot import Snapshot
 from jobs.runtime import status_files
-from jobs.server.api.ui_data import build_sources_report
+from jobs.server.api.sources import build_sources_report
 from pipeline.errors import BadInput, TemporaryError
 from tests.support import sample_findings
 from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_app
@@ -113,14 +113,12 @@ def test_source_is_stale_only_after_its_own_interval() -> None:
         assert [source.stale for source in report.items] == expected
 
 
-def test_findings_are_served_as_data_and_as_html() -> None:
+def test_findings_are_served_with_the_status_of_the_webhook() -> None:
     with serve_app(FakeBackend(sample_findings.build_snapshot()).app()) as url, httpx.Client(base_url=url) as client:
         body = _json(client, "/v1/findings")
         assert (body["cluster"], body["stale"], body["assessed"]) == ("c1", True, 3)
         assert [finding["slowdown"] for finding in body["findings"]] == [0.3, 0.8, 0.9]
-        view = _json(client, "/v1/findings-view?limit=2")
-        assert (view["total"], view["html"].count("<article")) == (3, 2)
-        assert _json(client, "/v1/findings-view")["html"].count("<article") == 3
+        assert [status["acts"] for status in body["webhook"].values()] == [False] * 7
         assert client.get("/v1/findings?cluster=other").status_code == 400
 
 
@@ -136,97 +134,16 @@ def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
     assert usage["outcome"] == "ok"
 
 
-def test_nodes_are_sorted_by_load_with_unmeasured_last(client: httpx.Client) -> None:
-    body = _json(client, "/v1/loads")
-    assert body["total"] == 4
-    assert [(row["cluster"], row["node"]) for row in body["items"]] == [
-        ("c1", "full"), ("c2", "idle"), ("c1", "idle"), ("c1", "dark"),
-    ]  # fmt: skip
-    full, other, idle, dark = body["items"]
-    assert (full["cpu_ratio"], full["memory_ratio"], full["schedulable"]) == (0.25, 0.9, False)
-    assert (other["cpu_ratio"], other["memory_ratio"]) == (None, 0.5)  # The node has zero cores.
-    assert (idle["cpu_ratio"], idle["memory_ratio"]) == (0.1, 0.2)
-    assert (dark["cpu_ratio"], dark["memory_ratio"], dark["used_at"]) == (None, None, None)
-
-
-def test_node_lists_its_pods_and_functions(client: httpx.Client) -> None:
-    rows = {(row["cluster"], row["node"]): row for row in _json(client, "/v1/loads")["items"]}
-    idle = rows["c1", "idle"]
-    assert idle["pods_now"] == 5
-    assert idle["functions"] == [
-        {"function": "g/b", "pods": 1, "running": 1.5},
-        {"function": "g/a", "pods": 2, "running": 0.0},
-        {"function": "g/gone", "pods": 0, "running": 4.0},
-    ]
-    assert idle["functions_total"] == 3
-    assert [item["function"] for item in rows["c2", "idle"]["functions"]] == ["g/z"]
-    assert (rows["c1", "dark"]["pods_now"], rows["c1", "dark"]["functions"]) == (0, [])
-
-
-@pytest.mark.parametrize(
-    ("query", "nodes"),
-    [
-        ("search=G/B", ["full", "idle"]),
-        ("search=gone", ["idle"]),
-        ("search=IDL&cluster=c1", ["idle"]),
-        ("search=g/z&cluster=c1", []),
-        ("search=%25", []),
-        ("limit=1&cluster=c1", ["full"]),
-        ("limit=1&offset=2&cluster=c1", ["dark"]),
-    ],
-)
-def test_nodes_can_be_searched_by_name_and_function(client: httpx.Client, query: str, nodes: list[str]) -> None:
-    assert [row["node"] for row in _json(client, f"/v1/loads?{query}")["items"]] == nodes
-
-
-def test_heat_map_is_sorted_by_estimated_slowdown(client: httpx.Client) -> None:
-    body = _json(client, "/v1/heat-map?cluster=c1")
-    assert body["victims"] == ["a", "d", "b", "c"]  # The status of c's pair is unknown, so its value is ignored.
-    assert body["aggressors"] == ["c", "b", "a"]
-    cells = {(cell["victim"], cell["aggressor"]): cell for cell in body["cells"]}
-    assert len(cells) == len(body["cells"]) == 6
-    assert cells["a", "b"]["slowdown"] == 0.3
-    assert cells["b", "c"]["slowdown"] is None
-    assert cells["d", "a"]["status"] == "shared_cause"
-
-
-def test_heat_map_size_keeps_strongest_pairs(client: httpx.Client) -> None:
-    body = _json(client, "/v1/heat-map?cluster=c1&size=1")
-    assert (body["victims"], body["aggressors"]) == (["a"], ["c"])
-    assert (body["victims_total"], body["aggressors_total"]) == (4, 3)
-    assert [cell["slowdown"] for cell in body["cells"]] == [0.9]
-
-
-def test_heat_map_follows_current_snapshot() -> None:
-    backend = FakeBackend(snapshot(AT, {"pairs": [_pair("a", "b", 0.3)]}))
-    with serve_app(backend.app()) as url, httpx.Client(base_url=url) as client:
-        assert [cell["slowdown"] for cell in _json(client, "/v1/heat-map")["cells"]] == [0.3]
-        backend.snapshot = snapshot(AT, {"pairs": [_pair("a", "b", 0.4)]}, version="v2")
-        body = _json(client, "/v1/heat-map")
-    assert (body["snapshot"], [cell["slowdown"] for cell in body["cells"]]) == ("v2", [0.4])
-
-
-def test_heat_map_search(client: httpx.Client) -> None:
-    body = _json(client, "/v1/heat-map?cluster=c1&search=D")
-    assert (body["victims"], body["aggressors"], len(body["cells"])) == (["d"], ["a"], 1)
-
-
 @pytest.mark.parametrize(
     ("path", "message"),
     [
-        ("/v1/heat-map", "cluster: parameter is required; choose one of c1, c2"),
+        ("/v1/findings", "cluster: parameter is required; choose one of c1, c2"),
         *(
             (path, "cluster 'c9': neither configured nor imported; available clusters: c0, c1, c2")
             for path in (
-                "/v1/heat-map?cluster=c9",
-                "/v1/loads?cluster=c9",
                 "/v1/evidence?victim=a&aggressor=b&cluster=c9",
             )
         ),
-        ("/v1/heat-map?cluster=c1&size=101", "size: '101' is not a whole number from 0 to 100"),
-        ("/v1/loads?colour=red", "colour: unknown parameter"),
-        ("/v1/loads?limit=x", "limit: "),
-        ("/v1/loads?search=" + "x" * 257, "search: longer than 256 characters"),
         ("/v1/sources?cluster=c1", "cluster: unknown parameter; this route takes no parameters"),
         ("/v1/evidence?victim=a", "aggressor: parameter is required"),
     ],
@@ -239,8 +156,6 @@ def test_invalid_parameter_is_400(client: httpx.Client, path: str, message: str)
 
 def test_empty_snapshot_gives_empty_responses() -> None:
     with serve_app(FakeBackend().app()) as url, httpx.Client(base_url=url) as client:
-        assert _json(client, "/v1/loads")["items"] == []
-        assert _json(client, "/v1/heat-map")["cells"] == []
         assert _json(client, "/v1/sources")["items"] == []
 
 

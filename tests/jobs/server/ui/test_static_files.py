@@ -11,7 +11,7 @@ import pytest
 from jobs.server.auth import Token
 from tests.support.service import FakeBackend, serve_app
 
-FILES = {item.name: item for item in resources.files("jobs.server.api").joinpath("static").iterdir()}
+FILES = {item.name: item for item in resources.files("jobs.server.ui").joinpath("static").iterdir()}
 FILES["findings.css"] = resources.files("jobs.report").joinpath("findings.css")
 
 
@@ -22,7 +22,7 @@ def client() -> Iterator[httpx.Client]:
 
 
 def test_static_files_need_no_token(client: httpx.Client) -> None:
-    assert client.get("/").text == FILES["index.html"].read_text()
+    assert client.get("/ui/workload?name=a").text == FILES["index.html"].read_text()
     for name, file in FILES.items():
         response = client.get(f"/page/{name}")
         assert (response.status_code, response.content) == (200, file.read_bytes()), name
@@ -53,7 +53,7 @@ def test_matching_etag_gives_304(client: httpx.Client) -> None:
     assert (again.status_code, again.content, again.headers["etag"]) == (304, b"", tag)
     assert client.get("/page/main.js", headers={"If-None-Match": '"other"'}).content == first.content
     assert client.get("/").headers["etag"] != tag
-    assert client.head("/").headers["content-length"] == str(len(FILES["index.html"].read_bytes()))
+    assert client.head("/ui/nodes").headers["content-length"] == str(len(FILES["index.html"].read_bytes()))
 
 
 @pytest.mark.parametrize("name", ["nothing.js", "__init__.py", "%2e%2e%2fshell.py", "..%2f..%2fauth.py"])
@@ -72,11 +72,8 @@ def test_ui_has_no_external_references_or_html_injection() -> None:
         )
     page = FILES["index.html"].read_text()
     assert not re.search(r"<style|\sstyle=|\son[a-z]+=|<script(?![^>]*\ssrc=)", page)
-    referenced = set(re.findall(r'(?:href|src)="page/([^"]+)"', page))
-    modules = {
-        module for name, file in FILES.items() for module in re.findall(r'from "\./([^"]+)"', file.read_text())
-    }
-    assert referenced | modules | {"index.html"} == set(FILES)
+    referenced = set(re.findall(r'(?:href|src)="\.\./page/([^"]+)"', page))
+    assert referenced | {"index.html"} == set(FILES)
 
 
 def test_documentation_pictures_are_used_and_small(repository: Path) -> None:

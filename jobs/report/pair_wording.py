@@ -1,0 +1,58 @@
+"""The sentences on one pair's evidence that ``colocate interference`` and the web UI share."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from featurestore.findings.function_explanation import format_percent, format_slowdown
+from rules.framework.message_formatting import format_number
+
+Explanation = Mapping[str, Any]
+
+#: Labels for the covariates whose stored names are not self-explanatory.
+_COVARIATE_LABELS = {
+    "pace of the node": "recent slowness of the node",
+    "slow change": "drift over time",
+    "spell of a node": "temporary node effects",
+}
+
+
+def describe_evidence(explanation: Explanation) -> Iterator[str]:
+    """Describe the data behind a result of `explain_pair` or `explain_window_pair`."""
+    if windows := explanation.get("windows"):
+        yield from windows["observations"]
+        return
+    evidence = explanation["evidence"]
+    estimate = explanation["estimate"]
+    victim = explanation["victim"]
+    total = f" of {evidence['runs']:,}" if evidence["runs"] else ""
+    yield (
+        f"{evidence['activations']:,}{total} activations of {victim} overlapped with {explanation['aggressor']}"
+        f" ({evidence['effective_overlaps']:,.1f} effective overlaps)."
+    )
+    if evidence["alone"] is not None:
+        yield f"{evidence['alone']:,} activations ran alone."
+    if explanation["baseline_ms"]:
+        durations = ", ".join(
+            f"{format_number(ms)} ms on {f'node type {node_type}' if node_type else 'any node'}"
+            for node_type, ms in explanation["baseline_ms"].items()
+        )
+        yield f"Without interference, {victim} takes {durations}."
+    if estimate["slowdown"] is not None:
+        significance = {True: " This is unlikely to be chance.", False: " This could be chance.", None: ""}
+        yield (
+            f"The data of this pair alone gives {format_slowdown(estimate['slowdown'])}, with a standard error of"
+            f" {format_percent(estimate['error'])}.{significance[estimate['beyond_chance']]}"
+        )
+
+
+def describe_checks(explanation: Explanation) -> Iterator[str]:
+    """Describe the covariates, the placebo test and the naive comparison."""
+    if explanation["covariates"]:
+        covariates = ", ".join(
+            f"{_COVARIATE_LABELS.get(name, name)} {format_percent(effect)}"
+            for name, effect in explanation["covariates"].items()
+        )
+        yield f"The estimate is adjusted for these factors (with their effect on the run time): {covariates}."
+    for key, label in (("placebo", "Placebo test"), ("naive", "Naive comparison")):
+        if explanation[key] is not None:
+            yield f"{label}: {explanation[key]['meaning']}."

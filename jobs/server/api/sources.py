@@ -1,0 +1,142 @@
+"""The ``GET /v1/sources`` route, which reports the health of the data sources and the age of the snapshot."""
+
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from featurestore.arrow_conversion import decode_dictionaries, to_frame, to_records
+from featurestore.snapshot import NEVER, Snapshot
+from featurestore.verdicts import PairStatus
+from jobs.report.tables import TABLE_SPECS
+from jobs.runtime.status_files import SourceHealth, latest_health, read_shared_status
+from jobs.config import Settings
+from pathlib import Path
+from collections.abc import Callable
+from litestar import Router, get
+from jobs.runtime.litestar_setup import HttpRequest, read_query
+from jobs.server.api.tables import json_rows
+from pipeline.errors import BadInput
+
+#: Data is stale once its next collection or training run is overdue by this much.
+MAX_DATA_DELAY: Final = timedelta(hours=1)
+
+
+class Source(msgspec.Struct, frozen=True):
+    """Health of one data source.
+
+    `staleness_s` is the age of its newest data in seconds, or null without data. `stale` says that newer data is
+    overdue, whatever the outcome of the last collection.
+    """
+
+    source: str
+    outcome: str
+    reason: str
+    last_success: datetime | None
+    last_attempt: datetime | None
+    watermark: datetime | None
+    staleness_s: float | None
+    stale: bool
+    refused: int
+    rows_total: int
+    errors_total: int
+    cluster: str
+
+
+class Sources(msgspec.Struct, frozen=True):
+    """The current snapshot and the health of all sources.
+
+    `created` and `age_s` are null if the snapshot is unreadable. `models` maps each cluster to its active model.
+    """
+
+    snapshot: str
+    created: datetime | None
+    age_s: float | None
+    stale: bool
+    stale_after_s: float
+    clusters: tuple[str, ...]
+    models: dict[str, str]
+    total: int
+    items: list[Source]
+
+
+def create_router(get_sources: Callable[[], Sources]) -> Router:
+    """Create the route."""
+
+    @get(
+        "/v1/sources",
+        operation_id="sources",
+        summary="Get the health of each data source and the age of the snapshot",
+        sync_to_thread=True,
+    )
+    def list_sources(request: HttpRequest) -> Sources:
+        read_query(request)  # Rejects all parameters.
+        return get_sources()
+
+    return Router("/", route_handlers=[list_sources])
+
+
+def read_sources(get_snapshot: Callable[[], Snapshot], settings: Settings, directory: Path | None) -> Sources:
+    """Report the present health. The supervisor's shared `directory` is fresher than the snapshot."""
+    snapshot = get_snapshot()
+    health = latest_health(snapshot, read_shared_status(directory))
+    intervals = {name: value for name, value in settings.schedule if isinstance(value, timedelta)}
+    return build_sources_report(snapshot, health, settings.advice.stale_after, datetime.now(UTC), intervals)
+
+
+def build_sources_report(
+    snapshot: Snapshot,
+    health: Iterable[SourceHealth],
+    stale_after: timedelta,
+    now: datetime,
+    intervals: Mapping[str, timedelta],
+) -> Sources:
+    """Describe the snapshot and the health of each source at the time `now`.
+
+    A source is stale if its data is older than its collection interval in `intervals` plus `MAX_DATA_DELAY`.
+    """
+    items = [
+        Source(
+            source=entry.source,
+            outcome=entry.outcome,
+            reason=entry.reason,
+            last_success=_to_datetime(entry.last_success),
+            last_attempt=_to_datetime(entry.last_attempt),
+            watermark=_to_datetime(entry.watermark),
+            staleness_s=(age_s := _staleness(entry, now)),
+            stale=(age_s or 0.0) > (intervals.get(entry.source, timedelta(0)) + MAX_DATA_DELAY).total_seconds(),
+            refused=entry.refused,
+            rows_total=entry.rows_total,
+            errors_total=entry.errors_total,
+            cluster=entry.cluster,
+        )
+        for entry in health
+    ]
+    age = max(timedelta(0), now - snapshot.created)
+    is_readable = snapshot.created != NEVER
+    return Sources(
+        snapshot=snapshot.version,
+        created=snapshot.created.astimezone(UTC) if is_readable else None,
+        age_s=age.total_seconds() if is_readable else None,
+        stale=age > stale_after,
+        stale_after_s=stale_after.total_seconds(),
+        clusters=snapshot.clusters,
+        models=dict(snapshot.models),
+        total=len(items),
+        items=items,
+    )
+
+
+def _staleness(entry: SourceHealth, now: datetime) -> float | None:
+    """Return the age in seconds of a data source's newest data, or else of its last successful collection."""
+    updated_at = entry.watermark if entry.watermark is not None else entry.last_success
+    return None if updated_at is None else max(0.0, now.timestamp() - updated_at)
+
+
+def _to_datetime(seconds: float | None) -> datetime | None:
+    return None if seconds is None else datetime.fromtimestamp(seconds, UTC)

@@ -1,0 +1,119 @@
+"""The overview, and the page that lists all findings with the plan."""
+
+from datetime import datetime, timedelta
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from msgspec.structs import replace
+
+from featurestore.findings.published import read_time_lost
+from featurestore.findings.records import TrackedFinding
+from jobs.report import wording
+from jobs.report.html import render_block, render_costs
+from jobs.report.markup import element
+from jobs.report.outline import sum_costs
+from jobs.report.plan_outline import Detail, outline_action
+from jobs.report.plots import render_trend
+from jobs.server.ui.context import Content, Context
+from jobs.server.ui.listing import render_listings
+from jobs.server.ui.parts import bullets, list_other_causes, list_pairs, note, panel, render_action, tiles
+
+_NEWS_PERIOD: Final = timedelta(days=7)
+_MAX_NEWS: Final = 5
+_MAX_ACTIONS: Final = 10
+
+
+def render_overview(context: Context) -> Content:
+    """Say how much time is lost, to whom, what to do next, and what has changed."""
+    findings = context.findings
+    if not findings.workloads and not findings.all_causes:
+        yield element("h1", "", "Nothing has been learned yet")
+        yield note("Findings appear after colocate collect and colocate learn, which the server runs on its schedule.")
+        yield element("p", "", context.link("Check the data sources", "health"))
+        return
+    yield element("h1", "", _describe_result(context))
+    yield note(wording.describe_scope(findings))
+    news = [record for record in findings.tracked if context.now - _changed_at(record) <= _NEWS_PERIOD]
+    resolved = sum(record.state != "open" for record in news)
+    lost_s = sum_costs(context.open_pairs)
+    yield tiles(
+        {
+            "Time lost to neighbours": wording.format_daily(lost_s) if lost_s else "none measured",
+            "Open findings": f"{sum(map(context.is_open, findings.all_causes)):,}",
+            "New in 7 days": f"{len(news) - resolved:,}",
+            "Resolved in 7 days": f"{resolved:,}",
+        }
+    )
+    charts = render_costs(context.open_pairs, context.link_workload)
+    yield element(
+        "div",
+        "columns",
+        *charts,
+        panel("Trend of the time lost", _render_trend(context)),
+        panel("Next action", *_render_next_action(context)),
+    )
+    yield panel("What is new", _render_news(context, news), element("p", "", context.link("All findings", "findings")))
+
+
+def render_findings(context: Context) -> Content:
+    """List all findings, the plan, and what the data could not show."""
+    findings = context.findings
+    yield element("h1", "", "Findings")
+    yield note("Slowdown is measured next to one busy pod. Time lost adds up the extra latency of all requests.")
+    pairs = list_pairs(context, "Noisy neighbours", findings.findings, wording.describe_result(findings))
+    yield from render_listings(context, pairs, list_other_causes(context, findings.other_causes))
+    if findings.plan:
+        actions = [render_action(context, action, is_open=False) for action in findings.plan[:_MAX_ACTIONS]]
+        scope = f"{len(actions)} of {wording.count_noun(len(findings.plan), 'action')}"
+        yield panel("What to do", note(f"{scope}. Each assumes that those before it have been applied."), *actions)
+    if findings.notes:
+        yield panel("Missing data and limitations", bullets(findings.notes))
+
+
+def _describe_result(context: Context) -> str:
+    if context.findings.findings and not context.open_pairs:
+        return "No finding of a noisy neighbour is open."
+    return wording.describe_result(replace(context.findings, findings=context.open_pairs))
+
+
+def _render_trend(context: Context) -> Element:
+    history = read_time_lost(context.snapshot, context.cluster)
+    if len(history) < 2:
+        return note("The trend has one point for each hour in which a model was trained. It appears with the second.")
+    return render_trend([point.at.timestamp() for point in history], [point.s_per_day for point in history])
+
+
+def _render_next_action(context: Context) -> Content:
+    open_ranks = {pair.rank for pair in context.open_pairs}
+    plan = [action for action in context.findings.plan if not action.findings or open_ranks & set(action.findings)]
+    if not plan:
+        yield note("The plan has no action. The Findings page lists what the data could not show.")
+        return
+    action = plan[0]
+    step = outline_action(replace(action, changes=[]), context.names, Detail.GAIN_AND_COST)
+    yield element("p", "lead", action.title)
+    yield from map(render_block, step.blocks)
+    url = context.url("workload", name=action.victims[0]) if action.victims else context.url("findings")
+    yield element("p", "", element("a", "button", "See the evidence and the fix", href=url))
+
+
+def _changed_at(record: TrackedFinding) -> datetime:
+    return record.resolved_at or record.first_seen
+
+
+def _render_news(context: Context, news: list[TrackedFinding]) -> Element:
+    if not news:
+        return note("No finding was opened or resolved in the last 7 days.")
+    news = sorted(news, key=lambda record: (_changed_at(record), record.latency_cost_s_per_day or 0.0), reverse=True)
+    return element("ul", "news", *(_render_change(context, record) for record in news[:_MAX_NEWS]))
+
+
+def _render_change(context: Context, record: TrackedFinding) -> Element:
+    badge = element("span", "badge", "new" if record.state == "open" else "resolved")
+    place = context.link_workload(record.victim) if record.victim else context.link(record.node, "node", name=record.node)
+    cause = context.link_workload(record.aggressor) if record.aggressor else wording.CAUSES[record.cause]
+    age_s = max((context.now - _changed_at(record)).total_seconds(), 1.0)
+    detail = f" {wording.format_duration(age_s)} ago."
+    if record.resolution:
+        detail += f" {record.resolution.explanation}"
+    return element("li", "", badge, " ", place, ", slowed down by ", cause, ".", element("span", "quiet", detail))

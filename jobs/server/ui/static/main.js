@@ -1,0 +1,145 @@
+// Fetches the content of the current URL with the user's token, and handles the forms. The server renders all data.
+
+const TOKEN_KEY = "colocate.token";
+const TIMEOUT_MS = 30_000;
+const ROOT = new URL("..", import.meta.url);
+
+const byId = (id) => document.getElementById(id);
+const currentPage = () => location.pathname.split("/").at(-1);
+let latestLoad = 0;
+
+/** Request HTML from the server. Returns its `nodes`, or else a `problem` and whether a token would help. */
+async function request(path, options = {}) {
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  const headers = token ? { Authorization: `Bearer ${token}` } : {};
+  try {
+    const signal = AbortSignal.timeout(TIMEOUT_MS);
+    const response = await fetch(new URL(`v1/pages/${path}`, ROOT), { ...options, headers, signal });
+    if (!response.ok) return await describeFailure(response, token);
+    const { body } = new DOMParser().parseFromString(await response.text(), "text/html");
+    body.querySelectorAll(".plan code").forEach(addCopyButton);
+    return { nodes: [...body.childNodes] };
+  } catch (error) {
+    if (error.name === "TimeoutError") return { problem: `The service did not respond within ${TIMEOUT_MS / 1000} s.` };
+    return { problem: "Cannot reach the service. Reload the page to try again." };
+  }
+}
+
+async function describeFailure(response, token) {
+  if (response.status === 401) {
+    if (!response.headers.has("WWW-Authenticate")) return { problem: "The service requires a client certificate." };
+    return { problem: token ? "The service rejected this token." : "", needsToken: true };
+  }
+  const { detail } = await response.json().catch(() => ({}));
+  return { problem: detail || `The service responded with status ${response.status}.`, needsToken: response.status === 403 };
+}
+
+function addCopyButton(code) {
+  const button = Object.assign(document.createElement("button"), { textContent: "Copy", ariaLive: "polite" });
+  const row = Object.assign(document.createElement("div"), { className: "copyable" });
+  code.replaceWith(row);
+  row.append(code, button);
+  button.addEventListener("click", async () => {
+    try {
+      await navigator.clipboard.writeText(code.textContent);
+      button.textContent = "Copied";
+    } catch {
+      getSelection().selectAllChildren(code); // Only HTTPS and localhost have a clipboard.
+      button.textContent = "Selected";
+    }
+  });
+}
+
+async function load() {
+  const thisLoad = ++latestLoad;
+  const content = byId("content");
+  content.ariaBusy = "true";
+  const { nodes = [], problem = "", needsToken = false } = await request(currentPage() + location.search);
+  if (thisLoad !== latestLoad) return;
+  const focused = document.activeElement.id;
+  content.replaceChildren(...nodes);
+  content.ariaBusy = "false";
+  Object.assign(byId("problem"), { textContent: problem, hidden: !problem });
+  byId("sign-in").hidden = !needsToken;
+  byId("sign-out").hidden = !sessionStorage.getItem(TOKEN_KEY);
+  document.title = [content.querySelector("h1")?.textContent, "Co-location Advisor"].filter(Boolean).join(" · ");
+  byId(needsToken ? "token" : focused)?.focus({ preventScroll: true });
+  updateNavigation();
+  revealTarget();
+}
+
+function updateNavigation() {
+  const cluster = byId("cluster")?.value;
+  for (const link of document.querySelectorAll("nav a")) {
+    const pages = [link.pathname.split("/").at(-1), link.dataset.child];
+    link.ariaCurrent = pages.includes(currentPage()) ? "page" : null;
+    if (cluster) link.search = new URLSearchParams({ cluster });
+  }
+}
+
+function revealTarget() {
+  const target = byId(location.hash.slice(1));
+  if (!target?.matches("details")) return;
+  target.open = true;
+  target.scrollIntoView();
+}
+
+/** Show another selection of this page's rows, and keep the scroll position. */
+function reloadWith(url) {
+  history.replaceState(null, "", url);
+  load();
+}
+
+function applyFilters(form) {
+  const url = new URL(location);
+  url.searchParams.delete("offset");
+  for (const [name, value] of new FormData(form)) {
+    if (value) url.searchParams.set(name, value);
+    else url.searchParams.delete(name);
+  }
+  reloadWith(url);
+}
+
+async function recommend(form) {
+  const query = new URLSearchParams({ cluster: form.dataset.cluster, mode: byId("mode").value });
+  const answer = document.createElement("div");
+  byId("answer").replaceChildren(answer);
+  const { nodes, problem } = await request(`recommendations?${query}`, { method: "POST", body: byId("manifest").value });
+  if (nodes) answer.append(...nodes);
+  else Object.assign(answer, { textContent: problem, className: "problem", role: "alert" });
+}
+
+function signIn(form) {
+  sessionStorage.setItem(TOKEN_KEY, byId("token").value.trim());
+  form.reset();
+  load();
+}
+
+document.addEventListener("submit", (event) => {
+  event.preventDefault();
+  const handle = { "sign-in": signIn, recommend }[event.target.id] ?? applyFilters;
+  handle(event.target);
+});
+document.addEventListener("change", ({ target }) => {
+  if (target.id === "namespace") applyFilters(target.form);
+  if (target.id === "cluster") {
+    updateNavigation();
+    document.querySelector("nav [aria-current]").click();
+  }
+});
+document.addEventListener("click", (event) => {
+  if (!event.target.matches("a.in-place") || event.ctrlKey || event.metaKey) return;
+  event.preventDefault();
+  reloadWith(event.target.href);
+});
+byId("sign-out").addEventListener("click", () => {
+  sessionStorage.removeItem(TOKEN_KEY);
+  load();
+});
+addEventListener("hashchange", revealTarget);
+
+if (location.pathname === ROOT.pathname) {
+  document.querySelector("link[rel=icon]").href = new URL("page/icon.svg", ROOT);
+  history.replaceState(null, "", `ui/overview${location.search}`);
+}
+load();

@@ -1,0 +1,191 @@
+"""The list of workloads, the page of one workload, and the evidence on one pair."""
+
+from collections.abc import Sequence
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from litestar.exceptions import NotFoundException
+
+from featurestore.findings.published import read_plots
+from featurestore.findings.ranking import format_change, format_cores
+from featurestore.findings.records import NoisyNeighbour
+from featurestore.findings.service_explanation import describe_workload
+from featurestore.interference_classes import describe_profile
+from featurestore.verdicts import Reason, Verdict
+from jobs.report import wording
+from jobs.report.html import render_card
+from jobs.report.markup import element
+from jobs.report.outline import sum_costs, sum_costs_by
+from jobs.report.pair_wording import describe_checks, describe_evidence
+from jobs.server.ui.context import Content, Context, Row
+from jobs.server.ui.listing import MISSING, Cell, Listing, node_cell, render_listings, time_cell, workload_cell
+from jobs.server.ui.parts import (
+    bullets, cost_cell, list_other_causes, list_pairs, note, panel, render_action, render_history, tiles,
+)
+from jobs.server.ui.placement import list_decisions
+from rules.disks.sizes import format_size
+
+_MAX_CARDS: Final = 3
+_MAX_ACTIONS: Final = 5
+_SHORT_PAGE: Final = 10
+_VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
+
+
+def render_workloads(context: Context) -> Content:
+    """List the profiles, beginning with the workloads that lose or cost the most time."""
+    lost = sum_costs_by("victim", context.open_pairs)
+    caused = sum_costs_by("aggressor", context.open_pairs)
+    largest_s = max([0.0, *lost.values(), *caused.values()])
+    profiles = {row["workload"]: row for row in context.rows("workload_summaries")}
+    rows = []
+    for name in sorted(profiles, key=lambda name: -lost.get(name, 0.0) - caused.get(name, 0.0)):
+        profile = profiles[name]
+        rows.append(
+            [
+                workload_cell(context, name),
+                Cell(profile["interference_class"] or "unknown"),
+                cost_cell(lost.get(name), largest_s),
+                cost_cell(caused.get(name), largest_s),
+                Cell(profile["dominant"] or "-"),
+                _cores_cell(profile["cpu_cores"]),
+                _memory_cell(profile["memory_bytes"]),
+                Cell("yes" if profile["assessed"] else (profile["reason"] or "no").replace("_", " ")),
+            ]
+        )
+    headers = ("Workload", "Class", "#Loses", "#Costs others", "Main resource", "#Busy CPU", "#Memory", "Assessed")
+    yield element("h1", "", "Workloads")
+    yield note("A noisy workload slows down its neighbours, and a sensitive one is slowed down by them.")
+    yield from render_listings(context, Listing("Profiles", headers, rows, "Profiles appear after the first training."))
+
+
+def render_workload(context: Context) -> Content:
+    """Show who slows a workload and whom it slows, with the evidence, the fix and its placement."""
+    name = context.require("name")
+    name = next((full for full, short in context.names.items() if short == name), name)
+    pods = context.rows("placements", function=name) or context.rows("placements", workload=name)
+    decisions = list_decisions(context, _SHORT_PAGE, function=name)
+    if name not in context.names and not pods and not decisions.rows:
+        raise NotFoundException(
+            f"There is no workload {name} in cluster {context.cluster}. It may have been deleted or renamed, or it has"
+            " not been collected yet. Look for it under Workloads."
+        )
+    suffered = [pair for pair in context.findings.findings if pair.victim == name]
+    caused = [pair for pair in context.findings.findings if pair.aggressor == name]
+    involved = [pair for pair in context.findings.findings if name in (pair.victim, pair.aggressor)]
+    other_causes = [finding for finding in context.findings.other_causes if name in finding.victims]
+    yield element("h1", "", name)
+    if not pods and context.table("placements").num_rows:
+        yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
+    yield from _render_profile(context, name, suffered, caused)
+    history = render_history(context, workload=name, first=[pair.aggressor for pair in suffered])
+    yield panel("Latency, and the CPU usage of the neighbours on its nodes", history)
+    yield from _render_actions(context, name, involved)
+    yield from _render_cards(context, involved[:_MAX_CARDS])
+    yield from render_listings(
+        context,
+        list_pairs(context, "Who slows it", suffered),
+        list_pairs(context, "Whom it slows", caused),
+        list_other_causes(context, other_causes),
+        _list_other_neighbours(context, name),
+        _list_pods(pods),
+        decisions,
+    )
+
+
+def render_pair(context: Context) -> Content:
+    """Explain the verdict on one victim and one aggressor."""
+    victim = context.require("victim")
+    aggressor = context.require("aggressor")
+    explanations = context.backend.explain(context.snapshot, victim, aggressor, context.cluster, None)
+    yield element("h1", "", "Effect of ", context.link_workload(aggressor), " on ", context.link_workload(victim))
+    pairs = [pair for pair in context.findings.findings if pair.victim == victim and pair.aggressor == aggressor]
+    yield from _render_cards(context, pairs)
+    for explanation in explanations:
+        node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
+        yield panel(f"Verdict{node_type}: {explanation['verdict']}", *_render_explanation(explanation))
+    yield from _render_actions(context, "", pairs)
+
+
+def _render_explanation(explanation: Row) -> Content:
+    yield element("p", "", f"Result: {explanation['summary']}.")
+    yield element("p", "", f"Meaning: {explanation['meaning']}.")
+    sections = {
+        "Evidence": list(describe_evidence(explanation)),
+        "Checks": list(describe_checks(explanation)),
+        "To improve the estimate": explanation["missing"],
+    }
+    for title, sentences in sections.items():
+        if sentences:
+            yield element("h3", "", title)
+            yield bullets(sentences)
+
+
+def _render_profile(
+    context: Context, name: str, suffered: Sequence[NoisyNeighbour], caused: Sequence[NoisyNeighbour]
+) -> Content:
+    figures = {
+        "Loses to neighbours": cost_cell(sum_costs(filter(context.is_open, suffered))).text,
+        "Costs its neighbours": cost_cell(sum_costs(filter(context.is_open, caused))).text,
+    }
+    for profile in context.rows("workload_summaries", workload=name):
+        clauses = filter(None, [describe_profile(profile), describe_workload(profile)])
+        yield note(" ".join(f"{wording.capitalize(clause)}." for clause in clauses))
+        figures["Main resource"] = profile["dominant"] or "-"
+        figures["CPU of a busy pod"] = _cores_cell(profile["cpu_cores"]).text
+        figures["Memory"] = _memory_cell(profile["memory_bytes"]).text
+        figures["Network usage"] = profile["network"] or "-"
+        figures["Disk usage"] = profile["disk"] or "-"
+    yield tiles({label: value for label, value in figures.items() if value != "-"})
+
+
+def _render_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbour]) -> Content:
+    """Show the actions that help a victim or resolve one of the pairs."""
+    ranks = {pair.rank for pair in pairs}
+    plan = [action for action in context.findings.plan if victim in action.victims or ranks & set(action.findings)]
+    if not plan:
+        if pairs:
+            yield panel("What to do", note("The plan has no action for this. See the notes on the Findings page."))
+        return
+    section = panel("What to do")
+    if plan[-1].rank > 1:
+        whole_plan = context.link("the plan", "findings")
+        section.append(element("p", "quiet", "Each step of ", whole_plan, " assumes that the earlier ones were applied."))
+    section.extend(render_action(context, action, is_open=action is plan[0]) for action in plan[:_MAX_ACTIONS])
+    yield section
+
+
+def _render_cards(context: Context, pairs: Sequence[NoisyNeighbour]) -> Content:
+    plots = read_plots(context.snapshot, context.cluster)
+    for pair in pairs:
+        card = render_card(pair, plots, context.names)
+        record = context.tracked.get(pair.subject.id)
+        if record and record.resolution:
+            card.insert(1, element("p", "good", f"Resolved. {record.resolution.explanation}"))
+        card.append(note(context.webhook[pair.subject.id].explanation))
+        yield card
+
+
+def _list_other_neighbours(context: Context, victim: str) -> Listing:
+    pairs = context.rows("pairs", victim=victim, node_type="")
+    pairs = [pair for pair in pairs if pair["activations"] and pair["verdict"] in _VERDICT_ORDER]
+    rows = []
+    for pair in sorted(pairs, key=lambda pair: _VERDICT_ORDER.index(pair["verdict"])):
+        verdict = Cell(pair["verdict"], link=("pair", {"victim": victim, "aggressor": pair["aggressor"]}))
+        rows.append([workload_cell(context, pair["aggressor"]), verdict, Cell(Reason(pair["reason"]).explanation)])
+    return Listing("Other neighbours", ("Neighbour", "Verdict", "Why"), rows, page_size=_SHORT_PAGE)
+
+
+def _list_pods(pods: Sequence[Row]) -> Listing:
+    rows = [
+        [Cell(pod["pod"]), node_cell(pod["node"]), _cores_cell(pod["cpu_request_cores"]), time_cell(pod["started"])]
+        for pod in pods
+    ]
+    return Listing("Pods", ("Pod", "Node", "#CPU request", "#Started"), rows, page_size=_SHORT_PAGE)
+
+
+def _cores_cell(cores: float | None) -> Cell:
+    return MISSING if cores is None else Cell(format_cores(cores), cores)
+
+
+def _memory_cell(size: float | None) -> Cell:
+    return MISSING if size is None else Cell(f"{size / 2**20:,.0f} MiB", size)

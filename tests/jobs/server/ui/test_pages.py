@@ -1,0 +1,86 @@
+"""The content of the web UI's pages, without a browser."""
+
+import re
+from collections.abc import Iterator
+from dataclasses import replace
+
+import httpx
+import pyarrow as pa
+import pytest
+
+from featurestore.finding_records import Cause
+from featurestore.findings.records import Resolution, Subject
+from featurestore.snapshot import TABLES, empty_snapshot
+from tests.support.sample_findings import ENCODE, UNTIL, WEB, build_snapshot
+from tests.support.service import FakeBackend, serve_app
+
+SNAPSHOT = build_snapshot()
+BACKEND = FakeBackend(SNAPSHOT)
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator[httpx.Client]:
+    with serve_app(BACKEND.app()) as url, httpx.Client(base_url=f"{url}/v1/pages") as client:
+        yield client
+
+
+def read_text(client: httpx.Client, path: str) -> str:
+    return " ".join(re.sub(r"<[^>]*>", " ", client.get(path).raise_for_status().text).split())
+
+
+def test_total_leaves_out_pressure_and_resolved_findings(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    text = read_text(client, "overview")
+    assert "Time lost to neighbours 2.1 h/day" in text  # 7,560 s and 90 s
+    assert "by aggressor batch/encode 2.1 h/day batch/backup 90 s/day Time lost by victim" in text
+    subject = Subject(Cause.NEIGHBOUR, WEB, ENCODE)
+    record = {**subject._asdict(), "id": subject.id, "cluster": "c1", "state": "resolved"}
+    record.update(first_seen=UNTIL, last_seen=UNTIL, resolved_at=UNTIL, resolution=next(iter(Resolution)))
+    tracked = pa.Table.from_pylist([record], TABLES["tracked_findings"])
+    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables={**SNAPSHOT.tables, "tracked_findings": tracked}))
+    assert "Time lost to neighbours 90 s/day" in read_text(client, "overview")
+    assert "Resolved." in read_text(client, f"workload?name={WEB}")
+
+
+@pytest.mark.parametrize(
+    ("query", "victims"),
+    [
+        ("sort=-Slowdown", ["cache", "cart", "web"]),
+        ("sort=Aggressor", ["cart", "web", "cache"]),
+        ("sort=nothing&offset=1&utm_source=mail", ["cart", "cache"]),
+        ("namespace=ops", ["cache"]),
+        ("search=CronJob/enc", ["web"]),
+    ],
+)
+def test_list_is_sorted_and_filtered(client: httpx.Client, query: str, victims: list[str]) -> None:
+    text = read_text(client, f"findings?table=Noisy+neighbours&{query}")
+    assert re.findall(r"shop/(\w+) (?:batch|ops)/", text) == victims
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "message"),
+    [
+        ("workload?name=shop/gone", 404, "may have been deleted"),
+        ("node?name=gone", 404, "may have been removed"),
+        ("workload", 400, "name: parameter is required"),
+        ("overview?cluster=c9", 400, "available clusters: c1"),
+        ("nothing", 404, "no page"),
+    ],
+)
+def test_bad_request_says_why(client: httpx.Client, path: str, status: int, message: str) -> None:
+    response = client.get(path)
+    assert response.status_code == status
+    assert message in response.json()["detail"]
+
+
+def test_empty_store_is_explained(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(BACKEND, "snapshot", empty_snapshot(UNTIL))
+    for page, text in {
+        "overview": "Nothing has been learned yet",
+        "findings": "no data on any workload",
+        "workloads": "after the first training",
+        "nodes": "No node has been collected",
+        "placement": "has not seen",
+        "requirements": "No hardware intent",
+        "health": "Nothing has been collected",
+    }.items():
+        assert text in read_text(client, page)
