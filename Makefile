@@ -1,4 +1,4 @@
-# make demo      analyse two real recordings and write demo-report.html (ARGS=--serve starts the web UI)
+# make demo      show every output and write demo-report.html (ARGS=--serve starts the web UI)
 # make test      static checks and the fast tests; needs only Python 3.11 and make
 # make test-all  also the slow tests and those that need other programs; see CONTRIBUTING.md
 # make image     build the container image

@@ -41,6 +41,7 @@ nav:
       - how-to/apply-recommendations.md
       - how-to/gitops-patches.md
       - how-to/trial.md
+      - how-to/web-ui.md
       - how-to/operate.md
       - how-to/back-up-and-recover.md
       - how-to/dashboards.md

@@ -20,6 +20,7 @@ BENCHMARKS = {
     "cycle": "collection.cycle",
     "retention": "collection.retention",
     "scan": "collection.scan",
+    "web_ui": "serving.web_ui",
     "webhook": "serving.webhook",
     "interference": "interference.accuracy",
     "real_functions": "interference.real_functions",

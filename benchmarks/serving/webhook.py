@@ -37,7 +37,7 @@ def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
 
 
 @contextmanager
-def _start_server(config: Path) -> Iterator[Client]:
+def start_server(config: Path) -> Iterator[Client]:
     """Start one worker and yield a client once the worker responds."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         descriptor, port = listener.fileno(), listener.getsockname()[1]
@@ -57,7 +57,7 @@ def _measure_requests(directory: Path, size: ClusterSize, rounds: int) -> list[F
     per_round = max(1, min(REQUESTS_PER_ROUND, size.functions // rounds))
     workload = Workload(review_templates(np.resize(order, rounds * per_round), 2), 2)
     cpu_seconds, latencies = [], []
-    with _start_server(write_config(directory, "full")) as client:
+    with start_server(write_config(directory, "full")) as client:
         client.wait_until_idle()
         for number in range(rounds):
             before = client.server_cpu_seconds()

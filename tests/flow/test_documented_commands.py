@@ -1,5 +1,6 @@
-"""Every command in the documentation parses, and most of them also run against a fake cluster.
+"""Every command in the documentation parses, and those that collect or follow a collection run on a fake cluster.
 
+``test_examples.py`` runs the commands that need no cluster.
 ``test_documented_changes.py`` runs the commands that change stream jobs. Spark commands are only parsed.
 """
 
@@ -23,38 +24,15 @@ from tests.support.fake_cluster import FakeCluster, activation, fake_cluster, no
 from tools.docgen.commands import OUTPUT_FIELDS
 
 #: Commands that work against the fake cluster.
-RUNNABLE = {
-    *("collect", "learn", "import", "doctor", "recommend", "interference", "workloads", "nodes", "decisions"),
-    *("export parquet", "hpa place", "hpa apply", "disks plan"),
-}
+RUNNABLE = {"collect", "learn", "doctor", "recommend", "interference", "findings", "workloads", "nodes", "decisions"}
+ONLINE_PAGES = {"README.md", "connect-a-cluster.md", "tutorial-trial.md"}
 #: Values for the placeholders in the documentation.
 PLACEHOLDERS = {
     "JOB": "ex",
     "REGION": "0",
     "A": "guest/alpha",
     "B": "guest/beta",
-    "DIR": "state",
-    "shop/journal": "guest/alpha",
-    "media/transcode": "guest/beta",
-    "shop/deployment/cart": "guest/alpha",
-    "batch/cronjob/report": "guest/beta",
 }
-WEB = """
-apiVersion: apps/v1
-kind: StatefulSet
-metadata: {name: web}
-spec:
-  selector: {matchLabels: {app: web}}
-  template:
-    metadata: {labels: {app: web}}
-    spec: {containers: [{name: web, image: example}]}
-  volumeClaimTemplates:
-  - metadata: {name: www}
-    spec: {accessModes: [ReadWriteOnce], storageClassName: hdd, resources: {requests: {storage: 1Gi}}}
-"""
-INTENTS = re.compile(r"```yaml\n(path: projects/.*?)```", re.DOTALL)
-
-
 @pytest.mark.parametrize(("page", "words"), DOCUMENTED, ids=[" ".join(words) for _, words in DOCUMENTED])
 def test_documented_command_parses(page: str, words: list[str]) -> None:
     name, arguments = split_command(words)
@@ -70,59 +48,18 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
     """A fake cluster, with the files that the documentation mentions."""
     home = tmp_path_factory.mktemp("documented")
     with fake_cluster(home, records=300) as running:
-        at = datetime.now(UTC) - timedelta(hours=2)
-        times = [at + timedelta(seconds=number) for number in range(20)]
-        length = timedelta(seconds=0.5)
-        rows = [f"a{n},guest/x,{t.isoformat()},{(t + length).isoformat()}" for n, t in enumerate(times)]
-        for name in ("history.csv", "h.csv"):
-            (home / name).write_text("\n".join(["activation_id,function,start,end", *rows, ""]))
-        (home / "profiles.csv").write_text("function,cpu_cores\nguest/x,0.5\n")
-        listed = {"apiVersion": "v1", "kind": "List", "items": [{"kind": "Node", "apiVersion": "v1", **node("n0")}]}
-        for name in ("nodes.yaml", "edge.yaml", "hub.yaml"):
-            (home / name).write_text(json.dumps(listed))
-        (home / "deploy").symlink_to(ROOT / "deploy")
+        (home / "nodes.yaml").symlink_to(ROOT / "examples" / "imports" / "nodes.yaml")
         (home / "pod.yaml").symlink_to(ROOT / "deploy" / "samples" / "pod.yaml")
-        [intents] = INTENTS.findall((ROOT / "docs/how-to/hardware-intents.md").read_text(encoding="utf-8"))
-        (home / "intents.yaml").write_text(intents.replace("kind: StatefulSet", "kind: Deployment"))
-        (home / "state").mkdir()
-        objects = [capacity("ac-d1", "HDD", 100), *storage_classes()]
-        metadata = {"name": "worker-1", "uid": "u1", "labels": {"nodes.csi-baremetal.dell.com/uuid": "n1"}}
-        objects.append({"kind": "Node", "apiVersion": "v1", "metadata": metadata})
-        (home / "state" / "all.json").write_text(json.dumps({"kind": "List", "items": objects}))
-        (home / "web.yaml").write_text(WEB)
-        container = {"name": "main", "image": "example"}
-        template = {"metadata": {"labels": {"app": "core"}}, "spec": {"containers": [container]}}
-        spec = {"replicas": 1, "selector": {"matchLabels": {"app": "core"}}, "template": template}
-        manifest = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "core"}, "spec": spec}
-        for name in ("manifests.yaml", "deployment.yaml"):
-            (home / name).write_text(json.dumps(manifest))
-        _write_pod_history(home, times)
         assert running.colocate("collect").returncode == 0
         assert running.colocate("learn").returncode == 0
         yield running
 
 
-def _write_pod_history(home: Path, times: list[datetime]) -> None:
-    """Write the windows, placements, activations and invoker log of one pod."""
-    rows = [f"{at.isoformat()},guest/x,x-1,n0,0.5" for at in times[::10]]
-    for name in ("windows.csv", "pod-usage.csv"):
-        (home / name).write_text("\n".join(["time,workload,pod,node,cpu_cores", *rows, ""]))
-    (home / "pods.csv").write_text(f"pod,node,workload,start\nx-1,n0,guest/x,{times[0].isoformat()}\n")
-    record = activation(1, "x", times[1], 0.2)
-    (home / "activations.json").write_text(json.dumps([record]))
-    prefix = f"[{times[1]:%Y-%m-%dT%H:%M:%S}.000Z] [INFO] [#tid_1]"
-    (home / "invoker.log").write_text(
-        f"{prefix} [ContainerPool] containerStart containerState: cold action: x namespace: guest"
-        f" activationId: {record['activationId']}\n"
-        f"{prefix} [KubernetesContainer] sending arguments to /guest/x at ContainerId(x-1)\n"
-    )
-
-
 def runnable_commands() -> Iterator[list[str]]:
     """Yield each runnable command once, with its placeholders filled in."""
-    for words in {tuple(words): list(words) for _, words in DOCUMENTED}.values():
-        needs_server = "spark" in words or "--url" in words
-        if (split_command(words)[0] in RUNNABLE and not needs_server) or words == ["--version"]:
+    online = [words for page, words in DOCUMENTED if page in ONLINE_PAGES or {"collect", "doctor"} & set(words)]
+    for words in {tuple(words): words for words in online}.values():
+        if split_command(words)[0] in RUNNABLE:
             yield [PLACEHOLDERS.get(item, item) for item in words]
 
 
@@ -131,10 +68,7 @@ def runnable_commands() -> Iterator[list[str]]:
 def test_documented_command_succeeds(words: list[str], cluster: FakeCluster) -> None:
     result = cluster.colocate(*words)
     assert result.returncode == 0, result.stderr
-    if words[-1] == "kustomize":  # Nothing interferes with the fake cluster's Deployment.
-        assert "no patch" in result.stderr
-    else:
-        assert result.stdout
+    assert result.stdout
     if words[-2:] == ["-o", "json"]:
         json.loads(result.stdout)
 
@@ -165,7 +99,7 @@ def test_json_has_the_documented_fields(words: str, name: str, cluster: FakeClus
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["README.md", "tutorial-trial.md", "trial.md"])
+@pytest.mark.parametrize("page", ["README.md", "tutorial-trial.md"])
 def test_trial_commands_succeed_in_their_order(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     commands = [words for name, words in DOCUMENTED if name == page and words[0] == "trial"]
@@ -187,7 +121,3 @@ def test_completion_can_be_installed(tmp_path: Path) -> None:
     script_check = f"source {shlex.quote(script)}; complete -p colocate"
     check = subprocess.run(["bash", "-c", script_check], env=environment, capture_output=True, text=True, check=False)
     assert check.stdout.startswith("complete ")
-
-
-def test_most_of_the_documentation_is_run() -> None:
-    assert len(list(runnable_commands())) > 20

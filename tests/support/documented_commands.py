@@ -18,14 +18,19 @@ COMMANDS = dict(walk_commands(typer.main.get_command(app)))
 ROOT_OPTIONS = {"-v", "--verbose"}
 
 
+def list_code_lines(page: Path) -> Iterator[str]:
+    """Yield the lines of a page's fenced and indented code blocks."""
+    fenced = False
+    for line in page.read_text(encoding="utf-8").splitlines():
+        fenced ^= line.lstrip().startswith("```")
+        if fenced or line.startswith("    "):
+            yield line.strip()
+
+
 def find_commands() -> Iterator[tuple[str, list[str]]]:
     """Yield the page and the arguments of each command, without redirections and arguments in square brackets."""
     for page in PAGES:
-        fenced = False
-        for line in page.read_text(encoding="utf-8").splitlines():
-            fenced ^= line.lstrip().startswith("```")
-            if not (fenced or line.startswith("    ")):
-                continue
+        for line in list_code_lines(page):
             for part in line.partition(" > ")[0].split(" && "):
                 if part.strip().startswith("colocate "):
                     yield page.name, shlex.split(re.sub(r"\[[^]]*\]", "", part), comments=True)[1:]

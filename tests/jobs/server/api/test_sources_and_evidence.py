@@ -18,40 +18,6 @@ from tests.support import sample_findings
 from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_app
 from tests.support.snapshots import snapshot
 
-NODES = [
-    {"cluster": "c1", "node": "idle", "ready": True, "schedulable": True, "cpu_cores": 4.0, "memory_bytes": 100.0,
-     "cpu_used_cores": 0.4, "memory_used_bytes": 20.0, "used_at": AT},
-    {"cluster": "c1", "node": "full", "ready": True, "schedulable": False, "cpu_cores": 4.0, "memory_bytes": 100.0,
-     "cpu_used_cores": 1.0, "memory_used_bytes": 90.0, "used_at": AT},
-    {"cluster": "c1", "node": "dark", "ready": False, "schedulable": True, "cpu_cores": 4.0, "memory_bytes": 100.0},
-    {"cluster": "c2", "node": "idle", "ready": True, "schedulable": True, "cpu_cores": 0.0, "memory_bytes": 100.0,
-     "cpu_used_cores": 1.0, "memory_used_bytes": 50.0, "used_at": AT},
-]  # fmt: skip
-PODS = [
-    {"cluster": cluster, "uid": f"u{number}", "namespace": "ns", "pod": f"p{number}", "node": node,
-     "function": function, "phase": "Running"}
-    for number, (cluster, node, function) in enumerate([
-        ("c1", "idle", "g/a"), ("c1", "idle", "g/a"), ("c1", "idle", "g/b"), ("c1", "idle", ""), ("c1", "idle", None),
-        ("c1", None, "g/a"), ("c2", "idle", "g/z"), ("c1", "full", "g/b"),
-    ])
-]  # fmt: skip
-BUSY = [
-    {"cluster": "c1", "node": "idle", "function": "g/b", "running": 1.5},
-    {"cluster": "c1", "node": "idle", "function": "g/gone", "running": 4.0},
-]
-
-
-def _pair(victim: str, aggressor: str, slowdown: float | None, state: str = "observed", cluster: str = "c1") -> Any:
-    return {"cluster": cluster, "victim": victim, "aggressor": aggressor, "node_type": "", "status": state,
-            "slowdown": slowdown, "effective_overlaps": 40.0, "activations": 9}  # fmt: skip
-
-
-PAIRS = [
-    _pair("a", "b", 0.3), _pair("a", "c", 0.9, "predicted"), _pair("b", "a", 0.1), _pair("c", "b", 2.0, "unknown"),
-    _pair("b", "c", float("nan"), "unknown"), _pair("d", "a", 0.2, "shared_cause"),
-    _pair("z", "y", 5.0, cluster="c2"),
-    {**_pair("a", "b", 7.0), "node_type": "t1"},
-]  # fmt: skip
 HEALTH = [
     {"cluster": "c1", "source": "usage", "last_success": AT, "last_attempt": AT, "outcome": "ok", "reason": None,
      "rows": 5, "refused": 1, "watermark": AT - timedelta(minutes=5), "rows_total": 50, "errors_total": 0},
@@ -61,7 +27,7 @@ HEALTH = [
 ]  # fmt: skip
 SNAPSHOT = snapshot(
     AT,
-    {"nodes": NODES, "placements": PODS, "concurrency": BUSY, "pairs": PAIRS, "health": HEALTH},
+    {"health": HEALTH},
     clusters=("c1", "c2"),
 )
 

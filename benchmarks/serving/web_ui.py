@@ -1,0 +1,96 @@
+"""Size of the web UI's pages for 1,000 workloads, and the webhook's latency while two users browse without a pause.
+
+The server runs on one core. Its store has a day of five-minute windows.
+"""
+
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+
+import httpx
+
+from benchmarks.reporting import ROUNDS, Figure
+from benchmarks.serving import cpu_affinity, scenario
+from benchmarks.serving.client import Workload
+from benchmarks.serving.webhook import start_server
+from featurestore.findings.published import encode_plan, rank_model
+from featurestore.registry.snapshot_file import write_snapshot
+from featurestore.snapshot import Snapshot
+from featurestore.store.database import Store
+
+MAX_PAGE_KB = 1000
+MAX_WEBHOOK_MS = 250
+PAGES = (
+    "overview",
+    "findings",
+    "workloads",
+    f"workload?name={scenario.function_name(0)}",
+    "nodes",
+    "node?name=node-00000",
+    "placement",
+    "requirements",
+    "health",
+    "api",
+)
+_USERS = 2
+_WINDOWS = """
+INSERT INTO windows BY NAME
+SELECT cluster, function AS workload, pod, node, '' AS node_type, to_timestamp(300 * step) AS "time", 300 AS seconds,
+    random() AS cpu_cores, 100 AS requests, 1 + random() AS latency_sum_s, now() AS collected
+FROM pods, range(288) AS steps(step)
+"""
+
+
+def build_snapshot(workloads: int) -> Snapshot:
+    """Return a snapshot with three pods, ten estimated pairs and about two findings for each workload."""
+    snapshot = scenario.build_snapshot(workloads // 10, 3 * workloads, workloads, pairs=10 * workloads)
+    summaries = scenario.build_table(
+        "workload_summaries",
+        workloads,
+        cluster=[scenario.CLUSTER] * workloads,
+        workload=[scenario.function_name(number) for number in range(workloads)],
+        interference_class=["unknown"] * workloads,
+    )
+    plan = encode_plan(rank_model(snapshot, scenario.CLUSTER))
+    plans = scenario.build_table("plans", 1, cluster=[scenario.CLUSTER], document=[plan])
+    return replace(snapshot, tables={**snapshot.tables, "workload_summaries": summaries, "plans": plans})
+
+
+def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
+    """Let each user open every page once per round."""
+    workloads = max(20, int(1000 * scale))
+    snapshot = build_snapshot(workloads)
+    reviews = Workload(scenario.review_templates(range(workloads), 2), 2)
+    latencies: list[float] = []
+    with tempfile.TemporaryDirectory() as name, cpu_affinity.avoid_server_core():
+        directory = Path(name)
+        write_snapshot(snapshot, directory / "ui.snapshot")
+        Store(directory / "ui.db").write(lambda con: con.register("pods", snapshot["placements"]).execute(_WINDOWS))
+        with start_server(scenario.write_config(directory, "ui")) as client, ThreadPoolExecutor(_USERS) as pool:
+            client.wait_until_idle()
+            users = [pool.submit(_browse, client.port, rounds) for _ in range(_USERS)]
+            while not all(user.done() for user in users):
+                latencies += client.send_reviews(reviews, [len(latencies) % workloads])
+    responses = [response for user in users for response in user.result()]
+    size_kb = max(len(response.content) for response in responses) / 1000
+    slowest_page = max(responses, key=lambda response: response.elapsed)
+    slowest_ms = 1000 * max(latencies)
+    return [
+        Figure("largest page", size_kb, "kB", goal=f"<= {MAX_PAGE_KB} kB", met=size_kb <= MAX_PAGE_KB),
+        Figure("slowest page", slowest_page.elapsed.total_seconds(), "s", note=slowest_page.url.path),
+        Figure(
+            "slowest webhook request",
+            slowest_ms,
+            "ms",
+            goal=f"<= {MAX_WEBHOOK_MS} ms",
+            met=slowest_ms <= MAX_WEBHOOK_MS,
+            note=f"{len(latencies):,} requests",
+        ),
+    ]
+
+
+def _browse(port: int, rounds: int) -> list[httpx.Response]:
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}/v1/pages", timeout=60) as client:
+        return [client.get(page).raise_for_status() for page in PAGES * rounds]

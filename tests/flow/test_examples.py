@@ -1,0 +1,102 @@
+"""Run every example, and every command of the tutorial and the how-to pages that needs no cluster, as written."""
+
+import os
+import re
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from jobs.cli.main import main
+from jobs.demo import example_inputs
+from tests.support.documented_commands import ROOT, list_code_lines
+
+EXAMPLES = ROOT / "examples"
+#: What the output of each example must match.
+EXPECTED = {
+    "findings": r"batch/report +shop/cart \+(4[5-9]|5[0-5]) %",
+    "profiles": r"data/backup .*disk",
+    "affinity": r"(?s)Best node: worker.*podAntiAffinity.*transcode",
+    "hardware-intents": r"(?s)edge: 9.*1500m",
+    "host-constraints": r"clicks-0 .*node-1",
+    "disks": r"data-web-0 -> ssd-a",
+    "regions": r"RESETTING +triggerReset seqId=1",
+    "webhook": r"(?s)podAntiAffinity.*transcode",
+    "cron": r"(?s)batch/report.*report\.html",
+    "sql": r"batch/cronjob/report +1 ",
+    "python": r"shop/deployment/cart batch/cronjob/report +0\.[45]",
+    "imports": r"nodes\.yaml",
+}
+#: Commands that need a cluster or another server, or that run until they are interrupted.
+ONLINE = re.compile(r"colocate (-v )?(scan|collect|doctor|serve|streams(?!.*--nodes))|--serve|://")
+#: All commands of this page follow a collection. ``test_documented_commands.py`` runs them against a fake cluster.
+ONLINE_PAGE = "connect-a-cluster.md"
+
+
+def list_offline_commands(page: Path) -> list[str]:
+    lines = [line for line in list_code_lines(page) if line.startswith(("colocate ", "cd ", "python -m "))]
+    return [line for line in lines if not ONLINE.search(line)]
+
+
+PAGES = [ROOT / "docs/tutorial.md", *sorted((ROOT / "docs/how-to").glob("*.md"))]
+PAGES = [page for page in PAGES if page.name != ONLINE_PAGE and list_offline_commands(page)]
+
+
+@pytest.fixture(autouse=True)
+def activated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    monkeypatch.setenv("COLUMNS", "200")
+
+
+def test_every_example_is_listed_and_the_demo_has_the_same_files() -> None:
+    listed = re.findall(r"`examples/(.+)/run\.sh`", (EXAMPLES / "README.md").read_text())
+    assert {folder.name for folder in EXAMPLES.iterdir() if folder.is_dir()} == set(listed) == set(EXPECTED)
+    for file in example_inputs.DIRECTORY.rglob("*.yaml"):
+        assert file.read_text() == (EXAMPLES / file.relative_to(example_inputs.DIRECTORY)).read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", EXPECTED)
+def test_example_shows_its_result_and_leaves_nothing_behind(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        monkeypatch.setenv("PORT", str(listener.getsockname()[1]))
+    files = set(EXAMPLES.rglob("*"))
+    result = subprocess.run([f"examples/{name}/run.sh"], cwd=ROOT, capture_output=True, text=True, timeout=600)
+    assert result.returncode == 0, result.stderr
+    assert re.search(EXPECTED[name], result.stdout), result.stdout
+    assert set(EXAMPLES.rglob("*")) == files
+
+
+@pytest.fixture(scope="module")
+def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The files that the pages use. At the top is the reader's own store, with a trained cluster ``edge``."""
+    home = tmp_path_factory.mktemp("checkout")
+    for folder in ("examples", "deploy/samples"):
+        shutil.copytree(ROOT / folder, home / folder)
+    shutil.copy(EXAMPLES / "affinity/deployment.yaml", home)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(home)
+        assert main(["import", "windows", "examples/findings/windows.csv", "--cluster", "edge"]) == 0
+        assert main(["import", "nodes", "examples/imports/nodes.yaml", "--cluster", "edge"]) == 0
+        assert main(["learn"]) == 0
+    return home
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_offline_commands_succeed_in_their_order(
+    page: Path, checkout: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(shutil.copytree(checkout, tmp_path / "checkout"))
+    for line in list_offline_commands(page):
+        program, *arguments = shlex.split(line, comments=True)
+        if program == "cd":
+            monkeypatch.chdir(*arguments)
+        elif program == "colocate" and not {">", "|", "&&"} & set(arguments):
+            assert main(arguments) == 0, line
+        else:
+            subprocess.run(line, shell=True, check=True, timeout=300)
