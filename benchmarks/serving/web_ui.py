@@ -6,7 +6,6 @@ The server runs on one core. Its store has a day of five-minute windows.
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from itertools import count
 from pathlib import Path
 
 import httpx

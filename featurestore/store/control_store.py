@@ -425,7 +425,10 @@ def replace_control_store(control: ControlStore, content: bytes) -> list[Path]:
     """Restore a dump while servers are running, and return the file that keeps the previous content, if any."""
     kept = []
     with suppress(CorruptFileError):
-        if (previous := dump_control_store(control)) not in (content, msgspec.json.encode(ControlDump(_DUMP_VERSION))):
+        if (previous := dump_control_store(control)) not in (
+            content,
+            msgspec.json.encode(ControlDump(_DUMP_VERSION)),
+        ):
             kept.append(damaged_files.name_kept_file(control.path, ".replaced-"))
             restore_control_store(ControlStore(kept[0]), previous)
     restore_control_store(control, content)

@@ -1,18 +1,16 @@
 """Render the text of ``colocate interference VICTIM AGGRESSOR``, which explains one slowdown estimate."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from featurestore.findings.function_explanation import format_percent, format_slowdown
+from featurestore.findings.function_explanation import format_slowdown
 from jobs.cli.output import render_table
+from jobs.report.pair_wording import Explanation, describe_checks, describe_evidence
 from jobs.runtime.json_conversion import escape_unprintable
 from jobs.runtime.text_wrapping import format_list, wrap_text
-from rules.framework.message_formatting import format_number
-from jobs.report.pair_wording import Explanation, describe_checks, describe_evidence
 
 #: Maximum number of nodes in the table of overlaps.
 _MAX_NODES = 5
-
 
 
 def render_explanation(explanation: Explanation) -> str:

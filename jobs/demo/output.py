@@ -3,24 +3,24 @@
 import os
 import shutil
 import sys
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from itertools import groupby
-from jobs.demo import example_inputs, served_cluster
-from jobs.report.host_rules import describe_pod_rules
-from jobs.report.wording import join_names
-from collections import defaultdict
 from pathlib import Path
 
 from featurestore.findings.ranking import shorten_names
 from featurestore.findings.records import Findings
 from featurestore.profiles.function_profiles import RESOURCES
+from jobs.demo import example_inputs, served_cluster
 from jobs.demo.recording import Recording
 from jobs.demo.replay_environment import CLUSTER
 from jobs.demo.results import DemoResult, PairComparison, count_consistent, count_detections, most_harmless_pair
 from jobs.demo.service_scan import THRESHOLD, ServiceRecording, count_scan_detections
+from jobs.report.host_rules import describe_pod_rules
 from jobs.report.recommendation import format_recommendation
 from jobs.report.terminal import render_summary
+from jobs.report.wording import join_names
 from jobs.runtime.text_wrapping import wrap_text
 
 #: Number of interfering pairs in the table, by default and with ``--verbose``.
@@ -215,7 +215,7 @@ def print_serving(url: str, settings_file: Path) -> None:
     print_line(
         f"Both recordings now end at the present: the services as cluster {served_cluster.CLUSTER}, and the functions"
         f" as cluster {CLUSTER}. The intents, the stream job, the disks and the region are examples. Copies of the"
-        " recorded pods go through the webhook. They never run, so their trial gets no result."
+        " recorded pods go through the webhook. They never run, so their trial gets no verdict."
     )
     _write(f"\nThe web UI is at {url}/ and the metrics are at {url}/metrics.")
     _write(f"Settings: {settings_file}. Press Ctrl-C to stop.")

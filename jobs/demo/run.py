@@ -11,20 +11,20 @@ from typing import Any
 
 from featurestore.registry import snapshot_file
 from featurestore.store import queries
+from featurestore.store.database import Store
 from jobs import config
 from jobs.config import client_factories
 from jobs.demo import output, served_cluster, service_scan, time_shift
-from jobs.demo.service_scan import ServiceRecording
-from jobs.scan.analysis import ScanResult
-from featurestore.store.database import Store
 from jobs.demo.recording import Recording, load_recording
 from jobs.demo.replay_environment import CLUSTER, check_directory, collection_time, replay
 from jobs.demo.results import DemoResult, compare_pairs, strongest_pair
+from jobs.demo.service_scan import ServiceRecording
 from jobs.history import collect, learn
 from jobs.report.recommendation import evaluate_manifest
 from jobs.runtime import listen_socket
 from jobs.runtime.manifest_pods import Manifest
 from jobs.scan import output_files
+from jobs.scan.analysis import ScanResult
 
 
 def run_demo(

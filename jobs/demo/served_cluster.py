@@ -26,11 +26,14 @@ from jobs.history import collect, learn
 from jobs.runtime.periodic import PeriodicTask
 from jobs.server.webhook import admission_review
 from jobs.streams.job_file import read_job_file
+from jobs.trial.guardrail import update_trials
 from jobs.trial.lifecycle import TrialOptions, start_trial
 from pipeline.clients import api_paths
 from pipeline.collectors import disks, regions
+from pipeline.collectors.kubernetes_helpers import rows_to_table
 from pipeline.importers.json_yaml_reader import read_documents
 from pipeline.records import Batch
+from pipeline.schemas import USAGE
 
 CLUSTER: Final = "services"
 
@@ -53,6 +56,8 @@ _PATHS: Final = {
 }
 #: The model is trained this many minutes before the end of the recording, as a schedule would have done.
 _TRAINING_MINUTES: Final = (60, 30, 0)
+#: How busy the example drives are.
+_DRIVE_USAGE: Final = (("node-1", "sda", 0.1), ("node-1", "sdb", 0.7), ("node-2", "sda", 0.3))
 _POD_INTERVAL_S: Final = 5.0
 _TIMEOUT_S: Final = 60.0
 
@@ -83,8 +88,15 @@ def collect_and_learn(recording: ServiceRecording, windows: pa.Table, settings: 
         _learn_until(recording.until + shift - timedelta(minutes=minutes), windows, store, settings)
     now = datetime.now(UTC)
     collect.run(settings, now=lambda: now, only=("disks", "regions"), clusters=[CLUSTER])
+    ingest(store, CLUSTER, _build_drive_usage(now), collected=now, overlap=timedelta(0))
     publish_snapshot(store, settings.store.snapshot, now)
     start_trial(settings, CLUSTER, "platform", TrialOptions(), now)
+    update_trials(settings, now)
+
+
+def _build_drive_usage(at: datetime) -> Batch:
+    rows = [("drive", node, device, "busy_ratio", at, ratio) for node, device, ratio in _DRIVE_USAGE]
+    return Batch("usage", rows_to_table(USAGE, rows))
 
 
 def _learn_until(at: datetime, windows: pa.Table, store: Store, settings: Settings) -> None:
@@ -127,7 +139,9 @@ class _Client:
             path = document.pop("path")
             self._post(f"/v2/{path}", document)
         job = read_job_file(example_inputs.STREAM_JOB)
-        self._post("/v1/host-constraints", {"job": job, "nodes": read_documents(example_inputs.STREAM_NODES)})
+        nodes = read_documents(example_inputs.STREAM_NODES)
+        self._http.post("/v1/host-constraints", json={"job": job, "nodes": nodes[:1]})  # Shows a rejection.
+        self._post("/v1/host-constraints", {"job": job, "nodes": nodes})
         for owner in self._owners:
             self._admit_pod(owner)
 

@@ -25,4 +25,6 @@ def shift_history(con: DuckDBPyConnection, cluster: str, shift: timedelta) -> No
     """Add `shift` to every timestamp of a cluster that has been collected but not trained yet."""
     for table, columns in con.execute(_TIME_COLUMNS).fetchall():
         assignments = ", ".join(f'"{column}" = "{column}" + $shift' for column in columns)
-        con.execute(f"UPDATE {table} SET {assignments} WHERE cluster = $cluster", {"cluster": cluster, "shift": shift})
+        con.execute(
+            f"UPDATE {table} SET {assignments} WHERE cluster = $cluster", {"cluster": cluster, "shift": shift}
+        )

@@ -90,7 +90,8 @@ def _document_path(source: str, document: Mapping[str, Any]) -> str:
 
 def _check_parent(item: str, body: Mapping[str, Any], items: Mapping[str, Any], source: str) -> None:
     """Reject a requirement or consumer whose parent is missing or unsuitable, as the REST API does."""
-    parent, segment, _ = item.rsplit("/", 2)
+    collection, _, _ = item.rpartition("/")
+    parent, _, segment = collection.rpartition("/")
     if segment in (LEVELS["consumer"].segment, LEVELS["requirement"].segment) and parent not in items:
         raise BadInput(f"{source}: path: {parent} does not exist")
     if segment == LEVELS["requirement"].segment and (problem := validation.check_consumer(body, items[parent])):

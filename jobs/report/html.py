@@ -83,7 +83,7 @@ def build_table(
 
 
 def render_costs(pairs: Sequence[NoisyNeighbour], label: Callable[[str], Element | str]) -> list[Element]:
-    """Draw the time lost by aggressor and by victim, unless none was measured. The bars of each add up to the total."""
+    """Draw the time lost by aggressor and by victim, if any was measured. Each chart adds up to the total."""
     if not (by_aggressor := sum_costs_by("aggressor", pairs)):
         return []
     return [
@@ -99,7 +99,9 @@ def render_card(finding: NoisyNeighbour, plots: Plots, names: wording.Names) -> 
         card.append(render_plot(plot, names[finding.victim], names[finding.aggressor]))
     else:
         card.append(element("p", "quiet", "No plot was saved for this finding."))
-    explanation = "Estimate for the time in which the aggressor is fully busy, adjusted for load and other neighbours:"
+    explanation = (
+        "Estimate for the time in which the aggressor is fully busy, adjusted for load and other neighbours:"
+    )
     card.append(element("div", "estimate", element("p", "quiet", explanation), _render_figures(finding)))
     return card
 

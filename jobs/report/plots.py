@@ -78,7 +78,9 @@ def render_trend(times: list[float], lost_s: Sequence[float]) -> Element:
     ]
     description = f"From {format_daily(lost_s[0])} to {format_daily(lost_s[-1])}, as each model estimated it"
     parts = _frame(paths, _WHOLE_PANEL, maximum, format_duration)
-    return element("figure", "plot", _time_chart(times, parts, description), element("figcaption", "quiet", description))
+    return element(
+        "figure", "plot", _time_chart(times, parts, description), element("figcaption", "quiet", description)
+    )
 
 
 def render_timeline(timeline: Timeline, label: Callable[[str], Element]) -> Element:

@@ -7,7 +7,7 @@ from xml.etree.ElementTree import Element
 from featurestore.trial_records import Trial, TrialStatus
 from jobs.report import trial_wording
 from jobs.report.html import build_table, render_document
-from jobs.report.markup import element, to_html
+from jobs.report.markup import element
 from jobs.report.plots import render_gain_plot
 from jobs.report.trial_wording import TextTable
 from jobs.trial.lifecycle import format_reset_command

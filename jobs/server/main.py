@@ -27,6 +27,7 @@ from featurestore.store.control_store import ControlStore
 from featurestore.trial_records import TrialStatus
 from jobs.config import DiskSettings, KubernetesSettings, Settings, client_factories, load_settings
 from jobs.disks import api as disks_api
+from jobs.disks.inputs import PodInput
 from jobs.disks.inventory_cache import DiskCache
 from jobs.disks.planning_service import DiskPlanner
 from jobs.disks.reservation_controller import ControllerRunner, ReservationController
@@ -42,23 +43,24 @@ from jobs.runtime.status_files import WatchStatus
 from jobs.runtime.tls import create_tls_context
 from jobs.server.api import (
     decisions,
+    evidence,
     findings,
     health_and_metrics,
     recommendations,
     replication,
-    tables,
-    evidence,
     sources,
+    tables,
 )
-from jobs.server.ui import routes as ui_routes
-from jobs.server.ui.context import Backend
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy
 from jobs.server.metrics.exposition import MetricsExporter
+from jobs.server.schemas import RecommendationRequest
 from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from jobs.server.state.cluster_cache import ClusterCache
 from jobs.server.state.snapshot_loader import StateLoader, get_load_stats, get_readiness
 from jobs.server.state.view_updater import ViewUpdater
+from jobs.server.ui import routes as ui_routes
+from jobs.server.ui.context import Backend
 from jobs.server.webhook.advisor import Advisor
 from jobs.server.webhook.decider import Decider
 from jobs.server.webhook.decision_log import STORE_TIMEOUT, DecisionLog, DecisionQueue
@@ -73,8 +75,6 @@ from pipeline.clients.lease import Lease
 from pipeline.errors import ColocationError
 from pipeline.objects import parse_node
 from pipeline.records import Pod
-from jobs.disks.inputs import PodInput
-from jobs.server.schemas import RecommendationRequest
 from rules.recommend import Recommendation
 from rules.view.view import View
 

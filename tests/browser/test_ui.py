@@ -128,7 +128,8 @@ def test_responses_match_their_schemas(demo: Demo) -> None:
         for victim, aggressor in ((VICTIM, "batch/deployment/archiver"), ("shop/journal", "media/transcode")):
             responses.append(client.get("/v1/evidence", params={"victim": victim, "aggressor": aggressor}))
         for name in ("disk-plans", "recommendations"):
-            responses.append(client.post(f"/v1/{name}", content=example_inputs.STATEFUL_SET.read_bytes()))
+            response = client.post(f"/v1/{name}", content=example_inputs.STATEFUL_SET.read_bytes())
+            responses.append(response)
     for response in responses:
         operation = document["paths"][response.url.path][response.request.method.lower()]
         schema = operation["responses"]["200"]["content"]["application/json"]["schema"]
@@ -138,7 +139,11 @@ def test_responses_match_their_schemas(demo: Demo) -> None:
 
 def test_pictures_of_the_documentation_show_data(demo: Demo, tab: BrowserTab, tmp_path: Path) -> None:
     directory = Path(PICTURES or tmp_path)
-    for name, path in (("page", "overview"), ("workload", f"workload?name={VICTIM}"), ("requirements", "requirements")):
+    for name, path in (
+        ("page", "overview"),
+        ("workload", f"workload?name={VICTIM}"),
+        ("requirements", "requirements"),
+    ):
         tab.page.goto(f"{demo.url}/ui/{path}")
         expect(tab.page.locator("main svg").first).to_be_visible()
         for scheme in ("light", "dark"):

@@ -5,7 +5,8 @@ from http import HTTPStatus
 import pytest
 from playwright.sync_api import Browser, Route, expect
 
-from benchmarks.serving.web_ui import PAGES, build_snapshot as build_large_snapshot
+from benchmarks.serving.web_ui import PAGES
+from benchmarks.serving.web_ui import build_snapshot as build_large_snapshot
 from jobs.server.auth import AuthPolicy
 from tests.support.browser import needs_chromium, open_tab
 from tests.support.sample_findings import WEB, build_snapshot
@@ -41,7 +42,11 @@ def test_link_survives_the_sign_in_and_the_token_stays_in_the_tab(chromium: Brow
         page = tab.page
         expect(page.locator("#token")).to_be_focused()
         assert tab.violations() == []
-        for token, text in (("wrong", "rejected this token"), ("may-metrics", "ClusterRole viewer"), ("may-read", WEB)):
+        for token, text in (
+            ("wrong", "rejected this token"),
+            ("may-metrics", "ClusterRole viewer"),
+            ("may-read", WEB),
+        ):
             page.fill("#token", token)
             page.keyboard.press("Enter")
             expect(page.locator("main")).to_contain_text(text)

@@ -11,16 +11,14 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 import typer
 
 from jobs.cli.main import app, main
-from tests.support.disks import capacity, storage_classes
 from tests.support.documented_commands import COMMANDS, DOCUMENTED, ROOT, split_command
-from tests.support.fake_cluster import FakeCluster, activation, fake_cluster, node
+from tests.support.fake_cluster import FakeCluster, fake_cluster
 from tools.docgen.commands import OUTPUT_FIELDS
 
 #: Commands that work against the fake cluster.
@@ -33,6 +31,8 @@ PLACEHOLDERS = {
     "A": "guest/alpha",
     "B": "guest/beta",
 }
+
+
 @pytest.mark.parametrize(("page", "words"), DOCUMENTED, ids=[" ".join(words) for _, words in DOCUMENTED])
 def test_documented_command_parses(page: str, words: list[str]) -> None:
     name, arguments = split_command(words)

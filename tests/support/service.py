@@ -30,21 +30,21 @@ from jobs.runtime.http_errors import ASGIApp
 from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.server.api import (
     decisions,
+    evidence,
     findings,
     health_and_metrics,
     recommendations,
     replication,
-    tables,
-    evidence,
     sources,
+    tables,
 )
-from jobs.server.ui import routes as ui_routes
-from jobs.server.ui.context import Backend
 from jobs.server.app import create_app
 from jobs.server.auth import AuthPolicy, Token
 from jobs.server.metrics.exposition import MetricsExporter
 from jobs.server.schemas import Readiness, RecommendationRequest
 from jobs.server.state.snapshot_loader import ServingState
+from jobs.server.ui import routes as ui_routes
+from jobs.server.ui.context import Backend
 from jobs.server.webhook.admission_review import AdmissionRequest
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from jobs.streams.hosts import api as hosts_api
@@ -170,7 +170,9 @@ class FakeBackend:
 
         decision_log = SimpleNamespace(read=history or self.history, get=stored)
         disk_planner = DiskPlanner(DiskSettings(), ServedCluster("c1"), get_snapshot, None)
-        settings = Settings(store=store or StoreSettings(path=Path("nowhere/c.duckdb")), advice={"stale_after": stale_after})
+        settings = Settings(
+            store=store or StoreSettings(path=Path("nowhere/c.duckdb")), advice={"stale_after": stale_after}
+        )
         backend = Backend(
             settings=settings,
             directory=self._directory,

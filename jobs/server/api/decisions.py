@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from jobs.server.api.response_types import DECISION, DECISIONS_PAGE
 from typing import Any, Final, Protocol
 
 import pyarrow as pa
@@ -14,7 +13,8 @@ from featurestore.snapshot import Snapshot
 from jobs.config.client_factories import require_known_cluster
 from jobs.report.tables import DECISION_SCHEMA
 from jobs.runtime.litestar_setup import HttpRequest, as_problem, read_query, with_query
-from jobs.server.api.tables import PAGING_PARAMETERS, Page, parse_paging, table_response, without_paging
+from jobs.server.api.response_types import DECISION, DECISIONS_PAGE
+from jobs.server.api.tables import PAGING_PARAMETERS, parse_paging, table_response, without_paging
 from jobs.server.webhook.handler import AdmissionResult
 from pipeline.errors import ColocationError, SourceError
 
@@ -72,10 +72,18 @@ class DecisionReader:
         return {**_to_row(recent), "document": recent.document}
 
 
-def create_router(reader: DecisionReader, get_snapshot: Callable[[], Snapshot], configured_clusters: Collection[str]) -> Router:
+def create_router(
+    reader: DecisionReader, get_snapshot: Callable[[], Snapshot], configured_clusters: Collection[str]
+) -> Router:
     """Create the ``/v1/decisions`` routes."""
 
-    @get("/", operation_id="decisions", summary="List admission decisions, newest first", response_type=DECISIONS_PAGE, sync_to_thread=True)
+    @get(
+        "/",
+        operation_id="decisions",
+        summary="List admission decisions, newest first",
+        response_type=DECISIONS_PAGE,
+        sync_to_thread=True,
+    )
     def list_decisions(request: HttpRequest) -> Response[Any]:
         query = read_query(request)
         filters = without_paging(query)

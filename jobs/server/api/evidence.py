@@ -42,7 +42,9 @@ def one_at_a_time(explain: Explain) -> Explain:
     return explain_in_turn
 
 
-def create_router(get_snapshot: Callable[[], Snapshot], configured_clusters: Collection[str], explain: Explain) -> Router:
+def create_router(
+    get_snapshot: Callable[[], Snapshot], configured_clusters: Collection[str], explain: Explain
+) -> Router:
     """Create the route. The `configured_clusters` are valid even if the snapshot has no data for them."""
 
     @get(

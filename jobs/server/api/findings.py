@@ -53,7 +53,9 @@ def create_router(get_snapshot: Callable[[], Snapshot], settings: Settings) -> R
             **msgspec.structs.asdict(findings),
         )
 
-    return with_query(get_findings, {"cluster": "The default is the only cluster, or the one that the webhook serves"})
+    return with_query(
+        get_findings, {"cluster": "The default is the only cluster, or the one that the webhook serves"}
+    )
 
 
 def select_cluster(name: str | None, snapshot: Snapshot, settings: Settings) -> str | None:
@@ -77,7 +79,9 @@ def check_own_webhook(
 ) -> dict[str, WebhookStatus]:
     """Apply `check_webhook` to this server, whose webhook serves only one cluster."""
     if cluster != client_factories.ServedCluster.from_settings(settings).resolve(snapshot.clusters):
-        status = WebhookStatus(False, "This server's webhook does not serve this cluster; see serve.cluster.", "serve.cluster")
+        status = WebhookStatus(
+            False, "This server's webhook does not serve this cluster; see serve.cluster.", "serve.cluster"
+        )
         return {finding.subject.id: status for finding in findings.all_causes}
     policy = client_factories.build_policy(settings, cluster)
     return check_webhook(findings.all_causes, snapshot, cluster, policy, now)

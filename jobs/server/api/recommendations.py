@@ -2,18 +2,18 @@
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from jobs.disks.inputs import PodInput, read_pods
-from rules.recommend import Recommendation
 from typing import Any, Final
 
 import msgspec
 from litestar import Router, post
 from litestar.params import RawBody
 
+from jobs.disks.inputs import PodInput, read_pods
 from jobs.runtime.filter_validation import check_parameters
 from jobs.runtime.litestar_setup import HttpRequest, parse_object, read_query, with_query
 from jobs.server.schemas import RecommendationRequest
 from pipeline.errors import BadInput
+from rules.recommend import Recommendation
 
 PARAMETERS: Final = {
     "cluster": "Cluster to run the pod in, unless the body names one",
@@ -32,7 +32,7 @@ def create_router(recommend: Recommend) -> Router:
     @post(
         "/v1/recommendations",
         operation_id="recommendations",
-        summary="Recommend where a Pod or a workload should run, with affinity, patch and reasons; several give a list",
+        summary="Recommend where a Pod or a workload should run, with a patch and reasons; several give a list",
         status_code=200,
         body_types=(RecommendationRequest, dict[str, Any]),
         response_type=Recommendation | list[Recommendation],

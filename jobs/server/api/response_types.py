@@ -10,7 +10,6 @@ import pyarrow as pa
 from featurestore.finding_records import Action
 from featurestore.snapshot import TABLES
 from jobs.report.tables import DECISION_SCHEMA, TABLE_SPECS, TableSpec
-from rules.recommend import Recommendation
 
 _PYTHON_TYPES: Final = (
     (pa.types.is_boolean, bool),
@@ -21,7 +20,7 @@ _PYTHON_TYPES: Final = (
 
 
 class Overlaps(msgspec.Struct):
-    """How often the victim ran next to the aggressor. `runs` counts all its activations, and `alone` the lone ones."""
+    """How often the victim met the aggressor. `runs` counts all its activations, and `alone` the lone ones."""
 
     effective_overlaps: float
     activations: int
@@ -101,6 +100,10 @@ DECISION: Final = msgspec.defstruct(
     "Decision",
     [("document", dict[str, Any])],
     bases=(_DECISION_ROW,),
-    namespace={"__doc__": "A decision. `document` is its Recommendation, or empty if its namespace exceeded its quota."},
+    namespace={
+        "__doc__": "A decision. `document` is its Recommendation, or empty if its namespace exceeded its quota."
+    },
 )
-EVIDENCE_PAGE: Final = _define_page(msgspec.defstruct("Explanation", _EXPLANATION_FIELDS, bases=(_ROWS["interference"],)))
+EVIDENCE_PAGE: Final = _define_page(
+    msgspec.defstruct("Explanation", _EXPLANATION_FIELDS, bases=(_ROWS["interference"],))
+)

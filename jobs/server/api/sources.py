@@ -1,27 +1,17 @@
 """The ``GET /v1/sources`` route, which reports the health of the data sources and the age of the snapshot."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from pathlib import Path
+from typing import Final
 
 import msgspec
-import numpy as np
-import pandas as pd
-import pyarrow as pa
-import pyarrow.compute as pc
-
-from featurestore.arrow_conversion import decode_dictionaries, to_frame, to_records
-from featurestore.snapshot import NEVER, Snapshot
-from featurestore.verdicts import PairStatus
-from jobs.report.tables import TABLE_SPECS
-from jobs.runtime.status_files import SourceHealth, latest_health, read_shared_status
-from jobs.config import Settings
-from pathlib import Path
-from collections.abc import Callable
 from litestar import Router, get
+
+from featurestore.snapshot import NEVER, Snapshot
+from jobs.config import Settings
 from jobs.runtime.litestar_setup import HttpRequest, read_query
-from jobs.server.api.tables import json_rows
-from pipeline.errors import BadInput
+from jobs.runtime.status_files import SourceHealth, latest_health, read_shared_status
 
 #: Data is stale once its next collection or training run is overdue by this much.
 MAX_DATA_DELAY: Final = timedelta(hours=1)

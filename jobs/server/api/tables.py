@@ -16,8 +16,8 @@ from jobs.config.client_factories import require_known_cluster
 from jobs.report.tables import TABLE_SPECS, select_rows
 from jobs.runtime.filter_validation import parse_count
 from jobs.runtime.litestar_setup import HttpRequest, read_query, with_query
-from jobs.server.api.response_types import TABLE_PAGES
 from jobs.runtime.status_files import with_latest_regions
+from jobs.server.api.response_types import TABLE_PAGES
 
 DEFAULT_LIMIT = 1000
 MAX_LIMIT = 100_000
@@ -51,7 +51,13 @@ def create_router(
     def create_route(name: str) -> Router:
         spec = TABLE_SPECS[name]
 
-        @get(f"/v1/{name}", operation_id=name, summary=spec.summary, response_type=TABLE_PAGES[name], sync_to_thread=True)
+        @get(
+            f"/v1/{name}",
+            operation_id=name,
+            summary=spec.summary,
+            response_type=TABLE_PAGES[name],
+            sync_to_thread=True,
+        )
         def list_rows(request: HttpRequest) -> Response[Any]:
             query = read_query(request)
             snapshot = with_latest_regions(get_snapshot(), directory) if name == "regions" else get_snapshot()

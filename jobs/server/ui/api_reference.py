@@ -27,7 +27,9 @@ def render_reference(document: _Json) -> Iterator[Element]:
     """List the routes with their parameters, bodies and responses, and then the schemas to which they link."""
     yield element("h1", "", "API reference")
     yield element(
-        "p", "quiet", "If the server requires a token, send the header Authorization: Bearer TOKEN. GET /openapi.json returns this document."
+        "p",
+        "quiet",
+        "Send your token as Authorization: Bearer TOKEN. GET /openapi.json returns this document.",
     )
     groups = defaultdict(list)
     for path, operations in document["paths"].items():
@@ -41,7 +43,9 @@ def render_reference(document: _Json) -> Iterator[Element]:
 def _render_operation(method: str, path: str, operation: _Json) -> Element:
     route = f"{method.upper()} {path}"
     rows = [
-        _describe_field(f"{parameter['in']}: {parameter['name']}", parameter["schema"], parameter.get("description", ""))
+        _describe_field(
+            f"{parameter['in']}: {parameter['name']}", parameter["schema"], parameter.get("description", "")
+        )
         for parameter in operation.get("parameters", ())
     ]
     messages = {"body": operation["requestBody"]} if "requestBody" in operation else {}

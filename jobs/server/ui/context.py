@@ -17,7 +17,7 @@ from featurestore.findings.ranking import omit_kinds
 from featurestore.findings.records import Finding, Findings, NoisyNeighbour, TrackedFinding
 from featurestore.snapshot import Snapshot, iter_rows
 from featurestore.trial_records import TrialStatus
-from jobs.config import Settings, client_factories
+from jobs.config import Settings
 from jobs.report.markup import element
 from jobs.server.api.decisions import DecisionReader
 from jobs.server.api.evidence import Explain
@@ -25,7 +25,7 @@ from jobs.server.api.findings import check_own_webhook
 from jobs.server.api.recommendations import Recommend
 from jobs.server.api.sources import Sources
 from pipeline.errors import BadInput
-from rules.webhook_status import WebhookStatus, check_webhook
+from rules.webhook_status import WebhookStatus
 
 Row = Mapping[str, Any]
 #: The elements of a page, or of a part of one.

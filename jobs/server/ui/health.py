@@ -50,7 +50,9 @@ def render_warnings(context: Context) -> Content:
     findings = context.findings
     if findings.until and is_stale(findings, context.backend.settings, context.now):
         age = wording.format_duration((context.now - findings.until).total_seconds())
-        yield element("p", "warning", f"The newest data behind the findings is {age} old. ", context.link("See why", "health"))
+        yield element(
+            "p", "warning", f"The newest data behind the findings is {age} old. ", context.link("See why", "health")
+        )
     try:
         trials = [status.trial for status in context.backend.get_trials()]
     except ColocationError as error:
@@ -58,7 +60,9 @@ def render_warnings(context: Context) -> Content:
         return
     for trial in trials:
         if trial.state == "halted":
-            yield element("p", "problem", f"{describe_halt(trial)} ", element("code", "", format_reset_command(trial)))
+            yield element(
+                "p", "problem", f"{describe_halt(trial)} ", element("code", "", format_reset_command(trial))
+            )
 
 
 def _age_cell(age_s: float | None) -> Cell:

@@ -27,7 +27,9 @@ def render_nodes(context: Context) -> Content:
     rows = [_describe_node(name, nodes.get(name, {}), pods[name], pairs[name]) for name in names]
     yield element("h1", "", "Nodes")
     yield note("A victim counts on the nodes where it met its busy aggressor, or shares a node with it now.")
-    yield from render_listings(context, Listing("Victims and load", _HEADERS, rows, "No node has been collected yet."))
+    yield from render_listings(
+        context, Listing("Victims and load", _HEADERS, rows, "No node has been collected yet.")
+    )
 
 
 def render_node(context: Context) -> Content:

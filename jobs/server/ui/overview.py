@@ -28,7 +28,9 @@ def render_overview(context: Context) -> Content:
     findings = context.findings
     if not findings.workloads and not findings.all_causes:
         yield element("h1", "", "Nothing has been learned yet")
-        yield note("Findings appear after colocate collect and colocate learn, which the server runs on its schedule.")
+        yield note(
+            "Findings appear after colocate collect and colocate learn, which the server runs on its schedule."
+        )
         yield element("p", "", context.link("Check the data sources", "health"))
         return
     yield element("h1", "", _describe_result(context))
@@ -52,7 +54,9 @@ def render_overview(context: Context) -> Content:
         panel("Trend of the time lost", _render_trend(context)),
         panel("Next action", *_render_next_action(context)),
     )
-    yield panel("What is new", _render_news(context, news), element("p", "", context.link("All findings", "findings")))
+    yield panel(
+        "What is new", _render_news(context, news), element("p", "", context.link("All findings", "findings"))
+    )
 
 
 def render_findings(context: Context) -> Content:
@@ -110,7 +114,9 @@ def _render_news(context: Context, news: list[TrackedFinding]) -> Element:
 
 def _render_change(context: Context, record: TrackedFinding) -> Element:
     badge = element("span", "badge", "new" if record.state == "open" else "resolved")
-    place = context.link_workload(record.victim) if record.victim else context.link(record.node, "node", name=record.node)
+    place = (
+        context.link_workload(record.victim) if record.victim else context.link(record.node, "node", name=record.node)
+    )
     cause = context.link_workload(record.aggressor) if record.aggressor else wording.CAUSES[record.cause]
     age_s = max((context.now - _changed_at(record)).total_seconds(), 1.0)
     detail = f" {wording.format_duration(age_s)} ago."

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from xml.etree.ElementTree import Element
 
 from featurestore.finding_records import Action
-from featurestore.findings.records import Finding, NodeFinding, NoisyNeighbour, OtherCause
+from featurestore.findings.records import Finding, NoisyNeighbour, OtherCause
 from featurestore.store.database import Store
 from featurestore.store.timelines import read_timeline
 from jobs.report import wording
@@ -65,7 +65,9 @@ def render_history(context: Context, *, node: str = "", workload: str = "", firs
     if not store.path.exists():
         return note("This server has no stored history. If it is a replica, open this page on the writer.")
     try:
-        timeline = store.read(lambda con: read_timeline(con, context.cluster, node=node, workload=workload, first=first))
+        timeline = store.read(
+            lambda con: read_timeline(con, context.cluster, node=node, workload=workload, first=first)
+        )
     except ColocationError as error:
         return note(f"The history cannot be read now ({error}). Reload the page to try again.")
     if timeline is None:
@@ -87,7 +89,9 @@ def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], em
                 _describe_webhook(context.webhook[pair.subject.id]),
             ]
         )
-    return Listing(title, ("Victim", "Aggressor", "#Slowdown", "#Time lost", "#First seen", "State", "Webhook"), rows, empty)
+    return Listing(
+        title, ("Victim", "Aggressor", "#Slowdown", "#Time lost", "#First seen", "State", "Webhook"), rows, empty
+    )
 
 
 def list_other_causes(context: Context, findings: Sequence[OtherCause]) -> Listing:

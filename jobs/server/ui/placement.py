@@ -15,7 +15,14 @@ from jobs.runtime.json_conversion import to_jsonable
 from jobs.server.api.recommendations import recommend_all
 from jobs.server.ui.context import Content, Context, Row
 from jobs.server.ui.listing import (
-    Cell, Listing, node_cell, render_filters, render_listing, render_select, time_cell, workload_cell,
+    Cell,
+    Listing,
+    node_cell,
+    render_filters,
+    render_listing,
+    render_select,
+    time_cell,
+    workload_cell,
 )
 from jobs.server.ui.parts import bullets, note, panel, tiles
 from pipeline.errors import ColocationError
@@ -59,7 +66,9 @@ def list_decisions(context: Context, page_size: int, **filters: str) -> Listing:
             Cell(_describe_outcome(row), link=("decision", {"name": row["decision"]})),
             node_cell(row.get("node")),
         ]
-        for row in context.backend.decisions.find({"cluster": context.cluster, **filters}, _MAX_DECISIONS)[:_MAX_DECISIONS]
+        for row in context.backend.decisions.find({"cluster": context.cluster, **filters}, _MAX_DECISIONS)[
+            :_MAX_DECISIONS
+        ]
     ]
     headers = ("Time", "Pod", "Workload", "Mode", "Outcome", "Ran on")
     return Listing("Latest decisions", headers, rows, "The webhook has not seen such a pod yet.", page_size)
@@ -85,7 +94,9 @@ def render_recommendations(context: Context, body: bytes) -> Content:
     """Answer the form, whose body is what ``POST /v1/recommendations`` accepts."""
     for result in recommend_all(context.backend.recommend, body, context.query):
         document = to_jsonable(result)
-        yield element("h3", "", f"{result.namespace}/{result.pod} in mode {result.mode}: {_describe_outcome(document)}")
+        yield element(
+            "h3", "", f"{result.namespace}/{result.pod} in mode {result.mode}: {_describe_outcome(document)}"
+        )
         yield from _render_reasons(context, document)
 
 

@@ -1,10 +1,13 @@
 """What users have declared: hardware intents, stream jobs with their hosts and regions, and disks."""
 
-from collections import defaultdict
+import json
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
+import pyarrow.compute as pc
+
+from featurestore.snapshot import iter_rows
 from featurestore.store.control_store import ControlStore
 from jobs.disks.inputs import inventory_from_snapshot
 from jobs.hpa.stored_intents import load_intents
@@ -22,9 +25,6 @@ from rules.hosts.label_keys import JOB_LABEL, PE_LABEL
 from rules.hpa.cluster_placement import place_applications
 from rules.hpa.fleet_capacity import fleet_from_snapshot
 from rules.hpa.model import DEFAULT_NAMESPACE
-from featurestore.snapshot import iter_rows
-import json
-import pyarrow.compute as pc
 
 _MAX_NAMES: Final = 8
 
@@ -83,7 +83,9 @@ def _list_stream_jobs(context: Context, control: ControlStore) -> Listing:
     for key in constraints | nodes:
         namespace, job, pe = key
         rule = constraints.get(key, "in the pod's own affinity")
-        rows.append([Cell(f"{namespace}/{job}", namespace=namespace), Cell(pe), Cell(rule), node_cell(nodes.get(key))])
+        rows.append(
+            [Cell(f"{namespace}/{job}", namespace=namespace), Cell(pe), Cell(rule), node_cell(nodes.get(key))]
+        )
     empty = "No stream job is running, and none has been posted to /v1/host-constraints."
     return Listing("Stream jobs", ("Job", "Processing element", "Host constraints", "Runs on"), rows, empty)
 
@@ -115,7 +117,17 @@ def _list_regions(context: Context) -> Listing:
         ]
         for region in latest.rows("regions")
     ]
-    headers = ("Job", "#Region", "State", "Health", "#Checkpoint", "#Consistent at", "#Drain (ms)", "#Reset (ms)", "#Reset attempts")
+    headers = (
+        "Job",
+        "#Region",
+        "State",
+        "Health",
+        "#Checkpoint",
+        "#Consistent at",
+        "#Drain (ms)",
+        "#Reset (ms)",
+        "#Reset attempts",
+    )
     return Listing("Consistent regions", headers, rows, "No ConsistentRegion has been collected.")
 
 

@@ -8,14 +8,13 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from importlib import resources
 from pathlib import PurePath
-from typing import Any, Final
+from typing import Final
 from xml.etree.ElementTree import Element
 
 from litestar import MediaType, Response, Router, get, post
 from litestar.exceptions import NotFoundException
 from litestar.params import FromPath, RawBody
 
-from jobs.config import client_factories
 from jobs.report.html import read_style_sheet
 from jobs.report.markup import element, to_html
 from jobs.runtime.digest_headers import etag_matches, sha256_bytes
@@ -81,9 +80,13 @@ def create_router(backend: Backend) -> Router:
         if page not in PAGES:
             raise NotFoundException(f"There is no page {page!r:.60}.")
         # Mail and chat programs add parameters to the links in alerts.
-        query = {name: value for name, value in read_query(request, allow_unknown=True).items() if name in _PARAMETERS}
+        query = {
+            name: value for name, value in read_query(request, allow_unknown=True).items() if name in _PARAMETERS
+        }
         context = _build_context(backend, page, query)
-        return respond_with_html([*_render_clusters(context), *health.render_warnings(context), *PAGES[page](context)])
+        return respond_with_html(
+            [*_render_clusters(context), *health.render_warnings(context), *PAGES[page](context)]
+        )
 
     @post(
         "/v1/pages/recommendations",

@@ -2,15 +2,14 @@
 
 from collections.abc import Sequence
 from typing import Final
-from xml.etree.ElementTree import Element
 
+from featurestore.interference_classes import describe_profile
 from litestar.exceptions import NotFoundException
 
 from featurestore.findings.published import read_plots
-from featurestore.findings.ranking import format_change, format_cores
+from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import NoisyNeighbour
 from featurestore.findings.service_explanation import describe_workload
-from featurestore.interference_classes import describe_profile
 from featurestore.verdicts import Reason, Verdict
 from jobs.report import wording
 from jobs.report.html import render_card
@@ -20,10 +19,17 @@ from jobs.report.pair_wording import describe_checks, describe_evidence
 from jobs.server.ui.context import Content, Context, Row
 from jobs.server.ui.listing import MISSING, Cell, Listing, node_cell, render_listings, time_cell, workload_cell
 from jobs.server.ui.parts import (
-    bullets, cost_cell, list_other_causes, list_pairs, note, panel, render_action, render_history, tiles,
+    bullets,
+    cost_cell,
+    list_other_causes,
+    list_pairs,
+    note,
+    panel,
+    render_action,
+    render_history,
+    tiles,
 )
 from jobs.server.ui.placement import list_decisions
-from rules.disks.sizes import format_size
 
 _MAX_CARDS: Final = 3
 _MAX_ACTIONS: Final = 5
@@ -55,7 +61,9 @@ def render_workloads(context: Context) -> Content:
     headers = ("Workload", "Class", "#Loses", "#Costs others", "Main resource", "#Busy CPU", "#Memory", "Assessed")
     yield element("h1", "", "Workloads")
     yield note("A noisy workload slows down its neighbours, and a sensitive one is slowed down by them.")
-    yield from render_listings(context, Listing("Profiles", headers, rows, "Profiles appear after the first training."))
+    yield from render_listings(
+        context, Listing("Profiles", headers, rows, "Profiles appear after the first training.")
+    )
 
 
 def render_workload(context: Context) -> Content:
@@ -66,7 +74,7 @@ def render_workload(context: Context) -> Content:
     decisions = list_decisions(context, _SHORT_PAGE, function=name)
     if name not in context.names and not pods and not decisions.rows:
         raise NotFoundException(
-            f"There is no workload {name} in cluster {context.cluster}. It may have been deleted or renamed, or it has"
+            f"There is no workload {name} in cluster {context.cluster}. It may have been deleted, or it has"
             " not been collected yet. Look for it under Workloads."
         )
     suffered = [pair for pair in context.findings.findings if pair.victim == name]
@@ -149,7 +157,9 @@ def _render_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbou
     section = panel("What to do")
     if plan[-1].rank > 1:
         whole_plan = context.link("the plan", "findings")
-        section.append(element("p", "quiet", "Each step of ", whole_plan, " assumes that the earlier ones were applied."))
+        section.append(
+            element("p", "quiet", "Each step of ", whole_plan, " assumes that the earlier ones were applied.")
+        )
     section.extend(render_action(context, action, is_open=action is plan[0]) for action in plan[:_MAX_ACTIONS])
     yield section
 

@@ -63,7 +63,10 @@ def test_output_shows_every_part_in_60_lines(demo_run: tuple[DemoResult, str]) -
     assert re.search(r"Reason: +media/transcode slows shop/journal by \+\d+ % and runs on worker-2\.", text)
     assert "fwall fits on edge with score 9; optional hardware: nvidia.com/gpu 1" in text
     assert re.search(r"PE 1: .*with PE 0; apart from PE 2", text)
-    assert set(re.findall(r"data-web-\d on (ssd-.), logs-web-\d on \1", text)) == {"ssd-a", "ssd-c"}  # ssd-b is too full.
+    assert set(re.findall(r"data-web-\d on (ssd-.), logs-web-\d on \1", text)) == {
+        "ssd-a",
+        "ssd-c",
+    }  # ssd-b is too full.
     assert "processing > draining > processing > unhealthy > resetting > processing" in text
 
 

@@ -1,7 +1,6 @@
 """The terminal, Markdown and HTML say the same, and the summary leaves out only the details."""
 
 from collections.abc import Callable
-from functools import partial
 
 import pytest
 

@@ -106,9 +106,7 @@ def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
         ("/v1/findings", "cluster: parameter is required; choose one of c1, c2"),
         *(
             (path, "cluster 'c9': neither configured nor imported; available clusters: c0, c1, c2")
-            for path in (
-                "/v1/evidence?victim=a&aggressor=b&cluster=c9",
-            )
+            for path in ("/v1/evidence?victim=a&aggressor=b&cluster=c9",)
         ),
         ("/v1/sources?cluster=c1", "cluster: unknown parameter; this route takes no parameters"),
         ("/v1/evidence?victim=a", "aggressor: parameter is required"),

@@ -28,7 +28,9 @@ def read_text(client: httpx.Client, path: str) -> str:
     return " ".join(re.sub(r"<[^>]*>", " ", client.get(path).raise_for_status().text).split())
 
 
-def test_total_leaves_out_pressure_and_resolved_findings(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_total_leaves_out_pressure_and_resolved_findings(
+    client: httpx.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     text = read_text(client, "overview")
     assert "Time lost to neighbours 2.1 h/day" in text  # 7,560 s and 90 s
     assert "by aggressor batch/encode 2.1 h/day batch/backup 90 s/day Time lost by victim" in text
@@ -36,7 +38,9 @@ def test_total_leaves_out_pressure_and_resolved_findings(client: httpx.Client, m
     record = {**subject._asdict(), "id": subject.id, "cluster": "c1", "state": "resolved"}
     record.update(first_seen=UNTIL, last_seen=UNTIL, resolved_at=UNTIL, resolution=next(iter(Resolution)))
     tracked = pa.Table.from_pylist([record], TABLES["tracked_findings"])
-    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables={**SNAPSHOT.tables, "tracked_findings": tracked}))
+    monkeypatch.setattr(
+        BACKEND, "snapshot", replace(SNAPSHOT, tables={**SNAPSHOT.tables, "tracked_findings": tracked})
+    )
     assert "Time lost to neighbours 90 s/day" in read_text(client, "overview")
     assert "Resolved." in read_text(client, f"workload?name={WEB}")
 
