@@ -148,7 +148,7 @@ def print_profiles(result: DemoResult) -> None:
     """Print the functions by their interference class, each with the resource that it uses most."""
     by_class = defaultdict(list)
     for row in result.snapshot["workload_summaries"].to_pylist():
-        by_class[row.get("interference_class", "unknown")].append(f"{row['workload']} ({row['dominant']})")
+        by_class[row["interference_class"]].append(f"{row['workload']} ({row['dominant']})")
     lines = [f"{name}: {join_names(functions, 3)}" for name, functions in sorted(by_class.items())]
     _print_part("3. Profiles: noisy, sensitive, both or neutral, and the main resource (recorded)", lines)
 

@@ -55,7 +55,7 @@ _PATHS: Final = {
     "ConsistentRegion": regions.PATH,
 }
 #: The model is trained this many minutes before the end of the recording, as a schedule would have done.
-_TRAINING_MINUTES: Final = (60, 30, 0)
+_TRAINING_MINUTES: Final = (60, 0)
 #: How busy the example drives are.
 _DRIVE_USAGE: Final = (("node-1", "sda", 0.1), ("node-1", "sdb", 0.7), ("node-2", "sda", 0.3))
 _POD_INTERVAL_S: Final = 5.0
@@ -68,6 +68,7 @@ def serve_objects(recording: ServiceRecording, directory: Path, port: int) -> It
     region = example_inputs.build_region_resource(datetime.now(UTC) - timedelta(minutes=1))
     objects = [*recording.objects, *read_state_directory(example_inputs.DISK_STATE), region]
     lists = {path: (kind, [item for item in objects if item["kind"] == kind]) for kind, path in _PATHS.items()}
+    lists[api_paths.PODS.path("platform")] = ("Pod", [])  # The trial looks here for its pods, which never run.
     home = directory.resolve() / CLUSTER
     home.mkdir(exist_ok=True)
     with serve_json(list_handler(lists, threading.Event())) as url:

@@ -23,6 +23,7 @@ VICTIM = "platform/deployment/meilisearch"
 PAGES = {
     "overview": "Time lost by aggressor",
     "findings": "batch/archiver",
+    "action?name=1": "To revert",
     "workloads": "platform/meilisearch",
     f"workload?name={VICTIM}": "Who slows it",
     "workload?name=batch/archiver": "What to do",

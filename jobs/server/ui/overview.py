@@ -1,26 +1,26 @@
-"""The overview, and the page that lists all findings with the plan."""
+"""The overview, the list of all findings with the plan, and the page of one action."""
 
 from datetime import datetime, timedelta
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from litestar.exceptions import NotFoundException
 from msgspec.structs import replace
 
 from featurestore.findings.published import read_time_lost
 from featurestore.findings.records import TrackedFinding
 from jobs.report import wording
-from jobs.report.html import render_block, render_costs
+from jobs.report.html import render_costs
 from jobs.report.markup import element
 from jobs.report.outline import sum_costs
-from jobs.report.plan_outline import Detail, outline_action
+from jobs.report.plan_outline import Detail
 from jobs.report.plots import render_trend
 from jobs.server.ui.context import Content, Context
-from jobs.server.ui.listing import render_listings
-from jobs.server.ui.parts import bullets, list_other_causes, list_pairs, note, panel, render_action, tiles
+from jobs.server.ui.listing import Cell, Listing, count_cell, render_listings
+from jobs.server.ui.parts import bullets, cost_cell, list_other_causes, list_pairs, note, panel, render_action, tiles
 
 _NEWS_PERIOD: Final = timedelta(days=7)
 _MAX_NEWS: Final = 5
-_MAX_ACTIONS: Final = 10
 
 
 def render_overview(context: Context) -> Content:
@@ -65,13 +65,28 @@ def render_findings(context: Context) -> Content:
     yield element("h1", "", "Findings")
     yield note("Slowdown is measured next to one busy pod. Time lost adds up the extra latency of all requests.")
     pairs = list_pairs(context, "Noisy neighbours", findings.findings, wording.describe_result(findings))
-    yield from render_listings(context, pairs, list_other_causes(context, findings.other_causes))
-    if findings.plan:
-        actions = [render_action(context, action, is_open=False) for action in findings.plan[:_MAX_ACTIONS]]
-        scope = f"{len(actions)} of {wording.count_noun(len(findings.plan), 'action')}"
-        yield panel("What to do", note(f"{scope}. Each assumes that those before it have been applied."), *actions)
+    yield from render_listings(context, pairs, list_other_causes(context, findings.other_causes), _list_plan(context))
     if findings.notes:
         yield panel("Missing data and limitations", bullets(findings.notes))
+
+
+def render_step(context: Context) -> Content:
+    """Show one action of the plan in full."""
+    plan = {str(action.rank): action for action in context.findings.plan}
+    action = plan.get(context.require("name"))
+    if action is None:
+        raise NotFoundException("The current plan has no such action. The Findings page lists the plan.")
+    yield element("h1", "", f"Action {action.rank} of {len(plan)}")
+    yield note("Each action assumes that those before it have been applied. Each training renews the plan.")
+    yield panel(action.title, render_action(context, action, Detail.EVERYTHING))
+
+
+def _list_plan(context: Context) -> Listing:
+    rows = []
+    for action in context.findings.plan:
+        title = Cell(action.title, link=("action", {"name": str(action.rank)}))
+        rows.append([count_cell(action.rank), title, cost_cell(action.gain_s_per_day)])
+    return Listing("What to do", ("#Step", "Action", "#Gain"), rows)
 
 
 def _describe_result(context: Context) -> str:
@@ -94,9 +109,8 @@ def _render_next_action(context: Context) -> Content:
         yield note("The plan has no action. The Findings page lists what the data could not show.")
         return
     action = plan[0]
-    step = outline_action(replace(action, changes=[]), context.names, Detail.GAIN_AND_COST)
     yield element("p", "lead", action.title)
-    yield from map(render_block, step.blocks)
+    yield render_action(context, replace(action, changes=[]), Detail.GAIN_AND_COST)
     url = context.url("workload", name=action.victims[0]) if action.victims else context.url("findings")
     yield element("p", "", element("a", "button", "See the evidence and the fix", href=url))
 

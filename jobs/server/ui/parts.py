@@ -8,7 +8,7 @@ from featurestore.findings.records import Finding, NoisyNeighbour, OtherCause
 from featurestore.store.database import Store
 from featurestore.store.timelines import read_timeline
 from jobs.report import wording
-from jobs.report.html import collapse, render_block
+from jobs.report.html import render_block
 from jobs.report.markup import element
 from jobs.report.plan_outline import Detail, outline_action
 from jobs.report.plots import render_timeline
@@ -49,14 +49,10 @@ def cost_cell(lost_s: float | None, largest_s: float = 0.0) -> Cell:
     return Cell(wording.format_daily(lost_s), lost_s, share=lost_s / largest_s if largest_s else None)
 
 
-def render_action(context: Context, action: Action, *, is_open: bool) -> Element:
-    """Show an action's title. Its warnings, commands and undo are shown or hidden together."""
-    step = outline_action(action, context.names, Detail.EVERYTHING)
-    details = collapse(f"{step.rank}. {step.title}", element("div", "plan", *map(render_block, step.blocks)))
-    details.set("class", "action")
-    if is_open:
-        details.set("open", "")
-    return details
+def render_action(context: Context, action: Action, detail: Detail) -> Element:
+    """Show an action without its title. The page's script adds a copy button to each command."""
+    step = outline_action(action, context.names, detail)
+    return element("div", "plan", *map(render_block, step.blocks))
 
 
 def render_history(context: Context, *, node: str = "", workload: str = "", first: Sequence[str] = ()) -> Element:

@@ -29,6 +29,7 @@ from pipeline.errors import CorruptFileError, SourceError
 PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
     "overview": overview.render_overview,
     "findings": overview.render_findings,
+    "action": overview.render_step,
     "workloads": workloads.render_workloads,
     "workload": workloads.render_workload,
     "pair": workloads.render_pair,
@@ -41,7 +42,7 @@ PAGES: Final[Mapping[str, Callable[[Context], Content]]] = {
 }
 _PARAMETERS: Final = {
     "cluster": "The default is the cluster that the webhook serves",
-    "name": "The workload, node or decision to show",
+    "name": "The workload, node, action or decision to show",
     "victim": "For the page of a pair",
     "aggressor": "For the page of a pair",
     "search": "Only rows that contain this text",

@@ -1,23 +1,35 @@
 """The list of workloads, the page of one workload, and the evidence on one pair."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
-from featurestore.interference_classes import describe_profile
 from litestar.exceptions import NotFoundException
 
 from featurestore.findings.published import read_plots
 from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import NoisyNeighbour
 from featurestore.findings.service_explanation import describe_workload
+from featurestore.interference_classes import describe_profile
 from featurestore.verdicts import Reason, Verdict
 from jobs.report import wording
 from jobs.report.html import render_card
 from jobs.report.markup import element
 from jobs.report.outline import sum_costs, sum_costs_by
 from jobs.report.pair_wording import describe_checks, describe_evidence
+from jobs.report.plan_outline import Detail
 from jobs.server.ui.context import Content, Context, Row
-from jobs.server.ui.listing import MISSING, Cell, Listing, node_cell, render_listings, time_cell, workload_cell
+from jobs.server.ui.listing import (
+    MISSING,
+    Cell,
+    Listing,
+    node_cell,
+    render_filters,
+    render_listing,
+    render_listings,
+    time_cell,
+    workload_cell,
+)
 from jobs.server.ui.parts import (
     bullets,
     cost_cell,
@@ -31,7 +43,6 @@ from jobs.server.ui.parts import (
 )
 from jobs.server.ui.placement import list_decisions
 
-_MAX_CARDS: Final = 3
 _MAX_ACTIONS: Final = 5
 _SHORT_PAGE: Final = 10
 _VERDICT_ORDER: Final = (Verdict.SUSPECTED, Verdict.UNKNOWN, Verdict.CLEARED)
@@ -87,17 +98,16 @@ def render_workload(context: Context) -> Content:
     yield from _render_profile(context, name, suffered, caused)
     history = render_history(context, workload=name, first=[pair.aggressor for pair in suffered])
     yield panel("Latency, and the CPU usage of the neighbours on its nodes", history)
-    yield from _render_actions(context, name, involved)
-    yield from _render_cards(context, involved[:_MAX_CARDS])
-    yield from render_listings(
-        context,
-        list_pairs(context, "Who slows it", suffered),
-        list_pairs(context, "Whom it slows", caused),
-        list_other_causes(context, other_causes),
-        _list_other_neighbours(context, name),
-        _list_pods(pods),
-        decisions,
+    leading = [list_pairs(context, "Who slows it", suffered), list_pairs(context, "Whom it slows", caused)]
+    leading.append(list_other_causes(context, other_causes))
+    trailing = [_list_other_neighbours(context, name), _list_pods(pods), decisions]
+    yield render_filters(context, leading + trailing)
+    yield from (
+        render_listing(context, replace(listing, page_size=_SHORT_PAGE)) for listing in leading if listing.rows
     )
+    yield from _render_cards(context, involved[:1])
+    yield from _render_actions(context, name, involved)
+    yield from (render_listing(context, listing) for listing in trailing if listing.rows or listing.empty)
 
 
 def render_pair(context: Context) -> Content:
@@ -154,13 +164,17 @@ def _render_actions(context: Context, victim: str, pairs: Sequence[NoisyNeighbou
         if pairs:
             yield panel("What to do", note("The plan has no action for this. See the notes on the Findings page."))
         return
-    section = panel("What to do")
-    if plan[-1].rank > 1:
-        whole_plan = context.link("the plan", "findings")
+    first, *later = plan[:_MAX_ACTIONS]
+    section = panel("What to do", element("p", "lead", first.title))
+    if first.rank > 1:
+        earlier = context.link("the earlier steps", "findings")
+        section.append(element("p", "", f"This is step {first.rank} of the plan. Apply ", earlier, " first."))
+    section.append(render_action(context, first, Detail.REASON))
+    section.append(element("p", "", context.link("Patches, undo and rejected remedies", "action", name=first.rank)))
+    for action in later:
         section.append(
-            element("p", "quiet", "Each step of ", whole_plan, " assumes that the earlier ones were applied.")
+            element("p", "", f"Step {action.rank}: ", context.link(action.title, "action", name=action.rank))
         )
-    section.extend(render_action(context, action, is_open=action is plan[0]) for action in plan[:_MAX_ACTIONS])
     yield section
 
 

@@ -71,7 +71,7 @@ async function load() {
 function updateNavigation() {
   const cluster = byId("cluster")?.value;
   for (const link of document.querySelectorAll("nav a")) {
-    const pages = [link.pathname.split("/").at(-1), link.dataset.child];
+    const pages = [link.pathname.split("/").at(-1), ...(link.dataset.children ?? "").split(" ")];
     link.ariaCurrent = pages.includes(currentPage()) ? "page" : null;
     if (cluster) link.search = new URLSearchParams({ cluster });
   }
