@@ -7,6 +7,7 @@ from typing import Final
 from featurestore.finding_records import ActionKind, Change, ContentionKind, CpuUsage
 from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import Finding, Findings, NoisyNeighbour, Subject
+from featurestore.verdicts import Signal
 from rules.framework.advice import Json
 from rules.remedies.cluster import Cluster
 from rules.remedies.pod_cpu import Amounts, build_cpu_patch, read_total
@@ -128,6 +129,8 @@ class Option:
 
 def lost_seconds(finding: Finding) -> float:
     """Return the latency that a finding costs in a day, or 0 if that is unknown."""
+    if isinstance(finding, NoisyNeighbour) and finding.signal != Signal.LATENCY:
+        return 0.0
     return max(finding.latency_cost_s_per_day or 0.0, 0.0)
 
 
