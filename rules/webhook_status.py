@@ -95,6 +95,10 @@ class _Checker:
         """Return a sentence for each setting that withholds the term."""
         policy = self._policy
         obstacles = {}
+        if not policy.is_served:
+            obstacles["serve.cluster"] = (
+                "This webhook serves another cluster: run one with serve.cluster set to this."
+            )
         if namespace in policy.excluded_namespaces:
             obstacles["advice.excluded_namespaces"] = (
                 f"Pods in {namespace} are never changed, because advice.excluded_namespaces lists it."

@@ -29,9 +29,9 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       # The runner already has Chromium, OpenSSL and Java 17.
-      - name: Install Prometheus
+      - name: Install Prometheus and Alertmanager
         if: matrix.target == 'test-slow'
-        run: sudo apt-get update && sudo apt-get install -y --no-install-recommends prometheus
+        run: sudo apt-get update && sudo apt-get install -y --no-install-recommends prometheus prometheus-alertmanager
       - run: make ${{ matrix.target }}
 
   e2e:

@@ -19,6 +19,31 @@ groups:
   - record: colocation:estimated_harm_avoided:ratio
     expr: max by (cluster, mode) (colocation_estimated_harm_avoided / (colocation_estimated_harm_baseline > 0))
 
+- name: colocation-findings
+  rules:
+  # Request seconds per day. The chart replaces this number, and the address of the web UI below.
+  - record: colocation:time_lost_seconds:threshold
+    expr: vector(600)
+  # last_over_time() bridges a restart of the server.
+  - record: colocation:aggressor_time_lost_seconds:max
+    expr: >-
+      max by (cluster, aggressor, aggressor_namespace, victim_namespace)
+      (last_over_time(colocation_aggressor_time_lost_seconds[15m]))
+  # A firing alert lasts down to half the threshold, so that an estimate near the threshold does not flap.
+  - alert: ColocationNoisyNeighbour
+    expr: >-
+      colocation:aggressor_time_lost_seconds:max > scalar(max(colocation:time_lost_seconds:threshold))
+      or colocation:aggressor_time_lost_seconds:max > scalar(max(colocation:time_lost_seconds:threshold)) / 2
+      and on (cluster, aggressor, victim_namespace) ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"}
+    for: 30m
+    labels:
+      severity: warning
+      namespace: "{{ $labels.victim_namespace }}"
+    annotations:
+      summary: "{{ $labels.cluster }}: {{ $labels.aggressor }} slows down workloads in {{ $labels.victim_namespace }}"
+      description: "Their requests lose {{ $value | humanizeDuration }} a day in total. The linked page has the evidence and the fix."
+      runbook_url: "http://localhost:8080/ui/workload?cluster={{ $labels.cluster | urlquery }}&name={{ $labels.aggressor | urlquery }}"
+
 - name: colocation-alerts
   rules:
   - alert: ColocationSourceStale

@@ -2,6 +2,24 @@
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:
+- name: a cost that wavers around the threshold, a restart, and the fix; and a cost that stays below
+  interval: 1m
+  input_series:
+  - series: 'colocation_aggressor_time_lost_seconds{cluster="c1", aggressor="ci/job/a&b", aggressor_namespace="ci", victim_namespace="shop"}'
+    values: '660x40 540x20 stale _x9 540x20 stale'
+  - series: 'colocation_aggressor_time_lost_seconds{cluster="c1", aggressor="ci/job/c", aggressor_namespace="ci", victim_namespace="shop"}'
+    values: '540x120'
+  alert_rule_test:
+  - {alertname: ColocationNoisyNeighbour, eval_time: 29m, exp_alerts: []}
+  - alertname: ColocationNoisyNeighbour
+    eval_time: 80m
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: c1, aggressor: ci/job/a&b, aggressor_namespace: ci, victim_namespace: shop, namespace: shop}
+      exp_annotations:
+        summary: "c1: ci/job/a&b slows down workloads in shop"
+        description: "Their requests lose 9m 0s a day in total. The linked page has the evidence and the fix."
+        runbook_url: "http://localhost:8080/ui/workload?cluster=c1&name=ci%2Fjob%2Fa%26b"
+  - {alertname: ColocationNoisyNeighbour, eval_time: 110m, exp_alerts: []}
 - name: sources that went silent, and one that did not
   interval: 1m
   input_series:

@@ -9,8 +9,8 @@ find . -type d \( -name tests -o -name __pycache__ \) -prune -exec rm -rf {} +
 find . -type f \( -name '*.pyi' -o -name '*.pyx' -o -name '*.pxd' -o -name '*.pxi' -o -name '*.a' \) -delete
 rm -rf pyarrow/include pyarrow/src
 
-# Arrow's RPC framework and cloud file systems. Only Spark reads from object stores, and the image has no Spark.
-rm -f pyarrow/*flight* pyarrow/libarrow_{s3,gcs,azure}.so* pyarrow/_{s3fs,gcsfs,azurefs}.*
+# Arrow's RPC framework and its cloud file systems other than S3.
+rm -f pyarrow/*flight* pyarrow/libarrow_{gcs,azure}.so* pyarrow/_{gcsfs,azurefs}.*
 
 # The advisor uses the Kubernetes client for configuration and transport, but not its generated classes.
 rm -rf kubernetes/aio

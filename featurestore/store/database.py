@@ -6,6 +6,7 @@ prepared in an in-memory database (`staging_connection`), and the file is locked
 
 import copy
 import os
+import shutil
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -17,18 +18,22 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self, TypeVar
 
 import duckdb
+import filelock
 import structlog
 from duckdb import DuckDBPyConnection
 
 from featurestore.store import migrations, recovery
 from pipeline.cpu_limit import available_cpus
 from pipeline.errors import BadInput, ColocationError, CorruptFileError, PermanentError, TemporaryError
+from pipeline.file_io import atomic_write
 from pipeline.retry import retry_while_locked
 
 T = TypeVar("T")
 
 #: Transactions that lock the file for longer than this are logged.
 MAX_LOCK_TIME = timedelta(seconds=2)
+#: A writer that has waited this long for read-only connections continues on a copy of the file.
+MAX_READ_TIME = timedelta(seconds=30)
 #: Pause between consecutive transactions, so that waiting processes, which poll ten times a second, get the lock.
 YIELD_DELAY_S = 0.05
 
@@ -267,7 +272,7 @@ class Store:
             TemporaryError: If the file is still locked when the deadline passes.
         """
         until = time.monotonic() + self.deadline.total_seconds()
-        with self._thread_lock(until), ExitStack() as stack:
+        with self._thread_lock(until), self._copy_lock(), ExitStack() as stack:
             yield retry_while_locked(until)(lambda: stack.enter_context(recovery.exclude_writers(self.path)))
 
     @contextmanager
@@ -312,7 +317,7 @@ class Store:
     def _run_attached(
         self, con: DuckDBPyConnection, work: Callable[[DuckDBPyConnection], T], until: float, *, read_only: bool
     ) -> T:
-        with retry_while_locked(until)(self._attach, con, read_only):
+        with self._wait_and_attach(con, until, read_only):
             con.execute("USE store")
             if not migrations.migrate(con, self.path, read_only=read_only):
                 raise _MigrationRequired
@@ -324,6 +329,40 @@ class Store:
                 _roll_back(con)
                 raise
             return result
+
+    def _wait_and_attach(self, con: DuckDBPyConnection, until: float, read_only: bool) -> ExitStack:
+        awaited = self.path.stat()
+        try:
+            return retry_while_locked(until)(self._attach, con, read_only)
+        except TemporaryError:
+            if read_only or self.deadline < MAX_READ_TIME:
+                raise
+        self._leave_readers_behind(awaited)
+        until = time.monotonic() + self.deadline.total_seconds()
+        return retry_while_locked(until)(self._attach, con, read_only)
+
+    def _leave_readers_behind(self, awaited: os.stat_result) -> None:
+        """Replace the file by a copy. Read-only connections keep the original, with the data that it has now.
+
+        Raises:
+            TemporaryError: If a writer has the file open, or there is no space for the copy.
+        """
+        path = self.path.resolve()
+        try:
+            with self._copy_lock():
+                if not os.path.samestat(awaited, path.stat()):  # Another waiting process was faster.
+                    return
+                with recovery.exclude_writers(path) as source, atomic_write(path, sync=True) as target:
+                    shutil.copyfileobj(source, target, 1 << 20)
+                    shutil.copymode(path, target.name)
+        except (OSError, TemporaryError):
+            raise self._locked_error() from None
+        _log.warning("a read-only connection held the store and now sees old data; use colocate sql", path=str(path))
+
+    def _copy_lock(self) -> filelock.BaseFileLock:
+        """Return the lock of those who copy or replace the file, whom its shared lock does not keep apart."""
+        path = self.path.resolve()
+        return filelock.FileLock(path.with_name(f".{path.name}.lock"))
 
     def _attach(self, con: DuckDBPyConnection, read_only: bool) -> ExitStack:
         """Attach the DuckDB file under the name ``store``, and return a context manager that detaches it.
@@ -376,7 +415,8 @@ class Store:
 
     def _locked_error(self) -> TemporaryError:
         waited = f"{self.deadline.total_seconds():g} s"
-        return TemporaryError("store", "locked", f"{self.path}: locked by another process for longer than {waited}")
+        problem = f"{self.path}: locked by another process for longer than {waited}"
+        return TemporaryError("store", "locked", f"{problem}; close any DuckDB session on it, and use colocate sql")
 
 
 def _roll_back(con: DuckDBPyConnection) -> None:

@@ -1,4 +1,4 @@
-"""The ``export`` commands, which write the stored history for other programs."""
+"""The commands ``export`` and ``sql``, which open the stored history to other programs and to analysts."""
 
 from pathlib import Path
 from typing import Annotated
@@ -14,24 +14,33 @@ _export = typer.Typer(help="Export the stored history.", no_args_is_help=True)
 #: Output columns, with one row per written file.
 PARQUET_COLUMNS = ("file", "rows")
 
+_Since = Annotated[
+    str | None,
+    typer.Option("--since", metavar="TIME", help="omit older windows, activations and decisions: RFC 3339, or 24h"),
+]
 
-def _parse_directory(text: str) -> Path:
+
+def _parse_directory(text: str) -> str:
     """Reject an empty path, which usually comes from an unset shell variable."""
     if not text.strip():
         raise BadInput(f"DIR: {text!r} is not a directory name")
-    return Path(text)
+    return text
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands of this module to the application."""
     app.add_typer(_export, name="export")
+    app.command()(sql)
 
 
 @_export.command()
 def parquet(
     context: typer.Context,
     directory: Annotated[
-        Path, typer.Argument(metavar="DIR", parser=_parse_directory, help="output directory; created if missing")
+        str,
+        typer.Argument(
+            metavar="DIR", parser=_parse_directory, help="output directory, or a URL such as s3://bucket/dir"
+        ),
     ],
     cluster: Clusters = None,
     since: Annotated[
@@ -43,26 +52,69 @@ def parquet(
     """Export the training tables as Parquet.
 
     The files are partitioned by cluster, day and node. Each day is written atomically and replaces any earlier
-    export. DIR can be copied to an object store unchanged.
+    export. In an object store, only each file is written atomically.
     """
     from featurestore.store.database import Store
-    from jobs.history.parquet_export import ExportedPartition, export_parquet
+    from jobs.history.parquet_export import ExportedPartition, export_parquet, upload_parquet
 
     settings = read_settings(context)
+    store = Store(settings.store.path, settings.store.deadline)
+    start = parse_time("--since", since)
+    written = []
     with progress_bar() as bar:
         task = bar.add_task("exporting tables by day", total=None)
 
-        def report_partition(partition: ExportedPartition) -> None:
+        def report_written(location: str, rows: int) -> None:
+            written.append({"file": location, "rows": rows})
             bar.advance(task)
             if bar.disable:
-                report(f"{partition.path}: {partition.rows:,} rows")
+                report(f"{location}: {rows:,} rows")
 
-        written = export_parquet(
-            Store(settings.store.path, settings.store.deadline),
-            directory,
-            clusters=cluster or (),
-            since=parse_time("--since", since),
-            on_partition=report_partition,
-        )
-    rows = ({"file": str(partition.path), "rows": partition.rows} for partition in written)
-    typer.echo(render_rows(PARQUET_COLUMNS, rows, output, title="files"), nl=False)
+        def report_partition(partition: ExportedPartition) -> None:
+            report_written(str(partition.path), partition.rows)
+
+        if "://" in directory:
+            upload_parquet(store, directory, clusters=cluster or (), since=start, on_upload=report_written)
+        else:
+            export_parquet(store, Path(directory), clusters=cluster or (), since=start, on_partition=report_partition)
+    typer.echo(render_rows(PARQUET_COLUMNS, written, output, title="files"), nl=False)
+
+
+@_export.command()
+def duckdb(
+    context: typer.Context,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="DuckDB file to create or replace")],
+    since: _Since = None,
+    output: Output = Format.table,
+) -> None:
+    """Copy the views for analysts to a DuckDB file.
+
+    The file has the tables findings, pairs, profiles, windows, activations and decisions. Unlike the store, it can
+    stay open for any length of time.
+    """
+    from featurestore.store.database import Store
+    from jobs.history.sql_access import export_duckdb
+
+    settings = read_settings(context)
+    counts = export_duckdb(Store(settings.store.path, settings.store.deadline), file, parse_time("--since", since))
+    rows = [{"view": name, "rows": count} for name, count in counts.items()]
+    typer.echo(render_rows(("view", "rows"), rows, output), nl=False)
+
+
+def sql(
+    context: typer.Context,
+    query: Annotated[str, typer.Argument(metavar="QUERY", help="a query in DuckDB's SQL")],
+    since: _Since = None,
+    output: Output = Format.table,
+) -> None:
+    """Query the results and the history with SQL.
+
+    The views are findings, pairs, profiles, windows, activations and decisions. The query runs on a copy of them, so
+    it can neither change the store nor delay a scheduled job.
+    """
+    from featurestore.store.database import Store
+    from jobs.history.sql_access import run_query
+
+    settings = read_settings(context)
+    result = run_query(Store(settings.store.path, settings.store.deadline), query, parse_time("--since", since))
+    typer.echo(render_rows(result.column_names, result.to_pylist(), output), nl=False)

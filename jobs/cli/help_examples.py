@@ -18,7 +18,7 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
         "learn --full --cluster edge",
         "learn --list",
         "learn --use 3 --cluster edge",
-        "learn --engine spark --master spark://head:7077 --from s3a://history/tables --cluster edge",
+        "learn --engine spark --master spark://head:7077 --from s3://history/tables --cluster edge",
     ),
     "import": (
         "import activations history.csv --cluster edge",
@@ -65,6 +65,8 @@ EXAMPLES: Mapping[str, tuple[str, ...]] = {
     "trial stop": ("trial stop", "trial stop --namespace shop"),
     "trial reset": ("trial reset", "trial reset --cluster edge --namespace shop"),
     "export parquet": ("export parquet tables", "export parquet tables --cluster edge --since 2026-05-01T00:00:00Z"),
+    "export duckdb": ("export duckdb views.duckdb", "export duckdb views.duckdb --since 24h"),
+    "sql": ("sql 'FROM findings'", "sql 'SELECT node, count(*) FROM windows GROUP BY node' --since 24h -o csv"),
     "streams plan": ("streams plan -f job.yaml", "streams plan -f job.yaml --nodes nodes.json -o json"),
     "streams submit": (
         "streams submit -f job.yaml --change-nodes",

@@ -1,6 +1,7 @@
 """The entry point of ``colocate``: global options, command registration and error handling."""
 
 import os
+import re
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -26,7 +27,7 @@ from jobs.cli import (
 from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
 from jobs.cli.help_examples import add_examples, walk_commands
 from pipeline.cpu_limit import limit_thread_pools
-from pipeline.errors import ColocationError, TemporaryError
+from pipeline.errors import BadInput, ColocationError, TemporaryError
 
 #: Click's UsageError. It is looked up by name because newer versions of Typer bundle their own copy of Click.
 _USAGE_ERRORS: tuple[type[BaseException], ...] = tuple(
@@ -40,7 +41,7 @@ _EXIT_INTERRUPTED = 130
 _COMMANDS_BY_HEADING = {
     "Get started": ("scan", "demo", "doctor"),
     "Keep a history": ("collect", "import", "learn", "export", "store"),
-    "Inspect the results": ("findings", "interference", "workloads", "nodes", "decisions"),
+    "Inspect the results": ("findings", "interference", "workloads", "nodes", "decisions", "sql"),
     "Place pods": ("recommend", "serve", "trial"),
     "Plan for special requirements": ("hpa", "streams", "disks"),
 }
@@ -108,6 +109,19 @@ def root(
     context.obj = config
     for _name, command in walk_commands(context.command):
         command.callback = _with_logging(command.callback, verbose)
+        command.callback = _rejecting_urls(command.callback, command.params)
+
+
+def _rejecting_urls(callback: Callable[..., object], parameters: Sequence[Any]) -> Callable[..., object]:
+    """Keep a URL such as s3://bucket from being taken for a local directory named "s3:"."""
+
+    def run(**values: object) -> object:
+        for parameter in parameters:
+            if parameter.type.name == "path" and re.match(r"\w+://", str(values.get(parameter.name))):
+                raise BadInput(f"{parameter.opts[0]}: must be a local path, not a URL")
+        return callback(**values)
+
+    return run
 
 
 def _with_logging(callback: Callable[..., object], verbose: bool) -> Callable[..., object]:

@@ -90,6 +90,7 @@ def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> 
     """
     advice = settings.advice
     api_settings = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
+    served = (settings.serve.cluster,) if settings.serve.cluster else configured_clusters(settings)
     return Policy(
         mode=mode or advice.mode,
         namespaces={} if mode else advice.namespaces,
@@ -100,6 +101,7 @@ def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> 
         excluded_namespaces=advice.excluded_namespaces,
         across_namespaces=frozenset(advice.across_namespaces),
         workflow_namespaces=frozenset(advice.workflow_namespaces),
+        is_served=cluster in served or not served,
     )
 
 

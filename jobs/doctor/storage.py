@@ -14,6 +14,7 @@ from featurestore.store.database import Store
 from featurestore.store.recovery import RESTORE_ADVICE
 from jobs.config import Settings, StoreSettings
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
+from jobs.doctor.webhook_checks import check_findings
 from jobs.history.damaged_files import find_kept_files
 from jobs.trial.eligibility import check_eligibility
 from jobs.trial.lifecycle import describe_halt, describe_scope
@@ -146,6 +147,8 @@ def _check_snapshot(settings: Settings, now: datetime, snapshot_fix: str) -> Ite
     stale = age > settings.advice.stale_after
     message = f"{snapshot}: {_format_age(age)} old"
     yield Finding("", "store", "snapshot", "warning" if stale else "ok", message, snapshot_fix if stale else "")
+    for cluster in loaded.models:
+        yield from check_findings(settings, loaded, cluster, now)
     for cluster, counts in loaded.attribution.items():
         problem, advice = describe_usable_share(counts)
         if problem:

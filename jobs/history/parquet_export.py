@@ -8,6 +8,7 @@ the export.
 import os
 import re
 import shutil
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, date, datetime
@@ -24,6 +25,7 @@ from featurestore.store import export_queries as store_export
 from featurestore.store import training_data
 from featurestore.store.database import Store, staging_connection
 from jobs.history.directory_lock import lock_export_directory
+from jobs.history.object_store import ObjectStore
 from pipeline.errors import BadInput
 from pipeline.hive_partitions import format_partition
 from pipeline.records import Period
@@ -91,6 +93,30 @@ def export_parquet(
     except OSError as error:
         raise BadInput(f"{error.filename or directory}: {error.strerror}") from error
     return written
+
+
+def upload_parquet(
+    store: Store,
+    url: str,
+    *,
+    clusters: Sequence[str] = (),
+    since: datetime | None = None,
+    on_upload: Callable[[str, int], None] = lambda url, rows: None,
+) -> None:
+    """Like `export_parquet`, for an object store. `on_upload` receives each partition's URL and number of rows.
+
+    One partition at a time is kept in a temporary directory. Files are replaced atomically, but days are not.
+    """
+    target = ObjectStore(url)
+    with tempfile.TemporaryDirectory(prefix="colocate-export-") as directory:
+
+        def upload(partition: ExportedPartition) -> None:
+            relative_path = partition.path.relative_to(directory).as_posix()
+            target.replace_directory(relative_path, partition.path)
+            shutil.rmtree(partition.path)
+            on_upload(f"{target.url}/{relative_path}", partition.rows)
+
+        export_parquet(store, Path(directory), clusters=clusters, since=since, on_partition=upload)
 
 
 def _days_to_export(store: Store, table: str, cluster: str, since: datetime | None) -> Sequence[date | None]:

@@ -25,6 +25,7 @@ class Policy:
         excluded_namespaces: Namespaces whose pods are never changed.
         across_namespaces: Namespaces whose pod terms also match pods in other namespaces. ``*`` stands for all.
         workflow_namespaces: Namespaces whose workflows apply to pods in any namespace.
+        is_served: False if the settings assign the webhook to another cluster.
         min_remaining_nodes: Number of nodes that a soft filter must leave.
         max_ranked_nodes: Maximum number of nodes listed in a recommendation.
         max_pairs: Maximum number of pairs in the terms of one pod.
@@ -41,6 +42,7 @@ class Policy:
     excluded_namespaces: tuple[str, ...] = ("kube-system", "colocation-system")
     across_namespaces: frozenset[str] = frozenset()
     workflow_namespaces: frozenset[str] = frozenset()
+    is_served: bool = True
     min_remaining_nodes: int = 1
     max_ranked_nodes: int = 20
     max_pairs: int = 20

@@ -15,7 +15,7 @@ from featurestore.snapshot import Snapshot
 from featurestore.trial_records import TrialStatus
 from jobs.runtime.request_counters import ServerCounters
 from jobs.runtime.status_files import WatchStatus, latest_health, read_latest_regions, read_shared_status
-from jobs.server.metrics import cluster, decision_outcomes, model, pipeline_health, trials
+from jobs.server.metrics import cluster, decision_outcomes, findings, model, pipeline_health, trials
 from pipeline.errors import ColocationError
 
 #: Litestar appends the charset.
@@ -106,6 +106,7 @@ def snapshot_families(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
     """
     yield from model.version_metrics(snapshot)
     yield from cluster.node_metrics(snapshot)
+    yield from findings.finding_metrics(snapshot, limit)
     yield from model.pair_metrics(snapshot, limit)
     yield from model.function_metrics(snapshot, limit)
     yield from model.attribution_metrics(snapshot)

@@ -126,7 +126,7 @@ def test_times_out_on_locked_file(tmp_path: Path, how: str, action: str) -> None
     store.write(insert_marker("first"))
     with locked_by_other_process(store.path, how), pytest.raises(TemporaryError) as caught:
         getattr(store, action)(lambda con: None)
-    assert str(caught.value) == f"{store.path}: locked by another process for longer than 0.2 s"
+    assert str(caught.value).startswith(f"{store.path}: locked by another process for longer than 0.2 s; close")
     assert caught.value.reason == "locked"
 
 

@@ -1,0 +1,97 @@
+"""The views for analysts, which docs/how-to/query.md describes. Their columns are stable, unlike the store's tables.
+
+Nobody queries them in the store. They are copied out of it in short transactions, so no query can delay a job.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+from functools import partial
+from typing import Final
+
+import pyarrow as pa
+from duckdb import DuckDBPyConnection
+
+from featurestore.store import queries, training_data
+from featurestore.store.database import Store
+from pipeline.records import Period
+
+_OF_ACTIVE_MODEL: Final = "SEMI JOIN (FROM models WHERE active) AS m USING (model, cluster)"
+
+#: The query of each view.
+VIEWS: Final[Mapping[str, str]] = {
+    "findings": """
+        SELECT cluster, id, cause, victim, aggressor, node, state, slowdown,
+            latency_cost_s_per_day AS time_lost_s_per_day, first_seen, last_seen, resolved_at, resolution
+        FROM tracked_findings ORDER BY cluster, state, time_lost_s_per_day DESC NULLS LAST, id
+    """,
+    "pairs": f"""
+        SELECT cluster, victim, aggressor, verdict, reason, slowdown, low, high, probability,
+            coalesce(signal, 'activations') AS signal, period_start, period_end
+        FROM pairs {_OF_ACTIVE_MODEL} WHERE node_type = ''
+    """,
+    "profiles": f"""
+        WITH functions AS (
+            SELECT *, function AS workload, true AS is_function FROM function_profiles WHERE node_type = ''
+        ), others AS (
+            SELECT *, false AS is_function FROM workload_profiles ANTI JOIN functions USING (model, cluster, workload)
+        )
+        SELECT cluster, workload, is_function, dominant, cpu, memory, network, disk,
+            cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s
+        FROM (FROM functions UNION ALL BY NAME FROM others) AS p {_OF_ACTIVE_MODEL}
+    """,
+    "windows": """
+        SELECT cluster, "time", seconds, workload, pod, node, node_type, requests, latency_sum_s, slow_requests,
+            cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s, throttled_ratio, cpu_pressure,
+            cpu_request_cores, cpu_limit_cores, node_cpu_cores
+        FROM windows
+    """,
+    "activations": """
+        SELECT cluster, "start" AS "time", activation_id, a.function, coalesce(a.node, u.node) AS node,
+            coalesce(a.pod, u.pod) AS pod, duration_ms, init_ms, wait_ms, status_code,
+            cpu_seconds, memory_bytes, network_bytes, disk_bytes
+        FROM activations AS a LEFT JOIN activation_usage AS u USING (cluster, activation_id, "start")
+    """,
+    "decisions": """
+        SELECT cluster, "at" AS "time", decision, namespace, pod, function AS workload, mode, outcome, satisfiable,
+            node, harm, baseline_harm
+        FROM decisions LEFT JOIN decision_outcomes USING (cluster, decision, "at")
+    """,
+}
+#: The views that grow with time. Each has the column ``time``, and one row per row of the table of its name.
+_HISTORIES: Final = ("windows", "activations", "decisions")
+_END_OF_TIME: Final = datetime.max.replace(tzinfo=UTC)
+
+
+def find_views(query: str) -> list[str]:
+    """Return the views whose names occur in a query."""
+    words = set(re.findall(r"\w+", query.lower()))
+    return [name for name in VIEWS if name in words]
+
+
+def create_tables(store: Store, target: DuckDBPyConnection) -> None:
+    """Create an empty table for each view in another database."""
+    for name, query in VIEWS.items():
+        empty = store.read(partial(queries.query_arrow, query=f"FROM ({query}) LIMIT 0"))
+        target.from_arrow(empty).create(name)
+
+
+def copy_view(store: Store, name: str, target: DuckDBPyConnection, since: datetime | None) -> int:
+    """Fill one table of `create_tables` and return its number of rows. `since` limits the views that have a time."""
+    count = 0
+    for rows in _read_parts(store, name, since):
+        target.from_arrow(rows).insert_into(name)
+        count += rows.num_rows
+    return count
+
+
+def _read_parts(store: Store, name: str, since: datetime | None) -> Iterator[pa.Table]:
+    if name not in _HISTORIES:
+        yield store.read(partial(queries.query_arrow, query=VIEWS[name]))
+        return
+    query = f'FROM ({VIEWS[name]}) WHERE cluster = ? AND "time" >= ? AND "time" < ?'
+    span = Period(since or training_data.EARLIEST_TIME, _END_OF_TIME)
+    clusters = store.read(lambda con: con.execute(f"SELECT DISTINCT cluster FROM {name} ORDER BY 1").fetchall())
+    for (cluster,) in clusters:
+        for part in store.read(partial(training_data.split_period, table=name, cluster=cluster, span=span)):
+            yield store.read(partial(queries.query_arrow, query=query, values=[cluster, part.since, part.until]))
