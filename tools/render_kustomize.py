@@ -42,7 +42,11 @@ COMPONENTS: Final = {
     "host-pools": ("streams.poolNamespaces={default}", _STREAMS_VALUES),
 }
 #: Kustomize cannot read files outside its directory, so it gets copies of the custom resource definitions.
-_CRD_COPIES: Final = {"workflows": "workflows/crd.yaml", "hosts": "hosts/crd.yaml", "regions": "regions/crds.yaml"}
+_CRD_COPIES: Final = {
+    "crds/workflows.yaml": "workflows/crd.yaml",
+    "files/crds/hosts.yaml": "hosts/crd.yaml",
+    "files/crds/regions.yaml": "regions/crds.yaml",
+}
 #: Labels and annotations that only mean something to Helm. The pod management policy is immutable, so it cannot be
 #: added to existing installations, and only Helm can tell those from new ones.
 _HELM_ONLY_KEYS: Final = {
@@ -70,7 +74,7 @@ def strip_helm_fields(value: Any) -> Any:
 
 
 def _render_chart(helm: str, *values: str) -> dict[tuple[str, str], Any]:
-    """Return the chart's objects by kind and name."""
+    """Return the chart's objects by kind and name, except the custom resource definitions."""
     command = [
         helm,
         "template",
@@ -82,7 +86,7 @@ def _render_chart(helm: str, *values: str) -> dict[tuple[str, str], Any]:
     ]
     command += ["--set", ",".join(filter(None, (_BASE_VALUES, *values)))]
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
-    objects = filter(None, yaml.safe_load_all(output))
+    objects = [item for item in yaml.safe_load_all(output) if item and item["kind"] != "CustomResourceDefinition"]
     return {(item["kind"], item["metadata"]["name"]): strip_helm_fields(item) for item in objects}
 
 
@@ -102,7 +106,7 @@ def render_files(helm: str) -> dict[Path, str]:
         for name, items in objects.items()
     }
     for name, copy in _CRD_COPIES.items():
-        files[DEPLOY / copy] = (DEPLOY / "chart" / "crds" / f"{name}.yaml").read_text(encoding="utf-8")
+        files[DEPLOY / copy] = (DEPLOY / "chart" / name).read_text(encoding="utf-8")
     return files
 
 

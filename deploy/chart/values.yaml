@@ -1,12 +1,22 @@
 # How the webhook treats new pods: observe (change nothing), prefer or require.
-# With scan, the chart installs no webhook and no volume, only a CronJob that runs `colocate scan`.
+# With scan, the chart installs no webhook and no history, only a CronJob that runs `colocate scan`.
 mode: observe
+
+# Let the webhook keep a pod away from workloads in other namespaces. Its terms then name those workloads.
+# To allow that only for some namespaces, list them in `settings.advice.across_namespaces` instead.
+acrossNamespaces: false
 
 # Only with `mode: scan`.
 scan:
   schedule: "0 6 * * 1"
   # Further options of `colocate scan`, such as [--days=1, --output=json].
   args: []
+  # Keep the latest report as report.html on a volume, which `helm uninstall` keeps too.
+  persistence:
+    enabled: false
+    size: 1Gi
+    storageClass: ""
+    existingClaim: ""
 
 prometheus:
   # A server that scrapes cAdvisor and node-exporter.
@@ -118,6 +128,35 @@ allowedClients: []
 
 # Create ServiceMonitors for the Prometheus operator.
 serviceMonitor: false
+
+# Create a PrometheusRule with the alerts.
+prometheusRule:
+  enabled: false
+  # An aggressor raises an alert if it costs one namespace more request seconds a day than this.
+  timeLostThreshold: 600
+
+# The labels by which your Prometheus selects ServiceMonitors and rules, such as {release: kube-prometheus-stack}.
+monitoringLabels: {}
+
+# Create a ConfigMap with the dashboards for Grafana's sidecar.
+dashboards:
+  enabled: false
+  labels: {grafana_dashboard: "1"}
+  # A namespace that the sidecar watches. Defaults to the release's.
+  namespace: ""
+
+# Expose the web UI and the API.
+ingress:
+  enabled: false
+  host: ""
+  className: ""
+  # The Secret with the host's certificate. Defaults to the controller's certificate.
+  tlsSecret: ""
+  # The advisor serves only HTTPS. Other controllers need another annotation for that.
+  annotations: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS}
+
+# The address of the web UI in alerts and dashboards. Defaults to the Ingress, or else to that of a port-forward.
+externalUrl: ""
 
 # Each feature adds the permissions that it needs.
 features:

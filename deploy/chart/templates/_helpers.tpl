@@ -83,6 +83,22 @@ labels:
   {{- include "advisor.labels" (first .) | nindent 2 }}
 {{- end }}
 
+{{/* The address of the web UI. */}}
+{{- define "advisor.url" -}}
+{{- $host := .Values.ingress.enabled | default false | ternary .Values.ingress.host "localhost:8443" }}
+{{- .Values.externalUrl | default (print "https://" $host) | trimSuffix "/" }}
+{{- end }}
+
+{{/* The claim with the report of the scan, or "" if it is not kept. */}}
+{{- define "advisor.reportClaim" -}}
+{{- $persistence := .Values.scan.persistence | default dict }}
+{{- if $persistence.existingClaim }}
+{{- $persistence.existingClaim }}
+{{- else if $persistence.enabled }}
+{{- include "advisor.fullname" . }}-scan
+{{- end }}
+{{- end }}
+
 {{- define "advisor.image" -}}
 {{- $tag := .Values.image.tag | default .Chart.AppVersion }}
 {{- .Values.image.repository }}{{ hasPrefix "sha256:" (toString $tag) | ternary "@" ":" }}

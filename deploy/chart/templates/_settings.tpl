@@ -57,6 +57,9 @@ clusters:
 {{- end }}
 {{- $settings := mergeOverwrite $defaults $custom }}
 {{- $_ := set $settings.advice "excluded_namespaces" (include "advisor.excludedNamespaces" . | fromJsonArray) }}
+{{- if .Values.acrossNamespaces }}
+{{- $_ := set $settings.advice "across_namespaces" (list "*") }}
+{{- end }}
 {{- toToml $settings }}
 {{- end }}
 

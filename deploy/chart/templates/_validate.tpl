@@ -12,6 +12,8 @@
 {{- end }}
 {{- if not .Values.persistence }}
 {{- $errors = append $errors "persistence is missing: if you used --reuse-values, use --reset-then-reuse-values" }}
+{{- else if not (and .Values.ingress .Values.dashboards .Values.prometheusRule) }}
+{{- $errors = append $errors "ingress, dashboards or prometheusRule is missing: if you used --reuse-values, use --reset-then-reuse-values" }}
 {{- end }}
 {{- if not $errors }}
 {{- /* Helm deletes a value that is set to null, including its default. */}}
@@ -27,6 +29,15 @@
 {{- end }}
 {{- if and .Values.replicas (not (has (int .Values.replicaCount) (list 2 (int .Values.replicas)))) }}
 {{- $errors = append $errors "replicas and replicaCount differ: set only replicaCount" }}
+{{- end }}
+{{- if and .Values.ingress.enabled (not .Values.ingress.host) }}
+{{- $errors = append $errors "ingress.enabled needs ingress.host" }}
+{{- end }}
+{{- if and .Values.ingress.enabled (eq .Values.certificates "none") (not .Values.clientCertificates) }}
+{{- $errors = append $errors "with certificates=none, an Ingress would let anyone call the webhook: set clientCertificates" }}
+{{- end }}
+{{- if and (eq .Values.mode "scan") (or .Values.ingress.enabled .Values.dashboards.enabled .Values.prometheusRule.enabled) }}
+{{- $errors = append $errors "ingress, dashboards and prometheusRule need the server: set mode=observe" }}
 {{- end }}
 {{- $features := .Values.features }}
 {{- if and $features.diskReservations (not $features.disks) }}

@@ -7,6 +7,27 @@
 {{- with .Values.prometheus.caKey }}
 {{- $args = append $args (print "--ca-file=/etc/colocate/secrets/" .) }}
 {{- end }}
+{{- $claim := include "advisor.reportClaim" . }}
+{{- if $claim }}
+{{- $args = append $args "--html=/reports/report.html" }}
+{{- end }}
+{{- if and $claim (not .Values.scan.persistence.existingClaim) }}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  {{- include "advisor.metadata" (list $ $claim "scan") | nindent 2 }}
+  annotations:
+    helm.sh/resource-policy: keep
+spec:
+  accessModes: [ReadWriteOnce]
+  {{- with .Values.scan.persistence.storageClass }}
+  storageClassName: {{ quote . }}
+  {{- end }}
+  resources:
+    requests:
+      storage: {{ .Values.scan.persistence.size | default "1Gi" | quote }}
+---
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -66,11 +87,17 @@ spec:
               resources: {{ toJson .Values.resources }}
               volumeMounts:
                 - {name: scratch, mountPath: /tmp}
+                {{- if $claim }}
+                - {name: reports, mountPath: /reports}
+                {{- end }}
                 {{- if .Values.existingSecret }}
                 - {name: secrets, mountPath: /etc/colocate/secrets, readOnly: true}
                 {{- end }}
           volumes:
             - {name: scratch, emptyDir: {}}
+            {{- with $claim }}
+            - {name: reports, persistentVolumeClaim: {claimName: {{ quote . }}}}
+            {{- end }}
             {{- with .Values.existingSecret }}
             - {name: secrets, secret: {secretName: {{ . | quote }}}}
             {{- end }}

@@ -24,6 +24,9 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   {{- include "advisor.metadata" (list $ $service $component) | nindent 2 }}
+    {{- with $.Values.monitoringLabels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 spec:
   selector:
     matchLabels:

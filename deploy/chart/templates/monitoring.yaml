@@ -1,0 +1,33 @@
+{{- $name := include "advisor.fullname" . }}
+{{- if ne .Values.mode "scan" }}
+{{- /* `python -m dashboards.generate` writes the files. Their links lead to a local server. */}}
+{{- $local := "http://localhost:8080" }}
+{{- $url := include "advisor.url" . }}
+{{- if .Values.prometheusRule.enabled }}
+{{- $threshold := printf "vector(%d)" (int64 .Values.prometheusRule.timeLostThreshold) }}
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  {{- include "advisor.metadata" (list $ $name) | nindent 2 }}
+    {{- with .Values.monitoringLabels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  {{- .Files.Get "files/rules.yaml" | replace $local $url | replace "vector(600)" $threshold | nindent 2 }}
+{{- end }}
+{{- if .Values.dashboards.enabled }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "advisor.clusterMetadata" (list $ (print $name "-dashboards")) | nindent 2 }}
+    {{- with .Values.dashboards.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  namespace: {{ .Values.dashboards.namespace | default .Release.Namespace | quote }}
+data:
+  {{- range $path, $_ := .Files.Glob "files/dashboards/*.json" }}
+  colocation-{{ base $path }}: {{ $.Files.Get $path | replace $local $url | quote }}
+  {{- end }}
+{{- end }}
+{{- end }}
