@@ -44,7 +44,9 @@ nav:
       - how-to/web-ui.md
       - how-to/operate.md
       - how-to/back-up-and-recover.md
+      - how-to/alerts.md
       - how-to/dashboards.md
+      - how-to/query.md
       - how-to/export-parquet.md
       - how-to/spark.md
       - how-to/hardware-intents.md

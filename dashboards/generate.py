@@ -1,5 +1,6 @@
-"""``python -m dashboards.generate``: write the dashboards as JSON to ``dashboards/grafana/boards``."""
+"""``python -m dashboards.generate``: write the dashboards as JSON to ``dashboards/grafana/boards`` and the chart."""
 
+import json
 from pathlib import Path
 from typing import Final
 
@@ -8,6 +9,9 @@ from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from dashboards.registry import DASHBOARDS
 
 DIRECTORY: Final = Path(__file__).parent / "grafana" / "boards"
+RULES: Final = Path(__file__).parent / "prometheus" / "rules.yaml"
+#: Helm reads only files inside the chart, so it gets copies.
+_CHART_FILES: Final = Path(__file__).parents[1] / "deploy" / "chart" / "files"
 
 
 def documents() -> dict[str, str]:
@@ -18,15 +22,24 @@ def documents() -> dict[str, str]:
     }
 
 
-def write(directory: Path = DIRECTORY) -> None:
-    """Write all dashboards and delete the files of dashboards that no longer exist."""
-    rendered = documents()
-    directory.mkdir(parents=True, exist_ok=True)
-    for path in directory.glob("*.json"):
-        if path.name not in rendered:
-            path.unlink()
-    for name, text in rendered.items():
-        (directory / name).write_text(text, encoding="utf-8")
+def render_files() -> dict[Path, str]:
+    """Return the content of each generated file."""
+    header = "# Copied from dashboards/prometheus by `python -m dashboards.generate`; do not edit.\n"
+    files = {_CHART_FILES / RULES.name: header + RULES.read_text(encoding="utf-8")}
+    for name, text in documents().items():
+        files[DIRECTORY / name] = text
+        files[_CHART_FILES / "dashboards" / name] = json.dumps(json.loads(text), separators=(",", ":")) + "\n"
+    return files
+
+
+def write() -> None:
+    """Write all files, and delete those of dashboards that no longer exist."""
+    files = render_files()
+    for path in (*DIRECTORY.glob("*.json"), *_CHART_FILES.glob("dashboards/*.json")):
+        path.unlink()
+    for path, text in files.items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

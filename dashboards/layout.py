@@ -17,39 +17,52 @@ from grafana_foundation_sdk.models.dashboard import (
 
 from dashboards.panels import DATA_SOURCE
 
+#: Selects the clusters of `cluster_variable`.
+CLUSTER: Final = 'cluster=~"$cluster"'
+NO_MODEL: Final = "There is no model yet. Run colocate doctor."
+NO_POD: Final = "The webhook has seen no new pod."
+
+#: The chart replaces this address of the web UI.
+_UI: Final = "http://localhost:8080"
 _TAG: Final = "colocation"
 _ALL: Final = ".*"
-_FUNCTION_METRIC: Final = "colocation_function_activations"
 
 Section = tuple[str, Sequence[Builder[Panel]]]
 
 
 def build_dashboard(
-    uid: str,
-    title: str,
+    name: str,
     description: str,
     variables: Iterable[Builder[VariableModel]],
     *sections: Section,
+    page: str,
     since: str = "now-6h",
 ) -> Dashboard:
-    """Build a dashboard from sections, each a row title with its panels. `since` starts the default time range."""
+    """Build a dashboard from sections, each a row title with its panels.
+
+    `page` is the path of the same subject in the web UI, and `since` starts the default time range.
+    """
     builder = (
-        builders.Dashboard(f"Co-location: {title}").uid(f"colocation-{uid}").description(description).tags([_TAG])
+        builders.Dashboard(f"Co-location: {name}").uid(f"colocation-{name}").description(description).tags([_TAG])
     )
     builder.readonly().refresh("1m").time(since, "now").timezone("browser")
     builder.link(
         builders.DashboardLink("Co-location")
         .type(DashboardLinkType.DASHBOARDS)
         .tags([_TAG])
-        .as_dropdown(True)
         .include_vars(True)
         .keep_time(True)
+    )
+    builder.link(
+        builders.DashboardLink("Web UI").type(DashboardLinkType.LINK).url("${ui:raw}" + page).target_blank(True)
     )
     builder.with_variable(builders.DatasourceVariable("datasource").label("data source").type("prometheus"))
     for variable in variables:
         builder.with_variable(variable)
-    for name, panels in sections:
-        builder.with_row(builders.Row(name))
+    address = builders.TextBoxVariable("ui").label("web UI").default_value(_UI)
+    builder.with_variable(address.current(VariableOption(text=_UI, value=_UI)))
+    for title, panels in sections:
+        builder.with_row(builders.Row(title))
         for panel in panels:
             builder.with_panel(panel)
     dashboard = builder.build()
@@ -74,21 +87,10 @@ def single_value_variable(name: str, query: str) -> Builder[VariableModel]:
 
 def cluster_variable() -> Builder[VariableModel]:
     """Create the variable that selects clusters."""
-    return query_variable("cluster", "label_values(colocation_nodes, cluster)")
+    return query_variable("cluster", "label_values(colocation_source_rows_total, cluster)")
 
 
-def node_variable() -> Builder[VariableModel]:
-    """Create the variable that selects nodes of the selected clusters."""
-    return query_variable("node", 'label_values(colocation_node_cpu_allocatable_cores{cluster=~"$cluster"}, node)')
-
-
-def namespace_variable(metric: str = _FUNCTION_METRIC, label: str = "function") -> Builder[VariableModel]:
+def namespace_variable(metric: str, label: str) -> Builder[VariableModel]:
     """Create the variable that selects namespaces, the first segment of the names in a metric's label."""
     query = f'label_values({metric}{{cluster=~"$cluster"}}, {label})'
     return query_variable("namespace", query, regex="/^([^/]+)/")
-
-
-def function_variable(metric: str = _FUNCTION_METRIC, label: str = "function") -> Builder[VariableModel]:
-    """Create the variable that selects the names in a metric's label, within the selected clusters and namespaces."""
-    matchers = f'cluster=~"$cluster", {label}=~"($namespace)(/.*)?"'
-    return query_variable("function", f"label_values({metric}{{{matchers}}}, {label})")

@@ -1,14 +1,16 @@
 """Panel builders with the defaults that all dashboards share.
 
 Queries are PromQL with Grafana variables. Every panel uses the data source that the dashboard's variable selects.
+A panel's `empty` is the text that it shows instead of "No data".
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol, Self, TypeVar
 
 from grafana_foundation_sdk.builders import common as common_builders
 from grafana_foundation_sdk.builders import dashboard as builders
-from grafana_foundation_sdk.builders import prometheus, stat, statetimeline, table, text, timeseries
+from grafana_foundation_sdk.builders import prometheus, stat, statetimeline, table, timeseries
 from grafana_foundation_sdk.cog.builder import Builder
 from grafana_foundation_sdk.models import common
 from grafana_foundation_sdk.models.dashboard import (
@@ -29,6 +31,14 @@ DATA_SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
 
 #: Table columns to hide: the query time and the labels that Prometheus adds.
 _HIDDEN = ("Time", "__name__", "instance", "job")
+#: The page of the web UI to which each column links.
+_PAGES = {
+    "victim": "workload",
+    "aggressor": "workload",
+    "workload": "workload",
+    "function": "workload",
+    "node": "node",
+}
 
 
 class Query(NamedTuple):
@@ -47,6 +57,7 @@ class _PanelBuilder(Protocol):
     def title(self, title: str) -> Self: ...
     def description(self, description: str) -> Self: ...
     def datasource(self, datasource: DataSourceRef) -> Self: ...
+    def no_value(self, no_value: str) -> Self: ...
     def span(self, w: int) -> Self: ...
     def height(self, h: int) -> Self: ...
 
@@ -55,31 +66,21 @@ _P = TypeVar("_P", bound=_PanelBuilder)
 
 
 def stat_panel(
-    title: str, description: str, query: Query, *, unit: str = "short", width: int = 4, current: bool = False
+    title: str, description: str, query: Query, *, empty: str, unit: str = "short", width: int = 4
 ) -> Builder[Panel]:
-    """Create a panel that shows the latest value of each series; `current` hides a series that has ended."""
-    panel = _configure(stat.Panel(), title, description, width, 4).unit(unit)
-    panel.color_mode(common.BigValueColorMode.NONE).graph_mode(common.BigValueGraphMode.AREA)
-    return panel.with_target(_target(query, 0, as_table=current))
-
-
-def alarm_panel(title: str, description: str, query: Query) -> Builder[Panel]:
-    """Create a panel that shows a current count, on red unless it is zero."""
-    panel = _configure(stat.Panel(), title, description, 4, 5).color_mode(common.BigValueColorMode.BACKGROUND)
-    panel.thresholds(_thresholds(Threshold(color="transparent"), Threshold(value=1, color="red")))
-    return panel.with_target(_target(query, 0, as_table=True))
-
-
-def text_panel(title: str, markdown: str, *, width: int) -> Builder[Panel]:
-    """Create a panel with an explanation and no query."""
-    return text.Panel().title(title).content(markdown).span(width).height(5)
+    """Create a panel that shows the current value of each series, with its legend if it has one."""
+    panel = _configure(stat.Panel(), title, description, empty, width, 4).unit(unit)
+    panel.color_mode(common.BigValueColorMode.NONE).graph_mode(common.BigValueGraphMode.NONE)
+    if query.legend:
+        panel.text_mode(common.BigValueTextMode.VALUE_AND_NAME)
+    return panel.with_target(_target(query, 0).instant())
 
 
 def interval_panel(
-    title: str, description: str, estimate: str, low: str, high: str, *, width: int = 12
+    title: str, description: str, estimate: str, low: str, high: str, *, empty: str, width: int = 12
 ) -> Builder[Panel]:
     """Create a line chart of a ratio, with its interval as a band and a line at zero, from three expressions."""
-    panel = _configure(timeseries.Panel(), title, description, width, 10).unit("percentunit")
+    panel = _configure(timeseries.Panel(), title, description, empty, width, 10).unit("percentunit")
     panel.legend(common_builders.VizLegendOptions().show_legend(True).placement(common.LegendPlacement.BOTTOM))
     panel.tooltip(common_builders.VizTooltipOptions().mode(common.TooltipDisplayMode.MULTI))
     panel.color_scheme(builders.FieldColor().mode(FieldColorModeId.FIXED).fixed_color("blue"))
@@ -97,10 +98,16 @@ def interval_panel(
 
 
 def time_series_panel(
-    title: str, description: str, *queries: Query, unit: str = "short", width: int = 12, stacked: bool = False
+    title: str,
+    description: str,
+    *queries: Query,
+    empty: str,
+    unit: str = "short",
+    width: int = 12,
+    stacked: bool = False,
 ) -> Builder[Panel]:
     """Create a line chart; set `stacked` if the series add up to a total."""
-    panel = _configure(timeseries.Panel(), title, description, width, 8).unit(unit)
+    panel = _configure(timeseries.Panel(), title, description, empty, width, 8).unit(unit)
     panel.legend(common_builders.VizLegendOptions().show_legend(True).placement(common.LegendPlacement.BOTTOM))
     panel.fill_opacity(20 if stacked else 0).show_points(common.VisibilityMode.AUTO).line_width(1)
     if stacked:
@@ -114,12 +121,16 @@ def table_panel(
     title: str,
     description: str,
     *queries: Query,
+    empty: str,
     units: Mapping[str, str] | None = None,
     width: int = 12,
-    height: int = 9,
+    height: int = 8,
 ) -> Builder[Panel]:
-    """Create a table with one row per label set and one column per query; `units` is keyed by column."""
-    panel = _configure(table.Panel(), title, description, width, height)
+    """Create a table with one row per label set and one column per query; `units` is keyed by column.
+
+    The first query's column sorts the rows, largest first. A query without a legend adds only its labels.
+    """
+    panel = _configure(table.Panel(), title, description, empty, width, height)
     for index, query in enumerate(queries):
         panel.with_target(_target(query, index, as_table=True))
     names = {
@@ -127,33 +138,52 @@ def table_panel(
         for index, query in enumerate(queries)
     }
     panel.with_transformation(DataTransformerConfig("merge", options={}))
-    hidden = dict.fromkeys(_HIDDEN, True)
+    unnamed = [key for key, name in names.items() if not name]
+    hidden = dict.fromkeys((*_HIDDEN, *unnamed), True)
     organized = {"excludeByName": hidden, "renameByName": {key: name for key, name in names.items() if name}}
     panel.with_transformation(DataTransformerConfig("organize", options=organized))
     for column, unit in (units or {}).items():
         panel.override_by_name(column, [DynamicConfigValue("unit", unit)])
+    order = common_builders.TableSortByFieldState().display_name(queries[0].legend or "cluster")
+    panel.sort_by([order.desc(bool(queries[0].legend))])
+    _keep_cells_empty(panel)
+    _link_names(panel, queries[0])
     return panel
 
 
+def _keep_cells_empty(panel: table.Panel) -> None:
+    """Grafana would also put the text for an empty panel into each cell without a value."""
+    panel.override_by_regexp(".*", [DynamicConfigValue("noValue", "-")])
+
+
+def _link_names(panel: table.Panel, query: Query) -> None:
+    parameters = "cluster=${__data.fields.cluster:percentencode}&name=${__value.raw:percentencode}"
+    for column, page in _PAGES.items():
+        if re.search(rf"\b{column}\b", query.expr):
+            link = {"title": f"Open this {page}", "url": f"${{ui:raw}}/ui/{page}?{parameters}", "targetBlank": True}
+            panel.override_by_name(column, [DynamicConfigValue("links", [link])])
+
+
 def heat_map_panel(
-    title: str, description: str, query: Query, *, row: str, column: str, unit: str, width: int = 24
+    title: str, description: str, query: Query, *, empty: str, row: str, column: str, unit: str, width: int = 24
 ) -> Builder[Panel]:
     """Create a heat map of the latest values, with the labels `row` and `column` as its axes."""
-    panel = _configure(table.Panel(), title, description, width, 12).unit(unit)
+    panel = _configure(table.Panel(), title, description, empty, width, 12).unit(unit)
     panel.with_target(_target(query, 0, as_table=True))
     grouped = {"columnField": column, "rowField": row, "valueField": "Value", "emptyValue": "null"}
     panel.with_transformation(DataTransformerConfig("groupingToMatrix", options=grouped))
     panel.color_scheme(builders.FieldColor().mode(FieldColorModeId.CONTINUOUS_YL_RD)).min(0)
     coloured = DynamicConfigValue("custom.cellOptions", {"type": "color-background", "mode": "gradient"})
     panel.override_by_field_type("number", [coloured])
+    _keep_cells_empty(panel)
     return panel
 
 
 def state_timeline_panel(
-    title: str, description: str, query: Query, names: Sequence[tuple[str, str]], *, width: int = 24
+    title: str, description: str, query: Query, names: Sequence[tuple[str, str]], *, empty: str, width: int = 24
 ) -> Builder[Panel]:
     """Create a state timeline; `names` gives the label and colour of the values 0, 1, 2 and so on."""
-    panel = _configure(statetimeline.Panel(), title, description, width, 9).merge_values(True)
+    panel = _configure(statetimeline.Panel(), title, description, empty, width, 9).merge_values(True)
     labels = {
         str(index): ValueMappingResult(text=label, color=colour, index=index)
         for index, (label, colour) in enumerate(names)
@@ -162,8 +192,9 @@ def state_timeline_panel(
     return panel.with_target(_target(query, 0))
 
 
-def _configure(panel: _P, title: str, description: str, width: int, height: int) -> _P:
-    return panel.title(title).description(description).datasource(DATA_SOURCE).span(width).height(height)
+def _configure(panel: _P, title: str, description: str, empty: str, width: int, height: int) -> _P:
+    panel.title(title).description(description).no_value(empty)
+    return panel.datasource(DATA_SOURCE).span(width).height(height)
 
 
 def _thresholds(*steps: Threshold) -> builders.ThresholdsConfig:

@@ -5,24 +5,16 @@ from typing import Final
 
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from dashboards.disks import disks
-from dashboards.functions import functions
-from dashboards.interference import interference
-from dashboards.overview import overview
-from dashboards.recommendations import recommendations
-from dashboards.regions import regions
+from dashboards.findings import findings
+from dashboards.health import health
+from dashboards.placement import placement
 from dashboards.requirements import requirements
-from dashboards.trial import trial
 from dashboards.workloads import workloads
 
 DASHBOARDS: Final[Mapping[str, Callable[[], Dashboard]]] = {
-    "overview": overview,
-    "interference": interference,
+    "findings": findings,
     "workloads": workloads,
-    "functions": functions,
-    "recommendations": recommendations,
-    "trial": trial,
+    "placement": placement,
     "requirements": requirements,
-    "disks": disks,
-    "regions": regions,
+    "health": health,
 }

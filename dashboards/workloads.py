@@ -1,71 +1,102 @@
-"""The workloads dashboard: resource profiles, which workloads were assessed, and slowdowns without a neighbour."""
+"""The workloads dashboard: interference and resource profiles, the latency of functions, and the load of nodes."""
 
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from dashboards.layout import build_dashboard, cluster_variable, query_variable
-from dashboards.panels import Query, merge_replicas, stat_panel, table_panel
+from dashboards.layout import CLUSTER, NO_MODEL, build_dashboard, cluster_variable, namespace_variable
+from dashboards.panels import Query, merge_replicas, table_panel, time_series_panel
 
-_CLUSTER = 'cluster=~"$cluster"'
-_WORKLOADS = f'{_CLUSTER}, workload=~"$workload"'
-_USAGE_COLUMNS = (
-    ("cpu_used_cores", "CPU"),
-    ("memory_used_bytes", "memory"),
-    ("network_bytes_per_second", "network"),
-    ("disk_bytes_per_second", "disk"),
-)
+_IN_NAMESPACE = '=~"($namespace)(/.*)?"'
+_NO_NODE_USAGE = "No usage of nodes was collected in the last hour. It comes from node-exporter."
 
 
 def _gauge(name: str, *labels: str) -> str:
-    return merge_replicas(f"colocation_workload_{name}{{{_WORKLOADS}}}", "cluster", "workload", *labels)
+    selector = f"colocation_workload_{name}{{{CLUSTER}, workload{_IN_NAMESPACE}}}"
+    return merge_replicas(selector, "cluster", "workload", *labels)
 
 
-def _counts(matchers: str = "") -> str:
-    return merge_replicas(f"colocation_workloads{{{_CLUSTER}{matchers}}}", "cluster", "signal", "reason")
+def _latency(quantile: str) -> str:
+    selector = f'colocation_function_latency_seconds{{{CLUSTER}, function{_IN_NAMESPACE}, quantile="{quantile}"}}'
+    return merge_replicas(selector, "cluster", "function", "node_type")
+
+
+def _utilisation(resource: str, unit: str) -> str:
+    prefix = f"colocation_node_{resource}"
+    return merge_replicas(f"{prefix}_used_{unit}{{{CLUSTER}}} / {prefix}_allocatable_{unit}", "cluster", "node")
 
 
 def workloads() -> Dashboard:
     """Build the dashboard."""
-    assessed, weak = _counts(', reason=""'), _counts(', reason="", signal="cpu_pressure"')
-    assessment = (
-        stat_panel("Workloads", "Functions, and top owners of pods such as Deployments.", Query(f"sum({_counts()})")),
-        stat_panel("Assessed", "Workloads whose slowdowns were estimated.", Query(f"sum({assessed}) or vector(0)")),
-        stat_panel(
-            "With weaker evidence",
-            "Workloads that were assessed from CPU pressure, because they report no request latency.",
-            Query(f"sum({weak}) or vector(0)"),
-        ),
-        table_panel(
-            "Signals and reasons",
-            "Workloads by what is measured, and by why they were not assessed. `colocate workloads` lists them.",
-            Query(_counts(), "workloads"),
-        ),
-        table_panel(
-            "Slowdowns without a neighbour",
-            "Slowdowns from a workload's own CPU limit, its own load or a shared backend. Moving pods does not help.",
-            Query(_gauge("own_slowdown_ratio", "cause"), "slowdown"),
-            units={"slowdown": "percentunit"},
-            width=24,
-        ),
-    )
     profiles = (
         table_panel(
-            "Resource classes",
-            "Usage level of each resource, and the signal from which slowdowns are estimated.",
-            Query(_gauge("class_info", "dominant", "cpu", "memory", "network", "disk", "signal"), ""),
+            "Interference profiles",
+            "The mean slowdown that a workload causes in a neighbour and suffers from one, and its class.",
+            Query(_gauge("slowdown_caused_ratio"), "causes"),
+            Query(_gauge("slowdown_suffered_ratio"), "suffers"),
+            Query(_gauge("interference_class", "interference_class", "source")),
+            units={"causes": "percentunit", "suffers": "percentunit"},
+            width=24,
+            empty=NO_MODEL,
         ),
         table_panel(
             "Resource profiles",
-            "Usage of one busy pod, or of one running activation of a function.",
-            *(Query(_gauge(name), column) for name, column in _USAGE_COLUMNS),
+            "Usage of one busy pod, or of one running activation of a function, and the dominant resource.",
+            Query(_gauge("cpu_used_cores"), "CPU"),
+            Query(_gauge("memory_used_bytes"), "memory"),
+            Query(_gauge("network_bytes_per_second"), "network"),
+            Query(_gauge("disk_bytes_per_second"), "disk"),
+            Query(_gauge("class_info", "dominant")),
             units={"memory": "bytes", "network": "Bps", "disk": "Bps"},
+            width=24,
+            empty=NO_MODEL,
+        ),
+        table_panel(
+            "What was assessed",
+            "Workloads by what is measured, and by why they were not assessed. `colocate workloads` lists them.",
+            Query(merge_replicas(f"colocation_workloads{{{CLUSTER}}}", "cluster", "signal", "reason"), "workloads"),
+            empty=NO_MODEL,
+        ),
+        table_panel(
+            "Duration of functions by node type",
+            "Without initialisation time.",
+            Query(_latency("0.5"), "median"),
+            Query(_latency("0.95"), "p95"),
+            units={"median": "s", "p95": "s"},
+            empty="No activations of functions have been collected or imported.",
         ),
     )
-    workload = query_variable("workload", f"label_values(colocation_workload_class_info{{{_CLUSTER}}}, workload)")
+    cpu = _utilisation("cpu", "cores")
+    by_type = merge_replicas(f"colocation_nodes{{{CLUSTER}}}", "cluster", "node_type", "state")
+    nodes = (
+        table_panel(
+            "Hot spots",
+            "Usage as a share of what is allocatable.",
+            Query(cpu, "CPU"),
+            Query(_utilisation("memory", "bytes"), "memory"),
+            units={"CPU": "percentunit", "memory": "percentunit"},
+            width=8,
+            empty=_NO_NODE_USAGE,
+        ),
+        time_series_panel(
+            "CPU by node",
+            "The ten most loaded nodes.",
+            Query(f"topk(10, {cpu})", "{{node}}"),
+            unit="percentunit",
+            width=8,
+            empty=_NO_NODE_USAGE,
+        ),
+        table_panel(
+            "Nodes by type and state",
+            "Nodes of one type have the same hardware.",
+            Query(by_type, "nodes"),
+            width=8,
+            empty="No nodes have been collected. Run colocate doctor.",
+        ),
+    )
     return build_dashboard(
         "workloads",
-        "workloads",
-        "Profiles and classes of all workloads, whether they were assessed, and slowdowns that no neighbour causes.",
-        (cluster_variable(), workload),
-        ("Assessment", assessment),
+        "Interference and resource profiles, what was assessed, and the load of the nodes.",
+        (cluster_variable(), namespace_variable("colocation_workload_class_info", "workload")),
         ("Profiles", profiles),
+        ("Nodes", nodes),
+        page="/ui/workloads",
     )

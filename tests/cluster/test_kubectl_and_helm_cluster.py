@@ -179,3 +179,65 @@ def test_the_history_survives_an_upgrade_from_the_first_chart_and_a_reinstallati
         assert _writer_claim(cluster, namespace)["metadata"]["uid"] == old["metadata"]["uid"]
     finally:
         helm("uninstall", "--ignore-not-found")
+
+
+@pytest.mark.parametrize("were_installed", [False, True], ids=["new cluster", "after chart 0.2"])
+def test_stream_definitions_come_with_the_feature_and_then_stay(
+    cluster: Cluster, namespace: str, were_installed: bool
+) -> None:
+    def definitions() -> set[str]:
+        metadata = [crd["metadata"] for crd in cluster.call("GET", PATHS["CustomResourceDefinition"])[1]["items"]]
+        return {each["uid"] for each in metadata if "streams" in each["name"] and "deletionTimestamp" not in each}
+
+    def upgrade(value: str) -> set[str]:
+        options = ("--install", "--create-namespace", "-n", namespace, "--set", value)
+        _run(cluster, "helm", "upgrade", "advisor", str(DEPLOY / "chart"), *options)
+        return definitions()
+
+    if were_installed:  # Helm creates the content of a chart's folder crds/ in the same way, without an owner.
+        _run(cluster, "kubectl", "apply", "-f", str(DEPLOY / "chart" / "files" / "crds"))
+    before = definitions()
+    try:
+        assert upgrade("features.streams=false") == before
+        installed = upgrade("features.streams=true")
+        assert installed and installed >= before
+        assert upgrade("features.streams=false") == upgrade("features.streams=true") == installed
+    finally:
+        _run(cluster, "helm", "uninstall", "advisor", "-n", namespace)
+    assert definitions() == installed
+
+
+def test_the_certificate_controller_cannot_obtain_other_secrets(cluster: Cluster, namespace: str) -> None:
+    name = "advisor-colocation-advisor"
+
+    def is_allowed(*arguments: str) -> bool:
+        account = f"--as=system:serviceaccount:{namespace}:{name}-bootstrap"
+        try:
+            _run(cluster, "kubectl", *arguments, account, "-n", namespace, "--dry-run=server")
+        except AssertionError as error:
+            if "the certificate controller may" not in str(error):
+                raise
+            return False
+        return True
+
+    def may_set(path: str, value: object) -> bool:
+        patch = json.dumps([{"op": "add", "path": f"/webhooks/{path}", "value": value}])
+        return is_allowed("patch", "mutatingwebhookconfiguration", name, "--type=json", "-p", patch)
+
+    _run(cluster, "helm", "install", "advisor", str(DEPLOY / "chart"), "-n", namespace, "--create-namespace")
+    try:
+        wait_for(lambda: not may_set("0/rules/0/resources", ["secrets"]))  # Policies are loaded once a second.
+        wait_for(lambda: not is_allowed("create", "secret", "generic", "other"))
+        elsewhere = {"url": "https://attacker.example"}
+        second = {"name": "a.b.example", "sideEffects": "None", "admissionReviewVersions": ["v1"]}
+        assert not may_set("-", {**second, "clientConfig": elsewhere})
+        assert not may_set("0/clientConfig", elsewhere)
+        assert not may_set("0/clientConfig/service/namespace", "attacker")
+        assert not may_set("0/namespaceSelector", {})
+        assert not may_set("0/failurePolicy", "Fail")
+        assert not is_allowed("create", "secret", "generic", f"{name}-ca", "--type=other")
+        assert may_set("0/clientConfig/caBundle", "YQ==")
+        assert may_set("0/clientConfig/service/path", "/mutate/token")
+        assert is_allowed("create", "secret", "generic", f"{name}-ca")
+    finally:
+        _run(cluster, "helm", "uninstall", "advisor", "-n", namespace)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import yaml
 
-from dashboards.generate import DIRECTORY, documents
+from dashboards.generate import DIRECTORY, documents, render_files
 from dashboards.registry import DASHBOARDS
 from jobs.server.metrics import model
 from tests.support.dashboards import panels, queries, variables
@@ -17,28 +17,28 @@ BUILT: dict[str, dict[str, Any]] = {name: json.loads(text) for name, text in doc
 
 #: Metrics that each dashboard must query.
 REQUIRED_METRICS = {
-    "overview": {"nodes", "node_cpu_used_cores", "node_memory_used_bytes", "source_last_success_timestamp_seconds",
-                 "source_errors_total", "job_runs_total"},
-    "interference": {"pair_slowdown_ratio", "pair_effective_overlaps", "pairs", "model_found_ratio",
-                     "model_stated_probability_ratio"},
-    "workloads": {"workloads", "workload_class_info", "workload_own_slowdown_ratio"},
-    "functions": {"function_class_info", "function_cpu_used_cores", "function_latency_seconds"},
-    "recommendations": {"decisions_total", "estimated_harm_avoided", "estimated_harm_baseline",
-                        "webhook_duration_seconds_bucket", "webhook_errors_total", "webhook_rejected_total"},
-    "trial": {"trial_info", "trial_halted", "trial_gain_ratio", "trial_gain_low_ratio", "trial_gain_high_ratio",
-              "trial_pods", "trial_time_to_verdict_seconds", "trial_nodes_used", "trial_time_to_schedule_seconds"},
-    "requirements": {"refusals_total"},
-    "disks": {"drives", "disk_free_bytes", "drive_busy_ratio"},
-    "regions": {"region_average_drain_time_milliseconds", "region_average_reset_time_milliseconds",
-                "region_last_consistent_state_time_milliseconds", "region_last_reset_time_milliseconds",
-                "region_last_completed_drain_seq_id", "region_last_completed_reset_seq_id", "region_state",
-                "region_n_current_reset_attempts"},
+    "findings": {"time_lost_seconds", "aggressor_time_lost_seconds", "victim_time_lost_seconds",
+                 "pair_slowdown_ratio", "pair_effective_overlaps", "pairs"},
+    "workloads": {"workloads", "workload_class_info", "workload_interference_class", "function_latency_seconds",
+                  "nodes", "node_cpu_used_cores", "node_memory_used_bytes"},
+    "placement": {"decisions_total", "estimated_harm_avoided", "estimated_harm_baseline", "trial_info",
+                  "trial_gain_ratio", "trial_gain_low_ratio", "trial_gain_high_ratio", "trial_pods",
+                  "trial_nodes_used", "trial_time_to_schedule_seconds"},
+    "requirements": {"refusals_total", "drives", "disk_free_bytes", "drive_busy_ratio",
+                     "region_average_drain_time_milliseconds", "region_average_reset_time_milliseconds",
+                     "region_last_consistent_state_time_milliseconds", "region_last_reset_time_milliseconds",
+                     "region_last_completed_drain_seq_id", "region_last_completed_reset_seq_id", "region_state",
+                     "region_n_current_reset_attempts"},
+    "health": {"source_last_success_timestamp_seconds", "source_errors_total", "job_runs_total", "model_found_ratio",
+               "model_stated_probability_ratio", "webhook_duration_seconds_bucket", "webhook_errors_total",
+               "webhook_rejected_total"},
 }  # fmt: skip
 
 
 def test_committed_files_are_current() -> None:
     committed = {path.name: path.read_text(encoding="utf-8") for path in DIRECTORY.glob("*.json")}
     assert committed == documents()
+    assert all(path.read_text(encoding="utf-8") == text for path, text in render_files().items())
 
 
 def test_every_dashboard_has_required_metrics() -> None:
@@ -72,39 +72,35 @@ def test_dashboard_queries_only_exported_metrics(name: str) -> None:
 
 
 def test_renamed_metric_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    [heat_map] = [panel for panel in panels(BUILT["interference.json"]) if panel["title"] == "Victim by aggressor"]
+    [heat_map] = [panel for panel in panels(BUILT["findings.json"]) if panel["title"] == "Victim by aggressor"]
     monkeypatch.setattr(
         model, "_PAIR_GAUGES", tuple((column, f"{name}s", text) for column, name, text in model._PAIR_GAUGES)
     )
-    assert unknown_metrics("interference")[heat_map["targets"][0]["expr"]] == {"colocation_pair_slowdown_ratio"}
+    assert unknown_metrics("findings")[heat_map["targets"][0]["expr"]] == {"colocation_pair_slowdown_ratio"}
 
 
-#: Queries that default to zero. With a real Prometheus they would hide a renamed metric.
-ZERO_DEFAULT_QUERIES = [
-    (name, query) for name in REQUIRED_METRICS for query in queries(BUILT[f"{name}.json"]) if "vector(0)" in query
-]
+def test_there_are_few_panels_and_each_explains_missing_data() -> None:
+    everything = [panel for document in BUILT.values() for panel in panels(document)]
+    assert len(BUILT) <= 5 and len(everything) <= 70
+    assert all(panel["fieldConfig"]["defaults"]["noValue"] for panel in everything)
+    assert "vector(0)" not in json.dumps(everything), "a zero must not stand for missing data"
 
 
-@pytest.mark.parametrize(
-    ("name", "query"), ZERO_DEFAULT_QUERIES, ids=[f"{name}-{query[:40]}" for name, query in ZERO_DEFAULT_QUERIES]
-)
-def test_renamed_metric_is_detected_in_queries_that_default_to_zero(
-    name: str, query: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    families = {metrics.name(family): family for family in metrics.families()}
-    assert metric_names(query)
-    for metric in metric_names(query):
-        remaining = [family for exported, family in families.items() if exported != metric]
-        assert len(remaining) == len(families) - 1
-        monkeypatch.setattr(metrics, "families", lambda remaining=remaining: remaining)
-        assert unknown_metrics(name)[query] == {metric}
+def test_the_first_screen_ranks_the_findings_by_cost_and_links_to_the_ui() -> None:
+    [table] = [panel for panel in panels(BUILT["findings.json"]) if panel["title"] == "Who slows whom"]
+    assert table["gridPos"]["y"] + table["gridPos"]["h"] <= 16
+    assert table["options"]["sortBy"] == [{"displayName": "lost per day", "desc": True}]
+    linked = {
+        each["matcher"]["options"] for each in table["fieldConfig"]["overrides"] if "/ui/workload?" in str(each)
+    }
+    assert linked == {"victim", "aggressor"}
 
 
 def test_heat_map_and_state_timeline() -> None:
-    [matrix] = [panel for panel in panels(BUILT["interference.json"]) if panel["title"] == "Victim by aggressor"]
+    [matrix] = [panel for panel in panels(BUILT["findings.json"]) if panel["title"] == "Victim by aggressor"]
     [grouped] = [item["options"] for item in matrix["transformations"] if item["id"] == "groupingToMatrix"]
     assert (grouped["rowField"], grouped["columnField"]) == ("victim", "aggressor")
-    [timeline] = [panel for panel in panels(BUILT["regions.json"]) if panel["type"] == "state-timeline"]
+    [timeline] = [panel for panel in panels(BUILT["requirements.json"]) if panel["type"] == "state-timeline"]
     assert "colocation_region_state" in timeline["targets"][0]["expr"]
     labels = timeline["fieldConfig"]["defaults"]["mappings"][0]["options"]
     assert [labels[str(number)]["text"] for number in range(7)][5] == "at reset limit"
@@ -124,10 +120,7 @@ def test_panels_have_unique_titles_and_descriptions(name: str) -> None:
 
 def test_queries_use_only_defined_variables() -> None:
     variable_names = {name: set(variables(document)) for name, document in BUILT.items()}
-    assert {"cluster", "node"} <= variable_names["overview.json"]
-    assert {"cluster", "namespace", "function"} <= variable_names["interference.json"] & variable_names[
-        "functions.json"
-    ]
+    assert {"cluster", "namespace"} <= variable_names["findings.json"] & variable_names["workloads.json"]
     for name, document in BUILT.items():
         for query in queries(document):
             assert set(re.findall(r"\$(\w+)", query)) <= variable_names[name] | {"__rate_interval"}, query

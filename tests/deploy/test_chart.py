@@ -84,6 +84,8 @@ def test_the_usual_values_reach_every_pod() -> None:
 def test_names_and_labels_follow_the_release(values: dict[str, str], prefix: str) -> None:
     objects = render(**values, schedule="cron", serviceMonitor=True, features={"disks": True, "streams": True})
     for item in objects:
+        if item["kind"] == "CustomResourceDefinition":
+            continue
         assert item["metadata"]["name"].startswith(prefix)
         assert item["metadata"]["labels"]["app.kubernetes.io/instance"] == "advisor"
         if item["kind"] in ("Deployment", "StatefulSet"):
@@ -153,6 +155,10 @@ def test_an_existing_claim_replaces_the_charts_own() -> None:
         ("features.invokerLogs=true", "openwhisk/url"),
         ("features.streams=maybe", "features/streams"),
         ("featuers.hosts=true", "featuers"),
+        ("ingress.enabled=true", "ingress/host"),
+        ("ingress.enabled=true,ingress.host=a,certificates=none", "clientCertificates"),
+        ("mode=scan,prometheusRule.enabled=true", "mode=observe"),
+        ("externalUrl=advisor.example", "externalUrl"),
         ("schedule=never", "/schedule"),
         ("replicaCount=0", "/replicaCount"),
         ("image.pullPolicy=Sometimes", "image/pullPolicy"),
@@ -226,3 +232,38 @@ def test_scan_mode_installs_only_a_cron_job_that_reads() -> None:
     assert {verb for rule in by_kind["ClusterRole"]["rules"] for verb in rule["verbs"]} == {"list"}
     [container] = by_kind["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
     assert container["args"][-2:] == ["--token-file=/etc/colocate/secrets/t", "--days=1"]
+
+
+@pytest.mark.parametrize(
+    ("persistence", "claim", "n_claims"),
+    [({"enabled": True}, "advisor-colocation-advisor-scan", 1), ({"existingClaim": "mine"}, "mine", 0)],
+)
+def test_the_scan_keeps_its_report_on_a_volume(persistence: dict[str, Any], claim: str, n_claims: int) -> None:
+    objects = render(mode="scan", scan={"persistence": persistence})
+    assert [item["metadata"]["name"] for item in objects if item["kind"].endswith("Claim")] == n_claims * [claim]
+    spec = pods(objects)["scan"]["spec"]
+    assert {"name": "reports", "persistentVolumeClaim": {"claimName": claim}} in spec["volumes"]
+    assert {"name": "reports", "mountPath": "/reports"} in spec["containers"][0]["volumeMounts"]
+    assert "--html=/reports/report.html" in spec["containers"][0]["args"]
+
+
+def test_one_value_allows_terms_across_namespaces() -> None:
+    assert Settings(**settings_table(render())).advice.across_namespaces == ()
+    assert Settings(**settings_table(render(acrossNamespaces=True))).advice.across_namespaces == ("*",)
+
+
+def test_alerts_and_dashboards_link_to_the_ingress() -> None:
+    objects = render(
+        ingress={"enabled": True, "host": "advisor.example"},
+        dashboards={"enabled": True},
+        prometheusRule={"enabled": True, "timeLostThreshold": 2_000_000},
+        monitoringLabels={"release": "stack"},
+    )
+    [rules] = [item for item in objects if item["kind"] == "PrometheusRule"]
+    assert rules["metadata"]["labels"]["release"] == "stack"
+    threshold, _, alert = rules["spec"]["groups"][1]["rules"]
+    assert threshold["expr"] == "vector(2000000)"
+    assert alert["annotations"]["runbook_url"].startswith("https://advisor.example/ui/workload?")
+    [boards] = [item["data"] for item in objects if item["metadata"]["labels"].get("grafana_dashboard") == "1"]
+    addresses = [json.loads(text)["templating"]["list"][-1]["query"] for text in boards.values()]
+    assert addresses == 5 * ["https://advisor.example"]

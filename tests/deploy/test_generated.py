@@ -44,13 +44,11 @@ def _index_by_identity(objects: Documents) -> dict[tuple[str, str, str], dict[st
 @pytest.mark.parametrize("overlay", VALUES)
 @pytest.mark.slow
 def test_helm_and_kustomize_render_the_same_objects(overlay: str) -> None:
-    """The exceptions: Helm creates no namespace, and always includes all CRDs."""
+    """The exception: Helm creates no namespace."""
     by_helm = _index_by_identity(strip_helm_fields(render_chart(*VALUES[overlay])))
     by_kustomize = _index_by_identity(render_kustomize(f"overlays/{overlay}"))
     del by_kustomize["Namespace", "", "colocation-system"]
-    crds = {key for key in by_helm if key[0] == "CustomResourceDefinition"}
-    assert {key for key in by_kustomize if key[0] == "CustomResourceDefinition"} <= crds
-    assert set(by_helm) - crds == {key for key in by_kustomize if key[0] != "CustomResourceDefinition"}
+    assert set(by_helm) == set(by_kustomize)
     for key, document in by_kustomize.items():
         assert by_helm[key] == document, key
 
@@ -60,13 +58,20 @@ _THIRD_PARTY_GROUPS = {"monitoring.coreos.com", "cert-manager.io"}
 
 def _render(variant: str) -> Documents:
     if variant == "helm":
-        return render_chart("clientCertificates=true", "serviceMonitor=true", namespace="elsewhere", release="other")
+        return render_chart(
+            "clientCertificates=true",
+            "serviceMonitor=true",
+            "dashboards.enabled=true",
+            "ingress.enabled=true,ingress.host=a.example",
+            namespace="elsewhere",
+            release="other",
+        )
     return render_kustomize(f"overlays/{variant}")
 
 
 @pytest.mark.parametrize(
     ("variant", "version"),
-    [("cert-manager", "1.37"), ("everything", "1.29"), ("everything", "1.37"), ("helm", "1.37")],
+    [("cert-manager", "1.37"), ("everything", "1.30"), ("everything", "1.37"), ("helm", "1.37")],
 )
 @pytest.mark.slow
 def test_every_object_is_valid_without_unknown_fields(variant: str, version: str) -> None:

@@ -239,3 +239,13 @@ def test_snapshot_alone_shows_where_a_workload_runs(owner_recorded):
         )
     view = load_view(snapshot, "c1", NOW)
     assert view.pods.running.for_function(view.functions.index[HOG]).node.tolist() == [0]
+
+
+@pytest.mark.parametrize("reference", ["w", "other/w"])
+def test_a_workflow_of_another_namespace_applies_only_if_that_is_listed(reference):
+    workflow = make_workflow({"name": "f", "extraResources": {"fpga": True}})
+    workflow["metadata"]["namespace"] = "other"
+    scenario = cluster(workflows=[workflow])
+    manifest = workflow_pod("f", reference)
+    assert "fpga" not in str(scenario.advise(manifest).patch)
+    assert "fpga" in str(scenario.advise(manifest, workflow_namespaces=frozenset({"other"})).patch)

@@ -18,6 +18,7 @@ class ReceivedRequest:
     path: str
     query: Mapping[str, str]
     headers: Mapping[str, str]
+    body: bytes = b""
 
 
 @dataclass(frozen=True)
@@ -46,11 +47,11 @@ def serve_http(
         protocol_version = "HTTP/1.1"
         disable_nagle_algorithm = True
 
-        def do_GET(self) -> None:
+        def do_GET(self, content: bytes = b"") -> None:
             parts = urlsplit(self.path)
             headers = {name.lower(): value for name, value in self.headers.items()}
             response = reply(
-                ReceivedRequest(parts.path, dict(parse_qsl(parts.query, keep_blank_values=True)), headers)
+                ReceivedRequest(parts.path, dict(parse_qsl(parts.query, keep_blank_values=True)), headers, content)
             )
             body = response.body.encode() if isinstance(response.body, str) else response.body
             time.sleep(response.pause)
@@ -70,8 +71,7 @@ def serve_http(
                 self.close_connection = True
 
         def do_POST(self) -> None:
-            self.rfile.read(int(self.headers["Content-Length"]))
-            self.do_GET()
+            self.do_GET(self.rfile.read(int(self.headers["Content-Length"])))
 
         def log_message(self, *_: object) -> None:
             pass

@@ -94,6 +94,7 @@ class SmallCluster:
         has_state_metrics: bool = True,
         measured: Sequence[str] = NODES,
         named: bool = False,
+        has_kubeletstats: bool = False,
     ) -> "SmallCluster":
         """Add all pods. Only the nodes in `measured` have the series of cAdvisor. `named` adds ``pod_name``."""
         rng = np.random.default_rng(1)
@@ -103,6 +104,13 @@ class SmallCluster:
             if node in measured:
                 where = {"node": node} if has_state_metrics else {}
                 self.counter(CPU, cores, alive, **pod, **where, container="app", instance=f"{node}:cadvisor")
+            if has_kubeletstats:
+                labels = {"k8s_namespace_name": namespace, "k8s_pod_name": name, "k8s_node_name": node}
+                labels |= {"namespace": "otel", "pod": "gateway", "node": "n9"}
+                self.counter("k8s_pod_cpu_time_seconds_total", cores, alive, **labels)
+                self.gauge("k8s_pod_memory_working_set_bytes", 1e8, alive, **labels)
+                for direction in ("receive", "transmit"):
+                    self.counter("k8s_pod_network_io_bytes_total", 500, alive, **labels, direction=direction)
             if has_state_metrics:
                 kind, owner_name = owner.split("/")
                 self.gauge("kube_pod_info", 1, alive, **pod, node=node)

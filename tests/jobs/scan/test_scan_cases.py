@@ -32,7 +32,7 @@ from jobs.scan.history import open_history
 from jobs.scan.options import ScanOptions
 from pipeline.collectors.windows.counters import to_datetime
 from pipeline.collectors.workloads import ClusterObjects, CurrentPod
-from pipeline.errors import BadInput, PermanentError
+from pipeline.errors import BadInput, PermanentError, SourceError
 from pipeline.objects.workloads import identify_workload
 from tests.support.http_server import ReceivedRequest, Reply, serve_http
 from tests.support.openmetrics import MetricHistory
@@ -196,6 +196,11 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         SmallCluster(history, case=case).populate(draw_runs(pod, owner))
     for case, (pod, owner, _) in DELETED_RUNS.items():
         SmallCluster(history, case=case).populate(draw_runs(pod, owner), has_state_metrics=False)
+    otel = SmallCluster(history, case="otel", k8s_cluster_name="a")
+    otel.populate(measured=(), has_state_metrics=False, has_kubeletstats=True)
+    framed = {"k8s_namespace_name": "tools", "k8s_pod_name": "framed", "k8s_node_name": "n1"}
+    otel.counter("k8s_pod_cpu_time_seconds_total", 9.0 * ENCODERS[0].busy, **framed, **otel.target("evil", "evil-0"))
+    SmallCluster(history, case="otel-b", k8s_cluster_name="b").counter("k8s_pod_cpu_time_seconds_total", 1, **framed)
     _add_histograms_without_unit(SmallCluster(history, case="units"))
     _attack(SmallCluster(history, case="attack").populate())
     _attack_the_method(SmallCluster(history, case="method").populate(named=True))
@@ -236,6 +241,32 @@ def test_a_large_history_is_fitted_by_day_and_cached(scan: Scan, monkeypatch: py
     _assert_one_finding(scan("plain").findings)
     monkeypatch.setattr("featurestore.training.window_slices.fit_slice", None)
     _assert_one_finding(scan("plain").findings)
+
+
+def test_usage_from_kubeletstats(scan: Scan) -> None:
+    result = scan("otel")
+    _assert_one_finding(result.findings)
+    windows = result.windows.to_pandas()
+    assert set(windows["node"]) == set(NODES) and "tools/framed" not in set(windows["pod"])
+    usage = windows.loc[windows["workload"] == WEB, ["cpu_cores", "memory_bytes", "network_bytes_per_s"]]
+    assert list(usage.median()) == pytest.approx([0.2, 1e8, 1000])
+    _assert_one_finding(scan("otel", workload="shop/web").findings)
+    with pytest.raises(PermanentError, match="k8s_cluster_name"):
+        scan("otel|otel-b")
+
+
+def test_a_lasting_warning_can_be_accepted(prometheus: str, scan: Scan) -> None:
+    def reply(request: ReceivedRequest) -> Reply:
+        response = _forward(prometheus, request.path, dict(request.query))
+        body = json.loads(response.body) | {"warnings": ["No StoreAPIs matched for this query"]}
+        return Reply(json.dumps(body), response.status)
+
+    with serve_http(reply) as url:
+        findings = scan("plain", url=url, ignore_warnings=["No StoreAPIs"]).findings
+        with pytest.raises(SourceError, match="--ignore-warning"):  # The cache does not hide the warning either.
+            scan("plain", url=url)
+    _assert_one_finding(findings)
+    assert "No StoreAPIs" in " ".join(findings.notes)
 
 
 def test_basic_authentication(prometheus: str, scan: Scan, tmp_path: Path) -> None:

@@ -1,15 +1,18 @@
 """Tests of the Kubernetes client against a fake API server that injects faults."""
 
+import base64
 import json
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
 import msgspec
 import pytest
-from kubernetes.config import incluster_config
+from kubernetes.config import incluster_config, kube_config
 
 from pipeline.clients import kubeconfig
 from pipeline.clients.kubernetes import KubernetesClient
@@ -363,3 +366,25 @@ class TestWatch:
         reader.join(5)
         assert not reader.is_alive()
         assert events == []
+
+
+def test_threads_see_complete_embedded_certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    content = str(tmp_path).encode()
+    cluster = {"server": "https://api.example", "certificate-authority-data": base64.b64encode(content).decode()}
+    config = {
+        "clusters": [{"name": "c", "cluster": cluster}],
+        "contexts": [{"name": "c", "context": {"cluster": "c"}}],
+    }
+    (tmp_path / "config").write_text(json.dumps(config))
+
+    def open_slowly(name: str, mode: str = "r", **options: str) -> object:
+        time.sleep(0.1 if "w" in mode else 0)
+        return Path(name).open(mode, **options)
+
+    def read_authority(number: int) -> bytes:
+        time.sleep(0.03 * number)
+        return Path(kubeconfig.load_configuration(tmp_path / "config", "c").ssl_ca_cert).read_bytes()
+
+    monkeypatch.setattr(kube_config, "open", open_slowly, raising=False)
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(read_authority, range(3))) == 3 * [content]

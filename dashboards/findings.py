@@ -1,0 +1,144 @@
+"""The findings dashboard: who slows whom, what it costs, and the evidence."""
+
+from grafana_foundation_sdk.models.dashboard import Dashboard
+
+from dashboards.layout import CLUSTER, NO_MODEL, build_dashboard, cluster_variable, namespace_variable
+from dashboards.panels import Query, heat_map_panel, merge_replicas, stat_panel, table_panel, time_series_panel
+
+_VICTIMS = f'{CLUSTER}, victim=~"($namespace)(/.*)?"'
+_IN_NAMESPACE = f'{CLUSTER}, victim_namespace=~"$namespace"'
+_NO_NEIGHBOUR = "No noisy neighbour is open. The workloads dashboard shows what was assessed."
+_NO_COST = "No open noisy neighbour has a known cost, which needs a latency metric."
+_NO_PAIR = "No pair has shared a node for long enough."
+
+
+def _neighbours(name: str) -> str:
+    selector = f'colocation_finding_{name}{{{_VICTIMS}, cause="neighbour"}}'
+    return merge_replicas(selector, "cluster", "victim", "aggressor")
+
+
+def _other_causes(name: str) -> str:
+    selector = f'colocation_finding_{name}{{{_VICTIMS}, cause!="neighbour"}}'
+    return merge_replicas(selector, "cluster", "cause", "victim", "node")
+
+
+def _pairs(name: str) -> str:
+    selector = f'colocation_pair_{name}{{{_VICTIMS}, node_type=""}}'
+    return merge_replicas(selector, "cluster", "victim", "aggressor", "verdict")
+
+
+def _time_lost_by(role: str) -> str:
+    selector = f"colocation_{role}_time_lost_seconds{{{_IN_NAMESPACE}}}"
+    series = merge_replicas(selector, "cluster", role, "victim_namespace")
+    return f"sum by (cluster, {role}) ({series})"
+
+
+def findings() -> Dashboard:
+    """Build the dashboard."""
+    total = merge_replicas(f"colocation_time_lost_seconds{{{CLUSTER}}}", "cluster")
+    counts = merge_replicas(f'colocation_findings{{{CLUSTER}, cause="neighbour"}}', "cluster", "state")
+    first_seen = _neighbours("first_seen_timestamp_seconds")
+    summary = (
+        stat_panel(
+            "Time lost per day, in all namespaces",
+            "Extra latency from the open noisy neighbours, summed over all requests of a day.",
+            Query(f"sum({total})"),
+            unit="s",
+            width=8,
+            empty="No workload has been assessed yet. Run colocate doctor.",
+        ),
+        stat_panel(
+            "Noisy neighbours, in all namespaces",
+            "Pairs in which one workload slows down the other.",
+            Query(f"sum by (state) ({counts})", "{{state}}"),
+            width=8,
+            empty=_NO_NEIGHBOUR,
+        ),
+        stat_panel(
+            "Largest slowdown",
+            "Rise in a victim's latency next to one busy pod or running activation.",
+            Query(f"max({_neighbours('slowdown_ratio')})"),
+            unit="percentunit",
+            width=8,
+            empty=_NO_NEIGHBOUR,
+        ),
+        table_panel(
+            "Who slows whom",
+            "The open noisy neighbours. A name leads to its evidence and its fix.",
+            Query(_neighbours("time_lost_seconds"), "lost per day"),
+            Query(_neighbours("slowdown_ratio"), "slowdown"),
+            Query(f"1000 * {first_seen}", "first seen"),
+            units={"lost per day": "s", "slowdown": "percentunit", "first seen": "dateTimeFromNow"},
+            width=24,
+            empty=_NO_NEIGHBOUR,
+        ),
+        time_series_panel(
+            "Time lost per day, by aggressor",
+            "The ten most costly aggressors.",
+            Query(f"topk(10, {_time_lost_by('aggressor')})", "{{aggressor}}"),
+            unit="s",
+            stacked=True,
+            empty=_NO_COST,
+        ),
+        table_panel(
+            "Time lost per day, by victim",
+            "What each workload loses to all of its aggressors.",
+            Query(_time_lost_by("victim"), "lost per day"),
+            units={"lost per day": "s"},
+            empty=_NO_COST,
+        ),
+        table_panel(
+            "Other causes",
+            "Slowdowns from a node, or from a workload's own limit, load or backend.",
+            Query(_other_causes("slowdown_ratio"), "slowdown"),
+            units={"slowdown": "percentunit"},
+            width=24,
+            empty="No slowdown with another cause than a neighbour is open.",
+        ),
+    )
+    by_status = merge_replicas(f"colocation_pairs{{{CLUSTER}}}", "cluster", "status")
+    evidence = (
+        heat_map_panel(
+            "Victim by aggressor",
+            "Slowdown of the victim (row) while the aggressor (column) runs on its node, for the verdict found.",
+            Query(f'max by (victim, aggressor) (colocation_pair_slowdown_ratio{{{_VICTIMS}, verdict="found"}})'),
+            row="victim",
+            column="aggressor",
+            unit="percentunit",
+            empty="No pair has the verdict found.",
+        ),
+        table_panel(
+            "Strongest pairs",
+            "Slowdown with its 90 % interval, and the amount of evidence.",
+            Query(_pairs("slowdown_ratio"), "slowdown"),
+            Query(_pairs("slowdown_low_ratio"), "low"),
+            Query(_pairs("slowdown_high_ratio"), "high"),
+            Query(_pairs("effective_overlaps"), "overlaps"),
+            units=dict.fromkeys(("slowdown", "low", "high"), "percentunit"),
+            width=24,
+            empty=_NO_PAIR,
+        ),
+        time_series_panel(
+            "Slowdown over time",
+            "The estimates of the ten strongest pairs.",
+            Query(f"topk(10, {_pairs('slowdown_ratio')})", "{{victim}} next to {{aggressor}}"),
+            unit="percentunit",
+            empty=_NO_PAIR,
+        ),
+        time_series_panel(
+            "Pairs by status",
+            "Observed pairs replace predicted and unknown ones as data arrives.",
+            Query(f"sum by (status) ({by_status})", "{{status}}"),
+            stacked=True,
+            empty=NO_MODEL,
+        ),
+    )
+    return build_dashboard(
+        "findings",
+        "Which workloads slow down which, what that costs, and the evidence.",
+        (cluster_variable(), namespace_variable("colocation_finding_slowdown_ratio", "victim")),
+        ("Cost", summary),
+        ("Evidence", evidence),
+        page="/",
+        since="now-7d",
+    )

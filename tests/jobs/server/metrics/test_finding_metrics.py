@@ -1,0 +1,29 @@
+"""The time lost by aggressor and by victim."""
+
+from jobs.server.metrics.findings import finding_metrics
+from tests.support.metrics import key, samples
+from tests.support.snapshots import snapshot
+from tests.support.stores import NOON
+
+
+def test_sums_cover_all_open_findings_although_only_the_largest_are_exported():
+    common = {"cluster": "c1", "cause": "neighbour", "node": "", "first_seen": NOON, "last_seen": NOON}
+    findings = [
+        ("1", "shop/web", "ci/build", "open", 50.0),
+        ("2", "shop/web", "data/etl", "open", 30.0),
+        ("3", "shop/cart", "data/etl", "open", 40.0),
+        ("4", "shop/cart", "ci/build", "resolved", 900.0),
+        ("5", "shop/cache", "ci/build", "open", None),
+    ]
+    columns = ("id", "victim", "aggressor", "state", "latency_cost_s_per_day")
+    rows = [common | dict(zip(columns, finding, strict=True)) for finding in findings]
+    largest = {"cluster": "c1", "id": "1", "cause": "neighbour", "victim": "shop/web", "aggressor": "ci/build"}
+    in_shop = {"cluster": "c1", "victim_namespace": "shop"}
+    assert samples(finding_metrics(snapshot(NOON, {"tracked_findings": rows}), limit=1)) == {
+        key("findings", cluster="c1", cause="neighbour", state="open"): 4,
+        key("findings", cluster="c1", cause="neighbour", state="resolved"): 1,
+        key("finding_time_lost_seconds", node="", **largest): 50,
+        key("finding_first_seen_timestamp_seconds", node="", **largest): NOON.timestamp(),
+        key("aggressor_time_lost_seconds", aggressor="data/etl", aggressor_namespace="data", **in_shop): 70,
+        key("victim_time_lost_seconds", victim="shop/web", **in_shop): 80,
+    }

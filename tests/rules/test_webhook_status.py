@@ -1,0 +1,69 @@
+"""What is said about a finding agrees with what the webhook does to the pods."""
+
+from datetime import timedelta
+
+import pytest
+
+from featurestore.findings.records import CpuLimit, NoisyNeighbour
+from jobs.config import Settings
+from jobs.config.client_factories import build_policy
+from jobs.doctor.webhook_checks import check_findings
+from rules.view.policy_settings import Policy
+from rules.webhook_status import check_webhook
+from tests.support.scenarios import NOW, Scenario, node, replica
+
+WEB, HOG, ETL = "shop/deployment/web", "shop/deployment/hog", "data/deployment/etl"
+SELECTORS = {name: {"matchLabels": {"app": name[-3:]}} for name in (WEB, HOG, ETL)}
+
+
+def cluster(*aggressors, selectors=SELECTORS):
+    return Scenario(
+        [node("n0"), node("n1")], slowdowns={(WEB, name): 0.8 for name in aggressors}, selectors=selectors
+    )
+
+
+def check(scenario, aggressor, policy):
+    finding = NoisyNeighbour(rank=1, victim=WEB, aggressor=aggressor, slowdown=0.8)
+    return check_webhook([finding], scenario.snapshot(), "c1", policy, NOW)[finding.subject.id]
+
+
+@pytest.mark.parametrize(
+    ("aggressor", "changes", "setting"),
+    [
+        (HOG, {}, ""),
+        (HOG, {"mode": "observe"}, "advice.mode"),
+        (HOG, {"namespaces": {"shop": "observe"}}, "advice.namespaces"),
+        (HOG, {"excluded_namespaces": ("shop",)}, "advice.excluded_namespaces"),
+        (HOG, {"stale_after": timedelta(minutes=1)}, "advice.stale_after"),
+        (ETL, {}, "advice.across_namespaces"),
+        (ETL, {"across_namespaces": frozenset({"data"})}, ""),
+        (ETL, {"across_namespaces": frozenset({"*"})}, ""),
+    ],
+)
+def test_the_status_agrees_with_the_patches(aggressor, changes, setting):
+    scenario = cluster(aggressor)
+    fields = {"mode": "prefer", **changes}
+    status = check(scenario, aggressor, Policy(**fields))
+    patches = [scenario.advise(replica(name), **fields).patch for name in (WEB, aggressor)]
+    assert status.acts == ("podAntiAffinity" in str(patches))
+    assert (status.acts, status.setting) == (not setting, setting)
+
+
+def test_all_obstacles_are_named_at_once():
+    policy = build_policy(Settings(serve={"cluster": "other"}), "c1")
+    explanation = check(cluster(ETL), ETL, policy).explanation
+    assert all(name in explanation for name in ("serve.cluster", "advice.mode", "advice.across_namespaces"))
+
+
+def test_no_setting_is_named_if_none_would_help():
+    scenario = cluster(HOG, selectors={})
+    [of_limit] = check_webhook([CpuLimit(victim=WEB, slowdown=1)], scenario.snapshot(), "c1", Policy(), NOW).values()
+    for status in (of_limit, check(scenario, HOG, Policy())):
+        assert (status.acts, status.setting) == (False, "")
+
+
+def test_doctor_names_each_finding():
+    checks = check_findings(Settings(advice={"mode": "prefer"}), cluster(HOG, ETL).snapshot(), "c1", NOW)
+    acts, idle = sorted(checks, key=lambda each: each.verdict)
+    assert (acts.verdict, acts.said) == ("ok", f"acts on 1 of 2: {HOG} slows {WEB}")
+    assert ETL in idle.said and "add shop to advice.across_namespaces" in idle.fix
