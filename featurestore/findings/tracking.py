@@ -33,10 +33,10 @@ RETENTION: Final = timedelta(days=30)
 
 
 class Entry(NamedTuple):
-    """What is stored about one finding."""
+    """What is stored about one finding. The baseline is None if this version cannot read it."""
 
     record: TrackedFinding
-    baseline: Finding
+    baseline: Finding | None
 
 
 def build_baseline(entries: Sequence[Entry], until: datetime) -> Findings | None:
@@ -111,7 +111,7 @@ def _find_resolution(
     return None
 
 
-def _has_reference(finding: Finding) -> bool:
+def _has_reference(finding: Finding | None) -> bool:
     return isinstance(finding, NoisyNeighbour | CpuLimit) and finding.reference is not None
 
 

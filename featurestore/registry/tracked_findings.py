@@ -21,7 +21,11 @@ def read_entries(con: DuckDBPyConnection, cluster: str) -> list[Entry]:
     entries = []
     for row in rows.to_pylist():
         record = msgspec.convert(row, TrackedFinding)
-        entries.append(Entry(record, _FINDING.decode(row["baseline"])))
+        try:
+            baseline = _FINDING.decode(row["baseline"])
+        except msgspec.ValidationError:
+            baseline = None
+        entries.append(Entry(record, baseline))
     return entries
 
 

@@ -20,6 +20,8 @@ from typing import Any
 import pytest
 
 from tests.support import ports
+from tests.support.alert_link import METRIC, check_link_leads_to_fix
+from tests.support.pod_windows import REPORT, simulate_windows
 from tests.support.processes import terminating
 from tests.support.renderers import DEPLOY, find_program
 
@@ -206,8 +208,9 @@ def test_install_upgrade_and_reinstall(chart_options: list[str]) -> None:
         poll(lambda: attempt_colocate("doctor").returncode == 0)  # It fails until the new pods have usage.
         assert "Succeeded" in helm("test", "--logs")
 
-    with step("open the web UI"):
-        check_port_forward()
+    with step("open the web UI"), sign_in() as get:
+        assert "<html" in get("/")
+        assert "/v1/decisions" in get("/openapi.json")
 
     with step("upgrade with invalid settings"):
         check_invalid_settings(chart_options)
@@ -245,26 +248,41 @@ def test_install_upgrade_and_reinstall(chart_options: list[str]) -> None:
         assert "newcomer" in decided_pods()
         poll(is_function_patched)
 
+    with step("follow an alert to the fix"), sign_in() as get:
+        # The pods above have not run for long enough to give a finding.
+        windows = simulate_windows(hours=3).to_pandas().dropna(axis=1, how="all").to_csv(index=False)
+        kubectl("exec", "-i", WRITER, "--", "sh", "-c", "cat > /tmp/windows.csv", stdin=windows)
+        colocate("import", "windows", "/tmp/windows.csv", "--cluster", "imported")
+        colocate("learn", "--cluster", "imported")
+        poll(lambda: f'{METRIC}{{aggressor="{REPORT}"' in get("/metrics"))
+        check_link_leads_to_fix(get, "imported")
+
     with step("train with the image's kernels"):
         log = kubectl("exec", WRITER, "--", "env", "NUMBA_DEBUG_CACHE=1", "colocate", "demo")
         assert "data loaded from" in log and "data saved to" not in log
 
 
-def check_port_forward() -> None:
+@contextmanager
+def sign_in() -> Iterator[Callable[[str], str]]:
+    """Forward the writer's port, and yield a function that gets a path as a viewer who may also read the metrics."""
     account = f"viewer-{uuid.uuid4().hex[:8]}"
     kubectl("create", "serviceaccount", account)
-    role, subject = f"--clusterrole={RELEASE}-viewer", f"--serviceaccount={SYSTEM}:{account}"
-    kubectl("create", "clusterrolebinding", account, role, subject)
+    for role in ("viewer", "metrics-reader"):
+        options = (f"--clusterrole={RELEASE}-{role}", f"--serviceaccount={SYSTEM}:{account}")
+        kubectl("create", "clusterrolebinding", f"{account}-{role}", *options)
     token = kubectl("create", "token", account).strip()
     port, headers = ports.free_port(), {"Authorization": f"Bearer {token}"}
+    context = ssl._create_unverified_context()  # The certificate is not for localhost.
+
+    def get(path: str) -> str:
+        request = urllib.request.Request(f"https://127.0.0.1:{port}{path}", headers=headers)
+        with urllib.request.urlopen(request, context=context, timeout=60) as response:
+            return str(response.read().decode())
+
     command = [str(find_program("kubectl")), "-n", SYSTEM, "port-forward", WRITER, f"{port}:8443"]
     with terminating(process := subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)):
         assert process.stdout is not None and b"Forwarding" in process.stdout.readline()
-        context = ssl._create_unverified_context()  # The certificate is not for localhost.
-        for path, content in (("/", b"<html"), ("/openapi.json", b"/v1/decisions")):
-            request = urllib.request.Request(f"https://127.0.0.1:{port}{path}", headers=headers)
-            with urllib.request.urlopen(request, context=context, timeout=60) as response:
-                assert content in response.read()
+        yield get
 
 
 def check_invalid_settings(chart_options: list[str]) -> None:
