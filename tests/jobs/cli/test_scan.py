@@ -222,7 +222,7 @@ def test_without_latency_nothing_is_claimed(scan: Scan) -> None:
 
 def test_period_without_data_says_so(scan: Scan, tmp_path: Path) -> None:
     result = scan("complete", "--html", "report.html", until=END - timedelta(days=30))
-    assert result.code == 0
+    assert result.code == 3
     assert "container_cpu_usage_seconds_total" in result.out
     assert "container_cpu_usage_seconds_total" in (tmp_path / "report.html").read_text()
 
