@@ -5,7 +5,7 @@ import re
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, get_type_hints
 
 import typer
 from typer.core import TyperGroup
@@ -108,16 +108,17 @@ def root(
     """Handle the options that apply to all commands."""
     context.obj = config
     for _name, command in walk_commands(context.command):
-        command.callback = _with_logging(command.callback, verbose)
-        command.callback = _rejecting_urls(command.callback, command.params)
+        command.callback = _with_logging(_rejecting_urls(command.callback, command.params), verbose)
 
 
 def _rejecting_urls(callback: Callable[..., object], parameters: Sequence[Any]) -> Callable[..., object]:
     """Keep a URL such as s3://bucket from being taken for a local directory named "s3:"."""
 
     def run(**values: object) -> object:
+        types = get_type_hints(callback)
         for parameter in parameters:
-            if parameter.type.name == "path" and re.match(r"\w+://", str(values.get(parameter.name))):
+            is_path = types.get(parameter.name) in (Path, Path | None)
+            if is_path and re.match(r"\w\w+:/", str(values.get(parameter.name))):
                 raise BadInput(f"{parameter.opts[0]}: must be a local path, not a URL")
         return callback(**values)
 

@@ -166,3 +166,86 @@ spec:
       - name: settings
         configMap:
           name: colocation-advisor
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: colocation-advisor-bootstrap-webhook
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+spec:
+  failurePolicy: Fail
+  matchConditions:
+  - name: account
+    expression: request.userInfo.username == "system:serviceaccount:colocation-system:colocation-advisor-bootstrap"
+  matchConstraints:
+    resourceRules:
+    - apiGroups:
+      - admissionregistration.k8s.io
+      apiVersions:
+      - v1
+      operations:
+      - UPDATE
+      resources:
+      - mutatingwebhookconfigurations
+  validations:
+  - message: the certificate controller may change only the webhook's CA bundle and path
+    expression: size(object.webhooks) == size(oldObject.webhooks) && dyn(object.metadata).?labels == dyn(oldObject.metadata).?labels
+      && dyn(object.metadata).?annotations == dyn(oldObject.metadata).?annotations && dyn(object.metadata).?ownerReferences
+      == dyn(oldObject.metadata).?ownerReferences && dyn(object.metadata).?finalizers == dyn(oldObject.metadata).?finalizers
+      && object.webhooks.all(after, oldObject.webhooks.exists(before, after.name == before.name && dyn(after).?rules ==
+      dyn(before).?rules && dyn(after).?namespaceSelector == dyn(before).?namespaceSelector && dyn(after).?objectSelector
+      == dyn(before).?objectSelector && dyn(after).?matchConditions == dyn(before).?matchConditions && dyn(after).?matchPolicy
+      == dyn(before).?matchPolicy && dyn(after).?failurePolicy == dyn(before).?failurePolicy && dyn(after).?sideEffects
+      == dyn(before).?sideEffects && dyn(after).?timeoutSeconds == dyn(before).?timeoutSeconds && dyn(after).?reinvocationPolicy
+      == dyn(before).?reinvocationPolicy && dyn(after).?admissionReviewVersions == dyn(before).?admissionReviewVersions
+      && dyn(after).?clientConfig.?url == dyn(before).?clientConfig.?url && dyn(after).?clientConfig.?service.?name == dyn(before).?clientConfig.?service.?name
+      && dyn(after).?clientConfig.?service.?namespace == dyn(before).?clientConfig.?service.?namespace && dyn(after).?clientConfig.?service.?port
+      == dyn(before).?clientConfig.?service.?port))
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: colocation-advisor-bootstrap-secrets
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+spec:
+  failurePolicy: Fail
+  matchConditions:
+  - name: account
+    expression: request.userInfo.username == "system:serviceaccount:colocation-system:colocation-advisor-bootstrap"
+  matchConstraints:
+    resourceRules:
+    - apiGroups:
+      - ''
+      apiVersions:
+      - v1
+      operations:
+      - CREATE
+      resources:
+      - secrets
+  validations:
+  - message: the certificate controller may create only its own three Secrets, with the type Opaque
+    expression: object.type == "Opaque" && object.metadata.name in ["colocation-advisor-ca", "colocation-advisor-tls", "colocation-advisor-tokens"]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: colocation-advisor-bootstrap-webhook
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+spec:
+  policyName: colocation-advisor-bootstrap-webhook
+  validationActions:
+  - Deny
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: colocation-advisor-bootstrap-secrets
+  labels:
+    app.kubernetes.io/name: colocation-advisor
+spec:
+  policyName: colocation-advisor-bootstrap-secrets
+  validationActions:
+  - Deny

@@ -1,0 +1,178 @@
+# Copied from dashboards/prometheus by `python -m dashboards.generate`; do not edit.
+# Recording and alert rules; values that all replicas export are counted once.
+# The thresholds match the default schedule. Raise them if you collect or train less often.
+groups:
+- name: colocation-recorded
+  rules:
+  - record: colocation:node_cpu_load:ratio
+    expr: max by (cluster, node) (colocation_node_cpu_used_cores / colocation_node_cpu_allocatable_cores)
+  - record: colocation:node_memory_load:ratio
+    expr: max by (cluster, node) (colocation_node_memory_used_bytes / colocation_node_memory_allocatable_bytes)
+  - record: colocation:webhook_duration_seconds:p99_5m
+    expr: histogram_quantile(0.99, sum by (le) (rate(colocation_webhook_duration_seconds_bucket[5m])))
+  - record: colocation:webhook_failed_open:ratio_5m
+    expr: >-
+      sum(rate(colocation_webhook_errors_total[5m])) / (sum(rate(colocation_webhook_duration_seconds_count[5m])) > 0)
+  - record: colocation:decided_pods_compliant:ratio
+    expr: >-
+      sum by (cluster) (max by (cluster, mode) (colocation_decided_pods{compliant="yes"}))
+      / sum by (cluster) (max by (cluster, mode, compliant) (colocation_decided_pods{compliant!="unknown"}))
+  - record: colocation:estimated_harm_avoided:ratio
+    expr: max by (cluster, mode) (colocation_estimated_harm_avoided / (colocation_estimated_harm_baseline > 0))
+
+- name: colocation-findings
+  rules:
+  # Request seconds per day. The chart replaces this number, and the address of the web UI below.
+  - record: colocation:time_lost_seconds:threshold
+    expr: vector(600)
+  # last_over_time() bridges a restart of the server.
+  - record: colocation:aggressor_time_lost_seconds:max
+    expr: >-
+      max by (cluster, aggressor, aggressor_namespace, victim_namespace)
+      (last_over_time(colocation_aggressor_time_lost_seconds[15m]))
+  # A firing alert lasts down to half the threshold, so that an estimate near the threshold does not flap.
+  - alert: ColocationNoisyNeighbour
+    expr: >-
+      colocation:aggressor_time_lost_seconds:max > scalar(max(colocation:time_lost_seconds:threshold))
+      or colocation:aggressor_time_lost_seconds:max > scalar(max(colocation:time_lost_seconds:threshold)) / 2
+      and on (cluster, aggressor, victim_namespace) ALERTS{alertname="ColocationNoisyNeighbour", alertstate="firing"}
+    for: 30m
+    labels:
+      severity: warning
+      namespace: "{{ $labels.victim_namespace }}"
+    annotations:
+      summary: "{{ $labels.cluster }}: {{ $labels.aggressor }} slows down workloads in {{ $labels.victim_namespace }}"
+      description: "Their requests lose {{ $value | humanizeDuration }} a day in total. The linked page has the evidence and the fix."
+      runbook_url: "http://localhost:8080/ui/workload?cluster={{ $labels.cluster | urlquery }}&name={{ $labels.aggressor | urlquery }}"
+
+- name: colocation-alerts
+  rules:
+  - alert: ColocationSourceStale
+    expr: >-
+      time() - max by (cluster, source) (colocation_source_last_success_timestamp_seconds{source!~"nodes|regions"}) > 3600
+      or time() - max by (cluster, source) (colocation_source_last_success_timestamp_seconds{source="nodes"}) > 172800
+      or (time() - max by (cluster, source) (colocation_source_last_success_timestamp_seconds{source="regions"}) > 3600
+      and on (cluster) colocation_region_state)
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.cluster }}: source {{ $labels.source }} has not been collected for {{ $value | humanizeDuration }}"
+      description: "Recommendations use increasingly old data. Run `colocate doctor` to find the cause."
+  - alert: ColocationSourceFailing
+    expr: max by (cluster, source, reason) (colocation_source_failing) == 1
+    for: 30m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.cluster }}: source {{ $labels.source }} fails: {{ $labels.reason }}"
+      description: "Recent collections failed or were partial. Run `colocate doctor` to find the cause."
+  - alert: ColocationCollectionGapsOpen
+    expr: max by (cluster, source, scope, reason) (colocation_source_gap_seconds{state="open"}) >= 900
+    for: 1h
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.cluster }}: source {{ $labels.source }} is missing {{ $value | humanizeDuration }} of data: {{ $labels.reason }}"
+      description: "Each collection retries the gaps. Run `colocate doctor` to see their time ranges and causes."
+  # Lost gaps stay in the metric, so alert on its growth within an hour. The first loss creates the series, which
+  # delta() would miss. last_over_time() keeps an interruption of scraping from looking like a first loss.
+  - alert: ColocationCollectionGapsLost
+    expr: >-
+      max by (cluster, source, scope, reason) (colocation_source_gap_seconds{state="lost"})
+      - (max by (cluster, source, scope, reason) (last_over_time(colocation_source_gap_seconds{state="lost"}[1d] offset 1h))
+      or 0 * max by (cluster, source, scope, reason) (colocation_source_gap_seconds{state="lost"})) >= 900
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.cluster }}: source {{ $labels.source }} lost {{ $value | humanizeDuration }} of data: {{ $labels.reason }}"
+      description: "The gaps are no longer retried. Run `colocate doctor` to see their time ranges and causes."
+  - alert: ColocationStoreDamaged
+    expr: max by (kind) (colocation_store_damaged_files) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "A damaged {{ $labels.kind }} file was moved aside"
+      description: "Run `colocate doctor` to see what was lost, and check the disk. Delete the *.damaged-* files to clear this alert."
+  - alert: ColocationStoreUnusable
+    expr: max by (kind) (colocation_store_unusable) == 1
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: "The {{ $labels.kind }} file is damaged and must be restored"
+      description: "Commands that need this file fail. Run `colocate store restore` with a backup."
+  - alert: ColocationReplicaStale
+    expr: max by (instance) (colocation_replica_staleness_seconds) > 300
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "Replica {{ $labels.instance }} has not reached the writer for {{ $value | humanizeDuration }}"
+      description: "The replica serves its last snapshot and queues decisions on disk. Check the writer's pod and log."
+  - alert: ColocationSnapshotOld
+    expr: min(colocation_snapshot_age_seconds) > 3600
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "The snapshot is {{ $value | humanizeDuration }} old"
+      description: "After advice.stale_after, only declared requirements are applied. Check the `learn` job."
+  - alert: ColocationSnapshotUnreadable
+    expr: max(colocation_snapshot_failing) == 1
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "The snapshot cannot be read"
+      description: "The server uses the previous snapshot, if it has one. Run `colocate learn` to publish a new one."
+  - alert: ColocationWebhookFailingOpen
+    expr: colocation:webhook_failed_open:ratio_5m > 0.01
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ $value | humanizePercentage }} of pods are admitted unchanged after an error"
+      description: "See colocation_webhook_errors_total for the causes, and the server log for details."
+  - alert: ColocationWebhookSlow
+    expr: colocation:webhook_duration_seconds:p99_5m > 1
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "The 99th percentile of the webhook latency is {{ $value | humanizeDuration }}"
+      description: "The API server gives up after 2 s and admits the pod unchanged."
+  - alert: ColocationDecisionsLost
+    expr: sum(increase(colocation_decisions_dropped_total[15m])) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "Decisions were dropped before they were stored"
+      description: "The spool is full or cannot be written."
+  - alert: ColocationModelDrifting
+    expr: max by (cluster, function) (abs(colocation_function_drift)) > 4
+    for: 1h
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.cluster }}: {{ $labels.function }} deviates from its model"
+      description: "Recent durations are {{ $value | humanize }} standard deviations off. If this lasts, the next slice of time adapts the model."
+  - alert: ColocationFewUsableActivations
+    expr: max by (cluster) (colocation_usable_activations_ratio) < 0.8
+    for: 3h
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.cluster }}: the node is known for only {{ $value | humanizePercentage }} of the activations"
+      description: "Set openwhisk.invoker_namespace to read the invokers' logs. `colocate doctor` says what else is missing."
+  - alert: ColocationModelHeldBack
+    expr: max by (cluster, reason) (colocation_model_held_back{reason="empty"}) == 1
+    for: 6h
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.cluster }}: the newest model has no pairs and was not selected"
+      description: "List the models with `colocate learn --list`, and select one with `--use`."
+  # last_over_time() keeps the alert firing while the server restarts.
+  - alert: ColocationTrialHalted
+    expr: max by (cluster, namespace) (last_over_time(colocation_trial_halted[5m])) == 1
+    labels: {severity: warning}
+    annotations:
+      summary: >-
+        {{ $labels.cluster }}: the guardrail returned
+        {{ if eq $labels.namespace "_all" }}the cluster{{ else }}namespace {{ $labels.namespace }}{{ end }} to observe mode
+      description: >-
+        Advised pods were slower than held-out pods, or stayed Pending more often. See `colocate trial status`. To lift the halt, run
+        `colocate trial reset --cluster {{ $labels.cluster }}{{ if ne $labels.namespace "_all" }} --namespace {{ $labels.namespace }}{{ end }}`.
+  - alert: ColocationRegionAtResetLimit
+    expr: max by (cluster, namespace, stream_job, region) (colocation_region_state) == 5
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: "Region {{ $labels.region }} of {{ $labels.namespace }}/{{ $labels.stream_job }} has no reset attempts left"
+      description: "The region stays stopped until you run `colocate streams reset --force`."
