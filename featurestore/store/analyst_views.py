@@ -37,8 +37,10 @@ VIEWS: Final[Mapping[str, str]] = {
             SELECT *, false AS is_function FROM workload_profiles ANTI JOIN functions USING (model, cluster, workload)
         )
         SELECT cluster, workload, is_function, dominant, cpu, memory, network, disk,
-            cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s
+            cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s,
+            interference_class, class_source, slowdown_caused, slowdown_suffered
         FROM (FROM functions UNION ALL BY NAME FROM others) AS p {_OF_ACTIVE_MODEL}
+        LEFT JOIN interference_profiles USING (model, cluster, workload)
     """,
     "windows": """
         SELECT cluster, "time", seconds, workload, pod, node, node_type, requests, latency_sum_s, slow_requests,

@@ -124,7 +124,10 @@ def test_only_observed_latency_between_functions_gives_required_terms(aggressor,
         functions=("hello", "guest/train"),
         workflows=[make_workflow(critical_action("hello"))],
     )
-    anti_affinity = scenario.advise(workflow_pod("hello", namespace="shop"), "require").affinity["podAntiAffinity"]
+    manifest = workflow_pod("hello", namespace="shop")
+    anti_affinity = scenario.advise(manifest, "require", workflow_namespaces=frozenset({"ow"})).affinity[
+        "podAntiAffinity"
+    ]
     assert list(anti_affinity) == [REQUIRED if required else PREFERRED]
 
 
@@ -220,6 +223,7 @@ def test_affinity_to_a_service_does_not_put_all_replicas_on_its_node():
     manifest = replica("shop/deployment/hello")
     manifest["metadata"]["annotations"] = {"workflow": "w"}
     workflow = make_workflow({"name": "hello"}, usesService="hog")
+    workflow["metadata"]["namespace"] = "shop"
     scenario = cluster(
         n_zones=1, functions=("hello",), workflows=[workflow], services={("shop", "hog"): {"app": "hog"}}
     )

@@ -5,7 +5,7 @@ import re
 import subprocess
 import sys
 from contextlib import contextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -26,7 +26,7 @@ ANALYST = """
 import duckdb, sys
 con = duckdb.connect(sys.argv[1], read_only=sys.argv[2] == "True")
 for line in sys.stdin:
-    print(con.sql("SELECT count(cpu_cores) FROM windows").fetchone()[0], flush=True)
+    print(con.execute("SELECT count(cpu_cores) FROM windows").fetchone()[0], flush=True)
 """
 #: Seven pods for three hours.
 N_WINDOWS = 7 * 180
@@ -37,7 +37,7 @@ def store(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(database, "MAX_READ_TIME", timedelta(seconds=0.3))
     store = Store(tmp_path / "colocation.duckdb", database.MAX_READ_TIME)
-    ingest_rows(store, "windows", simulate_windows(3), BEGIN)
+    ingest_rows(store, "windows", simulate_windows(3), datetime.now(UTC))
     return store
 
 
@@ -72,7 +72,7 @@ def test_views_hold_the_results_and_the_history(store, tmp_path, capsys):
 
     assert sql("SELECT victim, aggressor, state FROM findings") == [[CART, REPORT, "open"]]
     assert sql("SELECT victim, aggressor FROM Pairs WHERE verdict = 'found'") == [[CART, REPORT]]
-    assert sql(f"SELECT cpu_cores FROM profiles WHERE workload = '{REPORT}'") == [[3.0]]
+    assert sql(f"SELECT cpu_cores, interference_class FROM profiles WHERE workload = '{REPORT}'") == [[3.0, "noisy"]]
     assert sql("SELECT sum(1) FROM windows", "--since", (BEGIN + timedelta(hours=2)).isoformat()) == [[7 * 60]]
     assert sql("SELECT function, count(*) FROM activations GROUP BY 1") == [["guest/hello", 2]]
     assert sql("SELECT workload, outcome, node FROM decisions") == [[CART, "patched", None]]

@@ -129,4 +129,4 @@ def test_missing_workflow_is_reported():
     recommendation = advise(workflow_pod("hello", workflow="wv"), workflows=[make_workflow({"name": "hello"})])
     assert recommendation.cause == "unknown_value"
     [sentence] = [reason.sentence for reason in recommendation.reasons if reason.sentence.startswith("workflow")]
-    assert sentence == "workflow wv was not found or cannot be read; run colocate doctor to list unreadable workflows"
+    assert sentence.startswith("workflow wv was not found") and "advice.workflow_namespaces" in sentence
