@@ -13,6 +13,7 @@ _export = typer.Typer(help="Export the stored history.", no_args_is_help=True)
 
 #: Output columns, with one row per written file.
 PARQUET_COLUMNS = ("file", "rows")
+DUCKDB_COLUMNS = ("view", "rows")
 
 _Since = Annotated[
     str | None,
@@ -98,7 +99,7 @@ def duckdb(
     settings = read_settings(context)
     counts = export_duckdb(Store(settings.store.path, settings.store.deadline), file, parse_time("--since", since))
     rows = [{"view": name, "rows": count} for name, count in counts.items()]
-    typer.echo(render_rows(("view", "rows"), rows, output), nl=False)
+    typer.echo(render_rows(DUCKDB_COLUMNS, rows, output), nl=False)
 
 
 def sql(

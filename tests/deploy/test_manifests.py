@@ -104,7 +104,9 @@ def test_the_default_roles_write_nothing_but_events() -> None:
     assert _verbs_by_resource([roles["colocation-advisor-webhook"]]) == dict.fromkeys(resources, READ) | REVIEWS
     writer = _verbs_by_resource([roles["colocation-advisor"]])
     assert {resource: writer.pop(resource) for resource in REVIEWS} == REVIEWS
-    assert set(writer) == {*resources, "daemonsets", "deployments", "replicasets", "statefulsets", "cronjobs", "jobs"}
+    owners = ("daemonsets", "deployments", "replicasets", "statefulsets", "cronjobs", "jobs", "rollouts")
+    autoscalers = ("horizontalpodautoscalers", "verticalpodautoscalers")
+    assert set(writer) == {*resources, *owners, *autoscalers, "poddisruptionbudgets", "resourcequotas", "limitranges"}
     assert all(verbs <= READ for verbs in writer.values())
     for binding in _objects("ClusterRoleBinding"):
         assert [binding["roleRef"]["name"]] == [subject["name"] for subject in binding["subjects"]]

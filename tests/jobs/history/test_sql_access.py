@@ -77,7 +77,8 @@ def test_views_hold_the_results_and_the_history(store, tmp_path, capsys):
     assert sql("SELECT function, count(*) FROM activations GROUP BY 1") == [["guest/hello", 2]]
     assert sql("SELECT workload, outcome, node FROM decisions") == [[CART, "patched", None]]
     assert sql("SELECT 1.5 AS a, INTERVAL 1 HOUR AS a") == [[1.5, "01:00:00"]]
-    assert sql("DELETE FROM windows") == []
+    assert sql("DELETE FROM windows") == [[N_WINDOWS]]
+    assert sql("DROP TABLE windows") == []
     assert select(store, "SELECT count(*) FROM windows") == [(N_WINDOWS,)]
 
 
