@@ -293,11 +293,11 @@ class KubeContext(NamedTuple):
 
     Attributes:
         name: The name of the context, or "" inside the cluster.
-        kubeconfig: The kubeconfig files in the format of ``KUBECONFIG``, or "" for the default file.
+        kubeconfig: The kubeconfig files in the order of ``KUBECONFIG``, or none for the default file.
     """
 
     name: str = ""
-    kubeconfig: str = ""
+    kubeconfig: tuple[str, ...] = ()
 
 
 class LatencySource(NamedTuple):

@@ -161,7 +161,7 @@ def resolve_context(kubeconfig: Path | None, context: str | None) -> KubeContext
         merged = KubeConfigMerger(paths or _DEFAULT_PATH).config  # type: ignore[no-untyped-call]
         context = str(merged["current-context"])
     absolute = [str(_expand_user(path).absolute()) for path in paths.split(os.pathsep) if path]
-    return KubeContext(context, os.pathsep.join(absolute))
+    return KubeContext(context, tuple(absolute))
 
 
 def _find_paths(kubeconfig: Path | None) -> str:

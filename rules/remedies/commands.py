@@ -1,7 +1,6 @@
 """Write a patch as a command with its undo or, if something manages the object, as an instruction for its manager."""
 
 import json
-import os
 import shlex
 from typing import Final
 
@@ -33,12 +32,12 @@ _SPEC_PATH: Final = ("spec", "template", "spec")
 
 def kubectl(cluster: Cluster, *arguments: str) -> str:
     """Return a command for a POSIX shell that addresses the cluster that was read, whatever the current context."""
-    context, kubeconfig = cluster.state.context
+    context, files = cluster.state.context
     words = ["kubectl"]
-    if os.pathsep in kubeconfig:  # The option takes only one file.
-        words.insert(0, f"KUBECONFIG={shlex.quote(kubeconfig)}")
-    elif kubeconfig:
-        words += ["--kubeconfig", shlex.quote(kubeconfig)]
+    if len(files) > 1:  # The option takes only one file.
+        words.insert(0, "KUBECONFIG=" + shlex.quote(":".join(files)))
+    elif files:
+        words += ["--kubeconfig", shlex.quote(files[0])]
     if context:
         words += ["--context", shlex.quote(context)]
     else:

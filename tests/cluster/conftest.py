@@ -11,6 +11,7 @@ import subprocess
 import urllib.request
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -60,31 +61,12 @@ class ControlPlane:
     audit: Path | None = None
 
 
-@pytest.fixture(scope="session")
-def control_plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
-    """The cluster for this test session."""
-    if os.environ.get("COLOCATION_CLUSTER_TESTS") != "1":
-        pytest.skip("cluster tests run only with COLOCATION_CLUSTER_TESTS=1")
-    if os.environ.get("COLOCATION_DISPOSABLE_CLUSTER") == "1":
-        path = os.environ.get("KUBECONFIG")
-        if not path:
-            pytest.skip("COLOCATION_DISPOSABLE_CLUSTER=1, but KUBECONFIG is not set")
-        yield ControlPlane(Path(path))
-        return
+@contextmanager
+def _start_cluster(home: Path, **settings: str) -> Iterator[int]:
     if not (TOOL / "up.sh").is_file():
-        pytest.skip(f"no local cluster tool at {TOOL} and no disposable cluster (COLOCATION_DISPOSABLE_CLUSTER=1)")
-    home = Path(os.environ.get("CLUSTER_HOME") or tmp_path_factory.mktemp("cluster")).absolute()
-    home.mkdir(parents=True, exist_ok=True)
-    port = int(os.environ.get("PORT") or ports.free_port(neighbours=2))
-    etcd = int(os.environ.get("ETCD_PORT") or ports.free_port(neighbours=2))
-    policy, audit = home / "audit-policy.json", home / "audit.log"
-    audit.unlink(missing_ok=True)
-    policy.write_text(json.dumps(AUDIT_POLICY))
-    arguments = f"--audit-policy-file={policy} --audit-log-path={audit}"
-    environment = {
-        **os.environ, "CLUSTER_HOME": str(home), "PORT": str(port), "ETCD_PORT": str(etcd),
-        "APISERVER_ARGS": arguments,
-    }  # fmt: skip
+        pytest.skip(f"no local cluster tool at {TOOL}")
+    free_ports = {name: str(ports.free_port(neighbours=2)) for name in ("PORT", "ETCD_PORT")}
+    environment = {**os.environ, "CLUSTER_HOME": str(home), **free_ports, **settings}
     environment.pop("KUBECONFIG", None)
     started = subprocess.run(
         [str(TOOL / "up.sh")], env=environment, capture_output=True, text=True, timeout=600, check=False
@@ -93,9 +75,37 @@ def control_plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlP
         output = (started.stderr or started.stdout).strip().splitlines() or ["no output"]
         pytest.fail(f"the local cluster did not start: {output[-1]}")  # A skip could be mistaken for a pass.
     try:
-        yield ControlPlane(home / "kubeconfig", etcd, home, audit)
+        yield int(environment["ETCD_PORT"])
     finally:
         subprocess.run([str(TOOL / "down.sh"), "--purge"], env=environment, timeout=120, check=False)
+
+
+@pytest.fixture(scope="session")
+def start_cluster() -> Callable[..., AbstractContextManager[int]]:
+    """Runs a local cluster in a directory, with settings for its tool, and yields the port of etcd."""
+    if os.environ.get("COLOCATION_CLUSTER_TESTS") != "1":
+        pytest.skip("cluster tests run only with COLOCATION_CLUSTER_TESTS=1")
+    return _start_cluster
+
+
+@pytest.fixture(scope="session")
+def control_plane(start_cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    """The cluster for this test session."""
+    if os.environ.get("COLOCATION_DISPOSABLE_CLUSTER") == "1":
+        path = os.environ.get("KUBECONFIG")
+        if not path:
+            pytest.skip("COLOCATION_DISPOSABLE_CLUSTER=1, but KUBECONFIG is not set")
+        yield ControlPlane(Path(path))
+        return
+    home = Path(os.environ.get("CLUSTER_HOME") or tmp_path_factory.mktemp("cluster")).absolute()
+    home.mkdir(parents=True, exist_ok=True)
+    policy, audit = home / "audit-policy.json", home / "audit.log"
+    audit.unlink(missing_ok=True)
+    policy.write_text(json.dumps(AUDIT_POLICY))
+    arguments = f"--audit-policy-file={policy} --audit-log-path={audit}"
+    chosen_ports = {name: os.environ[name] for name in ("PORT", "ETCD_PORT") if os.environ.get(name)}
+    with start_cluster(home, APISERVER_ARGS=arguments, **chosen_ports) as etcd:
+        yield ControlPlane(home / "kubeconfig", etcd, home, audit)
 
 
 @pytest.fixture(scope="session")

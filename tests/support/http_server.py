@@ -13,7 +13,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 @dataclass(frozen=True)
 class ReceivedRequest:
-    """A request's path, query parameters and headers. Header names are in lower case."""
+    """A request's path, query parameters, headers and body. Header names are in lower case."""
 
     path: str
     query: Mapping[str, str]

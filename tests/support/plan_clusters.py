@@ -13,6 +13,8 @@ from featurestore.findings.records import (
 )
 from pipeline.collectors.cluster_state import read_cluster_state
 from pipeline.collectors.workloads import read_objects
+from pipeline.errors import SourceError
+from pipeline.objects.cluster_state import ClusterState
 from pipeline.records import KubeContext, Listing
 from rules.remedies.cluster import Cluster
 
@@ -67,12 +69,19 @@ def build_cluster(nodes: Mapping[str, str], *groups: list[Json]) -> Cluster:
         }
         for name, cores in nodes.items()
     ]
+    return Cluster.load(read_state(objects, KubeContext("prod")))
+
+
+def read_state(objects: Sequence[Json], context: KubeContext, forbidden: str = "") -> ClusterState:
+    """Read the objects as a scan would that may not list the type with the plural name `forbidden`."""
 
     def list_objects(path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
+        if path.endswith(f"/{forbidden}"):
+            raise SourceError("kubernetes", "status_403", "forbidden")
         selected = (item for item in objects if path.endswith(f"/{item['kind'].lower()}s"))
         return Listing(tuple(msgspec.Raw(msgspec.json.encode(item)) for item in selected), "1")
 
-    return Cluster.load(read_cluster_state(list_objects, read_objects(list_objects), KubeContext("prod")))
+    return read_cluster_state(list_objects, read_objects(list_objects), context)
 
 
 def with_state(cluster: Cluster, **fields: Any) -> Cluster:

@@ -5,7 +5,6 @@ A fault is a line that starts with the name of the broken rule.
 
 import copy
 import math
-import re
 import shlex
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -65,14 +64,12 @@ def find_target(objects: Sequence[Json], change: Change) -> Json | None:
 
 
 def apply_change(objects: Sequence[Json], change: Change) -> None:
-    """Edit the objects as the change's patch does, or as KEDA does after the setting that it describes."""
+    """Edit the objects as the change's patch does."""
     target = find_target(objects, change)
     if isinstance(change.patch, list):
         jsonpatch.apply_patch(target, change.patch, in_place=True)
     elif change.patch:
         target.update(_merge(target, change.patch, is_strategic=target["kind"] != "Rollout"))
-    elif target and (setting := re.search(r"AverageValue\D+([\d.]*\dm?)", change.summary)):
-        target["spec"]["metrics"][0]["resource"]["target"] = {"type": "AverageValue", "averageValue": setting[1]}
 
 
 def _merge(old: Any, patch: Any, is_strategic: bool) -> Any:
@@ -100,7 +97,8 @@ def _judge_change(scenario: Scenario, change: Change, objects: Sequence[Json]) -
     if (words or change.patch) and not change.undo:
         yield f"undo: {change.summary}"
     for app in scenario.apps:
-        if "drain" in words and int(change.target[1:]) in app.nodes:
+        is_selected = "--pod-selector" not in change.command or f"--pod-selector=app={app.name}" in words
+        if "drain" in words and is_selected and int(change.target[1:]) in app.nodes:
             if app.budget == 0:
                 yield f"budget: {app.key} blocks {change.command}"
             if len(app.nodes) == 1 and app.kind != "CronJob":
@@ -151,8 +149,9 @@ def _judge_weights(
     for name, limit in limits_of(old).items():
         if limits_of(new).get(name, 0) < limit:
             yield "limit"
-        elif limits_of(new)[name] > limit and scenario.throttled_container not in ("", name):
-            yield from [] if app.has_pod_resources else ["container"]
+        is_innocent = scenario.throttled_container not in ("", name) and not app.has_pod_resources
+        if is_innocent and limits_of(new).get(name, 0) > limit:
+            yield "container"
     follows_limit = scenario.throttled_container and (app.is_guaranteed or app.has_vpa)
     if request_of(new) == request_of(old) or follows_limit:
         return
@@ -165,9 +164,9 @@ def _judge_weights(
         yield "percentage"
     if app == scenario.aggressor and request_of(new) > request_of(old):
         if any(request_of(next_pod(after, victim)) < victim.cores for victim in scenario.victims):
-            yield "victims first"
+            yield "order"
         if action.changes[-1].target in action.victims:
-            yield "victims first"
+            yield "order"
 
 
 def _judge_guarantees(scenario: Scenario, app: App, before: Sequence[Json], after: Sequence[Json]) -> Iterator[str]:
@@ -175,6 +174,8 @@ def _judge_guarantees(scenario: Scenario, app: App, before: Sequence[Json], afte
     new = next_pod(after, app)
     if _classify(old) not in (_classify(new), "BestEffort"):  # Any request ends BestEffort, and nothing is lost.
         yield "qos"
+    if app.is_guaranteed and app.request % 1 == 0 and amount_of(containers_of(new)["main"]) % 1:
+        yield "exclusive"
     if not math.isclose(_find_threshold(before, app), _find_threshold(after, app), rel_tol=0.02):
         yield "threshold"
     for holder in (new["spec"], *containers_of(new).values()):
@@ -186,7 +187,8 @@ def _judge_guarantees(scenario: Scenario, app: App, before: Sequence[Json], afte
     old_template = template_of(find(before, app.kind, app.name))
     if template_of(controller) != old_template:
         yield from _judge_restart(app, controller)
-    if request_of(template_of(controller)) != request_of(old_template) and request_of(new) == request_of(old):
+    has_no_effect = request_of(new) == request_of(old) and limits_of(new) == limits_of(old)
+    if request_of(template_of(controller)) != request_of(old_template) and has_no_effect:
         yield "undone"
 
 

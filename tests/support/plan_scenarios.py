@@ -85,6 +85,7 @@ class Scenario:
 
     Attributes:
         cause: ``waiting``, ``caches``, ``disk``, ``limit``, ``sidecar-limit``, or ``slow-node`` for the first node.
+            With ``hyper-threads``, nothing waits either, but the CPU time shows only a part of the slowdown.
         idle_cores: What a node with the victim has left while the aggressor is busy.
         reported_requests: The requests of the victim and the aggressor in the metrics, if these are wrong.
         unreadable: The plural name of a type that cannot be listed. ``nodes`` stands for the whole API.
@@ -209,6 +210,8 @@ def _build_controller(app: App) -> Json:
         spec = {"schedule": "*/10 * * * *", "jobTemplate": {"spec": spec}}
     else:
         spec |= {"replicas": len(app.nodes), "selector": {"matchLabels": {"app": app.name}}}
+    if app.kind == "StatefulSet":
+        spec["podManagementPolicy"] = "Parallel"
     if app.recreates:
         spec["strategy"] = {"type": "Recreate"}
     controller = _build_object(app, _API_VERSIONS.get(app.kind, "apps/v1"), app.kind, spec)
@@ -380,6 +383,8 @@ def _simulate_victim(scenario: Scenario, app: App, is_slow: np.ndarray, rng: np.
     }
     if scenario.cause == "caches":
         values["cpu_cores"] *= slowness
+    if scenario.cause == "hyper-threads":
+        values["cpu_cores"] *= 1 + 0.25 * is_slow
     if scenario.throttled_container:
         values["throttled_ratio"] = 0.5 * is_slow
     if scenario.has_pressure:
@@ -389,8 +394,9 @@ def _simulate_victim(scenario: Scenario, app: App, is_slow: np.ndarray, rng: np.
 
 def measure_throttling(scenario: Scenario, pod: str, period: object) -> dict[str, Throttling]:
     """Stand in for the query of the throttling by container."""
-    containers = containers_of(next_pod(build_manifests(scenario.victim), scenario.victim))
-    limits = {name: amount_of(container, "limits") for name, container in containers.items()}
+    victim = next_pod(build_manifests(scenario.victim), scenario.victim)
+    inherited = amount_of(victim["spec"], "limits")
+    limits = {name: amount_of(each, "limits") or inherited for name, each in containers_of(victim).items()}
     return {
         name: Throttling(0.7 * (name == scenario.throttled_container), limit)
         for name, limit in limits.items()

@@ -63,8 +63,8 @@ def written_by(manager: str, operation: str = "Update", field: str = "f:template
 @pytest.mark.parametrize(
     ("context", "output"),
     [
-        (KubeContext('it\'s "a" $(b)', "/my files/k"), '|--kubeconfig|/my files/k|--context|it\'s "a" $(b)|get|'),
-        (KubeContext("prod", "/a:/b c"), "/a:/b c|--context|prod|get|"),
+        (KubeContext('it\'s "a" $(b)', ("/my files/k",)), '|--kubeconfig|/my files/k|--context|it\'s "a" $(b)|get|'),
+        (KubeContext("prod", ("/a", "/b c")), "/a:/b c|--context|prod|get|"),
         (KubeContext(), ""),
     ],
 )
