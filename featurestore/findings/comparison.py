@@ -108,11 +108,13 @@ def compare_scans(
 
 
 def _compare_aggressors(before: Findings, history: History, current_names: Collection[str]) -> Iterator[SideEffect]:
-    """Yield each aggressor's CPU usage and run time, whether or not they have changed."""
-    aggressors = {finding.aggressor for finding in before.findings}
+    """Yield each aggressor's CPU usage and run time since the last change to its or its victims' CPU settings."""
     for old in before.cpu_usage:
         name = _find_current_name(old.workload, current_names)
-        if old.workload not in aggressors or not (new := measure_usage(name, history)):
+        victims = [finding.victim for finding in before.findings if finding.aggressor == old.workload]
+        changes = map(history.find_last_change, [name, *victims])
+        changed = max(filter(None, changes), default=None)
+        if not victims or not (new := measure_usage(name, history, changed)):
             continue
         change = format_change(new.busy_cores / old.busy_cores - 1)
         description = f"A busy pod uses {new.busy_cores:.2f} cores instead of {old.busy_cores:.2f} ({change})."

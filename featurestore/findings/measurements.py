@@ -206,9 +206,13 @@ def measure_latencies(windows: pa.Table) -> dict[str, Latency]:
     return latencies
 
 
-def measure_usage(workload: str, history: History) -> CpuUsage | None:
-    """Return the CPU usage of a workload's pods, or None if they used none."""
+def measure_usage(workload: str, history: History, after: "pd.Timestamp | None" = None) -> CpuUsage | None:
+    """Return the CPU usage of a workload's pods, optionally `after` a time, or None if they used none."""
     rows = history.rows(workload)
+    first_time = history.first_time
+    if after is not None:
+        rows = rows[rows["time"] > after]
+        first_time = rows["time"].min()
     busy = _find_busy_level(rows["cpu_cores"])
     if busy is None:
         return None
@@ -224,18 +228,18 @@ def measure_usage(workload: str, history: History) -> CpuUsage | None:
         busy_cores=busy,
         request_cores=_finite(request),
         limit_cores=_finite(limit),
-        run_s=_measure_run_time(working, history),
+        run_s=_measure_run_time(working, first_time, history.last_time),
     )
 
 
-def _measure_run_time(working: pd.DataFrame, history: History) -> float | None:
+def _measure_run_time(working: pd.DataFrame, first_time: pd.Timestamp, last_time: pd.Timestamp) -> float | None:
     """Return the mean length of a pod's unbroken series of windows, without those that the period cuts off."""
     rows = working.sort_values(["pod", "time"])
     step = rows.groupby("pod")["time"].diff()
     continues = step.dt.total_seconds() <= rows["seconds"]
     runs = rows.groupby((~continues).cumsum())
-    starts_inside = runs["time"].min() > history.first_time
-    ends_inside = runs["time"].max() < history.last_time
+    starts_inside = runs["time"].min() > first_time
+    ends_inside = runs["time"].max() < last_time
     lengths = runs["seconds"].sum()
     return _finite(lengths[starts_inside & ends_inside].mean())
 

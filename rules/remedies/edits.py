@@ -3,6 +3,7 @@
 Every public function that adds a change raises `Blocked` if the change breaks a rule.
 """
 
+import math
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -22,8 +23,8 @@ from rules.remedies.cluster import POLICY, Cluster, kind_of
 from rules.remedies.commands import describe_patch, describe_setting, format_json, without_command
 from rules.remedies.managers import Manager
 from rules.remedies.patches import apply_patch, read_mapping
-from rules.remedies.pod_cpu import WHOLE_POD, Amounts, build_cpu_patch, list_containers, read_settings
-from rules.remedies.rollout import PREFERRED
+from rules.remedies.pod_cpu import WHOLE_POD, Amounts, build_cpu_patch, list_containers, may_have_exclusive_cores, read_settings
+from rules.remedies.rollout import PREFERRED, restart
 from rules.remedies.safety import check_safety
 from rules.remedies.state import Blocked, Draft, PlanState, describe_step, join_names
 from rules.remedies.transition import Transition
@@ -55,7 +56,8 @@ def set_request(draft: Draft, workload: str, cores: float) -> Draft:
 
 def distribute_request(state: PlanState, workload: str, cores: float) -> dict[str, Amounts]:
     """Return the setting that gives a pod this request: the pod-level one, or that of its own largest container."""
-    settings = read_settings(state.next_pod(workload)["spec"])
+    spec = state.next_pod(workload)["spec"]
+    settings = read_settings(spec)
     in_containers = sum(cpu.request for name, cpu in settings.items() if name != WHOLE_POD)
     if WHOLE_POD in settings:
         name = WHOLE_POD
@@ -67,6 +69,8 @@ def distribute_request(state: PlanState, workload: str, cores: float) -> dict[st
         in_others = in_containers - settings[name].request
         request = max(cores - in_others, 0.01)
     request = round(request, 3)
+    if may_have_exclusive_cores(spec, name):
+        request = math.ceil(request)
     old_request, limit = settings[name]
     if 0 < limit <= request:
         # The same distance keeps a Guaranteed pod Guaranteed, and a Burstable one Burstable.
@@ -102,9 +106,9 @@ def keep_apart(draft: Draft, workload: str, others: Collection[str]) -> Draft:
     return set_placement(draft, workload, placement, others, summary)
 
 
-def evict_pods(draft: Draft, workload: str, node: str) -> Draft:
-    """Play the eviction of a workload's pods from a cordoned node. The caller adds the command."""
-    transition = Transition(draft.state, workload, evicted_from=node)
+def replace_pods(draft: Draft, workload: str, evicted_from: str = "") -> Draft:
+    """Play the eviction of a workload's pods from a cordoned node, or else a restart. The caller adds the command."""
+    transition = Transition(draft.state, workload, evicted_from=evicted_from)
     for doubt in check_safety(transition):
         raise Blocked(doubt)
     state = replace(draft.state, cluster=transition.results[0])
@@ -250,6 +254,23 @@ def _list_warnings(transition: Transition, change: Change) -> Iterator[str]:
     after, _ = transition.results[0].count_spread(workload)
     if transition.placement and after < before:
         yield f"The replicas of {workload} will run on {after} nodes instead of {before}."
+    if returning := _list_returning(transition):
+        yield f"The next rollout of {join_names(returning)} may bring them together again, for lack of spare room."
+
+
+def _list_returning(transition: Transition) -> list[str]:
+    """Return the separated workloads whose next rollout would start a pod on a node of the other side."""
+    if not transition.avoid:
+        return []
+    sides: dict[str, Collection[str]] = {name: [transition.workload] for name in transition.avoid}
+    sides[transition.workload] = transition.avoid
+    returning = []
+    for name, others in sides.items():
+        with suppress(ArithmeticError):  # An absurd strategy of the other side must not block this change.
+            later = restart(transition.results[0], name, others)
+            if later and later.find_shared_nodes(name, others):
+                returning.append(name)
+    return returning
 
 
 def _describe_cpu(transition: Transition) -> str:

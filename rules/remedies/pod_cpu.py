@@ -110,6 +110,14 @@ def classify_qos(spec: Json) -> Qos:
     return Qos.BURSTABLE
 
 
+def may_have_exclusive_cores(spec: Json, container: str) -> bool:
+    """Return whether the kubelet's static CPU policy, which the API does not show, would pin a container."""
+    if container == WHOLE_POD or classify_qos(spec) is not Qos.GUARANTEED:
+        return False
+    request = read_running(spec)[container].request
+    return request >= 1 and request % 1 == 0
+
+
 def reads_own_request(spec: Json) -> bool:
     """Return whether the downward API passes a CPU request to the program, for example as ``GOMAXPROCS``."""
     references = []

@@ -2,14 +2,15 @@
 
 from typing import Final
 
-from featurestore.finding_records import FixVerdict
+from featurestore.finding_records import FixVerdict, Outcome
 from featurestore.findings.records import CpuLimit, Finding, NoisyNeighbour, SlowNode, SlowReplica, Subject
 from pipeline.objects.workloads import is_batch
-from rules.remedies.cpu_weights import build_model
-from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits
-from rules.remedies.pod_cpu import read_settings, read_total
-from rules.remedies.rollout import roll_out
+from rules.remedies.cpu_weights import Demand, build_model
+from rules.remedies.options.raise_limit import MIN_RISE, find_throttling_limits, read_throttling
+from rules.remedies.pod_cpu import WHOLE_POD, read_settings, read_total
+from rules.remedies.rollout import restart
 from rules.remedies.state import PlanState
+from rules.remedies.transition import Transition
 
 #: New requests have remedied a finding if they remove this share of its wait.
 _MIN_RELIEF: Final = 0.5
@@ -26,25 +27,34 @@ def is_remedied(state: PlanState, finding: Finding) -> bool:
         return _has_left_node(state, finding)
     if isinstance(finding, CpuLimit):
         return _has_higher_limit(state, finding)
-    if isinstance(finding, NoisyNeighbour):
-        return _has_better_weights(state, finding) or _is_separated(state, finding)
-    return False
+    if not isinstance(finding, NoisyNeighbour):
+        return False
+    # A measurement overrules the model of the weights.
+    if _find_verdict(state, subject) is not FixVerdict.STILL_THERE and _has_better_weights(state, finding):
+        return True
+    return _is_separated(state, finding)
+
+
+def _list_outcomes(state: PlanState) -> list[Outcome]:
+    if baseline := state.findings.baseline:
+        return baseline.outcomes
+    return []
+
+
+def _find_verdict(state: PlanState, subject: Subject) -> FixVerdict:
+    for outcome in _list_outcomes(state):
+        if subject == (outcome.cause, outcome.victim, outcome.aggressor, outcome.node):
+            return outcome.verdict
+    return FixVerdict.TOO_EARLY
 
 
 def _is_fixed(state: PlanState, subject: Subject) -> bool:
     """Once a baseline shows that an aggressor was fixed, only a slowdown that surely remains gets another action."""
-    baseline = state.findings.baseline
-    if baseline is None:
-        return False
-    is_aggressor_fixed = False
-    for outcome in baseline.outcomes:
-        is_fixed = outcome.verdict is FixVerdict.FIXED
-        is_same = subject == (outcome.cause, outcome.victim, outcome.aggressor, outcome.node)
-        if is_same and outcome.verdict is not FixVerdict.TOO_EARLY:
-            return is_fixed
-        if is_fixed and subject.aggressor and subject.aggressor == outcome.aggressor:
-            is_aggressor_fixed = True
-    return is_aggressor_fixed
+    verdict = _find_verdict(state, subject)
+    if verdict is not FixVerdict.TOO_EARLY or not subject.aggressor:
+        return verdict is FixVerdict.FIXED
+    verdicts = [each.verdict for each in _list_outcomes(state) if each.aggressor == subject.aggressor]
+    return FixVerdict.FIXED in verdicts
 
 
 def _has_left_node(state: PlanState, finding: SlowNode | SlowReplica) -> bool:
@@ -59,8 +69,10 @@ def _has_higher_limit(state: PlanState, finding: CpuLimit) -> bool:
     """Compare the limits that throttled with their values at that time. Those of other containers do not count."""
     workload = finding.victim
     settings = read_settings(state.next_pod(workload)["spec"])
-    measured = state.cluster.state.throttling.get(workload, {})
+    measured = read_throttling(state, workload)
     earlier = {name: each.limit_cores for name, each in measured.items() if each.limit_cores}
+    if earlier:  # A container without a limit of its own reports that of the pod.
+        earlier[WHOLE_POD] = max(earlier.values())
     if len(settings) == 1 and finding.reference and finding.reference.limit_cores:
         earlier = dict.fromkeys(settings, finding.reference.limit_cores)
     limits = find_throttling_limits(state, workload)
@@ -78,7 +90,16 @@ def _has_better_weights(state: PlanState, finding: NoisyNeighbour) -> bool:
     # One changed pod must not pass for a remedy while the others keep their requests.
     victim_request = min(_list_requests(state, finding.victim))
     aggressor_request = max(_list_requests(state, finding.aggressor))
+    if _has_become_honest(state, finding.aggressor, model.aggressor):
+        return victim_request >= model.victim.usage
     return model.predict_relief(victim_request, aggressor_request) >= _MIN_RELIEF
+
+
+def _has_become_honest(state: PlanState, aggressor: str, earlier: Demand) -> bool:
+    """Return whether an aggressor now requests what it uses, and no longer fills any node."""
+    if not earlier.request < earlier.usage <= min(_list_requests(state, aggressor)):
+        return False
+    return Transition(state, aggressor).leaves_idle_cpus(state.cluster)
 
 
 def _list_requests(state: PlanState, workload: str) -> list[float]:
@@ -90,9 +111,8 @@ def _is_separated(state: PlanState, finding: NoisyNeighbour) -> bool:
     """Return whether a rule keeps the two apart, and has worked for the current pods or the next run."""
     cluster = state.cluster
     aggressor = finding.aggressor
-    if is_batch(aggressor) and cluster.has_manifest(aggressor):
-        runs = roll_out(cluster, aggressor, state.next_pod(aggressor), [finding.victim])
-        cluster = next(iter(runs), cluster)
+    if is_batch(aggressor):
+        cluster = restart(cluster, aggressor, [finding.victim]) or cluster
     if cluster.find_shared_nodes(finding.victim, [aggressor]):
         return False
     return bool(cluster.is_kept_apart(finding.victim, aggressor))

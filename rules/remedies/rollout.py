@@ -89,12 +89,37 @@ def roll_out(cluster: Cluster, workload: str, pod: Json, avoid: Collection[str] 
     return results
 
 
+def restart(cluster: Cluster, workload: str, avoid: Collection[str] = ()) -> Cluster | None:
+    """Play a workload's next ordinary rollout, in one variant. Return None if it would not finish."""
+    pod = cluster.next_pod(workload)
+    if pod is None:
+        return cluster
+    rollout = _Rollout(cluster, workload, pod, avoid, _Variant())
+    if not rollout.replace_all():
+        return None
+    return rollout.finish()
+
+
 def evict(cluster: Cluster, workload: str, pod: Json, node: str) -> list[Cluster]:
     """Replace a workload's pods on a cordoned node. The arguments and the result are like those of `roll_out`."""
     rollout = _Rollout(cluster, workload, pod, (), _Variant())
     if not rollout.replace_on(node):
         return []
     return [rollout.finish()]
+
+
+def stalls_rollout(before: Cluster, after: Cluster, workload: str) -> bool:
+    """Return whether a workload's rollout needs room for one more pod, which only the earlier cluster has."""
+    if is_batch(workload) or not before.pods_of(workload):
+        return False
+    if _fits_another_pod(after, workload) or not _fits_another_pod(before, workload):
+        return False
+    return not before.read_strategy(workload).unavailable
+
+
+def _fits_another_pod(cluster: Cluster, workload: str) -> bool:
+    pod = create_pod(workload, cluster.next_pod(workload) or {})
+    return bool(find_feasible_nodes(cluster.view, pod).any())
 
 
 def count_replicas(cluster: Cluster, workload: str) -> int:

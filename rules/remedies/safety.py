@@ -11,7 +11,6 @@ from typing import Final
 
 import numpy as np
 
-from featurestore.finding_records import has_idle_cpus
 from featurestore.findings.ranking import format_cores
 from featurestore.findings.records import CpuLimit, OvercommittedNode
 from pipeline.objects.workloads import is_batch
@@ -35,12 +34,13 @@ from rules.remedies.pod_cpu import (
     Amounts,
     Qos,
     classify_qos,
+    may_have_exclusive_cores,
     read_amount,
     read_settings,
     read_total,
     reads_own_request,
 )
-from rules.remedies.rollout import find_tie_to_node, roll_out
+from rules.remedies.rollout import find_tie_to_node, restart, roll_out, stalls_rollout
 from rules.remedies.state import Blocked, is_cpu_wait
 from rules.remedies.transition import Transition
 from rules.view.workloads import LabelSelector
@@ -167,6 +167,13 @@ def qos_class_stays(change: Transition) -> None:
         raise Blocked(f"{change.workload} would change from {old} to {new}")
 
 
+def exclusive_cores_stay(change: Transition) -> None:
+    """A container that may have cores to itself keeps a whole number of them."""
+    for name, cpu in change.cpu.items():
+        if may_have_exclusive_cores(change.old_spec, name) and cpu.request % 1:
+            raise Blocked(f"{change.workload} would lose its exclusive cores")
+
+
 def scaling_threshold_stays(change: Transition) -> None:
     """A CPU target that is relative to the request is first made absolute, so that must be possible."""
     for autoscaler in autoscalers.list_horizontal(change.cluster, change.workload):
@@ -195,13 +202,18 @@ def vertical_autoscaler_agrees(change: Transition) -> None:
     policy = autoscalers.read_container_policy(autoscaler, container)
     if 0 < read_amount(policy.get("maxAllowed")) < cpu.request:
         raise Blocked(f"{problem}, and its maxAllowed is too low")
+    if read_amount(policy.get("minAllowed")) > cpu.request:
+        raise Blocked(f"{problem}, and its minAllowed is already higher; restart the pods")
     if change.changes_limit and policy.get("controlledValues") == "RequestsOnly":
         raise Blocked(f"{problem}, but would not raise its limit")
 
 
 def one_replica_keeps_running(change: Transition) -> None:
-    """No workload loses all its pods at once."""
-    if 0 < len(change.cluster.pods_of(change.workload)) <= change.unavailable_pods:
+    """No workload loses all its pods at once. Unlike a rollout, an eviction does not wait for others to be ready."""
+    pods = change.cluster.pods_of(change.workload)
+    if node := change.evicted_from:
+        pods = [pod for pod in pods if pod.record.node == node or not _is_unready(pod.manifest)]
+    if 0 < len(pods) <= change.unavailable_pods:
         raise Blocked(f"{change.workload} would have no running replica while it restarts")
 
 
@@ -270,7 +282,7 @@ def quotas_allow(change: Transition) -> None:
 
 def pods_can_move(change: Transition) -> None:
     """Pods are sent to other nodes only if the model of the scheduler covers their constraints."""
-    if not change.placement and not change.evicted_from:
+    if change.cpu:
         return
     if tie := find_tie_to_node(change.workload, change.old_pod):
         raise Blocked(f"{change.workload} has {tie}, so its next nodes cannot be predicted")
@@ -288,6 +300,18 @@ def workloads_end_apart(change: Transition) -> None:
         for other in change.avoid:
             for node in result.find_shared_nodes(change.workload, [other]):
                 raise Blocked(f"{change.workload} and {other} would still run together on {node}")
+
+
+def separations_last(change: Transition) -> None:
+    """A restart must not bring back together what an earlier action or the owner has separated."""
+    cluster = change.cluster
+    workload = change.workload
+    for rival in _list_rivals(change):
+        if cluster.find_shared_nodes(workload, [rival]):
+            continue
+        will_meet = any(result.find_shared_nodes(workload, [rival]) for result in change.results)
+        if will_meet and cluster.is_kept_apart(workload, rival):
+            raise Blocked(f"{workload} would run next to {rival} again")
 
 
 def replicas_stay_spread(change: Transition) -> None:
@@ -308,14 +332,18 @@ def replicas_stay_spread(change: Transition) -> None:
 
 
 def aggressor_gains_no_cpu(change: Transition) -> None:
-    """A noisy neighbour gets more weight only if all its nodes then have idle CPUs, and never just a higher limit."""
+    """A noisy neighbour gets more weight only if that relieves all its full nodes, and never just a higher limit."""
     if not change.cpu or change.added_cores < 0:
         return
     if all(finding.victim == change.workload for finding in change.state.list_caused_by(change.workload)):
         return
-    loads = [load for result in change.results for load in change.predict_loads(result)]
-    nodes_have_room = bool(loads) and all(has_idle_cpus(demand, capacity) for demand, capacity in loads)
-    if not change.added_cores or not nodes_have_room:
+    today = change.cluster
+    if not today.pods_of(change.workload):
+        today = restart(today, change.workload) or today
+    # If the victims wait despite idle CPUs, more weight for the aggressor only makes them wait longer.
+    had_room = change.leaves_idle_cpus(today)
+    has_room = all(map(change.leaves_idle_cpus, change.results))
+    if not change.added_cores or had_room or not has_room:
         raise Blocked(f"{change.workload} is a noisy neighbour, and more CPU for it would make its victims slower")
 
 
@@ -330,15 +358,24 @@ def no_node_gets_overfull(change: Transition) -> None:
 
 
 def room_remains_to_scale_out(change: Transition) -> None:
-    """If the nodes can hold an autoscaler's maximum today, they still can with the new request."""
+    """If the nodes can hold an autoscaler's maximum today, they still can, for the workload and for its rivals."""
     if change.added_cores <= 0:
         return
-    workload = change.workload
-    further_pods = autoscalers.count_max_replicas(change.cluster, workload) - change.state.count_pods(workload)
-    if further_pods <= 0 or _count_free_slots(change.cluster, workload, change.old_pod) < further_pods:
+    for workload in (change.workload, *_list_rivals(change)):
+        further_pods = autoscalers.count_max_replicas(change.cluster, workload) - change.state.count_pods(workload)
+        if further_pods <= 0 or _count_free_slots(change.cluster, workload) < further_pods:
+            continue
+        if any(_count_free_slots(result, workload) < further_pods for result in change.results):
+            raise Blocked(f"the nodes would have no room left for the most replicas of {workload}")
+
+
+def room_remains_to_roll_out(change: Transition) -> None:
+    """A rollout that must start a pod before it stops one still finds room, for the workload and for its rivals."""
+    if change.added_cores <= 0:
         return
-    if any(_count_free_slots(result, workload, change.new_pod) < further_pods for result in change.results):
-        raise Blocked(f"the nodes would have no room left for the most replicas of {workload}")
+    for workload in (change.workload, *_list_rivals(change)):
+        if any(stalls_rollout(change.cluster, result, workload) for result in change.results):
+            raise Blocked(f"the nodes would have no room left for the next rollout of {workload}")
 
 
 def room_remains_for_runs(change: Transition) -> None:
@@ -365,6 +402,7 @@ SAFETY_RULES: Sequence[Callable[[Transition], None]] = (
     policies_are_readable,
     pods_match_template,
     qos_class_stays,
+    exclusive_cores_stay,
     scaling_threshold_stays,
     vertical_autoscaler_agrees,
     disruption_budgets_hold,
@@ -375,12 +413,26 @@ SAFETY_RULES: Sequence[Callable[[Transition], None]] = (
     pods_can_move,
     no_pod_stays_pending,
     workloads_end_apart,
+    separations_last,
     replicas_stay_spread,
     aggressor_gains_no_cpu,
     no_node_gets_overfull,
     room_remains_to_scale_out,
+    room_remains_to_roll_out,
     room_remains_for_runs,
 )
+
+
+def _is_unready(pod: Json) -> bool:
+    conditions = read_mapping(pod, "status").get("conditions") or ()
+    return any(each["type"] == "Ready" and each["status"] != "True" for each in conditions)
+
+
+def _list_rivals(change: Transition) -> list[str]:
+    """Return the workload's aggressors and victims."""
+    pairs = [{each.victim, each.aggressor} for each in change.state.findings.findings]
+    names = {name for pair in pairs if change.workload in pair for name in pair}
+    return sorted(names - {change.workload})
 
 
 def _list_limit_ranges(change: Transition) -> Iterator[tuple[str, Json]]:
@@ -442,8 +494,11 @@ def _find_peak_load(change: Transition, cluster: Cluster) -> float:
     return max((demand / capacity for demand, capacity in loads), default=0.0)
 
 
-def _count_free_slots(cluster: Cluster, workload: str, pod: Json) -> int:
-    """Return how many more such pods the unrequested CPU can hold."""
+def _count_free_slots(cluster: Cluster, workload: str) -> int:
+    """Return how many more pods of a workload the unrequested CPU can hold."""
+    pod = cluster.next_pod(workload)
+    if pod is None:
+        return 0
     is_allowed = find_feasible_nodes(cluster.view, create_pod(workload, pod), NODE_FILTERS)
     free = cluster.view.nodes.free["cpu"][is_allowed]
     request = max(read_total(pod["spec"]).request, 0.001)

@@ -5,19 +5,20 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
+from featurestore.finding_records import has_idle_cpus
 from pipeline.objects.workloads import is_batch
 from rules.framework.advice import Json
 from rules.remedies.autoscalers import find_vertical
 from rules.remedies.cluster import Cluster
 from rules.remedies.patches import apply_patch, read_mapping
 from rules.remedies.pod_cpu import Amounts, build_cpu_patch, read_settings, read_total
-from rules.remedies.rollout import evict, roll_out
+from rules.remedies.rollout import evict, restart, roll_out
 from rules.remedies.state import PlanState
 
 
 @dataclass(frozen=True)
 class Transition:
-    """A change of a workload's CPU settings or placement, or the eviction of some of its pods.
+    """A change of a workload's CPU settings or placement, the eviction of some of its pods, or else a restart.
 
     Attributes:
         state: The state before the change.
@@ -80,8 +81,11 @@ class Transition:
 
     @property
     def vertical_autoscaler(self) -> Json | None:
-        """The VerticalPodAutoscaler that would overwrite the new settings, if there is one."""
-        for container in self.cpu:
+        """The VerticalPodAutoscaler that would overwrite a new request. It keeps a limit's ratio to the request."""
+        old = read_settings(self.old_spec)
+        for container, cpu in self.cpu.items():
+            if cpu.request == old[container].request:
+                continue
             if autoscaler := find_vertical(self.cluster, self.workload, container):
                 return autoscaler
         return None
@@ -121,10 +125,14 @@ class Transition:
                 loads.append((demand, node.capacity.get("cpu", 0.0)))
         return loads
 
+    def leaves_idle_cpus(self, cluster: Cluster) -> bool:
+        """Return whether all the workload's nodes are known to have idle CPUs while its pods are busy."""
+        loads = self.predict_loads(cluster)
+        return bool(loads) and all(has_idle_cpus(demand, capacity) for demand, capacity in loads)
+
     def _start_next_runs(self, cluster: Cluster) -> Cluster:
         """Place the next run of each batch workload to avoid, which may not be running now."""
         for other in self.avoid:
-            if other != self.workload and is_batch(other) and cluster.has_manifest(other):
-                runs = roll_out(cluster, other, self.state.next_pod(other), [self.workload])
-                cluster = next(iter(runs), cluster)
+            if other != self.workload and is_batch(other):
+                cluster = restart(cluster, other, [self.workload]) or cluster
         return cluster

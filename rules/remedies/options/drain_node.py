@@ -1,4 +1,4 @@
-"""Drain a slow node or, if some of its pods must stay, evict only its victims."""
+"""Drain a slow node or, if some of its pods must stay, move only its victims."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -8,9 +8,11 @@ from msgspec import structs
 
 from featurestore.finding_records import ActionKind, Change
 from featurestore.findings.records import SlowNode
+from pipeline.workload_names import WorkloadName
+from rules.remedies.patches import read_mapping
 from rules.remedies.cluster import kind_of
 from rules.remedies.commands import kubectl
-from rules.remedies.edits import evict_pods
+from rules.remedies.edits import replace_pods
 from rules.remedies.state import Blocked, Draft, Option, PlanState, join_names
 from rules.view.workloads import LabelSelector
 
@@ -28,13 +30,13 @@ def propose(state: PlanState, findings: Sequence[SlowNode]) -> Option:
     try:
         draft = _drain(draft, node, LabelSelector())
     except Blocked as reason:
-        return _evict_victims(draft, finding, str(reason))
+        return _move_victims(draft, finding, str(reason))
     shares = {finding.subject: 1.0}
     return Option(ActionKind.DRAIN_NODE, f"Drain or replace {node}.", draft, shares, cost=_COST, reason=REASON)
 
 
-def _evict_victims(draft: Draft, finding: SlowNode, obstacle: str) -> Option:
-    """Evict each victim that may leave. `obstacle` says why the other pods stay."""
+def _move_victims(draft: Draft, finding: SlowNode, obstacle: str) -> Option:
+    """Move each victim that may leave. `obstacle` says why the other pods stay."""
     cluster = draft.state.cluster
     present = [victim for victim in finding.victims if finding.node in cluster.nodes_of(victim)]
     moved = []
@@ -44,7 +46,7 @@ def _evict_victims(draft: Draft, finding: SlowNode, obstacle: str) -> Option:
         if selector is None or not selector.labels or kind_of(victim) == "DaemonSet":
             continue
         try:
-            draft = _drain(draft, finding.node, LabelSelector(selector.labels))
+            draft = _evict_or_restart(draft, finding.node, victim, LabelSelector(selector.labels))
         except Blocked as reason:
             rejected.append(str(reason))
         else:
@@ -54,13 +56,33 @@ def _evict_victims(draft: Draft, finding: SlowNode, obstacle: str) -> Option:
     return Option(
         ActionKind.DRAIN_NODE,
         f"Cordon {finding.node}, and move {join_names(moved)} off it.",
-        replace(draft, notes=(f"The other pods stay, because {obstacle}.",)),
+        replace(draft, notes=(f"The node is not drained, because {obstacle}.",)),
         {finding.subject: len(moved) / len(present)},
         is_predicted=moved == present,
         cost=_COST,
         reason=REASON,
         rejected=rejected,
     )
+
+
+def _evict_or_restart(draft: Draft, node: str, workload: str, selector: LabelSelector) -> Draft:
+    """A rollout can start the new pod first, so it may move a Deployment whose pods must not be evicted."""
+    cluster = draft.state.cluster
+    try:
+        return _drain(draft, node, selector)
+    except Blocked:
+        is_paused = read_mapping(cluster.controller(workload), "spec").get("paused")
+        if kind_of(workload) != "Deployment" or not cluster.template(workload) or is_paused:
+            raise
+    draft = replace_pods(draft, workload)
+    namespace, kind, name = WorkloadName.parse(workload)
+    undo = kubectl(cluster, "uncordon", node)
+    changes = list(draft.changes)
+    if not changes:
+        changes.append(Change(node, "cordon", kubectl(cluster, "cordon", node), undo=undo))
+    command = kubectl(cluster, "-n", namespace, "rollout", "restart", f"{kind}/{name}")
+    changes.append(Change(workload, "rolling restart", command, undo=undo))
+    return replace(draft, changes=tuple(changes))
 
 
 def _cordon(state: PlanState, name: str) -> PlanState:
@@ -76,7 +98,7 @@ def _drain(draft: Draft, node: str, selector: LabelSelector) -> Draft:
         on_node = [pod.record for pod in pods if pod.record.node == node]
         evictable = [pod for pod in on_node if pod.owner_kind not in ("DaemonSet", "Node")]
         if any(selector.matches(pod.labels) for pod in evictable):
-            draft = evict_pods(draft, workload, node)
+            draft = replace_pods(draft, workload, node)
     arguments = ["drain", node, "--ignore-daemonsets", "--timeout=10m"]
     summary = "drain"
     if labels := ",".join(map("=".join, selector.labels)):

@@ -1,13 +1,15 @@
 """Raise the CPU limit that throttles a workload."""
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Final
 
 from featurestore.finding_records import ActionKind
 from featurestore.findings.ranking import format_change
 from featurestore.findings.records import CpuLimit
+from pipeline.objects.cluster_state import Throttling
 from rules.remedies.edits import set_cpu
-from rules.remedies.pod_cpu import ROUND_VALUES, WHOLE_POD, Amounts, Qos, classify_qos, read_settings, round_up
+from rules.remedies.pod_cpu import ROUND_VALUES, WHOLE_POD, Amounts, Qos, classify_qos, list_containers, read_settings, round_up
 from rules.remedies.state import Blocked, Draft, Option, PlanState, describe_step, join_names
 
 #: A container counts as throttled from this part of the worst container's share of throttled periods.
@@ -55,11 +57,20 @@ def propose(state: PlanState, findings: Sequence[CpuLimit]) -> Option:
     raise Blocked(rejected[0])
 
 
+def read_throttling(state: PlanState, workload: str) -> dict[str, Throttling]:
+    """Return the throttling by container, without the init containers that end before a pod serves requests."""
+    spec = state.next_pod(workload)["spec"]
+    names = {container["name"] for container in list_containers(spec)}
+    ended = names.difference(read_settings(spec))
+    measured = state.cluster.state.throttling.get(workload, {})
+    return {name: each for name, each in measured.items() if name not in ended}
+
+
 def find_throttling_limits(state: PlanState, workload: str) -> dict[str, float]:
     """Return the current value of each limit that throttled a workload, by container name or `WHOLE_POD`."""
     settings = read_settings(state.next_pod(workload)["spec"])
     limits = {name: cpu.limit for name, cpu in settings.items() if cpu.limit}
-    measured = state.cluster.state.throttling.get(workload, {})
+    measured = read_throttling(state, workload)
     worst = max((each.share for each in measured.values()), default=0.0)
     if worst and state.cluster.has_manifest(workload):
         names = [name for name, each in measured.items() if each.share >= _MIN_RELATIVE_THROTTLING * worst]
@@ -75,10 +86,13 @@ def _raise_limits(state: PlanState, workload: str, limits: Mapping[str, float], 
     """Return the new settings. The requests that make a pod Guaranteed rise with their limits."""
     spec = state.next_pod(workload)["spec"]
     settings = read_settings(spec)
-    new_limits = dict.fromkeys(limits, new)
+    factor = new / max(limits.values())
+    new_limits = {}
+    for name, old in limits.items():  # A small sidecar does not need the limit of the main container.
+        new_limits[name] = min(new, math.ceil(factor * old))
     pod_limit = settings.get(WHOLE_POD, Amounts()).limit
     if pod_limit and WHOLE_POD not in limits:
-        added = sum(new - old for old in limits.values())
+        added = sum(new_limits.values()) - sum(limits.values())
         new_limits[WHOLE_POD] = round(pod_limit + added, 3)
     is_guaranteed = classify_qos(spec) is Qos.GUARANTEED
     raised = {}

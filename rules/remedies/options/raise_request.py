@@ -87,7 +87,7 @@ def _build_option(state: PlanState, requests: Mapping[str, float]) -> Option:
         except Blocked as reason:
             rejected.append(str(reason))
         else:
-            raised[victim] = cores
+            raised[victim] = draft.state.request_of(victim)
     helped = [finding for victim in raised for finding in state.list_suffered_by(victim)]
     shares, doubts = predict_shares(state, draft.state, helped)
     return Option(

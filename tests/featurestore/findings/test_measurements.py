@@ -123,6 +123,12 @@ def test_only_windows_after_the_last_change_count() -> None:
     assert compare(rows, hog()).outcomes[0].change == pytest.approx(-0.5)
 
 
+def test_time_before_the_change_does_not_hide_its_price() -> None:
+    raised = pd.concat([web()[:30], web(0, cpu_request_cores=2.0)[30:]])
+    cores, run = compare(raised, pd.concat([hog()[:30], hog(2.0)[30:]])).side_effects
+    assert (cores.after, run.after) == (2, 240)
+
+
 def test_price_of_a_change_is_reported() -> None:
     slower = web().eval("latency_sum_s = 2 * latency_sum_s")
     cores, run, latency = compare(slower, hog(7.0, BUSY | np.roll(BUSY, 2))).side_effects

@@ -221,3 +221,37 @@ def test_pod_level_limit_rises_with_that_of_a_container() -> None:
     [action] = plan_limit(workload(WEB, TWO, MAIN, PROXY, resources={"limits": {"cpu": "2"}}))
     resources = body(action.changes[0].command)["spec"]["template"]["spec"]["resources"]
     assert resources == {"requests": {"cpu": "600m"}, "limits": {"cpu": "2800m"}}
+
+
+def test_raised_pod_level_limit_is_a_remedy() -> None:
+    web = workload(WEB, TWO, resources={"limits": {"cpu": "4"}})
+    assert plan_limit(web, measured={"app": Throttling(0.7, 2.0)}) == []
+
+
+def test_limit_under_a_vertical_autoscaler_is_set_with_the_current_request() -> None:
+    pods = workload(WEB, TWO, container("main", "250m", "1"))[1:]
+    [action] = plan_limit(workload(WEB, [], MAIN), pods, vertical_autoscaler(), measured={})
+    assert action.changes[0].command.endswith("deployment/web -c main --requests=cpu=250m --limits=cpu=2")
+
+
+def test_throttled_init_container_does_not_hide_the_cause() -> None:
+    web = workload(WEB, TWO, MAIN, initContainers=[container("migrate", limit="100m")])
+    [action] = plan_limit(web, measured={"migrate": Throttling(1.0, 0.1), "main": Throttling(0.2, 2.0)})
+    assert "-c main" in action.changes[0].command
+
+
+def test_each_throttled_container_gets_a_limit_of_its_own_size() -> None:
+    [action] = plan_limit(workload(WEB, TWO, MAIN, PROXY), measured=THROTTLED_PROXY | {"main": Throttling(0.7)})
+    containers = action.changes[0].patch["spec"]["template"]["spec"]["containers"]
+    assert containers == [container("main", "500m", "4"), container("istio-proxy", "100m", "1")]
+
+
+def test_request_for_exclusive_cores_stays_a_whole_number() -> None:
+    draft = start(workload(WEB, TWO, guaranteed("2"), guaranteed("200m", "proxy")))
+    assert set_request(draft, WEB, 4).changes[0].command.endswith("-c app --requests=cpu=4 --limits=cpu=4")
+
+
+@pytest.mark.parametrize(("request_", "warnings"), [("8", 0), ("9", 1)])
+def test_warns_if_the_next_rollout_ends_a_separation(request_: str, warnings: int) -> None:
+    draft = keep_apart(start(workload(WEB, TWO), workload(HOG, ["n1"], container(request=request_))), WEB, [HOG])
+    assert sum(f"next rollout of {HOG}" in note for note in draft.notes) == warnings

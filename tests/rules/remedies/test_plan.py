@@ -405,3 +405,26 @@ def test_advice_follows_the_actions_with_changes() -> None:
 def test_warns_of_a_rollout_that_stalls(spec, warning: str) -> None:
     [note] = set_request(draft(build_cluster(TWO, edited(SPREAD_WEB, **spec))), WEB, 0.5).notes
     assert warning in note
+
+
+def test_victim_that_may_not_be_evicted_leaves_a_slow_node_by_a_rollout() -> None:
+    cluster = build_cluster(THREE, SPREAD_WEB, budget(maxUnavailable=0))
+    assert commands(first_action(Findings(other_causes=[node_finding("slow_node", "n1")]), cluster)) == [
+        "kubectl --context prod cordon n1",
+        "kubectl --context prod -n shop rollout restart deployment/web",
+    ]
+
+
+def test_raised_request_is_no_remedy_if_the_slowdown_is_still_measured() -> None:
+    findings = build_findings()
+    outcome = Outcome(**findings.findings[0].subject._asdict(), verdict=FixVerdict.STILL_THERE, reason="")
+    findings = replace(findings, baseline=Comparison(EPOCH, [outcome], []))
+    cluster = build_cluster(THREE, workload(WEB, TWO, container(request="800m")), SERVER)
+    assert first_action(findings, cluster).kind == "separate"
+
+
+@pytest.mark.parametrize(("cores", "unresolved"), [("4", 0), ("1", 1)])
+def test_honest_requests_are_a_remedy_if_no_node_is_full(cores: str, unresolved: int) -> None:
+    groups = workload(WEB, TWO, container(request="200m")), workload(HOG, TWO, container(request="800m"))
+    cluster = build_cluster(dict.fromkeys(TWO, cores), *groups)
+    assert len(build_state(build_findings(), cluster).unresolved) == unresolved

@@ -9,6 +9,7 @@ from featurestore.findings.records import Findings
 from rules.remedies import safety
 from rules.remedies.plan import build_state
 from rules.remedies.pod_cpu import Amounts
+from rules.remedies.rollout import PREFERRED
 from rules.remedies.state import Blocked
 from rules.remedies.transition import Transition
 from tests.support.plan_clusters import (
@@ -39,6 +40,9 @@ FOUR_PODS = workload(WEB, [*NODES, *NODES])
 EXPENDABLE = workload(HOG, ["n1"], priority=-1)
 KEDA = {"ownerReferences": [{"kind": "ScaledObject", "name": "web"}]}
 OWN_REQUEST = {"resourceFieldRef": {"resource": "requests.cpu"}}
+UNREADY = {"conditions": [{"type": "Ready", "status": "False"}]}
+HOG_TERM = {"labelSelector": {"matchLabels": {"app": "hog"}}, "namespaces": ["batch"], "topologyKey": HOSTNAME}
+AVOIDS_HOG = {"podAntiAffinity": {PREFERRED: [{"weight": 100, "podAffinityTerm": HOG_TERM}]}}
 TO_N2 = {"nodeSelector": {HOSTNAME: "n2"}}
 
 
@@ -110,13 +114,14 @@ UNSAFE = {
     ],
     safety.pods_match_template: [lambda: rise(TWO_PODS[:2], workload(WEB, NODES, container(request="200m"))[2:])],
     safety.qos_class_stays: [lambda: rise(workload(WEB, NODES, guaranteed()), to=(0.1, 1))],
+    safety.exclusive_cores_stay: [lambda: rise(workload(WEB, NODES, guaranteed("1")), to=(1.5, 1.5))],
     safety.scaling_threshold_stays: [
         lambda: rise(TWO_PODS, edited(autoscaler(), KEDA)),
         lambda: rise(workload(WEB, NODES, container(request=None)), autoscaler()),
     ],
     safety.vertical_autoscaler_agrees: [
         lambda: rise(TWO_PODS, vertical_autoscaler(maxAllowed={"cpu": "499m"})),
-        lambda: rise(TWO_PODS, vertical_autoscaler(), to=(0.1, 1)),
+        lambda: rise(TWO_PODS, vertical_autoscaler(minAllowed={"cpu": "501m"})),
         lambda: rise(TWO_PODS, vertical_autoscaler(controlledValues="RequestsOnly"), to=(0.5, 1)),
     ],
     safety.disruption_budgets_hold: [
@@ -131,6 +136,7 @@ UNSAFE = {
         lambda: rise(edited(workload(WEB, ["n1"]), strategy={"rollingUpdate": {"maxSurge": 0}})),
         lambda: change("shop/statefulset/db", workload("shop/statefulset/db", ["n1"]), placement=TO_N2),
         lambda: eviction(workload(WEB, ["n1", "n1"])),
+        lambda: eviction(TWO_PODS[:2], [TWO_PODS[2] | {"status": UNREADY}]),
     ],
     safety.eviction_loses_nothing: [
         lambda: eviction(workload(WEB, NODES, volumes=[{"name": "v", "emptyDir": {}}])),
@@ -150,15 +156,23 @@ UNSAFE = {
     safety.pods_can_move: [lambda: eviction(workload(WEB, NODES, container(ports=[{"hostPort": 80}])))],
     safety.no_pod_stays_pending: [lambda: rise(TWO_PODS, to=(4,))],
     safety.workloads_end_apart: [lambda: change(HOG, TWO_PODS, EXPENDABLE, placement=TO_N2, avoid=[WEB])],
+    safety.separations_last: [
+        lambda: rise(workload(WEB, ["n2"] * 4, affinity=AVOIDS_HOG), EXPENDABLE, to=(1.5,)),
+    ],
     safety.replicas_stay_spread: [lambda: change(WEB, TWO_PODS, placement=TO_N2)],
     safety.aggressor_gains_no_cpu: [
         lambda: change(HOG, EXPENDABLE, cpu={"app": Amounts(0.1, 2)}),
+        lambda: change(HOG, EXPENDABLE, cpu={"app": Amounts(0.8)}),
         lambda: change(
             HOG, EXPENDABLE, cpu={"app": Amounts(3)}, findings=replace(FINDINGS, cpu_usage=[usage(HOG, 3)])
         ),
     ],
     safety.no_node_gets_overfull: [lambda: move_next_to(1.5)],
-    safety.room_remains_to_scale_out: [lambda: rise(TWO_PODS, autoscaler(maxReplicas=17))],
+    safety.room_remains_to_scale_out: [lambda: rise(TWO_PODS, autoscaler(maxReplicas=17)), lambda: rise(TWO_PODS, EXPENDABLE, autoscaler(HOG, maxReplicas=71))],
+    safety.room_remains_to_roll_out: [
+        lambda: rise(TWO_PODS, to=(2.1,)),
+        lambda: rise(TWO_PODS, workload(HOG, NODES, container(request="1800m"))),
+    ],
     safety.room_remains_for_runs: [lambda: rise_next_to_run("3600m")],
 }
 
@@ -184,6 +198,9 @@ SAFE = [
     lambda: rise(FOUR_PODS, quota("limits.cpu", "4"), to=(0.5, 1)),
     lambda: rise(TWO_PODS, quota("cpu", "2"), autoscaler(maxReplicas=100)),
     lambda: rise(TWO_PODS, autoscaler(maxReplicas=16)),
+    lambda: rise(TWO_PODS, EXPENDABLE, autoscaler(HOG, maxReplicas=70)),
+    lambda: rise(TWO_PODS, workload(HOG, NODES, container(request="1750m"))),
+    lambda: rise(workload(WEB, ["n2"] * 4, affinity=AVOIDS_HOG), EXPENDABLE),
     lambda: move_next_to(1.3),
     lambda: rise_next_to_run("3400m"),
 ]
