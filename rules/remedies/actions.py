@@ -15,6 +15,7 @@ from featurestore.findings.records import NoisyNeighbour
 from featurestore.verdicts import Signal
 from rules.remedies.autoscalers import count_max_replicas
 from rules.remedies.cpu_weights import build_model
+from rules.remedies.rollout import stalls_rollout
 from rules.remedies.state import (
     Draft,
     Option,
@@ -48,7 +49,7 @@ def build_action(state: PlanState, option: Option, rank: int) -> Action:
         share = option.sum_gain(resolved) / sum(map(importance, resolved))
         gain_s = share * sum(map(lost_seconds, resolved))
     reason = option.reason
-    notes = list(draft.notes)
+    notes = [*_warn_of_stalls(state, draft), *draft.notes]
     if neighbours:
         reason = _explain(neighbours)
         notes += _list_warnings(state, option, neighbours)
@@ -104,6 +105,12 @@ def _list_reservation_costs(draft: Draft) -> Iterator[str]:
         yield f"A node autoscaler may add {count_nodes(math.ceil(nodes))} for that."
     else:
         yield "A node autoscaler may add nodes for that."
+
+
+def _warn_of_stalls(state: PlanState, draft: Draft) -> Iterator[str]:
+    raised = [name for name, cores in draft.added_cores.items() if cores > 0]
+    if stalled := [name for name in raised if stalls_rollout(state.cluster, draft.state.cluster, name)]:
+        yield f"Later rollouts of {join_names(stalled)} need another node, or maxUnavailable of at least 1."
 
 
 def _list_warnings(state: PlanState, option: Option, findings: Sequence[NoisyNeighbour]) -> Iterator[str]:

@@ -370,10 +370,10 @@ def room_remains_to_scale_out(change: Transition) -> None:
 
 
 def room_remains_to_roll_out(change: Transition) -> None:
-    """A rollout that must start a pod before it stops one still finds room, for the workload and for its rivals."""
+    """The other side, whose owner does not see the change, keeps room for the additional pod of a rollout."""
     if change.added_cores <= 0:
         return
-    for workload in (change.workload, *_list_rivals(change)):
+    for workload in _list_rivals(change):
         if any(stalls_rollout(change.cluster, result, workload) for result in change.results):
             raise Blocked(f"the nodes would have no room left for the next rollout of {workload}")
 

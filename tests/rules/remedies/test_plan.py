@@ -428,3 +428,8 @@ def test_honest_requests_are_a_remedy_if_no_node_is_full(cores: str, unresolved:
     groups = workload(WEB, TWO, container(request="200m")), workload(HOG, TWO, container(request="800m"))
     cluster = build_cluster(dict.fromkeys(TWO, cores), *groups)
     assert len(build_state(build_findings(), cluster).unresolved) == unresolved
+
+
+def test_warns_if_no_room_remains_for_a_later_rollout() -> None:
+    cluster = build_cluster(dict.fromkeys(TWO, "1900m"), SPREAD_WEB, SERVER)
+    assert "Later rollouts of shop/web" in first_action(build_findings(), cluster).notes[0]
