@@ -133,7 +133,7 @@ def load_configuration(kubeconfig: Path | None, context: str | None) -> Configur
             hint = "set clusters.kubernetes.kubeconfig or KUBECONFIG"
             raise BadInput(f"{origin}: kubeconfig not found ({hint})")
         else:
-            merged = KubeConfigMerger(origin).config  # type: ignore[no-untyped-call]
+            merged = _merge_files(origin)
             loader = _Loader(merged, active_context=context, config_base_path=None)  # type: ignore[no-untyped-call]
             with _LOADING:
                 loader.load_and_set(config)  # type: ignore[no-untyped-call]
@@ -158,10 +158,21 @@ def resolve_context(kubeconfig: Path | None, context: str | None) -> KubeContext
     if _is_in_cluster(paths):
         return KubeContext()
     if context is None:
-        merged = KubeConfigMerger(paths or _DEFAULT_PATH).config  # type: ignore[no-untyped-call]
+        merged = _merge_files(paths or _DEFAULT_PATH)
         context = str(merged["current-context"])
     absolute = [str(_expand_user(path).absolute()) for path in paths.split(os.pathsep) if path]
     return KubeContext(context, tuple(absolute))
+
+
+def _merge_files(paths: str) -> Any:
+    """Take the current context from the first file that has one, like kubectl. The official merger takes the last."""
+    merger = KubeConfigMerger(paths)  # type: ignore[no-untyped-call]
+    merged: Any = merger.config
+    for config in merger.config_files.values():
+        if current := config.get("current-context"):
+            merged.value["current-context"] = current
+            break
+    return merged
 
 
 def _find_paths(kubeconfig: Path | None) -> str:

@@ -4,6 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Final, NamedTuple
 
 import msgspec
@@ -28,7 +29,7 @@ from rules.plugins.schedulable import filter_schedulable
 from rules.remedies.patches import read_mapping
 from rules.view.pod_groups import matches_pod
 from rules.view.policy_settings import Policy
-from rules.view.view import View, load_view
+from rules.view.view import SnapshotIndex, View, build_view, index_snapshot
 from rules.view.workloads import KINDS
 
 Filter = Callable[[Request, View, Policy], Advice]
@@ -67,7 +68,7 @@ class Cluster:
     def load(cls, state: ClusterState) -> "Cluster":
         """Index a cluster's nodes and pods."""
         pods = [pod.record for group in state.pods.values() for pod in group]
-        view = load_view(empty_snapshot(EPOCH), "", EPOCH, nodes=state.nodes, pods=pods)
+        view = build_view(_index_empty_snapshot(), EPOCH, nodes=state.nodes, pods=pods)
         return cls(state, view)
 
     @property
@@ -224,6 +225,11 @@ class Cluster:
         if pod := self.next_pod(workload):
             return create_pod(workload, pod)
         return None
+
+
+@cache
+def _index_empty_snapshot() -> SnapshotIndex:
+    return index_snapshot(empty_snapshot(EPOCH), "")
 
 
 def kind_of(workload: str) -> str:

@@ -23,7 +23,14 @@ from rules.remedies.cluster import POLICY, Cluster, kind_of
 from rules.remedies.commands import describe_patch, describe_setting, format_json, without_command
 from rules.remedies.managers import Manager
 from rules.remedies.patches import apply_patch, read_mapping
-from rules.remedies.pod_cpu import WHOLE_POD, Amounts, build_cpu_patch, list_containers, may_have_exclusive_cores, read_settings
+from rules.remedies.pod_cpu import (
+    WHOLE_POD,
+    Amounts,
+    build_cpu_patch,
+    list_containers,
+    may_have_exclusive_cores,
+    read_settings,
+)
 from rules.remedies.rollout import PREFERRED, restart
 from rules.remedies.safety import check_safety
 from rules.remedies.state import Blocked, Draft, PlanState, describe_step, join_names

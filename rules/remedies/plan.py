@@ -180,6 +180,8 @@ def _choose_remedy(state: PlanState, group: Sequence[Finding]) -> Option:
     best_score = 0.0
     rejected = []
     for remedy in REMEDIES.get(group[0].cause, ()):
+        if best_score >= remedy.discount * sum(map(importance, group)):
+            continue  # It cannot win, and playing its rollouts takes time.
         option, reasons = _try_remedy(remedy, state, group)
         rejected += [f"{remedy.rejection}: {reason}." for reason in reasons]
         if option is None:

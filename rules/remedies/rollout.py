@@ -73,19 +73,23 @@ def roll_out(cluster: Cluster, workload: str, pod: Json, avoid: Collection[str] 
         avoid: The workloads whose nodes are the worse choice in a near tie.
 
     Returns:
-        The cluster after each variant of the rollout, or nothing if a pod may stay Pending.
+        The cluster after each variant of the rollout, or nothing if a pod may stay Pending. The list ends
+        with the first variant that fails to avoid a long-running workload.
     """
     variants = [_Variant(termination) for termination in _Termination]
     if is_batch(workload):  # All old pods end at once, so the variants are equal.
         variants = [_Variant()]
     elif avoid:
         variants += [_Variant(termination, stops_avoided_first=False) for termination in _Termination]
+    lasting = [name for name in avoid if not is_batch(name)]
     results = []
     for variant in variants:
         rollout = _Rollout(cluster, workload, pod, avoid, variant)
         if not rollout.replace_all():
             return []
         results.append(rollout.finish())
+        if results[-1].find_shared_nodes(workload, lasting):
+            break
     return results
 
 
@@ -275,6 +279,8 @@ class _Rollout:
         self._finish_termination()
 
     def _finish_termination(self) -> None:
+        if not self.terminating:
+            return
         records = tuple(pod.record for pod in self.terminating)
         self.view = apply_changes(self.view, EPOCH, Changes(removed=records))
         while self.terminating:

@@ -76,9 +76,7 @@ CASES = {
     "aggressor in kube-system": Scenario(web(), worker(namespace="kube-system")),
     "pinned victim with an HPA": Scenario(web(scaler="cpu", is_pinned=True), worker(is_pinned=True)),
     "BestEffort victim": Scenario(web(request=0, is_pinned=True), worker(is_pinned=True)),
-    "19 idle CPUs with pressure metrics": replace(
-        HYPER_THREADS, idle_cores=19, has_pressure=True
-    ),
+    "19 idle CPUs with pressure metrics": replace(HYPER_THREADS, idle_cores=19, has_pressure=True),
     "misread requests": Scenario(web(request=0.5), worker(nodes=ALL), reported_requests=(1.49, 7.73)),
     "VPA of the aggressor": Scenario(
         web(request=0.5), worker(request=0.5, admitted_request=3.5, cores=3, has_vpa=True), nodes=4, node_cores=8

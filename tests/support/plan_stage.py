@@ -93,7 +93,9 @@ class Stage:
             webhook = {
                 "name": "admit.example.com",
                 "clientConfig": {"url": url, "caBundle": base64.b64encode(certificate[0].read_bytes()).decode()},
-                "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}],
+                "rules": [
+                    {"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}
+                ],
                 "admissionReviewVersions": ["v1"],
                 "sideEffects": "None",
             }
@@ -171,7 +173,9 @@ class Stage:
         """Roll out a new version of a Deployment, and wait for it."""
         path = _path(build_manifests(app)[0])
         version = self._call("GET", path)["metadata"]["resourceVersion"]
-        self._call("PATCH", path, {"spec": {"template": {"metadata": {"annotations": {"restartedAt": version}}}}}, MERGE)
+        self._call(
+            "PATCH", path, {"spec": {"template": {"metadata": {"annotations": {"restartedAt": version}}}}}, MERGE
+        )
         self.settle()
 
     def settle(self) -> None:

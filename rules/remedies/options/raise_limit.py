@@ -9,7 +9,16 @@ from featurestore.findings.ranking import format_change
 from featurestore.findings.records import CpuLimit
 from pipeline.objects.cluster_state import Throttling
 from rules.remedies.edits import set_cpu
-from rules.remedies.pod_cpu import ROUND_VALUES, WHOLE_POD, Amounts, Qos, classify_qos, list_containers, read_settings, round_up
+from rules.remedies.pod_cpu import (
+    ROUND_VALUES,
+    WHOLE_POD,
+    Amounts,
+    Qos,
+    classify_qos,
+    list_containers,
+    read_settings,
+    round_up,
+)
 from rules.remedies.state import Blocked, Draft, Option, PlanState, describe_step, join_names
 
 #: A container counts as throttled from this part of the worst container's share of throttled periods.

@@ -30,6 +30,7 @@ def test_named_file_becomes_absolute_and_overrides_the_variable(tmp_path: Path, 
 
 def test_named_context_comes_with_all_files_of_the_variable(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("KUBECONFIG", os.pathsep.join(["a", "", "~/b"]))
+    assert resolve_context(None, None).name == "first"  # as for kubectl
     assert resolve_context(None, "Ann's prod") == ("Ann's prod", (str(tmp_path / "a"), str(tmp_path / "b")))
 
 

@@ -168,7 +168,10 @@ UNSAFE = {
         ),
     ],
     safety.no_node_gets_overfull: [lambda: move_next_to(1.5)],
-    safety.room_remains_to_scale_out: [lambda: rise(TWO_PODS, autoscaler(maxReplicas=17)), lambda: rise(TWO_PODS, EXPENDABLE, autoscaler(HOG, maxReplicas=71))],
+    safety.room_remains_to_scale_out: [
+        lambda: rise(TWO_PODS, autoscaler(maxReplicas=17)),
+        lambda: rise(TWO_PODS, EXPENDABLE, autoscaler(HOG, maxReplicas=71)),
+    ],
     safety.room_remains_to_roll_out: [
         lambda: rise(TWO_PODS, workload(HOG, NODES, container(request="1800m"))),
     ],
