@@ -59,6 +59,7 @@ def complete_findings(
     read_throttling: ReadThrottling,
     *,
     baseline: Findings | None = None,
+    unreported: Findings | None = None,
     functions: Collection[str] = (),
     mode: Mode = "observe",
 ) -> Findings:
@@ -70,12 +71,14 @@ def complete_findings(
         read_state: Reads the cluster's objects. If it raises a `ColocationError`, the plan is made without them.
         read_throttling: Tells the plan which container a CPU limit throttles.
         baseline: The findings of an earlier scan.
+        unreported: The findings that a filter has left out. The plan must not harm their victims.
         functions: The workloads that are functions. The webhook is their remedy.
         mode: The webhook's mode for their pods.
     """
     of_functions = [finding for finding in findings.findings if finding.victim in functions]
     of_services = [finding for finding in findings.findings if finding.victim not in functions]
-    findings = _plan_services(replace(findings, findings=of_services), windows, read_state, read_throttling, baseline)
+    findings = replace(findings, findings=of_services)
+    findings = _plan_services(findings, windows, read_state, read_throttling, baseline, unreported)
     plan = list(findings.plan)
     for action in function_remedy.propose(of_functions, functions, mode):
         plan.append(replace(action, rank=len(plan) + 1))
@@ -89,6 +92,7 @@ def _plan_services(
     read_state: Callable[[], ClusterState],
     read_throttling: ReadThrottling,
     baseline: Findings | None,
+    unreported: Findings | None,
 ) -> Findings:
     if windows.num_rows:
         findings = add_measurements(findings, windows)
@@ -109,7 +113,7 @@ def _plan_services(
     if baseline:
         checks = [cluster.is_kept_apart] if cluster else []
         findings = replace(findings, baseline=compare_scans(baseline, findings, windows, *checks))
-    findings = add_plan(findings, cluster)
+    findings = add_plan(findings, cluster, unreported)
     if not findings.plan:
         return findings
     return replace(findings, notes=notes + findings.notes)

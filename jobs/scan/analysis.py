@@ -55,6 +55,7 @@ class ScanResult:
         plots: Plot data by victim and aggressor.
         windows: The analysed rows of `pipeline.schemas.WINDOWS`, or the newest few million of them.
         pairs: The rows of the pair table whose victims are reported.
+        unreported: The findings for the other victims, if a filter has left any out.
     """
 
     findings: Findings
@@ -62,6 +63,7 @@ class ScanResult:
     plots: Mapping[tuple[str, str], PairPlot] = field(default_factory=dict)
     windows: pa.Table = field(default_factory=WINDOWS.empty_table)
     pairs: pd.DataFrame = field(default_factory=pd.DataFrame)
+    unreported: Findings | None = None
 
 
 def run_scan(
@@ -92,7 +94,12 @@ def run_scan(
         if baseline:
             check_baseline(baseline, findings, result.windows)
         findings = complete_findings(
-            findings, result.windows, history.read_state, history.read_throttling, baseline=baseline
+            findings,
+            result.windows,
+            history.read_state,
+            history.read_throttling,
+            baseline=baseline,
+            unreported=result.unreported,
         )
     return replace(result, findings=findings)
 
@@ -144,7 +151,13 @@ def _analyze(history: ScanHistory, options: ScanOptions, start_task: StartTask) 
     )
     plots = build_plots(store, cluster, period, findings.findings[:MAX_PLOTS])
     reported_pairs = pairs.loc[[is_reported(name) for name in pairs["victim"]]]
-    return ScanResult(findings, history.source, plots, windows, reported_pairs)
+    unreported = None
+    if history.workload or options.namespaces:
+        unreported = build_findings(
+            pairs, workloads, analysis.node_causes, is_reported=lambda name: not is_reported(name)
+        )
+        unreported = msgspec.structs.replace(unreported, latency_metrics=dict(history.latency_metrics))
+    return ScanResult(findings, history.source, plots, windows, reported_pairs, unreported)
 
 
 def _plan_slices(history: ScanHistory) -> window_slices.SlicePlan:

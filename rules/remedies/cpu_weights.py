@@ -9,7 +9,8 @@ The model holds only within one QoS class, because the kubelet puts the classes 
 """
 
 import math
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from featurestore.findings.records import NoisyNeighbour, Subject
@@ -112,18 +113,36 @@ def predict_shares(
     return shares, tuple(notes)
 
 
-def correct_request(state: PlanState, workload: str, reported: float) -> float:
-    """Return the true request of a pod, if the `reported` one is a known distortion of its current request.
+def recover_requests(state: PlanState, pair: Sequence[str], reported: Sequence[float]) -> list[float]:
+    """Return the true earlier requests. If cAdvisor misread one, it misread those that have changed too."""
+    current = list(map(state.request_of, pair))
+    misread = map(_misread_weight, current)
+    is_misread = any(old and _is_close(old, new) for old, new in zip(reported, misread, strict=True))
+    requests = []
+    for workload, cores in zip(pair, reported, strict=True):
+        if _is_current_request(state, workload, cores):
+            cores = state.request_of(workload)
+        elif is_misread:
+            millicores = bisect_left(range(256_000), cores, key=lambda each: _misread_weight(each / 1000))
+            cores = millicores / 1000
+        requests.append(cores)
+    return requests
+
+
+def _is_close(first: float, second: float) -> bool:
+    return math.isclose(first, second, rel_tol=0.005, abs_tol=0.001)
+
+
+def _is_current_request(state: PlanState, workload: str, reported: float) -> bool:
+    """Return whether the `reported` request of a pod is its current one, or a known distortion of that.
 
     kube-state-metrics omits init containers, native sidecars and pod-level resources. cAdvisor misreads weights.
     """
     spec = state.next_pod(workload)["spec"]
     without_sidecars = sum(read_amounts(container).request for container in spec["containers"])
     running = [cpu.request for cpu in read_running(spec).values()]
-    for distorted in (without_sidecars, sum(running), sum(map(_misread_weight, running))):
-        if math.isclose(reported, distorted, rel_tol=0.005, abs_tol=0.001):
-            return state.request_of(workload)
-    return reported
+    distortions = (without_sidecars, sum(running), sum(map(_misread_weight, running)))
+    return any(_is_close(reported, distorted) for distorted in distortions)
 
 
 def _misread_weight(request: float) -> float:

@@ -21,7 +21,7 @@ from pipeline.errors import BadInput
 from pipeline.objects.cluster_state import ClusterState
 from rules.remedies.actions import build_action
 from rules.remedies.cluster import Cluster
-from rules.remedies.cpu_weights import correct_request
+from rules.remedies.cpu_weights import recover_requests
 from rules.remedies.options import (
     advice,
     correct_requests,
@@ -81,9 +81,14 @@ _ADVICE_ONLY: Final = 1e-3
 _MANIFEST_ERRORS: Final = (BadInput, ArithmeticError, ValueError, LookupError, TypeError)
 
 
-def add_plan(findings: Findings, cluster: Cluster | None = None) -> Findings:
-    """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands."""
+def add_plan(findings: Findings, cluster: Cluster | None = None, unreported: Findings | None = None) -> Findings:
+    """Add the plan to the findings. Without the `cluster`, nothing can be checked, so the plan has no commands.
+
+    The `unreported` findings, which a filter has left out, get no action. Their victims are still protected.
+    """
     state = build_state(findings, cluster)
+    if unreported:
+        state = replace(state, findings=_merge(findings, unreported))
     usage = [_with_current_settings(state, each) for each in findings.cpu_usage]
     notes = []
     if remedied := len(findings.all_causes) - len(state.unresolved):
@@ -116,13 +121,20 @@ def build_state(findings: Findings, cluster: Cluster | None) -> PlanState:
     return replace(state, unresolved=unresolved)
 
 
+def _merge(findings: Findings, others: Findings) -> Findings:
+    return structs.replace(
+        findings,
+        findings=findings.findings + others.findings,
+        neighbours=findings.neighbours + others.neighbours,
+        latency_metrics=findings.latency_metrics | others.latency_metrics,
+    )
+
+
 def _with_true_requests(state: PlanState, finding: NoisyNeighbour) -> NoisyNeighbour:
     contention = finding.contention
     if contention is None or contention.requests_cores is None:
         return finding
-    victim, aggressor = contention.requests_cores
-    victim = correct_request(state, finding.victim, victim)
-    aggressor = correct_request(state, finding.aggressor, aggressor)
+    victim, aggressor = recover_requests(state, (finding.victim, finding.aggressor), contention.requests_cores)
     contention = structs.replace(contention, requests_cores=(victim, aggressor))
     return structs.replace(finding, contention=contention)
 

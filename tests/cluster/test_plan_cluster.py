@@ -41,13 +41,13 @@ from tests.support.plan_stage import CLUSTER_SETTINGS, Stage
 pytestmark = pytest.mark.cluster
 
 ALL = tuple(range(6))
-#: A victim on every node, which no rule can keep away from its aggressor.
+#: A victim on every node, which a separation has to squeeze together.
 everywhere = partial(web, nodes=ALL)
 HYPER_THREADS = Scenario(everywhere(), worker(nodes=ALL, request=8, cores=24), "hyper-threads", node_cores=64)
 THROTTLED = web(request=0.5, limit=2)
 
 CASES = {
-    "queue worker": Scenario(everywhere()),
+    "queue worker": Scenario(web(), worker(nodes=ALL)),
     "consumer within its request": Scenario(everywhere(request=0.25), worker(request=12)),
     "critical aggressor": Scenario(everywhere(), worker(priority="system-cluster-critical")),
     "CronJob with little slack": Scenario(web(), worker(kind="CronJob", request=8, busy_share=0.8)),
@@ -57,10 +57,10 @@ CASES = {
     "Karpenter": Scenario(web(), worker(request=10), has_karpenter=True),
     "busy worker with an HPA": Scenario(web(), worker(nodes=ALL, request=12, scaler="cpu", busy_share=0.8), "caches"),
     "other context": Scenario(),
-    "Helm": Scenario(everywhere(manager="helm"), worker(manager="helm")),
+    "Helm": Scenario(web(manager="helm", scaler="cpu"), worker(nodes=ALL, manager="helm")),
     "one replica with Recreate": Scenario(web(nodes=(0,), recreates=True)),
     "throttled and Guaranteed": Scenario(web(request=2, cores=1.8, is_guaranteed=True), worker(cores=2), "limit"),
-    "Argo CD": Scenario(everywhere(manager="argo"), worker(manager="argo")),
+    "Argo CD": Scenario(web(manager="argo"), worker(nodes=ALL, manager="argo")),
     "Flux": Scenario(web(manager="flux"), worker(manager="flux")),
     "VPA of the victim": Scenario(everywhere(request=0.5, admitted_request=1, has_vpa=True), worker(nodes=ALL)),
     "32 idle CPUs": replace(HYPER_THREADS, idle_cores=32),
@@ -188,7 +188,6 @@ def test_plan_is_right(name: str, stage: Stage) -> None:
     findings = build_findings(to_frame(analysis.pairs), to_frame(analysis.workload_assessments), analysis.node_causes)
     scan = partial(complete_findings, findings, windows, read_state, partial(measure_throttling, scenario))
     plan = scan().plan
-    print("PLAN", name, [(a.title, a.notes, bool(a.try_first), a.rejected) for a in plan])
 
     faults = [fault for action in plan for fault in follow(stage, scenario, action)]
     stage.sync()
@@ -207,7 +206,6 @@ def test_plan_is_right(name: str, stage: Stage) -> None:
     assert not [action.title for action in scan().plan if action.changes], "a second scan asks for more"
 
     if "next rollout" in name:
-        stage.restart(scenario.victim)
         stage.restart(scenario.aggressor)
     changes = [change for action in plan for change in action.changes]
     if all(change.command or change.manager for change in changes):

@@ -434,7 +434,7 @@ def _draw_traits(rng: random.Random, app: App, kinds: Sequence[str]) -> App:
 def draw_scenario(seed: int) -> Scenario:
     """Combine the traits at random."""
     rng = random.Random(seed)
-    cause = rng.choice(["waiting"] * 6 + ["caches", "caches", "disk", "limit", "sidecar-limit", "slow-node"])
+    cause = rng.choice(["waiting"] * 6 + ["caches", "hyper-threads", "disk", "limit", "sidecar-limit", "slow-node"])
     nodes = rng.randint(3, 6)
     node_cores = rng.choice([16, 32, 64])
     victim = web(nodes=tuple(range(rng.randint(1, nodes))), request=rng.choice([0, 0.25, 0.5, 1, 1]))

@@ -34,6 +34,8 @@ def add_pod(cluster: SmallCluster, number: int, limit_metric: str) -> None:
         cluster.counter("container_cpu_cfs_periods_total", 10, **labels)
         cluster.counter("container_cpu_cfs_throttled_periods_total", throttled * is_peak, **labels)
         cluster.gauge(limit_metric, limit * LIMIT_METRICS[limit_metric], **labels, resource="cpu")
+    neighbour = labels | {"namespace": "tools", "pod": f"indexer-{number}", "container": "main"}
+    cluster.counter(CPU, 3.0 * draw_bursts(10 + number), **neighbour)
     latency_s = (0.04 + 0.08 * is_peak) * np.random.default_rng(number).lognormal(0, 0.03, STEPS)
     cluster.timer(HTTP, 20 * (1 + is_peak), latency_s, **cluster.target(**pod))
 
@@ -60,11 +62,14 @@ def test_limit_of_the_sidecar_is_raised(prometheus: str, limit_metric: str, tmp_
                 url=prometheus,
                 kubeconfig=api.kubeconfig(tmp_path),
                 match=f'case="{limit_metric}"',
+                namespaces=["shop"],
                 until=to_datetime(START + LENGTH_S),
                 days=LENGTH_S / 86_400,
                 cache_directory=tmp_path / "cache",
             )
-            return [action for action in run_scan(options).findings.plan if action.kind == "raise_limit"]
+            findings = run_scan(options).findings
+        assert "cpu_limit" in [each.cause for each in findings.other_causes], findings
+        return [action for action in findings.plan if action.kind == "raise_limit"]
 
     [action] = plan(main_limit="4", proxy_limit="200m")
     assert [change.command for change in action.changes] == [

@@ -368,6 +368,9 @@ def test_requests_that_cadvisor_misreads_are_corrected() -> None:
     groups = workload(WEB, TWO, container(request="500m")), workload(HOG, ["n1"], container(request="4"))
     [corrected] = build_state(Findings(findings=[finding]), build_cluster(TWO, *groups)).unresolved
     assert corrected.contention.requests_cores == (0.5, 4)
+    raised = build_cluster(TWO, workload(WEB, TWO, container(request="2")), groups[1])
+    [corrected] = build_state(Findings(findings=[finding]), raised).unresolved
+    assert corrected.contention.requests_cores == pytest.approx((0.5, 4), rel=0.03)
 
 
 def test_only_victims_leave_a_node_with_a_pod_that_may_not_be_evicted() -> None:
@@ -433,3 +436,12 @@ def test_honest_requests_are_a_remedy_if_no_node_is_full(cores: str, unresolved:
 def test_warns_if_no_room_remains_for_a_later_rollout() -> None:
     cluster = build_cluster(dict.fromkeys(TWO, "1900m"), SPREAD_WEB, SERVER)
     assert "Later rollouts of shop/web" in first_action(build_findings(), cluster).notes[0]
+
+
+def test_victims_that_a_filter_leaves_out_are_protected() -> None:
+    cluster = build_cluster(TWO, SPREAD_WEB, workload(HOG, ["n1"], container(limit="1")))
+    findings = Findings(other_causes=[CpuLimit(victim=HOG, slowdown=1.0)])
+    planned = add_plan(findings, cluster, unreported=build_findings())
+    [action] = planned.plan
+    assert (action.changes, planned.findings) == ([], [])
+    assert "is a noisy neighbour" in action.notes[0]
