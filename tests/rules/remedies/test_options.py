@@ -119,7 +119,7 @@ def test_cut_is_the_smallest_that_removes_nine_tenths() -> None:
 
 
 def test_honest_requests_begin_with_the_victim() -> None:
-    findings = replace(FINDINGS, cpu_usage=[usage(WEB, 0.16), replace(usage(HOG, 0.8), other_cores={"n1": 0.2})])
+    findings = replace(FINDINGS, cpu_usage=[usage(WEB, 0.16), replace(usage(HOG, 0.8), other_cores={"n1": 2.5})])
     option = propose(honest_requests, findings, SPREAD_WEB, ONE_HOG)
     assert [change.command.rpartition("=")[2] for change in option.draft.changes] == ["200m", "800m"]
     assert (shares(option), option.is_predicted) == ([1], False)
@@ -217,7 +217,7 @@ def test_batch_work_gets_no_weight_against_a_service_that_keeps_its_request() ->
 
 def test_drain_skips_daemon_sets_and_counts_the_victims_that_leave() -> None:
     findings = Findings(other_causes=[SlowNode(node="n1", slowdown=1.0, victims=[WEB, CART])])
-    groups = SPREAD_WEB, workload(CART, TWO), workload("ops/daemonset/agent", TWO)
+    groups = SPREAD_WEB, workload(CART, [*TWO, *TWO]), workload("ops/daemonset/agent", TWO)
     option = propose(drain_node, findings, *groups)
     assert (option.draft.restarts, shares(option), len(option.draft.changes)) == ((WEB, CART), [1], 1)
     option = propose(drain_node, findings, *groups, budget(CART, maxUnavailable=0))
