@@ -156,7 +156,9 @@ def update_plan(settings: Settings, store: Store, cluster: str, at: datetime) ->
 
     def save(con: DuckDBPyConnection) -> None:
         models.replace_plan(con, cluster, snapshot.models[cluster], document)
-        tracked_findings.record_fit(con, cluster, findings, until)
+        model = models.get_active_model(con, cluster)
+        if model and not model.pinned:  # An older model would reopen what has been resolved since.
+            tracked_findings.record_fit(con, cluster, findings, until)
 
     store.write(save)
 

@@ -12,6 +12,7 @@ from xml.etree.ElementTree import Element
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from featurestore.finding_records import Action
 from featurestore.findings.published import read_findings
 from featurestore.findings.ranking import omit_kinds
 from featurestore.findings.records import Finding, Findings, NoisyNeighbour, TrackedFinding
@@ -93,6 +94,13 @@ class Context:
     def open_pairs(self) -> list[NoisyNeighbour]:
         """The open noisy neighbours, the most costly first."""
         return list(filter(self.is_open, self.findings.findings))
+
+    def is_needed(self, action: Action) -> bool:
+        """Return whether an action helps with an open finding. The plan also covers the resolved ones."""
+        if action.findings:
+            return any(pair.rank in action.findings for pair in self.open_pairs)
+        open_causes = filter(self.is_open, self.findings.other_causes)
+        return not action.victims or any(set(cause.victims) & set(action.victims) for cause in open_causes)
 
     @cached_property
     def webhook(self) -> Mapping[str, WebhookStatus]:

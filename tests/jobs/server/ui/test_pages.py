@@ -5,14 +5,17 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 import httpx
+import msgspec
 import pyarrow as pa
 import pytest
 
-from featurestore.finding_records import Cause
+from featurestore.finding_records import Action, ActionKind, Cause
+from featurestore.findings.published import encode_plan, rank_model
 from featurestore.findings.records import Resolution, Subject
 from featurestore.snapshot import TABLES, empty_snapshot
-from tests.support.sample_findings import ENCODE, UNTIL, WEB, build_snapshot
+from tests.support.sample_findings import CART, ENCODE, UNTIL, WEB, build_snapshot
 from tests.support.service import FakeBackend, serve_app
+from tests.support.snapshots import table
 
 SNAPSHOT = build_snapshot()
 BACKEND = FakeBackend(SNAPSHOT)
@@ -74,6 +77,26 @@ def test_bad_request_says_why(client: httpx.Client, path: str, status: int, mess
     response = client.get(path)
     assert response.status_code == status
     assert message in response.json()["detail"]
+
+
+@pytest.mark.parametrize(("victim", "ranks"), [(WEB, [1]), (CART, [])])
+@pytest.mark.parametrize("state", ["open", "resolved"])
+def test_action_is_advised_only_for_an_open_finding(
+    client: httpx.Client, monkeypatch: pytest.MonkeyPatch, victim: str, ranks: list[int], state: str
+) -> None:
+    action = Action(rank=1, kind=ActionKind.RAISE_LIMIT, title="Fix it.", reason="", victims=[victim], findings=ranks)
+    findings = msgspec.structs.replace(rank_model(SNAPSHOT, "c1"), plan=[action])
+    common = {"cluster": "c1", "state": state, "first_seen": UNTIL, "last_seen": UNTIL}
+    records = [{**each.subject._asdict(), "id": each.subject.id, **common} for each in findings.all_causes]
+    tables = {
+        **SNAPSHOT.tables,
+        "plans": table("plans", [{"cluster": "c1", "document": encode_plan(findings)}]),
+        "tracked_findings": table("tracked_findings", records),
+    }
+    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables=tables))
+    for page in ("overview", "findings", f"workload?name={victim}"):
+        assert ("Fix it." in read_text(client, page)) == (state == "open"), page
+    assert ("Do not apply" in read_text(client, "action?name=1")) == (state == "resolved")
 
 
 def test_empty_store_is_explained(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
