@@ -81,7 +81,7 @@ def test_yaml_timestamps_stay_strings(client: httpx.Client) -> None:
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        (b"", "expected one object"),
+        (b"", "no pod or workload"),
         (b"[1]", "expected one object"),
         (b"just text", "expected one object"),
         (b"a: b: c", "neither JSON nor YAML"),
