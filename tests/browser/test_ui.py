@@ -115,7 +115,7 @@ def test_form_recommends_or_names_the_error_and_decisions_have_reasons(demo: Dem
     page.click("#recommend button")
     expect(page.locator("#answer [role=alert]")).to_contain_text("neither JSON nor YAML")
     page.get_by_role("link", name="patched").first.click()
-    expect(page.locator("h1")).to_contain_text("Decision for platform/")
+    expect(page.locator("#content h1")).to_contain_text("Decision for platform/")
     assert tab.violations() == []
 
 

@@ -31,7 +31,7 @@ def test_markup_in_names_is_text(chromium: Browser) -> None:
         page = tab.page
         for link, heading in ((HOSTILE, HOSTILE), ("Findings", "Findings"), ("Placement", "Placement")):
             page.get_by_role("link", name=link, exact=True).first.click()
-            expect(page.locator("h1").last).to_have_text(heading)
+            expect(page.locator("#content h1")).to_have_text(heading)
             assert page.locator("body img, body script").count() == 0
         assert (tab.errors, tab.external_requests) == ([], [])
 
