@@ -139,6 +139,13 @@ def _may_lose_cpu(app: App) -> bool:
     return has_consented and not needs_request
 
 
+def _shows_waiting(scenario: Scenario) -> bool:
+    """Without pressure metrics, a full node is the evidence, unless the CPU time explains the whole slowdown."""
+    if scenario.has_pressure:
+        return scenario.cause == "waiting"
+    return scenario.cause in ("waiting", "hyper-threads") and scenario.idle_cores < 0.1 * scenario.node_cores
+
+
 def _judge_weights(
     scenario: Scenario, app: App, action: Action, before: Sequence[Json], after: Sequence[Json]
 ) -> Iterator[str]:
@@ -155,8 +162,7 @@ def _judge_weights(
     follows_limit = scenario.throttled_container and (app.is_guaranteed or app.has_vpa)
     if request_of(new) == request_of(old) or follows_limit:
         return
-    is_visible = scenario.has_pressure or scenario.idle_cores < 0.1 * scenario.node_cores
-    if scenario.cause != "waiting" or not is_visible:
+    if not _shows_waiting(scenario):
         yield "evidence"
     victims = [victim for victim in scenario.victims if victim.key in action.victims]
     classes = {_classify(next_pod(before, each)) for each in (*victims, scenario.aggressor)}
