@@ -99,4 +99,4 @@ def demo_store() -> Iterator[tuple[Path, dict[str, Any]]]:
         replay(recording, Path(directory)) as config,
     ):
         result = run.run_pipeline(recording, load_settings(config))
-        yield config, new_pod(result.recommendation.function)
+        yield config, dict(new_pod(result.recommendation.function))

@@ -141,7 +141,8 @@ def join_pair_details(tables: Mapping[str, pa.Table]) -> pd.DataFrame:
     share = pairs["activations"] / profiles["activations"]
     share = share.clip(upper=1.0).where(is_recent)
 
-    days = (pairs["period_end"] - pairs["period_start"]) / _DAY
+    length = pairs["period_end"] - pairs["period_start"]
+    days = length.dt.total_seconds() / _DAY.total_seconds()
     baseline_s = profiles["baseline_ms"] / 1000
     lost_s = baseline_s * pairs["slowdown"] * overlaps
     daily_cost_s = lost_s / days.where(is_recent & (days > 0))

@@ -97,7 +97,7 @@ def collect_and_learn(recording: ServiceRecording, windows: pa.Table, settings: 
 
 def _build_drive_usage(at: datetime) -> Batch:
     rows = [("drive", node, device, "busy_ratio", at, ratio) for node, device, ratio in _DRIVE_USAGE]
-    return Batch("usage", rows_to_table(USAGE, rows))
+    return Batch("usage", rows_to_table(USAGE, list(rows)))
 
 
 def _learn_until(at: datetime, windows: pa.Table, store: Store, settings: Settings) -> None:

@@ -37,7 +37,9 @@ def run_query(store: Store, query: str, since: datetime | None = None) -> pa.Tab
 
 def _to_plain_table(result: DuckDBPyRelation) -> pa.Table:
     """Give the columns distinct names, and types that JSON and CSV can show. A sum of integers is a HUGEINT."""
-    result = result.query("result", "FROM (FROM result)")
+    renamed = result.query("result", "FROM (FROM result)")
+    assert renamed is not None
+    result = renamed
     plain_types = {"hugeint": "BIGINT", "decimal": "DOUBLE", "interval": "VARCHAR"}
     columns = []
     for position, column_type in enumerate(result.types, 1):

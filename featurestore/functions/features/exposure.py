@@ -16,6 +16,7 @@ activations that run at that instant and adds to no other row. An end before the
 from collections import deque
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import Any
 
 import numpy as np
 from scipy import sparse
@@ -139,7 +140,7 @@ def _close_open_ends(start: Ints, end: Ints, horizon: int | None) -> Ints:
     return np.where(is_open, np.maximum(start, horizon), end)
 
 
-def _index_type(functions: int) -> type[np.uint16 | np.int32]:
+def _index_type(functions: int) -> type[Any]:
     return np.uint16 if functions <= 1 << 16 else np.int32
 
 

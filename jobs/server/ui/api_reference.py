@@ -31,7 +31,7 @@ def render_reference(document: _Json) -> Iterator[Element]:
         "quiet",
         "Send your token as Authorization: Bearer TOKEN. GET /openapi.json returns this document.",
     )
-    groups = defaultdict(list)
+    groups = defaultdict[str, list[Element]](list)
     for path, operations in document["paths"].items():
         title = next(title for prefix, title in _GROUPS.items() if path.startswith(prefix))
         groups[title] += [_render_operation(method, path, operation) for method, operation in operations.items()]

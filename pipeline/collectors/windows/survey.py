@@ -270,7 +270,7 @@ def survey_server(source: MetricsSource, since: float, until: float, options: Qu
     targets = {
         at: ScrapeTargets(source, options.match, at, _LOOKBACK_S, options.monitoring_namespaces) for at in probes
     }
-    cluster_metrics = [name for name in _CLUSTER_METRICS if name in names]
+    cluster_metrics: list[str] = [name for name in _CLUSTER_METRICS if name in names]
     if cpu_metric != CPU:
         cluster_metrics.append(cpu_metric)
         notes.add(kubeletstats.NOTE)
