@@ -67,6 +67,7 @@ def read_timeline(
 ) -> Timeline | None:
     """Read the usage on a `node`, or the latency of a `workload` and the usage of the others on its nodes.
 
+    A workload without latency becomes the first layer, because its usage is what matters about it.
     The workloads in `first` get a layer before the busiest ones do. Returns None without two windows.
     """
     column = "node" if node else "workload"
@@ -80,10 +81,11 @@ def read_timeline(
     if len(points) < 2:
         return None
     scope = {**subject, "since": since, "until": until, "step": step_s}
-    layers = {"excluded": workload, "first": list(first), "layers": MAX_LAYERS}
+    latencies = dict(con.execute(_LATENCY, scope).fetchall()) if workload else {}
+    excluded = workload if latencies else ""
+    layers = {"excluded": excluded, "first": [workload, *first], "layers": MAX_LAYERS}
     cpu_cores = defaultdict[str, list[float | None]](lambda: [None for _ in points])
     for layer, point, cores in con.execute(_USAGE.format(column=column), scope | layers).fetchall():
         cpu_cores[layer][point] = cores
-    latencies = dict(con.execute(_LATENCY, scope).fetchall()) if workload else {}
     times = [since + point * step_s for point in points]
     return Timeline(times, dict(cpu_cores), [latencies.get(point) for point in points])

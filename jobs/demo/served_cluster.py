@@ -162,12 +162,15 @@ def _build_review(replica_set: Mapping[str, Any]) -> dict[str, Any]:
     owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": name, "controller": True}
     owner["uid"] = replica_set["metadata"]["uid"]
     metadata = {**template["metadata"], "generateName": f"{name}-", "ownerReferences": [owner]}
+    # The webhook counts admitted pods on their expected nodes, so copies with requests would soon fill both nodes.
+    containers = [{**container, "resources": {}} for container in template["spec"]["containers"]]
+    spec = {**template["spec"], "containers": containers}
     request = {
         "uid": str(uuid.uuid4()),
         "kind": {"version": "v1", "kind": "Pod"},
         "operation": "CREATE",
         "namespace": replica_set["metadata"]["namespace"],
         "userInfo": {"username": "system:serviceaccount:kube-system:replicaset-controller"},
-        "object": {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]},
+        "object": {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec},
     }
     return {"apiVersion": admission_review.API_VERSION, "kind": admission_review.KIND, "request": request}

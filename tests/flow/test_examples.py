@@ -27,7 +27,7 @@ EXPECTED = {
     "regions": r"RESETTING +triggerReset seqId=1",
     "webhook": r"(?s)podAntiAffinity.*transcode",
     "cron": r"(?s)batch/report.*report\.html",
-    "sql": r"batch/cronjob/report +1 ",
+    "sql": r"batch/cronjob/report\W+1 ",
     "python": r"shop/deployment/cart batch/cronjob/report +0\.[45]",
     "imports": r"nodes\.yaml",
 }

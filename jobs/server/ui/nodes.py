@@ -12,7 +12,7 @@ from jobs.report import wording
 from jobs.report.markup import element
 from jobs.server.ui.context import Content, Context, Row
 from jobs.server.ui.listing import MISSING, Cell, Listing, count_cell, node_cell, render_listings, workload_cell
-from jobs.server.ui.parts import list_other_causes, list_pairs, note, panel, render_history, tiles
+from jobs.server.ui.parts import list_other_causes, list_pairs, note, render_history, tiles
 
 _HEADERS = ("Node", "State", "Type", "#Victims", "#Pods", "#CPUs", "#CPU requested", "#CPU used", "#Memory used")
 _POD_COLUMNS = ("node", "function", "workload", "cpu_request_cores")
@@ -45,7 +45,7 @@ def render_node(context: Context) -> Content:
     figures = zip(_HEADERS[1:], cells[1:], strict=True)
     yield element("h1", "", name)
     yield tiles({header.removeprefix("#"): cell.text for header, cell in figures if cell != MISSING})
-    yield panel("CPU usage by workload", render_history(context, node=name))
+    yield render_history(context, node=name)
     counts = Counter(map(_owner, pods[name]))
     rows = [[workload_cell(context, workload), count_cell(count)] for workload, count in counts.most_common()]
     yield from render_listings(

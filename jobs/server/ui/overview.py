@@ -63,7 +63,7 @@ def render_findings(context: Context) -> Content:
     """List all findings, the plan, and what the data could not show."""
     findings = context.findings
     yield element("h1", "", "Findings")
-    yield note("Slowdown is measured next to one busy pod. Time lost adds up the extra latency of all requests.")
+    yield note("Select a slowdown to see its evidence. Time lost adds up the extra latency of all requests.")
     pairs = list_pairs(context, "Noisy neighbours", findings.findings, wording.describe_result(findings))
     yield from render_listings(context, pairs, list_other_causes(context, findings.other_causes), _list_plan(context))
     if findings.notes:

@@ -57,18 +57,23 @@ def render_action(context: Context, action: Action, detail: Detail) -> Element:
 
 def render_history(context: Context, *, node: str = "", workload: str = "", first: Sequence[str] = ()) -> Element:
     """Draw the result of `read_timeline`, or say why there is none."""
+    title = "CPU usage by workload" if node else "CPU usage on its nodes"
     store = Store(context.backend.settings.store.path, STORE_TIMEOUT)
     if not store.path.exists():
-        return note("This server has no stored history. If it is a replica, open this page on the writer.")
+        return panel(
+            title, note("This server has no stored history. If it is a replica, open this page on the writer.")
+        )
     try:
         timeline = store.read(
             lambda con: read_timeline(con, context.cluster, node=node, workload=workload, first=first)
         )
     except ColocationError as error:
-        return note(f"The history cannot be read now ({error}). Reload the page to try again.")
+        return panel(title, note(f"The history cannot be read now ({error}). Reload the page to try again."))
     if timeline is None:
-        return note("No usage is stored for it. The Health page shows whether windows are collected.")
-    return render_timeline(timeline, context.link_workload)
+        return panel(title, note("No usage is stored for it. The Health page shows whether windows are collected."))
+    if any(timeline.latency_s):
+        title = "Latency, and the CPU usage of the neighbours on its nodes"
+    return panel(title, render_timeline(timeline, context.link_workload))
 
 
 def list_pairs(context: Context, title: str, pairs: Sequence[NoisyNeighbour], empty: str = "") -> Listing:

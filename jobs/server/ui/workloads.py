@@ -96,8 +96,7 @@ def render_workload(context: Context) -> Content:
     if not pods and context.table("placements").num_rows:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
     yield from _render_profile(context, name, suffered, caused)
-    history = render_history(context, workload=name, first=[pair.aggressor for pair in suffered])
-    yield panel("Latency, and the CPU usage of the neighbours on its nodes", history)
+    yield render_history(context, workload=name, first=[pair.aggressor for pair in suffered])
     leading = [list_pairs(context, "Who slows it", suffered), list_pairs(context, "Whom it slows", caused)]
     leading.append(list_other_causes(context, other_causes))
     trailing = [_list_other_neighbours(context, name), _list_pods(pods), decisions]

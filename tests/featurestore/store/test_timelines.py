@@ -26,3 +26,6 @@ def test_three_minutes_in_two_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     web = store.read(lambda con: timelines.read_timeline(con, "c1", workload="web", first=["small"]))
     assert web == timelines.Timeline([60, 180], {"small": [3, 6], "": [6, 12]}, [4, 2])
     assert store.read(lambda con: timelines.read_timeline(con, "c2", node="n1")) is None
+    store.write(lambda con: con.execute("UPDATE windows SET requests = NULL"))
+    batch = store.read(lambda con: timelines.read_timeline(con, "c1", workload="small"))
+    assert batch == timelines.Timeline([60, 180], {"small": [3, 6], "": [7.5, 15]}, [None, None])
