@@ -71,7 +71,8 @@ def list_decisions(context: Context, page_size: int, **filters: str) -> Listing:
         ]
     ]
     headers = ("Time", "Pod", "Workload", "Mode", "Outcome", "Ran on")
-    return Listing("Latest decisions", headers, rows, "The webhook has not seen such a pod yet.", page_size)
+    empty = "No decision was found. On a replica, and while the store is busy, older ones can be missing."
+    return Listing("Latest decisions", headers, rows, empty, page_size)
 
 
 def render_decision(context: Context) -> Content:

@@ -95,6 +95,7 @@ def render_workload(context: Context) -> Content:
     yield element("h1", "", name)
     if not pods and context.table("placements").num_rows:
         yield element("p", "warning", "No pod of this workload is running. This page shows what was learned earlier.")
+    yield from _warn_of_earlier_findings(context, name)
     yield from _render_profile(context, name, suffered, caused)
     yield render_history(context, workload=name, first=[pair.aggressor for pair in suffered])
     leading = [list_pairs(context, "Who slows it", suffered), list_pairs(context, "Whom it slows", caused)]
@@ -121,6 +122,20 @@ def render_pair(context: Context) -> Content:
         node_type = f" on node type {explanation['node_type']}" if explanation["node_type"] else ""
         yield panel(f"Verdict{node_type}: {explanation['verdict']}", *_render_explanation(explanation))
     yield from _render_actions(context, "", pairs)
+
+
+def _warn_of_earlier_findings(context: Context, name: str) -> Content:
+    """Name the findings that are still open, and so can raise an alert, although the last fit did not show them."""
+    current = {finding.subject.id for finding in context.findings.all_causes}
+    phrases = []
+    for record in context.findings.tracked:
+        if record.state == "open" and record.id not in current and name in (record.victim, record.aggressor):
+            cause = context.shorten(record.aggressor) or wording.CAUSES[record.cause]
+            last_seen = time_cell(record.last_seen).text
+            phrases.append(f"{cause} slowed down {context.shorten(record.victim)}, last seen {last_seen}")
+    if phrases:
+        text = wording.join_names(phrases, _SHORT_PAGE, "; ")
+        yield element("p", "warning", f"Still open, but not confirmed by the last fit: {text}.")
 
 
 def _render_explanation(explanation: Row) -> Content:

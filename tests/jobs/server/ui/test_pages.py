@@ -48,6 +48,15 @@ def test_total_leaves_out_pressure_and_resolved_findings(
     assert "Resolved." in read_text(client, f"workload?name={WEB}")
 
 
+def test_open_finding_of_an_earlier_fit_is_named(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    subject = Subject(Cause.NEIGHBOUR, WEB, "ci/job/build")
+    record = {**subject._asdict(), "id": subject.id, "cluster": "c1", "state": "open"}
+    record.update(first_seen=UNTIL, last_seen=UNTIL)
+    tables = {**SNAPSHOT.tables, "tracked_findings": pa.Table.from_pylist([record], TABLES["tracked_findings"])}
+    monkeypatch.setattr(BACKEND, "snapshot", replace(SNAPSHOT, tables=tables))
+    assert "last fit: ci/build slowed down shop/web" in read_text(client, "workload?name=ci/job/build")
+
+
 @pytest.mark.parametrize(
     ("query", "victims"),
     [
@@ -106,7 +115,7 @@ def test_empty_store_is_explained(client: httpx.Client, monkeypatch: pytest.Monk
         "findings": "no data on any workload",
         "workloads": "after the first training",
         "nodes": "No node has been collected",
-        "placement": "has not seen",
+        "placement": "No decision was found",
         "requirements": "No hardware intent",
         "health": "Nothing has been collected",
     }.items():
