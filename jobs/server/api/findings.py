@@ -1,5 +1,6 @@
 """The ``GET /v1/findings`` route."""
 
+import dataclasses
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
@@ -78,10 +79,6 @@ def check_own_webhook(
     findings: Findings, snapshot: Snapshot, cluster: str, settings: Settings, now: datetime
 ) -> dict[str, WebhookStatus]:
     """Apply `check_webhook` to this server, whose webhook serves only one cluster."""
-    if cluster != client_factories.ServedCluster.from_settings(settings).resolve(snapshot.clusters):
-        status = WebhookStatus(
-            False, "This server's webhook does not serve this cluster; see serve.cluster.", "serve.cluster"
-        )
-        return {finding.subject.id: status for finding in findings.all_causes}
-    policy = client_factories.build_policy(settings, cluster)
+    served = client_factories.ServedCluster.from_settings(settings).resolve(snapshot.clusters)
+    policy = dataclasses.replace(client_factories.build_policy(settings, cluster), is_served=cluster == served)
     return check_webhook(findings.all_causes, snapshot, cluster, policy, now)
