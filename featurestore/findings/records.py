@@ -377,6 +377,11 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         """The noisy neighbours, followed by the other causes."""
         return [*self.findings, *self.other_causes]
 
+    @property
+    def resolved_subjects(self) -> set[Subject]:
+        """The findings that `tracked` lists as resolved."""
+        return {record.subject for record in self.tracked if record.resolution}
+
     def count_pairs(self, verdict: str) -> int:
         """Return the number of pairs that have a verdict of `Neighbours`."""
         return sum(len(group.workloads) for group in self.neighbours if group.verdict == verdict)

@@ -71,6 +71,14 @@ def track_findings(entries: Sequence[Entry], findings: Findings, until: datetime
     return updated
 
 
+def list_resolved(entries: Sequence[Entry], until: datetime, findings: Findings) -> list[TrackedFinding]:
+    """Return those of the `entries` that `track_findings` leaves resolved although the fit reports them."""
+    known = {entry.record.subject for entry in entries}
+    repeated = known & {finding.subject for finding in findings.all_causes}
+    records = [entry.record for entry in track_findings(entries, findings, until)]
+    return [record for record in records if record.resolution and record.subject in repeated]
+
+
 def _update(entry: Entry, finding: Finding | None, verdict: FixVerdict | None, until: datetime) -> Entry:
     record, baseline = entry
     resolution = _find_resolution(record, finding, verdict, until)

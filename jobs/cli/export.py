@@ -118,4 +118,8 @@ def sql(
 
     settings = read_settings(context)
     result = run_query(Store(settings.store.path, settings.store.deadline), query, parse_time("--since", since))
-    typer.echo(render_rows(result.column_names, result.to_pylist(), output), nl=False)
+    try:
+        text = render_rows(result.column_names, result.to_pylist(), output)
+    except (OverflowError, ValueError, TypeError) as error:  # For example, Python has no infinite timestamp.
+        raise BadInput(f"QUERY: a value cannot be shown ({error}); cast its column to VARCHAR") from None
+    typer.echo(text, nl=False)

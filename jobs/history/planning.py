@@ -21,8 +21,8 @@ from featurestore.arrow_conversion import to_frame
 from featurestore.findings import published
 from featurestore.findings.comparison import compare_scans
 from featurestore.findings.measurements import add_measurements
-from featurestore.findings.records import CpuLimit, Findings
-from featurestore.findings.tracking import build_baseline
+from featurestore.findings.records import CpuLimit, Findings, TrackedFinding
+from featurestore.findings.tracking import build_baseline, list_resolved
 from featurestore.registry import models, tracked_findings
 from featurestore.registry.snapshot_builder import build_snapshot
 from featurestore.snapshot import Snapshot, iter_rows
@@ -48,6 +48,8 @@ _THROTTLING_PERIOD: Final = timedelta(hours=1)
 
 #: Reads the throttling by container of one pod in a period, or raises a `ColocationError`.
 ReadThrottling = Callable[[str, Period], Mapping[str, Throttling]]
+#: Returns those of the findings that their history shows to be resolved.
+FindResolved = Callable[[Findings], list[TrackedFinding]]
 
 _log = structlog.get_logger(__name__)
 
@@ -61,7 +63,8 @@ def complete_findings(
     baseline: Findings | None = None,
     unreported: Findings | None = None,
     functions: Collection[str] = (),
-    mode: Mode = "observe",
+    mode: Mode | None = "observe",
+    find_resolved: FindResolved = lambda findings: [],
 ) -> Findings:
     """Add the measurements, the comparison with a baseline, and the plan.
 
@@ -73,14 +76,15 @@ def complete_findings(
         baseline: The findings of an earlier scan.
         unreported: The findings that a filter has left out. The plan must not harm their victims.
         functions: The workloads that are functions. The webhook is their remedy.
-        mode: The webhook's mode for their pods.
+        mode: The webhook's mode for their pods, or None if it serves another cluster.
+        find_resolved: Selects findings that get no action. The safety rules still protect their victims.
     """
     of_functions = [finding for finding in findings.findings if finding.victim in functions]
     of_services = [finding for finding in findings.findings if finding.victim not in functions]
     findings = replace(findings, findings=of_services)
     findings = _plan_services(findings, windows, read_state, read_throttling, baseline, unreported)
     plan = list(findings.plan)
-    for action in function_remedy.propose(of_functions, functions, mode):
+    for action in function_remedy.propose(unresolved, functions, mode):
         plan.append(replace(action, rank=len(plan) + 1))
     ranked = sorted(findings.findings + of_functions, key=lambda finding: finding.rank)
     return replace(findings, findings=ranked, plan=plan)
@@ -92,6 +96,7 @@ def _plan_services(
     read_state: Callable[[], ClusterState],
     read_throttling: ReadThrottling,
     baseline: Findings | None,
+    find_resolved: FindResolved,
     unreported: Findings | None,
 ) -> Findings:
     if windows.num_rows:
@@ -113,6 +118,7 @@ def _plan_services(
     if baseline:
         checks = [cluster.is_kept_apart] if cluster else []
         findings = replace(findings, baseline=compare_scans(baseline, findings, windows, *checks))
+    findings = replace(findings, tracked=find_resolved(findings))
     findings = add_plan(findings, cluster, unreported)
     if not findings.plan:
         return findings
@@ -146,8 +152,10 @@ def update_plan(settings: Settings, store: Store, cluster: str, at: datetime) ->
     policy = client_factories.build_policy(settings, cluster)
     entries = store.read(lambda con: tracked_findings.read_entries(con, cluster))
     until = published.find_data_end(snapshot, cluster) or at
+    baseline = build_baseline(entries, until)
+    find_resolved = partial(list_resolved, entries, until)
     try:
-        findings = plan_model(store, snapshot, cluster, api, policy, prometheus, build_baseline(entries, until))
+        findings = plan_model(store, snapshot, cluster, api, policy, prometheus, baseline, find_resolved)
         document = published.encode_plan(findings)
     except Exception:  # The plan reads every tenant's manifests. None of them may keep a model from being published.
         _log.exception("failed to make the plan", cluster=cluster)
@@ -171,6 +179,7 @@ def plan_model(
     policy: Policy,
     prometheus: PrometheusSettings | None = None,
     baseline: Findings | None = None,
+    find_resolved: FindResolved = lambda findings: [],
 ) -> Findings:
     """Apply `complete_findings` to a cluster's model in the snapshot and its windows in the store."""
     findings = published.rank_model(snapshot, cluster)
@@ -178,11 +187,18 @@ def plan_model(
     windows = WINDOWS.empty_table()
     if baseline or findings.other_causes or any(finding.victim not in functions for finding in findings.findings):
         windows = _read_model_windows(store, cluster)
-    mode = _find_function_mode(snapshot, cluster, policy)
+    mode = _find_function_mode(snapshot, cluster, policy) if policy.is_served else None
     read_state = partial(_read_state, api)
     read_throttling = partial(_read_throttling, prometheus)
     return complete_findings(
-        findings, windows, read_state, read_throttling, baseline=baseline, functions=functions, mode=mode
+        findings,
+        windows,
+        read_state,
+        read_throttling,
+        baseline=baseline,
+        functions=functions,
+        mode=mode,
+        find_resolved=find_resolved,
     )
 
 

@@ -17,6 +17,9 @@ _ENABLE: Final = Change(
     ),
     undo="Set the mode to observe again.",
 )
+_SERVE: Final = Change(
+    target="serve.cluster", summary="run a server in which it names this cluster", undo="Stop that server."
+)
 _TRIAL_NOTE: Final = "The mode applies to all new pods in its scope. To measure the gain, run colocate trial start."
 _WORKLOAD_NOTE: Final = (
     "An aggressor that is no function is avoided only if its selector is known and, if it runs in another namespace,"
@@ -24,13 +27,13 @@ _WORKLOAD_NOTE: Final = (
 )
 
 
-def propose(findings: Sequence[NoisyNeighbour], functions: Collection[str], mode: Mode) -> list[Action]:
+def propose(findings: Sequence[NoisyNeighbour], functions: Collection[str], mode: Mode | None) -> list[Action]:
     """Say what the webhook will do, or how to enable it. No gain is predicted, as the scheduler has the last word.
 
     Args:
         findings: The findings whose victim is a function, the most costly first.
         functions: The names of all functions.
-        mode: The webhook's mode for their pods.
+        mode: The webhook's mode for their pods, or None if it serves another cluster.
     """
     if not findings:
         return []
@@ -50,7 +53,7 @@ def propose(findings: Sequence[NoisyNeighbour], functions: Collection[str], mode
         findings=[finding.rank for finding in findings],
         notes=notes,
     )
-    if mode == "observe":
+    if mode in (None, "observe"):
         action = replace(
             action,
             kind=ActionKind.ENABLE_WEBHOOK,
@@ -60,6 +63,9 @@ def propose(findings: Sequence[NoisyNeighbour], functions: Collection[str], mode
             changes=[_ENABLE],
             notes=[_TRIAL_NOTE, *notes],
         )
+    if mode is None:
+        reason = "Function pods have no manifest to patch, and the configured webhook serves another cluster."
+        action = replace(action, reason=reason, changes=[_SERVE, _ENABLE])
     return [action]
 
 

@@ -19,7 +19,7 @@ _MIN_RELIEF: Final = 0.5
 def is_remedied(state: PlanState, finding: Finding) -> bool:
     """Return whether a finding's cause is fixed or gone."""
     subject = finding.subject
-    if _is_fixed(state, subject):
+    if subject in state.findings.resolved_subjects or _is_fixed(state, subject):
         return True
     if state.cluster.is_deleted(subject.victim) or state.cluster.is_deleted(subject.aggressor):
         return True

@@ -116,6 +116,7 @@ def test_a_new_aggressor_alerts_once_and_resolves_after_the_fix(fix, exporter, r
     snapshot = load_snapshot(settings.store.snapshot)
     [record] = [record for record in read_findings(snapshot, "c1").tracked if record.aggressor]
     assert (record.first_seen - BEGIN, record.resolved_at - BEGIN) == (timedelta(hours=6), timedelta(hours=15))
+    assert not any(action.findings for action in read_findings(snapshot, "c1").plan)
     # For a third of nine hours in twelve, ten requests a second lose 10 ms each.
     history = [point.s_per_day for point in read_time_lost(snapshot, "c1")]
     assert history[3:] == pytest.approx([86_400 / 3 * 9 / 12 * 10 * 0.01, 0, 0, 0], rel=0.3)

@@ -18,7 +18,7 @@ from tools.docgen import metrics as docgen_metrics
 SUFFIXES = ("_seconds", "_bytes", "_ratio", "_cores", "_total", "_info", "_bytes_per_second", "_milliseconds")
 #: Counts of things, which have no unit, and values of other scales.
 UNITLESS = re.compile(
-    r"_(gaps|files|unusable|drift|pairs|workloads|harm_baseline|harm_avoided|samples"
+    r"_(gaps|files|unusable|drift|findings|pairs|workloads|harm_baseline|harm_avoided|samples"
     r"|nodes|nodes_used|drives|overlaps|activations|volumes|reservations|pods|refused"
     r"|failing|halted|held_back|waiting|running|state|attempts|seq_id)$"
 )

@@ -93,6 +93,7 @@ def test_the_guide_lists_every_column(store, repository):
     ("arguments", "expected"),
     [
         (["sql", "FROM models"], "findings, pairs"),
+        (["sql", "SELECT 'infinity'::TIMESTAMPTZ"], "VARCHAR"),
         (["sql", " "], "is empty"),
         (["export", "duckdb", "colocation.duckdb"], "the store itself"),
         (["export", "duckdb", "missing/views.duckdb"], "cannot be written"),
