@@ -187,7 +187,7 @@ def workloads(
     wide: Annotated[bool, typer.Option("--wide", help="add the usage, the requests and the latency")] = False,
     output: Output = Format.table,
 ) -> None:
-    """List the workloads with their interference and resource classes.
+    """List each workload's interference and resource classes.
 
     A workload is a function or the top owner of a pod, such as a Deployment. The output shows the signal from which
     its slowdowns are estimated, why it could not be assessed, and slowdowns that are caused by its own CPU limit, its

@@ -82,7 +82,9 @@ def complete_findings(
     of_functions = [finding for finding in findings.findings if finding.victim in functions]
     of_services = [finding for finding in findings.findings if finding.victim not in functions]
     findings = replace(findings, findings=of_services)
-    findings = _plan_services(findings, windows, read_state, read_throttling, baseline, unreported)
+    findings = _plan_services(findings, windows, read_state, read_throttling, baseline, find_resolved, unreported)
+    resolved = {record.subject for record in find_resolved(Findings(findings=of_functions))}
+    unresolved = [finding for finding in of_functions if finding.subject not in resolved]
     plan = list(findings.plan)
     for action in function_remedy.propose(unresolved, functions, mode):
         plan.append(replace(action, rank=len(plan) + 1))
